@@ -6,7 +6,7 @@ import sys
 
 from docs_pages import ROOT, fill, read, table
 
-NODE = "src/node/node/src/requests/"
+NODE = "src/node/member/src/requests/"
 # Limits that are defined next to the code that enforces them: the constant, its file, and what it limits.
 NODE_LIMITS = [
     ("MAX_CONNECTIONS", "src/node/gateway/src/connections.rs", "Connections to all gRPC ports; fewer with little memory or few files."),

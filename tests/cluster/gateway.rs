@@ -13,7 +13,7 @@ use hyper_util::rt::{TokioExecutor, TokioIo};
 use kvorum_etcd::pb;
 use kvorum_gateway::frame;
 use kvorum_protocol::v1;
-use kvorum_temporal::api::{self, service as rpc};
+use kvorum_temporal_server::api::{self, service as rpc};
 use prost::Message;
 use serde_json::{Value, json};
 use tokio::net::TcpStream;

@@ -1,7 +1,7 @@
 //! A shard of the model: the real state machine, which executes each command in one step.
 
+use kvorum_rows::engine::Family;
 use kvorum_shard::{CommandBudget, CommandResult, ShardCommand, ShardState, UnfinishedTxn};
-use kvorum_storage::engine::Family;
 use kvorum_types::{
     Epoch, KeyRange, Lock, NodeId, Operation, Outcome, RequestId, ShardDescriptor, ShardId, Timestamp,
 };

@@ -10,7 +10,7 @@ use prost::Message;
 use serde::de::DeserializeOwned;
 
 use kvorum_access::{AccessRules, Grant, Permissions};
-use kvorum_backup::{Manifest, unseal};
+use kvorum_backup_tool::{Manifest, unseal};
 use kvorum_changelog::Cursor;
 use kvorum_console::{origin, text, workflow_events};
 use kvorum_index_core::{CatalogueEntry, IndexDefinition, Query, QueryText, from_scan, plan};
@@ -172,8 +172,8 @@ fn tokens(data: &[u8]) -> bool {
 
 /// The files of backups. The fuzzer could not guess a checksum, so this appends the right one.
 fn backups(data: &[u8]) -> bool {
-    let file = [data, &kvorum_backup::file_checksum(data)].concat();
-    let key = kvorum_backup::EncryptionKey::parse(&"00".repeat(32)).expect("a valid key");
+    let file = [data, &kvorum_backup_tool::file_checksum(data)].concat();
+    let key = kvorum_backup_tool::EncryptionKey::parse(&"00".repeat(32)).expect("a valid key");
     let unsealed = [None, Some(&key)].map(|key| unseal(file.clone().into(), "label", key));
     let accept = |content: &[u8]| {
         let manifest =
@@ -242,8 +242,8 @@ fn etcd(data: &[u8]) -> bool {
 /// Temporal's API. The first byte selects a list query, a cron expression, a schedule, a task token, or the result of a
 /// workflow task.
 fn temporal(data: &[u8]) -> bool {
-    use kvorum_visibility::ListQuery;
-    use kvorum_workflow::{ExecutionKind, api, calendar, namespace::Namespace, token::WorkerToken};
+    use kvorum_temporal_visibility::ListQuery;
+    use kvorum_temporal_workflow::{ExecutionKind, api, calendar, namespace::Namespace, token::WorkerToken};
     let Some((kind, data)) = data.split_first() else { return false };
     let text = String::from_utf8_lossy(data);
     match kind % 5 {
@@ -261,9 +261,9 @@ fn temporal(data: &[u8]) -> bool {
 
 /// Completes the first task of a workflow, and lets its timers fire.
 fn workflow_task_result(
-    result: &kvorum_workflow::api::service::RespondWorkflowTaskCompletedRequest,
+    result: &kvorum_temporal_workflow::api::service::RespondWorkflowTaskCompletedRequest,
 ) -> Option<bool> {
-    use kvorum_workflow::{ObjectName, api, machine::Workflow, token::WorkerToken};
+    use kvorum_temporal_workflow::{ObjectName, api, machine::Workflow, token::WorkerToken};
     let mut workflow = Workflow::new(ObjectName::new("default", "w"));
     let start = api::service::StartWorkflowExecutionRequest {
         task_queue: api::normal_queue("q"),
@@ -290,8 +290,8 @@ fn workflow_task_result(
 /// The first byte selects a schedule of sagas (the lines are the cron expression and the time zone), a schedule of
 /// workflows, or a batch operation.
 fn schedules(data: &[u8]) -> bool {
-    use kvorum_scheduler::{batch::BatchOperationRecord, schedule::ScheduleRecord};
-    use kvorum_workflow::{api, namespace::Namespace};
+    use kvorum_temporal_scheduler::{batch::BatchOperationRecord, schedule::ScheduleRecord};
+    use kvorum_temporal_workflow::{api, namespace::Namespace};
     const NOW_MS: u64 = 1_800_000_000_000;
     let Some((kind, data)) = data.split_first() else { return false };
     let namespace = Namespace::default_namespace();

@@ -11,7 +11,7 @@ use std::any::Any;
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
-use kvorum_storage::mvcc::Version;
+use kvorum_rows::mvcc::Version;
 use kvorum_two_phase_commit::TxnResult;
 use kvorum_types::{Expect, KeyRange, Operation, Outcome, Record, RequestId, Timestamp, TxnWrite};
 

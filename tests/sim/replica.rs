@@ -3,9 +3,9 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
+use kvorum_rows::engine::{BatchEntry, Family, RowIter, View, WriteBatch};
+use kvorum_rows::mvcc::{ShardRows, Version, VersionRow};
 use kvorum_shard::{self as machine, AppliedEntry, Evaluator, PageRequest, ShardState};
-use kvorum_storage::engine::{BatchEntry, Family, RowIter, View, WriteBatch};
-use kvorum_storage::mvcc::{ShardRows, Version, VersionRow};
 use kvorum_types::{Direction, KeyRange, Result, ShardDescriptor, Timestamp};
 
 use crate::message::{QueryKind, QueryReply, ShardQuery};

@@ -20,7 +20,7 @@ use crate::stored_rows::{NumberedRows, bounds};
 use crate::world;
 use kvorum_platform::reached;
 use kvorum_platform::thread::DelayCause;
-use kvorum_storage::engine::{
+use kvorum_rows::engine::{
     CorruptionHandler, Durability, Engine, EngineStats, Family, GcState, MemoryEngine, ReadTier, RowIter,
     SharedEngine, StagedName, Staging, View, WriteBatch, not_cached, out_of_order,
 };

@@ -5,7 +5,7 @@ use std::ops::Bound;
 
 use bytes::Bytes;
 
-use kvorum_storage::engine::{BatchEntry, Family, GcFilter, KeyValue, StagedName, WriteBatch};
+use kvorum_rows::engine::{BatchEntry, Family, GcFilter, KeyValue, StagedName, WriteBatch};
 use kvorum_types::{Direction, KeyRange};
 
 /// The writes of a key, oldest first: the number of the batch, and the value, or `None` for a deletion.

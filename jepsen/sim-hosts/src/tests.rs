@@ -13,7 +13,7 @@ use tokio::time::{sleep, timeout};
 use crate::{CrashKind, DiskBehavior, LinkBehavior, Machine, WorldOptions, engine, simulate};
 use kvorum_platform::fs::{OpenMode, file_system};
 use kvorum_platform::net::{TcpListener, TcpStream};
-use kvorum_storage::engine::{Durability, Family, WriteBatch};
+use kvorum_rows::engine::{Durability, Family, WriteBatch};
 
 const SECOND: Duration = Duration::from_secs(1);
 

@@ -1,16 +1,16 @@
 //! Creates an example of a Temporal workflow, by making the calls of a client and a worker.
 
 use kvorum_routing::AuthenticatedChannel;
-use kvorum_workflow::api::command::command::Attributes;
-use kvorum_workflow::api::command::{
+use kvorum_temporal_workflow::api::command::command::Attributes;
+use kvorum_temporal_workflow::api::command::{
     Command, ScheduleActivityTaskCommandAttributes, StartTimerCommandAttributes,
 };
-use kvorum_workflow::api::common::{ActivityType, Payload, Payloads, RetryPolicy, WorkflowType};
-use kvorum_workflow::api::enums::CommandType;
-use kvorum_workflow::api::failure::Failure;
-use kvorum_workflow::api::failure::failure::FailureInfo;
-use kvorum_workflow::api::{normal_queue, service};
-use kvorum_workflow::time::duration;
+use kvorum_temporal_workflow::api::common::{ActivityType, Payload, Payloads, RetryPolicy, WorkflowType};
+use kvorum_temporal_workflow::api::enums::CommandType;
+use kvorum_temporal_workflow::api::failure::Failure;
+use kvorum_temporal_workflow::api::failure::failure::FailureInfo;
+use kvorum_temporal_workflow::api::{normal_queue, service};
+use kvorum_temporal_workflow::time::duration;
 use prost::Message;
 
 use crate::security::RawCodec;

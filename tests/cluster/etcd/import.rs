@@ -5,7 +5,7 @@ use std::io::{BufRead, BufReader};
 use std::process::{Command, Output, Stdio};
 
 use etcd_client::{Client as EtcdClient, DeleteOptions, LeaseGrantOptions, PutOptions, Txn, TxnOp};
-use kvorum_backup::{ImportTarget, unfinished_restore};
+use kvorum_backup_tool::{ImportTarget, unfinished_restore};
 use kvorum_types::Timestamp;
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;

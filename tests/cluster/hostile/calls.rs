@@ -44,14 +44,15 @@ impl Call {
             (Port::Kvorum, _) => MAX_MESSAGE_BYTES,
             (Port::Etcd, Encoding::Grpc) => 3 * MIB / 2,
             (Port::Etcd, _) => 3 * MIB,
-            (Port::Temporal, _) => kvorum_workflow::limits::MAX_REQUEST_BYTES,
+            (Port::Temporal, _) => kvorum_temporal_workflow::limits::MAX_REQUEST_BYTES,
             (Port::Http, _) => 4 * MIB,
         }
     }
 
     /// Returns whether this is a call of Temporal's API that has no handler.
     pub fn is_unimplemented(&self) -> bool {
-        self.port == Port::Temporal && kvorum_temporal::METHODS.iter().all(|method| method.path != self.path)
+        self.port == Port::Temporal
+            && kvorum_temporal_server::METHODS.iter().all(|method| method.path != self.path)
     }
 }
 
@@ -108,11 +109,11 @@ fn etcd_calls() -> Vec<Call> {
 }
 
 fn temporal_calls() -> Vec<Call> {
-    let mut calls = grpc_calls(Port::Temporal, "temporal:", kvorum_temporal::api::DESCRIPTORS);
+    let mut calls = grpc_calls(Port::Temporal, "temporal:", kvorum_temporal_server::api::DESCRIPTORS);
     for call in &mut calls {
         call.name = call.name.replace(":WorkflowService/", ":");
     }
-    for method in kvorum_temporal::METHODS {
+    for method in kvorum_temporal_server::METHODS {
         assert!(calls.iter().any(|call| call.path == method.path), "{} has no descriptor", method.path);
     }
     calls

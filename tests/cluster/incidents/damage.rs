@@ -4,8 +4,8 @@ use std::path::PathBuf;
 
 use kvorum::{Client, ErrorKind};
 use kvorum_health::ProblemKind;
-use kvorum_storage::engine::Engine;
-use kvorum_storage_rocksdb::{RocksEngine, RocksOptions};
+use kvorum_rocksdb::{RocksEngine, RocksOptions};
+use kvorum_rows::engine::Engine;
 use kvorum_test_support::seeded;
 
 use super::{command, require, runbook, wait_for_problem, wait_until_healthy};

@@ -3,8 +3,8 @@
 use bytes::Bytes;
 use kvorum::Client;
 use kvorum::client::{IndexKind, IndexSpec, ScanOptions, Timestamp};
-use kvorum_storage::engine::{Durability, Engine, Family, WriteBatch};
-use kvorum_storage_rocksdb::{RocksEngine, RocksOptions};
+use kvorum_rocksdb::{RocksEngine, RocksOptions};
+use kvorum_rows::engine::{Durability, Engine, Family, WriteBatch};
 use kvorum_types::NodeId;
 use kvorum_types::codec::keyspace::{INDEX_GROUP, index_prefix, index_version_range};
 use serde_json::{Value, json};

@@ -1,8 +1,8 @@
 //! Tests that a replica that differs from the others is found and replaced.
 
 use bytes::Bytes;
-use kvorum_storage::engine::{Durability, Engine, Family, WriteBatch};
-use kvorum_storage_rocksdb::{RocksEngine, RocksOptions};
+use kvorum_rocksdb::{RocksEngine, RocksOptions};
+use kvorum_rows::engine::{Durability, Engine, Family, WriteBatch};
 use kvorum_types::codec::keyspace;
 
 use crate::support::{Cluster, eventually};

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use kvorum_temporal::METHODS;
+use kvorum_temporal_server::METHODS;
 
 use super::comparison::{Differences, compare, differences};
 use super::start_single_node;

@@ -1,6 +1,6 @@
 //! docs/guides/temporal.md must state correctly for each call of Temporal's API whether kvorum supports it.
 
-use kvorum_temporal::{METHODS, api};
+use kvorum_temporal_server::{METHODS, api};
 use prost_reflect::{DescriptorPool, MethodDescriptor};
 
 /// Returns the calls of `WorkflowService` and `OperatorService`, each with its gRPC path.

@@ -1,10 +1,10 @@
 //! Workflows continue when their shard is split, and when a backup is restored into another cluster.
 
 use futures::future::join_all;
-use kvorum_temporal::api::command::ScheduleActivityTaskCommandAttributes;
-use kvorum_temporal::api::common::{Payload, Payloads};
-use kvorum_temporal::api::enums::{EventType, HistoryEventFilterType};
-use kvorum_temporal::api::service as rpc;
+use kvorum_temporal_server::api::command::ScheduleActivityTaskCommandAttributes;
+use kvorum_temporal_server::api::common::{Payload, Payloads};
+use kvorum_temporal_server::api::enums::{EventType, HistoryEventFilterType};
+use kvorum_temporal_server::api::service as rpc;
 
 use super::{TemporalConnection, activity, finish};
 use crate::backups::{Backups, on, test_each_storage};

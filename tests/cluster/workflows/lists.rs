@@ -3,18 +3,18 @@
 use std::ops::Range;
 
 use kvorum_protocol::v1::BackupRow;
-use kvorum_temporal::EngineRouter;
-use kvorum_temporal::api::common::{SearchAttributes, WorkflowType};
-use kvorum_temporal::api::enums::IndexedValueType::{Keyword, KeywordList};
-use kvorum_temporal::api::enums::WorkflowExecutionStatus::{Completed, Failed, Running};
-use kvorum_temporal::api::workflow::WorkflowExecutionInfo;
-use kvorum_temporal::api::{execution, service as rpc};
+use kvorum_temporal_server::EngineRouter;
+use kvorum_temporal_server::api::common::{SearchAttributes, WorkflowType};
+use kvorum_temporal_server::api::enums::IndexedValueType::{Keyword, KeywordList};
+use kvorum_temporal_server::api::enums::WorkflowExecutionStatus::{Completed, Failed, Running};
+use kvorum_temporal_server::api::workflow::WorkflowExecutionInfo;
+use kvorum_temporal_server::api::{execution, service as rpc};
+use kvorum_temporal_visibility::index::mark_buckets;
+use kvorum_temporal_workflow::attributes::attribute_payload;
+use kvorum_temporal_workflow::namespace::Namespace;
+use kvorum_temporal_workflow::time::timestamp;
+use kvorum_temporal_workflow::{ExecutionKind, ObjectName};
 use kvorum_types::TxnWrite;
-use kvorum_visibility::index::mark_buckets;
-use kvorum_workflow::attributes::attribute_payload;
-use kvorum_workflow::namespace::Namespace;
-use kvorum_workflow::time::timestamp;
-use kvorum_workflow::{ExecutionKind, ObjectName};
 use prost::Message;
 
 use super::{TemporalConnection, finish};

@@ -14,11 +14,11 @@ mod versions;
 
 use std::time::Duration;
 
-use kvorum_temporal::api::command::{self, Command, command::Attributes};
-use kvorum_temporal::api::common::{ActivityType, WorkflowType};
-use kvorum_temporal::api::enums::{EventType, HistoryEventFilterType};
-use kvorum_temporal::api::history::HistoryEvent;
-use kvorum_temporal::api::{self, execution, normal_queue, service as rpc};
+use kvorum_temporal_server::api::command::{self, Command, command::Attributes};
+use kvorum_temporal_server::api::common::{ActivityType, WorkflowType};
+use kvorum_temporal_server::api::enums::{EventType, HistoryEventFilterType};
+use kvorum_temporal_server::api::history::HistoryEvent;
+use kvorum_temporal_server::api::{self, execution, normal_queue, service as rpc};
 use prost::Message;
 use tonic::transport::Channel;
 use tonic::{Code, Status};

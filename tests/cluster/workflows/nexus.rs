@@ -1,13 +1,13 @@
 //! The limit on Nexus endpoints, their allowed callers, and the restoration of endpoints, operations and callbacks from a backup.
 
-use kvorum_temporal::api::command::ScheduleNexusOperationCommandAttributes;
-use kvorum_temporal::api::common::{Callback, WorkflowType, callback};
-use kvorum_temporal::api::enums::EventType;
-use kvorum_temporal::api::namespace::UpdateNamespaceInfo;
-use kvorum_temporal::api::nexus::{
+use kvorum_temporal_server::api::command::ScheduleNexusOperationCommandAttributes;
+use kvorum_temporal_server::api::common::{Callback, WorkflowType, callback};
+use kvorum_temporal_server::api::enums::EventType;
+use kvorum_temporal_server::api::namespace::UpdateNamespaceInfo;
+use kvorum_temporal_server::api::nexus::{
     EndpointSpec, EndpointTarget, StartOperationRequest, endpoint_target, request,
 };
-use kvorum_temporal::api::{normal_queue, operator, service as rpc};
+use kvorum_temporal_server::api::{normal_queue, operator, service as rpc};
 use prost::Message;
 
 use super::{QUEUE, TemporalConnection, finish, seconds};

@@ -1,8 +1,8 @@
 //! The metrics of task queues, fairness under a new leader, and the limits of a namespace.
 
-use kvorum_temporal::api::common::Priority;
-use kvorum_temporal::api::history::history_event::Attributes as Event;
-use kvorum_temporal::api::namespace::UpdateNamespaceInfo;
+use kvorum_temporal_server::api::common::Priority;
+use kvorum_temporal_server::api::history::history_event::Attributes as Event;
+use kvorum_temporal_server::api::namespace::UpdateNamespaceInfo;
 use rustix::process::Signal;
 
 use super::*;

@@ -1,11 +1,11 @@
 //! A schedule of workflows continues on another node.
 
-use kvorum_temporal::api::common::WorkflowType;
-use kvorum_temporal::api::enums::ScheduleOverlapPolicy;
-use kvorum_temporal::api::schedule::schedule_action::Action;
-use kvorum_temporal::api::schedule::{Schedule, ScheduleAction, SchedulePolicies, ScheduleSpec};
-use kvorum_temporal::api::workflow::NewWorkflowExecutionInfo;
-use kvorum_temporal::api::{normal_queue, service as rpc};
+use kvorum_temporal_server::api::common::WorkflowType;
+use kvorum_temporal_server::api::enums::ScheduleOverlapPolicy;
+use kvorum_temporal_server::api::schedule::schedule_action::Action;
+use kvorum_temporal_server::api::schedule::{Schedule, ScheduleAction, SchedulePolicies, ScheduleSpec};
+use kvorum_temporal_server::api::workflow::NewWorkflowExecutionInfo;
+use kvorum_temporal_server::api::{normal_queue, service as rpc};
 use kvorum_types::codec::keyspace::saga_row;
 
 use super::{QUEUE, TemporalConnection};

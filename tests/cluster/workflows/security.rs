@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use kvorum::client::WorkflowAction;
-use kvorum_temporal::api::service as rpc;
-use kvorum_temporal::{METHODS, NamespaceAccess};
+use kvorum_temporal_server::api::service as rpc;
+use kvorum_temporal_server::{METHODS, NamespaceAccess};
 use kvorum_tls::Connector;
 use prost::Message;
 use prost_reflect::{DynamicMessage, Value};

@@ -3,7 +3,7 @@
 use std::process::Stdio;
 
 use kvorum::client::Table;
-use kvorum_temporal::api::service as rpc;
+use kvorum_temporal_server::api::service as rpc;
 use serde_json::Value;
 use tokio::io::{AsyncBufReadExt, BufReader};
 

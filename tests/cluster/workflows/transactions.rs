@@ -5,10 +5,10 @@ use std::collections::BTreeMap;
 use futures::future::join_all;
 use kvorum::client::{ChangeEvent, Since, SubscribeOptions, WorkflowAction};
 use kvorum::{Client, ErrorKind};
-use kvorum_temporal::api::enums::{EventType, HistoryEventFilterType};
-use kvorum_temporal::api::history::history_event::Attributes;
-use kvorum_temporal::api::namespace::UpdateNamespaceInfo;
-use kvorum_temporal::api::service as rpc;
+use kvorum_temporal_server::api::enums::{EventType, HistoryEventFilterType};
+use kvorum_temporal_server::api::history::history_event::Attributes;
+use kvorum_temporal_server::api::namespace::UpdateNamespaceInfo;
+use kvorum_temporal_server::api::service as rpc;
 use tonic::Code;
 
 use super::{QUEUE, TemporalConnection, activity, finish};
@@ -126,7 +126,7 @@ async fn the_changelog_has_the_start_the_end_and_the_deletion_of_each_run() {
         temporal.start(id).await;
         temporal.run_task(finish()).await;
         temporal.history(id, HistoryEventFilterType::CloseEvent).await.expect("closed");
-        let workflow_execution = kvorum_temporal::api::execution(id, "");
+        let workflow_execution = kvorum_temporal_server::api::execution(id, "");
         let delete =
             rpc::DeleteWorkflowExecutionRequest { namespace: "default".to_owned(), workflow_execution };
         temporal.call::<()>("DeleteWorkflowExecution", delete).await.expect("deleted");

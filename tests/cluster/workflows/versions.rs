@@ -3,9 +3,9 @@
 use std::collections::BTreeSet;
 
 use futures::future::join_all;
-use kvorum_temporal::api::deployment::{WorkerDeploymentOptions, WorkerDeploymentVersion};
-use kvorum_temporal::api::enums::{VersioningBehavior, WorkerVersioningMode};
-use kvorum_temporal::api::{normal_queue, service as rpc};
+use kvorum_temporal_server::api::deployment::{WorkerDeploymentOptions, WorkerDeploymentVersion};
+use kvorum_temporal_server::api::enums::{VersioningBehavior, WorkerVersioningMode};
+use kvorum_temporal_server::api::{normal_queue, service as rpc};
 use tonic::Code;
 
 use super::{QUEUE, TemporalConnection};

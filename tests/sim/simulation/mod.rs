@@ -6,7 +6,7 @@ mod drain;
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
-use kvorum_storage::mvcc::Version;
+use kvorum_rows::mvcc::Version;
 use kvorum_types::{KeyRange, Operation, RequestId, ShardId, limits};
 
 use crate::client::SimClient;

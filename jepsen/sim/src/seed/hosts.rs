@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use futures::future::BoxFuture;
-use kvorum_backup::{
+use kvorum_backup_tool::{
     BackupKind, BackupLocation, BackupOptions, BackupSource, DEFAULT_PARALLELISM, RestoreOptions,
 };
 use kvorum_client::Client;
@@ -399,7 +399,7 @@ async fn backup(command: BackupCommand, nodes: Vec<String>, location: &BackupLoc
         BackupCommand::CreateFull => BackupKind::Full,
         BackupCommand::CreateIncremental => BackupKind::Incremental,
         BackupCommand::Restore => {
-            kvorum_backup::restore(
+            kvorum_backup_tool::restore(
                 &client,
                 location,
                 RestoreOptions::default(),
@@ -412,7 +412,7 @@ async fn backup(command: BackupCommand, nodes: Vec<String>, location: &BackupLoc
     };
     let create = |kind| {
         let options = BackupOptions { file_bytes: 4096, ..BackupOptions::new(kind) };
-        kvorum_backup::create(BackupSource::Cluster(&client), location, options, &|_, _, _| {})
+        kvorum_backup_tool::create(BackupSource::Cluster(&client), location, options, &|_, _, _| {})
     };
     match create(kind).await {
         // Some seeds keep almost no changes.

@@ -1,7 +1,7 @@
 //! A backup or a restore that is interrupted halfway, by a kill of any participant, repeats at most a tenth.
 
 use bytes::Bytes;
-use kvorum_backup::{
+use kvorum_backup_tool::{
     BackupKind, BackupLocation, BackupOptions, BackupSource, ReportProgress, RestoreOptions,
 };
 use kvorum_client::{ChangeEvent, Client, ScanOptions, Since, SubscribeOptions};
@@ -66,7 +66,7 @@ async fn create(
 ) -> Result<()> {
     // From 16 MiB on, a backup chooses this share by itself.
     let options = BackupOptions { file_bytes: DATA_BYTES as usize / 64, ..BackupOptions::new(kind) };
-    kvorum_backup::create(BackupSource::Cluster(client), location, options, progress).await.map(drop)
+    kvorum_backup_tool::create(BackupSource::Cluster(client), location, options, progress).await.map(drop)
 }
 
 pub async fn restore(
@@ -76,7 +76,7 @@ pub async fn restore(
     progress: ReportProgress<'_>,
 ) -> Result<()> {
     let options = RestoreOptions { at, prefix: Some(KeyPrefix::plain("k/")), without_sagas: false };
-    kvorum_backup::restore(client, location, options, kvorum_backup::DEFAULT_PARALLELISM, progress)
+    kvorum_backup_tool::restore(client, location, options, kvorum_backup_tool::DEFAULT_PARALLELISM, progress)
         .await
         .map(drop)
 }
@@ -143,7 +143,7 @@ fn an_interrupted_full_backup_reads_at_most_a_tenth_again() {
             };
             interrupt(&cluster, victim, "writing", command).await;
             assert_at_most_a_tenth_more("backup", victim, Machine::CONTROLLER.take_work()["received_bytes"]);
-            let entries = kvorum_backup::list(&location).await.expect("listed");
+            let entries = kvorum_backup_tool::list(&location).await.expect("listed");
             assert_eq!(entries[0].manifest().expect("complete").rows(), ROWS);
             assert_eq!(client.connection().protections().await, Ok(Vec::new()));
             client.delete_prefix("k/").await.expect("deleted");
@@ -249,7 +249,7 @@ fn a_restore_that_has_only_verified_files_never_touches_the_keys_of_clients() {
             if is_killed {
                 let prefix = KeyPrefix::plain("k/");
                 assert_eq!(
-                    kvorum_backup::abandon_restore(&client, Some(&prefix), NO_PROGRESS).await,
+                    kvorum_backup_tool::abandon_restore(&client, Some(&prefix), NO_PROGRESS).await,
                     Ok(false)
                 );
             }

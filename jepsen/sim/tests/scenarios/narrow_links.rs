@@ -1,6 +1,6 @@
 //! A transfer that makes progress doesn't time out, and from 10 Mbit/s doesn't cause an election.
 
-use kvorum_backup::{BackupKind, BackupLocation, BackupOptions, BackupSource};
+use kvorum_backup_tool::{BackupKind, BackupLocation, BackupOptions, BackupSource};
 use kvorum_client::Client;
 use kvorum_sim_hosts::{LinkBehavior, Machine};
 use tokio::time::Instant;
@@ -34,7 +34,8 @@ fn a_client_uploads_and_backs_up_at_four_megabits() {
         let options = BackupOptions::new(BackupKind::Full);
         let (location, began) = (BackupLocation::in_memory(), Instant::now());
         let created =
-            kvorum_backup::create(BackupSource::Cluster(&client), &location, options, &|_, _, _| {}).await;
+            kvorum_backup_tool::create(BackupSource::Cluster(&client), &location, options, &|_, _, _| {})
+                .await;
         assert_eq!(created.expect("a backup").manifest.rows(), 20);
         assert!(
             began.elapsed() < 25 * SECOND,

@@ -3,12 +3,12 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use kvorum_backup::{
+use kvorum_backup_tool::{
     BackupKind, BackupLocation, BackupOptions, BackupSource, ReportProgress, ScheduleOptions,
 };
 use kvorum_client::sink::{SinkBatch, SinkInfo, Target, TargetState};
 use kvorum_client::{Client, HaltedRow, IndexKind, IndexSpec, RowErrorPolicy};
-use kvorum_node::config::NodeConfig;
+use kvorum_member::config::NodeConfig;
 use kvorum_types::{ErrorKind, KeyRange, Result, Timestamp};
 use tokio::sync::{Notify, Semaphore};
 use tokio::time::sleep;
@@ -80,7 +80,7 @@ async fn assert_released(client: &Client) {
 }
 
 async fn run_schedule(client: &Client, location: &BackupLocation, progress: ReportProgress<'_>) {
-    kvorum_backup::create_scheduled(client, location, SCHEDULE, progress).await.expect("backed up");
+    kvorum_backup_tool::create_scheduled(client, location, SCHEDULE, progress).await.expect("backed up");
 }
 
 fn reported_gaps(cluster: &Scenario) -> Vec<String> {
@@ -113,7 +113,7 @@ fn every_moment_since_the_first_backup_can_be_restored() {
             moments.push((pass(&client, HOUR).await, rows(&client).await));
         }
         let by_hand = BackupOptions::new(BackupKind::Full);
-        kvorum_backup::create(BackupSource::Cluster(&client), &location, by_hand, NO_PROGRESS)
+        kvorum_backup_tool::create(BackupSource::Cluster(&client), &location, by_hand, NO_PROGRESS)
             .await
             .expect("created");
         let last = pass(&client, HOUR).await;
@@ -121,7 +121,7 @@ fn every_moment_since_the_first_backup_can_be_restored() {
         sleep(3 * SECOND).await;
         assert!(!has_changes_after(&client, moments[11].0).await, "the changes in the backups are released");
         moments.push((last, rows(&client).await));
-        assert_eq!(kvorum_backup::gaps(&kvorum_backup::list(&location).await.expect("listed")), []);
+        assert_eq!(kvorum_backup_tool::gaps(&kvorum_backup_tool::list(&location).await.expect("listed")), []);
         assert!(reported_gaps(&cluster).is_empty());
         for (at, expected) in moments {
             client.delete_prefix("k/").await.expect("deleted");
@@ -156,7 +156,10 @@ async fn outlive_a_schedule(configure: fn(&mut NodeConfig), time: Duration, stat
         pass(&client, 9 * HOUR).await;
     }
     assert!(reported_gaps(&cluster).is_empty());
-    assert_eq!(kvorum_backup::gaps(&kvorum_backup::list(&location).await.expect("listed")).len(), 1);
+    assert_eq!(
+        kvorum_backup_tool::gaps(&kvorum_backup_tool::list(&location).await.expect("listed")).len(),
+        1
+    );
 }
 
 #[test]

@@ -6,8 +6,8 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use kvorum_client::Client;
+use kvorum_member::config::NodeConfig;
 use kvorum_memory::Purpose;
-use kvorum_node::config::NodeConfig;
 use kvorum_protocol::v1::change_placement_request::What;
 use kvorum_protocol::v1::cluster_client::ClusterClient;
 use kvorum_protocol::v1::{ChangePlacementRequest, GetStatusReply, InitRequest, PlacementSettings};

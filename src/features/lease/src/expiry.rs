@@ -13,7 +13,7 @@ use crate::lessor::{LeaseFeature, LessorTerm};
 use crate::rows::{DeletionReason, LeaseRows, decode};
 use crate::timers::LeaseInstance;
 use kvorum_client::Client;
-use kvorum_node::internal_rows::local_rows;
+use kvorum_member::internal_rows::local_rows;
 use kvorum_platform::AlignedTimer;
 use kvorum_types::codec::keyspace;
 use kvorum_types::{Error, KeyRange, ReadAt, Result, Timestamp};

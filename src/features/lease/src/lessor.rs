@@ -8,8 +8,8 @@ use tokio::time::Instant;
 
 use crate::rows::{DeletionReason, LeaseLimits, LeaseRows, LeaseSnapshot, decode, not_lessor};
 use crate::timers::{LeaseRecord, LeaseRenewal, LeaseTimers};
+use kvorum_member::FeatureContext;
 use kvorum_multiraft::LeaderToken;
-use kvorum_node::FeatureContext;
 use kvorum_protocol::v1::lease_request::What;
 use kvorum_protocol::{convert, lease, v1, validate};
 use kvorum_replica::replica::Replica;

@@ -34,8 +34,8 @@ use tokio_util::sync::CancellationToken;
 
 use crate::timers::add_attachments;
 use kvorum_access::{AccessLevel, GrantScope, Permissions};
-use kvorum_node::access::RequestAuthorizer;
-use kvorum_node::{Feature, FeatureContext, unknown_request};
+use kvorum_member::access::RequestAuthorizer;
+use kvorum_member::{Feature, FeatureContext, unknown_request};
 use kvorum_protocol::convert::range_to_proto;
 use kvorum_protocol::lease::not_found;
 use kvorum_protocol::v1::lease_request::What;

@@ -5,8 +5,8 @@ use tokio::time::{Instant, timeout_at};
 
 use crate::timers::LeaseRecord;
 use kvorum_client::Client;
+use kvorum_member::internal_rows::InternalRows;
 use kvorum_memory::{CallMemory, FairPermit, FairSemaphore};
-use kvorum_node::internal_rows::InternalRows;
 use kvorum_types::codec::{self, keyspace};
 use kvorum_types::{
     Direction, Error, ErrorKind, KeyRange, ReadAt, Result, Timestamp, TxnPart, TxnWrite, limits,

@@ -7,7 +7,7 @@
 //! watermark 30: deliver 20 (with the changes of both shards) and 25; 35 must wait for shard 2
 //! ```
 //!
-//! Each shard stores which key was changed at which timestamp (see `kvorum_storage::changelog_row`).
+//! Each shard stores which key was changed at which timestamp (see `kvorum_rows::changelog_row`).
 //! [`ChangelogMerger`] merges the [`ChangelogPage`]s of all shards into one stream. A [`Cursor`] is a
 //! consumer's position in this stream. None of these types performs I/O: the client library requests the
 //! pages and decides when to retry.

@@ -12,9 +12,9 @@ use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use super::entry_rows::{self, EntryRows, PackedHead, StagedValues};
 use super::{GarbageTotals, ShardState, StateVersion, TxnCounts};
-use kvorum_storage::changelog_row::ChangelogTotals;
-use kvorum_storage::engine::{View, WriteBatch};
-use kvorum_storage::mvcc::{self, Version};
+use kvorum_rows::changelog_row::ChangelogTotals;
+use kvorum_rows::engine::{View, WriteBatch};
+use kvorum_rows::mvcc::{self, Version};
 use kvorum_types::bugs::{self, Bug};
 use kvorum_types::codec::{self, keyspace};
 use kvorum_types::{Error, RequestId, Result, ShardId, Timestamp};

@@ -8,7 +8,7 @@ use bytes::Bytes;
 use super::context::{CommandContext, outcome_too_costly};
 use super::participant::lock::{self, Access};
 use super::{outcome, single};
-use kvorum_storage::mvcc::{self, Version, VersionRow};
+use kvorum_rows::mvcc::{self, Version, VersionRow};
 use kvorum_types::batch::BatchExecutor;
 use kvorum_types::{
     BatchResult, BatchStep, BudgetKind, Condition, Outcome, Record, Refusal, Result, Timestamp,

@@ -14,7 +14,7 @@ use std::cell::{Cell, RefCell};
 
 use bytes::Bytes;
 
-use kvorum_storage::engine::{Family, RowIter, View, is_not_cached};
+use kvorum_rows::engine::{Family, RowIter, View, is_not_cached};
 use kvorum_types::{
     BudgetExceeded, BudgetKind, Direction, Error, KeyRange, Operation, Result, Timestamp, limits,
 };

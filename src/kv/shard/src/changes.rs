@@ -17,10 +17,10 @@ use itertools::Itertools;
 
 use super::ShardState;
 use super::participant::lock;
-use kvorum_storage::changelog_row::ChangelogValue;
-use kvorum_storage::engine::{BatchEntry, Family, KeyValue, Overlay, RowIter, View};
-use kvorum_storage::mvcc::{self, VersionRow, VersionSummary};
-use kvorum_storage::shard_history::{self, InheritedHistory};
+use kvorum_rows::changelog_row::ChangelogValue;
+use kvorum_rows::engine::{BatchEntry, Family, KeyValue, Overlay, RowIter, View};
+use kvorum_rows::mvcc::{self, VersionRow, VersionSummary};
+use kvorum_rows::shard_history::{self, InheritedHistory};
 use kvorum_types::bugs::{self, Bug};
 use kvorum_types::codec::keyspace;
 use kvorum_types::{

@@ -4,8 +4,8 @@ use serde::{Deserialize, Serialize};
 use xxhash_rust::xxh3::Xxh3;
 
 use super::{PageRequest, ResolvedTxns, ShardState, TxnCounts, gc, scan_page};
-use kvorum_storage::engine::{Family, View};
-use kvorum_storage::mvcc::{self, VersionRow};
+use kvorum_rows::engine::{Family, View};
+use kvorum_rows::mvcc::{self, VersionRow};
 use kvorum_types::codec::keyspace;
 use kvorum_types::{KeyRange, Result, Timestamp};
 

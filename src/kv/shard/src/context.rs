@@ -7,8 +7,8 @@ use super::budget::CommandMeter;
 use super::entry_rows::StagedVersion;
 use super::participant::range_locks::RangeLocks;
 use super::range_validation::RangeValidation;
-use kvorum_storage::engine::{Overlay, View};
-use kvorum_storage::mvcc::{self, Version, VersionRow};
+use kvorum_rows::engine::{Overlay, View};
+use kvorum_rows::mvcc::{self, Version, VersionRow};
 use kvorum_types::{
     BudgetExceeded, BudgetKind, Error, KeyRange, Refusal, RequestId, Result, ShardId, Timestamp, TxnId,
     limits,

@@ -22,9 +22,9 @@ use super::changes::{changelogs, count_changes_after};
 use super::expiry::of_row;
 use super::participant::lock;
 use super::read::{PageRequest, ReadAttempt, ResolvedTxns, ScanPage, scan_page};
-use kvorum_storage::changelog_row::ChangelogValue;
-use kvorum_storage::engine::{Family, View};
-use kvorum_storage::{mvcc, shard_history};
+use kvorum_rows::changelog_row::ChangelogValue;
+use kvorum_rows::engine::{Family, View};
+use kvorum_rows::{mvcc, shard_history};
 use kvorum_types::{Direction, KeyRange, Lock, Result, Timestamp};
 
 /// The number of keys in a new span.

@@ -5,7 +5,7 @@ use bytes::Bytes;
 use super::context::CommandContext;
 use super::single::{self, KeyCheck};
 use super::{expiry, outcome};
-use kvorum_storage::mvcc::VersionRow;
+use kvorum_rows::mvcc::VersionRow;
 use kvorum_types::counter::{parse, sum, text};
 use kvorum_types::{Expiry, Outcome, Refusal, Result};
 

@@ -21,8 +21,8 @@ use serde::{Deserialize, Serialize};
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use crate::participant::{lock, lock_row};
-use kvorum_storage::engine::rows::{self, EncodedRows, RowWrite};
-use kvorum_storage::engine::{BatchEntry, Family, View, WriteBatch, WrittenRows, encode_writes};
+use kvorum_rows::engine::rows::{self, EncodedRows, RowWrite};
+use kvorum_rows::engine::{BatchEntry, Family, View, WriteBatch, WrittenRows, encode_writes};
 use kvorum_types::bugs::{self, Bug};
 use kvorum_types::{Error, ErrorKind, Result};
 

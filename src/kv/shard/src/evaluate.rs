@@ -34,8 +34,8 @@ use super::entry_rows::{EntryRows, StagedVersion};
 use super::participant::range_locks::RangeLocks;
 use super::range_validation::ActiveValidations;
 use super::{ShardEntry, ShardState, StateChange, changes, invariants};
-use kvorum_storage::engine::{BatchEntry, Family, LayeredView, Overlay, View, WrittenRows};
-use kvorum_storage::mvcc::RecentRequests;
+use kvorum_rows::engine::{BatchEntry, Family, LayeredView, Overlay, View, WrittenRows};
+use kvorum_rows::mvcc::RecentRequests;
 use kvorum_types::bugs::{self, Bug};
 use kvorum_types::{
     BudgetExceeded, BudgetKind, Error, KeyRange, Operation, Outcome, Refusal, Result, Timestamp, TxnListItem,

@@ -5,7 +5,7 @@ use bytes::Bytes;
 
 use super::context::CommandContext;
 use super::participant::lock::{self, Access};
-use kvorum_storage::mvcc::{Version, VersionRow};
+use kvorum_rows::mvcc::{Version, VersionRow};
 use kvorum_types::{Expiry, Outcome, Refusal, Result, Timestamp};
 
 /// The keys are only candidates, because they may have been written since they were found. Repeating the command is

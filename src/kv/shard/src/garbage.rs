@@ -2,8 +2,8 @@
 
 use serde::{Deserialize, Serialize};
 
-use kvorum_storage::engine::{BatchEntry, Family, WriteBatch};
-use kvorum_storage::mvcc::{self, VersionSummary};
+use kvorum_rows::engine::{BatchEntry, Family, WriteBatch};
+use kvorum_rows::mvcc::{self, VersionSummary};
 use kvorum_types::{Result, Timestamp};
 
 /// The uncompressed size of all versions that a shard has ever superseded. After a split, the sizes are estimates.

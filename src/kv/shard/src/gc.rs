@@ -2,9 +2,9 @@
 
 use super::context::CommandContext;
 use super::participant::{lock, record};
-use kvorum_storage::engine::Family;
-use kvorum_storage::mvcc;
-use kvorum_storage::shard_history;
+use kvorum_rows::engine::Family;
+use kvorum_rows::mvcc;
+use kvorum_rows::shard_history;
 use kvorum_types::{Outcome, Result, Timestamp, limits};
 
 /// Advances the safe point, and truncates the changelog at least up to the safe point.

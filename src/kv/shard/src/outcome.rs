@@ -18,7 +18,7 @@
 
 use super::context::CommandContext;
 use super::participant::record::{self, TxnRow};
-use kvorum_storage::mvcc::Version;
+use kvorum_rows::mvcc::Version;
 use kvorum_types::{Outcome, Result};
 
 /// Returns the outcome that an earlier attempt recorded. The outcome is stored at `routing_key`, the smallest

@@ -16,8 +16,8 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 
 use crate::expiry::after_start;
-use kvorum_storage::engine::View;
-use kvorum_storage::mvcc::VersionSummary;
+use kvorum_rows::engine::View;
+use kvorum_rows::mvcc::VersionSummary;
 use kvorum_types::bugs::{self, Bug};
 use kvorum_types::{AbortReason, Direction, KeyRange, Result, Timestamp};
 

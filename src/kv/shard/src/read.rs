@@ -21,8 +21,8 @@ use itertools::{EitherOrBoth, Itertools};
 use super::participant::lock;
 use super::participant::lock_row::{LockKind, StagedMetadata, StoredLock};
 use super::{ShardState, TxnCounts};
-use kvorum_storage::engine::View;
-use kvorum_storage::mvcc::{self, VersionRow};
+use kvorum_rows::engine::View;
+use kvorum_rows::mvcc::{self, VersionRow};
 use kvorum_types::{Direction, Error, ErrorKind, KeyRange, Lock, Record, Result, Timestamp, TxnId, limits};
 
 /// The maximum number of keys that are examined for one page. A page may therefore end early, possibly

@@ -5,8 +5,8 @@ use bytes::Bytes;
 use super::context::{CommandContext, outcome_too_costly};
 use super::outcome;
 use super::participant::lock::{self, Access};
-use kvorum_storage::engine::View;
-use kvorum_storage::mvcc::{self, Version, VersionRow};
+use kvorum_rows::engine::View;
+use kvorum_rows::mvcc::{self, Version, VersionRow};
 use kvorum_types::bugs::{self, Bug};
 use kvorum_types::{BudgetKind, Expect, Expiry, Outcome, Refusal, Result, Timestamp};
 

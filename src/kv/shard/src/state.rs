@@ -3,9 +3,9 @@
 use serde::{Deserialize, Serialize};
 
 use super::{GarbageTotals, WriteConstraints};
-use kvorum_storage::changelog_row::ChangelogTotals;
-use kvorum_storage::mvcc::{GcWatermark, ReplicaSpans, ShardRetention};
-use kvorum_storage::shard_history::{InheritedHistory, ShardHistories};
+use kvorum_rows::changelog_row::ChangelogTotals;
+use kvorum_rows::mvcc::{GcWatermark, ReplicaSpans, ShardRetention};
+use kvorum_rows::shard_history::{InheritedHistory, ShardHistories};
 use kvorum_types::{Epoch, KeyRange, ShardDescriptor, ShardId, Timestamp, limits};
 
 /// Identifies a [`ShardState`] among all states that its shard has or might have had.

@@ -6,8 +6,8 @@ use std::time::Duration;
 
 use futures::future::join_all;
 
+use kvorum_member::candidates::{CallTimeout, Candidates};
 use kvorum_multiraft::{Group, MultiRaft};
-use kvorum_node::candidates::{CallTimeout, Candidates};
 use kvorum_types::{NodeId, Result};
 
 /// The time limit for transferring the leadership to one voter. After this time, the next voter is tried.

@@ -8,10 +8,10 @@ use tokio::time::{Instant, timeout_at};
 
 use crate::running_member::RunningMember;
 use kvorum_gateway::Caller;
+use kvorum_member::cluster_map;
+use kvorum_member::requests::gate;
+use kvorum_member::requests::reply_memory::{ReplyEstimate, ReplyMemory};
 use kvorum_memory::{CallMemory, MemoryLimit};
-use kvorum_node::cluster_map;
-use kvorum_node::requests::gate;
-use kvorum_node::requests::reply_memory::{ReplyEstimate, ReplyMemory};
 use kvorum_protocol::v1::session_reply::Reply;
 use kvorum_protocol::v1::session_request::Request;
 use kvorum_protocol::{convert, v1};

@@ -9,9 +9,9 @@ use std::time::Duration;
 use futures::future::BoxFuture;
 use tokio_util::sync::CancellationToken;
 
+use kvorum_member::member::Member;
+use kvorum_member::oracle_client::OracleClient;
 use kvorum_multiraft::{Group, NewShard, RemovalVote};
-use kvorum_node::member::Member;
-use kvorum_node::oracle_client::OracleClient;
 use kvorum_pacing::Backoff;
 use kvorum_platform::task;
 use kvorum_replica::oracle_server::OracleServer;

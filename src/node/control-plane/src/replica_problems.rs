@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use kvorum_health::{Problem, ProblemKind};
 use kvorum_multiraft::{DamageKind, MultiRaftHealth, NodeDamage, ReplicaOutage};
-use kvorum_storage::pending_operations::{DiskOperation, OverdueOperation};
+use kvorum_rows::pending_operations::{DiskOperation, OverdueOperation};
 use kvorum_types::{NodeId, ShardId};
 
 /// A node counts as stuck if one operation on its disk is this late.

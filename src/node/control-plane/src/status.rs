@@ -5,9 +5,9 @@ use crate::membership::{addresses, foreign_cluster, rebuild};
 use crate::placement::redundancy;
 use crate::replica_problems;
 use kvorum_health::{Problem, ProblemKind, Severity};
+use kvorum_member::measurements::now_unix_ms;
+use kvorum_member::member::Member;
 use kvorum_multiraft::{Group, Role};
-use kvorum_node::measurements::now_unix_ms;
-use kvorum_node::member::Member;
 use kvorum_protocol::{convert, v1};
 use kvorum_replica::replica::Replica;
 use kvorum_types::ShardDescriptor;
@@ -24,7 +24,7 @@ pub fn problems(member: &Member) -> Vec<Problem> {
         return Vec::new();
     }
     let mut problems = problems_of_replicas(member);
-    problems.extend(kvorum_node::requests::backup::unfinished_restore(member));
+    problems.extend(kvorum_member::requests::backup::unfinished_restore(member));
     problems.extend(protected_history::problems(member));
 
     problems.extend(member.disk.problems(member.record.id, member.multiraft()));

@@ -4,10 +4,10 @@ use std::path::Path;
 use std::sync::{Arc, Weak};
 
 use crate::identity;
+use kvorum_member::config::NodeConfig;
 use kvorum_multiraft::{DiskSegments, MemorySegments, SegmentDirectory};
-use kvorum_node::config::NodeConfig;
 use kvorum_platform::task;
-use kvorum_storage::engine::{Durability, MemoryEngine, SharedEngine, WriteBatch};
+use kvorum_rows::engine::{Durability, MemoryEngine, SharedEngine, WriteBatch};
 use kvorum_types::{Error, ErrorKind, Result};
 
 /// The open data of a node.
@@ -30,7 +30,7 @@ pub async fn open(config: &NodeConfig, is_member: bool, max_open_files: u32) -> 
         let log = Arc::new(MemorySegments::default());
         return Ok(OpenStore { engine: Arc::new(MemoryEngine::new()), log, is_open: Weak::new() });
     }
-    kvorum_node::disk_space::check_writable(&config.data_dir)?;
+    kvorum_member::disk_space::check_writable(&config.data_dir)?;
     // The engine locks the data directory, so open the engine first.
     let directory = identity::store_dir(&config.data_dir);
     if is_member && !kvorum_platform::fs::file_system().contains(&directory) {
@@ -54,7 +54,7 @@ fn missing(directory: &Path) -> Error {
 /// Checks that the store of a member exists, and that RocksDB would find all of its table files.
 #[cfg(feature = "rocksdb")]
 pub(crate) fn check_files(directory: &Path) -> Result<()> {
-    if kvorum_storage_rocksdb::check_manifest(directory)? { Ok(()) } else { Err(missing(directory)) }
+    if kvorum_rocksdb::check_manifest(directory)? { Ok(()) } else { Err(missing(directory)) }
 }
 
 /// Adds the next step to the error of a data directory that a node can't use.
@@ -92,10 +92,10 @@ async fn open_engine(
     is_member: bool,
     max_open_files: u32,
 ) -> Result<(SharedEngine, Weak<()>)> {
-    use kvorum_storage_rocksdb::{RocksEngine, RocksOptions};
+    use kvorum_rocksdb::{RocksEngine, RocksOptions};
 
-    let plan = kvorum_node::memory_budget::MemoryBudget::new(config.memory_mib);
-    let disk = kvorum_node::disk_space::measure(&config.data_dir, None);
+    let plan = kvorum_member::memory_budget::MemoryBudget::new(config.memory_mib);
+    let disk = kvorum_member::disk_space::measure(&config.data_dir, None);
     let file_bytes = disk.map_or(RocksOptions::default().file_bytes, |disk| disk.table_file_bytes());
     let options = RocksOptions {
         block_cache_bytes: plan.block_cache_bytes,

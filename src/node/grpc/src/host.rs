@@ -15,8 +15,8 @@ use kvorum_gateway::{
     CallLimits, Caller, GatewayNode, InFlightResponses, Principal, QuotaPermit, RulesFreshness,
     UserPermissions,
 };
+use kvorum_member::memory_budget::MemoryBudget;
 use kvorum_memory::{MemoryLimit, Purpose};
-use kvorum_node::memory_budget::MemoryBudget;
 use kvorum_platform::{AlignedTimer, task};
 use kvorum_protocol::v1;
 use kvorum_types::{ClusterId, Result};

@@ -24,15 +24,15 @@ use super::net::active_followers::ActiveFollowers;
 use super::net::network::NetworkFactory;
 use super::net::send_times::LogPositions;
 use super::net::snapshot_transfer::SnapshotSender;
-use super::replica::records::{self, ReplicaRecord};
-use super::replica::replica_data::ReplicaData;
-use super::replica::state_machine::{ReplicaStateMachine, RowCoordination};
+use super::storage::records::{self, ReplicaRecord};
+use super::storage::replica_data::ReplicaData;
+use super::storage::state_machine::{ReplicaStateMachine, RowCoordination};
 use super::suspend_detector::SuspendDetector;
 use super::transport::Transport;
 use super::{LogId, Timing, TypeConfig};
 use kvorum_platform::ByteSemaphore;
 use kvorum_platform::{ErasedBox, task};
-use kvorum_storage::engine::{Durability, SharedEngine, WriteBatch};
+use kvorum_rows::engine::{Durability, SharedEngine, WriteBatch};
 use kvorum_types::{Error, NodeId, Result, ShardId};
 
 /// Resources shared by all groups of a node.
@@ -95,7 +95,7 @@ pub(super) struct RaftCore {
     pub metrics: Metrics,
     pub replica: Arc<ReplicaData>,
     pub log: Arc<Log>,
-    /// See [`ReplicaRecord::is_first_on_node`](super::replica::records::ReplicaRecord::is_first_on_node).
+    /// See [`ReplicaRecord::is_first_on_node`](super::storage::records::ReplicaRecord::is_first_on_node).
     is_first_on_node: bool,
     /// The last entry that the log showed as committed when the core was started.
     pub committed_at_start: Option<LogId>,

@@ -18,11 +18,11 @@ use super::disk_budget::SpaceBackoff;
 use super::health::GroupProgress;
 use super::hibernation::GroupActivity;
 use super::net::snapshot_server::IncomingCopy;
-use super::replica::replica_data::{ApplyProgress, ReplicaData};
+use super::storage::replica_data::{ApplyProgress, ReplicaData};
 use super::{LeaderId, LeaderToken, Leadership, Payload, Proposal};
 use kvorum_platform::{ErasedBox, task};
+use kvorum_rows::engine::SharedEngine;
 use kvorum_shard::ShardState;
-use kvorum_storage::engine::SharedEngine;
 use kvorum_types::{Error, LeaderHint, Moved, NodeId, Result, ShardId};
 
 /// Leadership can be transferred to a replica that lags by at most this many entries.

@@ -3,7 +3,7 @@
 
 use bytes::{BufMut, Bytes, BytesMut};
 
-use kvorum_storage::engine::{Durability, Engine, Family, WriteBatch};
+use kvorum_rows::engine::{Durability, Engine, Family, WriteBatch};
 use kvorum_types::codec::{self, Stored, ordered};
 use kvorum_types::{Result, ShardId};
 

@@ -23,7 +23,7 @@ impl MultiRaft {
     }
 
     /// Can block.
-    pub fn store_activity(&self) -> Option<kvorum_storage::engine::EngineActivity> {
+    pub fn store_activity(&self) -> Option<kvorum_rows::engine::EngineActivity> {
         self.env.engine.activity()
     }
 

@@ -15,8 +15,8 @@ use super::hibernation::{self, Hibernation};
 use super::log::purge::purge_logs;
 use super::log::writer::LogWriter;
 use super::net::snapshot_transfer::SnapshotSender;
-use super::replica::bootstrap;
-use super::replica::removed_replicas::delete_removed_replicas;
+use super::storage::bootstrap;
+use super::storage::removed_replicas::delete_removed_replicas;
 use super::suspend_detector::SuspendDetector;
 use super::transport::{CallId, Faults, FrameKind, FrameStream, LocalIdentity, Transport, accept};
 use super::{AddressBook, Group, NewShard, StoredVersion, Timing, Vote};
@@ -26,7 +26,7 @@ use kvorum_platform::reached;
 use kvorum_platform::{ErasedBox, task};
 use kvorum_protocol::internal::v1::{Frames, SnapshotChunk, SnapshotReply};
 use kvorum_raft_log::{SegmentDirectory, SegmentLog};
-use kvorum_storage::engine::SharedEngine;
+use kvorum_rows::engine::SharedEngine;
 use kvorum_types::{ClusterId, Error, KeyRange, NodeId, NodeRecord, Result, ShardDescriptor, ShardId};
 
 /// The maximum number of replicas that are opened at the same time when a node starts.

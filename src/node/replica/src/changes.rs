@@ -9,8 +9,8 @@ use crate::reads::ReadSource;
 use crate::replica::Replica;
 use kvorum_memory::{CallMemory, Purpose};
 use kvorum_multiraft::Leadership;
+use kvorum_rows::engine::{ReadTier, View, is_not_cached};
 use kvorum_shard::{self as shard, ChangesPage, ChangesPagePlan, ChangesRequest, ShardState};
-use kvorum_storage::engine::{ReadTier, View, is_not_cached};
 use kvorum_types::{Error, KeyRange, Result, Timestamp, limits};
 
 /// The maximum number of changelog rows that are examined for one page, including rows outside the requested

@@ -17,10 +17,10 @@ use crate::replica::Replica;
 use crate::wait_times::{WaitCause, WaitTimer};
 use kvorum_multiraft::{LeaderReply, Leadership, ReplicaData};
 use kvorum_platform::task;
+use kvorum_rows::engine::{ReadTier, View, is_not_cached};
 use kvorum_shard::{
     self as shard, CountPage, KeyCounter, PageRequest, ReadAttempt, ResolvedTxns, ScanPage, TxnCounts,
 };
-use kvorum_storage::engine::{ReadTier, View, is_not_cached};
 use kvorum_types::bugs::{self, Bug};
 use kvorum_types::{
     Error, ErrorKind, KeyRange, NodeId, Record, ReplicaRole, Result, ShardId, Timestamp, limits,
@@ -454,8 +454,8 @@ fn read_keys(
 #[cfg(test)]
 mod tests {
     use futures::FutureExt;
-    use kvorum_storage::engine::not_cached;
-    use kvorum_storage::mvcc;
+    use kvorum_rows::engine::not_cached;
+    use kvorum_rows::mvcc;
     use kvorum_types::codec::keyspace;
     use kvorum_types::{Operation, RequestId};
 

@@ -23,8 +23,8 @@ use crate::timestamps::TimestampBatcher;
 use crate::wait_times::{WaitCause, WaitTimer};
 use kvorum_multiraft::{Group, LeaderToken, ReadIndex};
 use kvorum_platform::ByteSemaphore;
+use kvorum_rows::mvcc::GcWatermarks;
 use kvorum_shard as shard;
-use kvorum_storage::mvcc::GcWatermarks;
 use kvorum_types::{
     AbortReason, CommitWindow, Error, ErrorKind, Lock, NodeId, Operation, Outcome, Refusal, RequestId,
     Result, Timestamp, TxnCommand, TxnId, TxnOutcome, TxnStatus,

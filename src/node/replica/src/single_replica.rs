@@ -13,9 +13,9 @@ use crate::replica::{Replica, ReplicaContext};
 use crate::timestamps::{Allocation, TimestampBatcher, TimestampSource};
 use kvorum_multiraft::{MemorySegments, MultiRaft, MultiRaftConfig, SegmentLog, StoredVersion, Timing};
 use kvorum_platform::ByteSemaphore;
+use kvorum_rows::engine::{MemoryEngine, SharedEngine};
+use kvorum_rows::mvcc::GcWatermarks;
 use kvorum_shard as shard;
-use kvorum_storage::engine::{MemoryEngine, SharedEngine};
-use kvorum_storage::mvcc::GcWatermarks;
 use kvorum_types::codec::keyspace;
 use kvorum_types::{
     ClusterId, Epoch, Expiry, KeyRange, NodeId, NodeRecord, Operation, Outcome, RequestId, Result,

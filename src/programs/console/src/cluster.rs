@@ -12,7 +12,7 @@ use parking_lot::Mutex;
 use tokio::time::Instant;
 
 use crate::node::{ConsoleNode, NodeSample, ReplicaSample, SampleRequest};
-use kvorum_node::measurements::{INTERVAL_MS, LagPoint, LagSource, now_unix_ms};
+use kvorum_member::measurements::{INTERVAL_MS, LagPoint, LagSource, now_unix_ms};
 use kvorum_protocol::v1;
 use kvorum_types::{Error, ErrorKind, NodeRecord, Result};
 

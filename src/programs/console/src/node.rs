@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 
 use kvorum_gateway::GatewayNode;
 use kvorum_health::{Problem, Severity};
-use kvorum_node::measurements::{LagPoint, LagSource, TrafficInterval};
+use kvorum_member::measurements::{LagPoint, LagSource, TrafficInterval};
 use kvorum_protocol::v1;
 use kvorum_types::{ClusterId, NodeId, NodeRecord, Result};
 
@@ -87,7 +87,7 @@ pub trait ConsoleNode: Send + Sync + 'static {
         caller: Arc<kvorum_gateway::AdmittedCall>,
         name: &'a str,
         request: &'a [u8],
-    ) -> BoxFuture<'a, kvorum_workflow::ApiResult<bytes::Bytes>>;
+    ) -> BoxFuture<'a, kvorum_temporal_workflow::ApiResult<bytes::Bytes>>;
 
     /// Returns the record of this node.
     fn record(&self) -> NodeRecord;

@@ -10,7 +10,7 @@ use crate::server;
 use kvorum_client::Client;
 use kvorum_control_plane::lifecycle::NodeLifecycle;
 use kvorum_gateway::{FileBudget, GatewayNode};
-use kvorum_node::config::NodeConfig;
+use kvorum_member::config::NodeConfig;
 use kvorum_types::{Error, Result};
 
 /// The address of the embedded node in its cluster map. Nothing listens at this address.
@@ -96,7 +96,7 @@ impl Embedded {
         let settings = kvorum_gateway::PortSettings::new(self.core.security.acceptor.clone(), slots);
         let settings = kvorum_gateway::PortSettings { version: kvorum_tls::HttpVersion::Both, ..settings };
         let (port, stopping) =
-            (kvorum_temporal::TemporalApi::new(self.gateway.clone()).port(), &self.core.stopping);
+            (kvorum_temporal_server::TemporalApi::new(self.gateway.clone()).port(), &self.core.stopping);
         let served = kvorum_gateway::serve(listener, settings, port, stopping.clone());
         // Don't wait for workers to disconnect when the store is closed.
         kvorum_platform::task::spawn(stopping.clone().run_until_cancelled_owned(served));

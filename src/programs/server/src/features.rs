@@ -1,12 +1,12 @@
 //! The features of a node. Removing a line removes the feature.
 
-use kvorum_node::FeatureEntry;
+use kvorum_member::FeatureEntry;
 
 pub const FEATURES: &[FeatureEntry] = &[
     FeatureEntry::of::<kvorum_index_engine::IndexFeature>(),
     FeatureEntry::of::<kvorum_lease::LeaseFeature>(),
     #[cfg(feature = "temporal")]
-    FeatureEntry::of::<kvorum_temporal::WorkflowFeature>(),
+    FeatureEntry::of::<kvorum_temporal_server::WorkflowFeature>(),
     FeatureEntry::of::<kvorum_saga_engine::SagaFeature>(),
     #[cfg(feature = "etcd")]
     FeatureEntry::of::<crate::etcd::EtcdFeature>(),
@@ -26,8 +26,8 @@ mod tests {
 
     use crate::{Embedded, NodeConfig};
     use kvorum_access::{AccessChange, AccessLevel, Grant, GrantScope, UserRecord};
-    use kvorum_node::access::change_rules;
-    use kvorum_node::{Feature, FeatureContext};
+    use kvorum_member::access::change_rules;
+    use kvorum_member::{Feature, FeatureContext};
     use kvorum_types::codec::keyspace::feature_key;
     use kvorum_types::{ErrorKind, KeyRange, Result, Timestamp, TxnWrite};
 

@@ -15,9 +15,9 @@ use kvorum_control_plane::membership::rebuild;
 use kvorum_control_plane::{consumer_lag, identity, store};
 use kvorum_gateway::{ConnectionLimiter, FileBudget, GatewayNode, PortSettings};
 use kvorum_grpc::GatewayHost;
-use kvorum_node::config::NodeConfig;
-use kvorum_node::memory_budget::{MemoryBudget, check_memory_mib};
-use kvorum_node::security::{NodeSecurity, check_exposure};
+use kvorum_member::config::NodeConfig;
+use kvorum_member::memory_budget::{MemoryBudget, check_memory_mib};
+use kvorum_member::security::{NodeSecurity, check_exposure};
 use kvorum_platform::net::TcpListener;
 use kvorum_platform::task;
 use kvorum_types::{Error, NodeId, NodeRecord, Result};
@@ -72,7 +72,7 @@ impl Node {
                 etcd.map(|listener| crate::etcd::serve(&core, &gateway, listener, &settings)),
                 #[cfg(feature = "temporal")]
                 temporal.map(|(listener, _)| {
-                    let port = kvorum_temporal::TemporalApi::new(gateway.clone()).port();
+                    let port = kvorum_temporal_server::TemporalApi::new(gateway.clone()).port();
                     let settings = PortSettings { version: kvorum_tls::HttpVersion::Both, ..settings };
                     kvorum_gateway::serve(listener, settings, port, core.stopping.clone())
                 }),
@@ -99,7 +99,7 @@ impl Node {
                 core: self.core.clone(),
                 gateway: self.gateway.clone(),
                 #[cfg(feature = "temporal")]
-                temporal: kvorum_temporal::TemporalApi::new(self.gateway.clone()),
+                temporal: kvorum_temporal_server::TemporalApi::new(self.gateway.clone()),
             })),
         }
     }
@@ -158,7 +158,7 @@ pub(crate) async fn open(
 ) -> Result<Arc<NodeLifecycle>> {
     check_memory_mib(config.memory_mib)?;
     identity::check_version(&config.data_dir, config.supported_versions())?;
-    kvorum_node::disk_space::free_space_for_start(&config.data_dir);
+    kvorum_member::disk_space::free_space_for_start(&config.data_dir);
     let identity = identity::open(&config.data_dir, config.supported_versions())
         .map_err(|error| store::with_advice(&config.data_dir, error))?;
     let security = NodeSecurity::open(&config, &grpc_addr)?;

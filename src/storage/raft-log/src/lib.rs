@@ -46,7 +46,7 @@ pub use record::{LogChange, RecordPosition};
 use entry::{LogId, StoredEntry, Vote};
 use index::{GroupIndex, LogIndex};
 use kvorum_platform::{reached, tunable};
-use kvorum_storage::pending_operations::{DiskOperation, PendingOperations};
+use kvorum_rows::pending_operations::{DiskOperation, PendingOperations};
 use kvorum_types::{Error, Result, ShardId};
 
 /// When a segment has reached this size, a new segment is started.

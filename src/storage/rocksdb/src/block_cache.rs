@@ -94,7 +94,7 @@ mod tests {
     use super::*;
     use crate::database::Database;
     use crate::options::RocksOptions;
-    use kvorum_storage::engine::Family;
+    use kvorum_rows::engine::Family;
 
     #[test]
     fn only_a_full_cache_admits_a_sample() {

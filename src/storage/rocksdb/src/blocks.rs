@@ -16,8 +16,8 @@ use bytes::Bytes;
 use rocksdb::ColumnFamily;
 
 use super::database::{Database, TableReader};
-use kvorum_storage::engine::rows::{self, EncodedRows, RowWrite};
-use kvorum_storage::engine::{Family, KeyValue, RowIter};
+use kvorum_rows::engine::rows::{self, EncodedRows, RowWrite};
+use kvorum_rows::engine::{Family, KeyValue, RowIter};
 use kvorum_types::{Direction, Error, KeyRange, Result};
 
 const BLOCK_BYTES: usize = 16 * 1024;

@@ -26,8 +26,8 @@ use indexmap::IndexMap;
 use parking_lot::{Mutex, RwLock, RwLockReadGuard, RwLockWriteGuard};
 
 use super::options;
-use kvorum_storage::engine::rows::{self, EncodedRows, KEYSPACES, RowWrite, keyspace_of};
-use kvorum_storage::engine::{Family, RowSegment};
+use kvorum_rows::engine::rows::{self, EncodedRows, KEYSPACES, RowWrite, keyspace_of};
+use kvorum_rows::engine::{Family, RowSegment};
 use kvorum_types::{Direction, KeyRange};
 
 const FAMILIES: usize = Family::ALL.len();
@@ -280,7 +280,7 @@ pub(super) fn last_writes(family: Family, segments: &[Bytes]) -> Vec<RowWrite<'_
 #[cfg(test)]
 mod tests {
     use super::*;
-    use kvorum_storage::engine::WriteBatch;
+    use kvorum_rows::engine::WriteBatch;
 
     #[test]
     fn a_scan_finds_the_keys_of_its_range_and_indexes_no_other_keyspace() {

@@ -11,8 +11,8 @@ use rocksdb::CompactionDecision;
 use rocksdb::compaction_filter::CompactionFilter;
 use rocksdb::compaction_filter_factory::{CompactionFilterContext, CompactionFilterFactory};
 
-use kvorum_storage::engine::rows::EncodedRows;
-use kvorum_storage::engine::{Family, GcFilter, GcState};
+use kvorum_rows::engine::rows::EncodedRows;
+use kvorum_rows::engine::{Family, GcFilter, GcState};
 
 const NAME: &CStr = c"kvorum.drop";
 

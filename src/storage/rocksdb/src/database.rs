@@ -16,8 +16,8 @@ use super::empty_ranges::EmptyRanges;
 use super::manifest;
 use super::options::{self, RocksOptions};
 use kvorum_platform::sync_mark::SyncMark;
-use kvorum_storage::engine::{CorruptionHandler, Family, GcState, KeyValue, ReadTier, RowIter, not_cached};
-use kvorum_storage::pending_operations::{DiskOperation, PendingOperation, PendingOperations};
+use kvorum_rows::engine::{CorruptionHandler, Family, GcState, KeyValue, ReadTier, RowIter, not_cached};
+use kvorum_rows::pending_operations::{DiskOperation, PendingOperation, PendingOperations};
 use kvorum_types::{Direction, Error, ErrorKind, KeyRange, Result};
 
 /// The table that RocksDB creates automatically. It remains empty.

@@ -41,11 +41,11 @@ pub use manifest::check_manifest;
 pub use options::RocksOptions;
 
 use database::{Database, engine_error, io_error};
-use kvorum_storage::engine::{
+use kvorum_rows::engine::{
     CorruptionHandler, Durability, Engine, EngineActivity, EngineStats, Family, GcState, ReadTier,
     StagedName, Staging, View, WriteBatch,
 };
-use kvorum_storage::pending_operations::PendingOperations;
+use kvorum_rows::pending_operations::PendingOperations;
 use kvorum_types::{KeyRange, Result};
 use write_back::BufferedDatabase;
 

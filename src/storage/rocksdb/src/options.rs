@@ -7,8 +7,8 @@ use rocksdb::{
 
 use super::compaction::GcFilterFactory;
 use super::throttle::SLOWDOWN_FILES;
-use kvorum_storage::engine::{Family, GcState};
-use kvorum_storage::shard_history;
+use kvorum_rows::engine::{Family, GcState};
+use kvorum_rows::shard_history;
 
 const MIB: usize = 1024 * 1024;
 
@@ -257,7 +257,7 @@ mod tests {
 
     use super::*;
     use crate::database::Database;
-    use kvorum_storage::engine::{ReadTier, not_cached};
+    use kvorum_rows::engine::{ReadTier, not_cached};
 
     const FLUSHES: u64 = 160;
     const ROW_BYTES: usize = 1024;

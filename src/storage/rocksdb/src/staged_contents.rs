@@ -11,7 +11,7 @@ use std::path::{Path, PathBuf};
 use xxhash_rust::xxh3::{Xxh3, xxh3_64};
 
 use super::database::io_error;
-use kvorum_storage::engine::Family;
+use kvorum_rows::engine::Family;
 use kvorum_types::{Error, Result};
 
 const FILE_NAME: &str = "contents";

@@ -7,7 +7,7 @@ use rocksdb::{DB, IteratorMode, Options, ReadOptions};
 
 use super::database::engine_error;
 use super::staged_contents::{self, table_path};
-use kvorum_storage::engine::{Family, RowIter, View};
+use kvorum_rows::engine::{Family, RowIter, View};
 use kvorum_types::{Direction, Error, KeyRange, Result};
 
 pub(super) struct StagedView {

@@ -18,7 +18,7 @@ use rocksdb::{ColumnFamily, IngestExternalFileOptions, Options, SstFileWriter};
 use super::database::{Database, engine_error, io_error};
 use super::staged_contents::{self, Contents, table_path};
 use kvorum_platform::reached;
-use kvorum_storage::engine::{Family, StagedName, Staging, out_of_order};
+use kvorum_rows::engine::{Family, StagedName, Staging, out_of_order};
 use kvorum_types::{Error, ErrorKind, Result};
 
 /// No file is ingested while its table has this many files in level 0. Compactions begin with fewer files, and writes

@@ -25,10 +25,10 @@ use super::empty_ranges::WriteEpoch;
 use super::options;
 use super::throttle::WriteThrottle;
 use kvorum_platform::reached;
-use kvorum_storage::engine::{
+use kvorum_rows::engine::{
     BatchEntry, Family, KeyValue, ReadTier, RowIter, RowSegment, View, WriteBatch, merge_rows, rows,
 };
-use kvorum_storage::pending_operations::DiskOperation;
+use kvorum_rows::pending_operations::DiskOperation;
 use kvorum_types::{Direction, KeyRange, Result};
 
 /// A sync freezes a buffer that may have more deleted rows, such as locks, because every scan steps over them.

@@ -10,8 +10,8 @@ use rand::rngs::SmallRng;
 use rand::{RngExt, SeedableRng};
 
 use crate::write_back::{Edit, FAMILIES, KEYS, assert_equal, batch_of, key, range};
-use kvorum_storage::engine::{Durability, Engine, Family, MemoryEngine, WriteBatch};
-use kvorum_storage_rocksdb::{RocksEngine, RocksOptions};
+use kvorum_rocksdb::{RocksEngine, RocksOptions};
+use kvorum_rows::engine::{Durability, Engine, Family, MemoryEngine, WriteBatch};
 use kvorum_test_support::seeded;
 
 const STEPS: [&str; 7] = [

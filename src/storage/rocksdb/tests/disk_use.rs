@@ -1,10 +1,10 @@
 //! Tests that garbage collection keeps the disk usage constant while keys are overwritten.
 
 use bytes::Bytes;
+use kvorum_rocksdb::{RocksEngine, RocksOptions};
+use kvorum_rows::engine::{Durability, Engine, Family, WriteBatch};
+use kvorum_rows::mvcc::GcWatermarks;
 use kvorum_shard::{self as shard, CommandResult, Evaluator, ShardCommand, ShardState, apply};
-use kvorum_storage::engine::{Durability, Engine, Family, WriteBatch};
-use kvorum_storage::mvcc::GcWatermarks;
-use kvorum_storage_rocksdb::{RocksEngine, RocksOptions};
 use kvorum_types::{
     Direction, Epoch, Expiry, KeyRange, Operation, RequestId, ShardDescriptor, ShardId, Timestamp,
 };

@@ -3,8 +3,8 @@
 use std::path::{Path, PathBuf};
 
 use bytes::Bytes;
-use kvorum_storage::engine::{Durability, Engine, Family, KeyValue, View, WriteBatch};
-use kvorum_storage_rocksdb::{RocksEngine, RocksOptions};
+use kvorum_rocksdb::{RocksEngine, RocksOptions};
+use kvorum_rows::engine::{Durability, Engine, Family, KeyValue, View, WriteBatch};
 use kvorum_types::{Direction, ErrorKind, KeyRange, Result};
 
 fn all(view: &dyn View, family: Family) -> Vec<KeyValue> {

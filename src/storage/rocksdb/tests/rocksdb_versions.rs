@@ -8,8 +8,8 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 use bytes::Bytes;
-use kvorum_storage::engine::{Durability, Engine, Family, WriteBatch};
-use kvorum_storage_rocksdb::{RocksEngine, RocksOptions};
+use kvorum_rocksdb::{RocksEngine, RocksOptions};
+use kvorum_rows::engine::{Durability, Engine, Family, WriteBatch};
 use kvorum_types::{Direction, ErrorKind, KeyRange};
 
 const ROWS: u32 = 500;

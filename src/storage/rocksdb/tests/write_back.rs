@@ -6,11 +6,11 @@ use std::sync::Arc;
 use bytes::Bytes;
 use proptest::prelude::*;
 
-use kvorum_storage::engine::{
+use kvorum_rocksdb::{RocksEngine, RocksOptions};
+use kvorum_rows::engine::{
     Durability, Engine, Family, GcFilter, GcPolicy, KeyValue, MemoryEngine, ReadTier, View, WriteBatch,
     is_not_cached,
 };
-use kvorum_storage_rocksdb::{RocksEngine, RocksOptions};
 use kvorum_types::{Direction, KeyRange, Result};
 
 pub const FAMILIES: [Family; 2] = [Family::Current, Family::History];

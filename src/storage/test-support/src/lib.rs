@@ -15,10 +15,10 @@ use std::str::FromStr;
 use bytes::Bytes;
 use goldenscript::{ArgumentConsumer, Runner};
 
-use kvorum_storage::changelog_row::ChangelogValue;
-use kvorum_storage::engine::{BatchEntry, Durability, Engine, Family, MemoryEngine, View, WriteBatch};
-use kvorum_storage::mvcc::{self, VersionRow};
-use kvorum_storage::shard_history;
+use kvorum_rows::changelog_row::ChangelogValue;
+use kvorum_rows::engine::{BatchEntry, Durability, Engine, Family, MemoryEngine, View, WriteBatch};
+use kvorum_rows::mvcc::{self, VersionRow};
+use kvorum_rows::shard_history;
 use kvorum_types::{Direction, KeyRange, RequestId, Timestamp};
 
 pub type ScriptResult<T> = Result<T, Box<dyn Error>>;
@@ -33,7 +33,7 @@ pub struct OtherEngine {
 /// Returns a RocksDB engine in a temporary directory.
 #[cfg(feature = "rocksdb")]
 pub fn other_engine() -> Option<OtherEngine> {
-    use kvorum_storage_rocksdb::{RocksEngine, RocksOptions};
+    use kvorum_rocksdb::{RocksEngine, RocksOptions};
 
     let directory = tempfile::tempdir().expect("a temporary directory");
     let engine = RocksEngine::open(&directory.path().join("db"), &RocksOptions::default()).expect("opens");

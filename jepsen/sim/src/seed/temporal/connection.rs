@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
+use kvorum_temporal_workflow::api::common::{Payload, Payloads};
 use kvorum_tls::Connector;
-use kvorum_workflow::api::common::{Payload, Payloads};
 use prost::{Message, Name};
 use serde::de::DeserializeOwned;
 use serde_json::Value;

@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
-use kvorum_workflow::api::history::HistoryEvent;
-use kvorum_workflow::api::{self, service};
+use kvorum_temporal_workflow::api::history::HistoryEvent;
+use kvorum_temporal_workflow::api::{self, service};
 use tokio::time::sleep;
 use tonic::Status;
 

@@ -7,12 +7,12 @@
 
 use std::collections::BTreeMap;
 
-use kvorum_workflow::api::command::command::Attributes as Order;
-use kvorum_workflow::api::common::{ActivityType, RetryPolicy, WorkflowExecution, WorkflowType};
-use kvorum_workflow::api::enums::CommandType;
-use kvorum_workflow::api::history::HistoryEvent;
-use kvorum_workflow::api::history::history_event::Attributes as Event;
-use kvorum_workflow::api::{self, command};
+use kvorum_temporal_workflow::api::command::command::Attributes as Order;
+use kvorum_temporal_workflow::api::common::{ActivityType, RetryPolicy, WorkflowExecution, WorkflowType};
+use kvorum_temporal_workflow::api::enums::CommandType;
+use kvorum_temporal_workflow::api::history::HistoryEvent;
+use kvorum_temporal_workflow::api::history::history_event::Attributes as Event;
+use kvorum_temporal_workflow::api::{self, command};
 use serde_json::{Value, json};
 
 use super::connection::{QUEUE, decode, encode};

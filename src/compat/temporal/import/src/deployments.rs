@@ -3,9 +3,9 @@
 use crate::report::{CopyError, CopyResult, ImportedNamespace};
 use crate::schedules::wall_time_ms;
 use crate::source::TemporalSource;
-use kvorum_workflow::api::service as rpc;
-use kvorum_workflow::deployment::{Deployment, DeploymentRequest, Deployments};
-use kvorum_workflow::{ApiError, ignore_not_found};
+use kvorum_temporal_workflow::api::service as rpc;
+use kvorum_temporal_workflow::deployment::{Deployment, DeploymentRequest, Deployments};
+use kvorum_temporal_workflow::{ApiError, ignore_not_found};
 
 /// Returns the requests that add the source's deployments to `existing`. Adds those that can't be moved to `skipped`.
 pub async fn read_deployments(

@@ -6,9 +6,9 @@ use prost::Message;
 
 use crate::report::{CopyError, CopyResult};
 use crate::source::SourceRun;
-use kvorum_workflow::api::enums::{EventType, PendingWorkflowTaskState};
-use kvorum_workflow::api::history::{HistoryEvent, history_event::Attributes as Event};
-use kvorum_workflow::time::unix_ms;
+use kvorum_temporal_workflow::api::enums::{EventType, PendingWorkflowTaskState};
+use kvorum_temporal_workflow::api::history::{HistoryEvent, history_event::Attributes as Event};
+use kvorum_temporal_workflow::time::unix_ms;
 
 /// A description must fit into one request.
 const MAX_DESCRIPTION_BYTES: usize = 8 * 1024 * 1024;

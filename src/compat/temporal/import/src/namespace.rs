@@ -12,15 +12,15 @@ use crate::runs::{KnownWorkflow, RunCopier};
 use crate::schedules::{schedule_ids, visit_schedule, wall_time_ms};
 use crate::source::TemporalSource;
 use crate::target::TargetNamespace;
-use kvorum_temporal::{NamespaceChange, ScheduleCall, WorkflowCall};
+use kvorum_temporal_server::{NamespaceChange, ScheduleCall, WorkflowCall};
+use kvorum_temporal_workflow::api::enums::ArchivalState;
+use kvorum_temporal_workflow::api::namespace::{NamespaceConfig, UpdateNamespaceInfo};
+use kvorum_temporal_workflow::api::{operator, service as rpc};
+use kvorum_temporal_workflow::deployment::DeploymentRequest;
+use kvorum_temporal_workflow::namespace::Namespace;
+use kvorum_temporal_workflow::time::{duration, duration_ms};
+use kvorum_temporal_workflow::{ApiError, Proto, require};
 use kvorum_types::Error;
-use kvorum_workflow::api::enums::ArchivalState;
-use kvorum_workflow::api::namespace::{NamespaceConfig, UpdateNamespaceInfo};
-use kvorum_workflow::api::{operator, service as rpc};
-use kvorum_workflow::deployment::DeploymentRequest;
-use kvorum_workflow::namespace::Namespace;
-use kvorum_workflow::time::{duration, duration_ms};
-use kvorum_workflow::{ApiError, Proto, require};
 
 /// In the data of a namespace, this prefix and the id of the original form the key for the phase of the import.
 const PHASE_PREFIX: &str = "kvorum.import.";
@@ -420,7 +420,7 @@ fn update_to(settings: &Namespace) -> rpc::UpdateNamespaceRequest {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use kvorum_workflow::api::enums::IndexedValueType;
+    use kvorum_temporal_workflow::api::enums::IndexedValueType;
 
     #[test]
     fn the_first_conflicting_search_attribute_by_name_is_reported() {

@@ -2,8 +2,8 @@
 
 use serde::Serialize;
 
+use kvorum_temporal_workflow::{ApiCode, ApiError};
 use kvorum_types::Error;
-use kvorum_workflow::{ApiCode, ApiError};
 
 /// Receives the name of a step, the number of finished items, and their total if it is known.
 pub type StepProgress<'p> = &'p (dyn Fn(&str, usize, Option<usize>) + Sync);

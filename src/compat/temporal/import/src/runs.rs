@@ -11,17 +11,17 @@ use crate::report::{CopyError, CopyResult};
 use crate::source::{SourcePages, SourceRun, TemporalSource};
 use crate::target::TargetNamespace;
 use kvorum_pacing::Backoff;
-use kvorum_temporal::WorkflowCall;
+use kvorum_temporal_server::WorkflowCall;
+use kvorum_temporal_workflow::api::enums::HistoryEventFilterType::AllEvent;
+use kvorum_temporal_workflow::api::enums::ParentClosePolicy::{Abandon, RequestCancel};
+use kvorum_temporal_workflow::api::history::history_event::Attributes as Event;
+use kvorum_temporal_workflow::api::is_open;
+use kvorum_temporal_workflow::api::workflow::WorkflowExecutionInfo;
+use kvorum_temporal_workflow::machine::{ImportProgress, RunImport, Workflow};
+use kvorum_temporal_workflow::namespace::Namespace;
+use kvorum_temporal_workflow::time::unix_ms;
+use kvorum_temporal_workflow::{ObjectName, Proto, checks};
 use kvorum_types::Result;
-use kvorum_workflow::api::enums::HistoryEventFilterType::AllEvent;
-use kvorum_workflow::api::enums::ParentClosePolicy::{Abandon, RequestCancel};
-use kvorum_workflow::api::history::history_event::Attributes as Event;
-use kvorum_workflow::api::is_open;
-use kvorum_workflow::api::workflow::WorkflowExecutionInfo;
-use kvorum_workflow::machine::{ImportProgress, RunImport, Workflow};
-use kvorum_workflow::namespace::Namespace;
-use kvorum_workflow::time::unix_ms;
-use kvorum_workflow::{ObjectName, Proto, checks};
 
 /// A part of a history is sent when it reaches one of these limits.
 const PART_BYTES: usize = 512 * 1024;
@@ -352,7 +352,7 @@ fn start_request_id(run: &SourceRun) -> String {
 }
 
 fn has_pending_callback(closed: &SourceRun) -> bool {
-    use kvorum_workflow::api::enums::CallbackState::{BackingOff, Blocked, Scheduled};
+    use kvorum_temporal_workflow::api::enums::CallbackState::{BackingOff, Blocked, Scheduled};
     closed.description.callbacks.iter().any(|it| matches!(it.state(), Scheduled | BackingOff | Blocked))
 }
 

@@ -10,15 +10,15 @@ use tokio::time::Instant;
 use crate::report::{CopyError, CopyResult};
 use crate::runs::{KnownWorkflow, RunCopier};
 use crate::source::{PAGE_ENTRIES, SourcePages, TemporalSource};
-use kvorum_scheduler::schedule::{ScheduleRecord, ScheduledRunProgress};
-use kvorum_temporal::ScheduleCall;
-use kvorum_workflow::api::enums::HistoryEventFilterType::CloseEvent;
-use kvorum_workflow::api::enums::{ScheduleOverlapPolicy, WorkflowExecutionStatus as Status};
-use kvorum_workflow::api::schedule::ScheduleInfo;
-use kvorum_workflow::api::{is_open, service as rpc};
-use kvorum_workflow::attributes::{SCHEDULED_BY_ID, format_second};
-use kvorum_workflow::time::{optional_unix_ms, unix_ms};
-use kvorum_workflow::{ApiResult, ignore_not_found};
+use kvorum_temporal_scheduler::schedule::{ScheduleRecord, ScheduledRunProgress};
+use kvorum_temporal_server::ScheduleCall;
+use kvorum_temporal_workflow::api::enums::HistoryEventFilterType::CloseEvent;
+use kvorum_temporal_workflow::api::enums::{ScheduleOverlapPolicy, WorkflowExecutionStatus as Status};
+use kvorum_temporal_workflow::api::schedule::ScheduleInfo;
+use kvorum_temporal_workflow::api::{is_open, service as rpc};
+use kvorum_temporal_workflow::attributes::{SCHEDULED_BY_ID, format_second};
+use kvorum_temporal_workflow::time::{optional_unix_ms, unix_ms};
+use kvorum_temporal_workflow::{ApiResult, ignore_not_found};
 
 /// Covers the difference between the clocks, and the delay of lists.
 const START_MARGIN_MS: u64 = 600_000;

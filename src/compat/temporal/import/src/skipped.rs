@@ -4,10 +4,10 @@ use std::collections::BTreeSet;
 
 use crate::report::ImportedNamespace;
 use crate::source::{PAGE_ENTRIES, SourcePages, TemporalSource};
-use kvorum_workflow::api::enums::{BatchOperationState, TaskQueueType};
-use kvorum_workflow::api::{normal_queue, operator, service as rpc};
-use kvorum_workflow::time::unix_ms;
-use kvorum_workflow::{ApiCode, ApiResult};
+use kvorum_temporal_workflow::api::enums::{BatchOperationState, TaskQueueType};
+use kvorum_temporal_workflow::api::{normal_queue, operator, service as rpc};
+use kvorum_temporal_workflow::time::unix_ms;
+use kvorum_temporal_workflow::{ApiCode, ApiResult};
 
 /// A worker that is still running repeats its poll within this time.
 const POLL_INTERVAL_MS: u64 = 70_000;

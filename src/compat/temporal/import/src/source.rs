@@ -11,13 +11,13 @@ use tonic::{Code, Request, Status};
 
 use crate::report::CopyResult;
 use kvorum_pacing::Backoff;
+use kvorum_temporal_workflow::api::enums::HistoryEventFilterType;
+use kvorum_temporal_workflow::api::history::HistoryEvent;
+use kvorum_temporal_workflow::api::workflow::WorkflowExecutionInfo;
+use kvorum_temporal_workflow::api::{execution, service as rpc};
+use kvorum_temporal_workflow::{ApiCode, ApiError, ApiResult, ignore_not_found};
 use kvorum_tls::{Connector, TlsFiles};
 use kvorum_types::{Error, Result};
-use kvorum_workflow::api::enums::HistoryEventFilterType;
-use kvorum_workflow::api::history::HistoryEvent;
-use kvorum_workflow::api::workflow::WorkflowExecutionInfo;
-use kvorum_workflow::api::{execution, service as rpc};
-use kvorum_workflow::{ApiCode, ApiError, ApiResult, ignore_not_found};
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 const CALL_TIMEOUT: Duration = Duration::from_secs(60);

@@ -9,16 +9,16 @@ use tokio::time::Instant;
 use crate::source::SourcePages;
 use kvorum_client::Client;
 use kvorum_pacing::Backoff;
-use kvorum_temporal::{
+use kvorum_temporal_server::{
     EngineRouter, ListKind, ListScan, NamespaceChange, ScheduleCall, ShardCall, WorkflowCall,
 };
-use kvorum_workflow::api::schedule::ScheduleListEntry;
-use kvorum_workflow::api::service::DescribeWorkflowExecutionResponse;
-use kvorum_workflow::api::workflow::WorkflowExecutionInfo;
-use kvorum_workflow::deployment::DeploymentRequest;
-use kvorum_workflow::machine::ImportProgress;
-use kvorum_workflow::namespace::Namespace;
-use kvorum_workflow::{ApiCode, ApiError, ApiResult, ObjectName, Proto, ignore_not_found};
+use kvorum_temporal_workflow::api::schedule::ScheduleListEntry;
+use kvorum_temporal_workflow::api::service::DescribeWorkflowExecutionResponse;
+use kvorum_temporal_workflow::api::workflow::WorkflowExecutionInfo;
+use kvorum_temporal_workflow::deployment::DeploymentRequest;
+use kvorum_temporal_workflow::machine::ImportProgress;
+use kvorum_temporal_workflow::namespace::Namespace;
+use kvorum_temporal_workflow::{ApiCode, ApiError, ApiResult, ObjectName, Proto, ignore_not_found};
 
 pub struct TargetNamespace {
     router: EngineRouter,

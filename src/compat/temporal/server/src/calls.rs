@@ -8,25 +8,27 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
 use kvorum_process_driver::{QueueRate, QueueStats};
-use kvorum_scheduler::schedule::ScheduleRecord;
+use kvorum_temporal_scheduler::schedule::ScheduleRecord;
+use kvorum_temporal_visibility::RunCounts;
+use kvorum_temporal_workflow::api::enums::TaskQueueType;
+use kvorum_temporal_workflow::api::history::ActivityTaskScheduledEventAttributes;
+use kvorum_temporal_workflow::api::nexus::{self, EndpointSpec};
+use kvorum_temporal_workflow::api::service as rpc;
+use kvorum_temporal_workflow::api::worker::WorkerHeartbeat;
+use kvorum_temporal_workflow::deployment::{DeploymentRequest, WorkerVersion};
+use kvorum_temporal_workflow::machine::{
+    ActivityControl, ActivityReport, CommandRejection, OutboxMessage, RunImport,
+};
+use kvorum_temporal_workflow::namespace::Namespace;
+use kvorum_temporal_workflow::nexus::answer::NexusOutcome;
+use kvorum_temporal_workflow::nexus::operation::CallbackReceiver;
+use kvorum_temporal_workflow::token::WorkerToken;
+use kvorum_temporal_workflow::{ObjectName, Proto};
 use kvorum_types::{Timestamp, TxnWrite};
-use kvorum_visibility::RunCounts;
-use kvorum_workflow::api::enums::TaskQueueType;
-use kvorum_workflow::api::history::ActivityTaskScheduledEventAttributes;
-use kvorum_workflow::api::nexus::{self, EndpointSpec};
-use kvorum_workflow::api::service as rpc;
-use kvorum_workflow::api::worker::WorkerHeartbeat;
-use kvorum_workflow::deployment::{DeploymentRequest, WorkerVersion};
-use kvorum_workflow::machine::{ActivityControl, ActivityReport, CommandRejection, OutboxMessage, RunImport};
-use kvorum_workflow::namespace::Namespace;
-use kvorum_workflow::nexus::answer::NexusOutcome;
-use kvorum_workflow::nexus::operation::CallbackReceiver;
-use kvorum_workflow::token::WorkerToken;
-use kvorum_workflow::{ObjectName, Proto};
 
 kvorum_types::messages!(
     shard_call: ShardCall,
-    result: kvorum_workflow::ApiResult<Bytes>,
+    result: kvorum_temporal_workflow::ApiResult<Bytes>,
     poll_reply: PollReply,
     queue_report: QueueReport,
     prepared_writes: PreparedWrites,
@@ -333,7 +335,7 @@ pub enum ListKind {
     /// The entries are `BatchOperationInfo` messages.
     Batches,
     /// The entries are `WorkflowExecutionInfo` messages with stored ids.
-    Standalone(kvorum_workflow::ExecutionKind),
+    Standalone(kvorum_temporal_workflow::ExecutionKind),
 }
 
 /// The request for one page of a list.

@@ -10,10 +10,10 @@ use crate::methods::{METHODS, TemporalMethod};
 use crate::service::TemporalApi;
 use kvorum_gateway::{CallRoute, GrpcApi, GrpcDialect, GrpcMethod, GrpcReplies, MethodHandler, Rejection};
 use kvorum_memory::DecodeCosts;
+use kvorum_temporal_workflow::ApiError;
+use kvorum_temporal_workflow::api::{DESCRIPTORS, RpcStatus};
+use kvorum_temporal_workflow::limits::MAX_REQUEST_BYTES;
 use kvorum_types::{Error, Result};
-use kvorum_workflow::ApiError;
-use kvorum_workflow::api::{DESCRIPTORS, RpcStatus};
-use kvorum_workflow::limits::MAX_REQUEST_BYTES;
 
 static DIALECT: GrpcDialect = GrpcDialect {
     refused: |rejection| match rejection {

@@ -5,7 +5,7 @@
 //!                                                   | calls
 //! the leader of the shard                        engine      locks the workflow, commits its transition, dispatches tasks
 //!                                                   |
-//!                                           kvorum_workflow  computes the transition
+//!                                           kvorum_temporal_workflow  computes the transition
 //! ```
 
 #![allow(missing_docs)] // An internal crate: only items that need an explanation have one.
@@ -33,7 +33,7 @@ pub use calls::{ListKind, ListScan, NamespaceChange, ScheduleCall, ShardCall, Wo
 pub use engine::WorkflowEngine;
 pub use feature::WorkflowFeature;
 pub use json::TemporalPort;
-pub use kvorum_workflow::{ApiCode, ApiError, ApiResult, api};
+pub use kvorum_temporal_workflow::{ApiCode, ApiError, ApiResult, api};
 pub use methods::{METHODS, TemporalMethod};
 pub use router::EngineRouter;
 pub use service::{NamespaceAccess, TemporalApi};

@@ -14,11 +14,11 @@ use tokio::time::Instant;
 
 use crate::calls::{CountProgress, ListKind, ListScan, ShardCall};
 use crate::router::EngineRouter;
+use kvorum_temporal_visibility::{ListPage, RunCounts};
+use kvorum_temporal_workflow::limits::MAX_ID_BYTES;
+use kvorum_temporal_workflow::namespace::Namespace;
+use kvorum_temporal_workflow::{ApiResult, ExecutionKind, require};
 use kvorum_types::{Error, Timestamp};
-use kvorum_visibility::{ListPage, RunCounts};
-use kvorum_workflow::limits::MAX_ID_BYTES;
-use kvorum_workflow::namespace::Namespace;
-use kvorum_workflow::{ApiResult, ExecutionKind, require};
 
 /// If few entries match, a page is returned after this time, even if it is not full.
 const MAX_SEARCH_TIME: Duration = Duration::from_secs(3);

@@ -15,8 +15,8 @@ use crate::service::{
     queues, schedules, worker_list, workers, workflows,
 };
 use kvorum_gateway::{AdmittedCall, FRAME_HEADER_BYTES, encode_frame, frame};
+use kvorum_temporal_workflow::{ApiError, ApiResult};
 use kvorum_types::{Error, ErrorKind};
-use kvorum_workflow::{ApiError, ApiResult};
 
 /// The largest message that gRPC libraries accept.
 const MAX_RESPONSE_BYTES: usize = i32::MAX as usize;

@@ -7,7 +7,7 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
-use kvorum_workflow::namespace::Namespace;
+use kvorum_temporal_workflow::namespace::Namespace;
 
 /// Changes of a namespace take effect after at most this time. New namespaces and search attributes work at once.
 pub const MAX_AGE: Duration = Duration::from_secs(2);

@@ -14,11 +14,13 @@ use crate::calls::{
 };
 use crate::namespaces::{MAX_AGE, NamespaceCache};
 use kvorum_client::Client;
+use kvorum_temporal_workflow::api::{
+    common::SearchAttributes, enums::EventType, nexus::Endpoint, service as rpc,
+};
+use kvorum_temporal_workflow::namespace::{Namespace, check_namespace_name, namespace_not_found};
+use kvorum_temporal_workflow::nexus::{endpoint::MAX_NAME_BYTES, links::request_link};
+use kvorum_temporal_workflow::{ApiResult, ObjectName, Proto, require};
 use kvorum_types::{Timestamp, codec};
-use kvorum_workflow::api::{common::SearchAttributes, enums::EventType, nexus::Endpoint, service as rpc};
-use kvorum_workflow::namespace::{Namespace, check_namespace_name, namespace_not_found};
-use kvorum_workflow::nexus::{endpoint::MAX_NAME_BYTES, links::request_link};
-use kvorum_workflow::{ApiResult, ObjectName, Proto, require};
 
 /// The name of the feature whose engines answer the calls.
 pub const FEATURE: &str = "workflow";

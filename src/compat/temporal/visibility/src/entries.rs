@@ -1,12 +1,12 @@
 //! Reads the search attributes of listed runs and schedules.
 
-use kvorum_workflow::ExecutionKind;
-use kvorum_workflow::api::Timestamp;
-use kvorum_workflow::api::common::{Payload, SearchAttributes, WorkflowExecution};
-use kvorum_workflow::api::enums::{IndexedValueType, WorkflowExecutionStatus};
-use kvorum_workflow::api::schedule::ScheduleListEntry;
-use kvorum_workflow::api::workflow::WorkflowExecutionInfo;
-use kvorum_workflow::attributes::{AttributeValue, SCHEDULE_PAUSED, type_name};
+use kvorum_temporal_workflow::ExecutionKind;
+use kvorum_temporal_workflow::api::Timestamp;
+use kvorum_temporal_workflow::api::common::{Payload, SearchAttributes, WorkflowExecution};
+use kvorum_temporal_workflow::api::enums::{IndexedValueType, WorkflowExecutionStatus};
+use kvorum_temporal_workflow::api::schedule::ScheduleListEntry;
+use kvorum_temporal_workflow::api::workflow::WorkflowExecutionInfo;
+use kvorum_temporal_workflow::attributes::{AttributeValue, SCHEDULE_PAUSED, type_name};
 
 pub(crate) const EXECUTION_STATUS: &str = "ExecutionStatus";
 pub(crate) const SCHEDULE_ID: &str = "ScheduleId";

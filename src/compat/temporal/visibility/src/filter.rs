@@ -8,11 +8,11 @@ use std::collections::BTreeSet;
 
 use crate::entries::{EXECUTION_STATUS, Searchable, all_statuses, status_name};
 use crate::syntax::{ConditionSyntax, QueryLiteral, QueryOperator};
-use kvorum_workflow::api::enums::IndexedValueType::{
+use kvorum_temporal_workflow::api::enums::IndexedValueType::{
     self, Bool, Datetime, Double, Int, Keyword, KeywordList, Text,
 };
-use kvorum_workflow::attributes::{AttributeValue, type_name};
-use kvorum_workflow::calendar::duration_ns;
+use kvorum_temporal_workflow::attributes::{AttributeValue, type_name};
+use kvorum_temporal_workflow::calendar::duration_ns;
 
 /// Returns the type of the attribute with a name, or `None` if there is no such attribute.
 pub(crate) type AttributeTypes<'a> = &'a dyn Fn(&str) -> Option<IndexedValueType>;

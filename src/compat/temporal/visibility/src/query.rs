@@ -7,13 +7,13 @@ use serde::{Deserialize, Serialize};
 use crate::entries::{EXECUTION_STATUS, SCHEDULE_ID, Searchable, all_statuses, status_name};
 use crate::filter::{AttributeTypes, ListFilter};
 use crate::syntax;
+use kvorum_temporal_workflow::api::enums::IndexedValueType;
+use kvorum_temporal_workflow::api::service::CountWorkflowExecutionsResponse;
+use kvorum_temporal_workflow::api::service::count_workflow_executions_response::AggregationGroup;
+use kvorum_temporal_workflow::attributes::attribute_payload;
+use kvorum_temporal_workflow::namespace::Namespace;
+use kvorum_temporal_workflow::{ApiError, ApiResult, ExecutionKind};
 use kvorum_types::codec::keyspace::saga_partition;
-use kvorum_workflow::api::enums::IndexedValueType;
-use kvorum_workflow::api::service::CountWorkflowExecutionsResponse;
-use kvorum_workflow::api::service::count_workflow_executions_response::AggregationGroup;
-use kvorum_workflow::attributes::attribute_payload;
-use kvorum_workflow::namespace::Namespace;
-use kvorum_workflow::{ApiError, ApiResult, ExecutionKind};
 
 pub struct ListQuery {
     pub(crate) filter: ListFilter,

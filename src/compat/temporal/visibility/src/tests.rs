@@ -3,16 +3,16 @@
 use serde_json::json;
 
 use crate::*;
-use kvorum_workflow::api::common::SearchAttributes;
-use kvorum_workflow::api::enums::IndexedValueType::{Bool, Double, Int, Keyword, KeywordList, Text};
-use kvorum_workflow::api::enums::WorkflowExecutionStatus;
-use kvorum_workflow::api::execution;
-use kvorum_workflow::api::workflow::WorkflowExecutionInfo;
-use kvorum_workflow::attributes::attribute_payload;
-use kvorum_workflow::keys::ObjectName;
-use kvorum_workflow::namespace::Namespace;
-use kvorum_workflow::time::{duration, timestamp};
-use kvorum_workflow::{ApiResult, ExecutionKind};
+use kvorum_temporal_workflow::api::common::SearchAttributes;
+use kvorum_temporal_workflow::api::enums::IndexedValueType::{Bool, Double, Int, Keyword, KeywordList, Text};
+use kvorum_temporal_workflow::api::enums::WorkflowExecutionStatus;
+use kvorum_temporal_workflow::api::execution;
+use kvorum_temporal_workflow::api::workflow::WorkflowExecutionInfo;
+use kvorum_temporal_workflow::attributes::attribute_payload;
+use kvorum_temporal_workflow::keys::ObjectName;
+use kvorum_temporal_workflow::namespace::Namespace;
+use kvorum_temporal_workflow::time::{duration, timestamp};
+use kvorum_temporal_workflow::{ApiResult, ExecutionKind};
 
 fn query(text: &str) -> ApiResult<ListQuery> {
     let types = [("T", Text), ("my-k", Keyword), ("I", Int), ("D", Double), ("B", Bool), ("L", KeywordList)];

@@ -2,11 +2,11 @@
 
 use crate::entries::Searchable;
 use crate::query::ListQuery;
-use kvorum_workflow::api::Timestamp;
-use kvorum_workflow::api::enums::IndexedValueType;
-use kvorum_workflow::api::worker::WorkerHeartbeat;
-use kvorum_workflow::attributes::AttributeValue;
-use kvorum_workflow::{ApiResult, require};
+use kvorum_temporal_workflow::api::Timestamp;
+use kvorum_temporal_workflow::api::enums::IndexedValueType;
+use kvorum_temporal_workflow::api::worker::WorkerHeartbeat;
+use kvorum_temporal_workflow::attributes::AttributeValue;
+use kvorum_temporal_workflow::{ApiResult, require};
 
 /// A query is evaluated for every worker of the namespace.
 const MAX_QUERY_BYTES: usize = 4 * 1024;

@@ -5,7 +5,7 @@ use bytes::Bytes;
 
 use crate::wire::record_to_proto;
 use kvorum_index_core::CatalogueEntry;
-use kvorum_node::system_records::SystemRecords;
+use kvorum_member::system_records::SystemRecords;
 use kvorum_protocol::convert::{index_spec_from_proto, is_same_index};
 use kvorum_protocol::v1;
 use kvorum_protocol::v1::index_catalogue_request::What;

@@ -16,11 +16,11 @@ use tokio::time::{Instant, timeout_at};
 
 use kvorum_client::Client;
 use kvorum_index_core::{IndexDefinition, IndexVersionId, definition_key};
+use kvorum_member::candidates::{CallTimeout, Candidates};
+use kvorum_member::internal_rows::InternalRows;
+use kvorum_member::{FeatureContext, cluster_map};
 use kvorum_memory::ComputeLimiter;
 use kvorum_multiraft::MultiRaft;
-use kvorum_node::candidates::{CallTimeout, Candidates};
-use kvorum_node::internal_rows::InternalRows;
-use kvorum_node::{FeatureContext, cluster_map};
 use kvorum_replica::peer_call::{CallHandlers, CallKind, PeerCall, PeerMessage};
 use kvorum_shard::ScanPage;
 use kvorum_types::codec::keyspace;

@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
-use kvorum_node::system_records::SystemRecords;
+use kvorum_member::system_records::SystemRecords;
 use kvorum_protocol::v1;
 use kvorum_protocol::v1::saga_catalogue_request::What;
 use kvorum_saga_core::{Definition, check_name};

@@ -3,8 +3,8 @@
 use crate::definition_cache::worker_tasks;
 use kvorum_access::AccessLevel::{self, Admin, Read, Write};
 use kvorum_access::GrantScope::{Queue, Saga};
-use kvorum_node::access::{RequestAuthorizer, lacks};
-use kvorum_node::internal_client::InternalClient;
+use kvorum_member::access::{RequestAuthorizer, lacks};
+use kvorum_member::internal_client::InternalClient;
 use kvorum_protocol::convert::printable;
 use kvorum_protocol::v1;
 use kvorum_saga_core::{Definition, StepKind, TaskToken};

@@ -11,7 +11,7 @@ use crate::cached::Payloads;
 use crate::definition_cache::DefinitionCache;
 use crate::wire::{open_steps, record_to_proto, schedule_to_proto, summary_to_proto, view_to_proto};
 use kvorum_client::Client;
-use kvorum_node::internal_rows::InternalRows;
+use kvorum_member::internal_rows::InternalRows;
 use kvorum_process_driver::EngineClock;
 use kvorum_protocol::v1;
 use kvorum_saga_core::{

@@ -18,7 +18,7 @@ use super::lock::{self, Access};
 use super::lock_row::{LockKind, StoredLock};
 use super::record;
 use crate::context::CommandContext;
-use kvorum_storage::mvcc::{self, ScannedKey, Version};
+use kvorum_rows::mvcc::{self, ScannedKey, Version};
 use kvorum_types::{
     AbortReason, CommitWindow, Decision, Direction, KeyRange, Outcome, Refusal, Result, Timestamp, TxnOutcome,
 };

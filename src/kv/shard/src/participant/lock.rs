@@ -34,8 +34,8 @@ use super::lock_row::{
 };
 use crate::TxnCounts;
 use crate::context::CommandContext;
-use kvorum_storage::engine::{Family, Overlay, View};
-use kvorum_storage::mvcc;
+use kvorum_rows::engine::{Family, Overlay, View};
+use kvorum_rows::mvcc;
 use kvorum_types::bugs::{self, Bug};
 use kvorum_types::codec::{self, ordered};
 use kvorum_types::{Direction, KeyRange, Lock, Result, TxnId};

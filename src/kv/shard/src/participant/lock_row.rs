@@ -4,7 +4,7 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
 use crate::TxnCounts;
-use kvorum_storage::mvcc::{Version, VersionRow};
+use kvorum_rows::mvcc::{Version, VersionRow};
 use kvorum_types::codec::ordered;
 use kvorum_types::{
     CommitWindow, Error, Expiry, KeyRange, Lock, Result, Timestamp, TxnId, TxnWrite, VersionOrigin, codec,

@@ -9,7 +9,7 @@ use super::record::{self, TxnRow};
 use super::validate::{self, StagedWrites, ValidationResult};
 use super::{deletion, lock};
 use crate::context::CommandContext;
-use kvorum_storage::engine::View;
+use kvorum_rows::engine::View;
 use kvorum_types::bugs::{self, Bug};
 use kvorum_types::{CommitWindow, Outcome, Result, TxnId, TxnOutcome, TxnPart, TxnWrite};
 

@@ -8,8 +8,8 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 
 use super::lock_row::{StoredLock, decode, is_range_row};
-use kvorum_storage::engine::{BatchEntry, Family, View};
-use kvorum_storage::mvcc;
+use kvorum_rows::engine::{BatchEntry, Family, View};
+use kvorum_rows::mvcc;
 use kvorum_types::{Direction, KeyRange, Result};
 
 #[derive(Default)]

@@ -9,7 +9,7 @@ use bytes::{Bytes, BytesMut};
 use serde::{Deserialize, Serialize};
 
 use crate::context::CommandContext;
-use kvorum_storage::engine::{Family, View};
+use kvorum_rows::engine::{Family, View};
 use kvorum_types::codec::{self, ordered};
 use kvorum_types::limits;
 use kvorum_types::{AbortReason, KeyRange, Outcome, RequestId, Result, Timestamp, TxnOutcome};

@@ -7,7 +7,7 @@ use super::record::{self, TxnRow};
 use super::{deletion, lock};
 use crate::context::CommandContext;
 use crate::entry_rows::StagedVersion;
-use kvorum_storage::mvcc;
+use kvorum_rows::mvcc;
 use kvorum_types::bugs::{self, Bug};
 use kvorum_types::{AbortReason, Decision, KeyRange, Outcome, Result, Timestamp, TxnOutcome, limits};
 

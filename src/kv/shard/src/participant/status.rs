@@ -6,8 +6,8 @@ use bytes::Bytes;
 use super::lock;
 use super::record::{self, TxnRow, is_committed};
 use crate::ShardState;
-use kvorum_storage::engine::{Family, View};
-use kvorum_storage::mvcc;
+use kvorum_rows::engine::{Family, View};
+use kvorum_rows::mvcc;
 use kvorum_types::{
     CommitWindow, Direction, Error, KeyRange, Lock, Outcome, Result, Timestamp, TxnId, TxnOutcome, TxnStatus,
 };

@@ -24,7 +24,7 @@ use crate::counter::stored_sum;
 use crate::expiry::{after_start, of_row};
 use crate::range_validation::{ValidationProgress, validate_rows};
 use crate::single;
-use kvorum_storage::mvcc::VersionRow;
+use kvorum_rows::mvcc::VersionRow;
 use kvorum_types::bugs::{self, Bug};
 use kvorum_types::counter;
 use kvorum_types::{AbortReason, Condition, Lock, Refusal, Result, Timestamp, TxnPart, TxnWrite};

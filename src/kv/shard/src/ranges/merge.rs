@@ -32,7 +32,7 @@ use itertools::Itertools;
 
 use crate::context::CommandContext;
 use crate::{FrozenShard, ShardState, TxnCounts, changes};
-use kvorum_storage::shard_history::InheritedHistory;
+use kvorum_rows::shard_history::InheritedHistory;
 use kvorum_types::bugs::{self, Bug};
 use kvorum_types::codec;
 use kvorum_types::{

@@ -15,9 +15,9 @@ use bytes::Bytes;
 use crate::participant::lock;
 use crate::participant::lock_row::{LockKind, StoredLock};
 use crate::participant::record::{self, TxnRow};
-use kvorum_storage::engine::{Family, Overlay, View, WrittenRows};
-use kvorum_storage::mvcc::{self, Version, VersionRow};
-use kvorum_storage::shard_history;
+use kvorum_rows::engine::{Family, Overlay, View, WrittenRows};
+use kvorum_rows::mvcc::{self, Version, VersionRow};
+use kvorum_rows::shard_history;
 use kvorum_types::{Direction, KeyRange, NodeId, Result, ShardId, Timestamp, TxnId};
 
 /// What shows that a shard owns a range. For the same timestamp, a later variant overrules an earlier one.

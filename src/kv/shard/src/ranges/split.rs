@@ -25,7 +25,7 @@ use bytes::Bytes;
 use crate::context::CommandContext;
 use crate::participant::lock;
 use crate::{ShardState, TxnCounts, changes};
-use kvorum_storage::engine::Overlay;
+use kvorum_rows::engine::Overlay;
 use kvorum_types::bugs::{self, Bug};
 use kvorum_types::codec::keyspace;
 use kvorum_types::{

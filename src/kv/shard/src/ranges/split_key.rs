@@ -17,8 +17,8 @@ use bytes::Bytes;
 use itertools::Itertools;
 
 use super::parts::{SizeEstimator, key_at_offset};
-use kvorum_storage::engine::{Family, View};
-use kvorum_storage::mvcc::VersionSummary;
+use kvorum_rows::engine::{Family, View};
+use kvorum_rows::mvcc::VersionSummary;
 use kvorum_types::codec::keyspace;
 use kvorum_types::{Direction, KeyRange, Operation, Result, key_after, tuple};
 

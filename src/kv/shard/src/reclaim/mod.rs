@@ -15,8 +15,8 @@ mod tests;
 use serde::{Deserialize, Serialize};
 
 use crate::{GarbageTotals, ShardState};
-use kvorum_storage::engine::Family;
-use kvorum_storage::{expiry_queue, mvcc, shard_history};
+use kvorum_rows::engine::Family;
+use kvorum_rows::{expiry_queue, mvcc, shard_history};
 use kvorum_types::{KeyRange, Timestamp};
 
 /// Less garbage is never worth a compaction.

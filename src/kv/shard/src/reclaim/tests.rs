@@ -4,7 +4,7 @@ use bytes::Bytes;
 
 use super::*;
 use crate::{self as shard, Evaluator, ShardCommand};
-use kvorum_storage::engine::{Durability, Engine, MemoryEngine, WriteBatch};
+use kvorum_rows::engine::{Durability, Engine, MemoryEngine, WriteBatch};
 use kvorum_types::{Epoch, Expiry, Operation, RequestId, ShardDescriptor, ShardId, codec};
 
 const MIB: u64 = 1 << 20;

@@ -2,8 +2,8 @@
 
 use super::*;
 use crate::{CommandBudget, EvaluatedBatch, RangeValidation};
-use kvorum_storage::engine::{Durability, Family};
-use kvorum_storage::mvcc::{self, GcWatermarks};
+use kvorum_rows::engine::{Durability, Family};
+use kvorum_rows::mvcc::{self, GcWatermarks};
 use kvorum_types::{AbortReason, Direction, Error, Expect, Expiry};
 
 /// A leader with its replica.
@@ -150,7 +150,7 @@ fn large_values_are_not_read_or_copied_when_they_are_deleted_and_are_collected_l
         let watermarks = GcWatermarks::new(crate::may_drop);
         watermarks.publish(ShardId::SYSTEM, leader.state.retention());
         let filter =
-            kvorum_storage::engine::GcPolicy::filter_for(&*watermarks, Family::History).expect("a filter");
+            kvorum_rows::engine::GcPolicy::filter_for(&*watermarks, Family::History).expect("a filter");
         let (batch, _) =
             mvcc::delete_values(&*leader.engine.view(), &KeyRange::all(), &filter).expect("reads");
         leader.engine.write(batch, Durability::Buffered).expect("writes");

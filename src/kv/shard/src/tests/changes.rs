@@ -6,8 +6,8 @@ use proptest::prelude::*;
 
 use super::*;
 use crate::{self as shard, ChangesPage, ChangesPagePlan, ChangesRequest};
-use kvorum_storage::engine::{Durability, Family, View};
-use kvorum_storage::mvcc::{GcWatermarks, ShardRows};
+use kvorum_rows::engine::{Durability, Family, View};
+use kvorum_rows::mvcc::{GcWatermarks, ShardRows};
 use kvorum_types::{BeforeImage, Change, Changes, CommitWindow, Direction, Expect, Expiry, codec};
 
 const KEYS: [&str; 5] = ["\x01a", "\x01b", "\x01c\0", "\x01c\0x", "\x01z"];
@@ -300,7 +300,7 @@ impl ChangelogModel {
     fn check_spans(&self) {
         let view = self.engine.view();
         for state in self.others.iter().chain([&self.state]) {
-            for family in kvorum_storage::shard_history::FAMILIES {
+            for family in kvorum_rows::shard_history::FAMILIES {
                 let keys = |parts: Vec<ShardRows>| -> Vec<Bytes> {
                     parts.iter().flat_map(|part| part.scan(&*view)).map(|row| row.expect("reads").0).collect()
                 };
@@ -470,7 +470,7 @@ fn retries_and_old_snapshots_follow_a_key_through_splits_and_merges() {
         }
         for (value, (id, commit_ts, outcome)) in attempts.iter().enumerate() {
             assert_eq!(model.apply(Some(*id), put(value)).1, *outcome);
-            let row = kvorum_storage::mvcc::at(&*model.engine.view(), b"\x01z", *commit_ts).expect("reads");
+            let row = kvorum_rows::mvcc::at(&*model.engine.view(), b"\x01z", *commit_ts).expect("reads");
             assert_eq!(row.map(|row| row.version.id), Some(*id));
         }
     }

@@ -8,8 +8,8 @@ use proptest::prelude::*;
 use super::{execute_one, new_state};
 use crate::count::MAX_SCANNED_KEYS;
 use crate::{CountPage, CountedSpans, KeyCounter, ResolvedTxns, ShardCommand, ShardState, TxnVisibility};
-use kvorum_storage::engine::{Engine, Family, MemoryEngine, Overlay, RowIter, View};
-use kvorum_storage::mvcc;
+use kvorum_rows::engine::{Engine, Family, MemoryEngine, Overlay, RowIter, View};
+use kvorum_rows::mvcc;
 use kvorum_types::{
     Decision, Direction, Expiry, KeyRange, Operation, RequestId, Result, Timestamp, TxnCommand, TxnPart,
     TxnWrite,

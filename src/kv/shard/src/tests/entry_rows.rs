@@ -1,6 +1,6 @@
 //! Entries that refer to staged values (rule R16), and lists of cleanup commands (rule R15).
 
-use kvorum_storage::engine::{Family, View};
+use kvorum_rows::engine::{Family, View};
 use kvorum_types::bugs::{self, Bug};
 use kvorum_types::codec::keyspace::user_key;
 use kvorum_types::{Direction, TxnListItem};

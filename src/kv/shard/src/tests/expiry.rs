@@ -1,7 +1,7 @@
 //! Tests the expiry of keys, and that the expiry queue matches the latest versions.
 
 use super::*;
-use kvorum_storage::{expiry_queue, mvcc};
+use kvorum_rows::{expiry_queue, mvcc};
 use kvorum_types::Expect;
 use kvorum_types::Expiry;
 

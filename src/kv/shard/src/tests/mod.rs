@@ -21,7 +21,7 @@ use super::{
     ShardCommand, ShardEntry, ShardState, TxnCounts, apply, checksum_at, read_key, scan_page,
     scan_short_page,
 };
-use kvorum_storage::engine::{BatchEntry, Engine, MemoryEngine, Overlay, WriteBatch};
+use kvorum_rows::engine::{BatchEntry, Engine, MemoryEngine, Overlay, WriteBatch};
 use kvorum_types::{
     BatchStep, BudgetExceeded, BudgetKind, CommitWindow, Decision, Epoch, Expiry, KeyRange, Operation,
     Outcome, Refusal, RequestId, Result, ShardDescriptor, ShardId, Timestamp, TxnCommand, TxnOutcome,

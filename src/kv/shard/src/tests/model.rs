@@ -7,7 +7,7 @@ use proptest::prelude::*;
 
 use super::*;
 use crate::{self as shard, PageRequest, ResolvedTxns, RowsChecksum, TxnCounts};
-use kvorum_storage::engine::{Durability, Engine, MemoryEngine, Overlay};
+use kvorum_rows::engine::{Durability, Engine, MemoryEngine, Overlay};
 use kvorum_types::{BatchResult, BatchStep, Condition, Direction, Expect, Expiry, Outcome, Record, Refusal};
 
 type ModelKeys = BTreeMap<Bytes, Record>;

@@ -9,7 +9,7 @@ use goldenscript::{ArgumentConsumer, Command as Line, Context, Runner};
 
 use super::*;
 use crate::{self as shard, PageRequest, ResolvedTxns, ScanPage, read::scan_page_examining};
-use kvorum_storage::engine::{Family, Overlay, WriteBatch};
+use kvorum_rows::engine::{Family, Overlay, WriteBatch};
 use kvorum_test_support::{self as testing, Engines, ScriptResult, bytes, show};
 use kvorum_types::codec;
 use kvorum_types::{BatchStep, Condition, Direction, Expect, Expiry, Record, Result};

@@ -5,8 +5,8 @@ use std::cell::Cell;
 use bytes::Bytes;
 
 use crate::{parts, request_span, split_key_for_load, split_key_for_size};
-use kvorum_storage::engine::{Durability, Engine, Family, MemoryEngine, RowIter, View, WriteBatch};
-use kvorum_storage::mvcc::{self, Version};
+use kvorum_rows::engine::{Durability, Engine, Family, MemoryEngine, RowIter, View, WriteBatch};
+use kvorum_rows::mvcc::{self, Version};
 use kvorum_types::codec::keyspace::{self, INDEX_ENTRY, index_prefix, user_key};
 use kvorum_types::tuple::{self, Element};
 use kvorum_types::{

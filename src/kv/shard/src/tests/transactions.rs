@@ -18,8 +18,8 @@ use crate::participant::lock;
 use crate::participant::lock_row::LockKind;
 use crate::participant::record;
 use crate::{self as shard, PageRequest, TxnVisibility};
-use kvorum_storage::engine::{Family, GcPolicy, View, WriteBatch};
-use kvorum_storage::mvcc::{self, GcWatermarks};
+use kvorum_rows::engine::{Family, GcPolicy, View, WriteBatch};
+use kvorum_rows::mvcc::{self, GcWatermarks};
 use kvorum_test_support::{self as testing, Engines, ScriptResult, bytes, show};
 use kvorum_types::{
     CommitWindow, Decision, Direction, Expiry, Lock, PreparedShards, Result, TxnCommand, TxnId, TxnOutcome,

@@ -9,14 +9,14 @@ use tokio::sync::Mutex;
 
 use crate::store;
 use kvorum_health::disk_space::DiskLevel;
+use kvorum_member::member::Member;
 use kvorum_multiraft::{MultiRaft, keys};
-use kvorum_node::member::Member;
 use kvorum_platform::{AlignedTimer, task};
+use kvorum_rows::engine::{Durability, Engine, Family, GcPolicy, SharedEngine, WriteBatch};
+use kvorum_rows::mvcc::{self, GcWatermarks};
+use kvorum_rows::shard_history;
 use kvorum_shard::reclaim::{self, GarbageTracker, MIN_GARBAGE_BYTES, ReclaimableSpace};
 use kvorum_shard::{self as shard, ShardState};
-use kvorum_storage::engine::{Durability, Engine, Family, GcPolicy, SharedEngine, WriteBatch};
-use kvorum_storage::mvcc::{self, GcWatermarks};
-use kvorum_storage::shard_history;
 use kvorum_types::{Error, ErrorKind, KeyRange, Result, ShardId, Timestamp};
 
 /// The number of the record with the trackers: see [`keys::read_node_record`].

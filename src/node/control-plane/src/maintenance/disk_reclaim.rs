@@ -13,12 +13,12 @@ use tokio::time::{Duration, Instant, sleep};
 
 use super::compaction::Compactor;
 use kvorum_health::disk_space::{DiskLevel, DiskUsage};
+use kvorum_member::disk_space::is_majority;
+use kvorum_member::member::Member;
 use kvorum_multiraft::Group;
-use kvorum_node::disk_space::is_majority;
-use kvorum_node::member::Member;
 use kvorum_replica::peer_call::{CallKind, PeerCall};
-use kvorum_storage::mvcc::{self, OldVersions};
-use kvorum_storage::shard_history;
+use kvorum_rows::mvcc::{self, OldVersions};
+use kvorum_rows::shard_history;
 use kvorum_types::{Error, KeyRange, Operation, Result, ShardId, Timestamp};
 
 /// Asks the leader of a shard to discard its history.

@@ -12,13 +12,13 @@ use bytes::Bytes;
 use tokio::time::{Instant, sleep};
 
 use super::gc::estimated_now;
-use kvorum_node::member::Member;
+use kvorum_member::member::Member;
 use kvorum_platform::AlignedTimer;
 use kvorum_platform::task::run_blocking;
 use kvorum_replica::lock_waits::LockDeadlines;
 use kvorum_replica::replica::Replica;
-use kvorum_storage::engine::SharedEngine;
-use kvorum_storage::expiry_queue;
+use kvorum_rows::engine::SharedEngine;
+use kvorum_rows::expiry_queue;
 use kvorum_types::{Error, Operation, Outcome, Refusal, RequestId, Result, ShardId};
 
 const TICK: Duration = Duration::from_secs(1);

@@ -26,8 +26,8 @@ use tokio_util::sync::CancellationToken;
 
 use super::compaction::Compactor;
 use super::protected_history;
-use kvorum_node::config::ChangelogRetention;
-use kvorum_node::member::Member;
+use kvorum_member::config::ChangelogRetention;
+use kvorum_member::member::Member;
 use kvorum_platform::AlignedTimer;
 use kvorum_platform::task::run_blocking;
 use kvorum_replica::replica::Replica;

@@ -8,13 +8,13 @@ use std::time::{Duration, UNIX_EPOCH};
 use kvorum_changelog::protection::{ProtectedTimestamps, ScheduleGap};
 use kvorum_health::disk_space::DiskUsage;
 use kvorum_health::{Problem, ProblemKind};
-use kvorum_node::config::ChangelogRetention;
-use kvorum_node::member::Member;
-use kvorum_node::requests::protections::{CALL, ProtectionsCall};
+use kvorum_member::config::ChangelogRetention;
+use kvorum_member::member::Member;
+use kvorum_member::requests::protections::{CALL, ProtectionsCall};
 use kvorum_platform::reached;
 use kvorum_platform::task::run_blocking;
-use kvorum_storage::engine::Family;
-use kvorum_storage::shard_history;
+use kvorum_rows::engine::Family;
+use kvorum_rows::shard_history;
 use kvorum_types::codec::keyspace;
 use kvorum_types::{KeyRange, Result, ShardId, Timestamp};
 

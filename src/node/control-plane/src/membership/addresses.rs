@@ -20,14 +20,14 @@ use rand::seq::IndexedRandom;
 
 use crate::{identity, peer_client};
 use kvorum_health::{Problem, ProblemKind};
+use kvorum_member::config::NodeConfig;
+use kvorum_member::member::Member;
 use kvorum_multiraft::{AddressBook, DuplicateNode};
-use kvorum_node::config::NodeConfig;
-use kvorum_node::member::Member;
 use kvorum_pacing::Backoff;
 use kvorum_platform::fs::file_system;
 use kvorum_platform::task;
 use kvorum_protocol::internal::v1::{Peer, ProbeReply, ProbeRequest};
-use kvorum_storage::engine::SharedEngine;
+use kvorum_rows::engine::SharedEngine;
 use kvorum_tls::Connector;
 use kvorum_types::{Error, NodeId, NodeRecord, Result};
 

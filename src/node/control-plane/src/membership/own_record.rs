@@ -7,10 +7,10 @@ use std::time::Duration;
 
 use tokio_util::sync::CancellationToken;
 
+use kvorum_member::cluster_map;
+use kvorum_member::leader_tasks::next_tick;
+use kvorum_member::member::Member;
 use kvorum_multiraft::{Group, GroupScan};
-use kvorum_node::cluster_map;
-use kvorum_node::leader_tasks::next_tick;
-use kvorum_node::member::Member;
 use kvorum_platform::AlignedTimer;
 use kvorum_types::codec::{self, keyspace};
 use kvorum_types::{Expect, Expiry, NodeRecord, Operation, Result, ShardDescriptor, ShardId, Timestamp};

@@ -22,14 +22,14 @@ use serde::{Deserialize, Serialize};
 
 use crate::{identity, leadership_transfer, peer_client, placement, replica_problems, store};
 use kvorum_health::{Problem, ProblemKind};
+use kvorum_member::config::NodeConfig;
+use kvorum_member::member::Member;
 use kvorum_multiraft::{DamageKind, NodeDamage};
-use kvorum_node::config::NodeConfig;
-use kvorum_node::member::Member;
 use kvorum_platform::fs::file_system;
 use kvorum_platform::sync_mark::SyncMark;
 use kvorum_platform::task;
 use kvorum_protocol::v1::NodeState;
-use kvorum_storage::engine::SharedEngine;
+use kvorum_rows::engine::SharedEngine;
 use kvorum_tls::Connector;
 use kvorum_types::{Error, ErrorKind, NodeId, NodeRecord, Result};
 
@@ -127,7 +127,7 @@ fn move_data(config: &NodeConfig, old: &Path) -> io::Result<()> {
         }
     }
     files.sync_dir(old)?;
-    let disk = kvorum_node::disk_space::measure(data_dir, config.min_free_disk_bytes);
+    let disk = kvorum_member::disk_space::measure(data_dir, config.min_free_disk_bytes);
     if disk.is_some_and(|disk| {
         disk.spare_bytes().saturating_sub(disk.limit_bytes()) < FREE_SPACE_FACTOR * size_bytes
     }) {

@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use super::own_record::put_node;
 use crate::peer_client;
-use kvorum_node::cluster_map;
-use kvorum_node::member::Member;
+use kvorum_member::cluster_map;
+use kvorum_member::member::Member;
 use kvorum_platform::task::run_blocking;
 use kvorum_protocol::internal::v1::JoinReply;
 use kvorum_tls::Connector;

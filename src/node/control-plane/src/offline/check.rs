@@ -9,9 +9,9 @@ use super::survivors::SurvivingData;
 use crate::replica_problems;
 use kvorum_health::disk_space::DiskLevel;
 use kvorum_health::{Problem, ProblemKind};
+use kvorum_member::disk_space;
 use kvorum_multiraft::{OfflineReplica, SegmentLog};
-use kvorum_node::disk_space;
-use kvorum_storage::engine::{Engine, Family};
+use kvorum_rows::engine::{Engine, Family};
 use kvorum_types::{Direction, ErrorKind, KeyRange, Result, ShardId};
 
 const REPLACE: &str = "keep this directory. If the other nodes have a majority, start the node on an empty one, with \

@@ -9,7 +9,7 @@ use rustix::io::Errno;
 
 use crate::identity::{self, Identity};
 use kvorum_multiraft::{DiskSegments, SegmentLog};
-use kvorum_storage_rocksdb::{RocksEngine, RocksOptions};
+use kvorum_rocksdb::{RocksEngine, RocksOptions};
 use kvorum_types::{Error, ErrorKind, Result, SupportedVersions};
 
 /// Several stores must fit into the usual limit of 1,024 open files.

@@ -16,14 +16,14 @@ use crate::placement::PlacementRecord;
 use kvorum_definitions::index::{
     CatalogueEntry, IndexDefinition, IndexKind, recovery_marker_key, unique_constraint,
 };
+use kvorum_member::measurements::now_unix_ms;
+use kvorum_member::requests::consumers;
 use kvorum_multiraft::{DiskSegments, SegmentLog};
-use kvorum_node::measurements::now_unix_ms;
-use kvorum_node::requests::consumers;
 use kvorum_oracle::{CEILING_AHEAD_MS, PhysicalMs};
+use kvorum_rocksdb::RocksEngine;
+use kvorum_rows::engine::{Durability, Engine, MemoryEngine, Overlay, WriteBatch};
+use kvorum_rows::mvcc::{self, Version};
 use kvorum_shard::{ShardState, WriteConstraints};
-use kvorum_storage::engine::{Durability, Engine, MemoryEngine, Overlay, WriteBatch};
-use kvorum_storage::mvcc::{self, Version};
-use kvorum_storage_rocksdb::RocksEngine;
 use kvorum_types::codec::{self, keyspace};
 use kvorum_types::{
     ClusterId, ConstraintStage, Epoch, Error, KeyRange, NodeId, Result, ShardDescriptor, ShardId, StoreId,

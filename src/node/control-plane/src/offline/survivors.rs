@@ -9,13 +9,13 @@ use xxhash_rust::xxh3::xxh3_128;
 
 use super::directory::OfflineDirectory;
 use crate::identity::Membership;
+use kvorum_member::requests::backup;
 use kvorum_multiraft::OfflineReplica;
-use kvorum_node::requests::backup;
 use kvorum_protocol::v1;
+use kvorum_rocksdb::RocksEngine;
+use kvorum_rows::engine::{Engine, Family, LayeredView, RowIter, View, WrittenRows};
+use kvorum_rows::mvcc::{self, Version};
 use kvorum_shard::{self as shard, RangeCopy};
-use kvorum_storage::engine::{Engine, Family, LayeredView, RowIter, View, WrittenRows};
-use kvorum_storage::mvcc::{self, Version};
-use kvorum_storage_rocksdb::RocksEngine;
 use kvorum_types::{
     ClusterId, ClusterVersion, Direction, Error, KeyRange, NodeId, Result, ShardId, Timestamp, codec,
 };

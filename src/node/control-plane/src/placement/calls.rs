@@ -7,9 +7,9 @@ use serde::{Deserialize, Serialize};
 use tokio::time::Duration;
 
 use super::load::ShardLoad;
+use kvorum_member::candidates::{CallTimeout, Candidates};
+use kvorum_member::member::Member;
 use kvorum_multiraft::{CopyProgress, RemovalVote};
-use kvorum_node::candidates::{CallTimeout, Candidates};
-use kvorum_node::member::Member;
 use kvorum_placement::{FailedChange, PlacementAction};
 use kvorum_protocol::v1;
 use kvorum_replica::peer_call::{CallKind, PeerCall, Protobuf};

@@ -12,13 +12,13 @@ use super::calls::{self, PlacementCommand};
 use super::load::{ShardLoad, ShardLoads};
 use super::{merge, split};
 use crate::leadership_transfer::transfer_to_any;
+use kvorum_member::member::{Member, upgrade};
 use kvorum_multiraft::{CopyPhase, Group};
-use kvorum_node::member::{Member, upgrade};
 use kvorum_placement::{FailedChange, MAX_BUSY_PERCENT, MAX_READS_PER_S, PlacementAction};
 use kvorum_platform::reached;
 use kvorum_platform::task;
 use kvorum_replica::replica::Replica;
-use kvorum_storage::mvcc;
+use kvorum_rows::mvcc;
 use kvorum_types::bugs::{self, Bug};
 use kvorum_types::{Error, NodeId, Result, ShardId};
 

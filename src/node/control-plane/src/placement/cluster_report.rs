@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use super::calls::{NodeReport, ShardReport};
 use super::record::PlacementRecord;
-use kvorum_node::cluster_map;
+use kvorum_member::cluster_map;
 use kvorum_placement::{ClusterView, PlacementNode, PlacementShard, stop_obstacle};
 use kvorum_types::{ClusterVersion, Error, KeyRange, NodeId, NodeRecord, Result, ShardDescriptor, ShardId};
 

@@ -24,11 +24,11 @@ use tokio::time::{Duration, Instant, MissedTickBehavior};
 
 use super::calls::{self, ComparedRecords};
 use kvorum_health::{Problem, ProblemKind};
-use kvorum_node::member::Member;
+use kvorum_member::member::Member;
 use kvorum_platform::task::run_blocking;
 use kvorum_replica::replica::Replica;
+use kvorum_rows::mvcc;
 use kvorum_shard::{self as shard, RowsChecksum};
-use kvorum_storage::mvcc;
 use kvorum_types::{Error, KeyRange, NodeId, Result, ShardId};
 
 /// The maximum time between two checks whether a comparison is due.

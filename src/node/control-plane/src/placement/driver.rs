@@ -13,12 +13,12 @@ use super::cluster_report::{ClusterReport, shards};
 use super::leaderless::LeaderlessShards;
 use super::record::{PlacementEvent, PlacementRecord};
 use super::version;
+use kvorum_member::cluster_map;
+use kvorum_member::internal_rows::InternalRows;
+use kvorum_member::measurements::now_unix_ms;
+use kvorum_member::member::Member;
+use kvorum_member::system_records::SystemRecords;
 use kvorum_multiraft::LeaderToken;
-use kvorum_node::cluster_map;
-use kvorum_node::internal_rows::InternalRows;
-use kvorum_node::measurements::now_unix_ms;
-use kvorum_node::member::Member;
-use kvorum_node::system_records::SystemRecords;
 use kvorum_placement::{
     self as placement, ClusterView, OperatorState, PlacementAction, PlacementDecision, PlacementNode,
     PlacementShard, PlannedMove,

@@ -9,12 +9,12 @@ use tokio::time::Instant;
 use super::calls;
 use super::driver::PlacementDriver;
 use kvorum_health::{Problem, ProblemKind};
+use kvorum_member::member::Member;
 use kvorum_multiraft::keys;
-use kvorum_node::member::Member;
 use kvorum_pacing::Backoff;
 use kvorum_placement::Redundancy;
 use kvorum_platform::{AlignedTimer, task};
-use kvorum_storage::engine::{Durability, Engine, SharedEngine};
+use kvorum_rows::engine::{Durability, Engine, SharedEngine};
 use kvorum_types::{Error, NodeId, Result, ShardId};
 
 const INTERVAL: Duration = Duration::from_secs(2);

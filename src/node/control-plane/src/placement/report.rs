@@ -5,11 +5,11 @@ use std::sync::Arc;
 
 use super::Placement;
 use super::calls::{NodeReport, ReportRequest, ShardReport};
-use kvorum_node::measurements::now_unix_ms;
-use kvorum_node::member::Member;
+use kvorum_member::measurements::now_unix_ms;
+use kvorum_member::member::Member;
 use kvorum_placement::PlacementAction;
 use kvorum_platform::task::run_blocking;
-use kvorum_storage::mvcc;
+use kvorum_rows::mvcc;
 use kvorum_types::{Result, ShardDescriptor};
 
 /// Blocks while the changes are synced.

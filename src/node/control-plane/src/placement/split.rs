@@ -15,13 +15,13 @@ use std::sync::Arc;
 use bytes::Bytes;
 use tokio::time::{Duration, Instant};
 
-use kvorum_node::member::Member;
+use kvorum_member::member::Member;
 use kvorum_platform::reached;
 use kvorum_platform::task::run_blocking;
 use kvorum_protocol::convert;
 use kvorum_replica::replica::Replica;
+use kvorum_rows::mvcc;
 use kvorum_shard as shard;
-use kvorum_storage::mvcc;
 use kvorum_types::codec::{self, keyspace};
 use kvorum_types::{Error, Expect, Expiry, Operation, Outcome, Result, ShardId};
 

@@ -7,7 +7,7 @@ use itertools::Itertools;
 use kvorum_access::{AccessChange, Grant, UserRecord, check_user_name};
 use kvorum_control_plane::lifecycle::NodeLifecycle;
 use kvorum_gateway::{CallRoute, Caller, GrpcMethod, GrpcService, MAX_LOGIN_BYTES, Principal, no_grants};
-use kvorum_node::access::{self, PasswordAuthenticator};
+use kvorum_member::access::{self, PasswordAuthenticator};
 use kvorum_protocol::v1::change_access_request::What;
 use kvorum_protocol::{convert, v1};
 use kvorum_types::{Error, Result};

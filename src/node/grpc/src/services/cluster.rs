@@ -8,15 +8,15 @@ use tokio_stream::wrappers::ReceiverStream;
 use kvorum_control_plane::lifecycle::NodeLifecycle;
 use kvorum_control_plane::placement;
 use kvorum_gateway::{CallRoute, GrpcMethod, GrpcService, ServiceCall};
+use kvorum_member::cluster_map;
+use kvorum_member::member::Member;
 use kvorum_memory::Purpose;
 use kvorum_multiraft::{AppliedRecord, Group};
-use kvorum_node::cluster_map;
-use kvorum_node::member::Member;
 use kvorum_platform::task;
 use kvorum_protocol::{convert, v1};
 use kvorum_replica::peer_call::Protobuf;
+use kvorum_rows::engine::View;
 use kvorum_shard::{self as shard, PageRequest, ResolvedTxns, TxnCounts};
-use kvorum_storage::engine::View;
 use kvorum_types::{Error, KeyRange, Result, ShardId, Timestamp, limits};
 
 #[derive(Clone)]

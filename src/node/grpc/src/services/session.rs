@@ -28,10 +28,10 @@ use kvorum_control_plane::lifecycle::NodeLifecycle;
 use kvorum_gateway::{
     Caller, KVORUM_DIALECT, MessageReader, STREAM_WINDOW_BYTES, decode_request, decode_request_into, status,
 };
+use kvorum_member::requests::gate::{self, RequestGate};
+use kvorum_member::requests::reply_memory::{REQUEST_OVERHEAD_BYTES, ReplyMemory};
+use kvorum_member::requests::request_kind;
 use kvorum_memory::{CallMemory, MemoryAccount, Purpose, REQUEST_COPIES, Reservation};
-use kvorum_node::requests::gate::{self, RequestGate};
-use kvorum_node::requests::reply_memory::{REQUEST_OVERHEAD_BYTES, ReplyMemory};
-use kvorum_node::requests::request_kind;
 use kvorum_platform::task;
 use kvorum_protocol::convert;
 use kvorum_protocol::v1::session_reply::Reply;

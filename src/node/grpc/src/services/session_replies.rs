@@ -10,8 +10,8 @@ use tokio::sync::OwnedSemaphorePermit;
 use tonic::Status;
 
 use kvorum_gateway::{FRAME_HEADER_BYTES, finish_frame};
+use kvorum_member::requests::reply_memory::ReplyMemory;
 use kvorum_memory::Reservation;
-use kvorum_node::requests::reply_memory::ReplyMemory;
 use kvorum_protocol::v1::SessionReply;
 use kvorum_types::limits;
 

@@ -5,7 +5,7 @@
 
 use std::time::Duration;
 
-use kvorum_storage::pending_operations::OverdueOperation;
+use kvorum_rows::pending_operations::OverdueOperation;
 
 /// A node is healthier than another one if its stall time is shorter by this factor.
 const HEALTHIER_FACTOR: u32 = 4;
@@ -36,7 +36,7 @@ impl DiskStall {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use kvorum_storage::pending_operations::DiskOperation;
+    use kvorum_rows::pending_operations::DiskOperation;
 
     const TICK: Duration = Duration::from_millis(250);
     const LIMIT: Duration = Duration::from_secs(1);

@@ -39,7 +39,7 @@ use crate::registry::GroupRegistry;
 use crate::transport::FrameKind;
 use heartbeat::NodeHeartbeat;
 use kvorum_platform::{AlignedTimer, task};
-use kvorum_storage::pending_operations::{DiskOperation, OverdueOperation};
+use kvorum_rows::pending_operations::{DiskOperation, OverdueOperation};
 use kvorum_types::{Error, NodeId, Result, ShardId, codec};
 
 /// The health of a node's replicas at one moment.

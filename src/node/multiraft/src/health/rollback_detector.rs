@@ -23,7 +23,7 @@ use serde::{Deserialize, Serialize};
 use super::damage::{DamageKind, DamageState, NodeDamage};
 use crate::keys::{self, NODE_GROUP};
 use kvorum_raft_log::{LogChange, RecordPosition, SegmentLog};
-use kvorum_storage::engine::{Durability, Engine, SharedEngine};
+use kvorum_rows::engine::{Durability, Engine, SharedEngine};
 use kvorum_types::{ClusterId, Error, ErrorKind, NodeId, NodeRecord, Result, codec};
 
 kvorum_types::messages!(log_watermark: LogWatermark);

@@ -21,7 +21,7 @@ use crate::Group;
 use crate::core::Env;
 use crate::health::RecentHeartbeats;
 use crate::registry::GroupRegistry;
-use kvorum_storage::mvcc;
+use kvorum_rows::mvcc;
 use kvorum_types::{NodeId, ShardId};
 
 /// The backlogs take at most this part of the space that would be free without them. Their files can be twice as large.

@@ -14,11 +14,11 @@ use parking_lot::Mutex;
 use super::cache::{LogCache, LogCacheBudget};
 use crate::TypeConfig;
 use crate::log::LARGE_ENTRIES_BYTES;
-use crate::replica::records::{AppliedRecord, Vote};
+use crate::storage::records::{AppliedRecord, Vote};
 use kvorum_platform::{BytePermit, ByteSemaphore};
 use kvorum_raft_log::entry::{self, LogEntry, LogId, Payload};
 use kvorum_raft_log::{LogChange, LogSummary, SegmentLog};
-use kvorum_storage::engine::{Durability, SharedEngine, WriteBatch};
+use kvorum_rows::engine::{Durability, SharedEngine, WriteBatch};
 use kvorum_types::{Error, Result, ShardId};
 
 /// A read for replication ends as soon as its entries reach this total size in bytes.

@@ -10,10 +10,10 @@ use tokio::sync::watch;
 use super::reader::{Log, LogReader};
 use super::writer::{LogWriter, WriteCompletion};
 use crate::TypeConfig;
-use crate::replica::records::Vote;
+use crate::storage::records::Vote;
 use kvorum_raft_log::LogChange;
 use kvorum_raft_log::entry::{self, LogEntry, LogId};
-use kvorum_storage::engine::SharedEngine;
+use kvorum_rows::engine::SharedEngine;
 use kvorum_types::{Error, Result, ShardId};
 
 /// The default size in bytes of a group's log cache. Entries that are not on disk yet stay in the cache, even

@@ -32,7 +32,7 @@ use crate::TypeConfig;
 use kvorum_platform::thread::{self, DedicatedThread, DelayCause, ThreadInbox, ThreadQueue};
 use kvorum_raft_log::entry::counted_bytes;
 use kvorum_raft_log::{LogChange, SegmentLog};
-use kvorum_storage::pending_operations::DiskOperation;
+use kvorum_rows::pending_operations::DiskOperation;
 use kvorum_types::bugs::{self, Bug};
 use kvorum_types::{Error, Result};
 

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use parking_lot::{Mutex, RwLock};
 
 use crate::{ForeignCallers, IdentityConflicts, keys};
-use kvorum_storage::engine::{Durability, SharedEngine, WriteBatch};
+use kvorum_rows::engine::{Durability, SharedEngine, WriteBatch};
 use kvorum_types::{ClusterId, Error, NodeId, NodeRecord, Result};
 
 /// The number that identifies the address book among the records of this node: see [`keys::read_node_record`].
@@ -251,7 +251,7 @@ mod tests {
     use std::sync::Arc;
 
     use super::*;
-    use kvorum_storage::engine::{Engine, MemoryEngine};
+    use kvorum_rows::engine::{Engine, MemoryEngine};
     use kvorum_types::{ErrorKind, StoreId};
 
     fn peer(id: u64, address: &str) -> NodeRecord {

@@ -2,9 +2,9 @@
 
 use tokio::sync::{OwnedSemaphorePermit, mpsc, oneshot};
 
-use crate::replica::snapshot::{SnapshotSource, SnapshotView};
-use crate::replica::snapshot_delta::{RangeBounds, RangeSummary};
-use crate::replica::snapshot_ranges::{RowChunk, RowPosition, SnapshotSpans};
+use crate::storage::snapshot::{SnapshotSource, SnapshotView};
+use crate::storage::snapshot_delta::{RangeBounds, RangeSummary};
+use crate::storage::snapshot_ranges::{RowChunk, RowPosition, SnapshotSpans};
 use crate::{AppliedRecord, LeaderId};
 use kvorum_platform::{thread, tunable};
 use kvorum_types::{Error, NodeId, Result};

@@ -15,17 +15,17 @@ use super::snapshot_transfer::{
 use crate::core::Env;
 use crate::disk_budget::SpaceBackoff;
 use crate::registry::GroupRegistry;
-use crate::replica::bootstrap::check_free;
-use crate::replica::kept_ranges::KeptRanges;
-use crate::replica::snapshot::{ReceivedSnapshot, SnapshotData, check_group};
-use crate::replica::snapshot_delta::{RangeBounds, RangeSummary, ReusedBlocks, ReusedRows};
-use crate::replica::snapshot_ranges::{RowPosition, SnapshotRange, SnapshotSpans, list_digest};
-use crate::replica::staged_ranges::{self, RangeReceiver};
+use crate::storage::bootstrap::check_free;
+use crate::storage::kept_ranges::KeptRanges;
+use crate::storage::snapshot::{ReceivedSnapshot, SnapshotData, check_group};
+use crate::storage::snapshot_delta::{RangeBounds, RangeSummary, ReusedBlocks, ReusedRows};
+use crate::storage::snapshot_ranges::{RowPosition, SnapshotRange, SnapshotSpans, list_digest};
+use crate::storage::staged_ranges::{self, RangeReceiver};
 use crate::transport::{LocalIdentity, refusal};
 use crate::{AppliedRecord, Group, Vote};
 use kvorum_platform::{AlignedTimer, reached, task, thread};
 use kvorum_protocol::internal::v1;
-use kvorum_storage::mvcc;
+use kvorum_rows::mvcc;
 use kvorum_types::{ClusterId, Error, ErrorKind, Result, Timestamp, codec};
 
 /// The staged ranges of a replica that applies the log again are discarded this long after the last call of a sender.

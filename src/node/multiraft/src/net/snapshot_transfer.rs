@@ -28,21 +28,21 @@ use tonic::Code;
 use super::link_backoff::{LinkBackoff, MAX_TIMEOUT};
 use super::snapshot_copies::{CopyPhase, ReplicaCopies, ReplicaCopy};
 use super::snapshot_reader::SnapshotReader;
-use crate::replica::snapshot::{SnapshotData, SnapshotSource};
-use crate::replica::snapshot_delta::{
+use crate::storage::snapshot::{SnapshotData, SnapshotSource};
+use crate::storage::snapshot_delta::{
     BlockCursor, BlockSet, RangeBounds, RangeSummary, ReusedBlocks, row_bytes,
 };
-use crate::replica::snapshot_ranges::{
+use crate::storage::snapshot_ranges::{
     RangeHasher, RowChunk, RowPosition, SnapshotRange, SnapshotSpans, list_digest,
 };
-use crate::replica::state_machine::GroupSnapshot;
+use crate::storage::state_machine::GroupSnapshot;
 use crate::transport::{MAX_MESSAGE_BYTES, PeerChannel, Transport};
 use crate::{Timing, TypeConfig, Vote};
 use kvorum_pacing::{Backoff, RateLimiter};
 use kvorum_platform::reached;
 use kvorum_protocol::internal::v1;
 use kvorum_protocol::internal::v1::node_client::NodeClient;
-use kvorum_storage::engine::SharedEngine;
+use kvorum_rows::engine::SharedEngine;
 use kvorum_types::bugs::{self, Bug};
 use kvorum_types::{Error, NodeId, Result, ShardId, codec};
 

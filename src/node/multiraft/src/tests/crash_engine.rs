@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use bytes::Bytes;
 use parking_lot::{Condvar, Mutex};
 
-use kvorum_storage::engine::{
+use kvorum_rows::engine::{
     Durability, Engine, EngineStats, Family, GcState, MemoryEngine, ReadTier, StagedName, Staging, View,
     WriteBatch,
 };

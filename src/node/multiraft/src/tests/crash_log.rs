@@ -19,7 +19,7 @@ use crate::{
     AppliedRecord, LeaderId, LogEntry, LogId, LogStore, ReplicaStateMachine, SegmentDirectory, TypeConfig,
     Vote, create_groups, recover,
 };
-use kvorum_storage::engine::{Durability, Engine, Family, KeyValue, WriteBatch};
+use kvorum_rows::engine::{Durability, Engine, Family, KeyValue, WriteBatch};
 use kvorum_types::{NodeId, ShardDescriptor};
 
 const GROUPS: usize = 2;

@@ -7,20 +7,20 @@ use openraft::storage::{RaftSnapshotBuilder, RaftStateMachine};
 
 use super::crash_engine::{CrashEngine, Lost, acknowledged, rebuild};
 use super::{apply, descriptor, new_writer, put_entry, rows, shared};
-use crate::replica::kept_ranges::KeptRanges;
-use crate::replica::snapshot::{SnapshotSource, SnapshotView};
-use crate::replica::snapshot_delta::{RangeBounds, RangeSummary};
-use crate::replica::snapshot_ranges::{RangeHasher, RowChunk, RowPosition, SnapshotRange, list_digest};
-use crate::replica::staged_ranges::{self, RangeReceiver};
+use crate::storage::kept_ranges::KeptRanges;
+use crate::storage::snapshot::{SnapshotSource, SnapshotView};
+use crate::storage::snapshot_delta::{RangeBounds, RangeSummary};
+use crate::storage::snapshot_ranges::{RangeHasher, RowChunk, RowPosition, SnapshotRange, list_digest};
+use crate::storage::staged_ranges::{self, RangeReceiver};
 use crate::{
     AppliedRecord, ReceivedSnapshot, ReplicaStateMachine, SnapshotData, create_empty_replica, create_groups,
     list_groups, recover,
 };
 use kvorum_protocol::internal::v1::SnapshotRow;
-use kvorum_storage::engine::{
+use kvorum_rocksdb::{RocksEngine, RocksOptions};
+use kvorum_rows::engine::{
     Durability, Engine, Family, GcFilter, GcPolicy, KeyValue, MemoryEngine, WriteBatch,
 };
-use kvorum_storage_rocksdb::{RocksEngine, RocksOptions};
 use kvorum_types::bugs::{self, Bug};
 use kvorum_types::{Direction, ErrorKind, KeyRange, ShardId, Timestamp};
 
@@ -292,7 +292,7 @@ async fn a_snapshot_makes_progress_while_it_skips_rows_of_other_shards() {
     // After a split, the shard history still has versions of keys outside the shard. The snapshot must skip them.
     let mut batch = WriteBatch::new();
     for superseded_at in 1..=40 {
-        let key = kvorum_storage::shard_history::key(ShardId(1), Timestamp(superseded_at), b"zzz");
+        let key = kvorum_rows::shard_history::key(ShardId(1), Timestamp(superseded_at), b"zzz");
         batch.put(Family::History, key, vec![0; 1024 * 1024]);
     }
     engine.write(batch, Durability::Buffered).expect("writes");

@@ -15,7 +15,7 @@ use crate::{
 use kvorum_platform::ByteSemaphore;
 use kvorum_raft_log::LogChange;
 use kvorum_raft_log::entry::counted_bytes;
-use kvorum_storage::engine::{MemoryEngine, SharedEngine};
+use kvorum_rows::engine::{MemoryEngine, SharedEngine};
 use kvorum_types::{ErrorKind, NodeId, ShardId};
 
 fn entries(indexes: std::ops::Range<u64>, value_bytes: usize) -> Vec<LogEntry> {

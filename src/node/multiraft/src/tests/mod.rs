@@ -16,11 +16,11 @@ use bytes::Bytes;
 use openraft::impls::EntryPayload;
 use openraft::storage::RaftStateMachine;
 
-use super::replica::state_machine::ReplicaStateMachine;
+use super::storage::state_machine::ReplicaStateMachine;
 use super::{LeaderId, LogEntry, LogId, LogWriter, MemorySegments, Payload, SegmentDirectory, SegmentLog};
+use kvorum_rows::engine::{Engine, Family, KeyValue, WriteBatch};
+use kvorum_rows::mvcc::{self, ShardRows, Version};
 use kvorum_shard::{ShardEntry, StateChange, StateVersion};
-use kvorum_storage::engine::{Engine, Family, KeyValue, WriteBatch};
-use kvorum_storage::mvcc::{self, ShardRows, Version};
 use kvorum_types::{Epoch, KeyRange, NodeId, RequestId, ShardDescriptor, ShardId, Timestamp};
 
 fn log_id(term: u64, index: u64) -> LogId {
@@ -35,7 +35,7 @@ fn put_entry(term: u64, index: u64, key: &str, value: &str) -> LogEntry {
     let (key, value) = (Bytes::copy_from_slice(key.as_bytes()), Bytes::copy_from_slice(value.as_bytes()));
     let mut rows = WriteBatch::new();
     // One row in a family that is sorted by key, and one in the history of shard 1.
-    let history_row = kvorum_storage::shard_history::key(ShardId(1), closed(index), &key);
+    let history_row = kvorum_rows::shard_history::key(ShardId(1), closed(index), &key);
     rows.put(Family::History, history_row, value.clone());
     mvcc::overwrite(
         &mut rows,

@@ -7,14 +7,14 @@ use bytes::Bytes;
 
 use super::rows;
 use crate::keys::{self, RecordKind};
-use crate::replica::bootstrap::{begin_removal, delete_removed};
-use crate::replica::records::InstallingRecord;
-use crate::replica::row_deletion::delete_unshared_histories;
-use crate::replica::row_write_lock::RowWriteLock;
-use crate::replica::snapshot_ranges::{RowPosition, SnapshotSpans};
+use crate::storage::bootstrap::{begin_removal, delete_removed};
+use crate::storage::records::InstallingRecord;
+use crate::storage::row_deletion::delete_unshared_histories;
+use crate::storage::row_write_lock::RowWriteLock;
+use crate::storage::snapshot_ranges::{RowPosition, SnapshotSpans};
 use crate::{AppliedRecord, put_group};
+use kvorum_rows::engine::{Durability, Engine, Family, MemoryEngine, RowIter, View, WriteBatch};
 use kvorum_shard::{self as shard, Evaluator, ShardCommand, ShardState};
-use kvorum_storage::engine::{Durability, Engine, Family, MemoryEngine, RowIter, View, WriteBatch};
 use kvorum_types::codec::{self, keyspace::user_key};
 use kvorum_types::{
     Direction, Expiry, KeyRange, Operation, RequestId, Result, ShardDescriptor, ShardId, Timestamp, limits,
@@ -208,10 +208,7 @@ fn an_unshared_history_is_deleted_as_a_whole() {
     let spans = store.shards[1].spans();
     delete_unshared_histories(&store.engine, &RowWriteLock::default(), &spans, Some(ShardId(1)))
         .expect("deletes");
-    for family in kvorum_storage::shard_history::FAMILIES {
-        assert_eq!(
-            kvorum_storage::shard_history::stored(&*store.engine.view(), family),
-            Ok(vec![ShardId(0)])
-        );
+    for family in kvorum_rows::shard_history::FAMILIES {
+        assert_eq!(kvorum_rows::shard_history::stored(&*store.engine.view(), family), Ok(vec![ShardId(0)]));
     }
 }

@@ -9,8 +9,8 @@ use openraft::storage::RaftStateMachine;
 use super::{apply, descriptor, log_id, new_writer, put_entry, shared};
 use crate::{LogEntry, Payload, ReplicaStateMachine, create_groups};
 use kvorum_platform::task;
+use kvorum_rows::engine::{Engine, MemoryEngine};
 use kvorum_shard as shard;
-use kvorum_storage::engine::{Engine, MemoryEngine};
 use kvorum_types::{NodeId, ShardId, Timestamp};
 
 fn machine(engine: &std::sync::Arc<dyn Engine>) -> ReplicaStateMachine {

@@ -7,8 +7,8 @@ use openraft::testing::log::{StoreBuilder, Suite};
 
 use super::writer_on;
 use crate::{DiskSegments, LogStore, MemorySegments, ReplicaStateMachine, SegmentDirectory, TypeConfig};
-use kvorum_storage::engine::{MemoryEngine, SharedEngine};
-use kvorum_storage_rocksdb::{RocksEngine, RocksOptions};
+use kvorum_rocksdb::{RocksEngine, RocksOptions};
+use kvorum_rows::engine::{MemoryEngine, SharedEngine};
 use kvorum_types::ShardId;
 
 fn open(engine: SharedEngine, log: Arc<dyn SegmentDirectory>) -> (LogStore, ReplicaStateMachine) {

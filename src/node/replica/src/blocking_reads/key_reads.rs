@@ -15,7 +15,7 @@ use tokio::sync::{Semaphore, oneshot};
 
 use super::ReadLimits;
 use super::views::{ReadViews, ReplicaKey};
-use kvorum_storage::engine::{ReadTier, is_not_cached};
+use kvorum_rows::engine::{ReadTier, is_not_cached};
 use kvorum_types::{Error, Result};
 
 /// Reading this many keys from memory costs less than switching to another thread.
@@ -196,7 +196,7 @@ fn read_cached<T>(read: impl FnOnce(&ReadViews<'_>) -> Result<T>) -> Option<Resu
 mod tests {
     use std::thread::{self, ThreadId};
 
-    use kvorum_storage::engine::not_cached;
+    use kvorum_rows::engine::not_cached;
 
     use super::*;
 

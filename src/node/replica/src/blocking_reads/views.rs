@@ -6,8 +6,8 @@ use std::sync::Arc;
 use bytes::Bytes;
 
 use kvorum_multiraft::ReplicaData;
+use kvorum_rows::engine::{ReadTier, View};
 use kvorum_shard::ShardState;
-use kvorum_storage::engine::{ReadTier, View};
 use kvorum_types::Result;
 
 /// A key whose newest version is read.

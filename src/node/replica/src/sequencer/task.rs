@@ -21,8 +21,8 @@ use crate::round_trips::RoundTrips;
 use crate::timestamps::TimestampBatcher;
 use kvorum_multiraft::{Group, LeaderToken};
 use kvorum_platform::task;
+use kvorum_rows::engine::{ReadTier, is_not_cached};
 use kvorum_shard::{CommandResult, EvaluatedBatch, Evaluator, ShardCommand, ShardEntry};
-use kvorum_storage::engine::{ReadTier, is_not_cached};
 use kvorum_types::{
     Decision, Error, ErrorKind, Operation, Outcome, Result, ShardId, Timestamp, TxnCommand, TxnId,
 };

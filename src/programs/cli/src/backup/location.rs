@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use clap::builder::RangedU64ValueParser;
 
 use crate::exit::file_error;
-use kvorum_backup::{BackupLocation, DEFAULT_PARALLELISM, EncryptionKey};
+use kvorum_backup_tool::{BackupLocation, DEFAULT_PARALLELISM, EncryptionKey};
 use kvorum_types::Result;
 
 #[derive(clap::Args, Clone, Copy, Debug)]

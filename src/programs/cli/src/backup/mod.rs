@@ -18,7 +18,9 @@ use crate::backup::show::progress_bars;
 use crate::cluster::recover;
 use crate::context::CliContext;
 use crate::exit::{CliError, Exit, file_error};
-use kvorum_backup::{BackupKind, BackupLocation, BackupOptions, BackupSource, EncryptionKey, RestoreOptions};
+use kvorum_backup_tool::{
+    BackupKind, BackupLocation, BackupOptions, BackupSource, EncryptionKey, RestoreOptions,
+};
 use kvorum_types::{Error, Timestamp};
 
 const EXAMPLES: &str = "\
@@ -150,7 +152,7 @@ pub async fn run(context: &CliContext, command: Command) -> Result<Exit, CliErro
             let created = if data.is_empty() {
                 let (client, location) = (context.client().await?, location.open(!incremental)?);
                 let source = BackupSource::Cluster(&client);
-                kvorum_backup::create(source, &location, options, &progress_bars()).await?
+                kvorum_backup_tool::create(source, &location, options, &progress_bars()).await?
             } else {
                 let data = recover::read(context, &data)?;
                 if !allow_missing {
@@ -166,11 +168,13 @@ pub async fn run(context: &CliContext, command: Command) -> Result<Exit, CliErro
                     ts,
                     page: &|range| data.backup_page(range),
                 };
-                kvorum_backup::create(source, &location.open(true)?, options, &progress_bars()).await?
+                kvorum_backup_tool::create(source, &location.open(true)?, options, &progress_bars()).await?
             };
             show::created(context, &created)?;
         }
-        Command::List(location) => show::list(context, &kvorum_backup::list(&location.open(false)?).await?)?,
+        Command::List(location) => {
+            show::list(context, &kvorum_backup_tool::list(&location.open(false)?).await?)?
+        }
         Command::Verify(location) => return verify(context, &location.open(false)?).await,
         Command::Restore { location, at, prefix, without_sagas, ranges } => {
             let prefix =
@@ -178,14 +182,14 @@ pub async fn run(context: &CliContext, command: Command) -> Result<Exit, CliErro
             let (location, client) = (location.open(false)?, context.client().await?);
             let options = RestoreOptions { at, prefix, without_sagas };
             let report =
-                kvorum_backup::restore(&client, &location, options, ranges.parallel, &progress_bars())
+                kvorum_backup_tool::restore(&client, &location, options, ranges.parallel, &progress_bars())
                     .await?;
             show::restored(context, &report)?;
         }
         Command::AbandonRestore { prefix, yes } => return abandon_restore(context, prefix, yes).await,
         Command::Prune { location, keep, dry_run } => {
             let oldest = SystemTime::now().checked_sub(keep).map_or(Timestamp::ZERO, timestamp_at);
-            let ids = kvorum_backup::prune(&location.open(false)?, oldest, dry_run).await?;
+            let ids = kvorum_backup_tool::prune(&location.open(false)?, oldest, dry_run).await?;
             show::pruned(context, &ids, dry_run)?;
         }
         Command::Schedule(args) => schedule::run(context, &args).await?,
@@ -205,22 +209,22 @@ async fn abandon_restore(
         });
     let prefix = prefix.map(|prefix| crate::input::prefix(prefix.as_ref(), context.hex)).transpose()?;
     let client = context.client().await?;
-    let backup = kvorum_backup::unfinished_restore(&client, prefix.as_ref()).await?;
+    let backup = kvorum_backup_tool::unfinished_restore(&client, prefix.as_ref()).await?;
     if !is_confirmed && !crate::confirm::deletion(&which)? {
         return Ok(Exit::Negative);
     }
-    let has_deleted = kvorum_backup::abandon_restore(&client, prefix.as_ref(), &progress_bars()).await?;
+    let has_deleted = kvorum_backup_tool::abandon_restore(&client, prefix.as_ref(), &progress_bars()).await?;
     let which = if has_deleted { &which } else { "nothing, because it had not begun to write" };
     let text = format!("abandoned the restore of backup {backup}, and deleted {which}");
     context.finish(text, json!({ "abandoned": backup }))
 }
 
 async fn verify(context: &CliContext, location: &BackupLocation) -> Result<Exit, CliError> {
-    let entries = kvorum_backup::list(location).await?;
+    let entries = kvorum_backup_tool::list(location).await?;
     if entries.is_empty() {
         return Err(Error::invalid("the location contains no backups").into());
     }
-    let problems = kvorum_backup::verify(location, &entries, &progress_bars()).await?;
+    let problems = kvorum_backup_tool::verify(location, &entries, &progress_bars()).await?;
     let text = if problems.is_empty() {
         format!("all backups are complete and intact ({} checked)", entries.len())
     } else {

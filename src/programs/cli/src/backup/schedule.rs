@@ -8,7 +8,7 @@ use super::show;
 use crate::context::CliContext;
 use crate::exit::CliError;
 use crate::serve::stop_on_signals;
-use kvorum_backup::{BackupLocation, ScheduleOptions};
+use kvorum_backup_tool::{BackupLocation, ScheduleOptions};
 use kvorum_types::{Error, ErrorKind, Timestamp};
 
 const MIN_INTERVAL: Duration = Duration::from_secs(1);
@@ -80,13 +80,14 @@ async fn back_up(context: &CliContext, location: &BackupLocation, args: &Args) -
     };
     // Backups have the cluster's time, which may differ from this machine's.
     let now = client.timestamp().await?;
-    let backups = kvorum_backup::create_scheduled(&client, location, options, &show::progress_bars()).await?;
+    let backups =
+        kvorum_backup_tool::create_scheduled(&client, location, options, &show::progress_bars()).await?;
     for created in backups {
         show::created(context, &created)?;
     }
     if let Some(keep) = args.keep {
         let oldest_ms = now.ms().saturating_sub(keep.as_millis().try_into().unwrap_or(u64::MAX));
-        let ids = kvorum_backup::prune(location, Timestamp::from_ms(oldest_ms), false).await?;
+        let ids = kvorum_backup_tool::prune(location, Timestamp::from_ms(oldest_ms), false).await?;
         if !ids.is_empty() {
             show::pruned(context, &ids, false)?;
         }

@@ -11,7 +11,7 @@ use crate::exit::CliError;
 use crate::objects::{ObjectExt, fields};
 use crate::output::{self, cells, or_dash};
 use crate::progress::{self, Unit};
-use kvorum_backup::{BackupEntry, BackupKind, BackupState, CreatedBackup, RestoreReport};
+use kvorum_backup_tool::{BackupEntry, BackupKind, BackupState, CreatedBackup, RestoreReport};
 use kvorum_types::Timestamp;
 
 /// The interval of the lines that replace a progress bar if there is no terminal.
@@ -45,7 +45,7 @@ pub fn progress_bars() -> impl Fn(&'static str, u64, Option<u64>) {
 
 /// Returns a line for each time that can't be restored. Each begins with a line break.
 pub fn gap_lines(entries: &[BackupEntry]) -> String {
-    let gaps = kvorum_backup::gaps(entries).into_iter();
+    let gaps = kvorum_backup_tool::gaps(entries).into_iter();
     gaps.map(|gap| {
         format!("\ngap: the time between {} and {} can't be restored", time(gap.after), time(gap.before))
     })
@@ -53,7 +53,7 @@ pub fn gap_lines(entries: &[BackupEntry]) -> String {
 }
 
 pub fn gap_objects(entries: &[BackupEntry]) -> Value {
-    let gaps = kvorum_backup::gaps(entries).into_iter();
+    let gaps = kvorum_backup_tool::gaps(entries).into_iter();
     gaps.map(|gap| json!({ "after_ts": gap.after.0, "before_ts": gap.before.0 })).collect()
 }
 

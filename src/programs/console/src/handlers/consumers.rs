@@ -7,7 +7,7 @@ use serde_json::{Value, json};
 use crate::request::ApiRequest;
 use crate::text::{key_text, non_empty, non_zero};
 use kvorum_client::Client;
-use kvorum_node::measurements::{HISTORY_S, LagPoint, LagSource};
+use kvorum_member::measurements::{HISTORY_S, LagPoint, LagSource};
 use kvorum_protocol::v1;
 use kvorum_types::Result;
 

@@ -8,7 +8,7 @@ use crate::text::{key_text, non_empty};
 use kvorum_access::AccessLevel;
 use kvorum_client::{JsonValue, QueryItem};
 use kvorum_gateway::AdmittedCall;
-use kvorum_node::measurements::{HISTORY_S, LagSource};
+use kvorum_member::measurements::{HISTORY_S, LagSource};
 use kvorum_protocol::convert::indexed_keys;
 use kvorum_protocol::v1;
 use kvorum_types::Result;

@@ -10,7 +10,7 @@ use crate::handlers::problems;
 use crate::node::NodeSample;
 use crate::request::ApiRequest;
 use crate::text::non_empty;
-use kvorum_node::measurements::{HISTORY_S, INTERVAL_MS, TrafficClass, TrafficInterval};
+use kvorum_member::measurements::{HISTORY_S, INTERVAL_MS, TrafficClass, TrafficInterval};
 use kvorum_protocol::v1;
 use kvorum_types::{ErrorKind, NodeRecord, Result};
 

@@ -16,7 +16,7 @@ use kvorum_client::checks::{
 };
 use kvorum_client::sink::SinkReport;
 use kvorum_health::ProblemKind;
-use kvorum_node::measurements::{LagPoint, LagSource};
+use kvorum_member::measurements::{LagPoint, LagSource};
 use kvorum_protocol::v1;
 use kvorum_types::Result;
 

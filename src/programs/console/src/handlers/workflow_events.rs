@@ -3,11 +3,11 @@
 use serde_json::{Value, json};
 
 use crate::text::{non_empty, non_zero, payload_json};
-use kvorum_workflow::api::common::Payloads;
-use kvorum_workflow::api::failure::Failure;
-use kvorum_workflow::api::history::HistoryEvent;
-use kvorum_workflow::api::history::history_event::Attributes;
-use kvorum_workflow::time::unix_ms;
+use kvorum_temporal_workflow::api::common::Payloads;
+use kvorum_temporal_workflow::api::failure::Failure;
+use kvorum_temporal_workflow::api::history::HistoryEvent;
+use kvorum_temporal_workflow::api::history::history_event::Attributes;
+use kvorum_temporal_workflow::time::unix_ms;
 
 const MAX_PAYLOADS: usize = 10;
 const MAX_PAYLOAD_BYTES: usize = 4 * 1024;

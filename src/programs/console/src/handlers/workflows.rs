@@ -8,13 +8,13 @@ use crate::handlers::workflow_events::{event_json, failure_text, readable};
 use crate::request::ApiRequest;
 use crate::text::{non_empty, non_zero};
 use kvorum_access::{AccessLevel, GrantScope};
+use kvorum_temporal_workflow::api::enums::WorkflowExecutionStatus;
+use kvorum_temporal_workflow::api::workflow::{PendingActivityInfo, WorkflowExecutionInfo};
+use kvorum_temporal_workflow::api::{execution, service};
+use kvorum_temporal_workflow::namespace::DEFAULT_NAMESPACE;
+use kvorum_temporal_workflow::time::unix_ms;
+use kvorum_temporal_workflow::{ApiCode, ApiError};
 use kvorum_types::{Error, ErrorKind, Result};
-use kvorum_workflow::api::enums::WorkflowExecutionStatus;
-use kvorum_workflow::api::workflow::{PendingActivityInfo, WorkflowExecutionInfo};
-use kvorum_workflow::api::{execution, service};
-use kvorum_workflow::namespace::DEFAULT_NAMESPACE;
-use kvorum_workflow::time::unix_ms;
-use kvorum_workflow::{ApiCode, ApiError};
 
 const PAGE_EVENTS: i32 = 500;
 const MAX_NAMESPACES: i32 = 100;
@@ -119,7 +119,7 @@ pub async fn get(request: &ApiRequest) -> Result<Value> {
         && request.caller.user.permissions.allows(AccessLevel::Write, GrantScope::Namespace, namespace);
     Ok(json!({
         "workflow": summary_json(&info),
-        "now_unix_ms": kvorum_node::measurements::now_unix_ms(),
+        "now_unix_ms": kvorum_member::measurements::now_unix_ms(),
         "pending_activities": described.pending_activities.iter().map(pending_json).collect::<Value>(),
         "event_count": info.history_length,
         "events": page.history.iter().flat_map(|history| &history.events).map(event_json).collect::<Value>(),

@@ -14,7 +14,7 @@ use kvorum_control_plane::placement;
 use kvorum_gateway::GatewayNode;
 use kvorum_protocol::v1;
 #[cfg(feature = "temporal")]
-use kvorum_temporal::{ApiResult, TemporalApi};
+use kvorum_temporal_server::{ApiResult, TemporalApi};
 use kvorum_types::{ClusterId, NodeId, NodeRecord, Result};
 pub use samples::ConsoleFeature;
 

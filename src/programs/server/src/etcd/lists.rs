@@ -8,7 +8,7 @@ use bytes::Bytes;
 use tokio::sync::Semaphore;
 
 use kvorum_etcd::ListListener;
-use kvorum_node::FeatureContext;
+use kvorum_member::FeatureContext;
 use kvorum_platform::task;
 use kvorum_replica::peer_call::{CallKind, PeerCall};
 use kvorum_types::Result;

@@ -12,8 +12,8 @@ use tokio_util::sync::CancellationToken;
 
 use super::{lists, replicas};
 use kvorum_etcd::{EtcdRecord, MemberAlarm};
-use kvorum_node::member::Member;
-use kvorum_node::{Feature, FeatureContext};
+use kvorum_member::member::Member;
+use kvorum_member::{Feature, FeatureContext};
 use kvorum_pacing::Backoff;
 use kvorum_replica::peer_call::{CallHandlers, CallKind, PeerCall};
 use kvorum_types::codec::keyspace;

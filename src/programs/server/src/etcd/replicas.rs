@@ -3,7 +3,7 @@
 use std::collections::HashMap;
 use std::time::{Duration, Instant};
 
-use kvorum_node::FeatureContext;
+use kvorum_member::FeatureContext;
 use kvorum_platform::AlignedTimer;
 use kvorum_replica::local_replicas::LocalReplicas;
 use kvorum_replica::replica::Replica;

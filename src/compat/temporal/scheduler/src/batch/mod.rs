@@ -8,23 +8,25 @@ use std::ops::Range;
 
 use serde::{Deserialize, Serialize};
 
-use kvorum_visibility::ListQuery;
-use kvorum_workflow::api::batch::{BatchOperationInfo, BatchOperationReset};
-use kvorum_workflow::api::common::reset_options::Target;
-use kvorum_workflow::api::common::{Execution, WorkflowExecution};
-use kvorum_workflow::api::enums::{
+use kvorum_temporal_visibility::ListQuery;
+use kvorum_temporal_workflow::api::batch::{BatchOperationInfo, BatchOperationReset};
+use kvorum_temporal_workflow::api::common::reset_options::Target;
+use kvorum_temporal_workflow::api::common::{Execution, WorkflowExecution};
+use kvorum_temporal_workflow::api::enums::{
     BatchOperationState, BatchOperationType, EventType, ExecutionType, ResetType, WorkflowExecutionStatus,
 };
-use kvorum_workflow::api::history::HistoryEvent;
-use kvorum_workflow::api::service::start_batch_operation_request::Operation;
-use kvorum_workflow::api::workflow::{ResetPointInfo, WorkflowExecutionInfo};
-use kvorum_workflow::api::{details, service};
-use kvorum_workflow::machine::{
+use kvorum_temporal_workflow::api::history::HistoryEvent;
+use kvorum_temporal_workflow::api::service::start_batch_operation_request::Operation;
+use kvorum_temporal_workflow::api::workflow::{ResetPointInfo, WorkflowExecutionInfo};
+use kvorum_temporal_workflow::api::{details, service};
+use kvorum_temporal_workflow::machine::{
     ActivityAction, ActivityControl, ActivityRestart, ActivitySelector, OptionsUpdate, check_options,
 };
-use kvorum_workflow::namespace::{Namespace, derived_uuid};
-use kvorum_workflow::time::{duration_ms, timestamp, unix_ms};
-use kvorum_workflow::{ApiCode, ApiError, ApiResult, ExecutionKind, ObjectName, Proto, checks, require};
+use kvorum_temporal_workflow::namespace::{Namespace, derived_uuid};
+use kvorum_temporal_workflow::time::{duration_ms, timestamp, unix_ms};
+use kvorum_temporal_workflow::{
+    ApiCode, ApiError, ApiResult, ExecutionKind, ObjectName, Proto, checks, require,
+};
 
 const MAX_LISTED_TARGETS: usize = 1000;
 const MAX_PAGE_TARGETS: usize = 100;
@@ -407,7 +409,7 @@ fn activity_control(operation: Option<Operation>, mut base: ActivityControl) -> 
     // The field `activity` has a different type in each operation.
     macro_rules! selector {
         ($it:ident, $module:ident) => {{
-            use kvorum_workflow::api::batch::$module::Activity;
+            use kvorum_temporal_workflow::api::batch::$module::Activity;
             match $it.activity {
                 Some(Activity::Type(name)) if !name.is_empty() => ActivitySelector::Type(name),
                 Some(Activity::MatchAll(true)) => ActivitySelector::All,

@@ -1,8 +1,8 @@
 //! Tests of batch operations.
 
 use super::*;
-use kvorum_workflow::api::batch::{BatchOperationSignal, BatchOperationUnpauseActivities};
-use kvorum_workflow::api::common::ResetOptions;
+use kvorum_temporal_workflow::api::batch::{BatchOperationSignal, BatchOperationUnpauseActivities};
+use kvorum_temporal_workflow::api::common::ResetOptions;
 
 fn start(query: &str, targets: usize, operation: Operation) -> ApiResult<BatchOperationRecord> {
     let target = |number| Execution { business_id: format!("w{number}"), ..Default::default() };

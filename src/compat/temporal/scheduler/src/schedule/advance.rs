@@ -3,12 +3,12 @@
 use std::mem::take;
 
 use super::record::{MAX_WAITING_ACTIONS, PlannedStart, ScheduleRecord, WaitingAction};
-use kvorum_workflow::api::enums::ScheduleOverlapPolicy::{
+use kvorum_temporal_workflow::api::enums::ScheduleOverlapPolicy::{
     AllowAll, BufferAll, BufferOne, CancelOther, TerminateOther,
 };
-use kvorum_workflow::attributes::format_second;
-use kvorum_workflow::namespace::derived_uuid;
-use kvorum_workflow::time::{duration_ms, unix_ms};
+use kvorum_temporal_workflow::attributes::format_second;
+use kvorum_temporal_workflow::namespace::derived_uuid;
+use kvorum_temporal_workflow::time::{duration_ms, unix_ms};
 
 /// The maximum number of starts that are planned at once. It limits the size of the record.
 const MAX_PLANNED_STARTS: usize = 32;

@@ -1,13 +1,13 @@
 //! The responses to the calls that read a schedule.
 
 use super::record::ScheduleRecord;
-use kvorum_workflow::api::schedule::{
+use kvorum_temporal_workflow::api::schedule::{
     Schedule, ScheduleAction, ScheduleActionResult, ScheduleInfo, ScheduleListEntry, ScheduleListInfo,
     schedule_action,
 };
-use kvorum_workflow::api::{Timestamp, service};
-use kvorum_workflow::time::{timestamp, unix_ms};
-use kvorum_workflow::unwrapped;
+use kvorum_temporal_workflow::api::{Timestamp, service};
+use kvorum_temporal_workflow::time::{timestamp, unix_ms};
+use kvorum_temporal_workflow::unwrapped;
 
 /// The number of future and of recent actions in a description.
 const DESCRIBED_ACTIONS: usize = 10;

@@ -1,19 +1,21 @@
 //! The requests that the driver sends for a schedule, and their results.
 
 use super::record::{PlannedStart, ScheduleRecord, TrackedWorkflow};
-use kvorum_workflow::api::common::Payloads;
-use kvorum_workflow::api::enums::{
+use kvorum_temporal_workflow::api::common::Payloads;
+use kvorum_temporal_workflow::api::enums::{
     IndexedValueType, ScheduleOverlapPolicy, WorkflowExecutionStatus, WorkflowIdReusePolicy,
 };
-use kvorum_workflow::api::failure::Failure;
-use kvorum_workflow::api::history::HistoryEvent;
-use kvorum_workflow::api::history::history_event::Attributes;
-use kvorum_workflow::api::schedule::ScheduleActionResult;
-use kvorum_workflow::api::{execution, service};
-use kvorum_workflow::attributes::{SCHEDULED_BY_ID, SCHEDULED_START_TIME, attribute_payload, format_second};
-use kvorum_workflow::limits::MAX_ID_BYTES;
-use kvorum_workflow::time::timestamp;
-use kvorum_workflow::{Proto, unwrapped};
+use kvorum_temporal_workflow::api::failure::Failure;
+use kvorum_temporal_workflow::api::history::HistoryEvent;
+use kvorum_temporal_workflow::api::history::history_event::Attributes;
+use kvorum_temporal_workflow::api::schedule::ScheduleActionResult;
+use kvorum_temporal_workflow::api::{execution, service};
+use kvorum_temporal_workflow::attributes::{
+    SCHEDULED_BY_ID, SCHEDULED_START_TIME, attribute_payload, format_second,
+};
+use kvorum_temporal_workflow::limits::MAX_ID_BYTES;
+use kvorum_temporal_workflow::time::timestamp;
+use kvorum_temporal_workflow::{Proto, unwrapped};
 
 pub(super) const MAX_RECENT_ACTIONS: usize = 10;
 

@@ -3,12 +3,14 @@
 
 use super::effects::{MAX_RECENT_ACTIONS, ScheduledRunProgress};
 use super::record::{MAX_WAITING_ACTIONS, ScheduleCounters, ScheduleRecord, TrackedWorkflow, WaitingAction};
-use kvorum_workflow::api::enums::ScheduleOverlapPolicy::{AllowAll, BufferAll, BufferOne, Skip, Unspecified};
-use kvorum_workflow::api::service::{CreateScheduleRequest, DescribeScheduleResponse};
-use kvorum_workflow::calendar::ActionTime;
-use kvorum_workflow::namespace::Namespace;
-use kvorum_workflow::time::{duration_ms, unix_ms};
-use kvorum_workflow::{ApiResult, Proto, require};
+use kvorum_temporal_workflow::api::enums::ScheduleOverlapPolicy::{
+    AllowAll, BufferAll, BufferOne, Skip, Unspecified,
+};
+use kvorum_temporal_workflow::api::service::{CreateScheduleRequest, DescribeScheduleResponse};
+use kvorum_temporal_workflow::calendar::ActionTime;
+use kvorum_temporal_workflow::namespace::Namespace;
+use kvorum_temporal_workflow::time::{duration_ms, unix_ms};
+use kvorum_temporal_workflow::{ApiResult, Proto, require};
 
 impl ScheduleRecord {
     /// Returns a held schedule. `now_ms` is the time of the description. `previous_closed_ms` is when the workflow before

@@ -5,13 +5,15 @@ use std::collections::VecDeque;
 use serde::{Deserialize, Serialize};
 use xxhash_rust::xxh3::xxh3_64;
 
-use kvorum_workflow::api::common::{Memo, Payloads, SearchAttributes, WorkflowExecution};
-use kvorum_workflow::api::enums::ScheduleOverlapPolicy;
-use kvorum_workflow::api::failure::Failure;
-use kvorum_workflow::api::schedule::{ScheduleActionResult, SchedulePolicies, ScheduleSpec, ScheduleState};
-use kvorum_workflow::api::workflow::NewWorkflowExecutionInfo;
-use kvorum_workflow::calendar::{ActionTime, CompiledSpec};
-use kvorum_workflow::{ObjectName, Proto};
+use kvorum_temporal_workflow::api::common::{Memo, Payloads, SearchAttributes, WorkflowExecution};
+use kvorum_temporal_workflow::api::enums::ScheduleOverlapPolicy;
+use kvorum_temporal_workflow::api::failure::Failure;
+use kvorum_temporal_workflow::api::schedule::{
+    ScheduleActionResult, SchedulePolicies, ScheduleSpec, ScheduleState,
+};
+use kvorum_temporal_workflow::api::workflow::NewWorkflowExecutionInfo;
+use kvorum_temporal_workflow::calendar::{ActionTime, CompiledSpec};
+use kvorum_temporal_workflow::{ObjectName, Proto};
 
 /// The maximum number of actions that wait for the running workflow. Further actions are dropped.
 pub(super) const MAX_WAITING_ACTIONS: usize = 1000;

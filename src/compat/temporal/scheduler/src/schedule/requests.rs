@@ -3,18 +3,18 @@
 use prost::Message;
 
 use super::record::{PendingBackfill, ScheduleDefinition, ScheduleRecord, WaitingAction};
-use kvorum_workflow::api::common::{Memo, SearchAttributes};
-use kvorum_workflow::api::enums::{ScheduleOverlapPolicy, TaskQueueKind, WorkflowIdReusePolicy};
-use kvorum_workflow::api::schedule::{Schedule, SchedulePatch, schedule_action};
-use kvorum_workflow::api::workflow::NewWorkflowExecutionInfo;
-use kvorum_workflow::api::{details, service};
-use kvorum_workflow::attributes::AttributeValue;
-use kvorum_workflow::calendar::{ActionTime, canonical_spec};
-use kvorum_workflow::deployment::check_override;
-use kvorum_workflow::limits::{MAX_ID_BYTES, MAX_PAYLOAD_BYTES};
-use kvorum_workflow::namespace::Namespace;
-use kvorum_workflow::time::{duration, optional_ms, unix_ms};
-use kvorum_workflow::{ApiError, ApiResult, ObjectName, Proto, checks, require};
+use kvorum_temporal_workflow::api::common::{Memo, SearchAttributes};
+use kvorum_temporal_workflow::api::enums::{ScheduleOverlapPolicy, TaskQueueKind, WorkflowIdReusePolicy};
+use kvorum_temporal_workflow::api::schedule::{Schedule, SchedulePatch, schedule_action};
+use kvorum_temporal_workflow::api::workflow::NewWorkflowExecutionInfo;
+use kvorum_temporal_workflow::api::{details, service};
+use kvorum_temporal_workflow::attributes::AttributeValue;
+use kvorum_temporal_workflow::calendar::{ActionTime, canonical_spec};
+use kvorum_temporal_workflow::deployment::check_override;
+use kvorum_temporal_workflow::limits::{MAX_ID_BYTES, MAX_PAYLOAD_BYTES};
+use kvorum_temporal_workflow::namespace::Namespace;
+use kvorum_temporal_workflow::time::{duration, optional_ms, unix_ms};
+use kvorum_temporal_workflow::{ApiError, ApiResult, ObjectName, Proto, checks, require};
 
 /// Temporal implements a schedule as a workflow whose id has this prefix. Its error messages show that id.
 const ID_PREFIX: &str = "temporal-sys-scheduler:";

@@ -3,20 +3,20 @@
 use kvorum_types::codec;
 
 use super::*;
-use kvorum_workflow::ApiCode;
-use kvorum_workflow::api::common::{Payload, Payloads, WorkflowType};
-use kvorum_workflow::api::enums::ScheduleOverlapPolicy::{
+use kvorum_temporal_workflow::ApiCode;
+use kvorum_temporal_workflow::api::common::{Payload, Payloads, WorkflowType};
+use kvorum_temporal_workflow::api::enums::ScheduleOverlapPolicy::{
     self, AllowAll, BufferAll, BufferOne, CancelOther, Skip, TerminateOther,
 };
-use kvorum_workflow::api::failure::Failure;
-use kvorum_workflow::api::schedule::{
+use kvorum_temporal_workflow::api::failure::Failure;
+use kvorum_temporal_workflow::api::schedule::{
     BackfillRequest, Schedule, ScheduleAction, ScheduleInfo, SchedulePatch, SchedulePolicies, ScheduleSpec,
     schedule_action,
 };
-use kvorum_workflow::api::workflow::NewWorkflowExecutionInfo;
-use kvorum_workflow::api::{normal_queue, service};
-use kvorum_workflow::namespace::Namespace;
-use kvorum_workflow::time::{duration, timestamp};
+use kvorum_temporal_workflow::api::workflow::NewWorkflowExecutionInfo;
+use kvorum_temporal_workflow::api::{normal_queue, service};
+use kvorum_temporal_workflow::namespace::Namespace;
+use kvorum_temporal_workflow::time::{duration, timestamp};
 
 const NOTHING: [&str; 0] = [];
 
@@ -229,7 +229,7 @@ fn a_schedule_with_the_longest_id_starts_valid_workflows() {
     assert!(check_schedule_id(&record.name.id).is_ok());
     record.advance(10_000);
     let Some(ScheduleEffect::Start(request)) = record.next_effect() else { panic!("no start") };
-    assert_eq!(kvorum_workflow::checks::length("Identity", &request.identity), Ok(()));
+    assert_eq!(kvorum_temporal_workflow::checks::length("Identity", &request.identity), Ok(()));
 }
 
 #[test]

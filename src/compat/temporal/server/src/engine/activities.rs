@@ -4,14 +4,14 @@ use super::history::RunSnapshot;
 use super::reads::is_run;
 use super::state::{WorkflowEngine, workflow_key};
 use kvorum_process_driver::WaitDeadline;
-use kvorum_types::codec;
-use kvorum_workflow::api::activity::ActivityOptions;
-use kvorum_workflow::api::service::{
+use kvorum_temporal_workflow::api::activity::ActivityOptions;
+use kvorum_temporal_workflow::api::service::{
     DescribeActivityExecutionRequest, DescribeActivityExecutionResponse as Description,
     PollActivityExecutionResponse,
 };
-use kvorum_workflow::machine::{ActivityControl, add_to_description, no_activity};
-use kvorum_workflow::{ApiCode, ApiError, ApiResult, ExecutionKind, ObjectName, require};
+use kvorum_temporal_workflow::machine::{ActivityControl, add_to_description, no_activity};
+use kvorum_temporal_workflow::{ApiCode, ApiError, ApiResult, ExecutionKind, ObjectName, require};
+use kvorum_types::codec;
 
 impl WorkflowEngine {
     pub(super) async fn control_activities(

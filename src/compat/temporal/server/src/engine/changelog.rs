@@ -9,13 +9,13 @@ use std::sync::atomic::Ordering;
 use prost::Message;
 
 use super::state::WorkflowEngine;
+use kvorum_temporal_visibility::index::{mark_buckets, unshare_marks};
+use kvorum_temporal_workflow::api::workflow::WorkflowExecutionInfo;
+use kvorum_temporal_workflow::keys::listed_run_id;
+use kvorum_temporal_workflow::summary::{CHANGELOG_PREFIX, summary_json};
+use kvorum_temporal_workflow::{ApiResult, ExecutionKind, ObjectName, ignore_not_found};
 use kvorum_types::codec::keyspace::{self, SAGA, WORKFLOW_LISTING};
 use kvorum_types::{Error, TxnWrite};
-use kvorum_visibility::index::{mark_buckets, unshare_marks};
-use kvorum_workflow::api::workflow::WorkflowExecutionInfo;
-use kvorum_workflow::keys::listed_run_id;
-use kvorum_workflow::summary::{CHANGELOG_PREFIX, summary_json};
-use kvorum_workflow::{ApiResult, ExecutionKind, ObjectName, ignore_not_found};
 
 impl WorkflowEngine {
     /// Adds the marks of the index, and the writes of user keys, for the listing rows in `writes`. Each transaction that

@@ -6,11 +6,11 @@ use prost::Message;
 use serde::{Deserialize, Serialize};
 
 use super::state::WorkflowEngine;
+use kvorum_temporal_workflow::api::history::{History, HistoryEvent, history_event::Attributes};
+use kvorum_temporal_workflow::api::service::{PollActivityTaskQueueResponse, PollWorkflowTaskQueueResponse};
+use kvorum_temporal_workflow::machine::WorkflowRun;
+use kvorum_temporal_workflow::{ApiError, ApiResult, ObjectName, Proto, checks, require};
 use kvorum_types::{Error, Timestamp, codec};
-use kvorum_workflow::api::history::{History, HistoryEvent, history_event::Attributes};
-use kvorum_workflow::api::service::{PollActivityTaskQueueResponse, PollWorkflowTaskQueueResponse};
-use kvorum_workflow::machine::WorkflowRun;
-use kvorum_workflow::{ApiError, ApiResult, ObjectName, Proto, checks, require};
 
 kvorum_types::messages!(history_cursor: HistoryCursor);
 

@@ -1,4 +1,4 @@
-//! Keeps the index of the listing rows up to date. [`kvorum_visibility::index`] describes it.
+//! Keeps the index of the listing rows up to date. [`kvorum_temporal_visibility::index`] describes it.
 //!
 //! Lists are exact without this work, so it waits until it can cover many changes with one commit. A partition is indexed
 //! by the next sweep if it has had many changes or a reader has found a mark, and otherwise after the retention pass.
@@ -10,8 +10,8 @@ use bytes::Bytes;
 
 use super::state::WorkflowEngine;
 use kvorum_process_driver::ShardStore;
+use kvorum_temporal_visibility::index::{ListRows, ListSnapshot, is_mark, marks_range, update_index};
 use kvorum_types::{ErrorKind, KeyRange, ReadAt, Result, Timestamp};
-use kvorum_visibility::index::{ListRows, ListSnapshot, is_mark, marks_range, update_index};
 
 const MANY_CHANGES: u32 = 64;
 /// A bucket that has changed more recently is likely to change again.

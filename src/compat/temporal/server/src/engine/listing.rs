@@ -13,14 +13,14 @@ use super::indexer::CountedSnapshot;
 use super::state::WorkflowEngine;
 use crate::calls::{CountProgress, ListKind, ListScan};
 use kvorum_memory::{CallMemory, ComputeLimiter};
-use kvorum_scheduler::batch::BatchOperationRecord;
-use kvorum_scheduler::schedule::ScheduleRecord;
+use kvorum_temporal_scheduler::batch::BatchOperationRecord;
+use kvorum_temporal_scheduler::schedule::ScheduleRecord;
+use kvorum_temporal_visibility::index::{ListPlan, ListRows, ListScanner, ListSnapshot, decode_listing};
+use kvorum_temporal_visibility::{ListPage, ListQuery, RunCounts};
+use kvorum_temporal_workflow::keys::{listed_range, namespace_prefix};
+use kvorum_temporal_workflow::{ApiResult, ExecutionKind};
 use kvorum_types::codec::keyspace::{WORKFLOW_BATCH, WORKFLOW_SCHEDULE};
 use kvorum_types::{Result, Timestamp, codec};
-use kvorum_visibility::index::{ListPlan, ListRows, ListScanner, ListSnapshot, decode_listing};
-use kvorum_visibility::{ListPage, ListQuery, RunCounts};
-use kvorum_workflow::keys::{listed_range, namespace_prefix};
-use kvorum_workflow::{ApiResult, ExecutionKind};
 
 /// Most partitions contribute only a few schedules to a page.
 const SCHEDULES_PER_READ: usize = 16;
@@ -279,9 +279,9 @@ mod tests {
     use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 
     use super::*;
+    use kvorum_temporal_workflow::namespace::Namespace;
     use kvorum_types::KeyRange;
     use kvorum_types::codec::keyspace::WORKFLOW_LIST_INDEX;
-    use kvorum_workflow::namespace::Namespace;
 
     /// The first bucket of each partition is marked, and has a page of deleted rows in each millisecond.
     #[derive(Default)]

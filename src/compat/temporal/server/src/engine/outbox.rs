@@ -8,9 +8,9 @@ use super::state::WorkflowEngine;
 use crate::calls::WorkflowCall;
 use kvorum_memory::REQUEST_COPIES;
 use kvorum_process_driver::WorkKind;
+use kvorum_temporal_workflow::machine::{MessageKey, MessageReceipt, OutboxMessage, Workflow};
+use kvorum_temporal_workflow::{ApiError, ApiResult, ObjectName};
 use kvorum_types::codec;
-use kvorum_workflow::machine::{MessageKey, MessageReceipt, OutboxMessage, Workflow};
-use kvorum_workflow::{ApiError, ApiResult, ObjectName};
 
 /// The maximum number of messages of one workflow that are in transit.
 const BATCH_MESSAGES: usize = 32;

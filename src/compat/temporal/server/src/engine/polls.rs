@@ -7,11 +7,11 @@ use super::transition::start;
 use super::workers::{is_sticky, key_of, queue_key};
 use crate::calls::{DispatchedTask, PollReply, QueueKind, QueueName, QueueReport, TaskPoll};
 use kvorum_process_driver::{QueueEvent, QueueRate, QueueStats, TaskOffer, WaitDeadline, stopped};
+use kvorum_temporal_workflow::deployment::base_queue;
+use kvorum_temporal_workflow::machine::WorkflowTaskId;
+use kvorum_temporal_workflow::namespace::Namespace;
+use kvorum_temporal_workflow::{ApiResult, ObjectName};
 use kvorum_types::codec::keyspace::SAGA_PARTITIONS;
-use kvorum_workflow::deployment::base_queue;
-use kvorum_workflow::machine::WorkflowTaskId;
-use kvorum_workflow::namespace::Namespace;
-use kvorum_workflow::{ApiResult, ObjectName};
 
 const LIMITED_KINDS: [QueueKind; 2] = [QueueKind::Activity, QueueKind::Nexus];
 

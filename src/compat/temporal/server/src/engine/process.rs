@@ -18,11 +18,11 @@ use kvorum_process_driver::{
     CachePolicy, Freshness, ProcessEngine, ProcessRows, ProcessTimer, QueueRate, ReadyTask, TaskOffer,
     WorkMemory,
 };
+use kvorum_temporal_workflow::machine::{Workflow, WorkflowHead};
+use kvorum_temporal_workflow::token::WorkerToken;
+use kvorum_temporal_workflow::{ApiCode, ApiError, ObjectName, ignore_not_found};
 use kvorum_types::codec::keyspace::{WORKFLOW_BATCH, WORKFLOW_NAMESPACE, WORKFLOW_SCHEDULE, saga_partition};
 use kvorum_types::{Error, Result, Timestamp, TxnWrite};
-use kvorum_workflow::machine::{Workflow, WorkflowHead};
-use kvorum_workflow::token::WorkerToken;
-use kvorum_workflow::{ApiCode, ApiError, ObjectName, ignore_not_found};
 
 /// A workflow with more events stays in memory even if there are many others.
 const MANY_EVENTS: i64 = 200;

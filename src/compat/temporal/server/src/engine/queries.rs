@@ -12,19 +12,19 @@ use super::state::{FIRST_QUERY_ID, WaitingQuery, WorkflowEngine, workflow_key};
 use super::workers::queue_key;
 use crate::calls::{DispatchedTask, QueueKind};
 use kvorum_process_driver::{ReadyTask, WaitDeadline};
-use kvorum_workflow::api::details::{QueryFailedFailure, WorkflowNotReadyFailure};
-use kvorum_workflow::api::enums::{QueryRejectCondition, QueryResultType, WorkflowExecutionStatus};
-use kvorum_workflow::api::history::History;
-use kvorum_workflow::api::query::QueryRejected;
-use kvorum_workflow::api::service::{
+use kvorum_temporal_workflow::api::details::{QueryFailedFailure, WorkflowNotReadyFailure};
+use kvorum_temporal_workflow::api::enums::{QueryRejectCondition, QueryResultType, WorkflowExecutionStatus};
+use kvorum_temporal_workflow::api::history::History;
+use kvorum_temporal_workflow::api::query::QueryRejected;
+use kvorum_temporal_workflow::api::service::{
     PollWorkflowTaskQueueResponse, QueryWorkflowRequest, QueryWorkflowResponse,
     RespondQueryTaskCompletedRequest,
 };
-use kvorum_workflow::api::{execution, normal_queue};
-use kvorum_workflow::deployment::versioned_queue;
-use kvorum_workflow::machine::run_id_in;
-use kvorum_workflow::token::{TokenTask, WorkerToken};
-use kvorum_workflow::{ApiCode, ApiError, ApiResult, ObjectName, Proto};
+use kvorum_temporal_workflow::api::{execution, normal_queue};
+use kvorum_temporal_workflow::deployment::versioned_queue;
+use kvorum_temporal_workflow::machine::run_id_in;
+use kvorum_temporal_workflow::token::{TokenTask, WorkerToken};
+use kvorum_temporal_workflow::{ApiCode, ApiError, ApiResult, ObjectName, Proto};
 
 fn not_ready(message: &str) -> ApiError {
     ApiError::precondition(message).with_detail(&WorkflowNotReadyFailure {})

@@ -3,16 +3,16 @@
 use super::history::{HistoryCursor, MAX_PAGE_EVENTS, RunSnapshot};
 use super::state::{ChangeNotification, WorkflowEngine, workflow_key};
 use kvorum_process_driver::{ChangeSubscription, WaitDeadline};
-use kvorum_types::{ReadAt, codec};
-use kvorum_workflow::api::enums::HistoryEventFilterType;
-use kvorum_workflow::api::history::History;
-use kvorum_workflow::api::service::{
+use kvorum_temporal_workflow::api::enums::HistoryEventFilterType;
+use kvorum_temporal_workflow::api::history::History;
+use kvorum_temporal_workflow::api::service::{
     DescribeWorkflowExecutionResponse, GetWorkflowExecutionHistoryRequest,
     GetWorkflowExecutionHistoryResponse, GetWorkflowExecutionHistoryReverseRequest,
     GetWorkflowExecutionHistoryReverseResponse,
 };
-use kvorum_workflow::machine::{ClosedRun, WorkflowRun, run_id_in};
-use kvorum_workflow::{ApiError, ApiResult, ObjectName, Proto};
+use kvorum_temporal_workflow::machine::{ClosedRun, WorkflowRun, run_id_in};
+use kvorum_temporal_workflow::{ApiError, ApiResult, ObjectName, Proto};
+use kvorum_types::{ReadAt, codec};
 
 /// Whether `run` exists and has the id `run_id`. An empty id matches any run.
 pub fn is_run(run: &WorkflowRun, run_id: &str) -> bool {

@@ -2,12 +2,14 @@
 
 use super::state::WorkflowEngine;
 use crate::calls::WorkflowCall;
-use kvorum_scheduler::schedule::ScheduledRunProgress;
-use kvorum_workflow::api::history::HistoryEvent;
-use kvorum_workflow::api::service::ResetWorkflowExecutionRequest;
-use kvorum_workflow::machine::{MessageReceipt, OutboxMessage, ResetSource, reset_run_id, run_id_in};
-use kvorum_workflow::time::unix_ms;
-use kvorum_workflow::{ApiResult, ObjectName, ignore_not_found, require};
+use kvorum_temporal_scheduler::schedule::ScheduledRunProgress;
+use kvorum_temporal_workflow::api::history::HistoryEvent;
+use kvorum_temporal_workflow::api::service::ResetWorkflowExecutionRequest;
+use kvorum_temporal_workflow::machine::{
+    MessageReceipt, OutboxMessage, ResetSource, reset_run_id, run_id_in,
+};
+use kvorum_temporal_workflow::time::unix_ms;
+use kvorum_temporal_workflow::{ApiResult, ObjectName, ignore_not_found, require};
 
 impl WorkflowEngine {
     pub(super) async fn reset(

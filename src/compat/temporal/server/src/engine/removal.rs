@@ -1,9 +1,9 @@
 //! Deletes runs.
 
 use super::state::WorkflowEngine;
-use kvorum_workflow::api::execution;
-use kvorum_workflow::api::service::TerminateWorkflowExecutionRequest;
-use kvorum_workflow::{ApiCode, ApiError, ApiResult, ObjectName, ignore_not_found};
+use kvorum_temporal_workflow::api::execution;
+use kvorum_temporal_workflow::api::service::TerminateWorkflowExecutionRequest;
+use kvorum_temporal_workflow::{ApiCode, ApiError, ApiResult, ObjectName, ignore_not_found};
 
 impl WorkflowEngine {
     /// Terminates a run if it is running, and deletes it. If this fails halfway, the run stays listed, so that it can be

@@ -5,11 +5,11 @@ use futures::future::join_all;
 
 use super::state::WorkflowEngine;
 use kvorum_process_driver::CONCURRENT_DELETIONS;
+use kvorum_temporal_visibility::index::decode_listing;
+use kvorum_temporal_workflow::keys::{listing_start, namespace_prefix};
+use kvorum_temporal_workflow::{ApiCode, ApiResult, ObjectName, ignore_not_found};
 use kvorum_types::codec::keyspace::{WORKFLOW_LISTING, saga_prefix};
 use kvorum_types::{Error, KeyRange};
-use kvorum_visibility::index::decode_listing;
-use kvorum_workflow::keys::{listing_start, namespace_prefix};
-use kvorum_workflow::{ApiCode, ApiResult, ObjectName, ignore_not_found};
 
 impl WorkflowEngine {
     /// Visits only the namespaces that have runs in the partition.

@@ -18,14 +18,14 @@ use crate::calls::{DispatchedTask, EndpointCall, ShardCall, WorkflowCall};
 use crate::router::wait_ms;
 use kvorum_process_driver::{WaitDeadline, stopped};
 use kvorum_protocol::v1;
-use kvorum_types::{Error, Result, codec};
-use kvorum_workflow::api::service::{
+use kvorum_temporal_workflow::api::service::{
     RespondWorkflowTaskCompletedRequest, RespondWorkflowTaskCompletedResponse,
     SignalWorkflowExecutionRequest, StartWorkflowExecutionRequest, StartWorkflowExecutionResponse,
 };
-use kvorum_workflow::machine::{CommandRejection, WorkflowTransition, run_id_in};
-use kvorum_workflow::token::WorkerToken;
-use kvorum_workflow::{ApiCode, ApiError, ApiResult, ObjectName, Proto};
+use kvorum_temporal_workflow::machine::{CommandRejection, WorkflowTransition, run_id_in};
+use kvorum_temporal_workflow::token::WorkerToken;
+use kvorum_temporal_workflow::{ApiCode, ApiError, ApiResult, ObjectName, Proto};
+use kvorum_types::{Error, Result, codec};
 
 /// The longest time for which a call may wait.
 const MAX_WAIT_MS: u64 = 60_000;

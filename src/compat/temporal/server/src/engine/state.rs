@@ -16,15 +16,15 @@ use crate::queues::{WorkerRegistry, WorkflowMetrics};
 use crate::router::{EngineRouter, Partitions};
 use kvorum_memory::{ComputeLimiter, FairSemaphore};
 use kvorum_process_driver::{ChangeWaiters, Driver, EngineClock, ProcessRows, ReadyTask, ShardStore};
+use kvorum_temporal_workflow::ObjectName;
+use kvorum_temporal_workflow::api::failure::Failure;
+use kvorum_temporal_workflow::api::history::HistoryEvent;
+use kvorum_temporal_workflow::api::query::WorkflowQuery;
+use kvorum_temporal_workflow::api::service::RespondQueryTaskCompletedRequest;
+use kvorum_temporal_workflow::machine::{Workflow, WorkflowTaskId};
+use kvorum_temporal_workflow::namespace::Namespace;
 use kvorum_types::codec;
 use kvorum_types::codec::keyspace::{WORKFLOW_CLOSED, WORKFLOW_OPEN, WORKFLOW_TASK, WORKFLOW_TIMER};
-use kvorum_workflow::ObjectName;
-use kvorum_workflow::api::failure::Failure;
-use kvorum_workflow::api::history::HistoryEvent;
-use kvorum_workflow::api::query::WorkflowQuery;
-use kvorum_workflow::api::service::RespondQueryTaskCompletedRequest;
-use kvorum_workflow::machine::{Workflow, WorkflowTaskId};
-use kvorum_workflow::namespace::Namespace;
 
 pub const WORKFLOW_ROWS: ProcessRows =
     ProcessRows { open: WORKFLOW_OPEN, closed: WORKFLOW_CLOSED, timer: WORKFLOW_TIMER, task: WORKFLOW_TASK };

@@ -7,10 +7,10 @@
 use super::state::{CachedWorkflow, WORKFLOW_ROWS, WorkflowEngine, workflow_key};
 use crate::calls::{PreparedWrites, TxnOperation, TxnOperations};
 use kvorum_process_driver::{CachedProcess, Driver, ProcessEngine};
+use kvorum_temporal_visibility::index::unshare_marks;
+use kvorum_temporal_workflow::machine::head_keys;
+use kvorum_temporal_workflow::{ApiCode, ApiError, ApiResult, ObjectName, require};
 use kvorum_types::ReadAt;
-use kvorum_visibility::index::unshare_marks;
-use kvorum_workflow::machine::head_keys;
-use kvorum_workflow::{ApiCode, ApiError, ApiResult, ObjectName, require};
 
 impl WorkflowEngine {
     pub(super) async fn prepare(&self, name: &ObjectName, txn: TxnOperations) -> ApiResult<PreparedWrites> {

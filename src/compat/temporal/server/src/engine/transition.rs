@@ -14,11 +14,11 @@ use crate::calls::{DispatchedTask, QueueKind};
 use kvorum_process_driver::{
     CachedProcess, FinishTag, Freshness, ProcessChange, QueueEvent, ReadyTask, TaskOffer,
 };
-use kvorum_workflow::api::history::HistoryEvent;
-use kvorum_workflow::deployment::WorkerVersion;
-use kvorum_workflow::machine::{Workflow, WorkflowChange, WorkflowTaskId, WorkflowTransition};
-use kvorum_workflow::token::{TokenTask, WorkerToken};
-use kvorum_workflow::{ApiError, ApiResult, ObjectName, Proto, require};
+use kvorum_temporal_workflow::api::history::HistoryEvent;
+use kvorum_temporal_workflow::deployment::WorkerVersion;
+use kvorum_temporal_workflow::machine::{Workflow, WorkflowChange, WorkflowTaskId, WorkflowTransition};
+use kvorum_temporal_workflow::token::{TokenTask, WorkerToken};
+use kvorum_temporal_workflow::{ApiError, ApiResult, ObjectName, Proto, require};
 
 /// The maximum size of the recent events of a workflow in memory.
 const MAX_RECENT_BYTES: usize = 16 * 1024;

@@ -4,26 +4,26 @@ use super::history::RunSnapshot;
 use super::reads::is_run;
 use super::state::{ChangeNotification, WorkflowEngine, workflow_key};
 use kvorum_process_driver::WaitDeadline;
-use kvorum_types::Error;
-use kvorum_workflow::api::common::WorkflowExecution;
-use kvorum_workflow::api::details::{
+use kvorum_temporal_workflow::api::common::WorkflowExecution;
+use kvorum_temporal_workflow::api::details::{
     MultiOperationExecutionFailure, multi_operation_execution_failure::OperationStatus,
 };
-use kvorum_workflow::api::enums::{
+use kvorum_temporal_workflow::api::enums::{
     EventType, UpdateWorkflowExecutionLifecycleStage as Stage, WorkflowIdConflictPolicy,
 };
-use kvorum_workflow::api::execution;
-use kvorum_workflow::api::failure::{Failure, MultiOperationExecutionAborted};
-use kvorum_workflow::api::history::history_event::Attributes;
-use kvorum_workflow::api::service::execute_multi_operation_response::{Response, response};
-use kvorum_workflow::api::service::{
+use kvorum_temporal_workflow::api::execution;
+use kvorum_temporal_workflow::api::failure::{Failure, MultiOperationExecutionAborted};
+use kvorum_temporal_workflow::api::history::history_event::Attributes;
+use kvorum_temporal_workflow::api::service::execute_multi_operation_response::{Response, response};
+use kvorum_temporal_workflow::api::service::{
     ExecuteMultiOperationResponse, StartWorkflowExecutionRequest, UpdateWorkflowExecutionRequest,
     UpdateWorkflowExecutionResponse,
 };
-use kvorum_workflow::api::update::{Outcome, UpdateRef, outcome};
-use kvorum_workflow::machine::{UpdateProgress, abandoned_update, run_id_in, update_id};
-use kvorum_workflow::nexus::links::{rejection_link, request_link};
-use kvorum_workflow::{ApiCode, ApiError, ApiResult, ObjectName};
+use kvorum_temporal_workflow::api::update::{Outcome, UpdateRef, outcome};
+use kvorum_temporal_workflow::machine::{UpdateProgress, abandoned_update, run_id_in, update_id};
+use kvorum_temporal_workflow::nexus::links::{rejection_link, request_link};
+use kvorum_temporal_workflow::{ApiCode, ApiError, ApiResult, ObjectName};
+use kvorum_types::Error;
 
 fn failed(failure: Failure) -> Option<Outcome> {
     Some(Outcome { value: Some(outcome::Value::Failure(failure)) })

@@ -9,9 +9,9 @@ use tokio::time::Instant;
 
 use crate::calls::{QueueKind, QueueName, TaskPoll};
 use crate::queues::OTHER_LABEL;
-use kvorum_workflow::api::enums::TaskQueueType;
-use kvorum_workflow::deployment::base_queue;
-use kvorum_workflow::observation::MetricLabels;
+use kvorum_temporal_workflow::api::enums::TaskQueueType;
+use kvorum_temporal_workflow::deployment::base_queue;
+use kvorum_temporal_workflow::observation::MetricLabels;
 
 /// A worker counts as running for this time after its poll would have ended.
 const GRACE: Duration = Duration::from_secs(5);

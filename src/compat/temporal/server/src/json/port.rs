@@ -23,8 +23,8 @@ use kvorum_gateway::{
     http_status, run_work,
 };
 use kvorum_memory::{CallMemory, Purpose, Reservation};
+use kvorum_temporal_workflow::limits::MAX_REQUEST_BYTES;
 use kvorum_types::Error;
-use kvorum_workflow::limits::MAX_REQUEST_BYTES;
 
 /// The data of a payload exists as a value, as text, in Base64, decoded, and in the frame.
 const PARSING_COPIES: usize = 6;

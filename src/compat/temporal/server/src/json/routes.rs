@@ -6,7 +6,7 @@ use percent_encoding::percent_decode_str;
 use prost_reflect::{DescriptorPool, MessageDescriptor, MethodDescriptor};
 use tonic::Status;
 
-use kvorum_workflow::api::DESCRIPTORS;
+use kvorum_temporal_workflow::api::DESCRIPTORS;
 
 pub const PAYLOAD: &str = "temporal.api.common.v1.Payload";
 pub const PAYLOADS: &str = "temporal.api.common.v1.Payloads";

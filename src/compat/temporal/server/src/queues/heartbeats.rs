@@ -10,11 +10,11 @@ use prost::Message;
 use tokio::time::{Duration, Instant};
 
 use crate::calls::{HeartbeatCall, WorkerScan};
+use kvorum_temporal_visibility::{ListPage, ListQuery};
+use kvorum_temporal_workflow::api::enums::WorkerStatus;
+use kvorum_temporal_workflow::api::worker::WorkerHeartbeat;
+use kvorum_temporal_workflow::{ApiCode, ApiError, ApiResult};
 use kvorum_types::{Error, codec};
-use kvorum_visibility::{ListPage, ListQuery};
-use kvorum_workflow::api::enums::WorkerStatus;
-use kvorum_workflow::api::worker::WorkerHeartbeat;
-use kvorum_workflow::{ApiCode, ApiError, ApiResult};
 
 /// For this time after its last heartbeat, a worker is listed.
 const LISTED: Duration = Duration::from_secs(5 * 60);

@@ -9,9 +9,9 @@ use metrics::{Counter, Gauge, Histogram};
 use parking_lot::Mutex;
 
 use kvorum_process_driver::TaskStats;
-use kvorum_visibility::status_name;
-use kvorum_workflow::api::enums::{TaskQueueType, WorkflowExecutionStatus as Status};
-use kvorum_workflow::observation::{MetricEvent, MetricLabels};
+use kvorum_temporal_visibility::status_name;
+use kvorum_temporal_workflow::api::enums::{TaskQueueType, WorkflowExecutionStatus as Status};
+use kvorum_temporal_workflow::observation::{MetricEvent, MetricLabels};
 
 const MAX_EXACT_SERIES: usize = 500;
 const MAX_NAMESPACE_SERIES: usize = 100;

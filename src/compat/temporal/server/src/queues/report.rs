@@ -5,10 +5,10 @@ use std::collections::HashMap;
 use crate::calls::{QueueName, QueueReport, ShardCall};
 use crate::router::EngineRouter;
 use kvorum_process_driver::TaskStats;
-use kvorum_workflow::ApiResult;
-use kvorum_workflow::api::queue::TaskQueueStats;
-use kvorum_workflow::machine::DEFAULT_PRIORITY_KEY;
-use kvorum_workflow::time::duration;
+use kvorum_temporal_workflow::ApiResult;
+use kvorum_temporal_workflow::api::queue::TaskQueueStats;
+use kvorum_temporal_workflow::machine::DEFAULT_PRIORITY_KEY;
+use kvorum_temporal_workflow::time::duration;
 
 impl QueueReport {
     pub fn merge(&mut self, other: Self) {

@@ -6,16 +6,16 @@ use super::call::{Encoded, TemporalCall, ensure_id};
 use super::listing;
 use super::workflows::check_start;
 use crate::calls::WorkflowCall;
-use kvorum_workflow::api::activity::ActivityOptions;
-use kvorum_workflow::api::common::{WorkflowExecution, WorkflowType};
-use kvorum_workflow::api::service as rpc;
-use kvorum_workflow::api::workflow::OnConflictOptions;
-use kvorum_workflow::machine::{
+use kvorum_temporal_workflow::api::activity::ActivityOptions;
+use kvorum_temporal_workflow::api::common::{WorkflowExecution, WorkflowType};
+use kvorum_temporal_workflow::api::service as rpc;
+use kvorum_temporal_workflow::api::workflow::OnConflictOptions;
+use kvorum_temporal_workflow::machine::{
     ActivityAction, ActivityControl, ActivityRestart, ActivitySelector, OptionsUpdate, listed_activity,
     run_id_in, scheduled_event,
 };
-use kvorum_workflow::time::duration_ms;
-use kvorum_workflow::{ApiError, ApiResult, ExecutionKind, ObjectName, Proto, checks};
+use kvorum_temporal_workflow::time::duration_ms;
+use kvorum_temporal_workflow::{ApiError, ApiResult, ExecutionKind, ObjectName, Proto, checks};
 
 const LONG_POLL: Duration = Duration::from_secs(20);
 

@@ -3,9 +3,9 @@
 use super::call::{Encoded, TemporalCall};
 use crate::calls::{BatchOperationCall, ListKind, ListScan};
 use crate::listing::page_entries;
-use kvorum_workflow::api::service as rpc;
-use kvorum_workflow::namespace::Namespace;
-use kvorum_workflow::{ApiResult, ObjectName, Proto, checks, require};
+use kvorum_temporal_workflow::api::service as rpc;
+use kvorum_temporal_workflow::namespace::Namespace;
+use kvorum_temporal_workflow::{ApiResult, ObjectName, Proto, checks, require};
 
 /// Authorizes the call, and checks the job's id.
 async fn check(call: &TemporalCall, namespace: &str, job_id: &str) -> ApiResult<ObjectName> {

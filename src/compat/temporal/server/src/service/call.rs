@@ -13,12 +13,12 @@ use crate::router::EngineRouter;
 use kvorum_access::{AccessLevel, GrantScope};
 use kvorum_gateway::{AdmittedCall, CallRoute, GatewayNode, UserPermissions, lacks};
 use kvorum_protocol::convert::printable;
+use kvorum_temporal_workflow::api::common::WorkflowExecution;
+use kvorum_temporal_workflow::machine::no_activity;
+use kvorum_temporal_workflow::namespace::Namespace;
+use kvorum_temporal_workflow::token::WorkerToken;
+use kvorum_temporal_workflow::{ApiCode, ApiResult, ExecutionKind, ObjectName, checks, require};
 use kvorum_types::Error;
-use kvorum_workflow::api::common::WorkflowExecution;
-use kvorum_workflow::machine::no_activity;
-use kvorum_workflow::namespace::Namespace;
-use kvorum_workflow::token::WorkerToken;
-use kvorum_workflow::{ApiCode, ApiResult, ExecutionKind, ObjectName, checks, require};
 
 /// A call that waits ends this long before the client's deadline, so that the client still receives the response.
 const DEADLINE_MARGIN: Duration = Duration::from_secs(1);

@@ -1,12 +1,12 @@
 //! Calls about the server as a whole.
 
 use super::call::TemporalCall;
-use kvorum_workflow::api::health::{
+use kvorum_temporal_workflow::api::health::{
     HealthCheckRequest, HealthCheckResponse, health_check_response::ServingStatus,
 };
-use kvorum_workflow::api::service::{self as rpc, get_system_info_response::Capabilities};
-use kvorum_workflow::namespace::CLUSTER_NAME;
-use kvorum_workflow::{ApiCode, ApiError, ApiResult};
+use kvorum_temporal_workflow::api::service::{self as rpc, get_system_info_response::Capabilities};
+use kvorum_temporal_workflow::namespace::CLUSTER_NAME;
+use kvorum_temporal_workflow::{ApiCode, ApiError, ApiResult};
 
 /// The version of Temporal's server whose behaviour kvorum follows.
 const SERVER_VERSION: &str = "1.32.0";

@@ -9,16 +9,16 @@ use prost::Message;
 use super::call::{Encoded, TemporalCall, ensure_id};
 use crate::calls::{NamespaceChange, QueueKind, QueueName, QueueReport, WorkflowCall};
 use crate::listing::page_entries;
-use kvorum_workflow::api::deployment::RoutingConfig;
-use kvorum_workflow::api::enums::TaskQueueType;
-use kvorum_workflow::api::service as rpc;
-use kvorum_workflow::deployment::{
+use kvorum_temporal_workflow::api::deployment::RoutingConfig;
+use kvorum_temporal_workflow::api::enums::TaskQueueType;
+use kvorum_temporal_workflow::api::service as rpc;
+use kvorum_temporal_workflow::deployment::{
     DeploymentChange, DeploymentRequest, Deployments, RoutingChange, UNVERSIONED, WorkerVersion,
     check_deployment_name, versioned_queue,
 };
-use kvorum_workflow::machine::{check_options, pinned_runs_query};
-use kvorum_workflow::namespace::Namespace;
-use kvorum_workflow::{ApiError, ApiResult, ExecutionKind, Proto, checks, require};
+use kvorum_temporal_workflow::machine::{check_options, pinned_runs_query};
+use kvorum_temporal_workflow::namespace::Namespace;
+use kvorum_temporal_workflow::{ApiError, ApiResult, ExecutionKind, Proto, checks, require};
 
 /// How long a change of the routing waits for unavailable shards. They receive it later.
 const PROPAGATION_TIMEOUT: Duration = Duration::from_secs(2);

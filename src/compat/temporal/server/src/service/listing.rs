@@ -5,16 +5,16 @@ use std::sync::Arc;
 use super::call::TemporalCall;
 use crate::calls::{ListKind, ListScan};
 use crate::listing::page_entries;
-use kvorum_visibility::ListQuery;
-use kvorum_workflow::api::enums::WorkflowExecutionStatus as Status;
-use kvorum_workflow::api::filter::StartTimeFilter;
-use kvorum_workflow::api::service::{
+use kvorum_temporal_visibility::ListQuery;
+use kvorum_temporal_workflow::api::enums::WorkflowExecutionStatus as Status;
+use kvorum_temporal_workflow::api::filter::StartTimeFilter;
+use kvorum_temporal_workflow::api::service::{
     self as rpc, list_closed_workflow_executions_request::Filters as ClosedFilter,
     list_open_workflow_executions_request::Filters as OpenFilter,
 };
-use kvorum_workflow::namespace::Namespace;
-use kvorum_workflow::time::{optional_unix_ms, unix_ms};
-use kvorum_workflow::{ApiResult, ExecutionKind, require};
+use kvorum_temporal_workflow::namespace::Namespace;
+use kvorum_temporal_workflow::time::{optional_unix_ms, unix_ms};
+use kvorum_temporal_workflow::{ApiResult, ExecutionKind, require};
 
 /// The responses of all calls that list workflows have the same encoding.
 type RunPage = rpc::ListWorkflowExecutionsResponse;

@@ -14,9 +14,9 @@ use tokio::time::Instant;
 use crate::calls::{DispatchedTask, PollReply, QueueName, ShardCall, TaskPoll, WorkflowCall};
 use crate::router::EngineRouter;
 use kvorum_pacing::Backoff;
+use kvorum_temporal_workflow::ApiResult;
+use kvorum_temporal_workflow::token::WorkerToken;
 use kvorum_types::codec::keyspace::SAGA_PARTITIONS;
-use kvorum_workflow::ApiResult;
-use kvorum_workflow::token::WorkerToken;
 
 /// The longest wait at a shard. This limits how long a poll can be stuck on a partitioned leader.
 const SHARD_WAIT: Duration = Duration::from_secs(10);

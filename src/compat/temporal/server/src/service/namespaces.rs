@@ -5,15 +5,15 @@ use super::nexus::endpoints::check_not_target;
 use crate::calls::{NamespaceChange, ShardCall};
 use crate::listing::{check_page_token, page_entries};
 use crate::namespaces::MAX_AGE;
-use kvorum_types::codec;
-use kvorum_visibility::ListPage;
-use kvorum_workflow::api::{operator, service as rpc};
-use kvorum_workflow::attributes::built_in_attributes;
-use kvorum_workflow::namespace::{
+use kvorum_temporal_visibility::ListPage;
+use kvorum_temporal_workflow::api::{operator, service as rpc};
+use kvorum_temporal_workflow::attributes::built_in_attributes;
+use kvorum_temporal_workflow::namespace::{
     DEFAULT_NAMESPACE, Namespace, check_namespace_name, namespace_id, namespace_not_found,
 };
-use kvorum_workflow::summary::CHANGELOG_PREFIX;
-use kvorum_workflow::{ApiError, ApiResult, Proto, require};
+use kvorum_temporal_workflow::summary::CHANGELOG_PREFIX;
+use kvorum_temporal_workflow::{ApiError, ApiResult, Proto, require};
+use kvorum_types::codec;
 
 /// The prefix is part of keys, which also contain a workflow id and a run id.
 const MAX_CHANGELOG_PREFIX_BYTES: usize = 256;

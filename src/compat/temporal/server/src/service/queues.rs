@@ -3,17 +3,17 @@
 use super::call::TemporalCall;
 use super::namespaces::change;
 use crate::calls::{NamespaceChange, QueueKind, QueueName, QueueReport};
-use kvorum_workflow::api::enums::{RateLimitSource, TaskQueueKind, TaskQueueType};
-use kvorum_workflow::api::queue::{
+use kvorum_temporal_workflow::api::enums::{RateLimitSource, TaskQueueKind, TaskQueueType};
+use kvorum_temporal_workflow::api::queue::{
     PollerInfo, TaskQueuePartitionMetadata, TaskQueueStatus, TaskQueueTypeInfo,
 };
-use kvorum_workflow::api::service as rpc;
-use kvorum_workflow::api::service::describe_task_queue_response::EffectiveRateLimit;
-use kvorum_workflow::deployment::{WorkerVersion, versioned_queue};
-use kvorum_workflow::namespace::Namespace;
-use kvorum_workflow::queue_settings::check_queue_update;
-use kvorum_workflow::time::timestamp;
-use kvorum_workflow::{ApiResult, Proto, checks};
+use kvorum_temporal_workflow::api::service as rpc;
+use kvorum_temporal_workflow::api::service::describe_task_queue_response::EffectiveRateLimit;
+use kvorum_temporal_workflow::deployment::{WorkerVersion, versioned_queue};
+use kvorum_temporal_workflow::namespace::Namespace;
+use kvorum_temporal_workflow::queue_settings::check_queue_update;
+use kvorum_temporal_workflow::time::timestamp;
+use kvorum_temporal_workflow::{ApiResult, Proto, checks};
 
 /// The rate that Temporal reports for a worker without a limit. The value 0 would mean that it takes no tasks.
 const UNLIMITED_PER_S: f64 = 100_000.0;

@@ -3,11 +3,11 @@
 use super::call::{Encoded, TemporalCall, ensure_id};
 use crate::calls::{ListKind, ListScan, ScheduleCall};
 use crate::listing::page_entries;
-use kvorum_scheduler::schedule::check_schedule_id;
-use kvorum_workflow::api::schedule::ScheduleListEntry;
-use kvorum_workflow::api::service as rpc;
-use kvorum_workflow::namespace::Namespace;
-use kvorum_workflow::{ApiResult, ObjectName, Proto};
+use kvorum_temporal_scheduler::schedule::check_schedule_id;
+use kvorum_temporal_workflow::api::schedule::ScheduleListEntry;
+use kvorum_temporal_workflow::api::service as rpc;
+use kvorum_temporal_workflow::namespace::Namespace;
+use kvorum_temporal_workflow::{ApiResult, ObjectName, Proto};
 
 /// Authorizes the call, and checks the schedule's id.
 async fn check(call: &TemporalCall, namespace: &str, id: &str) -> ApiResult<ObjectName> {

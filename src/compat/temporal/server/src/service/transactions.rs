@@ -8,14 +8,14 @@ use prost::Message;
 
 use crate::calls::{PreparedWrites, TxnOperation, TxnOperations, WorkflowCall};
 use crate::router::EngineRouter;
-use kvorum_node::CommitBuilder;
+use kvorum_member::CommitBuilder;
 use kvorum_protocol::v1::{self, workflow_operation::What};
+use kvorum_temporal_workflow::api::common::{Payload, Payloads, WorkflowType};
+use kvorum_temporal_workflow::api::{execution, normal_queue, service as rpc};
+use kvorum_temporal_workflow::machine::ActivityReport;
+use kvorum_temporal_workflow::token::WorkerToken;
+use kvorum_temporal_workflow::{ApiCode, ApiError, ApiResult, ObjectName, Proto, checks, require};
 use kvorum_types::{Conflict, ConflictReason, Error, Result};
-use kvorum_workflow::api::common::{Payload, Payloads, WorkflowType};
-use kvorum_workflow::api::{execution, normal_queue, service as rpc};
-use kvorum_workflow::machine::ActivityReport;
-use kvorum_workflow::token::WorkerToken;
-use kvorum_workflow::{ApiCode, ApiError, ApiResult, ObjectName, Proto, checks, require};
 
 /// Adds the reads and writes of a transaction's operations on workflows.
 ///

@@ -7,13 +7,13 @@ use serde::de::DeserializeOwned;
 use super::call::TemporalCall;
 use crate::calls::{HeartbeatCall, ShardCall, WorkerScan};
 use crate::listing::{check_page_token, page_entries};
+use kvorum_temporal_visibility::ListPage;
+use kvorum_temporal_workflow::api::service as rpc;
+use kvorum_temporal_workflow::api::worker::{WorkerHeartbeat, WorkerInfo, WorkerListInfo};
+use kvorum_temporal_workflow::namespace::Namespace;
+use kvorum_temporal_workflow::{ApiError, ApiResult, Proto, checks};
 use kvorum_types::Error;
 use kvorum_types::codec::keyspace::saga_partition;
-use kvorum_visibility::ListPage;
-use kvorum_workflow::api::service as rpc;
-use kvorum_workflow::api::worker::{WorkerHeartbeat, WorkerInfo, WorkerListInfo};
-use kvorum_workflow::namespace::Namespace;
-use kvorum_workflow::{ApiError, ApiResult, Proto, checks};
 
 const MAX_HEARTBEAT_BYTES: usize = 16 * 1024;
 

@@ -9,17 +9,17 @@ use super::deployments::join_version;
 use super::nexus::tasks::resolve_endpoints;
 use super::worker_list::record_attached;
 use crate::calls::{DispatchedTask, QueueKind, QueueName, ShardCall, TaskPoll, WorkflowCall};
-use kvorum_workflow::api::command::command::Attributes as Command;
-use kvorum_workflow::api::common::{Payloads, WorkerVersionCapabilities};
-use kvorum_workflow::api::deployment::WorkerDeploymentOptions;
-use kvorum_workflow::api::enums::{QueryResultType, TaskQueueKind};
-use kvorum_workflow::api::failure::Failure;
-use kvorum_workflow::api::queue::TaskQueue;
-use kvorum_workflow::api::service as rpc;
-use kvorum_workflow::deployment::WorkerVersion;
-use kvorum_workflow::machine::{ActivityReport, ActivityStatus, CommandRejection, run_id_in};
-use kvorum_workflow::token::{self, TokenTask, WorkerToken};
-use kvorum_workflow::{ApiError, ApiResult, Proto, checks, require};
+use kvorum_temporal_workflow::api::command::command::Attributes as Command;
+use kvorum_temporal_workflow::api::common::{Payloads, WorkerVersionCapabilities};
+use kvorum_temporal_workflow::api::deployment::WorkerDeploymentOptions;
+use kvorum_temporal_workflow::api::enums::{QueryResultType, TaskQueueKind};
+use kvorum_temporal_workflow::api::failure::Failure;
+use kvorum_temporal_workflow::api::queue::TaskQueue;
+use kvorum_temporal_workflow::api::service as rpc;
+use kvorum_temporal_workflow::deployment::WorkerVersion;
+use kvorum_temporal_workflow::machine::{ActivityReport, ActivityStatus, CommandRejection, run_id_in};
+use kvorum_temporal_workflow::token::{self, TokenTask, WorkerToken};
+use kvorum_temporal_workflow::{ApiError, ApiResult, Proto, checks, require};
 
 const LONG_POLL: Duration = Duration::from_secs(60);
 const MIN_POLL: Duration = Duration::from_secs(2);
@@ -165,7 +165,7 @@ async fn report(
 }
 
 fn failure_report(failure: Option<Failure>, details: Option<Payloads>) -> ApiResult<ActivityReport> {
-    use kvorum_workflow::api::failure::failure::FailureInfo::ApplicationFailureInfo;
+    use kvorum_temporal_workflow::api::failure::failure::FailureInfo::ApplicationFailureInfo;
     let is_valid = failure
         .as_ref()
         .is_none_or(|failure| matches!(failure.failure_info, Some(ApplicationFailureInfo(_))));

@@ -5,14 +5,16 @@ use std::time::Duration;
 use super::call::{Encoded, TemporalCall, ensure_id};
 use crate::calls::WorkflowCall;
 use crate::engine::multi_operation_error;
-use kvorum_workflow::api::details::PermissionDeniedFailure;
-use kvorum_workflow::api::enums::{EventType, UpdateWorkflowExecutionLifecycleStage as Stage};
-use kvorum_workflow::api::service::{self as rpc, execute_multi_operation_request::operation::Operation};
-use kvorum_workflow::api::{execution, update};
-use kvorum_workflow::machine::run_id_in;
-use kvorum_workflow::nexus::{callback::check_callbacks, links::request_link};
-use kvorum_workflow::time::duration_ms;
-use kvorum_workflow::{ApiCode, ApiError, ApiResult, ObjectName, Proto, checks, require};
+use kvorum_temporal_workflow::api::details::PermissionDeniedFailure;
+use kvorum_temporal_workflow::api::enums::{EventType, UpdateWorkflowExecutionLifecycleStage as Stage};
+use kvorum_temporal_workflow::api::service::{
+    self as rpc, execute_multi_operation_request::operation::Operation,
+};
+use kvorum_temporal_workflow::api::{execution, update};
+use kvorum_temporal_workflow::machine::run_id_in;
+use kvorum_temporal_workflow::nexus::{callback::check_callbacks, links::request_link};
+use kvorum_temporal_workflow::time::duration_ms;
+use kvorum_temporal_workflow::{ApiCode, ApiError, ApiResult, ObjectName, Proto, checks, require};
 
 /// The longest wait for new events, or for the next stage of an update. The client then calls again.
 const LONG_POLL: Duration = Duration::from_secs(20);

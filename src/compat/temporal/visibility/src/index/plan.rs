@@ -14,9 +14,9 @@ use crate::entries::{EXECUTION_STATUS, all_statuses, status_name};
 use crate::filter::{AttributePredicate, ListFilter};
 use crate::query::ListQuery;
 use crate::syntax::QueryOperator;
-use kvorum_workflow::api::enums::{IndexedValueType, WorkflowExecutionStatus};
-use kvorum_workflow::api::is_open;
-use kvorum_workflow::attributes::AttributeValue;
+use kvorum_temporal_workflow::api::enums::{IndexedValueType, WorkflowExecutionStatus};
+use kvorum_temporal_workflow::api::is_open;
+use kvorum_temporal_workflow::attributes::AttributeValue;
 
 /// Each lookup needs a read in each partition.
 const MAX_LOOKUPS: usize = 32;

@@ -17,11 +17,11 @@ use prost::Message;
 use serde::{Deserialize, Serialize};
 use xxhash_rust::xxh3::xxh3_128;
 
+use kvorum_temporal_workflow::ExecutionKind;
+use kvorum_temporal_workflow::api::workflow::WorkflowExecutionInfo;
+use kvorum_temporal_workflow::keys::namespace_prefix;
 use kvorum_types::codec::keyspace::{SAGA, WORKFLOW_LIST_INDEX, WORKFLOW_LISTING};
 use kvorum_types::{Error, KeyRange, Result, TxnWrite, codec};
-use kvorum_workflow::ExecutionKind;
-use kvorum_workflow::api::workflow::WorkflowExecutionInfo;
-use kvorum_workflow::keys::namespace_prefix;
 
 /// The first bytes of a position in a list, as a number: whether the run is closed, and its inverted time in milliseconds.
 /// A bucket is identified by its first sort key.

@@ -12,9 +12,9 @@ use xxhash_rust::xxh3::{xxh3_64_with_seed, xxh3_128};
 
 use crate::entries::{Searchable, stored_types};
 use crate::filter::words;
-use kvorum_workflow::api::enums::IndexedValueType::{self, Keyword, Text};
-use kvorum_workflow::api::workflow::WorkflowExecutionInfo;
-use kvorum_workflow::attributes::{AttributeValue, SYSTEM_ATTRIBUTES};
+use kvorum_temporal_workflow::api::enums::IndexedValueType::{self, Keyword, Text};
+use kvorum_temporal_workflow::api::workflow::WorkflowExecutionInfo;
+use kvorum_temporal_workflow::attributes::{AttributeValue, SYSTEM_ATTRIBUTES};
 
 pub const ALL_RUNS: u8 = 0;
 /// The runs whose attributes are not indexed, because they have too many values. Each search by attribute reads them.

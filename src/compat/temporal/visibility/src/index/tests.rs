@@ -12,15 +12,15 @@ use serde_json::json;
 use super::rows::ListPartition;
 use super::*;
 use crate::{ListPage, ListQuery, RunCounts};
+use kvorum_temporal_workflow::api::common::{SearchAttributes, WorkflowType};
+use kvorum_temporal_workflow::api::enums::IndexedValueType::{Double, Int, Keyword, KeywordList, Text};
+use kvorum_temporal_workflow::api::execution;
+use kvorum_temporal_workflow::api::workflow::WorkflowExecutionInfo;
+use kvorum_temporal_workflow::attributes::attribute_payload;
+use kvorum_temporal_workflow::namespace::Namespace;
+use kvorum_temporal_workflow::time::timestamp;
+use kvorum_temporal_workflow::{ExecutionKind, ObjectName};
 use kvorum_types::{KeyRange, Result, TxnWrite};
-use kvorum_workflow::api::common::{SearchAttributes, WorkflowType};
-use kvorum_workflow::api::enums::IndexedValueType::{Double, Int, Keyword, KeywordList, Text};
-use kvorum_workflow::api::execution;
-use kvorum_workflow::api::workflow::WorkflowExecutionInfo;
-use kvorum_workflow::attributes::attribute_payload;
-use kvorum_workflow::namespace::Namespace;
-use kvorum_workflow::time::timestamp;
-use kvorum_workflow::{ExecutionKind, ObjectName};
 
 const IDS: [&str; 2] = ["a", "b"];
 

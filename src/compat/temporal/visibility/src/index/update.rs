@@ -10,9 +10,9 @@ use super::rows::{
     decode_listing, key_at, keys_in, read_or_default, sort_key_in, split_sort_key,
 };
 use super::terms::{ALL_RUNS, UNINDEXED_RUNS, age_group, group_term, run_terms, status_group};
+use kvorum_temporal_workflow::api::workflow::WorkflowExecutionInfo;
+use kvorum_temporal_workflow::time::unix_ms;
 use kvorum_types::{Result, TxnWrite, codec};
-use kvorum_workflow::api::workflow::WorkflowExecutionInfo;
-use kvorum_workflow::time::unix_ms;
 
 /// A transaction takes no further bucket once it has this number of writes, or has read this number of runs.
 const ENOUGH_ROWS: usize = 1_000;

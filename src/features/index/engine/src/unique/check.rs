@@ -11,8 +11,8 @@ use crate::store::IndexStore;
 use kvorum_index_core::{
     DuplicateKeys, IndexVersionId, RowError, UniqueState, UniqueValue, ValuesByKey, recovery_marker_key,
 };
-use kvorum_node::access::other_key_note;
-use kvorum_node::txn_driver::WriteCheck;
+use kvorum_member::access::other_key_note;
+use kvorum_member::txn_driver::WriteCheck;
 use kvorum_protocol::convert::printable_internal;
 use kvorum_two_phase_commit::TxnCommit;
 use kvorum_types::bugs::{self, Bug};

@@ -19,8 +19,8 @@ use steps::{HistoryStep, step};
 
 use super::*;
 use crate::{self as shard, PageRequest, ResolvedTxns, TxnCounts, TxnVisibility};
-use kvorum_storage::engine::{Durability, Engine, GcPolicy, MemoryEngine, Overlay};
-use kvorum_storage::mvcc::GcWatermarks;
+use kvorum_rows::engine::{Durability, Engine, GcPolicy, MemoryEngine, Overlay};
+use kvorum_rows::mvcc::GcWatermarks;
 use kvorum_types::{
     CommitWindow, Decision, Direction, Expiry, Lock, Outcome, PreparedShards, TxnCommand, TxnId, TxnOutcome,
     TxnPart, TxnStatus, TxnWrite,

@@ -38,7 +38,7 @@ impl ModelReplica {
         for state in &self.states {
             gc_watermarks.publish(state.descriptor.id, state.retention());
         }
-        assert!(gc_watermarks.filter_for(kvorum_storage::engine::Family::Lock).is_none());
+        assert!(gc_watermarks.filter_for(kvorum_rows::engine::Family::Lock).is_none());
         self.engine.gc().set_policy(gc_watermarks);
         self.engine.compact_all().expect("compacts");
     }

@@ -5,8 +5,8 @@ use std::sync::atomic::Ordering;
 use super::snapshots::SentBytes;
 use super::*;
 use crate::tests::rows;
-use kvorum_storage::engine::{Durability, Family, KeyValue, WriteBatch};
-use kvorum_storage::mvcc::{self, GcWatermarks};
+use kvorum_rows::engine::{Durability, Family, KeyValue, WriteBatch};
+use kvorum_rows::mvcc::{self, GcWatermarks};
 
 const KEYS: u64 = 600;
 const ABSENT: NodeId = NodeId(3);

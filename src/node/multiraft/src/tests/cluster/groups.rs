@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use super::*;
 use crate::{DiskSegments, ProposeError, Role};
-use kvorum_storage_rocksdb::{RocksEngine, RocksOptions};
+use kvorum_rocksdb::{RocksEngine, RocksOptions};
 use kvorum_types::ErrorKind;
 
 #[tokio::test(flavor = "local", start_paused = true)]

@@ -5,10 +5,10 @@ use std::collections::BTreeSet;
 use futures::future::BoxFuture;
 
 use super::*;
-use crate::replica::bootstrap::begin_removal;
+use crate::storage::bootstrap::begin_removal;
 use crate::{GroupMembers, RemovalVote};
 use kvorum_platform::task;
-use kvorum_storage::engine::{Engine, Family, MemoryEngine};
+use kvorum_rows::engine::{Engine, Family, MemoryEngine};
 use kvorum_types::{Direction, ErrorKind, Result};
 
 impl Cluster {
@@ -214,17 +214,16 @@ fn only_the_rows_of_the_removed_shard_are_deleted() {
     for shard in [&first, &other] {
         assert!(crate::create_groups(&engine, std::slice::from_ref(shard)).expect("creates"));
     }
-    let mut batch = kvorum_storage::engine::WriteBatch::new();
+    let mut batch = kvorum_rows::engine::WriteBatch::new();
     for (shard, key) in [(SHARD, "a"), (other.id, "z")] {
         batch.put(Family::Current, Bytes::from(key), Bytes::from("row"));
-        let superseded =
-            kvorum_storage::shard_history::key(shard, kvorum_types::Timestamp(1), key.as_bytes());
+        let superseded = kvorum_rows::shard_history::key(shard, kvorum_types::Timestamp(1), key.as_bytes());
         batch.put(Family::History, superseded, Bytes::from("row"));
     }
-    engine.write(batch, kvorum_storage::engine::Durability::Buffered).expect("writes");
+    engine.write(batch, kvorum_rows::engine::Durability::Buffered).expect("writes");
     begin_removal(&engine, SHARD, None).expect("marked");
     assert_eq!(
-        crate::replica::bootstrap::delete_removed(&engine, &Default::default(), &|_| false, &|| false)
+        crate::storage::bootstrap::delete_removed(&engine, &Default::default(), &|_| false, &|| false)
             .expect("deletes"),
         1
     );

@@ -2,7 +2,7 @@
 
 use super::split::{CHILD, SPLIT_KEY, leader_among, put_users, split};
 use super::*;
-use kvorum_storage::engine::{Durability, Family, WriteBatch};
+use kvorum_rows::engine::{Durability, Family, WriteBatch};
 use kvorum_types::{Expiry, Outcome, Refusal};
 
 /// A shard that was split in two, with replicas on all nodes.

@@ -29,8 +29,8 @@ use kvorum_platform::net::TcpListener;
 use kvorum_platform::task;
 use kvorum_protocol::internal::v1;
 use kvorum_protocol::internal::v1::node_server::{Node, NodeServer};
+use kvorum_rows::engine::{MemoryEngine, SharedEngine};
 use kvorum_shard::{self as shard, CommandResult, Evaluator, ShardCommand};
-use kvorum_storage::engine::{MemoryEngine, SharedEngine};
 use kvorum_types::codec;
 use kvorum_types::{
     ClusterId, Epoch, Expiry, KeyRange, NodeId, NodeRecord, Operation, Outcome, RequestId, ShardDescriptor,

@@ -27,7 +27,7 @@ use crate::exit::{CliError, Exit};
 use crate::{input, progress, serve};
 pub use connection::EtcdSourceArgs;
 use connection::{RunningEtcd, to_row};
-use kvorum_backup::ImportTarget;
+use kvorum_backup_tool::ImportTarget;
 use kvorum_etcd::pb::WatchResponse;
 use kvorum_etcd::pb::event::EventType;
 use kvorum_types::{Error, ErrorKind, Result};

@@ -4,20 +4,20 @@ use prost::{Message, Name};
 
 use crate::calls::{NexusCall, WorkflowCall};
 use crate::engine::state::WorkflowEngine;
-use kvorum_workflow::api::common::{Link, Payload};
-use kvorum_workflow::api::enums::TaskQueueType;
-use kvorum_workflow::api::failure::Failure;
-use kvorum_workflow::api::service::{
+use kvorum_temporal_workflow::api::common::{Link, Payload};
+use kvorum_temporal_workflow::api::enums::TaskQueueType;
+use kvorum_temporal_workflow::api::failure::Failure;
+use kvorum_temporal_workflow::api::service::{
     SignalWithStartWorkflowExecutionRequest, SignalWithStartWorkflowExecutionResponse,
 };
-use kvorum_workflow::deployment::versioned_queue;
-use kvorum_workflow::machine::MessageKey;
-use kvorum_workflow::nexus::answer::{NexusAnswer, NexusOutcome};
-use kvorum_workflow::nexus::callers::refusing_list;
-use kvorum_workflow::nexus::endpoint::{name_of, target_of};
-use kvorum_workflow::nexus::failures::handler_failure;
-use kvorum_workflow::nexus::operation::{CallbackReceiver, NexusMessage, NexusTarget};
-use kvorum_workflow::{ApiError, ApiResult, ObjectName, Proto, checks, require};
+use kvorum_temporal_workflow::deployment::versioned_queue;
+use kvorum_temporal_workflow::machine::MessageKey;
+use kvorum_temporal_workflow::nexus::answer::{NexusAnswer, NexusOutcome};
+use kvorum_temporal_workflow::nexus::callers::refusing_list;
+use kvorum_temporal_workflow::nexus::endpoint::{name_of, target_of};
+use kvorum_temporal_workflow::nexus::failures::handler_failure;
+use kvorum_temporal_workflow::nexus::operation::{CallbackReceiver, NexusMessage, NexusTarget};
+use kvorum_temporal_workflow::{ApiError, ApiResult, ObjectName, Proto, checks, require};
 
 /// The maximum number of callbacks of one message that are sent before the progress is stored.
 const BATCH_CALLBACKS: usize = 64;

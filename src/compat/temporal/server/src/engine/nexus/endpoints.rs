@@ -6,11 +6,11 @@ use prost::Message;
 use crate::calls::EndpointChange;
 use crate::engine::state::WorkflowEngine;
 use kvorum_memory::CallMemory;
+use kvorum_temporal_workflow::api::nexus::Endpoint;
+use kvorum_temporal_workflow::api::operator::ListNexusEndpointsResponse;
+use kvorum_temporal_workflow::nexus::endpoint::{created, id_key, name_key, name_of, updated};
+use kvorum_temporal_workflow::{ApiCode, ApiError, ApiResult};
 use kvorum_types::{Error, ErrorKind, KeyRange, ReadAt, Timestamp, TxnWrite};
-use kvorum_workflow::api::nexus::Endpoint;
-use kvorum_workflow::api::operator::ListNexusEndpointsResponse;
-use kvorum_workflow::nexus::endpoint::{created, id_key, name_key, name_of, updated};
-use kvorum_workflow::{ApiCode, ApiError, ApiResult};
 
 /// Creating an endpoint and deleting a namespace read all endpoints.
 const MAX_ENDPOINTS: usize = 500;

@@ -7,15 +7,17 @@ use crate::engine::history::RunSnapshot;
 use crate::engine::reads::is_run;
 use crate::engine::state::{WorkflowEngine, encode, workflow_key};
 use kvorum_process_driver::WaitDeadline;
+use kvorum_temporal_workflow::api::history::history_event::Attributes;
+use kvorum_temporal_workflow::api::nexus::request::Variant;
+use kvorum_temporal_workflow::api::null_payload;
+use kvorum_temporal_workflow::api::service::{
+    DescribeNexusOperationExecutionResponse, PollNexusTaskQueueResponse,
+};
+use kvorum_temporal_workflow::machine::describe_operation;
+use kvorum_temporal_workflow::nexus::answer::NexusAnswer;
+use kvorum_temporal_workflow::token::{TokenTask, WorkerToken};
+use kvorum_temporal_workflow::{ApiResult, ObjectName, Proto};
 use kvorum_types::Error;
-use kvorum_workflow::api::history::history_event::Attributes;
-use kvorum_workflow::api::nexus::request::Variant;
-use kvorum_workflow::api::null_payload;
-use kvorum_workflow::api::service::{DescribeNexusOperationExecutionResponse, PollNexusTaskQueueResponse};
-use kvorum_workflow::machine::describe_operation;
-use kvorum_workflow::nexus::answer::NexusAnswer;
-use kvorum_workflow::token::{TokenTask, WorkerToken};
-use kvorum_workflow::{ApiResult, ObjectName, Proto};
 
 impl WorkflowEngine {
     pub(crate) async fn serve_nexus(&self, name: &ObjectName, call: NexusCall) -> ApiResult<Bytes> {

@@ -5,15 +5,15 @@ use futures::{StreamExt, stream};
 
 use crate::calls::{BatchOperationCall, ListKind, ListScan, ShardCall, WorkflowCall};
 use crate::engine::state::{WorkflowEngine, encode};
-use kvorum_scheduler::batch::{
+use kvorum_temporal_scheduler::batch::{
     BatchOperationEffect, BatchOperationRecord, batch_not_found, find_reset_event,
 };
+use kvorum_temporal_workflow::api::common::{WorkflowExecution, reset_options::Target};
+use kvorum_temporal_workflow::api::service as rpc;
+use kvorum_temporal_workflow::api::workflow::WorkflowExecutionInfo;
+use kvorum_temporal_workflow::namespace::Namespace;
+use kvorum_temporal_workflow::{ApiCode, ApiError, ApiResult, ObjectName, Proto, ignore_not_found};
 use kvorum_types::codec::keyspace::WORKFLOW_BATCH;
-use kvorum_workflow::api::common::{WorkflowExecution, reset_options::Target};
-use kvorum_workflow::api::service as rpc;
-use kvorum_workflow::api::workflow::WorkflowExecutionInfo;
-use kvorum_workflow::namespace::Namespace;
-use kvorum_workflow::{ApiCode, ApiError, ApiResult, ObjectName, Proto, ignore_not_found};
 
 const CONCURRENT_WORKFLOWS: usize = 16;
 /// The request for each workflow copies the operation's payloads. Fewer run at a time if they would exceed this size.

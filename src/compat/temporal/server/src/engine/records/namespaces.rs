@@ -11,17 +11,17 @@ use crate::calls::{
 };
 use crate::engine::state::WorkflowEngine;
 use kvorum_memory::CallMemory;
-use kvorum_types::codec::keyspace::{WORKFLOW_NAMESPACE, saga_prefix};
-use kvorum_types::{KeyRange, codec};
-use kvorum_visibility::ListPage;
-use kvorum_workflow::api::batch::BatchOperationInfo;
-use kvorum_workflow::api::schedule::ScheduleListEntry;
-use kvorum_workflow::api::workflow::WorkflowExecutionInfo;
-use kvorum_workflow::keys::namespace_key;
-use kvorum_workflow::namespace::{
+use kvorum_temporal_visibility::ListPage;
+use kvorum_temporal_workflow::api::batch::BatchOperationInfo;
+use kvorum_temporal_workflow::api::schedule::ScheduleListEntry;
+use kvorum_temporal_workflow::api::workflow::WorkflowExecutionInfo;
+use kvorum_temporal_workflow::keys::namespace_key;
+use kvorum_temporal_workflow::namespace::{
     DEFAULT_NAMESPACE, Namespace, namespace_already_exists, namespace_not_found,
 };
-use kvorum_workflow::{ApiError, ApiResult, ExecutionKind, ObjectName, ignore_not_found};
+use kvorum_temporal_workflow::{ApiError, ApiResult, ExecutionKind, ObjectName, ignore_not_found};
+use kvorum_types::codec::keyspace::{WORKFLOW_NAMESPACE, saga_prefix};
+use kvorum_types::{KeyRange, codec};
 
 /// Other nodes accept requests for a deleted namespace until their caches expire.
 const DELETION_DELAY_MS: u64 = 3_000;

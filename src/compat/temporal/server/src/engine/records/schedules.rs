@@ -1,4 +1,4 @@
-//! Drives schedules. [`kvorum_scheduler::schedule`] makes all decisions, and describes the steps.
+//! Drives schedules. [`kvorum_temporal_scheduler::schedule`] makes all decisions, and describes the steps.
 
 use std::time::Duration;
 
@@ -10,11 +10,13 @@ use crate::calls::{ScheduleCall, WorkflowCall};
 use crate::engine::serve::until_abandoned;
 use crate::engine::state::{WorkflowEngine, encode};
 use kvorum_process_driver::{LoadedRecord, WaitDeadline};
-use kvorum_scheduler::schedule::{ScheduleEffect, ScheduleRecord, ScheduledRunProgress, schedule_not_found};
+use kvorum_temporal_scheduler::schedule::{
+    ScheduleEffect, ScheduleRecord, ScheduledRunProgress, schedule_not_found,
+};
+use kvorum_temporal_workflow::api::enums::HistoryEventFilterType;
+use kvorum_temporal_workflow::api::service as rpc;
+use kvorum_temporal_workflow::{ApiCode, ApiError, ApiResult, ObjectName, Proto, checks, require};
 use kvorum_types::codec::keyspace::WORKFLOW_SCHEDULE;
-use kvorum_workflow::api::enums::HistoryEventFilterType;
-use kvorum_workflow::api::service as rpc;
-use kvorum_workflow::{ApiCode, ApiError, ApiResult, ObjectName, Proto, checks, require};
 
 /// After this time, a schedule with more work releases its lock, so that waiting requests are served.
 const TIME_SLICE: Duration = Duration::from_millis(500);

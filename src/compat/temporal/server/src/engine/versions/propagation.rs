@@ -2,15 +2,15 @@
 
 use crate::calls::NamespaceChange;
 use crate::engine::state::WorkflowEngine;
-use kvorum_workflow::api::service as rpc;
-use kvorum_workflow::api::workflow::VersioningOverride;
-use kvorum_workflow::deployment::{
+use kvorum_temporal_workflow::api::service as rpc;
+use kvorum_temporal_workflow::api::workflow::VersioningOverride;
+use kvorum_temporal_workflow::deployment::{
     DeploymentChange, DeploymentRequest, WorkerVersion, check_override, override_version,
 };
-use kvorum_workflow::keys::namespace_key;
-use kvorum_workflow::machine::{pinned_runs_query, run_id_in};
-use kvorum_workflow::namespace::Namespace;
-use kvorum_workflow::{ApiResult, ExecutionKind, ObjectName};
+use kvorum_temporal_workflow::keys::namespace_key;
+use kvorum_temporal_workflow::machine::{pinned_runs_query, run_id_in};
+use kvorum_temporal_workflow::namespace::Namespace;
+use kvorum_temporal_workflow::{ApiResult, ExecutionKind, ObjectName};
 
 /// The time after which the shards are asked again whether their tasks have moved.
 const PROPAGATION_PAUSE_MS: u64 = 100;

@@ -10,9 +10,9 @@ use crate::engine::state::{ShardRouting, WorkflowEngine, workflow_key};
 use crate::engine::workers::queue_key;
 use kvorum_pacing::Backoff;
 use kvorum_process_driver::Freshness;
-use kvorum_workflow::machine::Workflow;
-use kvorum_workflow::namespace::Namespace;
-use kvorum_workflow::{ApiError, ApiResult};
+use kvorum_temporal_workflow::machine::Workflow;
+use kvorum_temporal_workflow::namespace::Namespace;
+use kvorum_temporal_workflow::{ApiError, ApiResult};
 
 /// After this time, a namespace without deployments continues with its cached settings.
 const FIRST_READ_TIMEOUT: Duration = Duration::from_millis(500);

@@ -3,11 +3,11 @@
 
 use crate::calls::{EndpointCall, EndpointChange, ShardCall};
 use crate::service::call::TemporalCall;
-use kvorum_workflow::api::nexus::{Endpoint, EndpointSpec};
-use kvorum_workflow::api::{normal_queue, operator as rpc};
-use kvorum_workflow::namespace::derived_uuid;
-use kvorum_workflow::nexus::endpoint::{MAX_NAME_BYTES, check_id, check_spec, name_of, target_of};
-use kvorum_workflow::{ApiError, ApiResult, Proto, checks, require};
+use kvorum_temporal_workflow::api::nexus::{Endpoint, EndpointSpec};
+use kvorum_temporal_workflow::api::{normal_queue, operator as rpc};
+use kvorum_temporal_workflow::namespace::derived_uuid;
+use kvorum_temporal_workflow::nexus::endpoint::{MAX_NAME_BYTES, check_id, check_spec, name_of, target_of};
+use kvorum_temporal_workflow::{ApiError, ApiResult, Proto, checks, require};
 
 const DEFAULT_PAGE_ENTRIES: usize = 100;
 const MAX_PAGE_ENTRIES: usize = 1_000;

@@ -7,15 +7,17 @@ use serde::de::DeserializeOwned;
 use crate::calls::{NexusCall, OperationWait, WorkflowCall};
 use crate::service::call::{Encoded, TemporalCall, ensure_id};
 use crate::service::listing;
-use kvorum_workflow::api::enums::NexusOperationWaitStage as Stage;
-use kvorum_workflow::api::service::{
+use kvorum_temporal_workflow::api::enums::NexusOperationWaitStage as Stage;
+use kvorum_temporal_workflow::api::service::{
     self as rpc, describe_nexus_operation_execution_response::Outcome,
     poll_nexus_operation_execution_response::Outcome as PolledOutcome,
 };
-use kvorum_workflow::machine::listed_operation;
-use kvorum_workflow::nexus::callback::check_callbacks;
-use kvorum_workflow::nexus::operation::ENDPOINT_ID_HEADER;
-use kvorum_workflow::{ApiCode, ApiError, ApiResult, ExecutionKind, ObjectName, Proto, checks, require};
+use kvorum_temporal_workflow::machine::listed_operation;
+use kvorum_temporal_workflow::nexus::callback::check_callbacks;
+use kvorum_temporal_workflow::nexus::operation::ENDPOINT_ID_HEADER;
+use kvorum_temporal_workflow::{
+    ApiCode, ApiError, ApiResult, ExecutionKind, ObjectName, Proto, checks, require,
+};
 
 const KIND: ExecutionKind = ExecutionKind::NexusOperation;
 const LONG_POLL: Duration = Duration::from_secs(20);

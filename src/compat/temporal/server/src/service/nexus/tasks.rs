@@ -4,13 +4,13 @@ use std::collections::HashMap;
 
 use crate::calls::{NexusCall, WorkflowCall};
 use crate::service::call::TemporalCall;
-use kvorum_workflow::api::command::{Command, command::Attributes};
-use kvorum_workflow::api::service as rpc;
-use kvorum_workflow::namespace::check_namespace_name;
-use kvorum_workflow::nexus::endpoint::SYSTEM_ENDPOINT;
-use kvorum_workflow::nexus::operation::ENDPOINT_ID_HEADER;
-use kvorum_workflow::token::{self, WorkerToken};
-use kvorum_workflow::{ApiResult, Proto};
+use kvorum_temporal_workflow::api::command::{Command, command::Attributes};
+use kvorum_temporal_workflow::api::service as rpc;
+use kvorum_temporal_workflow::namespace::check_namespace_name;
+use kvorum_temporal_workflow::nexus::endpoint::SYSTEM_ENDPOINT;
+use kvorum_temporal_workflow::nexus::operation::ENDPOINT_ID_HEADER;
+use kvorum_temporal_workflow::token::{self, WorkerToken};
+use kvorum_temporal_workflow::{ApiResult, Proto};
 
 /// Adds the id of its endpoint to each command that schedules an operation. A command without an id fails its task.
 pub async fn resolve_endpoints(call: &TemporalCall, commands: &mut [Command]) -> ApiResult<()> {

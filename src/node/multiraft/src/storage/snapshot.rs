@@ -31,10 +31,8 @@ use super::staged_ranges::{self, RangeReceiver};
 use crate::keys::{self, RecordKind};
 use kvorum_platform::reached;
 use kvorum_raft_log::entry::LeaderId;
-use kvorum_storage::engine::{
-    Durability, Engine, Family, GcPause, SharedEngine, StagedName, View, WriteBatch,
-};
-use kvorum_storage::mvcc::ReplicaSpans;
+use kvorum_rows::engine::{Durability, Engine, Family, GcPause, SharedEngine, StagedName, View, WriteBatch};
+use kvorum_rows::mvcc::ReplicaSpans;
 use kvorum_types::bugs::{self, Bug};
 use kvorum_types::{Direction, Error, NodeId, Result, ShardId};
 

@@ -4,9 +4,9 @@ use std::fmt::Write as _;
 
 use goldenscript::{ArgumentConsumer, Command, Context, Runner};
 
-use kvorum_storage::engine::{Engine, Overlay, WriteBatch};
-use kvorum_storage::mvcc::{self, Version};
-use kvorum_storage::shard_history::ShardHistories;
+use kvorum_rows::engine::{Engine, Overlay, WriteBatch};
+use kvorum_rows::mvcc::{self, Version};
+use kvorum_rows::shard_history::ShardHistories;
 use kvorum_test_support::{self as testing, Engines, ScriptResult, bytes, show, show_batch, show_row};
 use kvorum_types::{ShardId, Timestamp};
 

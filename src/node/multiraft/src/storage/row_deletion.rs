@@ -6,9 +6,9 @@
 use super::records::{AppliedRecord, InstallingRecord};
 use super::row_write_lock::RowWriteLock;
 use crate::keys::{self, NODE_GROUP, RecordKind};
-use kvorum_storage::engine::{Durability, Engine, Family, View, WriteBatch};
-use kvorum_storage::mvcc::{self, ReplicaSpans};
-use kvorum_storage::shard_history;
+use kvorum_rows::engine::{Durability, Engine, Family, View, WriteBatch};
+use kvorum_rows::mvcc::{self, ReplicaSpans};
+use kvorum_rows::shard_history;
 use kvorum_types::{Direction, KeyRange, Result, ShardId, Timestamp, codec};
 
 /// The number of rows that are read for one batch of single deletions. This also limits the work of the engine, which

@@ -6,8 +6,8 @@ use std::sync::Arc;
 use parking_lot::Mutex;
 
 use super::bootstrap::check_free;
-use kvorum_storage::engine::Engine;
-use kvorum_storage::mvcc::ReplicaSpans;
+use kvorum_rows::engine::Engine;
+use kvorum_rows::mvcc::ReplicaSpans;
 use kvorum_types::{Error, KeyRange, Result, ShardId, Timestamp};
 
 #[derive(Default, Debug)]

@@ -37,7 +37,7 @@ pub fn read_local_rules(member: &Member) -> Result<Option<(Timestamp, AccessRule
     let Some(system) = member.multiraft().group(kvorum_types::ShardId::SYSTEM) else { return Ok(None) };
     let (replica, key) = (system.replica(), Bytes::from_static(keyspace::ACCESS_RULES));
     let view = replica.view()?;
-    let Some(row) = kvorum_storage::mvcc::current(&*view, &key, Timestamp::ZERO)? else { return Ok(None) };
+    let Some(row) = kvorum_rows::mvcc::current(&*view, &key, Timestamp::ZERO)? else { return Ok(None) };
     let version = row.load(&*view, &key)?;
     version.value.map(|record| Ok((version.commit_ts, codec::decode(&record, RECORD)?))).transpose()
 }

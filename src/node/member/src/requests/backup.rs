@@ -1,4 +1,4 @@
-//! Reads rows for backups, and converts the rows of a backup to writes. `kvorum_backup` decides what to read and write.
+//! Reads rows for backups, and converts the rows of a backup to writes. `kvorum_backup_tool` decides what to read and write.
 
 use std::sync::Weak;
 use std::sync::atomic::Ordering;
@@ -17,8 +17,8 @@ use kvorum_platform::task::run_blocking;
 use kvorum_protocol::convert::{backup_row, printable};
 use kvorum_protocol::v1::session_reply::Reply;
 use kvorum_protocol::{v1, validate};
+use kvorum_rows::mvcc;
 use kvorum_shard::PageRequest;
-use kvorum_storage::mvcc;
 use kvorum_two_phase_commit::TxnCommit;
 use kvorum_types::codec::{self, keyspace};
 use kvorum_types::{

@@ -4,8 +4,8 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 use tokio::sync::mpsc;
 
-use kvorum_storage::engine::{Family, WriteBatch};
-use kvorum_storage::mvcc;
+use kvorum_rows::engine::{Family, WriteBatch};
+use kvorum_rows::mvcc;
 
 /// Applying entries never waits for a subscriber. Instead, a subscription ends if it would have more unread changes.
 const MAX_QUEUED_CHANGES: usize = 100_000;

@@ -17,7 +17,7 @@ use crate::member::Member;
 use kvorum_multiraft::Group;
 use kvorum_protocol::{convert, v1};
 use kvorum_replica::peer_call::Protobuf;
-use kvorum_storage::mvcc;
+use kvorum_rows::mvcc;
 use kvorum_types::codec::{self, keyspace};
 use kvorum_types::{
     Direction, Error, KeyRange, NodeId, NodeRecord, Result, ShardDescriptor, ShardId, Timestamp,

@@ -10,10 +10,10 @@ use serde::{Deserialize, Serialize};
 use xxhash_rust::xxh3::{Xxh3, xxh3_128};
 
 use kvorum_protocol::internal::v1::SnapshotRow;
+use kvorum_rows::engine::{Engine, Family, View};
+use kvorum_rows::mvcc::{GcWatermark, ShardRows};
+use kvorum_rows::shard_history;
 use kvorum_shard::{ShardState, may_drop};
-use kvorum_storage::engine::{Engine, Family, View};
-use kvorum_storage::mvcc::{GcWatermark, ShardRows};
-use kvorum_storage::shard_history;
 use kvorum_types::{Direction, Error, KeyRange, Result, Timestamp, codec};
 
 /// The maximum size of the rows that are read for one chunk, including rows of other shards.

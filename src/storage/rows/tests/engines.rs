@@ -7,7 +7,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use proptest::prelude::*;
 
-use kvorum_storage::engine::{
+use kvorum_rows::engine::{
     Durability, Engine, Family, GcFilter, GcPolicy, KeyValue, MemoryEngine, Overlay, View, WriteBatch,
 };
 use kvorum_types::{Direction, ErrorKind, KeyRange, Result};

@@ -21,7 +21,7 @@ use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 
 use super::snapshot_ranges::{RangeHasher, RowPosition, SnapshotRange, SnapshotSpans};
 use kvorum_protocol::internal::v1::SnapshotRow;
-use kvorum_storage::engine::View;
+use kvorum_rows::engine::View;
 use kvorum_types::Result;
 
 /// The mean size of a block of small rows. Their hashes take a 64th of their size.

@@ -27,8 +27,8 @@ use crate::{ApplyResponse, LogEntry, TypeConfig};
 use kvorum_platform::reached;
 use kvorum_platform::{KeyedLocks, task};
 use kvorum_raft_log::entry::{LeaderId, LogId, counted_bytes};
+use kvorum_rows::engine::{Durability, Family, ReadTier, SharedEngine, WriteBatch, is_not_cached};
 use kvorum_shard::ShardState;
-use kvorum_storage::engine::{Durability, Family, ReadTier, SharedEngine, WriteBatch, is_not_cached};
 use kvorum_types::codec::keyspace;
 use kvorum_types::{Error, NodeId, Result, ShardId};
 

@@ -10,9 +10,9 @@ use super::snapshot_ranges::SnapshotRange;
 use crate::Lineage;
 use crate::keys::{self, RecordKind};
 use kvorum_raft_log::entry::{LeaderId, LogEntry, LogId};
+use kvorum_rows::engine::{Engine, Family, StagedName, View, WriteBatch};
+use kvorum_rows::mvcc::ReplicaSpans;
 use kvorum_shard::{self as shard, AppliedEntry, ShardState};
-use kvorum_storage::engine::{Engine, Family, StagedName, View, WriteBatch};
-use kvorum_storage::mvcc::ReplicaSpans;
 use kvorum_types::codec;
 use kvorum_types::{Epoch, Error, ErrorKind, KeyRange, NodeId, Result, ShardDescriptor, ShardId};
 

@@ -17,9 +17,9 @@ use super::snapshot_ranges::{RangeHasher, RowPosition, SnapshotRange, family_of}
 use crate::keys::RecordKind;
 use kvorum_platform::reached;
 use kvorum_protocol::internal::v1::SnapshotRow;
+use kvorum_rows::engine::{Engine, Family, StagedName, Staging, View};
+use kvorum_rows::mvcc::ShardRows;
 use kvorum_shard::ShardState;
-use kvorum_storage::engine::{Engine, Family, StagedName, Staging, View};
-use kvorum_storage::mvcc::ShardRows;
 use kvorum_types::{Error, Result, ShardId, codec};
 
 pub(crate) type StagedRanges = BTreeMap<SnapshotRange, StagedName>;

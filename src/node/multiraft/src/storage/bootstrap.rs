@@ -24,9 +24,9 @@ use crate::keys::{self, NODE_GROUP, RecordKind};
 use kvorum_platform::reached;
 use kvorum_raft_log::entry::{LeaderId, LogId};
 use kvorum_raft_log::{LogChange, SegmentLog};
+use kvorum_rows::engine::{Durability, Engine, Family, WriteBatch};
+use kvorum_rows::mvcc::ReplicaSpans;
 use kvorum_shard::ShardState;
-use kvorum_storage::engine::{Durability, Engine, Family, WriteBatch};
-use kvorum_storage::mvcc::ReplicaSpans;
 use kvorum_types::{Direction, Error, KeyRange, NodeId, Result, ShardDescriptor, ShardId, Timestamp};
 
 /// Creates this node's replicas of new groups with one synced write. Every node must pass the same descriptor for

@@ -3,8 +3,8 @@
 use super::records;
 use crate::keys::RecordKind;
 use crate::{AppliedRecord, LogId, SegmentLog};
+use kvorum_rows::engine::{BatchEntry, Overlay, View, WriteBatch, WrittenRows};
 use kvorum_shard::{OwnershipProof, RangeCopy, ShardState};
-use kvorum_storage::engine::{BatchEntry, Overlay, View, WriteBatch, WrittenRows};
 use kvorum_types::{Error, KeyRange, Result, ShardId, Timestamp};
 
 /// A replica as if it had applied its whole log.
@@ -118,8 +118,8 @@ mod tests {
     use super::*;
     use crate::{LeaderId, LogEntry, MemorySegments, Payload, put_group};
     use kvorum_raft_log::LogChange;
+    use kvorum_rows::engine::{Durability, Engine, MemoryEngine};
     use kvorum_shard::{self as shard, Evaluator, FrozenShard, ShardCommand};
-    use kvorum_storage::engine::{Durability, Engine, MemoryEngine};
     use kvorum_types::{Epoch, NodeId, Operation, RequestId, ShardDescriptor, codec};
 
     fn state(id: u64, start: &'static str, end: &'static str) -> ShardState {

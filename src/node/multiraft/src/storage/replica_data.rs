@@ -14,9 +14,9 @@ use super::snapshot::{SnapshotData, SnapshotSource};
 use super::state_machine::GroupSnapshot;
 use super::write_timer::WriteTimer;
 use crate::keys::RecordKind;
+use kvorum_rows::engine::{Durability, ReadTier, SharedEngine, View, WriteBatch};
+use kvorum_rows::mvcc::DeletedSpans;
 use kvorum_shard::ShardState;
-use kvorum_storage::engine::{Durability, ReadTier, SharedEngine, View, WriteBatch};
-use kvorum_storage::mvcc::DeletedSpans;
 use kvorum_types::{Error, KeyRange, Moved, Result, ShardId, Timestamp};
 
 /// How far a replica has applied its log: the index of the last applied entry, and the timestamp of the last

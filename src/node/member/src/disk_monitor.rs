@@ -15,7 +15,7 @@ use kvorum_health::disk_space::{DiskLevel, DiskUsage, SpaceNeed};
 use kvorum_multiraft::DiskPressure;
 use kvorum_platform::{AlignedTimer, task};
 use kvorum_replica::peer_call::{CallKind, PeerCall};
-use kvorum_storage::engine::EngineActivity;
+use kvorum_rows::engine::EngineActivity;
 use kvorum_types::{NodeId, Result};
 
 /// Reports whether the disk of a node is full.

@@ -12,8 +12,8 @@ use serde::{Deserialize, Serialize};
 use super::records::AppliedRecord;
 use super::snapshot_ranges::{RowPosition, SnapshotRange};
 use crate::LogId;
-use kvorum_storage::engine::Family;
-use kvorum_storage::mvcc::family_range;
+use kvorum_rows::engine::Family;
+use kvorum_rows::mvcc::family_range;
 use kvorum_types::KeyRange;
 
 #[derive(Clone, Default, Debug)]
