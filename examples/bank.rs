@@ -49,7 +49,8 @@ fn account(nth: u8) -> Vec<u8> {
 
 /// Makes transfers. Returns the number of successful transfers, and the total number of attempts.
 async fn teller(client: Client) -> kvorum::Result<(usize, u32)> {
-    let (mut made, mut attempts) = (0, 0);
+    let mut made = 0;
+    let mut attempts = 0;
     for _ in 0..TRANSFERS {
         let (from, to, amount) = {
             let mut random = rand::rng();
@@ -72,7 +73,8 @@ async fn teller(client: Client) -> kvorum::Result<(usize, u32)> {
 /// calls this function again.
 async fn transfer(txn: Txn, from: u8, to: u8, amount: i64) -> kvorum::Result<bool> {
     let held = txn.get_many([account(from), account(to)]).await?;
-    let (payer, payee) = (balance(&held[0])?, balance(&held[1])?);
+    let payer = balance(&held[0])?;
+    let payee = balance(&held[1])?;
     if payer < amount {
         return Ok(false);
     }

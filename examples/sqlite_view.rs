@@ -197,7 +197,10 @@ fn options() -> Result<Options> {
     let mut arguments = std::env::args().skip(1);
     let usage = "usage: sqlite_view FILE [--prefix PREFIX] [--once | --until TIMESTAMP] [ENDPOINT]...";
     let file = arguments.next().ok_or_else(|| Error::invalid(usage))?;
-    let (prefix, once, until, endpoints) = (String::new(), false, None, Vec::new());
+    let prefix = String::new();
+    let once = false;
+    let until = None;
+    let endpoints = Vec::new();
     let mut options = Options { file, prefix, once, until, endpoints };
     while let Some(argument) = arguments.next() {
         let mut value =

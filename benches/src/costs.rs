@@ -51,7 +51,8 @@ impl NodeCounters {
     }
 
     fn entries_since(&self, before: &Self) -> Option<u64> {
-        let (new, old) = (self.last_indexes()?, before.last_indexes()?);
+        let new = self.last_indexes()?;
+        let old = before.last_indexes()?;
         if new.is_empty() || !new.keys().eq(old.keys()) {
             return None;
         }

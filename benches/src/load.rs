@@ -232,7 +232,8 @@ pub async fn write_round_robin(
     let next = Arc::new(AtomicU64::new(0));
     let mut writing: JoinSet<Result<()>> = JoinSet::new();
     for client in 0..clients {
-        let (system, next) = (system.clone(), next.clone());
+        let system = system.clone();
+        let next = next.clone();
         writing.spawn(async move {
             let mut random = SmallRng::seed_from_u64(client as u64);
             loop {
@@ -251,7 +252,8 @@ pub async fn write_round_robin(
 }
 
 pub fn new_measurement() -> Result<Measurement> {
-    let (served, took) = (BTreeMap::new(), Duration::ZERO);
+    let served = BTreeMap::new();
+    let took = Duration::ZERO;
     Ok(Measurement { latencies: histogram()?, attempts: 0, served, fewest_client_ops: None, errors: 0, took })
 }
 

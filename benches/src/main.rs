@@ -92,9 +92,13 @@ async fn run(args: &Args) -> Result<()> {
     let options = &args.options;
     std::fs::create_dir_all(&args.out)?;
     let etcd_version = servers::etcd_version(&options.etcd)?;
-    let (mut all_targets, mut failures, mut has_results) = (Vec::new(), Vec::new(), false);
+    let mut all_targets = Vec::new();
+    let mut failures = Vec::new();
+    let mut has_results = false;
     for &section in options.sections() {
-        let (name, began, mut results) = (section.name(), Instant::now(), Results::default());
+        let name = section.name();
+        let began = Instant::now();
+        let mut results = Results::default();
         let core_times = CoreTimes::now()?;
         let error = Box::pin(measure(section, options, &mut results))
             .await
@@ -168,8 +172,8 @@ fn write_json(dir: &Path, name: &str, json: &Value) -> Result<()> {
 /// Waits for SIGINT or SIGTERM, so that the benchmark can resume a paused node and stop the servers.
 async fn wait_for_signal() -> Box<dyn Error + Send + Sync> {
     let received = async {
-        let (mut interrupt, mut terminate) =
-            (signal(SignalKind::interrupt())?, signal(SignalKind::terminate())?);
+        let mut interrupt = signal(SignalKind::interrupt())?;
+        let mut terminate = signal(SignalKind::terminate())?;
         tokio::select! {
             _ = interrupt.recv() => {}
             _ = terminate.recv() => {}

@@ -403,7 +403,8 @@ pub async fn with_cpu_time(
     servers: &Servers,
     measurement: impl Future<Output = Result<Measurement>>,
 ) -> Result<RoundResult> {
-    let (servers_before, own_before) = (servers.cpu_time()?, own_cpu_time()?);
+    let servers_before = servers.cpu_time()?;
+    let own_before = own_cpu_time()?;
     let measured = measurement.await?;
     let cpu = servers.cpu_time()?.saturating_sub(servers_before);
     let client_cpu = own_cpu_time()?.saturating_sub(own_before);
@@ -427,7 +428,8 @@ mod tests {
             errors: 0,
             took: Duration::from_secs(1),
         };
-        let (cpu, client_cpu) = (Duration::ZERO, Duration::ZERO);
+        let cpu = Duration::ZERO;
+        let client_cpu = Duration::ZERO;
         let round =
             RoundResult { measured, cpu, client_cpu, leaders: vec![2, 2], slow: Some(3), costs: None };
         cell.add(round).expect("same bounds");

@@ -249,7 +249,8 @@ impl Servers {
     pub async fn flush_and_restart(&mut self) -> Result<(Duration, u64)> {
         let pid =
             self.pids().next().and_then(|pid| Pid::from_raw(pid.cast_signed())).ok_or("there is no node")?;
-        let (mut cpu_time, began) = (self.cpu_time()?, tokio::time::Instant::now());
+        let mut cpu_time = self.cpu_time()?;
+        let began = tokio::time::Instant::now();
         kill_process(pid, Signal::TERM)?;
         while self.check_running().is_ok() {
             if began.elapsed() > TIMEOUT {

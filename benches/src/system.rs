@@ -290,7 +290,8 @@ impl System {
     pub async fn read_modify_write(&self, client: usize, key: String, value: Bytes) -> Result<u32> {
         match self {
             Self::Kvorum(clients, _) => {
-                let (key, value) = (&key, &value);
+                let key = &key;
+                let value = &value;
                 let change = |txn: kvorum::client::Txn| async move {
                     txn.get(key).await?;
                     txn.put(key, value.clone())

@@ -65,7 +65,8 @@ async fn visit(
     let text = format!("lam* \"model {sale}\"");
     let found = repeat(|| shop::search(client, &text, offered_ts)).await?;
     assert_eq!(found, [sale], "the results of the search");
-    let (order, mut confirmed) = (Order { product: sale, pieces: 1 }, 0);
+    let order = Order { product: sale, pieces: 1 };
+    let mut confirmed = 0;
     for number in 0..ORDERS_PER_CUSTOMER {
         confirmed += u64::from(repeat(|| buy(client, visitor, number, &order)).await?);
     }

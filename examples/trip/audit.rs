@@ -183,7 +183,8 @@ impl Audit {
                 found.push(format!("{name}: {count} valid bookings for {} completed trips", sold.len()));
             }
         }
-        let (paid, due) = (self.services[2].total().1, sold.iter().map(|trip| trip.cents).sum::<u64>());
+        let paid = self.services[2].total().1;
+        let due = sold.iter().map(|trip| trip.cents).sum::<u64>();
         if paid != due {
             found.push(format!("{paid} cents were paid, but the completed trips cost {due}"));
         }

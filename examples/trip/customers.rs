@@ -125,7 +125,8 @@ impl Customers {
             let result = if with_order {
                 // One transaction writes the order and starts the saga. If the transaction fails, neither of
                 // them exists.
-                let (order, start) = (self.names.order_key(id), &start);
+                let order = self.names.order_key(id);
+                let start = &start;
                 let value = json!({ "state": "open", "city": trip.city }).to_string();
                 let body = |txn: kvorum::client::Txn| {
                     let result = txn.put(&order, value.clone()).and_then(|()| txn.start_saga(start.clone()));
@@ -196,15 +197,17 @@ impl Customers {
 
     /// Displays the progress on standard error, until the future is dropped.
     pub async fn show_progress(&self) {
-        let (is_terminal, started_at) = (std::io::stderr().is_terminal(), Instant::now());
+        let is_terminal = std::io::stderr().is_terminal();
+        let started_at = Instant::now();
         let interval = if is_terminal { Duration::from_millis(200) } else { Duration::from_secs(5) };
         loop {
             sleep(interval).await;
             let count = |counter: &AtomicUsize| counter.load(Ordering::Relaxed);
             let counters = &self.counters;
             let started = count(&counters.started);
-            let (completed, compensated, cancelled) =
-                (count(&counters.completed), count(&counters.compensated), count(&counters.cancelled));
+            let completed = count(&counters.completed);
+            let compensated = count(&counters.compensated);
+            let cancelled = count(&counters.cancelled);
             let text = format!(
                 "{:3} s: {started} of {} started, {completed} completed, {compensated} compensated, \
                  {cancelled} cancelled, {} open",

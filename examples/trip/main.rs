@@ -109,7 +109,8 @@ fn split(endpoints: &str) -> Vec<String> {
 /// Runs the whole example with the given arguments. Returns whether the audit passed.
 async fn run(mut args: Args) -> Result<bool> {
     let endpoints = args.value("--endpoints")?;
-    let (kill, kvorum) = (args.flag("--kill"), args.value("--kvorum")?);
+    let kill = args.flag("--kill");
+    let kvorum = args.value("--kvorum")?;
     if kill && endpoints.is_some() {
         return Err("--kill starts its own nodes: remove --endpoints".into());
     }
@@ -177,7 +178,8 @@ async fn run_trips(
     customers: Arc<Customers>,
     cluster: Option<&mut LocalCluster>,
 ) -> Result<bool> {
-    let (client, started_at) = (customers.client.clone(), Instant::now());
+    let client = customers.client.clone();
+    let started_at = Instant::now();
     let mut processes = Processes::start(config).await?;
     let stop = CancellationToken::new();
     let booking = async {

@@ -132,8 +132,12 @@ pub async fn run(mut args: Args) -> Result<()> {
             stop.cancel();
         }
     });
-    let (to_flights, to_hotels, to_payments) = (services.clone(), services.clone(), services.clone());
-    let (no_flights, no_hotels, was_paid) = (services.clone(), services.clone(), services);
+    let to_flights = services.clone();
+    let to_hotels = services.clone();
+    let to_payments = services.clone();
+    let no_flights = services.clone();
+    let no_hotels = services.clone();
+    let was_paid = services;
     let settling = names.clone();
     let booker = client
         .sagas()

@@ -145,8 +145,8 @@ fn failed(why: &str) -> ExitCode {
 async fn until_signal(work: impl Future<Output = Result<u8>>) -> Result<u8> {
     let signals =
         |kind| signal(kind).map_err(|source| HarnessError::Io { what: "watch for signals".into(), source });
-    let (mut terminate, mut interrupt) =
-        (signals(SignalKind::terminate())?, signals(SignalKind::interrupt())?);
+    let mut terminate = signals(SignalKind::terminate())?;
+    let mut interrupt = signals(SignalKind::interrupt())?;
     tokio::select! {
         done = work => done,
         _ = terminate.recv() => Ok(143),
@@ -199,7 +199,8 @@ fn supports(workload: WorkloadKind, level: WorkloadReadLevel) -> bool {
 
 async fn run_all(args: &Args, capabilities: &Capabilities, seed: u64) -> Result<u8> {
     let home = directory(args, "all")?;
-    let (mut done, mut codes) = (Vec::new(), Vec::new());
+    let mut done = Vec::new();
+    let mut codes = Vec::new();
     let workloads = WorkloadKind::ALL.into_iter().filter(|workload| supports(*workload, args.read_level));
     for (workload, more) in workloads.zip(0..) {
         // Use another seed for each workload, so that the runs cover different faults.
@@ -271,7 +272,8 @@ async fn control(
     let began = Instant::now();
     let results = execute(&run).await?;
     print(&results, &run.directory, ResultFormat::Text);
-    let (after, verdict) = (format!("{} s", began.elapsed().as_secs()), label(results.valid));
+    let after = format!("{} s", began.elapsed().as_secs());
+    let verdict = label(results.valid);
     let anomalies = names_of_anomalies(&results);
     table.add_row([case.bug, workload, case.nemeses, verdict, &after, &seed.to_string(), &anomalies]);
     Ok(results.valid == Validity::Valid)

@@ -146,7 +146,8 @@ async fn a_paused_leader_returns_no_stale_values() {
     let client = cluster.client().await;
     let key = KEYS[2];
     client.put(key, "0").await.expect("written");
-    let (mut current, mut rejected) = (0, 0);
+    let mut current = 0;
+    let mut rejected = 0;
     for round in 1..=LEADERS_PAUSED {
         let leader = cluster.leader_of(key.as_bytes()).await;
         let mut session =

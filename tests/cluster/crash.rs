@@ -257,7 +257,8 @@ impl Writer {
     async fn run(mut self) {
         let mut single = self.register(&["single"]);
         let mut pair = self.register(&["left", "right"]);
-        let (swapped_key, mut current) = (self.key("swapped"), None);
+        let swapped_key = self.key("swapped");
+        let mut current = None;
         while self.shared.is_running() {
             self.attempt += 1;
             match seeded::random_range(0..4) {
@@ -419,7 +420,8 @@ async fn verify(cluster: &Cluster, shared: &SharedState) {
     }
     // The scan is the final read of every key.
     let find = |key: &str| rows.iter().find(|row| row.key == key.as_bytes()).map(|row| &row.record);
-    let (registers, counters) = (&shared.register_history, &shared.counter_history);
+    let registers = &shared.register_history;
+    let counters = &shared.counter_history;
     for keys in shared.registers.read().iter() {
         let records: Vec<_> = keys.iter().map(|key| find(key).cloned()).collect();
         Call::read(registers, &keys[0]).complete_read(Ok(common_value(keys, &records)));

@@ -10,7 +10,8 @@ use crate::support::{Cluster, share_machine};
 
 pub fn output(command: &mut Command) -> String {
     let output = command.output().unwrap_or_else(|error| panic!("{command:?} can't be started: {error}"));
-    let (out, err) = (String::from_utf8_lossy(&output.stdout), String::from_utf8_lossy(&output.stderr));
+    let out = String::from_utf8_lossy(&output.stdout);
+    let err = String::from_utf8_lossy(&output.stderr);
     assert!(output.status.success(), "{command:?}: {}\n{out}{err}", output.status);
     out.into_owned()
 }
@@ -137,7 +138,8 @@ pub fn python(requirements: &Path) -> PathBuf {
     fs::create_dir_all(&dir).expect("a directory");
     let lock = File::create(dir.join("lock")).expect("a lock file");
     lock.lock().expect("locked");
-    let (venv, installed_marker) = (dir.join("venv"), dir.join("installed"));
+    let venv = dir.join("venv");
+    let installed_marker = dir.join("installed");
     let python = venv.join("bin/python");
     // The scripts of a virtual environment contain its path, so it can't be moved.
     let required = format!("{}\n{required}", venv.display());

@@ -50,7 +50,8 @@ async fn read_in_all_ways(client: &Client, key: &[u8]) -> Result<Vec<Option<Reco
 async fn every_read_reports_the_lease_and_the_expiry_and_updates_keep_them() -> Result<()> {
     let cluster = Cluster::start(1, 4).await;
     let client = cluster.client().await.with_deadline(TIMEOUT);
-    let (table, lease) = (client.table(NUMBERS), client.leases().grant(LONG).await?.id);
+    let table = client.table(NUMBERS);
+    let lease = client.leases().grant(LONG).await?.id;
     table.put_with_lease(1_u64, &0, lease).await?;
     let expiry = Expiry::from(LONG).fixed(table.put_with_expiry(2_u64, &0, LONG).await?.commit_ts);
     for (id, expected) in [(1_u64, (Some(lease), Expiry::Never)), (2, (None, expiry))] {
@@ -123,7 +124,8 @@ async fn keys_from_each_way_of_writing_expire_and_leave_the_indexes() -> Result<
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "slow: run scripts/test --full"]
 async fn keys_expire_after_a_split_a_crash_and_a_restore() -> Result<()> {
-    let (mut cluster, backups) = (Cluster::start(3, 1).await, Backups::new());
+    let mut cluster = Cluster::start(3, 1).await;
+    let backups = Backups::new();
     let client = cluster.client().await.with_deadline(TIMEOUT);
     for (prefix, backup) in [("a", "create"), ("x", "create --incremental")] {
         let put = |batch: Batch, number| {

@@ -59,8 +59,10 @@ impl Process {
     /// Like [`start_with_clock`](Self::start_with_clock), with more environment variables.
     pub fn start_with_clock_and(&mut self, offset_s: i64, environment: &[(&str, &str)]) {
         self.set_clock(offset_s);
-        let (library, file) = (faketime_library(), self.data.with_extension("clock"));
-        let (library, file) = (library.to_string_lossy(), file.to_string_lossy());
+        let library = faketime_library();
+        let file = self.data.with_extension("clock");
+        let library = library.to_string_lossy();
+        let file = file.to_string_lossy();
         let clock = [
             ("LD_PRELOAD", &*library),
             ("FAKETIME_TIMESTAMP_FILE", &*file),
@@ -99,7 +101,8 @@ pub fn copy_directory(source: &Path, target: &Path) {
     fs::create_dir(target).expect("a new directory");
     for entry in fs::read_dir(source).expect("a directory") {
         let entry = entry.expect("an entry");
-        let (source, target) = (entry.path(), target.join(entry.file_name()));
+        let source = entry.path();
+        let target = target.join(entry.file_name());
         if source.is_dir() {
             copy_directory(&source, &target);
         } else {

@@ -112,7 +112,8 @@ async fn start() -> Cluster {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn every_port_ends_a_call_at_its_deadline() {
-    let (cluster, timeout) = (start().await, ("grpc-timeout", "100m"));
+    let cluster = start().await;
+    let timeout = ("grpc-timeout", "100m");
     let node = &cluster.nodes[0];
     let calls = [
         (&node.grpc, "/kvorum.v1.Kv/Put", endless()),
@@ -136,7 +137,9 @@ async fn every_port_ends_a_call_at_its_deadline() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn every_grpc_port_compresses_within_its_limits() {
-    let (cluster, key, value) = (start().await, Bytes::from("key"), Bytes::from("value".repeat(20_000)));
+    let cluster = start().await;
+    let key = Bytes::from("key");
+    let value = Bytes::from("value".repeat(20_000));
     let node = &cluster.nodes[0];
     let put = v1::PutRequest { key: key.clone(), value: value.clone(), ..Default::default() };
     let get = v1::GetRequest { key: key.clone(), ..Default::default() };
@@ -195,7 +198,8 @@ async fn every_grpc_port_compresses_within_its_limits() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn every_json_port_compresses_within_its_limits() {
-    let (cluster, value) = (start().await, "dmFs".repeat(20_000));
+    let cluster = start().await;
+    let value = "dmFs".repeat(20_000);
     let node = &cluster.nodes[0];
     let call = async |addr: &str, path: &str, body: Option<Value>| {
         let headers = [JSON, ("content-encoding", "gzip"), ("accept-encoding", "gzip")];

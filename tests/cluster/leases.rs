@@ -86,7 +86,8 @@ async fn a_former_lessor_does_not_end_leases_that_its_successor_renews() {
     let former = cluster.system_leader().await;
     let mut others = cluster.endpoints();
     others.remove(former);
-    let (client, ttl) = (crate::support::connect_client(others).await, Duration::from_secs(15));
+    let client = crate::support::connect_client(others).await;
+    let ttl = Duration::from_secs(15);
     let mut leases = Vec::new();
     for key in ["held", "timer"] {
         leases.push(client.leases().grant(ttl).await.expect("granted").id);
@@ -251,7 +252,8 @@ impl Link for RegrantingLink {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_retried_revoke_does_not_end_a_new_lease_with_the_same_id() {
     let cluster = Cluster::start(1, 1).await;
-    let (other, dialer) = (cluster.client().await, Arc::new(GrpcDialer::new(None, None).expect("a dialer")));
+    let other = cluster.client().await;
+    let dialer = Arc::new(GrpcDialer::new(None, None).expect("a dialer"));
     other.connection().lease_request(7, What::GrantTtlMs(900_000)).await.expect("granted");
     let map = other.connection().map().await.expect("a map");
     let link = RegrantingLink {

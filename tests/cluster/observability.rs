@@ -40,8 +40,8 @@ impl TraceService for Collector {
 #[tokio::test(flavor = "multi_thread")]
 async fn one_trace_follows_a_transaction_through_client_coordinator_and_shards() {
     let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.expect("a free port");
-    let (url, collector) =
-        (format!("http://{}", listener.local_addr().expect("bound")), Collector::default());
+    let url = format!("http://{}", listener.local_addr().expect("bound"));
+    let collector = Collector::default();
     let server = tonic::transport::Server::builder().add_service(TraceServiceServer::new(collector.clone()));
     let _server = tokio_util::task::AbortOnDropHandle::new(tokio::spawn(
         server.serve_with_incoming(TcpListenerStream::new(listener)),
@@ -114,7 +114,8 @@ async fn a_slow_write_is_logged_with_its_reason() {
 async fn the_dashboard_and_the_alerts_use_existing_metrics() {
     let cluster = SecureCluster::start_with(1, 1, &[("KVORUM_SLOW_REQUEST", "0s")]).await;
     cluster.create_user("prometheus", "read cluster");
-    let (root, token) = (cluster.client("root").await, cluster.token("prometheus", "1h"));
+    let root = cluster.client("root").await;
+    let token = cluster.token("prometheus", "1h");
     root.indexes()
         .ensure(kvorum::client::IndexSpec::new("all", IndexKind::Count).prefix("row/").on("$.a"))
         .await

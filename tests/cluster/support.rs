@@ -105,9 +105,10 @@ pub struct Process {
 impl Process {
     /// Creates a node on free ports, without starting it.
     pub fn new(dir: &Path, name: &str) -> Self {
-        let ((grpc, grpc_reservation), (http, http_reservation)) = (reserve_address(), reserve_address());
-        let ((etcd, etcd_reservation), (temporal, temporal_reservation)) =
-            (reserve_address(), reserve_address());
+        let (grpc, grpc_reservation) = reserve_address();
+        let (http, http_reservation) = reserve_address();
+        let (etcd, etcd_reservation) = reserve_address();
+        let (temporal, temporal_reservation) = reserve_address();
         Self {
             data: dir.join(name),
             grpc,

@@ -21,7 +21,8 @@ impl Writers {
     pub fn start(client: &Client) -> Self {
         let stop = Arc::new(AtomicBool::new(false));
         let write = |writer| {
-            let (client, stop) = (client.clone(), stop.clone());
+            let client = client.clone();
+            let stop = stop.clone();
             tokio::spawn(async move {
                 // The last values of this writer's four keys. The keys begin with different characters, so
                 // that they are in different shards.

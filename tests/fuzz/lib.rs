@@ -230,8 +230,8 @@ fn etcd(data: &[u8]) -> bool {
         let historical = vec![pb::RangeResponse::default(); branch.historical_reads().len()];
         branch.execute(&kvs, &semantics::OmittedKeys::new(), &historical, 3, &mut cost).ok()
     };
-    let (mut buffer, method) =
-        (json::RequestBuffer::default(), json::method("/etcdserverpb.KV/Txn").expect("a method"));
+    let mut buffer = json::RequestBuffer::default();
+    let method = json::method("/etcdserverpb.KV/Txn").expect("a method");
     buffer.extend(data);
     let parsed =
         buffer.next_object(usize::MAX).ok().flatten().and_then(|json| json.into_protobuf(&method).ok());

@@ -56,7 +56,8 @@ impl WorkspaceItems {
             return;
         };
         let directory = format!("{ROOT}/{path}/src");
-        let (module, directory) = (child(&[], name), Path::new(&directory));
+        let module = child(&[], name);
+        let directory = Path::new(&directory);
         if !self.modules.contains_key(&module) {
             self.load(&module, directory, parse(&directory.join("lib.rs")).expect("the root of a crate"));
         }

@@ -134,7 +134,8 @@ impl Simulation {
     }
 
     fn plan_single(&mut self, client: &mut SimClient) {
-        let (key, number) = (self.some_key(), self.some_number());
+        let key = self.some_key();
+        let number = self.some_number();
         let value = number.to_string().into();
         let operation = match self.rng.below(6) {
             0 => Operation::Delete { key },
@@ -222,7 +223,8 @@ impl SimClient {
 
     fn read_next(&mut self, sim: &mut Simulation) {
         let Some(kind) = self.to_read.pop() else { return self.read_all(sim) };
-        let (at, resolved) = (self.at, ResolvedTxns::new());
+        let at = self.at;
+        let resolved = ResolvedTxns::new();
         self.reading = Some(PendingRead { kind, at, resolved, confirm: false, resolvers: Vec::new() });
         self.send_read(sim);
     }
@@ -244,7 +246,9 @@ impl SimClient {
             true => ReadPath::Closed,
         };
         let shard = sim.shard_of(reading.kind.key());
-        let (kind, at, resolved) = (reading.kind.clone(), reading.at, reading.resolved.clone());
+        let kind = reading.kind.clone();
+        let at = reading.at;
+        let resolved = reading.resolved.clone();
         let query = ShardQuery { from: self.token(PendingRequest::Read), kind, at, resolved, path };
         sim.send(SimMessage::Query { shard, query });
     }
@@ -329,8 +333,8 @@ impl SimClient {
                 TxnAction::QueryLock { call, key, at } => (call, QueryKind::LockOf { key, txn }, at),
                 other => panic!("a lock resolver only sends queries, not {other:?}"),
             };
-            let (from, at) =
-                (self.token(PendingRequest::Resolver(index, call)), at.unwrap_or(Timestamp::MAX));
+            let from = self.token(PendingRequest::Resolver(index, call));
+            let at = at.unwrap_or(Timestamp::MAX);
             let shard = sim.shard_of(kind.key());
             let query = ShardQuery { from, kind, at, resolved: ResolvedTxns::new(), path: ReadPath::Leader };
             sim.send(SimMessage::Query { shard, query });

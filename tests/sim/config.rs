@@ -225,7 +225,8 @@ impl SimConfig {
     /// generator of the other parameters, so that this method doesn't change the runs without splits and
     /// merges.
     pub fn with_splits(self, rng: &mut Rng) -> Self {
-        let (kind, merge) = (rng.below(5), rng.pick(&[0, 20, 60]));
+        let kind = rng.below(5);
+        let merge = rng.pick(&[0, 20, 60]);
         match kind {
             _ if self.no_faults => self,
             0 => Self { split: 3, merge, ..self },

@@ -142,7 +142,8 @@ impl TxnDriver {
                     }
                     self.pending_calls.insert(call);
                     let from = ReplyTo { task: self.task, token: call };
-                    let (shard, operation) = (sim.shard_of(&to), Operation::Txn(command));
+                    let shard = sim.shard_of(&to);
+                    let operation = Operation::Txn(command);
                     sim.send(SimMessage::Command { shard, id: txn, operation, from });
                 }
                 TxnAction::QueryStatus { call, primary, at } => {

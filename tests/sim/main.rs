@@ -73,7 +73,9 @@ fn run_and_check(sim: &mut Simulation) -> Result<(), String> {
 /// Runs the simulation with each seed until one fails. Returns the smallest failing seed with its error, and
 /// the number of seeds that were run.
 fn first_failure(seeds: std::ops::Range<u64>, bug: Option<Bug>) -> (Option<(u64, String)>, u64) {
-    let (next, failed, tried) = (AtomicU64::new(seeds.start), AtomicU64::new(u64::MAX), AtomicU64::new(0));
+    let next = AtomicU64::new(seeds.start);
+    let failed = AtomicU64::new(u64::MAX);
+    let tried = AtomicU64::new(0);
     let found = std::sync::Mutex::new(None);
     let threads = std::thread::available_parallelism().map_or(1, std::num::NonZero::get);
     std::thread::scope(|scope| {
@@ -177,7 +179,8 @@ fn requested_by_script() {
         bugs::set(bug);
         return show(seed);
     }
-    let (start, seeds) = (number("SIM_START").unwrap_or(1), number("SIM_SEEDS").unwrap_or(SEEDS));
+    let start = number("SIM_START").unwrap_or(1);
+    let seeds = number("SIM_SEEDS").unwrap_or(SEEDS);
     let started_at = Instant::now();
     let (failure, tried) = first_failure(start..start + seeds, bug);
     let seconds = started_at.elapsed().as_secs_f64();

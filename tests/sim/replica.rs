@@ -20,7 +20,8 @@ impl View for ReplicaRows {
     }
 
     fn scan(&self, family: Family, range: &KeyRange, direction: Direction) -> RowIter<'_> {
-        let (table, range) = (&self.0[family as usize], range.clone());
+        let table = &self.0[family as usize];
+        let range = range.clone();
         if table.is_empty() || range.is_empty() {
             return Box::new(std::iter::empty());
         }
@@ -138,7 +139,8 @@ impl SimReplica {
         if query.at != Timestamp::MAX && machine::check_readable(&self.state, query.at).is_err() {
             return Ok(QueryReply::TooOld);
         }
-        let (view, counts) = (self.view(), self.state.counts);
+        let view = self.view();
+        let counts = self.state.counts;
         let range = &self.state.descriptor.range;
         let is_here = match &query.kind {
             QueryKind::Page(page) => range.covers(page),

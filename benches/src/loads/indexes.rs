@@ -49,7 +49,8 @@ fn specs() -> Vec<IndexSpec> {
 
 /// Returns a JSON object with a random team (one of 100) and a random score.
 pub fn row(number: u64, random: &mut SmallRng) -> Bytes {
-    let (team, score) = (random.random_range(0..100), random.random_range(0..10_000));
+    let team = random.random_range(0..100);
+    let score = random.random_range(0..10_000);
     let mut row = format!("{{\"number\":{number},\"team\":\"team {team}\",\"score\":{score},\"more\":\"");
     let filled = VALUE_BYTES.saturating_sub(row.len() + 2);
     row.extend((0..filled).map(|_| char::from(random.random_range(b'a'..=b'z'))));
@@ -113,10 +114,12 @@ async fn puts(
     pause: Option<Duration>,
     length: Duration,
 ) -> Result<Measurement> {
-    let (began, next) = (Instant::now(), Arc::new(AtomicU64::new(0)));
+    let began = Instant::now();
+    let next = Arc::new(AtomicU64::new(0));
     let mut writing: JoinSet<Result<Measurement>> = JoinSet::new();
     for client in 0..clients {
-        let (system, next) = (system.clone(), next.clone());
+        let system = system.clone();
+        let next = next.clone();
         writing.spawn(async move {
             let mut random = SmallRng::seed_from_u64(client as u64);
             let mut measured = load::new_measurement()?;
@@ -129,7 +132,8 @@ async fn puts(
                     tokio::time::sleep_until(due).await;
                 }
                 let number = next.fetch_add(1, Ordering::Relaxed);
-                let (key, value) = (key(random.random_range(0..KEYS)), row(number, &mut random));
+                let key = key(random.random_range(0..KEYS));
+                let value = row(number, &mut random);
                 let from = Instant::now();
                 system.put(client, key, value).await?;
                 measured.attempts += 1;
@@ -157,7 +161,8 @@ async fn own_writes(system: &System, load: &Load, length: Duration) -> Result<Me
     let free = puts(system, load.clients, None, length / 2).await?;
     let each = free.took.mul_f64(load.clients as f64 / free.attempts.max(1) as f64 / 0.8);
     let writing = {
-        let (system, clients) = (system.clone(), load.clients);
+        let system = system.clone();
+        let clients = load.clients;
         tokio::spawn(async move { puts(&system, clients, Some(each), length).await })
     };
     let client = client(system)?;

@@ -59,7 +59,8 @@ pub async fn measure(system: &System, clients: usize, steps: u32, length: Durati
     let began = Instant::now();
     let mut running: JoinSet<Result<Measurement>> = JoinSet::new();
     for number in 0..clients {
-        let (client, name) = (client.clone(), name.clone());
+        let client = client.clone();
+        let name = name.clone();
         running.spawn(async move {
             let mut measured = load::new_measurement()?;
             for nth in 0_u64.. {

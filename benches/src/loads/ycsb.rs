@@ -142,7 +142,8 @@ mod tests {
     #[test]
     fn unacknowledged_inserts_are_not_read() {
         let inserts = YcsbInserts::new(0);
-        let (first, second) = (inserts.begin(), inserts.begin());
+        let first = inserts.begin();
+        let second = inserts.begin();
         inserts.acknowledge(second);
         assert_eq!(inserts.newest(), KEYS - 1);
         inserts.acknowledge(first);

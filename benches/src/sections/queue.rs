@@ -28,8 +28,8 @@ pub async fn run(options: &BenchOptions, results: &mut Results) -> Result<()> {
         let client = Client::connect(servers.endpoints.iter().cloned()).await?;
         let mut repeated = 0;
         for round in 1..=options.rounds() {
-            let (one, eight) =
-                (drain(&client, 1, &mut repeated).await?, drain(&client, 8, &mut repeated).await?);
+            let one = drain(&client, 1, &mut repeated).await?;
+            let eight = drain(&client, 8, &mut repeated).await?;
             eprintln!("round {round}: {one:.0} jobs/s with one worker, {eight:.0} with eight");
             results.add_metric(WORKER_RATIO, eight / one);
         }

@@ -95,7 +95,8 @@ async fn space_percent(options: &BenchOptions) -> Result<f64> {
         return Err(format!("{library} is missing: run scripts/setup --bench").into());
     }
     let dir = tempfile::tempdir()?;
-    let (clock, later) = (dir.path().join("clock"), dir.path().join("later"));
+    let clock = dir.path().join("clock");
+    let later = dir.path().join("later");
     fs::write(&clock, "+0\n")?;
     fs::write(&later, "+900\n")?;
     let mut environment = vec![
@@ -117,7 +118,8 @@ async fn space_percent(options: &BenchOptions) -> Result<f64> {
     let began = Instant::now();
     loop {
         sleep(Duration::from_secs(1)).await;
-        let (store, log) = (servers.read_directory("store")?, servers.read_directory("log")?);
+        let store = servers.read_directory("store")?;
+        let log = servers.read_directory("log")?;
         let percent = 100.0 * (store + log) as f64 / PREFIX_BYTES as f64;
         if percent < SPACE_LIMIT_PERCENT || began.elapsed() >= SPACE_TIMEOUT {
             eprintln!("after {:.0?}: store {} MiB, Raft log {} MiB", began.elapsed(), store >> 20, log >> 20);

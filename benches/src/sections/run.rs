@@ -113,7 +113,9 @@ async fn measure_idle(
 ) -> Result<()> {
     eprintln!("idle clusters");
     tokio::time::sleep(START_UP_TIME).await;
-    let (began, kvorum_before, etcd_before) = (Instant::now(), kvorum.cpu_time()?, etcd.cpu_time()?);
+    let began = Instant::now();
+    let kvorum_before = kvorum.cpu_time()?;
+    let etcd_before = etcd.cpu_time()?;
     tokio::time::sleep(length).await;
     let percent = |cpu: Duration| 100.0 * cpu.as_secs_f64() / began.elapsed().as_secs_f64();
     results.add_metric(IDLE_PERCENT, percent(kvorum.cpu_time()? - kvorum_before));
@@ -210,7 +212,8 @@ impl<'a> Run<'a> {
         let servers = self.kvorum_servers;
         let balanced = System::kvorum(&servers.endpoints, ReadPolicy::Balanced).await?;
         let round_robin = System::kvorum_round_robin(&servers.endpoints, &servers.ids).await?;
-        let (healthy, slow) = (BenchOperation::GetAllHealthy, BenchOperation::GetWithSlowNode);
+        let healthy = BenchOperation::GetAllHealthy;
+        let slow = BenchOperation::GetWithSlowNode;
         for system in [&balanced, &round_robin] {
             measure(system, &self.load(healthy, MANY_CLIENTS), WARM_UP).await?;
             self.measure(system, self.load(healthy, MANY_CLIENTS), None).await?;

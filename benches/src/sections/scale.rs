@@ -101,7 +101,8 @@ pub async fn measure_costs(
     load: &Load,
     options: &BenchOptions,
 ) -> Result<RoundResult> {
-    let (servers, connections) = (&cluster.servers, usize::from(options.connections));
+    let servers = &cluster.servers;
+    let connections = usize::from(options.connections);
     let system = match (load.arrivals, &cluster.system) {
         (Arrivals::Even, system) => system.clone(),
         (Arrivals::Poisson, System::Etcd(..)) => {

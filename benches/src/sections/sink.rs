@@ -34,7 +34,8 @@ pub async fn run(options: &BenchOptions, results: &mut Results) -> Result<()> {
 
 /// Returns an object of about 250 bytes.
 fn order(number: u64, random: &mut SmallRng) -> Bytes {
-    let (customer, cents) = (random.random_range(0..100_000_u32), random.random_range(1..100_000_u32));
+    let customer = random.random_range(0..100_000_u32);
+    let cents = random.random_range(1..100_000_u32);
     let note = Alphanumeric.sample_string(random, 180);
     json!({ "number": number, "customer": customer, "cents": cents, "paid": true, "note": note })
         .to_string()
@@ -43,7 +44,8 @@ fn order(number: u64, random: &mut SmallRng) -> Bytes {
 
 /// Returns the times of the sink and of `psql`, each from the start of the process to its exit.
 async fn load_seconds(servers: &Servers, rows: u64) -> Result<[f64; 2]> {
-    let (postgres, file) = (Postgres::start().await?, tempfile::NamedTempFile::new()?);
+    let postgres = Postgres::start().await?;
+    let file = tempfile::NamedTempFile::new()?;
     let began = Instant::now();
     servers
         .command(&["sink", "run", "orders", "--once", "--prefix", "order/", "--to", &postgres.url()])

@@ -23,7 +23,8 @@ impl TableBit {
     /// Returns an error if the file cannot be read or written.
     pub fn flip(&self) -> Result<()> {
         let flip = || {
-            let (file, mut byte) = (OpenOptions::new().read(true).write(true).open(&self.file)?, [0]);
+            let file = OpenOptions::new().read(true).write(true).open(&self.file)?;
+            let mut byte = [0];
             file.read_exact_at(&mut byte, self.position / 8)?;
             file.write_all_at(&[byte[0] ^ (1 << (self.position % 8))], self.position / 8)?;
             file.sync_all()

@@ -179,12 +179,14 @@ impl Namespaces {
     }
 
     fn make(&self) -> Result<()> {
-        let (bridge, subnet) = (&self.bridge, &self.subnet);
+        let bridge = &self.bridge;
+        let subnet = &self.subnet;
         run("ip", &["link", "add", bridge, "type", "bridge"])?;
         run("ip", &["addr", "add", &format!("{subnet}.1/24"), "dev", bridge])?;
         run("ip", &["link", "set", bridge, "up"])?;
         for node in 0..self.nodes {
-            let (name, host) = (self.name(node), format!("{}/24", self.host(node)));
+            let name = self.name(node);
+            let host = format!("{}/24", self.host(node));
             run("ip", &["netns", "add", &name])?;
             run("ip", &["link", "add", &name, "type", "veth", "peer", "name", "eth0", "netns", &name])?;
             run("ip", &["link", "set", &name, "master", bridge, "up"])?;

@@ -58,7 +58,8 @@ impl RealHosts {
     ///
     /// Returns an error if any of this fails. Everything created so far is removed.
     pub fn start(settings: ClusterSettings) -> Result<Self> {
-        let (logs, data) = (settings.directory.join("nodes"), settings.directory.join("data"));
+        let logs = settings.directory.join("nodes");
+        let data = settings.directory.join("data");
         for directory in [&logs, &data] {
             fs::create_dir_all(directory).context(|| format!("create {}", directory.display()))?;
         }
@@ -244,14 +245,16 @@ impl ClusterHosts for RealHosts {
     }
 
     fn copy_data(&self, node: usize) -> Result<()> {
-        let (data, target) = (self.nodes[node].disk.data(), self.scratch(true)?);
+        let data = self.nodes[node].disk.data();
+        let target = self.scratch(true)?;
         self.pause(node)?;
         let copy = |()| copy_directory(data, &target).context(|| format!("copy {}", data.display()));
         self.nodes[node].wait_suspended().and_then(copy).and(self.resume(node))
     }
 
     fn restore_copy(&self, node: usize) -> Result<()> {
-        let (disk, copy) = (&self.nodes[node].disk, self.scratch(false)?);
+        let disk = &self.nodes[node].disk;
+        let copy = self.scratch(false)?;
         self.nodes[node].note("the harness is replacing the node's data with an older copy");
         disk.wipe()?;
         copy_directory(&copy, disk.data()).context(|| format!("copy {}", copy.display()))
@@ -293,7 +296,8 @@ impl ClusterHosts for RealHosts {
     fn run_backup(&self, command: BackupCommand) -> BoxFuture<'_, Result<()>> {
         Box::pin(async move {
             let location = self.scratch(command == BackupCommand::CreateFull)?.to_string_lossy().into_owned();
-            let (server, nodes) = (self.settings.server.clone(), self.nodes[0].option("--join"));
+            let server = self.settings.server.clone();
+            let nodes = self.nodes[0].option("--join");
             let done = tokio::task::spawn_blocking(move || {
                 let mut words = match command {
                     BackupCommand::CreateFull => vec!["backup", "create"],

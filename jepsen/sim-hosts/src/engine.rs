@@ -86,7 +86,8 @@ impl SimulatedEngine {
     }
 
     async fn write_back(self: Arc<Self>) -> Result<()> {
-        let (batch, size_bytes) = (self.rows.lock().last_batch, self.buffered_bytes.swap(0, Relaxed));
+        let batch = self.rows.lock().last_batch;
+        let size_bytes = self.buffered_bytes.swap(0, Relaxed);
         reached("write_back_frozen");
         world::disk_delay(DelayCause::Disk).await;
         self.is_writing_back.store(false, Relaxed);
@@ -113,7 +114,8 @@ impl SimulatedEngine {
 impl Engine for SimulatedEngine {
     fn view_of(&self, tier: ReadTier) -> Box<dyn View + '_> {
         let mut rows = self.rows.lock();
-        let (batch, damaged_key) = (rows.last_batch, rows.damaged_key.clone());
+        let batch = rows.last_batch;
+        let damaged_key = rows.damaged_key.clone();
         rows.views.push(batch);
         let miss_percent = kvorum_platform::tunable("cache_miss_percent", SLOW_PATH_PERCENT);
         let is_cold = tier == ReadTier::Memory && rand::random_range(0..100) < miss_percent;
@@ -148,7 +150,8 @@ impl Engine for SimulatedEngine {
     }
 
     fn stage(&self) -> Result<Box<dyn Staging>> {
-        let (rows, last_keys) = (self.rows.clone(), Default::default());
+        let rows = self.rows.clone();
+        let last_keys = Default::default();
         Ok(Box::new(SimulatedStaging { rows, batch: WriteBatch::new(), last_keys }))
     }
 
@@ -203,7 +206,8 @@ impl Engine for SimulatedEngine {
 
     fn delete_files_in_range(&self, family: Family, range: &KeyRange) -> Result<()> {
         change_files("delete files", 0)?;
-        let (mut rows, range) = (self.rows.lock(), range.clone());
+        let mut rows = self.rows.lock();
+        let range = range.clone();
         if self.gc.is_allowed() && rows.range_bytes(family, &range) > 0 {
             rows.compact(family, Some(Box::new(move |key, _| range.contains(key))));
         }

@@ -55,7 +55,8 @@ impl FileContents {
                 self.overwrite(&old, offset);
             }
         }
-        let (old, new) = (self.synced_length, self.length);
+        let old = self.synced_length;
+        let new = self.length;
         self.length = [old, new, rand::random_range(old.min(new)..=old.max(new))][rand::random_range(0..3)];
         self.bytes.truncate(self.length);
         self.sync();

@@ -107,8 +107,9 @@ impl Machine {
         world::with(|world| {
             world.last_process += 1;
             world.network.silent.remove(&self.0);
-            let (id, main, state) =
-                (world.last_process, Some(main.boxed_local()), &mut world.machines[self.0]);
+            let id = world.last_process;
+            let main = Some(main.boxed_local());
+            let state = &mut world.machines[self.0];
             state.process = Some(LiveProcess { id, main, jobs, terminated, cpu_time: Duration::ZERO });
             (state.exit, state.mode) = (None, MachineMode::Running);
         });

@@ -107,7 +107,8 @@ pub struct TcpNetwork {
 impl TcpNetwork {
     /// Returns the id of the new socket.
     pub fn connect(&mut self, from: usize, to: usize, port: u16) -> usize {
-        let (id, to) = (self.sockets.len(), self.redirects.get(&(from, to)).copied().unwrap_or(to));
+        let id = self.sockets.len();
+        let to = self.redirects.get(&(from, to)).copied().unwrap_or(to);
         self.sockets.extend([from, to].map(|machine| SocketState { machine, ..SocketState::default() }));
         self.send(id, TcpPacket::Connect { port });
         id

@@ -85,7 +85,9 @@ pub fn simulate<T: Send + 'static, F: Future<Output = T> + 'static>(
         let world = std::mem::ManuallyDrop::new(WORLD.take());
         let [reached, crashed_at] = [&world.reached, &world.crashed_at]
             .map(|counts| counts.iter().map(|(marker, count)| (marker.to_string(), *count)).collect());
-        let (output, trace_hash, panics) = (output.take(), world.trace_hash, PANICS.take());
+        let output = output.take();
+        let trace_hash = world.trace_hash;
+        let panics = PANICS.take();
         WorldReport { output, elapsed, trace_hash, reached, crashed_at, panics }
     });
     thread.expect("a thread can be started").join().expect("the simulator has panicked")
@@ -165,7 +167,8 @@ struct ProcessRuntime {
 impl ProcessRuntime {
     fn start(machine: usize, process: u32, main: LocalBoxFuture<'static, ()>, tick: Duration) -> Self {
         let mut host = turmoil::Builder::new().tick_duration(tick).rng_seed(rand::random()).build();
-        let (main, context) = (Cell::new(Some(main)), Rc::new(Cell::new(None)));
+        let main = Cell::new(Some(main));
+        let context = Rc::new(Cell::new(None));
         let found = context.clone();
         host.host("process", move || {
             found.set(Some((Handle::current(), Instant::now())));

@@ -39,7 +39,9 @@ async fn run_on<T: 'static>(machine: Machine, program: impl FnOnce() -> T + 'sta
 }
 
 async fn power_cuts_tear_only_unsynced_writes() {
-    let (machine, path, mut survivors) = (Machine::add(), Path::new("/file"), BTreeSet::new());
+    let machine = Machine::add();
+    let path = Path::new("/file");
+    let mut survivors = BTreeSet::new();
     for _ in 0..200 {
         let write = move || {
             let file = file_system().open(path, OpenMode::Truncate)?;
@@ -58,7 +60,8 @@ async fn power_cuts_tear_only_unsynced_writes() {
 }
 
 async fn nothing_is_written_after_a_crash() {
-    let (machine, open) = (Machine::add(), || engine::open(Path::new("/store")).unwrap());
+    let machine = Machine::add();
+    let open = || engine::open(Path::new("/store")).unwrap();
     machine.crash_at("test", 2, CrashKind::Kill);
     let write = move || {
         let engine = open();
@@ -118,7 +121,8 @@ async fn clocks_pause_and_drift() {
         (Machine::suspend, [2, 2, 5]),
         (|machine| machine.set_clock_speed(0), [2, 2, 2]),
     ] {
-        let (machine, readings) = (Machine::add(), Rc::new(RefCell::new(Vec::new())));
+        let machine = Machine::add();
+        let readings = Rc::new(RefCell::new(Vec::new()));
         let recorded = readings.clone();
         machine.start(|| async move {
             loop {
@@ -133,7 +137,8 @@ async fn clocks_pause_and_drift() {
         machine.set_clock_speed(100);
         sleep(SECOND).await;
         let readings = readings.take();
-        let (first, last) = (readings[0], readings[readings.len() - 1]);
+        let first = readings[0];
+        let last = readings[readings.len() - 1];
         let passed = [SECOND / 100 * readings.len() as u32, last.0 - first.0, last.1 - first.1];
         assert_eq!(passed.map(|time| time.as_secs_f64().round() as u64), expected);
     }

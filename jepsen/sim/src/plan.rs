@@ -310,7 +310,8 @@ mod tests {
 
     #[test]
     fn omitting_faults_changes_neither_the_others_nor_the_settings() {
-        let (all, one) = (plan(1, None).unwrap(), plan(1, Some(vec![1])).unwrap());
+        let all = plan(1, None).unwrap();
+        let one = plan(1, Some(vec![1])).unwrap();
         assert_eq!((&one.schedule[..], one.settings), (&all.schedule[1..2], all.settings));
         assert!(plan(1, Some(vec![99])).is_err());
     }

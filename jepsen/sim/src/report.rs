@@ -120,7 +120,8 @@ impl fmt::Display for CampaignReport {
         if out.alternate() {
             self.write_tables(out)?;
         }
-        let (invalid, unknown) = (self.invalid_seeds.len(), self.unknown_seeds.len());
+        let invalid = self.invalid_seeds.len();
+        let unknown = self.unknown_seeds.len();
         writeln!(out, "Seeds: {} valid, {invalid} invalid, {unknown} unknown", self.valid)?;
         write!(
             out,

@@ -44,7 +44,8 @@ pub async fn inject(
 ) -> Vec<InjectedFault> {
     let mut start = tokio::time::Instant::now();
     let end = start + length;
-    let (mut running, mut injected) = (JoinSet::new(), Vec::new());
+    let mut running = JoinSet::new();
+    let mut injected = Vec::new();
     let mut faults = (1..).zip(schedule.clone()).peekable();
     while let Some((id, fault)) = faults.next() {
         let begin = start + Duration::from_millis(fault.begin_ms);

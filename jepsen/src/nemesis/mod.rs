@@ -405,7 +405,8 @@ pub const GROUPS: [(&str, &str); 6] = [
 ///
 /// Returns an error if a name is neither a fault nor a group.
 pub fn parse(names: &str) -> Result<Vec<Nemesis>, String> {
-    let (mut found, mut without) = (Vec::new(), Vec::new());
+    let mut found = Vec::new();
+    let mut without = Vec::new();
     for name in names.split(',').map(str::trim).filter(|name| !name.is_empty()) {
         match name.strip_prefix('-') {
             Some(name) => without.extend(expand(name)?),

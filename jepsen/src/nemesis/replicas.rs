@@ -155,11 +155,13 @@ async fn repeat(
     until: Instant,
 ) -> (Vec<String>, Option<HarnessError>) {
     let mut rng = SmallRng::seed_from_u64(seed);
-    let (mut changed, mut last_error) = (Vec::new(), None);
+    let mut changed = Vec::new();
+    let mut last_error = None;
     // The last request for each shard, until it is confirmed.
     let mut requested: BTreeMap<u64, RequestedChange> = BTreeMap::new();
     loop {
-        let (shards, changed_before) = (context.cluster.led_shards().await, changed.len());
+        let shards = context.cluster.led_shards().await;
+        let changed_before = changed.len();
         for shard in &shards {
             if let Some(description) = requested.get(&shard.id).and_then(|change| change.confirm(shard)) {
                 requested.remove(&shard.id);

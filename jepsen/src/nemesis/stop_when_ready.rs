@@ -38,7 +38,8 @@ pub(super) async fn inject(
     if is_wiped {
         blocking(context, move |cluster| cluster.wipe(first)).await?;
     }
-    let (give_up_at, mut is_replaced) = (Instant::now() + RECOVERY_TIMEOUT, !is_wiped);
+    let give_up_at = Instant::now() + RECOVERY_TIMEOUT;
+    let mut is_replaced = !is_wiped;
     while !wait_until_ready(cluster, Instant::now() + REPLACEMENT_DELAY).await {
         if Instant::now() >= give_up_at {
             return Err(HarnessError::NotRecovered(format!(

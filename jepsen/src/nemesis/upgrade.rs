@@ -39,7 +39,8 @@ impl RollingUpgrade {
     /// Returns an error if a node doesn't return, if the clients stall, or if the cluster version rises too early or
     /// not at all.
     pub async fn run(&self, context: &FaultContext, length: Duration) -> Result<String> {
-        let (nodes, mut next) = (context.cluster.len(), Instant::now());
+        let nodes = context.cluster.len();
+        let mut next = Instant::now();
         let before = settled_version(context).await?;
         let passes = [
             ("upgrade", &self.new, Some(before)),
@@ -115,7 +116,8 @@ async fn settled_version(context: &FaultContext) -> Result<u32> {
 }
 
 async fn wait_for_clients(context: &FaultContext) -> Result<()> {
-    let (from, give_up_at) = (context.recorder.len(), Instant::now() + TIMEOUT);
+    let from = context.recorder.len();
+    let give_up_at = Instant::now() + TIMEOUT;
     while context.recorder.since(from).iter().filter(|op| op.kind == OpType::Ok).count() < MIN_OPERATIONS {
         if Instant::now() >= give_up_at {
             return Err(HarnessError::Other(format!(

@@ -107,7 +107,8 @@ pub struct RunResults {
 
 impl fmt::Display for CrashReport {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let (node, at_s) = (self.node, self.at_ns as f64 / 1e9);
+        let node = self.node;
+        let at_s = self.at_ns as f64 / 1e9;
         let why = if self.disk_full {
             "; its disk was full, and it was restarted when space was available"
         } else {

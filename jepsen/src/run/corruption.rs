@@ -50,8 +50,8 @@ mod tests {
 
     #[test]
     fn only_corrupt_responses_are_reported() {
-        let (corruption, read) =
-            (Corruption::default(), WorkloadRequest::with_key("r7", Function::Read, OpValue::Nil));
+        let corruption = Corruption::default();
+        let read = WorkloadRequest::with_key("r7", Function::Read, OpValue::Nil);
         corruption.note(&read, &RequestOutcome::Fail("unavailable: no reply".into()), [0, 1]);
         corruption.note(&read, &RequestOutcome::Info("lost".into()), [2, 3]);
         assert_eq!(corruption.findings(), []);

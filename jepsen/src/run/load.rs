@@ -149,14 +149,15 @@ impl ClientLoad {
 
     pub(super) async fn perform_final_reads(&self) -> Result<FinalReads> {
         let requests = Arc::new(self.inner.workload.final_reads());
-        let (next, final_reads) =
-            (Arc::new(AtomicUsize::new(0)), Arc::new(Mutex::new(FinalReads::default())));
+        let next = Arc::new(AtomicUsize::new(0));
+        let final_reads = Arc::new(Mutex::new(FinalReads::default()));
         let until = Instant::now() + final_reads_timeout(requests.len());
         let mut working = JoinSet::new();
         for number in 0..self.inner.clients {
             let mut worker = LoadClient::new(&self.inner, self.inner.clients + number);
-            let (requests, next, final_reads) =
-                (Arc::clone(&requests), Arc::clone(&next), Arc::clone(&final_reads));
+            let requests = Arc::clone(&requests);
+            let next = Arc::clone(&next);
+            let final_reads = Arc::clone(&final_reads);
             working.spawn(async move {
                 while let Some(request) = requests.get(next.fetch_add(1, Ordering::Relaxed)) {
                     if let Some(missing) = worker.retry_read(request, until).await? {

@@ -301,7 +301,8 @@ impl TestRun {
     }
 
     async fn bootstrap(&self, setup: &RunSetup) -> Result<Arc<TestCluster>> {
-        let (hosts, split_keys) = (Arc::clone(&setup.hosts), workload::split_keys(self.parameters.shards));
+        let hosts = Arc::clone(&setup.hosts);
+        let split_keys = workload::split_keys(self.parameters.shards);
         let cluster = TestCluster::new(hosts, self.parameters.nodes, split_keys, self.directory.clone());
         cluster.bootstrap(BOOTSTRAP_TIMEOUT).await?;
         if let Some(settings) = setup.placement {
@@ -356,7 +357,8 @@ impl TestRun {
         progress: &RunProgress,
         observations: &mut Observations,
     ) -> Result<usize> {
-        let (seconds, outcome) = (self.parameters.seconds, OnceLock::new());
+        let seconds = self.parameters.seconds;
+        let outcome = OnceLock::new();
         let Some(upgrade) = &setup.upgrade else { return load.run(0, seconds, progress).await.map(|()| 0) };
         let upgrading = async {
             let upgraded = upgrade.run(context, Duration::from_secs(seconds)).await;

@@ -70,7 +70,8 @@ impl ReadinessMonitor {
         loop {
             let from_s = self.began.elapsed().as_secs_f64();
             if let Some(failures) = check(cluster, node, pause, &self.clock_faults).await {
-                let (number, to_s) = (node + 1, self.began.elapsed().as_secs_f64());
+                let number = node + 1;
+                let to_s = self.began.elapsed().as_secs_f64();
                 let text = format!(
                     "node {number} was ready from {from_s:.1} s to {to_s:.1} s, but could not serve: {failures}"
                 );
@@ -104,7 +105,8 @@ async fn check(
     let watched = async {
         loop {
             sleep(STATUS_INTERVAL).await;
-            let (sent, status) = (Instant::now(), cluster.status(node).await);
+            let sent = Instant::now();
+            let status = cluster.status(node).await;
             // A node notices that others are silent only as its own clock advances.
             claim.limit = clock_faults.true_age(LIMIT, tokio::time::Instant::now());
             if let Some(outcome) = claim.observe(sent, status.as_ref(), Instant::now()) {
@@ -137,7 +139,8 @@ enum ServingProbe {
 impl ServingProbe {
     /// Returns when an attempt has succeeded. `failure` is then `None`, and contains the last error until then.
     async fn repeat(&self, client: &KvClient<Channel>, failure: &Mutex<Option<String>>) {
-        let (mut attempts, mut timer) = (FuturesUnordered::new(), tokio::time::interval(ATTEMPT_INTERVAL));
+        let mut attempts = FuturesUnordered::new();
+        let mut timer = tokio::time::interval(ATTEMPT_INTERVAL);
         while failure.lock().is_some() {
             tokio::select! {
                 _ = timer.tick() => attempts.push(self.send(client.clone())),
@@ -245,7 +248,8 @@ mod tests {
     /// Observes a ready node every 100 ms, except that the reply at 3 s is `odd`, and takes `delay_ms`. Returns the time
     /// of the last request in milliseconds, and the outcome.
     fn outcome(odd: Option<&GetStatusReply>, delay_ms: u64) -> (u64, ClaimOutcome) {
-        let (began, usual) = (Instant::now(), ready(&["", "\x02"]));
+        let began = Instant::now();
+        let usual = ready(&["", "\x02"]);
         let mut claim = ReadinessClaim::begin(&usual, began).unwrap();
         let at = |ms| began + Duration::from_millis(ms);
         let observe = |ms| {

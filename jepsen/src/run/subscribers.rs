@@ -73,7 +73,8 @@ impl Subscribers {
             policy: parameters.read_level.policy(),
         });
         let (end, ended) = watch::channel(None);
-        let (mut working, mut behind) = (JoinSet::new(), BTreeSet::new());
+        let mut working = JoinSet::new();
+        let mut behind = BTreeSet::new();
         for (spec, number) in workload.subscribers().into_iter().zip(1_000_000_u64..) {
             behind.insert(spec.name);
             let delay = Duration::from_millis(parameters.seconds * 10 * spec.start_percent);

@@ -97,7 +97,8 @@ async fn open(client: &Client, balances: &BTreeMap<String, i64>) -> BankResult {
 }
 
 async fn transfer(client: &Client, from: &str, to: &str, amount: i64) -> BankResult {
-    let (from, to) = (&bucket_key(from), &bucket_key(to));
+    let from = &bucket_key(from);
+    let to = &bucket_key(to);
     let transferred = client.transact(|txn| async move {
         let balances_of_both = txn.get_many([from, to]).await?;
         let [payer, payee] = [balance(balances_of_both.first())?, balance(balances_of_both.get(1))?];

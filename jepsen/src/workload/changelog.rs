@@ -204,8 +204,11 @@ mod tests {
 
     #[test]
     fn values_are_unique_and_a_request_contains_each_key_once() {
-        let (workload, mut rng) = (ChangelogWorkload::default(), SmallRng::seed_from_u64(1));
-        let (mut seen, mut sizes, mut keys) = (HashSet::new(), HashSet::new(), HashSet::new());
+        let workload = ChangelogWorkload::default();
+        let mut rng = SmallRng::seed_from_u64(1);
+        let mut seen = HashSet::new();
+        let mut sizes = HashSet::new();
+        let mut keys = HashSet::new();
         for _ in 0..2_000 {
             let OpValue::Txn(steps) = workload.next(&mut rng).value else { continue };
             sizes.insert(steps.len());

@@ -356,9 +356,12 @@ mod tests {
 
     #[test]
     fn values_are_unique_and_cover_all_teams() {
-        let (workload, mut rng) = (IndexWorkload::default(), SmallRng::seed_from_u64(1));
-        let (mut seen, mut sizes, mut keys, mut teams) =
-            (HashSet::new(), HashSet::new(), HashSet::new(), HashSet::new());
+        let workload = IndexWorkload::default();
+        let mut rng = SmallRng::seed_from_u64(1);
+        let mut seen = HashSet::new();
+        let mut sizes = HashSet::new();
+        let mut keys = HashSet::new();
+        let mut teams = HashSet::new();
         for _ in 0..2_000 {
             let OpValue::Txn(steps) = workload.next(&mut rng).value else { continue };
             sizes.insert(steps.len());

@@ -89,7 +89,8 @@ mod tests {
 
     #[test]
     fn a_key_is_replaced_after_its_last_use() {
-        let (mut rotation, mut rng) = (Rotation::new(2, 3), SmallRng::seed_from_u64(1));
+        let mut rotation = Rotation::new(2, 3);
+        let mut rng = SmallRng::seed_from_u64(1);
         let mut used = std::collections::BTreeMap::<u32, u32>::new();
         for _ in 0..60 {
             let index = rotation.pick(&mut rng);

@@ -363,7 +363,8 @@ mod tests {
     fn the_seed_determines_the_requests_which_include_reads_and_writes() {
         for kind in WorkloadKind::ALL {
             let draw = |seed| {
-                let (workload, mut rng) = (kind.make(), SmallRng::seed_from_u64(seed));
+                let workload = kind.make();
+                let mut rng = SmallRng::seed_from_u64(seed);
                 (0..500).map(|_| workload.next(&mut rng)).collect::<Vec<_>>()
             };
             assert_eq!(draw(1), draw(1), "{kind}");
@@ -378,7 +379,8 @@ mod tests {
         // The final reads of these workloads return all keys, but do not name them in the request.
         let whole = [WorkloadKind::Bank, WorkloadKind::Changelog, WorkloadKind::Index, WorkloadKind::Unique];
         for kind in WorkloadKind::ALL.into_iter().filter(|kind| !whole.contains(kind)) {
-            let (workload, mut rng) = (kind.make(), SmallRng::seed_from_u64(3));
+            let workload = kind.make();
+            let mut rng = SmallRng::seed_from_u64(3);
             let keys = |request: &WorkloadRequest| -> Vec<String> {
                 match &request.value {
                     OpValue::Txn(steps) => steps.iter().map(|step| step.key().to_owned()).collect(),

@@ -88,7 +88,8 @@ impl SdkProgram {
         request: &WorkloadRequest,
         value: Value,
     ) -> std::result::Result<T, RequestOutcome> {
-        let (id, (sender, response)) = (self.next_id.fetch_add(1, Ordering::Relaxed), oneshot::channel());
+        let id = self.next_id.fetch_add(1, Ordering::Relaxed);
+        let (sender, response) = oneshot::channel();
         self.pending.lock().insert(id, sender);
         let deadline_ms = self.deadline.as_millis();
         let line =
@@ -140,7 +141,8 @@ pub fn install() -> Result<PathBuf> {
     fs::create_dir_all(&directory).context(|| format!("create {}", directory.display()))?;
     let lock = File::create(directory.join("lock")).and_then(|file| file.lock().map(|()| file));
     let _lock = lock.context(|| format!("lock {}", directory.display()))?;
-    let (venv, marker) = (directory.join("venv"), directory.join("installed"));
+    let venv = directory.join("venv");
+    let marker = directory.join("installed");
     let python = venv.join("bin/python");
     if !(python.exists() && fs::read_to_string(&marker).is_ok_and(|installed| installed == SDK)) {
         let pip = ["-m", "pip", "install", "--quiet", "--disable-pip-version-check", SDK];

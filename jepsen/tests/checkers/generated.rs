@@ -68,7 +68,8 @@ fn a_search_reports_that_it_reached_its_limit() {
 fn both_file_formats_give_the_same_result() {
     for workload in generated() {
         let ops = generate(&Shape::new(workload, 3, 300));
-        let (mut json, mut text) = (Vec::new(), Vec::new());
+        let mut json = Vec::new();
+        let mut text = Vec::new();
         for op in &ops {
             jsonl::write_op(&mut json, op).expect("writing to memory succeeds");
             edn::write_op(&mut text, op).expect("writing to memory succeeds");

@@ -225,7 +225,8 @@ fn random_group(
     complete: impl Fn(&Op, Option<Vec<i64>>) -> Op,
 ) -> History {
     let mut rng = SmallRng::seed_from_u64(seed);
-    let (mut ops, mut begun): (Vec<Op>, Vec<i64>) = (Vec::new(), Vec::new());
+    let mut ops: Vec<Op> = Vec::new();
+    let mut begun: Vec<i64> = Vec::new();
     let mut open: Vec<Option<(Op, bool)>> = vec![None; 3];
     let mut processes = [0, 1, 2];
     for _ in 0..rng.random_range(6..16) {

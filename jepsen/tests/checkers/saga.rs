@@ -163,7 +163,8 @@ fn short_histories_prove_nothing() {
 #[test]
 fn both_file_formats_are_supported_and_large_histories_are_checked() {
     let ops = generate(3, 30);
-    let (mut json, mut text) = (Vec::new(), Vec::new());
+    let mut json = Vec::new();
+    let mut text = Vec::new();
     for op in &ops {
         jsonl::write_op(&mut json, op).expect("writing to memory succeeds");
         edn::write_op(&mut text, op).expect("writing to memory succeeds");
@@ -171,7 +172,8 @@ fn both_file_formats_are_supported_and_large_histories_are_checked() {
     assert_eq!(jsonl::read(json.as_slice()).expect("a history").ops(), ops);
     assert_eq!(edn::read(text.as_slice()).expect("a history").ops(), ops);
     let large = generate(4, 250);
-    let (entries, began) = (large.len(), std::time::Instant::now());
+    let entries = large.len();
+    let began = std::time::Instant::now();
     assert_eq!(check_ops(large).valid, Validity::Valid);
     println!("{entries} entries in {:.2} s", began.elapsed().as_secs_f64());
 }

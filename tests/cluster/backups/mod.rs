@@ -65,14 +65,15 @@ pub async fn fill(client: &Client) {
 
 /// Stops a backup of the keys from [`fill`] after it has added some files.
 pub async fn stall_backup(backups: &Backups, cluster: &Cluster) -> StalledCommand {
-    let (command, before) =
-        (backups.command(on(cluster), "create --file-mib 1"), backups.files(".data").len());
+    let command = backups.command(on(cluster), "create --file-mib 1");
+    let before = backups.files(".data").len();
     StalledCommand::start(command, async || backups.files(".data").len() >= before + 2).await
 }
 
 /// Stops a restore of the keys from [`fill`] after its first files.
 pub async fn stall_restore(backups: &Backups, cluster: &Cluster, arguments: &str) -> StalledCommand {
-    let (command, client) = (backups.command(on(cluster), arguments), cluster.client().await);
+    let command = backups.command(on(cluster), arguments);
+    let client = cluster.client().await;
     StalledCommand::start(command, async || client.get("020").await.expect("read").is_some()).await
 }
 
@@ -108,7 +109,8 @@ async fn a_backup_during_transfers_restores_three_timestamps_into_other_clusters
         (0..ACCOUNTS).try_for_each(|number| txn.put(account(number), BALANCE.to_string()))
     });
     open.await.expect("committed");
-    let (transfers, stop) = (Arc::new(AtomicU64::new(0)), CancellationToken::new());
+    let transfers = Arc::new(AtomicU64::new(0));
+    let stop = CancellationToken::new();
     let clients = (0..32).map(|_| transfer(client.clone(), transfers.clone(), stop.clone()));
     let more_transfers = async || {
         let target = transfers.load(Ordering::Relaxed) + 300;
@@ -167,7 +169,8 @@ async fn damaged_and_incomplete_backups_are_named_and_not_restored(backups: Back
     let cluster = replace(cluster, 1, 1).await;
     assert!(backups.fail(on(&cluster), "create", 2).contains("backups of cluster"));
 
-    let (data, manifests) = (backups.files(".data"), backups.files("manifest"));
+    let data = backups.files(".data");
+    let manifests = backups.files("manifest");
     let incomplete = |manifest: &str| manifest.replace("/manifest", " is incomplete");
     let flipped: fn(Vec<u8>) -> Option<Vec<u8>> = |bytes| Some(bytes.iter().map(|byte| byte ^ 1).collect());
     for (file, damage, expected) in [
@@ -222,7 +225,8 @@ async fn users_indexes_and_running_sagas_are_restored(backups: Backups) {
     let cluster = SecureCluster::start(1, 1).await;
     cluster.create_user("backup", "read backup");
     cluster.create_user("ada", "read keys order/");
-    let (root, old_token) = (cluster.client("root").await, cluster.token("ada", "1h"));
+    let root = cluster.client("root").await;
+    let old_token = cluster.token("ada", "1h");
     root.put("order/1", r#"{"item":"tea"}"#).await.expect("written");
     root.indexes()
         .ensure(IndexSpec::new("by_item", IndexKind::Value).prefix("order/").on("$.item"))

@@ -77,7 +77,8 @@ impl Backups {
 
     /// Runs a runbook, or one of its sections, with this location.
     pub async fn runbook(&self, endpoints: &[String], page: &str) -> String {
-        let (environment, endpoints) = (self.environment(), endpoints.join(","));
+        let environment = self.environment();
+        let endpoints = endpoints.join(",");
         let mut variables = vec![("KVORUM_ENDPOINTS", &*endpoints), ("KVORUM_DEADLINE", "2m")];
         variables.extend(environment.iter().map(|(name, value)| (*name, value.as_str())));
         crate::incidents::runbook::run_in(self.dir.path(), page, &variables).await

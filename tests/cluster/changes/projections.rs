@@ -269,7 +269,8 @@ async fn the_killed_sqlite_example_matches_the_store() {
     let received = tokio::spawn(received);
     let nodes = kill_leaders(&mut cluster, 2, || true).await;
     let output = received.await.expect("no panic").expect("runs");
-    let (out, err) = (String::from_utf8_lossy(&output.stdout), String::from_utf8_lossy(&output.stderr));
+    let out = String::from_utf8_lossy(&output.stdout);
+    let err = String::from_utf8_lossy(&output.stderr);
     assert!(output.status.success(), "{out}{err}");
     assert!(out.contains("resuming from the stored position"), "{out}");
     writers.stop().await;
@@ -332,7 +333,8 @@ fn run_once(file: &Path, endpoints: &[String]) -> (String, String) {
     let mut command = rust_example("sqlite_view");
     let output = command.arg(file).arg("--once").args(endpoints).output().expect("runs");
     let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
-    let (out, err) = (text(&output.stdout), text(&output.stderr));
+    let out = text(&output.stdout);
+    let err = text(&output.stderr);
     assert!(output.status.success(), "{out}{err}");
     (out, err)
 }

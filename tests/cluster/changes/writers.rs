@@ -37,7 +37,8 @@ pub struct Writers {
 
 impl Writers {
     pub fn start(client: &Client, count: usize) -> Self {
-        let (log, stop) = (Arc::new(TxnLog::default()), Arc::new(AtomicBool::new(false)));
+        let log = Arc::new(TxnLog::default());
+        let stop = Arc::new(AtomicBool::new(false));
         let mut tasks = JoinSet::new();
         for _ in 0..count {
             tasks.spawn(write(client.clone(), log.clone(), stop.clone()));

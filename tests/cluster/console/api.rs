@@ -37,7 +37,8 @@ impl Api {
         (list, name): (&str, &str),
         (next, parameter): (&str, &str),
     ) -> Vec<String> {
-        let (mut names, mut position) = (Vec::new(), Some(String::new()));
+        let mut names = Vec::new();
+        let mut position = Some(String::new());
         while let Some(from) = position {
             let page = self.get(&format!("{path}&{parameter}={from}")).await;
             names.extend(
@@ -64,7 +65,8 @@ async fn other_websites_cannot_use_a_node_without_tls() {
             .await
             .0
     };
-    let (json, foreign) = (("content-type", "application/json"), ("origin", "http://evil.example"));
+    let json = ("content-type", "application/json");
+    let foreign = ("origin", "http://evil.example");
     assert_eq!(write(&[("content-type", "text/plain")]).await, 400);
     assert_eq!(write(&[json, foreign]).await, 403);
     assert_eq!(write(&[json, foreign, ("host", "evil.example")]).await, 403, "DNS rebinding");
@@ -90,7 +92,8 @@ async fn other_websites_cannot_use_a_node_without_tls() {
 #[tokio::test(flavor = "multi_thread")]
 async fn pages_contain_each_key_change_and_saga_exactly_once() {
     let cluster = Cluster::start(1, 4).await;
-    let (api, client) = (Api::of(&cluster), cluster.client().await);
+    let api = Api::of(&cluster);
+    let client = cluster.client().await;
     let before = client.timestamp().await.expect("a timestamp");
     let keys: [&[u8]; 9] = [b"a", b"a/1", b"a/2", b"a/3/x", b"a0", b"m/1", b"m/2", b"z\\", b"\xff/\xff"];
     for key in keys {
@@ -110,7 +113,8 @@ async fn pages_contain_each_key_change_and_saga_exactly_once() {
 
     let large = (0..450).fold(Batch::new(), |batch, number| batch.then_put(format!("n/{number}"), ""));
     client.batch(large).await.expect("written");
-    let (mut changes, mut after_ts) = (0, json!(before.0));
+    let mut changes = 0;
+    let mut after_ts = json!(before.0);
     while changes < keys.len() as u64 + 450 {
         let page = api.get(&format!("changes?after_ts={after_ts}")).await;
         changes += page["changes"].as_array().expect("a list").len() as u64

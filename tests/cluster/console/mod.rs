@@ -19,7 +19,8 @@ const ZONES: [&str; 3] = ["eu-north", "eu-west", "eu-central"];
 
 /// Starts three nodes in different zones, and a workflow.
 async fn start_cluster(shards: u32) -> Cluster {
-    let (machine, dir) = (share_machine().await, tempfile::tempdir().expect("a directory"));
+    let machine = share_machine().await;
+    let dir = tempfile::tempdir().expect("a directory");
     let mut nodes = ZONES.map(|zone| Process::new(dir.path(), zone));
     let join: Vec<String> = nodes.iter().map(|node| node.grpc.clone()).collect();
     for (node, zone) in nodes.iter_mut().zip(ZONES) {

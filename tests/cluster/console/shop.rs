@@ -114,7 +114,8 @@ impl Shop {
     /// Starts tasks that read and change the stock, at a rate that rises and falls.
     pub fn start_customers(&mut self, count: usize) {
         for _ in 0..count {
-            let (client, began) = (self.client.clone(), std::time::Instant::now());
+            let client = self.client.clone();
+            let began = std::time::Instant::now();
             self.tasks.spawn(async move {
                 loop {
                     let key = format!("stock/{:03}", seeded::random_range(0..PRODUCTS));

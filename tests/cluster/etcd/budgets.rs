@@ -63,11 +63,13 @@ async fn large_responses_are_refused_before_anything_is_written() {
     assert_over_budget(kv.range(descending).await.err());
     assert_eq!(cluster.client().await.get("x").await.expect("read"), None);
 
-    let (sort_order, sort_target) = (SortOrder::Descend.into(), SortTarget::Value.into());
+    let sort_order = SortOrder::Descend.into();
+    let sort_target = SortTarget::Value.into();
     let largest = pb::RangeRequest { limit: 1, sort_order, sort_target, ..read_all() };
     let largest = kv.range(largest).await.expect("read").into_inner();
     assert_eq!((largest.count, &largest.kvs[0].key), (VALUES, &key(VALUES - 1)));
-    let (mut parts, mut size_bytes) = (kv.range_stream(read_all()).await.expect("a stream").into_inner(), 0);
+    let mut parts = kv.range_stream(read_all()).await.expect("a stream").into_inner();
+    let mut size_bytes = 0;
     while let Some(part) = parts.message().await.expect("no error") {
         size_bytes += part.range_response.expect("keys").kvs.iter().map(|kv| kv.value.len()).sum::<usize>();
     }
@@ -107,7 +109,8 @@ async fn large_previous_values_are_sent_in_fragments_or_in_one_response() {
     let deleted = KvClient::new(channel.clone()).delete_range(delete_all(false)).await.expect("deleted");
     let start_revision = deleted.into_inner().header.expect("a header").revision;
     for fragment in [false, true] {
-        let (key, range_end) = ("a".into(), "b".into());
+        let key = "a".into();
+        let range_end = "b".into();
         let create = pb::WatchCreateRequest {
             key,
             range_end,

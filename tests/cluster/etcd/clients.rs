@@ -185,8 +185,8 @@ async fn python_clients_work_over_json_and_grpc() {
 #[tokio::test(flavor = "multi_thread")]
 async fn the_rust_client_works() {
     let cluster = super::start(3, &[]).await;
-    let (mut client, mut other) =
-        (connect(&cluster.nodes[0].etcd).await, connect(&cluster.nodes[2].etcd).await);
+    let mut client = connect(&cluster.nodes[0].etcd).await;
+    let mut other = connect(&cluster.nodes[2].etcd).await;
     let mut watch = other.watch("a", None).await.expect("watching");
     assert!(super::next_response(&mut watch).await.created());
     let lease = client.lease_grant(600, None).await.expect("granted").id();
@@ -205,7 +205,8 @@ async fn the_rust_client_works() {
     }
     let stream =
         other.kv_client().get_stream("large/", Some(GetOptions::new().with_prefix().with_limit(29))).await;
-    let (mut stream, mut parts) = (stream.expect("a stream"), Vec::new());
+    let mut stream = stream.expect("a stream");
+    let mut parts = Vec::new();
     while let Some(part) = stream.message().await.expect("no error") {
         parts.push(part);
     }
@@ -221,8 +222,8 @@ async fn the_rust_client_works() {
     );
 
     let mut elected: CampaignResponse = client.campaign("leader", "one", lease).await.expect("elected");
-    let (mut leaders, leader) =
-        (other.observe("leader").await.expect("a stream"), elected.take_leader().expect("a key"));
+    let mut leaders = other.observe("leader").await.expect("a stream");
+    let leader = elected.take_leader().expect("a key");
     assert_eq!(
         leaders.message().await.expect("no error").expect("a leader").kv().expect("a key").value(),
         b"one"

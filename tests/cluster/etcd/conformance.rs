@@ -170,10 +170,8 @@ impl CaseRun {
                 a.len() == b.len() && a.iter().zip(b).all(|(a, b)| self.matches(a, b))
             }
             (Value::String(text), Value::Number(number)) if text.starts_with('$') => {
-                let (number, (name, rule)) = (
-                    number.as_i64().expect("an integer"),
-                    text.split_at(text.find(['=', '>']).unwrap_or(text.len())),
-                );
+                let number = number.as_i64().expect("an integer");
+                let (name, rule) = text.split_at(text.find(['=', '>']).unwrap_or(text.len()));
                 let holds = match rule.split_at_checked(1) {
                     Some(("=", other)) => number == self.number(other),
                     Some((_, other)) => number > self.number(other),
@@ -271,7 +269,8 @@ pub async fn run_case(channel: Channel, case: &str, is_kvorum: bool) -> Result<S
     let mut run =
         CaseRun { channel, numbers: HashMap::new(), stream: None, events: VecDeque::new(), started: None };
     let mut lines = case.lines().filter(|line| !line.is_empty()).enumerate().peekable();
-    let (title, mut responses) = (lines.next().expect("a title").1, StepResponses::new());
+    let title = lines.next().expect("a title").1;
+    let mut responses = StepResponses::new();
     while let Some((number, line)) = lines.next() {
         let (call, mut expected) = line.split_once(" => ").expect("a step");
         if let Some((_, difference)) = lines.next_if(|(_, line)| line.starts_with("  kvorum, ")) {
@@ -297,7 +296,8 @@ pub async fn run_case(channel: Channel, case: &str, is_kvorum: bool) -> Result<S
 
 /// Runs all cases. They use the addresses in turn.
 pub async fn run_cases(addresses: &[&str], is_kvorum: bool) -> StepResponses {
-    let (mut responses, mut problems) = (StepResponses::new(), Vec::new());
+    let mut responses = StepResponses::new();
+    let mut problems = Vec::new();
     for (case, address) in CASES.split("\ncase: ").skip(1).zip(addresses.iter().cycle()) {
         let mut client = connect(address).await;
         for lease in client.leases().await.expect("listed").leases() {

@@ -34,7 +34,8 @@ fn delete_all() -> DeleteOptions {
 
 /// Runs `work` while four clients keep writing between `l` and `n`. Two of them use a lease, and therefore take locks.
 async fn under_writers<T>(address: &str, work: impl Future<Output = T>) -> T {
-    let (mut client, is_done) = (connect(address).await, &AtomicBool::new(false));
+    let mut client = connect(address).await;
+    let is_done = &AtomicBool::new(false);
     let lease = client.lease_grant(3600, None).await.expect("granted").id();
     let writers = [("l/a", 0), ("l/b", lease), ("m/a", 0), ("m/b", lease)].map(|(key, lease)| {
         let mut client = client.clone();
@@ -59,7 +60,8 @@ async fn under_writers<T>(address: &str, work: impl Future<Output = T>) -> T {
 
 /// Deletes the keys of [`fill`] under writers, and checks reads, watchers and subscribers.
 async fn delete_and_check(cluster: &Cluster, keys: usize) {
-    let (mut client, native) = (connect(&cluster.nodes[0].etcd).await, cluster.client().await);
+    let mut client = connect(&cluster.nodes[0].etcd).await;
+    let native = cluster.client().await;
     let options = WatchOptions::new().with_range("n").with_filters([etcd_client::WatchFilterType::NoPut]);
     let mut watches = client.watch_client().max_decoding_message_size(usize::MAX);
     let live = watches.watch("l", Some(options.clone().with_prev_key())).await.expect("watching");
@@ -67,7 +69,8 @@ async fn delete_and_check(cluster: &Cluster, keys: usize) {
     assert!(next_response(&mut streams[0].0).await.created());
     let deleted =
         under_writers(&cluster.nodes[0].etcd, client.delete("l", Some(delete_all()))).await.expect("deleted");
-    let (at, count) = (revision(deleted.header()), deleted.deleted());
+    let at = revision(deleted.header());
+    let count = deleted.deleted();
     assert!((keys..=keys + 4).contains(&(count as usize)), "{count}");
     for (at, expected) in [(at - 1, count), (at, 0)] {
         let found = client.get("l", Some(all().with_count_only().with_revision(at))).await.expect("counted");
@@ -197,7 +200,8 @@ async fn a_unique_value_is_rejected_until_its_range_is_deleted_or_its_lease_expi
     let cluster = start(1, &[]).await;
     let spec = IndexSpec::new("by_n", IndexKind::Unique).on("$.n");
     cluster.client().await.with_deadline(TIMEOUT).indexes().ensure(spec).await.expect("built");
-    let (mut client, value) = (connect(&cluster.nodes[0].etcd).await, r#"{"n":1}"#);
+    let mut client = connect(&cluster.nodes[0].etcd).await;
+    let value = r#"{"n":1}"#;
     client.put("l/1", value, None).await.expect("written");
     let txn = Txn::new().and_then([TxnOp::put("a", "", None), TxnOp::put("z", value, None)]);
     for result in [client.put("z", value, None).await.map(drop), client.txn(txn).await.map(drop)] {

@@ -44,8 +44,10 @@ pub async fn write_round(source: &mut EtcdClient, round: usize) {
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs Python packages: run scripts/test --all"]
 async fn a_running_etcd_is_copied_and_followed_until_the_switch_over() {
-    let (mut etcd, cluster) = (RealEtcd::start(&[]).await, super::start(3, &[]).await);
-    let (mut source, mut target) = (connect(&etcd.address).await, connect(&cluster.nodes[0].etcd).await);
+    let mut etcd = RealEtcd::start(&[]).await;
+    let cluster = super::start(3, &[]).await;
+    let mut source = connect(&etcd.address).await;
+    let mut target = connect(&cluster.nodes[0].etcd).await;
     for round in 0..40 {
         write_round(&mut source, round).await;
     }
@@ -94,9 +96,10 @@ async fn a_running_etcd_is_copied_and_followed_until_the_switch_over() {
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs Python packages: run scripts/test --all"]
 async fn an_import_checks_first_and_continues_without_the_history_of_etcd() {
-    let (cluster, etcd) =
-        (super::start(1, &[]).await, RealEtcd::start(&["--max-request-bytes", "3000000"]).await);
-    let (mut source, mut target) = (connect(&etcd.address).await, connect(&cluster.nodes[0].etcd).await);
+    let cluster = super::start(1, &[]).await;
+    let etcd = RealEtcd::start(&["--max-request-bytes", "3000000"]).await;
+    let mut source = connect(&etcd.address).await;
+    let mut target = connect(&cluster.nodes[0].etcd).await;
     let repeat = || import(&cluster, &etcd, &["--no-follow"]).output();
     write_round(&mut source, 0).await;
     let lease = source.lease_grant(600, None).await.expect("granted").id();
@@ -139,7 +142,8 @@ async fn an_import_checks_first_and_continues_without_the_history_of_etcd() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_huge_revision_does_not_move_the_time_of_a_cluster_with_other_keys() {
     let cluster = super::start(1, &[]).await;
-    let (client, prefix) = (cluster.client().await, bytes::Bytes::from("etcd/"));
+    let client = cluster.client().await;
+    let prefix = bytes::Bytes::from("etcd/");
     let now = client.put("other", "").await.expect("written").commit_ts;
     let tomorrow = Timestamp::from_ms(now.ms() + 86_400_000);
     let begun = ImportTarget::begin(&client, prefix.clone(), "a source".into(), tomorrow.0, false).await;
@@ -174,7 +178,8 @@ async fn granted_ttls_s(client: &mut EtcdClient) -> BTreeMap<i64, i64> {
 async fn an_import_ends_with_the_leases_of_etcd_whenever_they_have_changed() {
     let cluster = super::start(1, &[("KVORUM_ETCD_PREFIX", "etcd/")]).await;
     let etcd = RealEtcd::start(&[]).await;
-    let (mut source, mut target) = (connect(&etcd.address).await, connect(&cluster.nodes[0].etcd).await);
+    let mut source = connect(&etcd.address).await;
+    let mut target = connect(&cluster.nodes[0].etcd).await;
     // The leases of another import and of a client must stay.
     grant(&mut source, 100, 600).await;
     grant(&mut source, 101, 600).await;

@@ -37,7 +37,9 @@ async fn list(
     limit: i64,
     mut between: impl AsyncFnMut(),
 ) -> (Vec<KeyValue>, i64) {
-    let (mut all, mut at, mut total) = (Vec::<KeyValue>::new(), 0, 0);
+    let mut all = Vec::<KeyValue>::new();
+    let mut at = 0;
+    let mut total = 0;
     for turn in 0.. {
         let start = all.last().map_or(prefix.into(), |last| [last.key(), b"\0"].concat());
         let options =
@@ -64,7 +66,8 @@ async fn objects_are_created_listed_watched_updated_and_compacted() {
     let cluster = super::start(3, &[("KVORUM_ETCD_PROGRESS_INTERVAL", "500ms")]).await;
     cluster.split(&cluster.client().await, 0, Some("/registry/pods/pod-20")).await;
     let mut clients = futures::future::join_all(cluster.nodes.iter().map(|node| connect(&node.etcd))).await;
-    let (mut client, pod) = (clients[0].clone(), |number: usize| format!("{PODS}pod-{number:02}"));
+    let mut client = clients[0].clone();
+    let pod = |number: usize| format!("{PODS}pod-{number:02}");
     let mut created = Vec::new();
     for key in (0..50).map(pod) {
         created
@@ -77,7 +80,8 @@ async fn objects_are_created_listed_watched_updated_and_compacted() {
     // Pods are updated during the list. A watch from the list's revision receives exactly these updates.
     let mut updated = Vec::new();
     let update = async || {
-        let (key, old) = (pod(49 - updated.len()), created[49 - updated.len()]);
+        let key = pod(49 - updated.len());
+        let old = created[49 - updated.len()];
         updated
             .push(change(&mut client, &key, old, TxnOp::put(&*key, "running", None)).await.expect("updated"));
     };
@@ -105,7 +109,8 @@ async fn objects_are_created_listed_watched_updated_and_compacted() {
         revision(clients[2].get(PODS, Some(GetOptions::new().with_limit(1))).await.expect("read").header());
     assert!(current >= other);
     watch.request_progress().await.expect("sent");
-    let (mut requested, mut periodic) = (0, 0);
+    let mut requested = 0;
+    let mut periodic = 0;
     while requested == 0 || periodic < current {
         let response = next_response(&mut watch).await;
         assert!(response.events().is_empty() && !response.canceled(), "{response:?}");
@@ -138,7 +143,8 @@ async fn events_that_share_a_lease_expire_together() {
     assert!(next_response(&mut watch).await.created());
     let lease = client.lease_grant(10, None).await.expect("granted").id();
     let create = |number: usize| {
-        let (mut client, key) = (client.clone(), format!("/registry/events/{number}"));
+        let mut client = client.clone();
+        let key = format!("/registry/events/{number}");
         async move {
             change(
                 &mut client,
@@ -168,7 +174,8 @@ async fn the_store_grows_beyond_the_limit_of_etcd() {
     const OBJECTS: usize = 320;
     let fill = async |client: EtcdClient| {
         let create = |number: usize| {
-            let (mut client, mut value) = (client.clone(), vec![0; 100 * 1024]);
+            let mut client = client.clone();
+            let mut value = vec![0; 100 * 1024];
             seeded::fill(&mut value);
             async move { client.put(format!("/registry/secrets/{number:03}"), value, None).await }
         };

@@ -100,8 +100,8 @@ async fn a_former_leader_or_follower_refuses_these_callers_until_the_majority_re
     let mut cluster = super::start(3, &[]).await;
     for offset in 0..2 {
         let survivor = (cluster.system_leader().await + offset) % 3;
-        let (address, others) =
-            (cluster.nodes[survivor].etcd.clone(), [1, 2].map(|next| (survivor + next) % 3));
+        let address = cluster.nodes[survivor].etcd.clone();
+        let others = [1, 2].map(|next| (survivor + next) % 3);
         let channel = plain_channel(&address);
         let mut client = connect(&address).await;
         let streams = open_streams(&channel).await;

@@ -67,9 +67,11 @@ struct RealEtcd {
 
 impl RealEtcd {
     async fn start(options: &[&str]) -> Self {
-        let (dir, (address, client), (peer, member)) =
-            (tempfile::tempdir().expect("a directory"), reserve_address(), reserve_address());
-        let (url, peer) = (format!("http://{address}"), format!("http://{peer}"));
+        let dir = tempfile::tempdir().expect("a directory");
+        let (address, client) = reserve_address();
+        let (peer, member) = reserve_address();
+        let url = format!("http://{address}");
+        let peer = format!("http://{peer}");
         let mut command = program("etcd");
         command.arg("--data-dir").arg(dir.path().join("data")).args(options).stderr(Stdio::null());
         command.args([

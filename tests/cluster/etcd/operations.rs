@@ -70,7 +70,8 @@ async fn wait_for_page(address: &str, path: &str, code: u16, text: &str) {
 async fn health_checks_follow_alarms_and_the_quorum() {
     let mut cluster = super::start(3, &[]).await;
     let address = cluster.nodes[2].etcd.clone();
-    let (mut operator, mut client) = (connect(&cluster.nodes[0].etcd).await, connect(&address).await);
+    let mut operator = connect(&cluster.nodes[0].etcd).await;
+    let mut client = connect(&address).await;
     let page = async |path: &str, code: u16, text: &str| wait_for_page(&address, path, code, text).await;
     page("/readyz?verbose", 200, "[+]linearizable_read ok").await;
     page("/livez/serializable_read", 200, "ok").await;
@@ -125,7 +126,8 @@ async fn a_store_over_its_quota_accepts_only_reads_and_deletions() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_revoke_deletes_no_keys_outside_the_prefix() {
     let cluster = super::start(1, &[("KVORUM_ETCD_PREFIX", "etcd/")]).await;
-    let (native, mut client) = (cluster.client().await, connect(&cluster.nodes[0].etcd).await);
+    let native = cluster.client().await;
+    let mut client = connect(&cluster.nodes[0].etcd).await;
     let lease = client.lease_grant(600, None).await.expect("granted").id();
     client.put("own", "", Some(PutOptions::new().with_lease(lease))).await.expect("written");
     for key in ["a", "etcd0"] {

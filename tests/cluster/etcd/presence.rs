@@ -84,7 +84,8 @@ async fn etcd_behaves_as_the_table_says_and_sends_the_same_fields_as_kvorum() {
     let mut of_kvorum = run_case(channel, LOGIN, true).await.expect("logged in");
     drop(secure);
 
-    let (cluster, etcd) = (super::start(1, &[]).await, RealEtcd::start(&[]).await);
+    let cluster = super::start(1, &[]).await;
+    let etcd = RealEtcd::start(&[]).await;
     let addresses = [cluster.nodes[0].etcd.as_str(), etcd.address.as_str()];
     of_kvorum.extend(run_cases(&addresses[..1], true).await);
     let mut of_etcd = run_cases(&addresses[1..], false).await;

@@ -22,7 +22,8 @@ async fn put(client: &mut EtcdClient, key: &str) -> i64 {
 async fn fill(client: &EtcdClient, keys: usize) {
     let write = |first: usize| {
         let puts = (first..first + 125).map(|number| TxnOp::put(format!("b/{number:07}"), "v", None));
-        let (mut client, txn) = (client.clone(), Txn::new().and_then(puts.collect::<Vec<_>>()));
+        let mut client = client.clone();
+        let txn = Txn::new().and_then(puts.collect::<Vec<_>>());
         async move { client.txn(txn).await.map(drop) }
     };
     stream::iter((0..keys).step_by(125))
@@ -41,7 +42,8 @@ async fn count(client: &mut EtcdClient, prefix: &str, at: i64) -> i64 {
 #[tokio::test(flavor = "multi_thread")]
 async fn counts_stay_exact_through_writes_splits_and_merges() {
     let cluster = Cluster::start_with(1, 1, &[WITH_ETCD]).await;
-    let (mut client, native) = (connect(&cluster.nodes[0].etcd).await, cluster.client().await);
+    let mut client = connect(&cluster.nodes[0].etcd).await;
+    let native = cluster.client().await;
     fill(&client, 10_000).await;
     let filled = put(&mut client, "a").await;
     for round in 0..4 {
@@ -111,7 +113,8 @@ async fn a_progress_request_is_answered_for_a_busy_and_an_idle_shard() {
         AbortOnDropHandle::new(tokio::spawn(
             async move { while writer.put("a", "busy", None).await.is_ok() {} },
         ));
-    let (mut newest, mut progress) = (0, 0);
+    let mut newest = 0;
+    let mut progress = 0;
     for _ in 0..20 {
         let written = put(&mut client, "other").await;
         watch.request_progress().await.expect("sent");

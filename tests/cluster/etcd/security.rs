@@ -38,10 +38,8 @@ pub fn assert_permission_denied(output: std::io::Result<Output>) {
 }
 
 pub async fn tls_channel(address: &str, files: TlsFiles) -> Channel {
-    let (connector, endpoint) = (
-        Connector::new(Some(files)).expect("valid files"),
-        Connector::endpoint(address).expect("an address"),
-    );
+    let connector = Connector::new(Some(files)).expect("valid files");
+    let endpoint = Connector::endpoint(address).expect("an address");
     eventually("the node listens", async || {
         connector.connect(&endpoint).await.map_err(|error| error.to_string())
     })
@@ -81,7 +79,8 @@ fn watch_request() -> pb::WatchRequest {
 
 /// Returns a request for the keys or the lease of the user `app`, or `None` if the method concerns neither.
 fn request_of_app(method: &str, lease: i64) -> Option<Vec<u8>> {
-    let (key, name) = (Bytes::from("app/key"), Bytes::from("app/job"));
+    let key = Bytes::from("app/key");
+    let name = Bytes::from("app/job");
     let leader = Some(pb::LeaderKey { key: key.clone(), rev: 1, ..Default::default() });
     let range = pb::RangeRequest {
         key: "app/".into(),
@@ -134,7 +133,8 @@ async fn every_method_needs_credentials_and_the_right_role() {
         .await
         .expect("granted")
         .id;
-    let (channel, mut problems) = (channel(&cluster).await, Vec::new());
+    let channel = channel(&cluster).await;
+    let mut problems = Vec::new();
     crate::security::eventually_denied("the role is removed", async || {
         cluster.builder().tls(cluster.certificates.files("former")).connect().await
     })
@@ -143,7 +143,8 @@ async fn every_method_needs_credentials_and_the_right_role() {
     let (last, first): (Vec<_>, Vec<_>) =
         METHODS.iter().partition(|method| method.grpc_path.ends_with("LeaseRevoke"));
     for method in first.into_iter().chain(last).filter(|method| method.route.rule != AccessPolicy::Login) {
-        let (path, name) = (method.grpc_path, method.grpc_path.rsplit('/').next().unwrap_or_default());
+        let path = method.grpc_path;
+        let name = method.grpc_path.rsplit('/').next().unwrap_or_default();
         let of_app = request_of_app(name, lease.cast_signed());
         let is_for_admins =
             ["User", "Role", "AuthEnable", "AuthDisable"].iter().any(|start| name.starts_with(start));
@@ -224,7 +225,8 @@ async fn every_method_needs_credentials_and_the_right_role() {
 #[ignore = "needs Python packages: run scripts/test --all"]
 async fn etcdctl_logs_in_and_a_watch_ends_when_its_permission_is_revoked() {
     let cluster = SecureCluster::start_with(1, 1, &[WITH_ETCD]).await;
-    let (root, ada) = ("root", "ada:correct-horse");
+    let root = "root";
+    let ada = "ada:correct-horse";
     for change in [
         "role add app",
         "role grant-permission app readwrite app/ --prefix",

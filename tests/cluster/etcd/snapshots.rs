@@ -48,7 +48,8 @@ async fn fill(client: &mut EtcdClient) -> i64 {
 }
 
 async fn assert_damage_is_refused(cluster: &Cluster, arguments: &str, file: &Path) {
-    let (intact, path) = (std::fs::read(file).expect("read"), file.with_extension("damaged"));
+    let intact = std::fs::read(file).expect("read");
+    let path = file.with_extension("damaged");
     let mut changed = intact.clone();
     changed[intact.len() / 2] ^= 1;
     // The first two pass the check of `etcdctl snapshot save`.
@@ -63,16 +64,18 @@ async fn assert_damage_is_refused(cluster: &Cluster, arguments: &str, file: &Pat
 #[ignore = "needs Python packages: run scripts/test --all"]
 async fn a_snapshot_of_etcd_is_imported() {
     const IMPORT: &str = "import --from-etcd-snapshot";
-    let (cluster, etcd) = (super::start(1, &[]).await, RealEtcd::start(&[]).await);
-    let (mut source, mut target) = (connect(&etcd.address).await, connect(&cluster.nodes[0].etcd).await);
+    let cluster = super::start(1, &[]).await;
+    let etcd = RealEtcd::start(&[]).await;
+    let mut source = connect(&etcd.address).await;
+    let mut target = connect(&cluster.nodes[0].etcd).await;
     let [empty, old, new] = ["empty", "old", "new"].map(|name| cluster.dir.path().join(name));
     let import =
         |arguments, file: &Path| success(run(&cluster, arguments, file)).parse::<Value>().expect("JSON");
     assert_eq!(import(IMPORT, &save(&etcd.address, empty))["revision"], 1);
 
     // Old rows name a revoked lease.
-    let (lease, revoked) =
-        (fill(&mut source).await, source.lease_grant(600, None).await.expect("granted").id());
+    let lease = fill(&mut source).await;
+    let revoked = source.lease_grant(600, None).await.expect("granted").id();
     for key in ["revoked", "detached"] {
         source.put(key, "", Some(PutOptions::new().with_lease(revoked))).await.expect("written");
     }
@@ -80,7 +83,8 @@ async fn a_snapshot_of_etcd_is_imported() {
     source.lease_revoke(revoked).await.expect("revoked");
     source.user_add("app", "password", None).await.expect("added");
     let written = revision(source.put("last", "", None).await.expect("written").header());
-    let (old, expected) = (save(&etcd.address, old), contents(&mut source).await);
+    let old = save(&etcd.address, old);
+    let expected = contents(&mut source).await;
     let deleted = revision(source.delete("last", None).await.expect("deleted").header());
     assert_damage_is_refused(&cluster, IMPORT, &old).await;
     assert_fails(run(&cluster, "backup restore", &old), 2, "--from-etcd-snapshot");
@@ -120,7 +124,8 @@ async fn a_snapshot_of_kvorum_is_a_backup() {
         drop(cluster);
 
         assert!(revision_in_status(&file) >= written);
-        let (mut etcdutl, data) = (program("etcdutl"), dir.path().join(nodes.to_string()));
+        let mut etcdutl = program("etcdutl");
+        let data = dir.path().join(nodes.to_string());
         assert_fails(
             etcdutl.args(["snapshot", "restore", "--data-dir"]).arg(data).arg(&file).output(),
             1,

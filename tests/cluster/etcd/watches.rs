@@ -121,7 +121,8 @@ fn key(prefix: usize, number: usize) -> String {
 
 /// Checks that each watcher of a stream receives the keys of its own prefix, once and in order.
 async fn check_events(mut watch: WatchStream, watchers: usize) {
-    let (mut next, mut left) = (vec![(0, 0); PREFIXES], watchers * KEYS_PER_PREFIX);
+    let mut next = vec![(0, 0); PREFIXES];
+    let mut left = watchers * KEYS_PER_PREFIX;
     while left > 0 {
         let response = next_response(&mut watch).await;
         let prefix = response.watch_id() as usize - 1;
@@ -139,13 +140,15 @@ async fn check_events(mut watch: WatchStream, watchers: usize) {
 async fn ten_thousand_watchers_receive_a_million_keys_although_another_watcher_reads_nothing() {
     // The size of the write buffers must not depend on the machine.
     let cluster = Cluster::start_with(1, 1, &[WITH_ETCD, ("KVORUM_MEMORY_MIB", "1024")]).await;
-    let (address, client) = (&cluster.nodes[0].etcd, cluster.client().await);
+    let address = &cluster.nodes[0].etcd;
+    let client = cluster.client().await;
     // The slow watcher has its own connection, because it uses up the connection's flow control window.
     let mut slow =
         connect(address).await.watch("p/", Some(WatchOptions::new().with_prefix())).await.expect("watching");
     let created = next_response(&mut slow).await;
     assert!(created.created());
-    let (mut etcd, mut checks) = (connect(address).await, tokio::task::JoinSet::new());
+    let mut etcd = connect(address).await;
+    let mut checks = tokio::task::JoinSet::new();
     for first in 0..STREAMS {
         let options =
             |prefix: usize| Some(WatchOptions::new().with_prefix().with_watch_id(prefix as i64 + 1));
@@ -172,7 +175,8 @@ async fn ten_thousand_watchers_receive_a_million_keys_although_another_watcher_r
     println!("peak memory before the slow watcher catches up: {peak_mib} MiB");
     assert!(peak_mib < MAX_MEMORY_MIB, "{peak_mib} MiB");
 
-    let (mut count, mut last) = (0, (revision(created.header()), Vec::new()));
+    let mut count = 0;
+    let mut last = (revision(created.header()), Vec::new());
     let mut was_cancelled = false;
     while count < PREFIXES * KEYS_PER_PREFIX {
         let response = match tokio::time::timeout(TIMEOUT, slow.message()).await.expect("a response in time")

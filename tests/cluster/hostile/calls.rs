@@ -86,8 +86,8 @@ fn grpc_calls(port: Port, prefix: &str, descriptors: &[u8]) -> Vec<Call> {
 }
 
 fn kvorum_calls() -> Vec<Call> {
-    let (health, reflection) =
-        (tonic_health::pb::FILE_DESCRIPTOR_SET, tonic_reflection::pb::v1::FILE_DESCRIPTOR_SET);
+    let health = tonic_health::pb::FILE_DESCRIPTOR_SET;
+    let reflection = tonic_reflection::pb::v1::FILE_DESCRIPTOR_SET;
     [kvorum_protocol::DESCRIPTORS, health, reflection].map(|set| grpc_calls(Port::Kvorum, "", set)).concat()
 }
 
@@ -97,7 +97,8 @@ fn etcd_calls() -> Vec<Call> {
         let grpc = calls.iter().find(|call| call.path == method.grpc_path).expect("a descriptor").clone();
         // Further paths are aliases.
         if let Some(path) = method.json_paths.first() {
-            let (name, path) = (grpc.name.replace("etcd:", "json:"), format!("/v3{path}"));
+            let name = grpc.name.replace("etcd:", "json:");
+            let path = format!("/v3{path}");
             calls.push(Call { name, path, encoding: Encoding::Json, ..grpc });
         }
     }

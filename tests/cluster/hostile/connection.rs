@@ -91,7 +91,8 @@ pub enum Failure {
 
 impl Failure {
     fn from_status(status: &Status) -> Self {
-        let (code, error) = (status.code(), convert::error_from_status(status));
+        let code = status.code();
+        let error = convert::error_from_status(status);
         // etcd's errors have fixed texts, and the details in the metadata.
         let details = status.metadata().get(convert::ERROR_METADATA).and_then(|value| value.to_str().ok());
         let message = format!("{} ({})", status.message(), details.unwrap_or_default());

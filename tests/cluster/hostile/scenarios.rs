@@ -41,7 +41,8 @@ async fn count_keys(target: &Target, prefix: &str) -> usize {
 
 /// Watches the prefix `r/` as root, with previous values. Returns when the watcher has been created.
 async fn watch(target: &Target, node: usize, start_revision: i64) -> Streaming<pb::WatchResponse> {
-    let (key, range_end) = ("r/".into(), "r0".into());
+    let key = "r/".into();
+    let range_end = "r0".into();
     let create =
         pb::WatchCreateRequest { key, range_end, start_revision, prev_kv: true, ..Default::default() };
     let create =
@@ -226,7 +227,8 @@ async fn calls_without_credentials_cannot_replace_the_audit_log() {
         let logs = files.filter(|file| file.file_name().to_string_lossy().starts_with("audit"));
         logs.map(|file| file.metadata().expect("a size").len()).sum()
     };
-    let (entries, before_bytes) = (target.cluster.audit_entries(), audit_bytes());
+    let entries = target.cluster.audit_entries();
+    let before_bytes = audit_bytes();
     assert!(entries.iter().any(|entry| entry["action"] == "role.grant"));
     let path = format!("/kvorum.v1.Kv/{}", "\u{10348}".repeat(1000));
     let long_path = Box::leak(Box::new(Call { path, ..call("Kv/Put").clone() }));
@@ -239,8 +241,8 @@ async fn calls_without_credentials_cannot_replace_the_audit_log() {
     // This entry is on disk when the command ends, and so are all earlier ones.
     run_command(&target, "role create last").await;
     // The budget for denials grows back slowly, so the bound depends on the duration of the attack.
-    let (grown_bytes, max_bytes) =
-        (audit_bytes() - before_bytes, 40 * 1024 + 256 * began.elapsed().as_secs());
+    let grown_bytes = audit_bytes() - before_bytes;
+    let max_bytes = 40 * 1024 + 256 * began.elapsed().as_secs();
     println!("the audit log has grown by {grown_bytes} bytes in {:?}", began.elapsed());
     assert!(grown_bytes <= max_bytes, "the audit log has grown by {grown_bytes} bytes");
     let kept = target.cluster.audit_entries();
@@ -253,7 +255,8 @@ async fn calls_without_credentials_cannot_replace_the_audit_log() {
 async fn a_user_cannot_take_the_id_of_a_scheduled_run() {
     let target = Target::start(1).await;
     target.cluster.create_user("player", "write saga toy");
-    let (root, player) = (target.cluster.client("root").await, target.cluster.client("player").await);
+    let root = target.cluster.client("root").await;
+    let player = target.cluster.client("player").await;
     for (name, step) in [("toy", r#""signal":"never""#), ("report", r#""sleep_ms":1"#)] {
         let definition = format!(r#"{{"name":"{name}","version":1,"steps":[{{"name":"step",{step}}}]}}"#);
         root.sagas().define_json(&definition).await.expect("defined");

@@ -167,15 +167,16 @@ impl Attacker {
     }
 
     async fn run_case(&mut self, case: &Case) {
-        let (began, what) = (Instant::now(), case.description());
+        let began = Instant::now();
+        let what = case.description();
         let summary = if case.is_attack { self.attack(case).await } else { self.prepare(case).await };
         let used_mib = self.target.check(&what);
         self.print_costs(began, used_mib, &format!("{what}: {summary}"));
     }
 
     fn print_costs(&self, began: Instant, used_mib: u64, what: &str) {
-        let (elapsed_ms, put_ms) =
-            (began.elapsed().as_millis(), self.target.take_max_put_latency().as_millis());
+        let elapsed_ms = began.elapsed().as_millis();
+        let put_ms = self.target.take_max_put_latency().as_millis();
         println!("{elapsed_ms:>6} ms {used_mib:>4} MiB, slowest put {put_ms:>5} ms: {what}");
     }
 
@@ -196,7 +197,8 @@ impl Attacker {
 
     async fn prepare(&mut self, case: &Case) -> String {
         let connection = self.target.connect(case.call.port, &case.user, None).await;
-        let (count, size_bytes) = (case.copies.unwrap_or(1), self.requests(case, 1, 1)[0].size_bytes());
+        let count = case.copies.unwrap_or(1);
+        let size_bytes = self.requests(case, 1, 1)[0].size_bytes();
         let send = async |number| send_alone(&connection, case, &self.requests(case, number, 1)[0]).await;
         let at_once = (8 * MIB / size_bytes.max(1)).clamp(1, 32);
         let results: Vec<_> = stream::iter(1..=count).map(send).buffer_unordered(at_once).collect().await;
@@ -207,7 +209,8 @@ impl Attacker {
     }
 
     async fn attack(&mut self, case: &Case) -> String {
-        let (what, request) = (case.description(), self.requests(case, 1, 1).remove(0));
+        let what = case.description();
+        let request = self.requests(case, 1, 1).remove(0);
         let result =
             send_alone(&self.target.connect(case.call.port, &case.user, None).await, case, &request).await;
         let single = result.as_ref().map(Vec::len).map_err(Failure::clone);
@@ -249,7 +252,8 @@ impl Attacker {
         let Some(method) = &case.call.method else { return };
         let base =
             Scope::new(&self.variables, 0).without_repetitions().message(&method.input(), &case.template);
-        let (began, shapes) = (Instant::now(), self.shapes.of(case.call, &Bytes::from(base)));
+        let began = Instant::now();
+        let shapes = self.shapes.of(case.call, &Bytes::from(base));
         let mut used_mib = 0;
         for shape in &shapes {
             // Each shape has its own connection, because a node closes a connection on which too many calls are reset.

@@ -41,7 +41,8 @@ impl Shapes {
     /// Returns the shapes of a call. `base` is a valid request in protobuf's encoding.
     pub fn of(&mut self, call: &'static Call, base: &Bytes) -> Vec<Shape> {
         let Some(method) = &call.method else { return Vec::new() };
-        let (mut paths, mut shapes) = (Vec::new(), Vec::new());
+        let mut paths = Vec::new();
+        let mut shapes = Vec::new();
         self.find_paths(&method.input(), &mut Vec::new(), &mut paths);
         for path in paths {
             let name = path.iter().map(FieldDescriptor::name).collect::<Vec<_>>().join(".");
@@ -104,7 +105,8 @@ impl Shapes {
     }
 
     fn filler(&mut self, pattern: &[u8], size_bytes: usize) -> Bytes {
-        let (count, filler) = (size_bytes / pattern.len(), self.fillers.entry(pattern.to_vec()).or_default());
+        let count = size_bytes / pattern.len();
+        let filler = self.fillers.entry(pattern.to_vec()).or_default();
         if filler.len() < count * pattern.len() {
             *filler = pattern.repeat(count).into();
         }
@@ -149,7 +151,8 @@ impl Shapes {
 /// Returns the parts of a request that has `content` in the message at the end of `path`.
 fn wrap(call: &Call, base: &Bytes, path: &[FieldDescriptor], content: Vec<Bytes>) -> Vec<Bytes> {
     if call.encoding == Encoding::Grpc {
-        let (mut headers, mut length) = (Vec::new(), content.iter().map(Bytes::len).sum());
+        let mut headers = Vec::new();
+        let mut length = content.iter().map(Bytes::len).sum();
         for field in path.iter().rev() {
             let header = field_header(field, length);
             length += header.len();

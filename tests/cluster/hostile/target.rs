@@ -133,7 +133,8 @@ impl Target {
         user: &str,
         window_bytes: Option<u32>,
     ) -> Result<Channel, String> {
-        let (node, certificates) = (&self.cluster.nodes[node], &self.cluster.certificates);
+        let node = &self.cluster.nodes[node];
+        let certificates = &self.cluster.certificates;
         let address = match port {
             Port::Kvorum => &node.grpc,
             Port::Etcd => &node.etcd,
@@ -173,7 +174,8 @@ impl Target {
         let connection = self.connect(requests[0].call.port, user, Some(SMALL_WINDOW_BYTES)).await;
         let mut flood = Flood { calls: JoinSet::new(), answered: Arc::default() };
         for request in requests {
-            let (connection, answered) = (connection.clone(), flood.answered.clone());
+            let connection = connection.clone();
+            let answered = flood.answered.clone();
             flood.calls.spawn(async move {
                 let answer = async {
                     let mut reply = connection.send(&request).await?;
@@ -275,7 +277,8 @@ impl Target {
                 || self.abort(&format!("{what}: a node has crashed, or has exceeded {FATAL_MIB} MiB"));
             values.unwrap_or_else(ended).into_iter().max().expect("a node")
         };
-        let (peak_mib, used_mib) = (measure("VmHWM:"), measure("VmRSS:"));
+        let peak_mib = measure("VmHWM:");
+        let used_mib = measure("VmRSS:");
         if peak_mib > self.peak_mib.max(LIMIT_MIB) {
             self.report(&format!("the memory after {what}"), &format!("a node has used {peak_mib} MiB"));
         }

@@ -45,7 +45,8 @@ impl<'a> Scope<'a> {
 
     /// Returns the protobuf encoding of a message.
     pub fn message(&self, descriptor: &MessageDescriptor, template: &str) -> Vec<u8> {
-        let (mut encoded, mut rest) = (Vec::new(), template.trim_start());
+        let mut encoded = Vec::new();
+        let mut rest = template.trim_start();
         while !rest.is_empty() {
             let (head, tail) = rest.split_at(rest.find([':', '{']).expect("a field with a value"));
             let (name, count) = head.split_once('*').unwrap_or((head, "1"));
@@ -64,7 +65,8 @@ impl<'a> Scope<'a> {
 
     /// Returns a value with all repetitions, numbers and variables filled in.
     pub fn text(&self, template: &str) -> Vec<u8> {
-        let (mut text, mut rest) = (Vec::new(), template);
+        let mut text = Vec::new();
+        let mut rest = template;
         while let Some(at) = rest.find(['<', '#', '@', '$']) {
             text.extend_from_slice(&rest.as_bytes()[..at]);
             let (part, tail) = match (&rest[at..=at], &rest[at + 1..]) {

@@ -35,7 +35,8 @@ async fn all_nodes_move() {
     // `--join` still contains the old addresses.
     wait_for_problem(&cluster.nodes[0], ProblemKind::NoQuorum).await;
 
-    let (config, nodes) = (cluster.dir.path().join("kvorum.toml"), cluster.endpoints().join(","));
+    let config = cluster.dir.path().join("kvorum.toml");
+    let nodes = cluster.endpoints().join(",");
     std::fs::write(&config, "join = [\"127.0.0.1:1\"]\n").expect("written");
     let config = config.to_str().expect("UTF-8");
     runbook::run(&cluster, "new-addresses#Set the new addresses", &[("CONFIG", config), ("NODES", &nodes)])

@@ -38,7 +38,8 @@ fn each_kind_of_problem_has_an_alert_with_its_runbook() {
 fn each_alert_links_to_a_runbook_and_fires_in_a_test() {
     let tests = elements(RULE_TESTS, "tests", "alert_rule_test");
     for rule in elements(RULES, "groups", "rules") {
-        let (name, url) = (&rule["alert"], rule["annotations"]["runbook_url"].as_str().unwrap_or_default());
+        let name = &rule["alert"];
+        let url = rule["annotations"]["runbook_url"].as_str().unwrap_or_default();
         let page = url.find("docs/runbooks/").map(|at| Path::new(&url[at..]));
         assert!(page.is_some_and(|page| page.is_file()), "the runbook of {name} doesn't exist: {url}");
         let fires = |test: &Value| test["alertname"] == *name && test["exp_alerts"][0].is_object();
@@ -123,7 +124,8 @@ async fn expiring_certificates_are_reported_and_replaced() {
 async fn the_runbooks_end_denied_and_rejected_requests() {
     let node = MonitoredNode::start(&[]).await;
     node.cluster.create_user("shop", "read keys order/");
-    let (shop, data) = (node.cluster.client("shop").await, node.cluster.nodes[0].data.to_string_lossy());
+    let shop = node.cluster.client("shop").await;
+    let data = node.cluster.nodes[0].data.to_string_lossy();
     shop.put("order/1", "tea").await.expect_err("denied");
     node.wait_for("kvorum_denied_requests_total", |count| count > 0.0).await;
     eventually("the runbook finds the caller", async || {
@@ -171,7 +173,8 @@ async fn the_runbook_repairs_the_audit_log() {
 #[ignore = "slow: run scripts/test --full"]
 async fn the_runbooks_end_the_lag_of_indexes_and_consumers() {
     let cluster = Cluster::start(1, 1).await;
-    let (node, client) = (&cluster.nodes[0], cluster.client().await);
+    let node = &cluster.nodes[0];
+    let client = cluster.client().await;
     let create = "index create orders --prefix order/ --kind count --on $.who --on-error halt --wait";
     assert_eq!(command(node, &create.split(' ').collect::<Vec<_>>()).await.0, 0);
     drop(client.consumers().open("orders", SubscribeOptions::all()).await.expect("opened"));

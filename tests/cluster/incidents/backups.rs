@@ -24,7 +24,8 @@ async fn stalled_backups_never_damage_the_one_that_another_command_has_finished(
     let cluster = Cluster::start_single().await;
     let client = cluster.client().await;
     fill(&client).await;
-    let (failing, late) = (stall_backup(&backups, &cluster).await, stall_backup(&backups, &cluster).await);
+    let failing = stall_backup(&backups, &cluster).await;
+    let late = stall_backup(&backups, &cluster).await;
     let racing = [stall_backup(&backups, &cluster).await, stall_backup(&backups, &cluster).await];
     wait_until_healthy(&cluster.nodes).await;
     for (code, output) in join_all(racing.map(StalledCommand::resume)).await {
@@ -70,7 +71,8 @@ async fn a_stalled_backup_is_not_completed_after_its_files_were_deleted(backups:
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs MinIO: run scripts/test --full"]
 async fn a_schedule_in_s3_exits_with_wrong_settings_but_survives_an_outage() {
-    let (cluster, mut backups) = (Cluster::start_single().await, Backups::in_s3(true).await);
+    let cluster = Cluster::start_single().await;
+    let mut backups = Backups::in_s3(true).await;
     let schedule = || tokio::process::Command::from(backups.command(on(&cluster), "schedule --every 1s"));
     for (name, value, kind) in [
         ("AWS_SECRET_ACCESS_KEY", "wrong", ErrorKind::Denied),
@@ -86,7 +88,8 @@ async fn a_schedule_in_s3_exits_with_wrong_settings_but_survives_an_outage() {
         assert_eq!(output.status.code(), Some(kind.exit_code().into()), "{name}: {output:?}");
     }
 
-    let (mut schedule, server) = (schedule(), backups.s3.as_mut().expect("a server"));
+    let mut schedule = schedule();
+    let server = backups.s3.as_mut().expect("a server");
     server.kill();
     let mut running =
         schedule.stdout(Stdio::piped()).stderr(Stdio::piped()).kill_on_drop(true).spawn().expect("started");
@@ -108,9 +111,11 @@ async fn a_schedule_in_s3_exits_with_wrong_settings_but_survives_an_outage() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn no_backup_builds_on_writes_that_a_rolled_back_disk_has_lost() {
-    let (mut cluster, backups) = (Cluster::start_single().await, Backups::new());
+    let mut cluster = Cluster::start_single().await;
+    let backups = Backups::new();
     for (at, lost) in ["create", "create --incremental"].into_iter().enumerate() {
-        let (client, copy) = (cluster.client().await, cluster.dir.path().join(format!("copy-{at}")));
+        let client = cluster.client().await;
+        let copy = cluster.dir.path().join(format!("copy-{at}"));
         client.put("key", "").await.expect("written");
         cluster.nodes[0].snapshot_data(&copy);
         // A full backup has no trace of a deletion.
@@ -146,7 +151,8 @@ pub(super) async fn wait_for_backup_age(cluster: &Cluster, days: Option<u64>) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn only_a_complete_and_newer_backup_lowers_the_age_of_the_last_backup() {
-    let (mut cluster, backups) = (Cluster::start_single().await, Backups::new());
+    let mut cluster = Cluster::start_single().await;
+    let backups = Backups::new();
     let client = cluster.client().await;
     wait_for_backup_age(&cluster, None).await;
     let now = client.timestamp().await.expect("a timestamp");

@@ -13,7 +13,8 @@ const DAY_S: i64 = 24 * 60 * 60;
 /// Writes a key, and checks that its timestamp is about `offset_s` seconds ahead of the real time.
 async fn assert_time(nodes: &[Process], offset_s: i64) {
     let now_s = || SystemTime::now().duration_since(UNIX_EPOCH).expect("a date").as_secs().cast_signed();
-    let (client, before_s) = (connect_client(nodes.iter().map(|node| &node.grpc)).await, now_s());
+    let client = connect_client(nodes.iter().map(|node| &node.grpc)).await;
+    let before_s = now_s();
     let written = client.put("key", "value").await.expect("written");
     let found_s = (written.commit_ts.unix_ms() / 1000).cast_signed() - offset_s;
     assert!(

@@ -55,7 +55,8 @@ async fn wait_for_fix(node: &Process, expected: &str) {
 #[ignore = "slow: run scripts/test --full"]
 async fn a_rolled_back_node_does_not_vote_and_is_rebuilt() {
     let mut cluster = Cluster::start(3, 1).await;
-    let (client, [current, victim, behind]) = (cluster.client().await, [0, 1, 2]);
+    let client = cluster.client().await;
+    let [current, victim, behind] = [0, 1, 2];
     let copy = copy_of(&mut cluster, victim).await;
     wait_until_healthy(&cluster.nodes).await;
     assert!(cluster.terminate(behind).await.success());
@@ -83,7 +84,8 @@ async fn a_rolled_back_node_does_not_vote_and_is_rebuilt() {
 async fn a_follower_from_a_disk_snapshot_is_rebuilt_without_an_operator() {
     let mut cluster = Cluster::start(3, 2).await;
     cluster.set_max_moves(8).await;
-    let (client, copy) = (cluster.client().await, cluster.dir.path().join("copy"));
+    let client = cluster.client().await;
+    let copy = cluster.dir.path().join("copy");
     let victim = (cluster.leader_of(b"key").await + 1) % 3;
     cluster.nodes[victim].snapshot_data(&copy);
     write_keys(&client, "key").await;

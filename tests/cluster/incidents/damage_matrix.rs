@@ -301,10 +301,11 @@ impl Fixture {
 
     /// Returns a description of the outcome.
     async fn try_case(&mut self, kind: &str, damage: FileDamage) -> Result<&'static str, String> {
-        let (intact, older) = (self.path("intact-0"), self.path("older"));
+        let intact = self.path("intact-0");
+        let older = self.path("older");
         let Some(name) = kinds_in(&intact).remove(kind) else { return Err("there is no such file".into()) };
-        let (path, older) =
-            (self.cluster.nodes[0].data.join(&name), kinds_in(&older).get(kind).map(|it| older.join(it)));
+        let path = self.cluster.nodes[0].data.join(&name);
+        let older = kinds_in(&older).get(kind).map(|it| older.join(it));
         for at in 0..self.cluster.nodes.len() {
             self.cluster.kill(at);
             self.cluster.nodes[at].roll_back(&self.path(&format!("intact-{at}")));

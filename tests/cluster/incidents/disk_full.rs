@@ -69,7 +69,8 @@ impl SmallDisk {
 
     /// Starts a cluster whose last node has this disk.
     async fn cluster(&self, count: usize) -> Cluster {
-        let (machine, dir) = (share_machine().await, tempfile::tempdir().expect("a directory"));
+        let machine = share_machine().await;
+        let dir = tempfile::tempdir().expect("a directory");
         let mut nodes: Vec<_> =
             (1..=count).map(|id| Process::new(dir.path(), &format!("node-{id}"))).collect();
         nodes[count - 1].data = self.mount.join("data");
@@ -119,7 +120,8 @@ async fn catch_up(cluster: &Cluster) {
 async fn write_until_refused(cluster: &Cluster, disk: &SmallDisk, value_bytes: usize) {
     let client = cluster.client().await;
     // The first refusals end when the node has shrunk its log.
-    let (mut written_mib, mut refusals) = (0, 0);
+    let mut written_mib = 0;
+    let mut refusals = 0;
     eventually("the disk stays full", async || {
         loop {
             if written_mib % 4 == 0 {
@@ -248,7 +250,8 @@ async fn as_root_a_reserve_needs_no_fallocate_and_a_node_without_any_space_exits
     let disk = SmallDisk::mount_with("-O ^extent,^64bit");
     let mut cluster = disk.cluster(1).await;
     cluster.client().await.put("kept", "1").await.expect("written");
-    let (reserve, moved) = (disk.mount.join("data/reserve"), disk.mount.join("moved"));
+    let reserve = disk.mount.join("data/reserve");
+    let moved = disk.mount.join("moved");
     eventually("the reserve occupies space", async || {
         require(reserve.metadata().is_ok_and(|file| file.blocks() * 512 >= 16 << 20), "it is too small")
     })
@@ -373,7 +376,8 @@ async fn a_full_majority_stops_writes_on_all_apis_but_nothing_else() {
 async fn freeze_until(kind: ProblemKind) -> u16 {
     let disk = SmallDisk::mount();
     let cluster = disk.cluster(3).await;
-    let (client, node) = (cluster.client().await, &cluster.nodes[2]);
+    let client = cluster.client().await;
+    let node = &cluster.nodes[2];
     assert_eq!(command(node, &["cluster", "drain", "3"]).await.0, 0);
     // The file system thaws when the pipe is closed, even if the test fails.
     let script = "fsfreeze --freeze . && echo && read -r _; fsfreeze --unfreeze .";
@@ -459,8 +463,8 @@ async fn slow_as_root_a_damaged_node_gives_up_its_replica_only_if_it_can_get_it_
         eventually("the node is rebuilt, or says why not", async || {
             let (code, _) = command(&cluster.nodes[0], &["checksum"]).await;
             let status = cluster.nodes[2].status().await.map_err(|error| error.message)?;
-            let (is_new, problems) =
-                (status.node.is_some_and(|node| node.id > 3), format!("{:?}", status.problems));
+            let is_new = status.node.is_some_and(|node| node.id > 3);
+            let problems = format!("{:?}", status.problems);
             assert!(fits || !is_new);
             require(if fits { is_new && code == 0 } else { problems.contains("Enlarge its disk") }, problems)
         })

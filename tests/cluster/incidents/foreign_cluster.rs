@@ -19,7 +19,8 @@ fn wipe_and_start_without_join(node: &mut Process) {
 #[ignore = "slow: run scripts/test --full"]
 async fn a_wiped_founder_gets_no_writes() {
     let mut cluster = Cluster::start(3, 1).await;
-    let (old, endpoints) = (cluster.client().await, cluster.endpoints());
+    let old = cluster.client().await;
+    let endpoints = cluster.endpoints();
     old.put("key", "ours").await.expect("written");
     wipe_and_start_without_join(&mut cluster.nodes[0]);
     let founder = &cluster.nodes[0];
@@ -101,7 +102,8 @@ async fn commands_follow_the_majority_of_their_endpoints_or_refuse() {
     other.start();
     other.wait_state("serving").await;
     let endpoints = [vec![other.grpc.clone()], cluster.endpoints()].concat();
-    let (all, two) = (endpoints.join(","), endpoints[..2].join(","));
+    let all = endpoints.join(",");
+    let two = endpoints[..2].join(",");
     for (arguments, expected) in [(["get", "key"], "ours"), (["cluster", "nodes"], &endpoints[2])] {
         let (code, text) = command(&other, &[&["--endpoints", &all], &arguments[..]].concat()).await;
         assert!(code == 0 && text.contains(expected), "{code}: {text}");

@@ -46,7 +46,8 @@ async fn serve(node: &mut Process) -> Client {
 #[ignore = "slow: run scripts/test --all"]
 async fn the_last_of_three_nodes_becomes_a_cluster_that_the_others_cannot_disturb() {
     let mut cluster = Cluster::start(3, 2).await;
-    let (client, survivor) = (cluster.client().await, &cluster.nodes[0]);
+    let client = cluster.client().await;
+    let survivor = &cluster.nodes[0];
     expect(survivor, "index create teams --prefix user/ --kind count --on $.team --wait", 0, "").await;
     let lease = client.leases().grant(Duration::from_secs(600)).await.expect("granted").id;
     client.put_with_lease("leased", "1", lease).await.expect("written");
@@ -61,10 +62,12 @@ async fn the_last_of_three_nodes_becomes_a_cluster_that_the_others_cannot_distur
         client.put(key, format!(r#"{{"team": "blue"{}}}"#, " ".repeat(3000))).await.expect("written");
     }
     client.delete("deleted").await.expect("deleted");
-    let (expected, before) = (rows(&client).await, client.timestamp().await.expect("a timestamp"));
+    let expected = rows(&client).await;
+    let before = client.timestamp().await.expect("a timestamp");
     cluster.kill(1);
     wait_for_problem(&cluster.nodes[0], ProblemKind::NoQuorum).await;
-    let (old, new) = (data(&cluster.nodes[0]).to_owned(), format!("{}-new", data(&cluster.nodes[0])));
+    let old = data(&cluster.nodes[0]).to_owned();
+    let new = format!("{}-new", data(&cluster.nodes[0]));
     let recover = format!("cluster recover --data {old} --into {new}");
     expect(&cluster.nodes[0], &format!("{recover} --yes"), 3, "a node is running").await;
     cluster.kill(0);
@@ -230,7 +233,8 @@ async fn the_check_of_a_directory_finds_damaged_and_missing_parts() {
     }
     assert_eq!(check_directory(&cluster.nodes[0].data).expect_err("it runs").kind, ErrorKind::Unavailable);
     cluster.terminate(0).await;
-    let (node, intact) = (&cluster.nodes[0], cluster.dir.path().join("intact"));
+    let node = &cluster.nodes[0];
+    let intact = cluster.dir.path().join("intact");
     let report = check_directory(&node.data).expect("checked");
     assert!(report.problems.is_empty() && report.summary.replicas[0].applied_index > 200, "{report:?}");
     node.copy_data(&intact);

@@ -96,7 +96,8 @@ async fn counters_exist_before_their_first_event() {
 #[ignore = "slow: run scripts/test --all"]
 async fn the_gauges_of_removed_replicas_and_indexes_disappear() {
     let cluster = Cluster::start(1, 1).await;
-    let (node, client) = (&cluster.nodes[0], cluster.client().await);
+    let node = &cluster.nodes[0];
+    let client = cluster.client().await;
     cluster.split(&client, 0, Some("m")).await;
     let index = kvorum::client::IndexSpec::new("all", IndexKind::Count).prefix("row/").on("$.a");
     client.indexes().ensure(index).await.expect("built");

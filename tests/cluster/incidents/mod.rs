@@ -62,7 +62,8 @@ pub async fn command(node: &Process, arguments: &[&str]) -> (i32, String) {
 
 /// Waits until `/readyz`, the metrics and `kvorum status` all show that the node has a problem. Returns its message.
 pub async fn wait_for_problem(node: &Process, kind: ProblemKind) -> String {
-    let (name, is_ready) = (kind.name(), kind.severity() == Severity::Warning);
+    let name = kind.name();
+    let is_ready = kind.severity() == Severity::Warning;
     eventually(&format!("the node at {} reports {name}", node.grpc), async || {
         let problems = node.status().await.map_err(|error| error.to_string())?.problems;
         let problem =

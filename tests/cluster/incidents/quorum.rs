@@ -28,7 +28,8 @@ async fn the_last_of_three_nodes_is_not_ready_as_a_follower() {
     let client = cluster.client().await;
     client.put("key", "value").await.expect("written");
     let leader = cluster.system_leader().await;
-    let (other, survivor) = ((leader + 1) % 3, (leader + 2) % 3);
+    let other = (leader + 1) % 3;
+    let survivor = (leader + 2) % 3;
     cluster.kill(other);
     wait_for_problem(&cluster.nodes[survivor], ProblemKind::NodeDown).await;
     let found = runbook::run(&cluster, "node-down#Find the node", &[]).await;
@@ -81,7 +82,8 @@ async fn a_node_without_replicas_needs_the_system_shard() {
     let mut cluster = Cluster::start(4, 1).await;
     let statuses = cluster.statuses().await;
     let empty = statuses.iter().position(|status| status.as_ref().expect("a status").replicas.is_empty());
-    let (empty, leader) = (empty.expect("three replicas on four nodes"), cluster.system_leader().await);
+    let empty = empty.expect("three replicas on four nodes");
+    let leader = cluster.system_leader().await;
     let followers: Vec<usize> = (0..4).filter(|at| ![empty, leader].contains(at)).collect();
     for at in &followers {
         cluster.kill(*at);
@@ -102,7 +104,8 @@ async fn a_follower_that_waits_for_a_snapshot_does_not_count() {
     let mut cluster = Cluster::start_with(3, 1, &[("KVORUM_SNAPSHOT_MIB_PER_S", "1")]).await;
     let behind = (cluster.system_leader().await + 1) % 3;
     cluster.kill(behind);
-    let (client, others) = (cluster.client().await, [(behind + 1) % 3, (behind + 2) % 3]);
+    let client = cluster.client().await;
+    let others = [(behind + 1) % 3, (behind + 2) % 3];
     // A log is purged at 144 MiB. Its snapshot then takes more than a minute. The values must be compressible, because
     // a log that is smaller than the shard on disk is kept for the absent node.
     for number in 0..148 {

@@ -221,7 +221,8 @@ async fn prepare_long_restore(backups: &Backups) -> Cluster {
 
 async fn an_unfinished_restore_is_reported_and_lets_no_lease_expire(backups: Backups) {
     let cluster = prepare_long_restore(&backups).await;
-    let (client, stalled) = (cluster.client().await, stall_restore(&backups, &cluster, "restore").await);
+    let client = cluster.client().await;
+    let stalled = stall_restore(&backups, &cluster, "restore").await;
     let ttl = Duration::from_secs(3);
     let lease = client.leases().grant(ttl).await.expect("granted").id;
     client.put_with_lease("leased", "", lease).await.expect("written");
@@ -261,7 +262,8 @@ async fn an_unfinished_restore_is_reported_and_lets_no_lease_expire(backups: Bac
 
 async fn an_abandoned_restore_leaves_nothing_behind(backups: Backups) {
     let cluster = prepare_long_restore(&backups).await;
-    let (client, stalled) = (cluster.client().await, stall_restore(&backups, &cluster, "restore").await);
+    let client = cluster.client().await;
+    let stalled = stall_restore(&backups, &cluster, "restore").await;
     client
         .sagas()
         .define_json(r#"{"name":"s","version":1,"steps":[{"name":"a","signal":"go"}]}"#)
@@ -273,7 +275,8 @@ async fn an_abandoned_restore_leaves_nothing_behind(backups: Backups) {
         .await
         .expect("created");
     wait_for_problem(&cluster.nodes[0], ProblemKind::RestoreUnfinished).await;
-    let (later, unavailable) = (Backups::new(), ErrorKind::Unavailable.exit_code().into());
+    let later = Backups::new();
+    let unavailable = ErrorKind::Unavailable.exit_code().into();
     assert!(
         later
             .fail(on(&cluster), "create --allow-unfinished", unavailable)

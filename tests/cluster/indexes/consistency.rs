@@ -93,7 +93,8 @@ async fn write_and_kill(target: u64) {
     let client = cluster.client().await;
     // Create the indexes after some rows have been written. More rows are written while the indexes are
     // built.
-    let (committed, stop) = (Arc::new(AtomicU64::new(0)), Arc::new(AtomicBool::new(false)));
+    let committed = Arc::new(AtomicU64::new(0));
+    let stop = Arc::new(AtomicBool::new(false));
     let began = Instant::now();
     let mut writers = JoinSet::new();
     for _ in 0..WRITERS {
@@ -101,7 +102,8 @@ async fn write_and_kill(target: u64) {
     }
     tokio::time::sleep(Duration::from_secs(1)).await;
     create(&client, one_of_each_kind()).await;
-    let (mut kills, mut checks) = (0, 0);
+    let mut kills = 0;
+    let mut checks = 0;
     // On a fast machine, the transactions may be committed before any index is ready for a check.
     while committed.load(Ordering::Relaxed) < target || (checks == 0 && began.elapsed() < TIMEOUT) {
         tokio::time::sleep(KILL_EVERY).await;

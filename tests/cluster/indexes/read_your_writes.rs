@@ -102,7 +102,9 @@ async fn all_pages_reflect_one_timestamp() {
         let written = written.await.expect("committed").commit_ts;
         let query = client.query("by_team").filter("team = \"red\"").limit(7).with_rows();
         let mut page = query.clone().at_least(written).page().await.expect("queried");
-        let (watermark, read_ts, mut items) = (page.watermark, page.read_ts, page.items);
+        let watermark = page.watermark;
+        let read_ts = page.read_ts;
+        let mut items = page.items;
         while let Some(next) = page.next.take() {
             page = query.clone().page_token(next).page().await.expect("queried");
             assert_eq!((page.watermark, page.read_ts), (watermark, read_ts));
@@ -122,7 +124,8 @@ async fn all_pages_reflect_one_timestamp() {
 #[tokio::test(flavor = "multi_thread")]
 async fn each_kind_of_query_includes_each_kind_of_own_write() -> kvorum::Result<()> {
     let cluster = Cluster::start(1, 4).await;
-    let (client, other) = (cluster.client().await.with_deadline(TIMEOUT), cluster.client().await);
+    let client = cluster.client().await.with_deadline(TIMEOUT);
+    let other = cluster.client().await;
     let kinds = [IndexKind::Value, IndexKind::Count, IndexKind::Text];
     // No entry depends on the value, so most writes don't change the indexes.
     create(&client, kinds.map(|kind| IndexSpec::new(kind.name(), kind).prefix("n/").on("key")).into()).await;

@@ -102,7 +102,8 @@ async fn start(kind: &str, covering: Vec<String>, rows: usize) -> (Cluster, Clie
     let cluster = Cluster::start(3, 2).await;
     let client = cluster.client().await;
     write(&client, rows).await;
-    let (name, on) = (INDEX.into(), vec!["$.score".into()]);
+    let name = INDEX.into();
+    let on = vec!["$.score".into()];
     let spec =
         IndexSpec { name, prefix: "row/".into(), kind: kind.into(), on, covering, ..Default::default() };
     client.connection().create_index(spec).await.expect("created");

@@ -179,7 +179,8 @@ impl Comparison {
     }
 
     async fn change(&mut self) {
-        let (key, row) = (format!("{:02}", self.rng.random_range(0..60)), self.row());
+        let key = format!("{:02}", self.rng.random_range(0..60));
+        let row = self.row();
         let txn = self.sqlite.transaction().expect("begun");
         txn.execute("DELETE FROM docs WHERE k = ?", [&key]).expect("deleted");
         if self.rng.random_ratio(1, 8) {
@@ -201,8 +202,8 @@ impl Comparison {
 
     /// Returns a condition on a single value. Its SQL is never null.
     fn condition(&mut self, name: &str) -> (Filter, SqlCondition) {
-        let (column, operator) =
-            (column(name), self.pick(&["=", "=", "in", "in", "prefix", "<", "<=", ">", ">="]));
+        let column = column(name);
+        let operator = self.pick(&["=", "=", "in", "in", "prefix", "<", "<=", ">", ">="]);
         let is_text = format!("(typeof({column}) = 'text')");
         let (value, sql) = match operator {
             "=" => {
@@ -326,8 +327,8 @@ fn select(index: &TestIndex, filter: &str, direction: impl Fn(&str) -> SortOrder
     let ordered = on.iter().filter(|name| aggregate(index).is_some() || !is_list(name));
     let order: Vec<_> =
         ordered.map(|name| format!("{} {}", column(name), direction(name))).chain(["NULL".into()]).collect();
-    let (rank, filter) =
-        (format!("rank() OVER (ORDER BY {})", order.join(",")), format!("({partial}) AND {filter}"));
+    let rank = format!("rank() OVER (ORDER BY {})", order.join(","));
+    let filter = format!("({partial}) AND {filter}");
     let Some(aggregate) = aggregate(index) else {
         let value = |name: &&str| {
             format!("json(coalesce(doc -> '{name}', '{}'))", if is_list(name) { "[]" } else { "null" })
@@ -369,8 +370,8 @@ async fn split(cluster: &Cluster, client: &Client, index: &TestIndex) {
 async fn run(seed: u64, nodes: usize, split_indexes: &[TestIndex], queries: usize) {
     println!("seed {seed}");
     let cluster = Cluster::start(nodes, 2).await;
-    let (client, sqlite) =
-        (cluster.client().await.with_deadline(TIMEOUT), Connection::open_in_memory().expect("opened"));
+    let client = cluster.client().await.with_deadline(TIMEOUT);
+    let sqlite = Connection::open_in_memory().expect("opened");
     sqlite.execute_batch(SCHEMA).expect("created");
     let mut both = Comparison {
         client: client.clone(),

@@ -159,7 +159,8 @@ async fn a_build_names_duplicates_and_continues_when_they_are_corrected() -> Res
 #[ignore = "slow: run scripts/test --all"]
 async fn an_index_that_is_built_under_writers_has_no_duplicates() -> Result<()> {
     let cluster = Cluster::start(3, 4).await;
-    let (client, is_done) = (&cluster.client().await, &AtomicBool::new(false));
+    let client = &cluster.client().await;
+    let is_done = &AtomicBool::new(false);
     let was_rejected = &AtomicBool::new(false);
     let writers = ["0", "a", "m", "z"].map(|key| async move {
         while !is_done.load(Ordering::Relaxed) {

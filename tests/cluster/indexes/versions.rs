@@ -37,7 +37,8 @@ async fn versions_are_swapped_and_dropped_indexes_are_deleted() {
     assert_eq!(keys(&client, "x", "team = 3", written).await.len(), 71);
 
     // Read all pages in descending order.
-    let (mut all, mut token) = (Vec::new(), None::<Bytes>);
+    let mut all = Vec::new();
+    let mut token = None::<Bytes>;
     loop {
         let mut query = client
             .query("x")

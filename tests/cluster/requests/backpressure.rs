@@ -59,7 +59,8 @@ async fn scan_all(node: &Process) -> (u32, usize) {
         .await
         .expect("a stream of pages")
         .into_inner();
-    let (mut rows, mut bytes) = (0, 0);
+    let mut rows = 0;
+    let mut bytes = 0;
     while let Some(page) = pages.message().await.expect("a page") {
         for row in page.rows.iter().filter(|row| !row.key.starts_with(b"others/")) {
             rows += 1;
@@ -244,7 +245,8 @@ async fn the_largest_transactions_of_many_clients_stay_within_the_memory_limit()
     let cluster = Cluster::start_with(3, 8, &[MIN_MEMORY]).await;
     let mut value = vec![0; VALUE_BYTES - 64];
     seeded::fill(&mut value[..]);
-    let (cluster, value) = (&cluster, &Bytes::from(value));
+    let cluster = &cluster;
+    let value = &Bytes::from(value);
     let commits = (0..12).map(|writer: u32| async move {
         let client = cluster.client().await.with_deadline(Duration::from_secs(120));
         client

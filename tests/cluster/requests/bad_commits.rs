@@ -85,7 +85,8 @@ fn cases(start_ts: u64) -> Vec<(&'static str, v1::CommitRequest, Vec<&'static st
 async fn invalid_commits_are_rejected() {
     let cluster = Cluster::start(1, 8).await;
     let addr = &cluster.nodes[0].grpc;
-    let (mut kv, mut session) = (raw::kv(addr).await, RawSession::open(addr).await);
+    let mut kv = raw::kv(addr).await;
+    let mut session = RawSession::open(addr).await;
     let start_ts = kv.timestamp(v1::TimestampRequest::default()).await.expect("a timestamp").into_inner().ts;
     for (what, commit, words) in cases(start_ts) {
         assert_rejected(what, kv.commit(commit.clone()).await, Invalid, &words);

@@ -58,8 +58,9 @@ async fn too_large_keys_and_values_are_rejected() {
     use ErrorKind::Invalid;
     let cluster = Cluster::start(1, 8).await;
     let addr = &cluster.nodes[0].grpc;
-    let (mut kv, mut session, client) =
-        (raw::kv(addr).await, RawSession::open(addr).await, cluster.client().await);
+    let mut kv = raw::kv(addr).await;
+    let mut session = RawSession::open(addr).await;
+    let client = cluster.client().await;
     let long = zeros(MAX_KEY_BYTES + 1);
     for (what, key, words) in
         [("no key", Bytes::new(), ["empty", "4096"]), ("a long key", long, ["4097", "4096"])]
@@ -112,7 +113,8 @@ async fn too_large_keys_and_values_are_rejected() {
     assert_eq!(all_rows(&client).await, [], "a rejected request wrote something");
 
     // Keys and values exactly at the limits are accepted.
-    let (longest, largest) = (zeros(MAX_KEY_BYTES), zeros(MAX_VALUE_BYTES));
+    let longest = zeros(MAX_KEY_BYTES);
+    let largest = zeros(MAX_VALUE_BYTES);
     kv.put(put(longest.clone(), largest.clone())).await.expect("at the limits");
     let got = kv.get(get(longest.clone())).await.expect("read").into_inner().record.expect("the key exists");
     assert_eq!(got.value, largest);
@@ -124,8 +126,9 @@ async fn invalid_batches_are_rejected() {
     use ErrorKind::Invalid;
     let cluster = Cluster::start(1, 8).await;
     let addr = &cluster.nodes[0].grpc;
-    let (mut kv, mut session, client) =
-        (raw::kv(addr).await, RawSession::open(addr).await, cluster.client().await);
+    let mut kv = raw::kv(addr).await;
+    let mut session = RawSession::open(addr).await;
+    let client = cluster.client().await;
     let steps = |count: usize, bytes: usize| {
         let value = zeros(bytes);
         (0..count).map(|n| put_step(format!("a{n:05}"), value.clone())).collect::<Vec<_>>()
@@ -163,8 +166,9 @@ async fn invalid_reads_are_rejected() {
     use ErrorKind::Invalid;
     let cluster = Cluster::start(1, 8).await;
     let addr = &cluster.nodes[0].grpc;
-    let (mut kv, mut session, client) =
-        (raw::kv(addr).await, RawSession::open(addr).await, cluster.client().await);
+    let mut kv = raw::kv(addr).await;
+    let mut session = RawSession::open(addr).await;
+    let client = cluster.client().await;
     client.put("b", "1").await.expect("put");
     let scan = v1::ScanRequest::default;
     let cases = [
@@ -213,8 +217,9 @@ async fn headers_are_checked() {
     use ErrorKind::{Denied, Invalid};
     let cluster = Cluster::start(1, 8).await;
     let addr = &cluster.nodes[0].grpc;
-    let (mut kv, mut session, client) =
-        (raw::kv(addr).await, RawSession::open(addr).await, cluster.client().await);
+    let mut kv = raw::kv(addr).await;
+    let mut session = RawSession::open(addr).await;
+    let client = cluster.client().await;
     let other = "0123456789abcdef0123456789abcdef";
     let id = |seen_ts, unique: &[u8]| Some(v1::RequestId { seen_ts, unique: Bytes::copy_from_slice(unique) });
     let header = |request_id| v1::Header { request_id, ..Default::default() };

@@ -55,7 +55,8 @@ async fn a_transaction_that_has_read_a_long_range_notices_changes_in_it() {
     };
     futures::stream::iter(0..4).then(fill).try_collect::<Vec<_>>().await.expect("written");
     let attempts = std::sync::atomic::AtomicUsize::new(0);
-    let (client, attempts) = (&client, &attempts);
+    let client = &client;
+    let attempts = &attempts;
     let counted = client.transact(|txn| async move {
         let rows = txn.scan(ScanOptions::prefix("row/")).collect_rows().await?.len();
         if attempts.fetch_add(1, std::sync::atomic::Ordering::Relaxed) == 0 {

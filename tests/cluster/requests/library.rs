@@ -33,7 +33,8 @@ async fn counters_changes_and_shards_are_read() -> Result<()> {
     });
     assert_eq!(counts.take(2).try_collect::<Vec<_>>().await?, [2, 5]);
 
-    let (nodes, mut shards) = (client.cluster().nodes().all().await?, client.cluster().shards().all().await?);
+    let nodes = client.cluster().nodes().all().await?;
+    let mut shards = client.cluster().shards().all().await?;
     shards.retain(|shard| shard.keys.as_ref().is_some_and(|keys| keys.contains(b"count")));
     assert_eq!((shards.len(), &shards[0].replicas), (1, &vec![nodes[0].id]));
     store.close().await

@@ -29,7 +29,9 @@ async fn increment(txn: &Txn, key: &str) -> kvorum::Result<i64> {
 
 /// Runs `work`. Also returns whether the node or this process has stalled for so long that a lock may have expired.
 async fn detect_stall<T>(client: &Client, work: impl Future<Output = T>) -> (T, bool) {
-    let (mut work, mut answered, mut longest) = (Box::pin(work), Instant::now(), Duration::ZERO);
+    let mut work = Box::pin(work);
+    let mut answered = Instant::now();
+    let mut longest = Duration::ZERO;
     let probe = async {
         loop {
             tokio::time::sleep(Duration::from_millis(100)).await;
@@ -252,7 +254,9 @@ async fn eight_workers_hold_jobs_at_the_same_time_and_take_each_job_once() -> kv
     client.transact(async |txn| jobs.iter().try_for_each(|job| txn.put(job, ""))).await?;
     let all_have_a_job = Barrier::new(WORKERS);
     let work = async |_: usize| {
-        let (has_met, mut taken, mut retries) = (AtomicBool::new(false), Vec::new(), 0);
+        let has_met = AtomicBool::new(false);
+        let mut taken = Vec::new();
+        let mut retries = 0;
         // The key of the probe is between these ranges.
         for range in [ScanOptions::range("0", "g"), ScanOptions::prefix("x")] {
             loop {

@@ -57,7 +57,8 @@ async fn every_node_answers_linearizable_reads_of_every_shard() {
     }
     // A node uses another replica if its own one fails or takes more than a second.
     assert!(local_reads.as_flattened().iter().all(|reads| *reads >= 45), "of 50 reads: {local_reads:?}");
-    let (by_leader, by_follower) = (roles[&ReplicaRole::Leader], roles[&ReplicaRole::Follower]);
+    let by_leader = roles[&ReplicaRole::Leader];
+    let by_follower = roles[&ReplicaRole::Follower];
     assert!(by_leader >= 150 && by_follower >= 350, "one of three nodes leads each shard: {roles:?}");
 }
 
@@ -135,9 +136,11 @@ async fn transfer_repeatedly(
     let mut round = 0_usize;
     while !stop.load(Ordering::SeqCst) {
         round += 1;
-        let (from, to) = (accounts[round % 4].clone(), accounts[(round + 1 + round / 4 % 3) % 4].clone());
+        let from = accounts[round % 4].clone();
+        let to = accounts[(round + 1 + round / 4 % 3) % 4].clone();
         let moved = short_deadline.transact(|txn| {
-            let (from, to) = (from.clone(), to.clone());
+            let from = from.clone();
+            let to = to.clone();
             async move {
                 txn.add(from, -1)?;
                 txn.add(to, 1)
@@ -179,7 +182,8 @@ async fn bounded_reads_work_without_a_majority() {
         })
         .await
         .expect("committed");
-    let (stop, done) = (Arc::new(AtomicBool::new(false)), Arc::new(AtomicU64::new(0)));
+    let stop = Arc::new(AtomicBool::new(false));
+    let done = Arc::new(AtomicU64::new(0));
     let writer =
         tokio::spawn(transfer_repeatedly(client.clone(), accounts.clone(), stop.clone(), done.clone()));
     let mut sums = Vec::new();
@@ -294,7 +298,8 @@ async fn balanced_reads_avoid_a_stalled_replica() {
 #[tokio::test(flavor = "multi_thread")]
 async fn nearest_reads_are_served_in_the_zone_of_the_client() {
     const ZONES: [&str; 3] = ["east", "north", "west"];
-    let (machine, dir) = (share_machine().await, tempfile::tempdir().expect("a directory"));
+    let machine = share_machine().await;
+    let dir = tempfile::tempdir().expect("a directory");
     let mut nodes = ZONES.map(|zone| Process::new(dir.path(), zone));
     let join: Vec<String> = nodes.iter().map(|node| node.grpc.clone()).collect();
     for (node, zone) in nodes.iter_mut().zip(ZONES) {

@@ -91,7 +91,9 @@ async fn reads_of_many_keys_use_one_timestamp(cluster: &Cluster) {
     let keys = key_per_shard();
     let stop = tokio_util::sync::CancellationToken::new();
     let writer = {
-        let (client, keys, stop) = (client.clone(), keys.clone(), stop.clone());
+        let client = client.clone();
+        let keys = keys.clone();
+        let stop = stop.clone();
         tokio::spawn(async move {
             while !stop.is_cancelled() {
                 for key in &keys {
@@ -100,7 +102,9 @@ async fn reads_of_many_keys_use_one_timestamp(cluster: &Cluster) {
             }
         })
     };
-    let (mut round, mut distinct, mut last) = (0, 0, Vec::new());
+    let mut round = 0;
+    let mut distinct = 0;
+    let mut last = Vec::new();
     let give_up_at = Instant::now() + TIMEOUT;
     // With a slow disk, 60 reads may end before the writer has made several writes.
     while round < 60 || (distinct <= 5 && Instant::now() < give_up_at) {
@@ -298,7 +302,8 @@ fn random_scan(random: &mut rand::rngs::StdRng, keys: &[Bytes]) -> ScanOptions {
         2 => Bytes::from(vec![random.random_range(0..8_u8) * 32]),
         _ => keys[random.random_range(0..keys.len())].clone(),
     };
-    let (start, end) = (bound(random), bound(random));
+    let start = bound(random);
+    let end = bound(random);
     let end = (end >= start && !end.is_empty() && random.random_bool(0.7)).then_some(end);
     let prefix = if random.random_bool(0.2) { bound(random) } else { Bytes::new() };
     let mut options = ScanOptions::all();
@@ -327,7 +332,9 @@ async fn unary_scan(
         ..Default::default()
     };
     let mut pages = kv.scan(request).await.expect("a stream of pages").into_inner();
-    let (mut rows, mut more, mut at_ts) = (Vec::new(), false, None);
+    let mut rows = Vec::new();
+    let mut more = false;
+    let mut at_ts = None;
     while let Some(page) = pages.message().await.expect("a page") {
         assert!(!more, "`more` may be set only in the last message");
         assert_eq!(*at_ts.get_or_insert(page.at_ts), page.at_ts, "pages with different timestamps");

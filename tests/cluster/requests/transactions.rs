@@ -45,7 +45,8 @@ async fn open_accounts(client: &Client) {
 async fn transfer(client: &Client, id: u64, from: u64, to: u64, amount: i64) -> kvorum::Result<Timestamp> {
     let done = client
         .transact(|txn| async move {
-            let (source, target) = (account(from), account(to));
+            let source = account(from);
+            let target = account(to);
             let read = txn.get_many([&source, &target]).await?;
             txn.put(&source, (number(read[0].as_ref()) - amount).to_string())?;
             txn.put(&target, (number(read[1].as_ref()) + amount).to_string())?;
@@ -178,14 +179,17 @@ async fn run_transfers(nodes: usize, seconds: u64) {
     let mut cluster = Cluster::start(nodes, SHARDS).await;
     let client = cluster.client().await;
     open_accounts(&client).await;
-    let (stop, outcomes) = (Arc::new(AtomicBool::new(false)), Arc::new(TransferOutcomes::default()));
+    let stop = Arc::new(AtomicBool::new(false));
+    let outcomes = Arc::new(TransferOutcomes::default());
     let mut workers = JoinSet::new();
     let long_deadline = client.with_deadline(Duration::from_secs(10));
     for worker in 0..TRANSFER_WORKERS {
         workers.spawn(transfer_until(long_deadline.clone(), worker as u64, stop.clone(), outcomes.clone()));
     }
     let reads = Arc::new(AtomicU64::new(0));
-    let (watched, watch_stop, watch_reads) = (client.clone(), stop.clone(), reads.clone());
+    let watched = client.clone();
+    let watch_stop = stop.clone();
+    let watch_reads = reads.clone();
     let watcher = tokio::spawn(async move {
         while !watch_stop.load(Ordering::Relaxed) {
             let sum = total(&watched).await.expect("a read-only transaction has no conflicts");
@@ -208,7 +212,8 @@ async fn run_transfers(nodes: usize, seconds: u64) {
     }
     // On a busy machine, the clients need more time. The watcher ends early only if it has failed.
     eventually("there are enough transfers and snapshots for this test", async || {
-        let (transfers, snapshots) = (outcomes.acknowledged.lock().len(), reads.load(Ordering::Relaxed));
+        let transfers = outcomes.acknowledged.lock().len();
+        let snapshots = reads.load(Ordering::Relaxed);
         let is_done = (transfers > 100 && snapshots > 10) || watcher.is_finished();
         is_done.then_some(()).ok_or_else(|| format!("{transfers} transfers, {snapshots} snapshots"))
     })
@@ -258,7 +263,8 @@ async fn a_coordinator_crash_at_any_step_leaves_one_outcome() {
     let steps =
         STEPS.map(|step| (step, false)).into_iter().chain(STEPS_WITH_COUNTER.map(|step| (step, true)));
     for (round, (step, adds)) in steps.enumerate() {
-        let (before, after) = (format!("before {round}"), format!("after {round}"));
+        let before = format!("before {round}");
+        let after = format!("after {round}");
         for key in SPREAD_KEYS {
             client.put(key, before.clone()).await.expect("written");
         }

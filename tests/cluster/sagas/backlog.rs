@@ -44,7 +44,8 @@ async fn after_a_restart_timers_fire_without_the_backlog_which_is_served_oldest_
 #[ignore = "slow: run scripts/test --all"]
 async fn the_shards_share_the_rate_limit_of_a_queue() {
     let cluster = Cluster::start(1, 3).await;
-    let (client, mut ids) = (cluster.client().await, 0..u32::MAX);
+    let client = cluster.client().await;
+    let mut ids = 0..u32::MAX;
     let job = Saga::define("job", 1).step(Step::activity("do"));
     client.sagas().define(&job.check().expect("a definition")).await.expect("defined");
     client.sagas().set_queue_rate("job", 5.0).await.expect("set");
@@ -52,7 +53,8 @@ async fn the_shards_share_the_rate_limit_of_a_queue() {
         for id in ids.by_ref().take(15) {
             client.sagas().start(SagaStart::new("job", format!("job-{id}"))).await.expect("started");
         }
-        let (began, mut count) = (std::time::Instant::now(), 0);
+        let began = std::time::Instant::now();
+        let mut count = 0;
         while count < 15 {
             count += client.sagas().poll_tasks("job", "worker", 15).await.expect("polled").len();
         }
@@ -64,7 +66,8 @@ async fn the_shards_share_the_rate_limit_of_a_queue() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn timers_and_tasks_continue_after_a_restore() {
-    let (source, backups) = (Cluster::start(1, 1).await, Backups::new());
+    let source = Cluster::start(1, 1).await;
+    let backups = Backups::new();
     let client = source.client().await;
     for (name, step) in [("job", Step::activity("do")), ("nap", Step::sleep_ms("sleep", 3_000))] {
         let saga = Saga::define(name, 1).step(step);

@@ -14,7 +14,8 @@ use super::{Log, define, run, trip_worker};
 #[tokio::test(flavor = "multi_thread")]
 async fn sagas_complete_and_compensate() {
     let store = TestStore::open().await.expect("a store");
-    let (client, log) = (store.client(), Log::default());
+    let client = store.client();
+    let log = Log::default();
     define(&client).await;
     let worker = trip_worker(&client, &log);
 

@@ -33,8 +33,11 @@ fn interfering_worker(client: &Client, log: &Log, action: &'static str) -> Worke
             }
         }
     };
-    let (do_log, undo_log, count_log) = (log.clone(), log.clone(), log.clone());
-    let (interfere_in_activity, interfere_in_txn) = (interfere.clone(), interfere);
+    let do_log = log.clone();
+    let undo_log = log.clone();
+    let count_log = log.clone();
+    let interfere_in_activity = interfere.clone();
+    let interfere_in_txn = interfere;
     let worker = client
         .sagas()
         .worker("trip")
@@ -78,7 +81,8 @@ async fn counted(client: &Client, id: &str) -> i64 {
 #[tokio::test(flavor = "multi_thread")]
 async fn cancelling_at_each_step_compensates_only_before_the_pivot() {
     let store = TestStore::open().await.expect("a store");
-    let (client, log) = (store.client(), Log::default());
+    let client = store.client();
+    let log = Log::default();
     define(&client).await;
     let worker = interfering_worker(&client, &log, "cancel");
     for step in STEPS {
@@ -109,7 +113,8 @@ async fn cancelling_at_each_step_compensates_only_before_the_pivot() {
 #[tokio::test(flavor = "multi_thread")]
 async fn terminating_at_each_step_keeps_effects_and_records_them() {
     let store = TestStore::open().await.expect("a store");
-    let (client, log) = (store.client(), Log::default());
+    let client = store.client();
+    let log = Log::default();
     define(&client).await;
     let worker = interfering_worker(&client, &log, "terminate");
     for step in STEPS {
@@ -147,7 +152,8 @@ async fn a_failed_compensation_pauses_the_saga_until_a_retry() {
         .step(Step::activity("third").handler("refuse"));
     client.sagas().define(&saga.check().expect("a definition")).await.expect("defined");
     let succeeds = Arc::new(AtomicBool::new(false));
-    let (log, can_undo) = (Log::default(), succeeds.clone());
+    let log = Log::default();
+    let can_undo = succeeds.clone();
     let undo_log = log.clone();
     let worker = client
         .sagas()

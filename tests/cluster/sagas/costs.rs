@@ -32,11 +32,13 @@ async fn commands_per_saga(cluster: &Cluster, client: &Client, name: &str, prefi
         tokio::time::sleep(Duration::from_millis(20)).await;
     };
     run(format!("{prefix}-first")).await;
-    let (before, began) = (count_commands(cluster).await, std::time::Instant::now());
+    let before = count_commands(cluster).await;
+    let began = std::time::Instant::now();
     for n in 0..SAGAS {
         run(format!("{prefix}-{n}")).await;
     }
-    let (after, took) = (count_commands(cluster).await, began.elapsed());
+    let after = count_commands(cluster).await;
+    let took = began.elapsed();
     tokio::time::sleep(took).await;
     let idle = count_commands(cluster).await - after;
     println!(
@@ -64,7 +66,8 @@ async fn a_step_costs_one_command() {
         client.sagas().define(&saga.check().expect("a definition")).await.expect("defined");
     }
     let log = Log::default();
-    let (one, steps) = (1.0, STEPS as f64);
+    let one = 1.0;
+    let steps = STEPS as f64;
     for concurrency in [1, 4] {
         let worker = recording_worker(&client, "q", &log).concurrency(concurrency).txn(
             "write",
@@ -84,7 +87,8 @@ async fn a_step_costs_one_command() {
         worker.stop().await;
         // The first step may need another command. Also allow a difference of half a command per saga: the
         // shards also execute commands that don't belong to sagas, and their number varies.
-        let (minimum, maximum) = (one + steps - 0.5, one + steps + one + 0.5);
+        let minimum = one + steps - 0.5;
+        let maximum = one + steps + one + 0.5;
         assert!((minimum..=maximum).contains(&for_activities), "{for_activities}");
         // In a cluster with one shard, a transaction step needs up to three commands: the transaction, the
         // saga's transition, and the dispatch.

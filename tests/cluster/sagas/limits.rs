@@ -132,7 +132,8 @@ async fn a_result_that_cannot_be_stored_fails_its_step() {
         client.sagas().define(&saga.check().expect("a definition")).await.expect("defined");
     }
     let log = Log::default();
-    let (activities, txns) = (log.clone(), log.clone());
+    let activities = log.clone();
+    let txns = log.clone();
     let result = |task: &Task| match task.saga_id() {
         "large" | "txn" => Ok(vec![b'x'; 256 * KIB + 1].into()),
         "huge" => Ok(vec![b'x'; MAX_MESSAGE_BYTES + 1].into()),

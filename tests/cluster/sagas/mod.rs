@@ -62,7 +62,9 @@ fn spawn(worker: SagaWorker) -> Worker {
 /// Runs a worker for the queue `trip` with the handlers `do` and `undo` and the transaction `count`. `do`
 /// fails permanently for the step that the saga's input names.
 fn trip_worker(client: &Client, log: &Log) -> Worker {
-    let (do_log, undo_log, count_log) = (log.clone(), log.clone(), log.clone());
+    let do_log = log.clone();
+    let undo_log = log.clone();
+    let count_log = log.clone();
     let worker = client
         .sagas()
         .worker("trip")

@@ -11,7 +11,8 @@ use crate::support::eventually;
 #[tokio::test(flavor = "multi_thread")]
 async fn a_transaction_starts_sagas_or_has_no_effect() {
     let store = TestStore::open().await.expect("a store");
-    let (client, log) = (store.client(), Log::default());
+    let client = store.client();
+    let log = Log::default();
     define(&client).await;
     let worker = trip_worker(&client, &log);
     let start = |id: &str| SagaStart::new("trip", id).input("well").attribute("customer", "42");
@@ -66,7 +67,8 @@ async fn a_transaction_starts_sagas_or_has_no_effect() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_child_saga_is_compensated_with_its_parent() {
     let store = TestStore::open().await.expect("a store");
-    let (client, log) = (store.client(), Log::default());
+    let client = store.client();
+    let log = Log::default();
     let child = Saga::define("child", 1)
         .queue("family")
         .step(Step::activity("inner").handler("do").compensate_with("undo"))

@@ -95,7 +95,8 @@ async fn all_sagas_end_once_while_nodes_are_killed() {
     define(&client).await;
     let workers = [worker(&client), worker(&cluster.client().await)];
     let started = Arc::new(AtomicU64::new(0));
-    let (starting, count) = (client.clone(), started.clone());
+    let starting = client.clone();
+    let count = started.clone();
     let starter = tokio::spawn(async move {
         for n in 0..SAGAS {
             starting.sagas().start(SagaStart::new("move", format!("m-{n}"))).await.expect("started");

@@ -26,7 +26,8 @@ fn timers() -> usize {
 
 async fn start_many(client: &Client, name: &str, count: usize) {
     let starts = futures::stream::iter(0..count).map(|n| {
-        let (client, start) = (client.clone(), SagaStart::new(name, format!("{name}-{n}")));
+        let client = client.clone();
+        let start = SagaStart::new(name, format!("{name}-{n}"));
         async move { client.sagas().start(start).await.expect("started") }
     });
     starts.buffer_unordered(128).for_each(|_| async {}).await;

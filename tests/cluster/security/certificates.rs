@@ -34,7 +34,8 @@ async fn wait_for_log(node: &Process, text: &str, times: usize) {
 #[tokio::test(flavor = "multi_thread")]
 async fn nodes_with_foreign_expired_or_no_certificates_can_neither_join_nor_read() {
     let cluster = SecureCluster::start(1, 1).await;
-    let (ours, address) = (&cluster.certificates, &cluster.nodes[0].grpc);
+    let ours = &cluster.certificates;
+    let address = &cluster.nodes[0].grpc;
     let root = cluster.client("root").await;
     root.put("secret", "value").await.expect("written");
     // The foreign node trusts our CA, so that only our node can refuse the connection.
@@ -112,10 +113,13 @@ async fn clients_learn_why_they_cannot_connect() {
 async fn certificates_and_the_ca_rotate_under_load_without_a_failed_request() {
     let cluster = SecureCluster::start(3, 2).await;
     let certificates = &cluster.certificates;
-    let (stop, added) = (CancellationToken::new(), Arc::new(AtomicU64::new(0)));
+    let stop = CancellationToken::new();
+    let added = Arc::new(AtomicU64::new(0));
     let mut writers = tokio::task::JoinSet::new();
     for writer in 0..8 {
-        let (client, stop, added) = (cluster.client("root").await, stop.clone(), added.clone());
+        let client = cluster.client("root").await;
+        let stop = stop.clone();
+        let added = added.clone();
         writers.spawn(async move {
             while !stop.is_cancelled() {
                 client.add(format!("{writer}/count"), 1).await.expect("no write fails");

@@ -14,7 +14,8 @@ async fn two_teams() -> (SecureCluster, kvorum::Client, kvorum::Client) {
         let named = ["index", "consumer", "saga", "queue"].map(|scope| format!("admin {scope} {team}*"));
         cluster.create_user(team, &format!("write keys {team}/, {}", named.join(", ")));
     }
-    let (shop, bank) = (cluster.client("shop").await, cluster.client("bank").await);
+    let shop = cluster.client("shop").await;
+    let bank = cluster.client("bank").await;
     (cluster, shop, bank)
 }
 
@@ -125,8 +126,9 @@ async fn users_see_and_change_only_their_own_leases() {
     for name in ["ada", "bob"] {
         cluster.create_user(name, &format!("write keys {name}/"));
     }
-    let (ada, bob, root) =
-        (cluster.client("ada").await, cluster.client("bob").await, cluster.client("root").await);
+    let ada = cluster.client("ada").await;
+    let bob = cluster.client("bob").await;
+    let root = cluster.client("root").await;
     let lease = ada.leases().grant(std::time::Duration::from_secs(600)).await.expect("granted").id;
     assert_denied(bob.leases().keep_alive(lease).await, "another user");
     assert_denied(bob.leases().revoke(lease).await, "another user");

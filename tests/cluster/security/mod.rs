@@ -203,7 +203,8 @@ impl SecureCluster {
         token: Option<&str>,
         body: Option<String>,
     ) -> (u16, String) {
-        let (client, url) = (self.https_client(), format!("https://{address}{path}"));
+        let client = self.https_client();
+        let url = format!("https://{address}{path}");
         let request = body.map_or(client.get(&url), |body| {
             client.post(&url).header("content-type", "application/json").body(body)
         });

@@ -14,7 +14,8 @@ async fn without_a_quorum_only_the_status_uses_the_last_known_permissions() {
     let mut cluster = SecureCluster::start(3, 1).await;
     cluster.create_user("monitor", "read cluster, read keys a");
     cluster.create_user("former", "read cluster");
-    let (monitor, former) = (cluster.token("monitor", "1h"), cluster.token("former", "1h"));
+    let monitor = cluster.token("monitor", "1h");
+    let former = cluster.token("former", "1h");
     assert_eq!(cluster.https_get("/metrics", Some(&former)).await.0, 200);
     cluster.run("role revoke former cluster");
     cluster.run("checksum --wait 2m");
@@ -48,7 +49,8 @@ async fn without_a_quorum_only_the_status_uses_the_last_known_permissions() {
 #[ignore = "slow: run scripts/test --all"]
 async fn a_reload_refuses_the_certificates_that_a_start_would_refuse() {
     let cluster = SecureCluster::start(1, 1).await;
-    let (ours, other) = (&cluster.certificates, Certificates::create(cluster.dir.path().join("other")));
+    let ours = &cluster.certificates;
+    let other = Certificates::create(cluster.dir.path().join("other"));
     let install = |from: &Certificates, name: &str| {
         for ending in ["crt", "key"] {
             fs::copy(from.path(&format!("{name}.{ending}")), ours.path(&format!("node.{ending}")))

@@ -56,7 +56,8 @@ async fn a_relayed_call_has_the_permissions_of_its_caller() {
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs root: run scripts/test"]
 async fn as_root_all_commands_work_through_one_name_despite_bad_addresses_and_a_silent_name_server() {
-    let (_machine, dir) = (share_machine().await, tempfile::tempdir().expect("a directory"));
+    let _machine = share_machine().await;
+    let dir = tempfile::tempdir().expect("a directory");
     let mut script = Command::new("unshare");
     script.args([
         "--net",

@@ -61,7 +61,8 @@ async fn quotas_limit_only_their_user() {
             .map(|_| kv)
             .map_err(|status| convert::error_from_status(&status))
     };
-    let (first, _second) = (connect().await.expect("allowed"), connect().await.expect("allowed"));
+    let first = connect().await.expect("allowed");
+    let _second = connect().await.expect("allowed");
     assert_rejections(connect().await.err().as_slice(), "2 connections");
     drop(first);
     eventually("a closed connection no longer counts", async || {

@@ -101,8 +101,8 @@ fn key_calls(now: u64) -> Vec<Call> {
 
 /// Users with a grant for any keys may have leases. `isolation.rs` tests that they can't use those of other users.
 fn lease_calls() -> Vec<Call> {
-    let (unknown, put) =
-        (|| message!(LeaseRef, id: 404_u64), message!(LeasedPut, key: "order/1", lease: 404_u64));
+    let unknown = || message!(LeaseRef, id: 404_u64);
+    let put = message!(LeasedPut, key: "order/1", lease: 404_u64);
     vec![
         call("Leases/Grant", WRITE, message!(GrantLeaseRequest, ttl_ms: 1000_u64)),
         call("Leases/KeepAlive", WRITE, unknown()).fails_with("does not exist"),
@@ -167,7 +167,9 @@ fn index_calls() -> Vec<Call> {
 }
 
 fn saga_calls(task: &str) -> Vec<Call> {
-    let (read, write, admin) = ("read saga trip", "write saga trip", "admin saga trip");
+    let read = "read saga trip";
+    let write = "write saga trip";
+    let admin = "admin saga trip";
     let control = message!(SagaControl, id: "trip-2", action: "terminate");
     vec![
         call("Saga/Define", "admin saga trip, admin queue trip", message!(DefineSagaRequest, json: TRIP)),

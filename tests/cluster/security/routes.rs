@@ -169,7 +169,8 @@ async fn every_grpc_method_needs_credentials_and_the_right_role() {
         }
     }
     let (now, _, task) = prepare(&cluster).await;
-    let (mut methods, anonymous) = (methods(), cluster.channel(2, None).await);
+    let mut methods = methods();
+    let anonymous = cluster.channel(2, None).await;
     let mut problems = Vec::new();
     for call in requests::calls(now, &task) {
         let path = methods.remove(call.name).unwrap_or_else(|| panic!("there is no method {}", call.name));
@@ -253,7 +254,8 @@ async fn every_session_request_and_every_http_path_needs_the_right_role() {
 
     cluster.create_user("monitoring", "read cluster");
     cluster.create_user("application", OTHER_OBJECTS);
-    let (right, wrong) = (cluster.token("monitoring", "1h"), cluster.token("application", "1h"));
+    let right = cluster.token("monitoring", "1h");
+    let wrong = cluster.token("application", "1h");
     for path in kvorum_server::http::paths() {
         let mut codes = Vec::new();
         for token in [None, Some(&wrong), Some(&right)] {

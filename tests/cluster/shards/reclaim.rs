@@ -17,7 +17,8 @@ async fn write_and_delete(client: &Client, size_mib: u64) {
     let mut deletions = Vec::new();
     for number in 0..size_mib {
         let random = seeded::bytes(1 << 20);
-        let (mut puts, mut deletes) = (Batch::new(), Batch::new());
+        let mut puts = Batch::new();
+        let mut deletes = Batch::new();
         for (part, value) in random.chunks(if number % 2 == 0 { 2000 } else { 100_000 }).enumerate() {
             puts = puts.then_put(format!("old/{number:02}/{part}"), value.to_vec());
             deletes = deletes.then_delete(format!("old/{number:02}/{part}"));

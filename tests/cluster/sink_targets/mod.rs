@@ -88,8 +88,8 @@ fn summary(body: &[u8]) -> String {
 
 /// Returns a directory with a new CA, and with the certificates `server` and `ada` for 127.0.0.1.
 fn certificates() -> TempDir {
-    let (dir, expires) =
-        (tempfile::tempdir().expect("a directory"), SystemTime::now() + Duration::from_secs(86_400));
+    let dir = tempfile::tempdir().expect("a directory");
+    let expires = SystemTime::now() + Duration::from_secs(86_400);
     Authority::create(expires).and_then(|ca| ca.write(dir.path(), "ca", false)).expect("a CA");
     for name in ["server", "ada"] {
         let issued =

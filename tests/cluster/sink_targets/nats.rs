@@ -26,7 +26,8 @@ struct Nats {
 
 impl Nats {
     async fn start(servers: usize, settings: &str) -> Self {
-        let (mut ports, dir) = (Ports::default(), tempfile::tempdir().expect("a directory"));
+        let mut ports = Ports::default();
+        let dir = tempfile::tempdir().expect("a directory");
         let [addresses, peers] = [(); 2].map(|()| ports.reserve_many(servers).expect("free ports"));
         let routes: Vec<String> = peers.iter().map(|peer| format!("nats://{peer}")).collect();
         for (at, (address, peer)) in addresses.iter().zip(&peers).enumerate() {
@@ -70,7 +71,8 @@ impl Nats {
 
     /// Creates the stream, with a replica on each server.
     async fn create(&self, config: Config) -> Stream {
-        let (name, subjects) = ("shop".to_owned(), vec!["kvorum.shop".to_owned()]);
+        let name = "shop".to_owned();
+        let subjects = vec!["kvorum.shop".to_owned()];
         let config = Config { name, subjects, num_replicas: self.addresses.len(), ..config };
         let create =
             async || self.jetstream().await.create_stream(&config).await.map_err(|error| error.to_string());
@@ -86,7 +88,8 @@ impl Nats {
         eventually("the stream is read", async || {
             let stream =
                 self.jetstream().await.get_stream("shop").await.map_err(|error| error.to_string())?;
-            let (state, mut events) = (&stream.cached_info().state, Vec::new());
+            let state = &stream.cached_info().state;
+            let mut events = Vec::new();
             for sequence in state.first_sequence..=state.last_sequence {
                 let message = stream.get_raw_message(sequence).await.map_err(|error| error.to_string())?;
                 events.extend(message.headers.get("Nats-Msg-Id").map(|_| summary(&message.payload)));
@@ -108,12 +111,14 @@ async fn put_many(source: &Source, count: usize) -> Vec<String> {
 #[ignore = "slow: run scripts/test --full"]
 async fn a_refused_message_is_never_overtaken_and_expired_ids_cause_no_duplicates() {
     for servers in [1, 3] {
-        let (source, nats) = (Source::start().await, Nats::start(servers, "").await);
+        let source = Source::start().await;
+        let nats = Nats::start(servers, "").await;
         let duplicate_window = Duration::from_millis(100);
         nats.create(Config { max_message_size: 2000, duplicate_window, ..Config::default() }).await;
         let running = source.run(nats.sink(&source)).await;
         // One value exceeds the stream's limit. The other exceeds the server's limit only with its envelope and headers.
-        let (large, huge) = ("x".repeat(2000), "x".repeat((1 << 20) - 350));
+        let large = "x".repeat(2000);
+        let huge = "x".repeat((1 << 20) - 350);
         source.put(&[("k/a b.*", "1"), ("k/b", &large), ("k/c", &huge), ("k/d", "1")]).await;
         assert_ends(&running, Invalid, "k/b").await;
         assert_eq!(nats.events().await, ["c k/a b.*"]);
@@ -129,9 +134,11 @@ async fn a_refused_message_is_never_overtaken_and_expired_ids_cause_no_duplicate
 #[ignore = "slow: run scripts/test --full"]
 async fn a_second_publisher_causes_no_gap_in_a_transaction_of_over_1000_keys() {
     for servers in [1, 3] {
-        let (source, nats) = (Source::start().await, Nats::start(servers, "").await);
+        let source = Source::start().await;
+        let nats = Nats::start(servers, "").await;
         let stream = nats.create(Config::default()).await;
-        let (running, other) = (source.run(nats.sink(&source)).await, nats.jetstream().await);
+        let running = source.run(nats.sink(&source)).await;
+        let other = nats.jetstream().await;
         other.publish("kvorum.shop", "other".into()).await.unwrap().await.unwrap();
         let expected = put_many(&source, 1100).await;
         eventually("the sink publishes", async || {
@@ -149,7 +156,8 @@ async fn a_second_publisher_causes_no_gap_in_a_transaction_of_over_1000_keys() {
 #[ignore = "slow: run scripts/test --full"]
 async fn a_message_that_is_stored_after_its_timeout_is_not_repeated() {
     for servers in [1, 3] {
-        let (source, nats) = (Source::start().await, Nats::start(servers, "").await);
+        let source = Source::start().await;
+        let nats = Nats::start(servers, "").await;
         nats.create(Config::default()).await;
         let running = source.run(nats.sink(&source)).await;
         let signal = |signal| nats.processes.iter().try_for_each(|process| process.signal(signal)).unwrap();
@@ -166,8 +174,10 @@ async fn a_message_that_is_stored_after_its_timeout_is_not_repeated() {
 #[ignore = "slow: run scripts/test --full"]
 async fn a_full_work_queue_loses_nothing_when_its_leader_is_killed() {
     for servers in [1, 3] {
-        let (source, mut nats) = (Source::start().await, Nats::start(servers, "").await);
-        let (retention, discard) = (RetentionPolicy::WorkQueue, DiscardPolicy::New);
+        let source = Source::start().await;
+        let mut nats = Nats::start(servers, "").await;
+        let retention = RetentionPolicy::WorkQueue;
+        let discard = DiscardPolicy::New;
         let stream = nats.create(Config { retention, discard, max_messages: 4, ..Config::default() }).await;
         let running = source.run(nats.sink(&source)).await;
         let expected = put_many(&source, 10).await;
@@ -184,7 +194,8 @@ async fn a_full_work_queue_loses_nothing_when_its_leader_is_killed() {
         eventually("the limit is raised", update).await;
         source.catch_up(&running).await;
         // NATS 2.9 can store a message of a replicated work queue twice.
-        let (mut events, mut seen) = (nats.events().await, std::collections::HashSet::new());
+        let mut events = nats.events().await;
+        let mut seen = std::collections::HashSet::new();
         events.retain(|event| seen.insert(event.clone()));
         assert_eq!(events, expected);
     }
@@ -193,7 +204,8 @@ async fn a_full_work_queue_loses_nothing_when_its_leader_is_killed() {
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs nats-server: run scripts/test --all"]
 async fn messages_that_the_server_has_forgotten_are_repeated_with_the_same_ids() {
-    let (source, mut nats) = (Source::start().await, Nats::start(1, "").await);
+    let source = Source::start().await;
+    let mut nats = Nats::start(1, "").await;
     let stream = nats
         .create(Config { retention: RetentionPolicy::WorkQueue, max_message_size: 2000, ..Config::default() })
         .await;
@@ -256,7 +268,9 @@ async fn streams_that_drop_acknowledged_messages_are_rejected() {
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs nats-server: run scripts/test --all"]
 async fn tls_and_passwords_work_and_wrong_ones_end_the_sink() {
-    let (source, trusted, foreign) = (Source::start().await, certificates(), certificates());
+    let source = Source::start().await;
+    let trusted = certificates();
+    let foreign = certificates();
     let settings = r#"
         tls { cert_file: "DIR/server.crt", key_file: "DIR/server.key", ca_file: "DIR/ca.crt", verify: true, timeout: 60 }
         authorization { timeout: 60, users: [
@@ -326,7 +340,8 @@ async fn an_ambiguous_reply_causes_neither_a_gap_nor_a_duplicate() {
 #[ignore = "slow: run scripts/test --full"]
 async fn a_stream_with_atomic_batches_accepts_a_large_transaction_with_known_ids() {
     for servers in [1, 3] {
-        let (source, nats) = (Source::start().await, Nats::start(servers, "").await);
+        let source = Source::start().await;
+        let nats = Nats::start(servers, "").await;
         let stream =
             nats.create(Config { discard: DiscardPolicy::New, max_messages: 4, ..Config::default() }).await;
         let running = source.run(nats.sink(&source)).await;
@@ -334,7 +349,8 @@ async fn a_stream_with_atomic_batches_accepts_a_large_transaction_with_known_ids
         wait_for_retry(&running).await;
         running.stop().await;
 
-        let (client, mut config) = (nats.client().await, json!(stream.cached_info().config));
+        let client = nats.client().await;
+        let mut config = json!(stream.cached_info().config);
         (config["allow_atomic"], config["max_msgs"]) = (true.into(), (-1).into());
         let reply = client.request("$JS.API.STREAM.UPDATE.shop", config.to_string().into()).await.unwrap();
         let reply: Value = serde_json::from_slice(&reply.payload).unwrap();

@@ -37,7 +37,8 @@ impl NatsProxy {
 
     async fn serve(self: Arc<Self>, mut client: TcpStream, server: String) -> io::Result<()> {
         let mut server = TcpStream::connect(server).await?;
-        let ((from_client, mut to_client), (mut from_server, to_server)) = (client.split(), server.split());
+        let (from_client, mut to_client) = client.split();
+        let (mut from_server, to_server) = server.split();
         tokio::select! {
             ended = self.forward(BufReader::new(from_client), to_server) => ended,
             ended = tokio::io::copy(&mut from_server, &mut to_client) => ended.map(drop),

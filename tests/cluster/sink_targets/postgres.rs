@@ -34,7 +34,8 @@ async fn rows(server: &Postgres) -> String {
 #[ignore = "needs PostgreSQL: run scripts/test"]
 async fn the_commands_in_the_tutorial_print_what_it_shows() {
     let _machine = share_machine().await;
-    let (server, dir) = (Postgres::start().await.unwrap(), tempfile::tempdir().unwrap());
+    let server = Postgres::start().await.unwrap();
+    let dir = tempfile::tempdir().unwrap();
     let mut bash = documents::shell(dir.path(), &server.programs().to_string_lossy());
     bash.env("DATABASE_URL", server.url()).env("PSQLRC", "/dev/null");
     let check = move || documents::run(bash, include_str!("../../../docs/tutorials/sql.md"));
@@ -228,7 +229,9 @@ async fn tables_that_would_be_incomplete_are_never_used() {
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "slow: run scripts/test --full"]
 async fn tls_and_passwords_work_and_wrong_ones_end_the_sink() {
-    let ((source, mut server), trusted, foreign) = (start().await, certificates(), certificates());
+    let (source, mut server) = start().await;
+    let trusted = certificates();
+    let foreign = certificates();
     let url = server.url().replace("postgres@", "ada@");
     let sink = |options: &Options| source.sink("shop", &url, options);
     let valid = credentials(trusted.path(), "correct");

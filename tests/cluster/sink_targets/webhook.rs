@@ -95,7 +95,8 @@ impl Receiver {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn events_arrive_in_order_and_a_retry_has_the_same_id_and_a_new_signature() {
-    let (source, receiver) = (Source::start().await, Receiver::start().await);
+    let source = Source::start().await;
+    let receiver = Receiver::start().await;
     source.client.put("k/a", vec![0xff_u8]).await.unwrap();
     let running = source.run(receiver.sink(&source, &format!("{OTHER_SECRET} {SECRET}"))).await;
     receiver.statuses.lock().extend([200, 503]);
@@ -119,7 +120,9 @@ async fn events_arrive_in_order_and_a_retry_has_the_same_id_and_a_new_signature(
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "slow: run scripts/test --all"]
 async fn only_the_refusal_of_an_event_creates_a_dead_letter() {
-    let (source, receiver, foreign) = (Source::start().await, Receiver::start().await, certificates());
+    let source = Source::start().await;
+    let receiver = Receiver::start().await;
+    let foreign = certificates();
     let sink = |secret| receiver.sink(&source, secret).dead_letters("refused/");
     source.run(sink(SECRET)).await.stop().await;
     source.put(&[("k/a", "1"), ("k/b", "1"), ("k/c", "1")]).await;
@@ -145,7 +148,8 @@ async fn only_the_refusal_of_an_event_creates_a_dead_letter() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn another_address_needs_a_rebuild_but_another_token_does_not() {
-    let (source, receiver) = (Source::start().await, Receiver::start().await);
+    let source = Source::start().await;
+    let receiver = Receiver::start().await;
     let options = credentials(receiver.certificates.path(), SECRET);
     let sink = |suffix: &str| source.sink("shop", &format!("{}{suffix}", receiver.url), &options);
     source.put(&[("k/a", "1")]).await;
@@ -163,7 +167,8 @@ async fn another_address_needs_a_rebuild_but_another_token_does_not() {
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "slow: run scripts/test --all"]
 async fn no_event_of_a_replaced_process_follows_the_truncation() {
-    let (source, receiver) = (Source::start().await, Receiver::start().await);
+    let source = Source::start().await;
+    let receiver = Receiver::start().await;
     let _replaced = source.run(receiver.sink(&source, SECRET).takeover_after(Duration::from_secs(5))).await;
     let keys: Vec<String> = (0..9000).map(|number| format!("k/{number}")).collect();
     source.put(&keys.iter().map(|key| (key.as_str(), "v")).collect::<Vec<_>>()).await;
@@ -180,8 +185,10 @@ async fn no_event_of_a_replaced_process_follows_the_truncation() {
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "slow: run scripts/test --all"]
 async fn a_secret_url_can_be_in_a_file_or_the_environment_and_is_never_shown() {
-    let (source, receiver) = (Source::start().await, Receiver::start().await);
-    let (url, dir) = (format!("{}/hunter2", receiver.url), receiver.certificates.path());
+    let source = Source::start().await;
+    let receiver = Receiver::start().await;
+    let url = format!("{}/hunter2", receiver.url);
+    let dir = receiver.certificates.path();
     source.put(&[("k/a", "1")]).await;
     std::fs::write(dir.join("url"), format!("{url}\n")).unwrap();
     receiver.statuses.lock().push_back(503);
@@ -206,7 +213,8 @@ async fn a_secret_url_can_be_in_a_file_or_the_environment_and_is_never_shown() {
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "slow: run scripts/test --all"]
 async fn dead_letters_reach_their_limit_without_a_count_for_each_one() {
-    let (source, receiver) = (Source::start().await, Receiver::start().await);
+    let source = Source::start().await;
+    let receiver = Receiver::start().await;
     for (prefix, count) in [("refused/shop/", 9950), ("k/", 51)] {
         let keys: Vec<String> = (0..count).map(|number| format!("{prefix}{number:02}")).collect();
         source.put(&keys.iter().map(|key| (key.as_str(), "v")).collect::<Vec<_>>()).await;

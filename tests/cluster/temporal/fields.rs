@@ -19,7 +19,8 @@ fn listed_fields() -> BTreeSet<ListedField> {
     let rows = table.lines().skip(2).take_while(|line| !line.is_empty());
     rows.flat_map(|row| {
         let cells = Vec::from_iter(row.split('|').map(str::trim));
-        let (server, fields) = (cells[1], cells[2]);
+        let server = cells[1];
+        let fields = cells[2];
         fields.split('`').skip(1).step_by(2).map(move |field| (server, field))
     })
     .collect()
@@ -27,7 +28,8 @@ fn listed_fields() -> BTreeSet<ListedField> {
 
 /// Removes the differences that are listed, and returns their entries. The contents of a missing message are also removed.
 fn remove_listed(found: &mut Differences, listed: &BTreeSet<ListedField>) -> BTreeSet<ListedField> {
-    let (paths, mut seen) = (BTreeSet::from_iter(found.keys().cloned()), BTreeSet::new());
+    let paths = BTreeSet::from_iter(found.keys().cloned());
+    let mut seen = BTreeSet::new();
     found.retain(|path, [temporal, _]| {
         if path.match_indices(' ').any(|(end, _)| paths.contains(&path[..end])) {
             return false;
@@ -44,7 +46,8 @@ fn remove_listed(found: &mut Differences, listed: &BTreeSet<ListedField>) -> BTr
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs a real peer: run scripts/test --full"]
 async fn the_responses_of_all_calls_have_the_same_fields_as_with_temporal() {
-    let (listed, mut seen) = (listed_fields(), BTreeSet::new());
+    let listed = listed_fields();
+    let mut seen = BTreeSet::new();
     let observed =
         compare("fields.py", &start_single_node().await, |found| seen.extend(remove_listed(found, &listed)))
             .await;

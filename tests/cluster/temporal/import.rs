@@ -9,7 +9,8 @@ use super::{DIRECTORY, RealTemporal, addresses, python, start};
 use crate::support::kvorum;
 
 async fn run_program(program: &str, settings: &[&str]) {
-    let (cluster, source) = (start().await, RealTemporal::start_with(settings).await);
+    let cluster = start().await;
+    let source = RealTemporal::start_with(settings).await;
     let mut command = Command::new(python());
     command.arg("-B").arg(Path::new(DIRECTORY).join(program)).arg(addresses(&cluster)).kill_on_drop(true);
     command

@@ -18,8 +18,8 @@ fn install() -> PathBuf {
         let entry = entry.expect("a file");
         fs::copy(entry.path(), project.join(entry.file_name())).expect("copied");
     }
-    let (required, marker) =
-        (fs::read(project.join("package-lock.json")).expect("read"), project.join("installed"));
+    let required = fs::read(project.join("package-lock.json")).expect("read");
+    let marker = project.join("installed");
     if fs::read(&marker).is_ok_and(|installed| installed == required) {
         return project;
     }

@@ -12,7 +12,8 @@ use crate::support::{Cluster, Process, kvorum, reserve_address};
 
 /// Returns the contents of all files below `root`, by their relative paths.
 fn read_files(root: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
-    let (mut files, mut pending) = (BTreeMap::new(), vec![PathBuf::new()]);
+    let mut files = BTreeMap::new();
+    let mut pending = vec![PathBuf::new()];
     while let Some(relative) = pending.pop() {
         let path = root.join(&relative);
         if path.is_dir() {
@@ -27,7 +28,8 @@ fn read_files(root: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
 
 /// Checks that everything that opens a data directory refuses the one of `node`, and changes no file.
 pub async fn assert_refused(node: &mut Process, reason: &str) {
-    let (files, denied) = (read_files(&node.data), Some(i32::from(ErrorKind::Denied.exit_code())));
+    let files = read_files(&node.data);
+    let denied = Some(i32::from(ErrorKind::Denied.exit_code()));
     node.start();
     assert_eq!(node.exit().await.code(), denied);
     assert!(node.log().contains(reason), "{}", node.log());

@@ -19,7 +19,8 @@ async fn complete_activity(temporal: &TemporalConnection, task_token: Vec<u8>) {
 #[ignore = "slow: run scripts/test --all"]
 async fn waiting_polls_receive_the_tasks_of_both_halves_of_a_split_shard() {
     let cluster = Cluster::start_with(3, 1, &[WITH_TEMPORAL]).await;
-    let (client, temporal) = (cluster.client().await, TemporalConnection::new(&cluster.nodes[2].temporal));
+    let client = cluster.client().await;
+    let temporal = TemporalConnection::new(&cluster.nodes[2].temporal);
     let ids: Vec<_> = (0..60).map(|number| format!("w{number}")).collect();
     join_all(ids.iter().map(|id| temporal.start(id))).await;
     join_all(ids.iter().map(|_| temporal.run_task(activity()))).await;

@@ -61,8 +61,10 @@ impl ListedCluster {
     }
 
     fn listing_row(&self, number: u64) -> BackupRow {
-        let (name, is_rare) = (ObjectName::new("default", &format!("w{number}")), number < RARE_RUNS);
-        let (run_id, started_ms) = (format!("run{number}"), self.first_ms + number * INTERVAL_MS);
+        let name = ObjectName::new("default", &format!("w{number}"));
+        let is_rare = number < RARE_RUNS;
+        let run_id = format!("run{number}");
+        let started_ms = self.first_ms + number * INTERVAL_MS;
         let status = [Running, Completed, if is_rare { Failed } else { Completed }][number as usize % 3];
         let closed_ms = Some(started_ms + 500).filter(|_| status != Running);
         let value = if is_rare { "rare".to_owned() } else { format!("common{}", number % 5) };
@@ -88,8 +90,8 @@ impl ListedCluster {
 
     /// Writes listing rows and their marks as the restore of a backup does. This is much faster than running workflows.
     async fn load(&self, numbers: Range<u64>) {
-        let (client, mut rows) =
-            (self.cluster.client().await, Vec::from_iter(numbers.map(|it| self.listing_row(it))));
+        let client = self.cluster.client().await;
+        let mut rows = Vec::from_iter(numbers.map(|it| self.listing_row(it)));
         rows.sort_by(|a, b| a.key.cmp(&b.key));
         for rows in rows.chunks(2_000).map(with_marks) {
             let now = client.connection().timestamp().await.expect("a timestamp");
@@ -107,9 +109,12 @@ impl ListedCluster {
 
     /// Returns the number of runs on the first page. On a busy machine, the page can arrive in parts.
     async fn list(&self, query: &str) -> u64 {
-        let (mut listed, mut next_page_token) = (0, Vec::new());
+        let mut listed = 0;
+        let mut next_page_token = Vec::new();
         loop {
-            let (namespace, query, page_size) = ("default".into(), query.into(), PAGE_SIZE - listed);
+            let namespace = "default".into();
+            let query = query.into();
+            let page_size = PAGE_SIZE - listed;
             let request = rpc::ListWorkflowExecutionsRequest { namespace, query, page_size, next_page_token };
             let page: rpc::ListWorkflowExecutionsResponse =
                 self.temporal.call("ListWorkflowExecutions", request).await.expect("listed");
@@ -179,7 +184,8 @@ impl ListedCluster {
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "slow: run scripts/test --full"]
 async fn restored_runs_continue_and_each_change_is_listed_at_once() {
-    let (source, backups) = (ListedCluster::start().await, Backups::new());
+    let source = ListedCluster::start().await;
+    let backups = Backups::new();
     source.temporal.start("restored").await;
     backups.run(on(&source.cluster), "create");
     drop(source);
@@ -214,12 +220,14 @@ async fn with_a_hundred_times_the_runs_at_most_three_times_the_rows_are_read() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_count_ignores_the_changes_after_its_start() {
-    let (lists, query) = (ListedCluster::start().await, "ExecutionStatus = 'Running'");
+    let lists = ListedCluster::start().await;
+    let query = "ExecutionStatus = 'Running'";
     let client = lists.cluster.client().await;
     lists.temporal.start("w").await;
     let at = client.connection().timestamp().await.expect("a timestamp");
     lists.temporal.run_task(finish()).await;
-    let (router, namespace) = (EngineRouter::new(client), Namespace::default_namespace());
+    let router = EngineRouter::new(client);
+    let namespace = Namespace::default_namespace();
     let counts = router.count_at(ExecutionKind::Workflow, &namespace, query, at).await.expect("counted");
     assert_eq!((counts.total(), lists.count(query).await), (1, 0));
 }

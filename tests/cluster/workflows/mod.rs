@@ -144,7 +144,8 @@ fn seconds(seconds: i64) -> Option<api::Duration> {
 }
 
 fn activity() -> command::ScheduleActivityTaskCommandAttributes {
-    let (activity_id, activity_type) = ("a".to_owned(), Some(ActivityType { name: "type".to_owned() }));
+    let activity_id = "a".to_owned();
+    let activity_type = Some(ActivityType { name: "type".to_owned() });
     command::ScheduleActivityTaskCommandAttributes {
         activity_id,
         activity_type,

@@ -29,7 +29,8 @@ async fn create_endpoint(temporal: &TemporalConnection, name: &str) -> Result<()
 async fn call_operation(temporal: &TemporalConnection) -> StartOperationRequest {
     let endpoint = "shop".to_owned();
     temporal.run_task(ScheduleNexusOperationCommandAttributes { endpoint, ..Default::default() }).await;
-    let (namespace, task_queue) = ("default".to_owned(), normal_queue(QUEUE));
+    let namespace = "default".to_owned();
+    let task_queue = normal_queue(QUEUE);
     let poll = rpc::PollNexusTaskQueueRequest { namespace, task_queue, ..Default::default() };
     let task: rpc::PollNexusTaskQueueResponse =
         temporal.call("PollNexusTaskQueue", poll).await.expect("polled");
@@ -106,7 +107,8 @@ async fn only_allowed_namespaces_can_call_an_endpoint() {
     create_endpoint(&temporal, "shop").await.expect("created");
     // The list names the target namespace, which must not admit other callers.
     allow_callers(&temporal, "kvorum.nexus_callers", "default").await;
-    let (namespace, operation_id) = ("other".to_owned(), "standalone".to_owned());
+    let namespace = "other".to_owned();
+    let operation_id = "standalone".to_owned();
     let register = rpc::RegisterNamespaceRequest {
         namespace: namespace.clone(),
         workflow_execution_retention_period: seconds(86_400),

@@ -49,8 +49,8 @@ async fn only_reporter(nodes: &[&Process], series: &str, is_expected: impl Fn(f6
 #[ignore = "slow: run scripts/test --all"]
 async fn the_gauges_and_the_order_of_a_backlog_move_to_a_new_leader() {
     let cluster = Cluster::start_with(3, 1, &[WITH_TEMPORAL]).await;
-    let (temporal, all) =
-        (TemporalConnection::new(&cluster.nodes[0].temporal), Vec::from_iter(&cluster.nodes));
+    let temporal = TemporalConnection::new(&cluster.nodes[0].temporal);
+    let all = Vec::from_iter(&cluster.nodes);
     temporal.start("w").await;
     schedule(&temporal, "aaaabb").await.expect("scheduled");
     let [tasks, age] = ["tasks", "age_seconds"]

@@ -48,7 +48,8 @@ async fn every_call_needs_credentials_and_the_right_role() {
     for (number, grants) in grants.into_iter().enumerate() {
         users.push(connect(&cluster, Some((&format!("user{number}"), grants))).await);
     }
-    let (calls, mut problems) = (coverage::all_calls(), Vec::new());
+    let calls = coverage::all_calls();
+    let mut problems = Vec::new();
     for method in METHODS {
         let mut request =
             calls.iter().find(|(path, _)| path == method.path).map(|(_, it)| DynamicMessage::new(it.input()));
@@ -151,7 +152,8 @@ async fn an_import_needs_only_read_access_to_its_source() {
 #[tokio::test(flavor = "multi_thread")]
 async fn the_http_api_checks_permissions_and_limits() {
     use rustls::pki_types::{CertificateDer, pem::PemObject};
-    let (cluster, mut roots) = (start().await, rustls::RootCertStore::empty());
+    let cluster = start().await;
+    let mut roots = rustls::RootCertStore::empty();
     roots
         .add(CertificateDer::from_pem_file(cluster.certificates.path("ca.crt")).expect("read"))
         .expect("valid");

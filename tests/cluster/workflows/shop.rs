@@ -22,7 +22,8 @@ async fn sale(cluster: &mut Cluster, key: &[u8], trigger: &str) -> Vec<String> {
     let mut shop =
         command.args(cluster.endpoints()).stdout(Stdio::piped()).kill_on_drop(true).spawn().expect("started");
     let mut output = BufReader::new(shop.stdout.take().expect("a pipe")).lines();
-    let (mut lines, mut is_killed) = (Vec::new(), false);
+    let mut lines = Vec::new();
+    let mut is_killed = false;
     while let Some(line) = output.next_line().await.expect("text") {
         if line.starts_with(trigger) && !is_killed {
             cluster.kill(leader);
@@ -50,7 +51,8 @@ async fn the_rust_shop_stays_correct_while_nodes_are_killed() {
     let mut lines = sale(&mut cluster, &CUSTOMERS.key_prefix(), "registered").await;
     lines.extend(sale(&mut cluster, &STOCK.key_prefix(), "placed").await);
     let reported = |label: &str| sorted(lines.iter().filter_map(|line| line.strip_prefix(label)));
-    let (client, placed) = (cluster.client().await, reported("placed: "));
+    let client = cluster.client().await;
+    let placed = reported("placed: ");
 
     let customers = client.table(CUSTOMERS).scan(CUSTOMERS.all()).collect_rows().await.expect("scanned");
     let mails = sorted(customers.iter().filter_map(|(_, customer)| customer["mail"].as_str()));

@@ -30,10 +30,10 @@ async fn counter(client: &Client, key: &str) -> i64 {
 #[tokio::test(flavor = "multi_thread")]
 async fn keys_and_workflows_change_together_or_not_at_all() {
     let cluster = Cluster::start_with(3, 3, &[WITH_TEMPORAL]).await;
-    let (client, temporal) =
-        (cluster.client().await.with_deadline(TIMEOUT), TemporalConnection::new(&cluster.nodes[0].temporal));
-    let (start, signal) =
-        (WorkflowAction::start("order", "type", QUEUE).arg(&17), WorkflowAction::signal("order", "paid"));
+    let client = cluster.client().await.with_deadline(TIMEOUT);
+    let temporal = TemporalConnection::new(&cluster.nodes[0].temporal);
+    let start = WorkflowAction::start("order", "type", QUEUE).arg(&17);
+    let signal = WorkflowAction::signal("order", "paid");
     assert_eq!(count_with(&client, "signals", &signal).await, Err(ErrorKind::Denied));
     let partly_invalid = client.transact(async |txn| {
         txn.workflow(start.clone()).and(txn.workflow(WorkflowAction::signal("other", "s")))
@@ -72,7 +72,8 @@ async fn keys_and_workflows_change_together_or_not_at_all() {
 async fn each_committed_signal_is_recorded_once_while_nodes_are_killed() {
     const WORKFLOWS: usize = 6;
     let mut cluster = Cluster::start_with(3, 3, &[WITH_TEMPORAL]).await;
-    let (client, temporal) = (cluster.client().await, TemporalConnection::new(&cluster.nodes[0].temporal));
+    let client = cluster.client().await;
+    let temporal = TemporalConnection::new(&cluster.nodes[0].temporal);
     let ids: Vec<_> = (0..WORKFLOWS).map(|number| format!("w{number}")).collect();
     join_all(ids.iter().map(|id| temporal.start(id))).await;
     let stop = tokio_util::sync::CancellationToken::new();
@@ -115,7 +116,8 @@ async fn each_committed_signal_is_recorded_once_while_nodes_are_killed() {
 #[tokio::test(flavor = "multi_thread")]
 async fn the_changelog_has_the_start_the_end_and_the_deletion_of_each_run() {
     let cluster = Cluster::start_with(3, 3, &[WITH_TEMPORAL]).await;
-    let (client, temporal) = (cluster.client().await, TemporalConnection::new(&cluster.nodes[1].temporal));
+    let client = cluster.client().await;
+    let temporal = TemporalConnection::new(&cluster.nodes[1].temporal);
     let data = [("kvorum.changelog_prefix".to_owned(), "runs/".to_owned())].into();
     let update_info = Some(UpdateNamespaceInfo { data, ..Default::default() });
     let update =

@@ -175,7 +175,8 @@ impl Zones {
 
     /// Runs `kvorum bench get` in a zone, for existing keys.
     async fn bench(&self, home: usize, seconds: u32, clients: u32, flags: &[&str]) -> BenchResult {
-        let (seconds, clients) = (seconds.to_string(), clients.to_string());
+        let seconds = seconds.to_string();
+        let clients = clients.to_string();
         let mut arguments = vec!["bench", "get", "--no-load", "--keys", KEYS];
         arguments.extend(["--seconds", &seconds, "--clients", &clients]);
         arguments.extend(flags);
@@ -253,9 +254,11 @@ async fn slow_as_root_nearest_bounded_reads_stay_in_their_zone() {
 }
 
 async fn local_reads_send_nothing(zones: &Zones, home: usize) {
-    let (before, began) = (zones.traffic(home), Instant::now());
+    let before = zones.traffic(home);
+    let began = Instant::now();
     let run = zones.bench(home, 5, 16, &nearest("bounded", &zone_name(home))).await;
-    let (took, after) = (began.elapsed(), zones.traffic(home));
+    let took = began.elapsed();
+    let after = zones.traffic(home);
     let sent = after - before;
     sleep(took).await;
     let idle = zones.traffic(home) - after;

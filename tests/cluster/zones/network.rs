@@ -76,7 +76,8 @@ impl Network {
         run("ip", &["addr", "add", &format!("{}/24", self.relay_address()), "dev", bridge])?;
         run("ip", &["link", "set", bridge, "up"])?;
         for zone in 0..ZONES {
-            let (name, host) = (self.name(zone), format!("{}/24", self.host(zone)));
+            let name = self.name(zone);
+            let host = format!("{}/24", self.host(zone));
             run("ip", &["netns", "add", &name])?;
             // In the root namespace, the link has the same name as the zone's namespace.
             run("ip", &["link", "add", &name, "type", "veth", "peer", "name", "eth0", "netns", &name])?;

@@ -291,7 +291,8 @@ impl SimShard {
         let keys = commands.iter().flat_map(|pending| pending.operation.keys()).cloned().collect();
         let splits = commands.iter().filter(|pending| matches!(pending.operation, Operation::Split { .. }));
         let moved = splits.flat_map(|pending| pending.operation.spans()).collect();
-        let (number, term) = (self.last_batch, self.term);
+        let number = self.last_batch;
+        let term = self.term;
         let stage = BatchStage::Requested;
         self.batches.push_back(SequencerBatch { number, term, commands, keys, moved, stage });
     }
@@ -419,7 +420,8 @@ impl SimShard {
         results: Vec<(QueuedCommand, CommandResult)>,
         output: &mut Vec<ShardOutput>,
     ) -> Result<()> {
-        let (mut ended, mut has_moved_keys) = (BTreeSet::new(), false);
+        let mut ended = BTreeSet::new();
+        let mut has_moved_keys = false;
         for (mut command, result) in results {
             match result {
                 CommandResult::Outcome(Outcome::Refused(Refusal::Locked(lock))) => {

@@ -11,7 +11,8 @@ impl SimShard {
     pub fn query(&mut self, query: ShardQuery) {
         match query.path {
             ReadPath::Leader | ReadPath::Index => {
-                let (at, key) = (query.at, query.kind.key().clone());
+                let at = query.at;
+                let key = query.kind.key().clone();
                 let batches = self.barrier(at, Some(&key));
                 self.reads.push(WaitingRead { query: ReadPurpose::Query(query), at, batches, entries: None });
             }

@@ -115,7 +115,8 @@ impl Simulation {
 
     /// Returns a random range that contains at least one key.
     pub fn some_range(&mut self) -> KeyRange {
-        let (a, b) = (self.rng.below(self.keys.len()), self.rng.below(self.keys.len()));
+        let a = self.rng.below(self.keys.len());
+        let b = self.rng.below(self.keys.len());
         let end = self.keys.get(a.max(b) + 1).cloned().unwrap_or_else(|| Bytes::from_static(&[2]));
         KeyRange::new(self.keys[a.min(b)].clone(), Some(end))
     }
@@ -310,7 +311,8 @@ impl Simulation {
                 ShardOutput::Split(new) => self.add_replica(at, new)?,
                 ShardOutput::Absorbed { replica, shard } => self.remove_replica(at, replica, shard)?,
                 ShardOutput::Evaluated { command, result } => self.note(|| {
-                    let (id, ts) = (command.id.unique, command.timestamp);
+                    let id = command.id.unique;
+                    let ts = command.timestamp;
                     format!("shard {at} evaluates @{ts} X{id} {:?} -> {result:?}", command.operation)
                 }),
             }
@@ -356,7 +358,8 @@ impl Simulation {
                 self.send(SimMessage::Reply { to: query.from, reply: QueryReply::Failed });
             }
             SimMessage::Command { shard, id, operation, from } => {
-                let (budget, command) = (self.config.budget, QueuedCommand::new(id, operation, from));
+                let budget = self.config.budget;
+                let command = QueuedCommand::new(id, operation, from);
                 self.shards[shard].submit(QueuedCommand { budget, is_first_attempt, ..command });
             }
             SimMessage::Query { shard, query } => self.shards[shard].query(query),
@@ -505,7 +508,8 @@ impl Simulation {
     /// Requests to split a shard at a random key.
     fn split(&mut self) {
         if self.shards.iter().filter(|shard| !shard.is_absorbed).count() < MAX_SHARDS {
-            let (at, child) = (self.some_key(), ShardId(self.now + 100));
+            let at = self.some_key();
+            let child = ShardId(self.now + 100);
             let shard = self.shard_of(&at);
             let id = RequestId { seen_ts: self.oracle.before(0), unique: 0 };
             let from = ReplyTo { task: NO_TASK, token: 0 };
@@ -521,7 +525,8 @@ impl Simulation {
     fn add_replica(&mut self, from: usize, new: NewReplica) -> Result<(), String> {
         // Reads have relied on the closed timestamp of these keys, so it must not go back.
         if new.state.closed < new.closed_before {
-            let (before, after) = (new.closed_before, new.state.closed);
+            let before = new.closed_before;
+            let after = new.state.closed;
             return Err(format!("a split has lowered the closed timestamp from {before} to {after}"));
         }
         let descriptor = new.state.descriptor.clone();

@@ -156,7 +156,8 @@ impl ResizeRun<'_> {
         let before = sent_bytes(&self.cluster.servers, to).await?;
         self.command(&format!("move {id} --from {from} --to {to} --no-wait")).await?;
         if let Some(size_bytes) = size_bytes {
-            let (began, mut sent) = (Instant::now(), 0);
+            let began = Instant::now();
+            let mut sent = 0;
             while sent < size_bytes / 2 {
                 self.check_step("copying", began)?;
                 sleep(COPY_POLL_INTERVAL).await;
@@ -197,7 +198,8 @@ impl ResizeRun<'_> {
     }
 
     async fn shrink(&mut self) -> Result<()> {
-        let (began, leaving) = (Instant::now(), self.cluster.servers.ids[3..].to_vec());
+        let began = Instant::now();
+        let leaving = self.cluster.servers.ids[3..].to_vec();
         for node in &leaving {
             self.command(&format!("decommission {node} --no-wait")).await?;
         }
@@ -237,7 +239,8 @@ impl ResizeRun<'_> {
 
     /// Waits until the placement driver has nothing left to do.
     async fn settle(&mut self, activity: &str) -> Result<ClusterLayout> {
-        let (mut changed, mut previous) = (Instant::now(), Vec::<(u64, Option<u64>)>::new());
+        let mut changed = Instant::now();
+        let mut previous = Vec::<(u64, Option<u64>)>::new();
         self.wait_until(activity, |layout| {
             let leaders: Vec<(u64, Option<u64>)> =
                 layout.shards.iter().map(|shard| (shard.id, shard.leader)).collect();
@@ -254,7 +257,8 @@ impl ResizeRun<'_> {
         activity: &str,
         mut is_done: impl FnMut(&ClusterLayout) -> bool,
     ) -> Result<ClusterLayout> {
-        let (began, mut next_line) = (Instant::now(), Instant::now());
+        let began = Instant::now();
+        let mut next_line = Instant::now();
         loop {
             self.check_step(activity, began)?;
             let layout = ClusterLayout::read(&self.cluster.servers).await?;

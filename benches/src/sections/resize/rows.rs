@@ -73,7 +73,8 @@ async fn for_each<T: Send + 'static, F: Future<Output = Result<T>> + Send + 'sta
     rows: &[ExpectedRow],
     request: impl Fn(ExpectedRow) -> F,
 ) -> Result<Vec<T>> {
-    let (began, mut replies) = (Instant::now(), Vec::new());
+    let began = Instant::now();
+    let mut replies = Vec::new();
     let mut requests = rows.iter().cloned().map(request);
     let mut running: JoinSet<Result<T>> = requests.by_ref().take(BULK_CLIENTS).collect();
     while let Some(reply) = running.join_next().await {
@@ -81,7 +82,8 @@ async fn for_each<T: Send + 'static, F: Future<Output = Result<T>> + Send + 'sta
         if let Some(next) = requests.next() {
             running.spawn(next);
         }
-        let (done, all) = (replies.len(), rows.len());
+        let done = replies.len();
+        let all = rows.len();
         if done.is_multiple_of(all.div_ceil(20)) {
             let left = began.elapsed().mul_f64((all - done) as f64 / done as f64);
             eprintln!("{activity}: {done} of {all} rows, about {} s left", left.as_secs());
@@ -99,7 +101,8 @@ pub struct SteadyWriters {
 
 impl SteadyWriters {
     pub fn start(client: &Client) -> Self {
-        let (failures, stopping) = (Arc::new(AtomicU64::new(0)), CancellationToken::new());
+        let failures = Arc::new(AtomicU64::new(0));
+        let stopping = CancellationToken::new();
         let tasks =
             (0..WRITERS).map(|_| keep_writing(client.clone(), failures.clone(), stopping.clone())).collect();
         Self { tasks, failures, stopping }

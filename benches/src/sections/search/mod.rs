@@ -122,7 +122,8 @@ async fn measure_kvorum(
         .ensure(IndexSpec::new(INDEX, IndexKind::Text).prefix("package/").on("$.title").on("$.body"))
         .await?;
     let (cpu_after, all_bytes) = servers.flush_and_restart().await?;
-    let (client, mut search_ms) = (connect(&servers).await?, Vec::new());
+    let client = connect(&servers).await?;
+    let mut search_ms = Vec::new();
     // The first pass fills the cache.
     for text in searches.iter().chain(searches) {
         let began = Instant::now();

@@ -99,9 +99,11 @@ async fn run_terminal(
     until: Instant,
 ) -> Result<(Measurement, Acknowledged)> {
     let mut random = Generator::new(scale, rand::random());
-    let (mut measured, mut acknowledged) = (new_measurement()?, Acknowledged::default());
+    let mut measured = new_measurement()?;
+    let mut acknowledged = Acknowledged::default();
     while Instant::now() < until {
-        let (began, mut attempts) = (Instant::now(), 0_u64);
+        let began = Instant::now();
+        let mut attempts = 0_u64;
         let (outcome, count) = if random.percent(50) {
             let order = NewOrder::new(&mut random, warehouse);
             let attempt = |txn: Txn| {

@@ -101,8 +101,8 @@ pub fn encode(row: &impl Serialize) -> Result<Bytes> {
 /// Returns the rows of a warehouse (clause 4.3.3.1), without orders and payments.
 pub fn initial_rows(scale: Scale, warehouse: i64) -> Result<Rows> {
     // Each warehouse has a copy of the same items.
-    let (mut catalogue, mut random) =
-        (Generator::new(scale, 0), Generator::new(scale, warehouse.unsigned_abs()));
+    let mut catalogue = Generator::new(scale, 0);
+    let mut random = Generator::new(scale, warehouse.unsigned_abs());
     let mut rows = Rows::new();
     rows.insert(key(WAREHOUSE, &[warehouse]), encode(&random.text(50..=85))?);
     for number in 1..=scale.items {

@@ -54,7 +54,8 @@ pub struct NewOrder {
 
 impl NewOrder {
     pub fn new(random: &mut Generator, warehouse: i64) -> Self {
-        let (count, rolls_back) = (random.uniform(5..=15), random.percent(1));
+        let count = random.uniform(5..=15);
+        let rolls_back = random.percent(1);
         let lines = (1..=count)
             .map(|number| LineInput {
                 supplier: random.warehouse(warehouse, 1),
@@ -88,7 +89,8 @@ impl NewOrder {
         // Several lines can have the same item.
         let mut stocks: BTreeMap<Bytes, Stock> = BTreeMap::new();
         for (number, &LineInput { supplier, item, quantity }) in (1_i64..).zip(&self.lines) {
-            let (item_key, stock_key) = (key(ITEM, &[warehouse, item]), key(STOCK, &[supplier, item]));
+            let item_key = key(ITEM, &[warehouse, item]);
+            let stock_key = key(STOCK, &[supplier, item]);
             if item == UNUSED_ITEM && !records.contains_key(&item_key) {
                 return Err(Abort::UnusedItem);
             }
@@ -131,7 +133,8 @@ pub struct Payment {
 
 impl Payment {
     pub fn new(random: &mut Generator, warehouse: i64) -> Self {
-        let (district, home_warehouse) = (random.uniform(1..=DISTRICTS), random.warehouse(warehouse, 15));
+        let district = random.uniform(1..=DISTRICTS);
+        let home_warehouse = random.warehouse(warehouse, 15);
         let home_district =
             if home_warehouse == warehouse { district } else { random.uniform(1..=DISTRICTS) };
         let customer = if random.percent(60) {
@@ -139,7 +142,8 @@ impl Payment {
         } else {
             CustomerSelector::Number(random.customer())
         };
-        let (amount, id) = (random.uniform(100..=500_000), random.uniform(0..=i64::MAX));
+        let amount = random.uniform(100..=500_000);
+        let id = random.uniform(0..=i64::MAX);
         Self { warehouse, district, home: [home_warehouse, home_district], customer, amount, id }
     }
 

@@ -167,7 +167,8 @@ fn check_balances(
         for (read, balances) in reads {
             let Some(balance) = balances.get(account) else { continue };
             let (low, high) = bounds.range(read.start, read.end);
-            let (low, high) = (opened.saturating_add(low), opened.saturating_add(high));
+            let low = opened.saturating_add(low);
+            let high = opened.saturating_add(high);
             if *balance < low || *balance > high {
                 findings.anomaly(WRONG_BALANCE, || {
                     let text = format!(

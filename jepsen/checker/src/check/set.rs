@@ -84,7 +84,8 @@ impl ElementIndex {
     fn new(elements: &[SetElement<'_>]) -> Self {
         let values = || elements.iter().map(|element| element.value);
         let numbered = || values().zip(0_u32..);
-        let (min, max) = (values().min().unwrap_or(0), values().max().unwrap_or(0));
+        let min = values().min().unwrap_or(0);
+        let max = values().max().unwrap_or(0);
         let width = max.abs_diff(min);
         if width > 16 * elements.len() as u64 {
             return ElementIndex::Map(numbered().collect());

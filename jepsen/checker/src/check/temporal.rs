@@ -77,7 +77,9 @@ impl Checker for TemporalChecker {
         findings.require_successes(history);
         let mut workflows: BTreeMap<&str, Vec<ClientCall<'_>>> = BTreeMap::new();
         history.calls().for_each(|call| workflows.entry(call.key()).or_default().push(call));
-        let (mut completed, mut signals, mut kills) = (0, 0, 0);
+        let mut completed = 0;
+        let mut signals = 0;
+        let mut kills = 0;
         for (id, calls) in &workflows {
             check_starts_and_reads(calls, &mut findings);
             match successful(calls, Function::Read).find(|read| *read.argument() == OpValue::Int(1)) {
@@ -153,7 +155,8 @@ fn check_result(calls: &[ClientCall<'_>], end: &ClientCall<'_>, findings: &mut F
         (Function::Start, OpValue::Int(input)) => Some(*input),
         _ => None,
     });
-    let (value, expected) = (field(end, "value"), input.map(|input| 8 * input + 4));
+    let value = field(end, "value");
+    let expected = input.map(|input| 8 * input + 4);
     if Some(value) != expected {
         report(
             findings,
@@ -162,7 +165,8 @@ fn check_result(calls: &[ClientCall<'_>], end: &ClientCall<'_>, findings: &mut F
             &format!("has returned {value}, but should return {expected:?}"),
         );
     }
-    let (runs, reports) = (field(end, "child-runs"), field(end, "reports"));
+    let runs = field(end, "child-runs");
+    let reports = field(end, "reports");
     if (runs, reports) != (1, 1) {
         let what = format!("has had {runs} runs of its child, and {reports} signals from them");
         report(findings, WRONG_CHILD, &[end], &what);

@@ -169,7 +169,8 @@ impl Checker for UniqueChecker {
             row.acknowledged.sort_by_key(|(write, _)| write.timestamp());
         }
         let acknowledged: usize = rows.values().map(|row| row.acknowledged.len()).sum();
-        let (mut rejections, mut lookups) = (0, 0);
+        let mut rejections = 0;
+        let mut lookups = 0;
         for call in history.calls() {
             check_read(&call, &rows, &mut findings);
             lookups += check_lookups(&call, &rows, &mut findings);
@@ -234,7 +235,8 @@ fn check_rejection(call: &ClientCall<'_>, rows: &HashMap<&str, RowWrites<'_>>, f
 /// Returns the number of lookups in a call.
 fn check_lookups(call: &ClientCall<'_>, rows: &HashMap<&str, RowWrites<'_>>, findings: &mut Findings) -> u64 {
     let Some(OpValue::Txn(steps)) = call.response() else { return 0 };
-    let (mut own, mut lookups) = (HashMap::<&str, Option<i64>>::new(), 0);
+    let mut own = HashMap::<&str, Option<i64>>::new();
+    let mut lookups = 0;
     for step in steps {
         own.extend(written(step));
         let MicroOp::Read { key: address, seen } = step else { continue };

@@ -145,7 +145,8 @@ fn lines_have_the_format_of_jepsen() {
     let mut op = Op::invoke(0, Function::Txn, OpValue::Txn(steps)).ok(OpValue::Nil);
     op.value = OpValue::Txn(vec![MicroOp::append("x", 1), MicroOp::read_list("y", vec![4, 7])]);
     op.time_ns = 29;
-    let (mut json, mut text) = (Vec::new(), Vec::new());
+    let mut json = Vec::new();
+    let mut text = Vec::new();
     jsonl::write_op(&mut json, &op).unwrap();
     edn::write_op(&mut text, &op).unwrap();
     assert_eq!(

@@ -313,7 +313,8 @@ impl Filesystem for VolumeFilesystem {
     ) {
         match self.0.volume.lock().create(parent.0, name) {
             Ok(created) => {
-                let (handle, flags) = (FileHandle(0), FopenFlags::empty());
+                let handle = FileHandle(0);
+                let flags = FopenFlags::empty();
                 reply.created(&CACHE_TTL, &attributes(created), Generation(0), handle, flags);
             }
             Err(refused) => reply.error(errno(refused)),

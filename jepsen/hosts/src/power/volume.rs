@@ -396,7 +396,9 @@ impl Volume {
 
 impl VolumeFile {
     fn opened() -> Self {
-        let (live, durable, unsynced) = (Vec::new(), Vec::new(), Vec::new());
+        let live = Vec::new();
+        let durable = Vec::new();
+        let unsynced = Vec::new();
         Self { live, durable, unsynced, shortest: usize::MAX, opens: 1 }
     }
 

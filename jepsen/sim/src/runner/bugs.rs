@@ -29,8 +29,8 @@ pub async fn search_all(
     is_json: bool,
     bar: &ProgressBar,
 ) -> Result<Validity, String> {
-    let (mut rows, mut validity) =
-        (table(&["Bug", "CPU time", "Seeds tried", "Seed", "Anomalies"]), Validity::Valid);
+    let mut rows = table(&["Bug", "CPU time", "Seeds tried", "Seed", "Anomalies"]);
+    let mut validity = Validity::Valid;
     bar.set_length(cases.len() as u64);
     for case in cases {
         bar.set_message(case.bug);

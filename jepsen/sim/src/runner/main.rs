@@ -150,8 +150,10 @@ async fn run_seeds(
     start: u64,
     bar: &ProgressBar,
 ) -> Result<(CampaignReport, Option<(SeedRequest, SeedSummary)>), String> {
-    let (began, length) = (Instant::now(), Duration::from_secs(60) * args.minutes);
-    let (fixed, count) = (args.fixed_seeds()?, args.seed.map(|_| 1).or(args.seeds.map(u64::from)));
+    let began = Instant::now();
+    let length = Duration::from_secs(60) * args.minutes;
+    let fixed = args.fixed_seeds()?;
+    let count = args.seed.map(|_| 1).or(args.seeds.map(u64::from));
     bar.set_length(count.map_or(length.as_secs(), |count| count + fixed.len() as u64));
     let numbers = (0..count.unwrap_or(u64::MAX)).take_while(|_| count.is_some() || began.elapsed() < length);
     let seeds = fixed.into_iter().chain(numbers.map(|number| start.wrapping_add(number)));
@@ -162,16 +164,19 @@ async fn run_seeds(
         (request, summary)
     });
     let jobs = args.jobs.or_else(|| std::thread::available_parallelism().ok()).map_or(1, NonZeroUsize::get);
-    let (mut runs, mut report, mut first_failure) =
-        (runs.buffer_unordered(jobs), CampaignReport::new(), None);
+    let mut runs = runs.buffer_unordered(jobs);
+    let mut report = CampaignReport::new();
+    let mut first_failure = None;
     while let Some((request, summary)) = runs.next().await {
-        let (plan, summary) = (SeedPlan::new(&request)?, summary?);
+        let plan = SeedPlan::new(&request)?;
+        let summary = summary?;
         report.add(request.seed, plan.run.parameters.workload, &summary);
         if args.is_json() || args.seed.is_some() || summary.validity() != Validity::Valid {
             bar.suspend(|| print_run(args, &request, &plan, &summary));
         }
         bar.set_position(if count.is_some() { report.seeds() as u64 } else { began.elapsed().as_secs() });
-        let (hours, invalid) = (report.simulated_s / 3600.0, report.invalid_seeds.len());
+        let hours = report.simulated_s / 3600.0;
+        let invalid = report.invalid_seeds.len();
         bar.set_message(format!("{} seeds, {hours:.2} h simulated, {invalid} invalid", report.seeds()));
         if summary.validity() == Validity::Invalid {
             first_failure.get_or_insert((request, summary));
@@ -199,7 +204,9 @@ async fn print_reduced(args: &Args, request: SeedRequest, mut failure: SeedSumma
 }
 
 fn print_run(args: &Args, request: &SeedRequest, plan: &SeedPlan, summary: &SeedSummary) {
-    let (parameters, validity, command) = (&plan.run.parameters, summary.validity(), request.to_string());
+    let parameters = &plan.run.parameters;
+    let validity = summary.validity();
+    let command = request.to_string();
     if args.is_json() {
         let settings = plan.settings;
         println!(

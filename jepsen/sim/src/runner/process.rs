@@ -52,7 +52,8 @@ pub async fn run(request: &SeedRequest) -> Result<SeedSummary, String> {
 
 /// Like [`run`], but the run is also invalid if a second process has another trace.
 pub async fn run_twice(request: &SeedRequest) -> Result<SeedSummary, String> {
-    let (mut first, second) = (run(request).await?, run(request).await?);
+    let mut first = run(request).await?;
+    let second = run(request).await?;
     if first.trace != second.trace {
         let text =
             format!("two runs have the traces {} and {}; compare their logs", first.trace, second.trace);

@@ -17,7 +17,9 @@ const DEADLINE: Duration = Duration::from_secs(20);
 
 /// Until `until`, connections of the nodes and of a running client arrive at other nodes. They stay open afterwards.
 pub async fn permute(hosts: &SimulatedHosts, choice: usize, until: Instant) -> Result<String> {
-    let (nodes, endpoint, length) = (hosts.machines.clone(), hosts.address(0), until - Instant::now());
+    let nodes = hosts.machines.clone();
+    let endpoint = hosts.address(0);
+    let length = until - Instant::now();
     let shift = 1 + choice % (nodes.len() - 1).max(1);
     run_client(|_| {}, async move {
         let client = healthy_client(endpoint).await?;

@@ -27,7 +27,8 @@ const LEAP_MS: i64 = 11 * 60_000;
 
 impl FaultSimulator for SimulatedHosts {
     fn inject(&self, kind: Nemesis, seed: u64, until: Instant) -> BoxFuture<'_, Result<String>> {
-        let (mut rng, mut nodes) = (SmallRng::seed_from_u64(seed), Vec::from_iter(0..self.machines.len()));
+        let mut rng = SmallRng::seed_from_u64(seed);
+        let mut nodes = Vec::from_iter(0..self.machines.len());
         nodes.shuffle(&mut rng);
         nodes.truncate(rng.random_range(1..=nodes.len()));
         let fault = RareFault { hosts: self, seed, rng, nodes, until };
@@ -78,7 +79,8 @@ impl RareFault<'_> {
                 }
             }
             for _ in 0..self.rng.random_range(0..=2) {
-                let (step, hits) = (pick(&mut self.rng, steps), pick(&mut self.rng, &[1, 1, 1, 2, 3]));
+                let step = pick(&mut self.rng, steps);
+                let hits = pick(&mut self.rng, &[1, 1, 1, 2, 3]);
                 machine.crash_at(step, hits, pick(&mut self.rng, &CRASH_KINDS));
             }
         }
@@ -122,8 +124,8 @@ impl RareFault<'_> {
 
     /// Returns the links to a node, from the clients and from the other nodes.
     fn links_to(&self, node: usize) -> Vec<MachineLink> {
-        let (all, to) =
-            (self.hosts.machines.iter().copied().chain(client_machines()), self.hosts.machines[node]);
+        let all = self.hosts.machines.iter().copied().chain(client_machines());
+        let to = self.hosts.machines[node];
         all.filter(|from| *from != to).map(|from| (from, to)).collect()
     }
 

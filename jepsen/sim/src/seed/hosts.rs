@@ -86,7 +86,8 @@ impl SimulatedHosts {
 
     /// Changes the faults of a node, and applies them to its disk and its clock.
     pub fn update(&self, node: usize, change: impl FnOnce(&mut SimulatedNode)) {
-        let (mut state, machine) = (self.nodes[node].lock(), self.machines[node]);
+        let mut state = self.nodes[node].lock();
+        let machine = self.machines[node];
         if state.has_bad_disk() {
             state.disk_repaired_at = Some(Instant::now());
         }
@@ -138,7 +139,8 @@ impl SimulatedHosts {
 
     fn start_unless_down(&self, node: usize) {
         self.record_exit(node);
-        let (mut state, machine) = (self.nodes[node].lock(), self.machines[node]);
+        let mut state = self.nodes[node].lock();
+        let machine = self.machines[node];
         if state.down > 0 || machine.is_running() {
             return;
         }
@@ -358,7 +360,8 @@ impl ClusterHosts for SimulatedHosts {
         if command == BackupCommand::CreateFull {
             *self.backups.lock() = Arc::new(BackupLocation::in_memory());
         }
-        let (location, nodes) = (self.backups.lock().clone(), self.addresses_with(*self.port.lock()));
+        let location = self.backups.lock().clone();
+        let nodes = self.addresses_with(*self.port.lock());
         let (done, result) = tokio::sync::oneshot::channel();
         let program =
             SimulatedProgram::start(async move { drop(done.send(backup(command, nodes, &location).await)) });

@@ -43,7 +43,8 @@ fn main() -> Result<(), Box<dyn Error>> {
 }
 
 fn run_seed(request: SeedRequest) -> Result<(), Box<dyn Error>> {
-    let (plan, writes_history) = (SeedPlan::new(&request)?, request.out.is_some());
+    let plan = SeedPlan::new(&request)?;
+    let writes_history = request.out.is_some();
     request.out.iter().try_for_each(std::fs::create_dir_all)?;
     if let Some(bug) = request.bug.as_deref().and_then(Bug::from_name) {
         bugs::set_for_process(bug);

@@ -52,7 +52,8 @@ pub fn run(nodes: usize, rate: u32) -> Result<()> {
             format!("expected 3 to 100 nodes and a rate of 1 to 10000, not {nodes} and {rate}").into()
         );
     }
-    let (tick, log) = (Duration::from_millis(TICK_MS), std::env::var("KVORUM_LOG").ok());
+    let tick = Duration::from_millis(TICK_MS);
+    let log = std::env::var("KVORUM_LOG").ok();
     let options = WorldOptions { seed: 1, tick, time_limit: TIME_LIMIT, log };
     let world =
         simulate(

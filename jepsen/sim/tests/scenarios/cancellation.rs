@@ -160,7 +160,8 @@ fn dropped_calls_of_every_kind_leave_nothing_behind() {
             join_all(CALLS.iter().map(|(_, call)| call(&brief))).await;
         }
         time_of_work(&client).await;
-        let (usual, idle) = (time_of_work(&client).await, idle_counts(&cluster, &client).await);
+        let usual = time_of_work(&client).await;
+        let idle = idle_counts(&cluster, &client).await;
 
         for (name, call) in CALLS {
             let callers = (0..8).map(async |first| {
@@ -204,7 +205,8 @@ fn dropped_calls_of_every_kind_leave_nothing_behind() {
 fn the_rate_returns_after_waiters_for_a_lock_have_timed_out() {
     run(|| async {
         let cluster = Scenario::start(3).await;
-        let (began, commits) = (Instant::now(), RefCell::new([0; 10]));
+        let began = Instant::now();
+        let commits = RefCell::new([0; 10]);
         let callers = KEYS.map(async |own| {
             let client = cluster.client().await;
             while began.elapsed() < 9 * SECOND {

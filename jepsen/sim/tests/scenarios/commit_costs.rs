@@ -53,7 +53,8 @@ async fn entries_and_locks(cluster: &Scenario) -> (u64, u64) {
             .expect("a status")
             .into_inner()
     }));
-    let (mut leaders, starts) = (Vec::new(), [user_key(b""), user_key(b"m")]);
+    let mut leaders = Vec::new();
+    let starts = [user_key(b""), user_key(b"m")];
     leaders.extend(statuses.await.into_iter().flat_map(|status| status.replicas));
     leaders.retain(|replica| {
         replica.role == "leader" && replica.shard.as_ref().is_some_and(|shard| starts.contains(&shard.start))

@@ -32,7 +32,8 @@ fn a_client_uploads_and_backs_up_at_four_megabits() {
         limit(&[Machine::CONTROLLER], &cluster.machines, 4);
         write_mib(&client.with_deadline(30 * SECOND), &["a"], 10).await;
         let options = BackupOptions::new(BackupKind::Full);
-        let (location, began) = (BackupLocation::in_memory(), Instant::now());
+        let location = BackupLocation::in_memory();
+        let began = Instant::now();
         let created =
             kvorum_backup_tool::create(BackupSource::Cluster(&client), &location, options, &|_, _, _| {})
                 .await;

@@ -117,7 +117,8 @@ impl Scenario {
     }
 
     pub fn start_configured_node(&self, at: usize, configure: impl FnOnce(&mut NodeConfig)) {
-        let (mut config, probes) = (self.machines[at].node_config(), self.probes.clone());
+        let mut config = self.machines[at].node_config();
+        let probes = self.probes.clone();
         (config.join, config.max_requests) = (self.addresses(), self.max_requests);
         config.etcd = Some(self.machines[at].addr(ETCD_PORT));
         config.timing.log_keep_entries = 200;

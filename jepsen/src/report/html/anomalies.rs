@@ -49,7 +49,8 @@ fn draw(page: &mut String, anomaly: &Anomaly, history: &History) {
     put(page, format_args!("<svg class=\"fit\" viewBox=\"0 0 {WIDTH} {height:.0}\">"));
     for (row, call) in shown.iter().enumerate() {
         let y = ROW * row as f64;
-        let (from, to) = (x(call.invoke.time_ns), x(call.complete.map_or(end_ns, |op| op.time_ns)));
+        let from = x(call.invoke.time_ns);
+        let to = x(call.complete.map_or(end_ns, |op| op.time_ns));
         put(
             page,
             format_args!(

@@ -62,7 +62,8 @@ fn word(valid: Validity) -> &'static str {
 }
 
 fn summary(page: &mut String, results: &RunResults) {
-    let (parameters, total) = (&results.parameters, results.total());
+    let parameters = &results.parameters;
+    let total = results.total();
     let meaning = match results.valid {
         Validity::Valid => "A strictly serializable store could have produced this history.",
         Validity::Invalid => "The run shows behavior that a correct store never has.",

@@ -62,7 +62,8 @@ pub(super) fn rate(page: &mut String, scale: &Scale, results: &RunResults, histo
     };
     let lines = OUTCOMES.map(|(outcome, class)| (counted(outcome), class));
     let max = lines.iter().flat_map(|(counts, _)| counts).copied().max().unwrap_or(0).max(1);
-    let (top, bottom) = (8.0, 128.0);
+    let top = 8.0;
+    let bottom = 128.0;
     let y = |count: u32| bottom - (bottom - top) * f64::from(count) / f64::from(max);
     let mut inside = String::new();
     scale.shade(&mut inside, results, top, bottom);

@@ -60,7 +60,8 @@ impl Scale {
     /// Shades the background of the plot during each fault.
     pub(super) fn shade(&self, page: &mut String, results: &RunResults, top: f64, bottom: f64) {
         for fault in results.injected_faults() {
-            let (x, end) = (self.x(fault.begin_ns), self.x(fault.end_ns));
+            let x = self.x(fault.begin_ns);
+            let end = self.x(fault.end_ns);
             put(
                 page,
                 format_args!(
@@ -81,7 +82,8 @@ impl Scale {
     pub(super) fn bars(&self, page: &mut String, results: &RunResults, top: f64) -> f64 {
         let mut rows: Vec<f64> = Vec::new();
         for fault in results.injected_faults() {
-            let (x, end) = (self.x(fault.begin_ns), self.x(fault.end_ns));
+            let x = self.x(fault.begin_ns);
+            let end = self.x(fault.end_ns);
             // Leave room for the name of the fault. A letter is at most seven pixels wide.
             let needed = end.max(x + 7.0 * fault.nemesis.name().len() as f64);
             let row = rows.iter().position(|free| *free <= x).unwrap_or_else(|| {

@@ -25,13 +25,15 @@ pub(super) fn write(page: &mut String, scale: &Scale, results: &RunResults, hist
     let mut bars = String::new();
     let mut rows: Vec<u64> = Vec::new();
     for call in &chosen {
-        let (begin_ns, end_ns) = (call.invoke.time_ns, call.complete.map_or(scale.end_ns, |op| op.time_ns));
+        let begin_ns = call.invoke.time_ns;
+        let end_ns = call.complete.map_or(scale.end_ns, |op| op.time_ns);
         let row = rows.iter().position(|free| *free <= begin_ns).unwrap_or_else(|| {
             rows.push(0);
             rows.len() - 1
         });
         rows[row] = end_ns;
-        let (x, end) = (scale.x(begin_ns), scale.x(end_ns));
+        let x = scale.x(begin_ns);
+        let end = scale.x(end_ns);
         let mark = if call.indexes().iter().any(|index| marked.contains(index)) { " mark" } else { "" };
         put(
             &mut bars,

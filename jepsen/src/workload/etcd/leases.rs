@@ -94,7 +94,8 @@ async fn hold_lock(nodes: &EtcdNodes, lease: i64) -> Result<RequestOutcome, Erro
     let locked = nodes.call(|node| async { LockClient::new(node).lock(request).await }).await?;
     let own =
         nodes.get(locked.key.clone()).await?.ok_or_else(|| Error::unavailable("the lease has expired"))?;
-    let (token, counter) = (own.create_revision, bucket_key("counter"));
+    let token = own.create_revision;
+    let counter = bucket_key("counter");
     let read = nodes.get_number(&counter).await?.unwrap_or_default();
     if rand::random_bool(HOLDER_PAUSE_CHANCE) {
         sleep(HOLDER_PAUSE).await;

@@ -23,8 +23,10 @@ pub fn argument(items: Range<i64>) -> OpValue {
 
 /// Returns a request for a random range.
 pub fn request(f: Function, rng: &mut SmallRng) -> WorkloadRequest {
-    let (a, b) = (rng.random_range(0..ITEMS), rng.random_range(0..ITEMS));
-    let (from, to) = (a.min(b), a.max(b) + 1);
+    let a = rng.random_range(0..ITEMS);
+    let b = rng.random_range(0..ITEMS);
+    let from = a.min(b);
+    let to = a.max(b) + 1;
     if f != Function::Fill {
         // The store deletes many keys in another way than a few, so both cases must be frequent.
         return WorkloadRequest::new(f, argument(if rng.random_bool(0.3) { 0..ITEMS } else { from..to }));

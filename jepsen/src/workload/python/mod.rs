@@ -27,7 +27,8 @@ impl Default for PythonWorkload {
 
 impl Workload for PythonWorkload {
     fn connect(&self, cluster: &TestCluster, deadline: Duration, _: u64) -> Result<()> {
-        let (python, built) = (sdk::install()?, sdk::build_directory()?);
+        let python = sdk::install()?;
+        let built = sdk::build_directory()?;
         let checkout = std::env::var("JEPSEN_CHECKOUT").unwrap_or_else(|_| ".".into());
         let script = format!("{checkout}/src/programs/python/tools/link.py");
         run_program(&python.to_string_lossy(), &[&script, &built.to_string_lossy()])?;

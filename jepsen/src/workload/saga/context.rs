@@ -65,7 +65,8 @@ impl WorkerContext {
     }
 
     pub(super) fn complete(&self, op: Op) {
-        let (process, is_known) = (op.process, op.kind != OpType::Info);
+        let process = op.process;
+        let is_known = op.kind != OpType::Info;
         self.write(op);
         if is_known {
             self.processes.lock().push(process);

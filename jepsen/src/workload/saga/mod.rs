@@ -236,8 +236,10 @@ mod tests {
 
     #[test]
     fn starts_cover_all_templates_with_and_without_rows_and_are_repeatable() {
-        let (workload, mut rng) = (SagaWorkload::default(), SmallRng::seed_from_u64(1));
-        let (mut kinds, mut of_id) = (BTreeSet::new(), BTreeMap::new());
+        let workload = SagaWorkload::default();
+        let mut rng = SmallRng::seed_from_u64(1);
+        let mut kinds = BTreeSet::new();
+        let mut of_id = BTreeMap::new();
         let mut repeated = 0;
         for _ in 0..2_000 {
             let request = workload.next(&mut rng);

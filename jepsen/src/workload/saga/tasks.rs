@@ -175,7 +175,8 @@ async fn attempt(shared: &Arc<WorkerContext>, task: &SagaTask) -> Result<String,
         AttemptBehavior::Refuses => Err(Failure::refused("nothing can be done")),
         AttemptBehavior::Late => {
             shared.service.start_delayed_call();
-            let (context, task) = (Arc::clone(shared), task.clone());
+            let context = Arc::clone(shared);
+            let task = task.clone();
             shared.main.spawn(async move {
                 sleep(random_duration(CALL_DELAY_MS)).await;
                 context.service.call(&task.saga_id, &task.step, task.kind.name(), task.fencing_token);

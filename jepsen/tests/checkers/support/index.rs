@@ -117,7 +117,8 @@ fn mutated(ops: &[Op], position: usize, mutation: &str) -> Option<Op> {
     };
     match (&mut op.value, mutation) {
         (OpValue::Results(found), "result before a write") => {
-            let (of, at_least) = (requested?, requested?.at_least?);
+            let of = requested?;
+            let at_least = requested?.at_least?;
             // Find an older result to return instead: one from an earlier query of the same index, with a
             // lower timestamp than this query requires.
             let of_index = |other: &&Op| matches!(other.value, OpValue::Results(_)) && other.key == op.key;

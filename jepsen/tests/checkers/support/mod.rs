@@ -387,7 +387,8 @@ impl Generator {
     fn change_op(&mut self, fresh: i64) -> Op {
         let mut steps: Vec<MicroOp> = Vec::new();
         for step in 0..self.rng.random_range(1..4) {
-            let (key, unique) = (self.rng.random_range(0..10), fresh * 10 + step);
+            let key = self.rng.random_range(0..10);
+            let unique = fresh * 10 + step;
             if steps.iter().any(|other| other.key() == format!("k{key}")) {
                 continue;
             }

@@ -72,8 +72,10 @@ impl Calendar {
 
     /// Returns the first matching time of day at or after `from`.
     fn first_time(&self, from: NaiveTime) -> Option<NaiveTime> {
-        let (hour, minute) = (from.hour(), from.minute());
-        let (first_minute, first_second) = (first_from(&self.minutes, 0)?, first_from(&self.seconds, 0)?);
+        let hour = from.hour();
+        let minute = from.minute();
+        let first_minute = first_from(&self.minutes, 0)?;
+        let first_second = first_from(&self.seconds, 0)?;
         if contains(&self.hours, hour) {
             if let Some(second) =
                 first_from(&self.seconds, from.second()).filter(|_| contains(&self.minutes, minute))
@@ -88,7 +90,8 @@ impl Calendar {
     }
 
     fn matches_day(&self, date: NaiveDate) -> bool {
-        let (day, weekday) = (date.day(), date.weekday().num_days_from_sunday());
+        let day = date.day();
+        let weekday = date.weekday().num_days_from_sunday();
         match &self.days {
             CalendarDays::Both(of_month, of_week) => contains(of_month, day) && contains(of_week, weekday),
             CalendarDays::Either(of_month, of_week) => contains(of_month, day) || contains(of_week, weekday),

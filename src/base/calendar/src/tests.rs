@@ -92,7 +92,8 @@ fn no_run_is_lost_or_repeated_when_clocks_change() {
             for (day, expected) in
                 forward.iter().map(|day| (day, when_forward)).chain(back.iter().map(|day| (day, when_back)))
             {
-                let (change, window) = (change_on(*zone, day), TimeDelta::minutes(90));
+                let change = change_on(*zone, day);
+                let window = TimeDelta::minutes(90);
                 let found = runs(cron, *zone, change - window, change + window);
                 let found = found.iter().map(|run| run.with_timezone(zone).format("%H:%M%:z").to_string());
                 assert_eq!(found.collect::<Vec<_>>().join(" "), **expected, "{cron} in {zone} on {day}");
@@ -104,7 +105,8 @@ fn no_run_is_lost_or_repeated_when_clocks_change() {
 /// Samoa moved across the date line in 2011 and skipped 30 December.
 #[test]
 fn the_runs_of_a_skipped_day_are_replaced_by_a_single_one() {
-    let (after, until) = (at("2011-12-29T20:00:00Z"), at("2011-12-31T00:00:00Z"));
+    let after = at("2011-12-29T20:00:00Z");
+    let until = at("2011-12-31T00:00:00Z");
     let midnight = at("2011-12-30T10:00:00Z");
     assert_eq!(runs("0 9 30 12 *", Tz::Pacific__Apia, after, midnight), [midnight]);
     let daily = runs("0 9,17 * * *", Tz::Pacific__Apia, after, until);
@@ -132,7 +134,8 @@ fn the_search_agrees_with_croner_in_utc() {
         "0 0 * * 7",
         "5 0 0 29 2 * 2028-2200",
     ] {
-        let (cron, mut last) = (text.parse::<croner::Cron>().expect(text), at("2026-12-02T00:00:00Z"));
+        let cron = text.parse::<croner::Cron>().expect(text);
+        let mut last = at("2026-12-02T00:00:00Z");
         for _ in 0..30 {
             let expected = cron.find_next_occurrence(&last, false).expect(text);
             assert_eq!(next_after(text, Tz::UTC, last), expected, "{text}");

@@ -57,7 +57,8 @@ impl Calendar {
         else {
             return None;
         };
-        let (first_s, second_s) = (first.timestamp(), second.timestamp());
+        let first_s = first.timestamp();
+        let second_s = second.timestamp();
         let ignored_s = if self.has_all_hours() { second_s } else { first_s };
         let left_s = change_within_a_day(zone, first_s)? - first_s;
         (at_s == ignored_s && offset_s(zone, second_s)? >= 0).then_some(at_s + left_s)
@@ -109,7 +110,8 @@ fn offset_s(zone: Tz, at_s: i64) -> Option<i64> {
 /// Returns the first instant within a day after `from_s` at which the UTC offset changes.
 fn change_within_a_day(zone: Tz, from_s: i64) -> Option<i64> {
     let offset = offset_s(zone, from_s);
-    let (mut unchanged_s, mut changed_s) = (from_s, from_s + DAY_S);
+    let mut unchanged_s = from_s;
+    let mut changed_s = from_s + DAY_S;
     if offset_s(zone, changed_s) == offset {
         return None;
     }

@@ -237,14 +237,16 @@ impl MemoryAccount {
     }
 
     fn check(&self, request: MemoryRequest) -> Result<(), ExceededLimit> {
-        let (pool, MemoryRequest { mode, more_bytes, held_bytes, .. }) = (&self.0.pool, request);
+        let pool = &self.0.pool;
+        let MemoryRequest { mode, more_bytes, held_bytes, .. } = request;
         if matches!(self.0.owner, AccountOwner::Node) || more_bytes == 0 {
             return Ok(());
         }
         if held_bytes.saturating_add(more_bytes) > self.max_bytes() {
             return Err(ExceededLimit::TooLarge);
         }
-        let (own_bytes, all_bytes) = (self.0.used_bytes.load(SeqCst), pool.used_bytes.load(SeqCst));
+        let own_bytes = self.0.used_bytes.load(SeqCst);
+        let all_bytes = pool.used_bytes.load(SeqCst);
         let fits_below = |sixteenths| all_bytes + more_bytes <= pool.size_bytes / 16 * sixteenths;
         let share_bytes = pool.size_bytes.saturating_sub(all_bytes.saturating_sub(own_bytes)) / 2;
         if mode == ReservationMode::Overdraft
@@ -287,7 +289,8 @@ impl MemoryAccount {
         request: MemoryRequest,
         timeout: Duration,
     ) -> Result<(), ExceededLimit> {
-        let (pool, queue) = (&self.0.pool, &self.0.queues[usize::from(request.is_small())]);
+        let pool = &self.0.pool;
+        let queue = &self.0.queues[usize::from(request.is_small())];
         let is_final = |result: &Result<(), ExceededLimit>| match result {
             Ok(()) | Err(ExceededLimit::TooLarge) => true,
             Err(ExceededLimit::Quota) => request.mode == ReservationMode::Brief,
@@ -301,7 +304,8 @@ impl MemoryAccount {
         }
         let deadline = Instant::now() + timeout;
         let wait = async {
-            let (_guard, _waiter) = (queue.lock().await, PoolWaiter::new(pool));
+            let _guard = queue.lock().await;
+            let _waiter = PoolWaiter::new(pool);
             loop {
                 let released = pool.released.notified();
                 result = self.try_add(request);
@@ -421,7 +425,8 @@ mod tests {
     #[tokio::test]
     async fn a_waiter_gets_the_memory_that_is_returned() {
         let account = MemoryLimit::new(256 * MIB).user_account("a");
-        let (held, mut waiter) = (fill(&account, MIB), account.reservation(Purpose::Results));
+        let held = fill(&account, MIB);
+        let mut waiter = account.reservation(Purpose::Results);
         waiter.grow_within(MIB, Duration::ZERO).await.expect_err("the share is used up");
         let (grown, ()) =
             tokio::join!(biased; waiter.grow_within(MIB, Duration::from_secs(60)), async { drop(held) });

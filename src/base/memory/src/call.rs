@@ -64,7 +64,8 @@ impl CallMemory {
     /// Assigns the call to the account of `request`, and keeps this reservation until the call ends.
     pub fn open(&self, request: Reservation) {
         let (Some(state), Some(account)) = (&self.0, request.account()) else { return };
-        let (account, mut request) = (account.clone(), Some(request));
+        let account = account.clone();
+        let mut request = Some(request);
         state.get_or_init(|| {
             let own = request.take_if(|request| request.purpose() == Purpose::Requests);
             let request = own.unwrap_or_else(|| account.reservation(Purpose::Requests));
@@ -205,7 +206,8 @@ mod tests {
 
     #[tokio::test]
     async fn charges_count_for_the_call_in_whose_scope_they_are_made() {
-        let (limit, call) = (MemoryLimit::new(1 << 30), CallMemory::unopened());
+        let limit = MemoryLimit::new(1 << 30);
+        let call = CallMemory::unopened();
         charge(1 << 40).expect("there is no limit outside of a call");
         call.open(limit.user_account("a").reservation(Purpose::Requests));
         let handler = async {

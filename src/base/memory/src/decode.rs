@@ -91,7 +91,8 @@ impl DecodeCosts {
         if self.types[position].struct_bytes == 0 {
             // A message that contains itself is boxed.
             self.types[position].struct_bytes = SCALAR_BYTES;
-            let (mut plain_bytes, mut oneof_bytes) = (SCALAR_BYTES, HashMap::new());
+            let mut plain_bytes = SCALAR_BYTES;
+            let mut oneof_bytes = HashMap::new();
             for nth in 0..self.types[position].fields.len() {
                 let FieldLayout { content, is_repeated, oneof, .. } = self.types[position].fields[nth];
                 let size_bytes = match content {
@@ -226,7 +227,8 @@ mod tests {
             ..Default::default()
         };
         let field = vec![field(1, Type::Message, Label::Repeated), field(2, Type::Bytes, Label::Optional)];
-        let (name, input_type) = (Some("Put".into()), Some(".test.Tree".into()));
+        let name = Some("Put".into());
+        let input_type = Some(".test.Tree".into());
         let method = vec![MethodDescriptorProto { name, input_type, ..Default::default() }];
         let file = FileDescriptorProto {
             package: Some("test".into()),

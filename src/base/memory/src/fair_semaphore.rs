@@ -44,7 +44,8 @@ mod tests {
 
     #[tokio::test]
     async fn one_caller_leaves_permits_for_the_others() {
-        let (semaphore, caller) = (FairSemaphore::new(2), Some(1));
+        let semaphore = FairSemaphore::new(2);
+        let caller = Some(1);
         let _permit = semaphore.acquire_for(caller).await;
         assert!(timeout(Duration::from_millis(1), semaphore.acquire_for(caller)).await.is_err());
         assert_eq!(semaphore.all.available_permits(), 1);

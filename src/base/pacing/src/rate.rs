@@ -121,7 +121,8 @@ mod tests {
 
     #[test]
     fn the_rate_allows_a_burst_of_one_second_and_says_how_long_to_wait() {
-        let (mut limiter, start) = (RateLimiter::per_second(100.0), Instant::now());
+        let mut limiter = RateLimiter::per_second(100.0);
+        let start = Instant::now();
         assert_eq!(drain(&mut limiter, start), 100);
         assert_eq!(drain(&mut limiter, start + Duration::from_millis(250)), 25);
         let later = start + Duration::from_secs(60);
@@ -131,7 +132,8 @@ mod tests {
 
     #[test]
     fn reservations_share_the_rate_and_idle_time_saves_only_the_burst() {
-        let (mut limiter, start) = (RateLimiter::new(1000.0, 1), Instant::now());
+        let mut limiter = RateLimiter::new(1000.0, 1);
+        let start = Instant::now();
         let mut wait_ms =
             |tokens, at_ms| limiter.reserve(tokens, start + Duration::from_millis(at_ms)).as_millis();
         assert_eq!(wait_ms(501, 0), 500);
@@ -142,7 +144,8 @@ mod tests {
 
     #[test]
     fn checks_and_new_rates_keep_the_tokens() {
-        let (mut limiter, now) = (RateLimiter::per_second(10.0), Instant::now());
+        let mut limiter = RateLimiter::per_second(10.0);
+        let now = Instant::now();
         assert_eq!((limiter.check(10, now), limiter.take(5, now)), (Ok(()), Ok(())));
         limiter.set_rate(100.0, now);
         assert_eq!(drain(&mut limiter, now), 5);

@@ -117,7 +117,8 @@ impl DedicatedThread {
 
 /// Creates an unbounded queue to a [`DedicatedThread`].
 pub fn queue<T>() -> (ThreadQueue<T>, ThreadInbox<T>) {
-    let ((sender, receiver), changed) = (mpsc::channel(), Arc::new(Notify::new()));
+    let (sender, receiver) = mpsc::channel();
+    let changed = Arc::new(Notify::new());
     (ThreadQueue { sender, changed: changed.clone() }, ThreadInbox { receiver, changed })
 }
 

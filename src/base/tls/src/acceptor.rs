@@ -192,7 +192,8 @@ fn listener_configs(material: &KeyMaterial, names: &NodeNames) -> Result<Listene
         config.alpn_protocols = protocols.iter().map(|protocol| protocol.to_vec()).collect();
         Arc::new(config)
     };
-    let (http1, http2, both) =
-        (speaking(&[b"http/1.1"]), speaking(&[b"h2"]), speaking(&[b"h2", b"http/1.1"]));
+    let http1 = speaking(&[b"http/1.1"]);
+    let http2 = speaking(&[b"h2"]);
+    let both = speaking(&[b"h2", b"http/1.1"]);
     Ok(ListenerConfigs { http1, http2, both, verifier, own: info, authority })
 }

@@ -76,7 +76,8 @@ mod tests {
 
     #[tokio::test]
     async fn full_frames_wait_for_a_short_frame_or_a_second_flush() {
-        let (mut stream, mut sent) = (CoalescingStream::new(Vec::new()), Vec::new());
+        let mut stream = CoalescingStream::new(Vec::new());
+        let mut sent = Vec::new();
         for size_bytes in [FRAME_BYTES, FRAME_BYTES, 9, FRAME_BYTES, 0] {
             stream.write_all(&vec![0; size_bytes]).await.expect("writes");
             stream.flush().await.expect("flushes");

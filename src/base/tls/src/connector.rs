@@ -172,7 +172,8 @@ type PendingSocket =
 /// The first connection goes to `first`. When the channel reconnects, it looks the name up again.
 fn dial(connector: Connector, mut first: Option<SocketAddr>) -> impl FnMut(Uri) -> PendingSocket {
     move |uri| {
-        let (connector, address) = (connector.clone(), first.take());
+        let connector = connector.clone();
+        let address = first.take();
         Box::pin(async move {
             let host = uri.host().unwrap_or_default();
             let stream = match address {

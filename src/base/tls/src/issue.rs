@@ -99,7 +99,8 @@ impl Authority {
         };
         let malformed =
             |error: &str| Error::invalid(format!("can't use the CA in {}: {error}", directory.display()));
-        let (certificate, key) = (read("ca.crt")?, read("ca.key")?);
+        let certificate = read("ca.crt")?;
+        let key = read("ca.key")?;
         let key = AuthorityKey::parse(&certificate, &key).map_err(malformed)?;
         Ok(Self(Issuer::from_ca_cert_pem(&certificate, key).map_err(|error| malformed(&error.to_string()))?))
     }

@@ -22,7 +22,8 @@ pub(crate) const ATTEMPT_DELAY: Duration = Duration::from_millis(300);
 ///
 /// The first error that is not `Unavailable`. Without one, `Unavailable` with all distinct messages.
 pub async fn first_success<T>(attempts: Vec<BoxFuture<'_, Result<T>>>) -> Result<T> {
-    let (mut waiting, mut running) = (attempts.into_iter(), FuturesUnordered::new());
+    let mut waiting = attempts.into_iter();
+    let mut running = FuturesUnordered::new();
     let mut errors: Vec<Error> = Vec::new();
     loop {
         running.extend(waiting.next());

@@ -62,7 +62,8 @@ impl Resolver {
 
     /// The lookup continues if its caller gives up, so that the next caller has its result.
     fn start_lookup(&self, name: &str) -> PendingLookup {
-        let (names, name) = (self.0.clone(), name.to_owned());
+        let names = self.0.clone();
+        let name = name.to_owned();
         let lookup = async move {
             let found = kvorum_platform::net::lookup(&name).await;
             let mut names = names.lock();

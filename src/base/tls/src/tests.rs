@@ -21,7 +21,8 @@ fn issue(ca: &Path, to: &Path, file: &str, expires: SystemTime) {
 
 #[test]
 fn a_node_rejects_its_own_certificate_if_others_would() {
-    let (ours, theirs) = (new_ca(), new_ca());
+    let ours = new_ca();
+    let theirs = new_ca();
     issue(ours.path(), ours.path(), "expired", SystemTime::now() - DAY);
     issue(theirs.path(), ours.path(), "foreign", SystemTime::now() + DAY);
     for (name, reason) in [("expired", "expired"), ("foreign", "UnknownIssuer"), ("missing", "can't read")] {

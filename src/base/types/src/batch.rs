@@ -73,7 +73,8 @@ impl BatchExecutor {
                 let record = self.record(key).cloned();
                 self.read_bytes += record.as_ref().map_or(0, |record| key.len() + record.value.len());
                 if self.read_bytes > limits::MAX_BATCH_RESULT_BYTES {
-                    let (kind, amount) = (BudgetKind::ReturnedBytes, self.read_bytes as u64);
+                    let kind = BudgetKind::ReturnedBytes;
+                    let amount = self.read_bytes as u64;
                     return Err(Refusal::OverBudget(BudgetExceeded { kind, amount }));
                 }
                 Ok(BatchResult::Get { record })

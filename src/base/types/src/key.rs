@@ -85,7 +85,8 @@ impl KeyRange {
 
     /// Returns the parts of this range that are in none of the given ranges, which must be sorted.
     pub fn without<'r>(&self, sorted: impl IntoIterator<Item = &'r KeyRange>) -> Vec<KeyRange> {
-        let (mut parts, mut rest) = (Vec::new(), Some(self.clone()));
+        let mut parts = Vec::new();
+        let mut rest = Some(self.clone());
         for hole in sorted {
             let Some(range) = rest.take() else { break };
             parts.extend(range.intersect(&Self::new(Bytes::new(), Some(hole.start.clone()))));

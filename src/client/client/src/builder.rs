@@ -213,7 +213,8 @@ impl ClientBuilder {
     #[doc(hidden)]
     pub fn reconnect(self, inherited: &Client) -> Result<Client> {
         let client = self.cluster_id(inherited.connection.cluster()?).build()?;
-        let (new, old) = (&client.connection.shared, &inherited.connection.shared);
+        let new = &client.connection.shared;
+        let old = &inherited.connection.shared;
         new.map.start_from(&old.map);
         new.observed.record_write(old.observed.last_write().0);
         Ok(client)

@@ -63,7 +63,8 @@ impl Client {
         value: impl Into<Bytes>,
         lease: LeaseId,
     ) -> Result<Timestamp> {
-        let (key, value) = (Bytes::copy_from_slice(key.as_ref()), value.into());
+        let key = Bytes::copy_from_slice(key.as_ref());
+        let value = value.into();
         let put = self.transact(|txn| std::future::ready(txn.put_with_lease(&key, value.clone(), lease)));
         Ok(put.await?.commit_ts)
     }

@@ -115,7 +115,8 @@ async fn bounded_reads_of_several_shards_probe_ejected_nodes() {
 #[tokio::test(start_paused = true)]
 async fn reads_that_are_never_sent_do_not_block_probes() {
     let client = client_with_ejected_node().await;
-    let (mode, to) = (SendMode::ReplicaRead(client.connection.routing()), Destination::Key(b"b"));
+    let mode = SendMode::ReplicaRead(client.connection.routing());
+    let to = Destination::Key(b"b");
     for _ in 0..50 {
         let sent = client.connection.send_with(mode, to, &|_, _| Err(Error::invalid("test"))).await;
         sent.expect_err("the request can't be built");

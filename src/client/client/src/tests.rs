@@ -116,7 +116,8 @@ async fn hints_reveal_that_a_shard_was_split() {
     {
         let mut state = cluster.state.lock();
         state.stale_map = Some(state.shards.clone());
-        let (mut left, mut right) = (shard(1, None, Some("d"), 1), shard(9, Some("d"), Some("h"), 2));
+        let mut left = shard(1, None, Some("d"), 1);
+        let mut right = shard(9, Some("d"), Some("h"), 2);
         left.descriptor.epoch.0 = 2;
         right.descriptor.epoch.0 = 2;
         state.shards[1] = left;
@@ -214,7 +215,8 @@ async fn a_request_without_a_reply_ends_at_its_deadline() {
 #[tokio::test]
 async fn unreachable_nodes_are_unavailable() {
     let cluster = FakeCluster::start().await;
-    let (client, endpoint) = (cluster.client().await, cluster.addr(1));
+    let client = cluster.client().await;
+    let endpoint = cluster.addr(1);
     // A socket that doesn't listen refuses connections, and keeps other tests from taking its port.
     let socket = tokio::net::TcpSocket::new_v4().expect("a socket");
     socket.bind(([127, 0, 0, 1], 0).into()).expect("a free port");

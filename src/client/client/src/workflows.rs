@@ -59,7 +59,9 @@ impl WorkflowAction {
         task_queue: impl Into<String>,
         options: impl Into<Bytes>,
     ) -> Self {
-        let (workflow_type, task_queue, options) = (workflow_type.into(), task_queue.into(), options.into());
+        let workflow_type = workflow_type.into();
+        let task_queue = task_queue.into();
+        let options = options.into();
         Self::new(
             workflow_id.into(),
             What::Start(v1::WorkflowStartOptions { workflow_type, task_queue, options }),

@@ -239,7 +239,8 @@ impl ReadSimConfig {
         seconds: std::ops::Range<u64>,
         kind: DisruptionKind,
     ) -> Self {
-        let (from_us, to_us) = (seconds.start * SECOND, seconds.end * SECOND);
+        let from_us = seconds.start * SECOND;
+        let to_us = seconds.end * SECOND;
         self.servers[server].disruptions.push(Disruption { from_us, to_us, kind });
         self
     }
@@ -355,7 +356,8 @@ impl ReadSimulation {
             is_leader: server.is_leader,
             is_same_zone: server.is_same_zone,
         });
-        let (count, seconds) = (config.servers.len(), config.seconds as usize);
+        let count = config.servers.len();
+        let seconds = config.seconds as usize;
         let report = ReadSimReport {
             servers: count,
             arrived: vec![vec![0; count]; seconds * 100],
@@ -436,7 +438,8 @@ impl ReadSimulation {
                     let next_us = now_us + self.random.gap_us(mean_us as f64);
                     self.at(next_us, SimEvent::Begin(client));
                 }
-                let (begun_us, tried) = (now_us, Vec::new());
+                let begun_us = now_us;
+                let tried = Vec::new();
                 let read = SimRead { client, server: 0, begun_us, sent_us: now_us, tried, is_probe: false };
                 self.send(now_us, read);
             }
@@ -455,7 +458,8 @@ impl ReadSimulation {
     }
 
     fn send(&mut self, now_us: u64, mut read: SimRead) {
-        let (random, variant) = (self.random.next(), self.config.variant);
+        let random = self.random.next();
+        let variant = self.config.variant;
         let balancer = &mut self.balancers[read.client];
         if variant == BalancerVariant::NoEjection {
             balancer.nodes.values_mut().for_each(|node| node.ejected = None);

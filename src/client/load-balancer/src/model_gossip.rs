@@ -56,7 +56,8 @@ struct GossipMessage {
 /// Returns the pauses that the watchdog of `server` detects. Each entry contains the end and the duration of
 /// a pause.
 fn stalls(server: &SimServer, until_us: u64) -> Vec<(u64, u64)> {
-    let (mut stalls, mut last_us) = (Vec::new(), 0);
+    let mut stalls = Vec::new();
+    let mut last_us = 0;
     while last_us < until_us {
         let now_us = server.work(last_us + TICK_US, 0);
         let late_us = now_us - last_us - TICK_US;
@@ -128,7 +129,8 @@ mod tests {
     fn servers(seed: u64, stalls_us: u64) -> Vec<SimServer> {
         let config =
             ReadSimConfig::new(1, ReadLoad::Closed(1), 30).disrupt(1, 8..20, DisruptionKind::Paused(50 * MS));
-        let (mut servers, mut random) = (config.servers, SimRng(seed));
+        let mut servers = config.servers;
+        let mut random = SimRng(seed);
         for server in &mut servers {
             server.stall(stalls_us, 30 * SECOND, &mut random);
         }

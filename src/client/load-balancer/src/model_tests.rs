@@ -312,7 +312,8 @@ fn ten_thousand_clients_do_not_overload_one_replica_at_once() {
             .run()
     };
     let report = run(BalancerVariant::Real);
-    let (healthy, bad) = (report.most_in_10_ms(1..8), report.most_in_10_ms(8..24));
+    let healthy = report.most_in_10_ms(1..8);
+    let bad = report.most_in_10_ms(8..24);
     assert!(healthy <= 110 && bad <= 140, "{healthy}, {bad}");
     let greedy = run(BalancerVariant::LowestLatency).most_in_10_ms(1..8);
     assert!(greedy > 140, "{greedy}");

@@ -315,7 +315,8 @@ impl Balancer {
     /// Draws two nodes and chooses the first one, unless it is clearly worse. If possible, the second node is
     /// a node that is not reported as slow, so that there is an alternative to a slow first node.
     fn draw(&self, pool: &[NodeId], now_us: u64, random: u64) -> Option<(NodeId, SelectionRule)> {
-        let (high, low) = ((random >> 32) as usize, (random & 0xffff_ffff) as usize);
+        let high = (random >> 32) as usize;
+        let low = (random & 0xffff_ffff) as usize;
         let index = high.checked_rem(pool.len())?;
         let first = pool[index];
         let others = || (1..pool.len()).map(|step| pool[(index + step) % pool.len()]);

@@ -117,7 +117,8 @@ fn unknown_nodes_are_chosen_equally() {
         for step in 0..2 {
             let selection = choose(&mut balancer, 0, random(first, step));
             let other = NodeId((first + step + 1) % 3 + 1);
-            let (pool, rule) = (CandidatePool::Healthy, SelectionRule::Random { other });
+            let pool = CandidatePool::Healthy;
+            let rule = SelectionRule::Random { other };
             assert_eq!(selection, Selection { node: NodeId(first + 1), probe: None, pool, rule });
         }
     }

@@ -16,7 +16,8 @@ pub fn check_id(id: u64) -> Result<()> {
 
 /// Checks that a time to live is within the limits.
 pub fn check_ttl(ttl_ms: u64) -> Result<()> {
-    let (min, max) = (limits::MIN_LEASE_TTL_MS, limits::MAX_LEASE_TTL_MS);
+    let min = limits::MIN_LEASE_TTL_MS;
+    let max = limits::MAX_LEASE_TTL_MS;
     if (min..=max).contains(&ttl_ms) {
         return Ok(());
     }

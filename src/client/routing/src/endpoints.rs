@@ -45,8 +45,10 @@ pub async fn choose_cluster(
     let distinct = endpoints.iter().enumerate().filter(|(at, addr)| !endpoints[..*at].contains(addr));
     let endpoints: Vec<Arc<str>> = distinct.map(|(_, addr)| addr.clone()).collect();
     let majority = endpoints.len() / 2 + 1;
-    let (mut rest, mut requests) = (endpoints.iter(), FuturesUnordered::new());
-    let (mut replies, mut failures) = (EndpointReplies::default(), Vec::new());
+    let mut rest = endpoints.iter();
+    let mut requests = FuturesUnordered::new();
+    let mut replies = EndpointReplies::default();
+    let mut failures = Vec::new();
     while replies.most_votes() < majority {
         while replies.most_votes() + requests.len() < majority
             && let Some(addr) = rest.next()

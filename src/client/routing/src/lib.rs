@@ -131,7 +131,8 @@ impl Connection {
 
     /// Like [`status`](Self::status), but if the map has a node with this address, also tries to reach it through a relay.
     pub async fn status_of_member(&self, addr: &str) -> Result<v1::GetStatusReply> {
-        let (map, until) = (&self.shared.map, self.deadline.until()?);
+        let map = &self.shared.map;
+        let until = self.deadline.until()?;
         if let Some(node) = map.router().node_at(addr) {
             let to = NodeAddress { cluster_id: map.cluster_id(), node, addr: addr.into() };
             if let Ok(Ok(status)) = tokio::time::timeout_at(until, map.dialer().status_of(&to)).await {

@@ -159,7 +159,8 @@ mod tests {
         seen.observe_fresh(7);
         seen.observe(5);
         seen.observe(u64::MAX);
-        let (one, two) = (seen.request_id(), seen.request_id());
+        let one = seen.request_id();
+        let two = seen.request_id();
         assert_eq!((one.seen_ts, two.seen_ts), (Timestamp(7), Timestamp(7)));
         assert!(one < two);
         assert!(!seen.is_stale());

@@ -91,7 +91,8 @@ impl<'a> InFlightRead<'a> {
 
     fn ended(mut self, result: &LinkResult) {
         self.reported = true;
-        let (replicas, now_us) = (self.replicas, self.replicas.now_us());
+        let replicas = self.replicas;
+        let now_us = self.replicas.now_us();
         let outcome = outcome_of(result, now_us.saturating_sub(self.sent_us));
         let mut balancer = replicas.balancer.lock();
         balancer.read_ended(self.node, now_us, outcome);
@@ -165,7 +166,8 @@ impl ConnectionState {
             reading.explain(|| format!("node {node}: the preferred node"));
             return chosen(router.target(destination, node)?, None);
         }
-        let (now_us, mut balancer) = (self.replicas.now_us(), self.replicas.balancer.lock());
+        let now_us = self.replicas.now_us();
+        let mut balancer = self.replicas.balancer.lock();
         let selection = balancer.choose(reading.policy, &candidates, tried, now_us, rand::random())?;
         reading.explain(|| balancer.explain(selection, &candidates, now_us));
         drop(balancer);
@@ -225,8 +227,8 @@ impl ConnectionState {
         request: Request,
         limit: crate::AttemptDeadline,
     ) -> impl Future<Output = LinkResult> + Send + use<'a> {
-        let (sent, call) =
-            (InFlightRead::new(&self.replicas, target.node), self.call(target, request, limit));
+        let sent = InFlightRead::new(&self.replicas, target.node);
+        let call = self.call(target, request, limit);
         async move {
             let result = call.await;
             sent.ended(&result);
@@ -244,7 +246,8 @@ impl ConnectionState {
         let Some(request) = build(Some(self.header(None, PROBE_TIMEOUT))) else {
             return self.replicas.probe_ended(target.node, ReadOutcome::Cancelled { waited_us: 0 });
         };
-        let (shared, target) = (Arc::clone(self), target.clone());
+        let shared = Arc::clone(self);
+        let target = target.clone();
         tokio::spawn(async move {
             let sent = Instant::now();
             let result = shared.call(&target, request, (sent + PROBE_TIMEOUT).into()).await;

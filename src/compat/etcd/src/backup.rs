@@ -117,7 +117,8 @@ async fn next_file(
     call.check_keys(&[], &[]).await?;
     let page = call.client.connection().read_for_backup(range, manifest.ts).await.or_status()?;
     range.start = page.next.or(range.end.clone()).unwrap_or_default();
-    let (id, rows) = (manifest.id(), page.rows);
+    let id = manifest.id();
+    let rows = page.rows;
     if rows.is_empty() {
         return Ok(Vec::new());
     }

@@ -75,7 +75,8 @@ pub struct EtcdCall {
 impl EtcdCall {
     /// Creates the context of the call that the current task is handling.
     pub async fn new(api: Arc<EtcdApi>, admitted: Arc<AdmittedCall>) -> Result<Self, Status> {
-        let (client, memory) = (admitted.client().await.or_status()?, CallMemory::current());
+        let client = admitted.client().await.or_status()?;
+        let memory = CallMemory::current();
         let json = admitted.head.http.extensions.get().cloned();
         let response_memory = Arc::new(Mutex::new(memory.reservation(Purpose::Responses)));
         Ok(Self { api, admitted, client, json, memory, response_memory })
@@ -225,7 +226,8 @@ impl EtcdCall {
         if self.response_memory.lock().size_bytes() == 0 {
             self.wait_for_response_memory(size_bytes).await?;
         }
-        let (method, mut memory) = (self.json.clone(), self.take_response_memory());
+        let method = self.json.clone();
+        let mut memory = self.take_response_memory();
         let work = self.work(memory.size_bytes(), move || match method {
             Some(method) => Ok((json::response(&method, &encode()?, &mut memory)?, memory)),
             None => Ok((encode()?, memory)),

@@ -31,7 +31,8 @@ pub async fn check_write(
 
 /// Like [`check_write`], for a transaction.
 pub async fn check_txn(call: &EtcdCall, request: &TxnRequest) -> Result<Option<EtcdCall>, Status> {
-    let (mut has_put, mut has_delete) = (false, false);
+    let mut has_put = false;
+    let mut has_delete = false;
     request.visit_operations(|operation| {
         has_put |= matches!(operation, Request::RequestPut(_));
         has_delete |= matches!(operation, Request::RequestDeleteRange(_));
@@ -44,7 +45,8 @@ pub async fn check_txn(call: &EtcdCall, request: &TxnRequest) -> Result<Option<E
 
 /// A compaction affects the history of all keys, so it needs the permission for all of them, or for the cluster.
 pub async fn check_compaction(call: &EtcdCall) -> Result<(), Status> {
-    let (rule, principal) = (CallRoute::WRITE_CLUSTER.rule, &call.admitted.caller.principal);
+    let rule = CallRoute::WRITE_CLUSTER.rule;
+    let principal = &call.admitted.caller.principal;
     call.check(&|user| if may_write_all(call, user) { Ok(()) } else { rule.check(principal, user) }).await
 }
 
@@ -59,7 +61,8 @@ fn is_limited(call: &EtcdCall) -> bool {
 /// Checks the leases of a request. For a caller with write-only grants, also checks all keys, and returns a call with
 /// the node's permissions, because even a deletion must read keys.
 async fn authorize(call: &EtcdCall, request: &TxnRequest) -> Result<Option<EtcdCall>, Status> {
-    let (mut leases, mut returned) = (BTreeSet::new(), Vec::new());
+    let mut leases = BTreeSet::new();
+    let mut returned = Vec::new();
     request.visit_operations(|operation| match operation {
         Request::RequestPut(put) => {
             leases.extend((put.lease != 0).then_some(put.lease.cast_unsigned()));

@@ -46,7 +46,8 @@ impl PortHandler for EtcdPort {
 
     fn handle(self: Arc<Self>, mut head: Box<CallHead>, body: Body) -> BoxFuture<'static, Response<Body>> {
         convert_token(&mut head);
-        let (is_grpc, origin) = (head.is_grpc(), head.http.headers.get(header::ORIGIN).cloned());
+        let is_grpc = head.is_grpc();
+        let origin = head.http.headers.get(header::ORIGIN).cloned();
         // By default, no web page can write to a node on the machine of its visitor.
         let is_allowed = origin
             .as_ref()
@@ -140,7 +141,8 @@ impl EtcdPort {
         head: Box<CallHead>,
         body: Body,
     ) -> Result<(StatusCode, &'static str, Body), Status> {
-        let (uri, node) = (head.http.uri.clone(), &self.grpc.node);
+        let uri = head.http.uri.clone();
+        let node = &self.grpc.node;
         let (kind, (code, text)): (_, TextPage) = match (uri.path(), uri.path().split('/').nth(1)) {
             _ if head.http.method == Method::OPTIONS => (TEXT, (StatusCode::OK, String::new())),
             ("/version", _) => {

@@ -45,7 +45,8 @@ impl LeaderMonitor {
     }
 
     async fn run(self: Arc<Self>) {
-        let (mut timer, mut missing_since) = (AlignedTimer::new(CHECK_INTERVAL), None::<Instant>);
+        let mut timer = AlignedTimer::new(CHECK_INTERVAL);
+        let mut missing_since = None::<Instant>;
         loop {
             timer.tick().await;
             missing_since = (!self.node.has_leader()).then(|| missing_since.unwrap_or_else(Instant::now));

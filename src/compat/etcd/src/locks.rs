@@ -53,7 +53,8 @@ fn get(key: &Bytes) -> Request {
 }
 
 fn put(leader: &LeaderKey, value: Bytes) -> Request {
-    let (key, lease) = (leader.key.clone(), leader.lease);
+    let key = leader.key.clone();
+    let lease = leader.lease;
     Request::RequestPut(pb::PutRequest { key, value, lease, ..Default::default() })
 }
 
@@ -98,7 +99,8 @@ async fn acquire(
     lease: i64,
     value: Option<Bytes>,
 ) -> Result<(LeaderKey, Option<ResponseHeader>), Status> {
-    let (call, abandoned) = (call.clone(), CancellationToken::new());
+    let call = call.clone();
+    let abandoned = CancellationToken::new();
     let _on_drop = abandoned.clone().drop_guard();
     // Run in a separate task, which can clean up after the call was cancelled.
     let contend = tokio::spawn(kvorum_memory::inherit(async move {
@@ -162,7 +164,8 @@ async fn wait_for_predecessors(call: &EtcdCall, own: &LeaderKey) -> Result<Optio
             return Err(Status::unknown("mutex: session is expired"));
         }
         let Some(before) = kvs.pop() else { return Ok(header) };
-        let (start_revision, filters) = (revision(header) + 1, vec![FilterType::Noput.into()]);
+        let start_revision = revision(header) + 1;
+        let filters = vec![FilterType::Noput.into()];
         let deletion =
             |key| WatchCreateRequest { key, start_revision, filters: filters.clone(), ..Default::default() };
         let mut responses = watch_all(call, vec![deletion(before.key), deletion(own.key.clone())]);
@@ -236,7 +239,8 @@ pub fn observe(call: EtcdCall, request: pb::LeaderRequest) -> MessageStream<pb::
         let mut at = 0;
         loop {
             let found = leader_at(&call, &request.name, at).await?;
-            let (start_revision, has_leader) = (revision(found.header) + 1, found.kv.is_some());
+            let start_revision = revision(found.header) + 1;
+            let has_leader = found.kv.is_some();
             let RangeRequest { key, range_end, .. } = match &found.kv {
                 Some(kv) => RangeRequest { key: Bytes::copy_from_slice(&kv.key), ..RangeRequest::default() },
                 None => contenders(&request.name),

@@ -72,7 +72,8 @@ impl EtcdMethod {
                 Box::pin(async move { handler(&EtcdCall::new(api, admitted).await?, request).await })
             })),
             EtcdHandler::Duplex(handler) => MethodHandler::Streaming(Box::new(move |admitted, requests| {
-                let (api, requests) = (api.clone(), requests.into_stream(&admitted.head.connection));
+                let api = api.clone();
+                let requests = requests.into_stream(&admitted.head.connection);
                 Box::pin(async move { Ok(handler(EtcdCall::new(api, admitted).await?, requests?)) })
             })),
         };

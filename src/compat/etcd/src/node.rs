@@ -125,7 +125,8 @@ impl AlarmCache {
 
 /// Reads the stored alarms, and adds `NOSPACE` if this node exceeds its quota.
 async fn read_alarms(node: &dyn EtcdNode) -> Result<BTreeSet<MemberAlarm>> {
-    let (mut alarms, own) = (node.record().await?.0.alarms, (node.identity().1, AlarmType::Nospace.into()));
+    let mut alarms = node.record().await?.0.alarms;
+    let own = (node.identity().1, AlarmType::Nospace.into());
     if node.exceeds_quota() && alarms.insert(own) {
         node.set_alarm(own, true).await?;
     }

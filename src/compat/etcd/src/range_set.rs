@@ -92,7 +92,8 @@ mod tests {
             for key in (0..31).map(key) {
                 prop_assert_eq!(set.contains(&key), ranges.iter().any(|range| range.contains(&key)));
             }
-            let (merged, outer) = (KeyRange::merge(ranges), KeyRange::new(key(start), end.map(key)));
+            let merged = KeyRange::merge(ranges);
+            let outer = KeyRange::new(key(start), end.map(key));
             prop_assert_eq!(set.missing_in(&outer), outer.without(&merged));
             prop_assert_eq!(set.ranges().collect::<Vec<_>>(), merged);
         }

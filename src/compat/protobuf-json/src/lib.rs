@@ -61,7 +61,8 @@ pub struct WireJson<'m> {
 
 impl<'m> WireJson<'m> {
     pub fn new(message: MessageDescriptor, bytes: &'m [u8], names: FieldNames) -> Self {
-        let (kind, value) = (Kind::Message(message), WireValue { number: 0, bytes });
+        let kind = Kind::Message(message);
+        let value = WireValue { number: 0, bytes };
         Self { kind, value, depth: 0, names, shorthand: None, has_base64_formatter: false }
     }
 
@@ -77,7 +78,8 @@ impl<'m> WireJson<'m> {
 
     /// Returns the exact size of the compact JSON, so that its memory can be reserved in advance.
     pub fn size_bytes(&self) -> serde_json::Result<usize> {
-        let (mut counter, mut base64_bytes) = (ByteCounter(0), 0);
+        let mut counter = ByteCounter(0);
+        let mut base64_bytes = 0;
         self.write_with(&mut counter, Base64Counter(&mut base64_bytes))?;
         Ok(counter.0 + base64_bytes)
     }
@@ -93,7 +95,8 @@ impl<'m> WireJson<'m> {
     }
 
     fn write_message<S: Serializer>(&self, message: &MessageDescriptor, json: S) -> Result<S::Ok, S::Error> {
-        let (name, bytes) = (message.full_name(), self.value.bytes);
+        let name = message.full_name();
+        let bytes = self.value.bytes;
         match self.shorthand.and_then(|find| find(message, bytes)) {
             Some(Shorthand::Json(short)) => return short.serialize(json),
             Some(Shorthand::Field(field)) => {
@@ -107,7 +110,8 @@ impl<'m> WireJson<'m> {
         }
         let mut object = json.serialize_map(None)?;
         if is_any {
-            let (url, content) = (String::from_utf8_lossy(value_of(bytes, 1).bytes), value_of(bytes, 2));
+            let url = String::from_utf8_lossy(value_of(bytes, 1).bytes);
+            let content = value_of(bytes, 2);
             object.serialize_entry("@type", &url)?;
             let inner =
                 url.rsplit('/').next().and_then(|name| message.parent_pool().get_message_by_name(name));

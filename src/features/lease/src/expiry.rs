@@ -102,7 +102,8 @@ impl LeaseFeature {
     }
 
     async fn expire(&self) {
-        let (mut timer, mut ending) = (AlignedTimer::new(TICK), FuturesUnordered::new());
+        let mut timer = AlignedTimer::new(TICK);
+        let mut ending = FuturesUnordered::new();
         loop {
             tokio::select! {
                 () = timer.tick() => {}
@@ -145,10 +146,12 @@ impl LeaseFeature {
     }
 
     async fn sweep(&self) {
-        let (mut pause, mut swept) = (SWEEP_INTERVAL, None);
+        let mut pause = SWEEP_INTERVAL;
+        let mut swept = None;
         loop {
             sleep(pause).await;
-            let (began, version) = (Instant::now(), self.led_version());
+            let began = Instant::now();
+            let version = self.led_version();
             if version.is_some() && version != swept {
                 match self.sweep_once().await {
                     Ok(()) => swept = version,

@@ -65,7 +65,8 @@ impl LeaseFeature {
         if let Some(term) = self.current_term() {
             return Ok(term);
         }
-        let (leadership, epoch) = (self.system()?.leader_token()?, rand::random::<u128>());
+        let leadership = self.system()?.leader_token()?;
+        let epoch = rand::random::<u128>();
         let put = Operation::Put {
             key: keyspace::LESSOR_EPOCH.into(),
             value: codec::encode(&epoch).into(),
@@ -99,8 +100,8 @@ impl LeaseFeature {
         let what = request.what.ok_or_else(|| {
             Error::invalid("the lease request is empty: set one of its operations, such as keep_alive")
         })?;
-        let (id, rows) =
-            (request.id, LeaseRows { rows: &self.node.rows, limits: &self.limits, client, deadline });
+        let id = request.id;
+        let rows = LeaseRows { rows: &self.node.rows, limits: &self.limits, client, deadline };
         if !matches!(what, What::List(_)) {
             lease::check_id(id)?;
         }
@@ -156,7 +157,8 @@ impl LessorCall<'_> {
         let is_anonymous = self.user.is_empty() && !self.lessor.node.security.uses_tls();
         let owner = if is_anonymous { lease::SHARED_OWNER } else { self.user };
         let record = LeaseRecord { ttl_ms, owner: owner.into(), grant: request_id.unique, is_ending: false };
-        let (key, value) = (keyspace::lease_record(self.id), Some(codec::encode(&record).into()));
+        let key = keyspace::lease_record(self.id);
+        let value = Some(codec::encode(&record).into());
         let create = Operation::CompareAndSwap { key, expect: Expect::Absent, value, expiry: Expiry::Never };
         match self.lessor.system()?.execute(request_id, &create, self.rows.deadline).await? {
             Outcome::Put { commit_ts, .. } => {
@@ -268,7 +270,8 @@ impl LessorCall<'_> {
         let at = self.read_as_lessor().await?.at;
         let within = self.rows.deadline.saturating_duration_since(Instant::now());
         let range = keyspace::lease_records();
-        let (mut leases, mut from) = (Vec::new(), Some(range.start.clone()));
+        let mut leases = Vec::new();
+        let mut from = Some(range.start.clone());
         while let Some(rows) = self.rows.rows.next(&range, &mut from, ReadAt::Snapshot(at), within).await? {
             let listed = leases.len();
             for (key, row) in rows {
@@ -292,7 +295,8 @@ impl LessorCall<'_> {
 fn protected_attachments(request: &v1::LeaseRequest) -> Result<Vec<KeyRange>> {
     validate::bound("revoke_prefix", &request.revoke_prefix)?;
     let row = |key: &[u8]| keyspace::attachment(request.id, key);
-    let (all, visible) = (KeyRange::prefix(row(b"")), KeyRange::prefix(row(&request.revoke_prefix)));
+    let all = KeyRange::prefix(row(b""));
+    let visible = KeyRange::prefix(row(&request.revoke_prefix));
     let rows = |keys: &v1::KeyRange| {
         KeyRange::new(row(&keys.start), keys.end.as_deref().map(row)).intersect(&visible)
     };

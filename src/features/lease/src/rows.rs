@@ -106,7 +106,9 @@ impl LeaseRows<'_> {
         at: Timestamp,
         permit: &mut Option<FairPermit>,
     ) -> Result<(Vec<Attachment>, Option<Bytes>)> {
-        let (mut found, mut size_bytes, mut next) = (Vec::new(), 0, Some(range.start.clone()));
+        let mut found = Vec::new();
+        let mut size_bytes = 0;
+        let mut next = Some(range.start.clone());
         while found.len() < MAX_KEYS && size_bytes < MAX_KEY_BYTES {
             let Some(start) = next.take() else { break };
             let max_rows = if permit.is_some() { MAX_KEYS } else { FEW_KEYS } - found.len();
@@ -159,7 +161,8 @@ impl LeaseRows<'_> {
     /// Usually, this takes one transaction. If there are too many keys, or if the transaction conflicts with writes
     /// that attach more keys, the lease is first marked as ending. No key can be attached after that.
     pub async fn end(&self, id: u64, cause: DeletionReason<'_>) -> Result<Timestamp> {
-        let (mut had_conflict, mut permit) = (false, None);
+        let mut had_conflict = false;
+        let mut permit = None;
         loop {
             let lease = self.read(id, ReadAt::Latest).await?;
             let mut part = TxnPart { reads: vec![keyspace::lease_record(id)], ..TxnPart::default() };

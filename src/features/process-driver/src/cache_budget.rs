@@ -21,7 +21,8 @@ impl CacheBudget {
     /// Uses at most a quarter of the largest share of an account for large objects. Small objects always stay in memory.
     pub fn new(limit: &MemoryLimit) -> Self {
         // No user can have this name.
-        let (account, background) = (limit.node_account(), limit.user_account("(engines)"));
+        let account = limit.node_account();
+        let background = limit.user_account("(engines)");
         let max_bytes = account.max_bytes() / 4;
         background.set_quota(max_bytes);
         Self {
@@ -83,7 +84,8 @@ mod tests {
     fn large_objects_are_kept_only_within_the_budget() {
         let limit = MemoryLimit::new(1 << 28);
         let budget = CacheBudget::new(&limit);
-        let (mut first, mut second) = (budget.reservation(None), budget.reservation(None));
+        let mut first = budget.reservation(None);
+        let mut second = budget.reservation(None);
         assert!(first.resize(budget.max_bytes) && !second.resize(1 << 20) && second.resize(1000));
         assert_eq!(limit.used_bytes(Purpose::Caches), budget.max_bytes + 1000);
         drop(first);
@@ -93,7 +95,8 @@ mod tests {
 
     #[test]
     fn the_work_for_other_nodes_has_a_limit() {
-        let (limit, call) = (MemoryLimit::new(1 << 28), CallMemory::unopened());
+        let limit = MemoryLimit::new(1 << 28);
+        let call = CallMemory::unopened();
         call.open(limit.node_account().reservation(Purpose::Requests));
         let mut memory = call.enter(|| CacheBudget::new(&limit).work_memory(WorkKind::Transition));
         assert!(memory.add(1 << 28).is_err());

@@ -85,7 +85,8 @@ mod tests {
 
     #[test]
     fn commits_wait_for_each_other_only_while_the_shard_is_busy() {
-        let (start, mut groups) = (Instant::now(), CommitGroups::default());
+        let start = Instant::now();
+        let mut groups = CommitGroups::default();
         groups.delay = Duration::from_millis(4);
         let join = |groups: &mut CommitGroups, at_ms| {
             let at = groups.join(start + Duration::from_millis(at_ms));

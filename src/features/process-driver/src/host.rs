@@ -94,9 +94,12 @@ impl<E: ProcessEngine> EngineHost<E> {
     }
 
     fn engine_on(&self, replica: &Arc<Replica>) -> Result<Arc<E>> {
-        let (token, client, key) = (replica.leader_token()?, self.client()?, engine_key(replica));
+        let token = replica.leader_token()?;
+        let client = self.client()?;
+        let key = engine_key(replica);
         let hosted = self.running.start(key.clone(), Some(token), || {
-            let (rows, pages) = (self.node.rows.clone(), FairSemaphore::new(MAX_CONCURRENT_PAGES));
+            let rows = self.node.rows.clone();
+            let pages = FairSemaphore::new(MAX_CONCURRENT_PAGES);
             let store =
                 Arc::new(LedShardStore { rows, client: client.clone(), replica: replica.clone(), pages });
             let driver =
@@ -166,7 +169,8 @@ impl ShardStore for LedShardStore {
 
     fn recent(&self) -> BoxFuture<'_, Result<Timestamp>> {
         Box::pin(async move {
-            let (recent, closed) = (self.rows.recent(MAX_RECENT_AGE).await?, self.replica.closed_ts());
+            let recent = self.rows.recent(MAX_RECENT_AGE).await?;
+            let closed = self.replica.closed_ts();
             Ok(if recent.ms() <= closed.ms() + MAX_CLOSED_LAG_MS { closed } else { recent })
         })
     }

@@ -114,7 +114,8 @@ impl<M> Pollers<M> {
     pub fn wait(&mut self, worker: &str, max_tasks: usize) -> PolledTasks<M> {
         let (send, tasks) = mpsc::unbounded_channel();
         self.last_id += 1;
-        let (id, worker) = (self.last_id, worker.to_owned());
+        let id = self.last_id;
+        let worker = worker.to_owned();
         let call = CallMemory::current();
         self.polls.push_back(WaitingPoll {
             id,
@@ -137,7 +138,9 @@ impl<M> Pollers<M> {
             if poll.send.is_closed() || poll.take(size_bytes).is_err() {
                 continue;
             }
-            let (queue, worker, send) = (queue.to_owned(), poll.worker.clone(), poll.send.clone());
+            let queue = queue.to_owned();
+            let worker = poll.worker.clone();
+            let send = poll.send.clone();
             let poller = Poller { queue, worker, poll: poll.id, size_bytes, send };
             self.polls.push_back(poll);
             return Some(poller);

@@ -54,7 +54,8 @@ impl Envelope {
                 ))]
             }
             ChangeEvent::Changes(transaction) => {
-                let (ts, count) = (transaction.commit_ts, transaction.changes.len() as u64);
+                let ts = transaction.commit_ts;
+                let count = transaction.changes.len() as u64;
                 let changes = transaction.changes.iter().zip(1..);
                 changes.map(|(one, order)| self.wrap(change(name, ts, one, order, order == count))).collect()
             }
@@ -86,7 +87,8 @@ impl Envelope {
 }
 
 fn payload(op: &str, name: &str, ts: Timestamp) -> Value {
-    let (snapshot, ts_ms) = ((op == "r").to_string(), ts.unix_ms());
+    let snapshot = (op == "r").to_string();
+    let ts_ms = ts.unix_ms();
     let source = json!({ "connector": "kvorum", "name": name, "snapshot": snapshot, "ts_ms": ts_ms, "commit_ts": ts.0 });
     json!({ "op": op, "before": null, "after": null, "ts_ms": ts_ms, "source": source, "transaction": null })
 }
@@ -127,7 +129,8 @@ fn change(name: &str, ts: Timestamp, change: &Change, order: u64, is_last: bool)
 }
 
 fn row(key: &[u8], value: Option<&[u8]>) -> Value {
-    let (text, value_text) = (crate::key_text(key), value.and_then(|value| str::from_utf8(value).ok()));
+    let text = crate::key_text(key);
+    let value_text = value.and_then(|value| str::from_utf8(value).ok());
     let mut row = json!({ "key": text, "value": value_text });
     if text.as_bytes() != key {
         row["key_bytes"] = BASE64_STANDARD.encode(key).into();
@@ -180,8 +183,9 @@ mod tests {
     use super::*;
 
     fn event(value: Option<&'static [u8]>, version: u64, before: BeforeImage) -> Value {
-        let (key, value, create_ts) =
-            (Bytes::from_static(b"k\xff"), value.map(Bytes::from_static), Timestamp(1));
+        let key = Bytes::from_static(b"k\xff");
+        let value = value.map(Bytes::from_static);
+        let create_ts = Timestamp(1);
         let one = Change {
             key,
             value,

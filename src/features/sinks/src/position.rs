@@ -33,7 +33,9 @@ impl Position {
     /// Returns `None` unless the text is a position of this sink and cluster.
     pub fn decode(text: &str, sink: &SinkInfo) -> Option<Self> {
         let mut words = text.strip_prefix(&format!("{} {} ", sink.cluster, sink.name))?.split(' ');
-        let (ts, snapshot, index) = (words.next()?, words.next()?, words.next()?);
+        let ts = words.next()?;
+        let snapshot = words.next()?;
+        let index = words.next()?;
         Some(Self { ts: ts.parse().ok()?, snapshot: snapshot.parse().ok()?, index: index.parse().ok()? })
     }
 }

@@ -33,7 +33,8 @@ impl Permissions {
             });
             KeyRange::merge(ranges.collect())
         };
-        let (readable, writable) = (ranges(AccessLevel::Read), ranges(AccessLevel::Write));
+        let readable = ranges(AccessLevel::Read);
+        let writable = ranges(AccessLevel::Write);
         let write_only = grants.iter().filter(|grant| grant.scope == GrantScope::WriteOnlyRange);
         let changeable =
             KeyRange::merge(write_only.filter_map(Grant::keys).chain(writable.clone()).collect());

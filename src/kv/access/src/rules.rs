@@ -123,7 +123,8 @@ impl AccessRules {
     pub fn merge(mut self, restored: Self) -> Result<(Self, NameCollisions)> {
         let mut collisions = NameCollisions::default();
         for (name, grants) in restored.roles {
-            let (mut free, mut number) = (name.clone(), 1);
+            let mut free = name.clone();
+            let mut number = 1;
             while self.roles.get(&free).is_some_and(|existing| *existing != grants) {
                 number += 1;
                 let suffix = format!("-{number}");
@@ -226,7 +227,8 @@ impl AccessRules {
     /// Removes the grants for the same objects as `grant`. Returns whether there were any.
     fn revoke(&mut self, role: &str, grant: &Grant) -> Result<bool> {
         let grants = self.role(role)?;
-        let (count, keys) = (grants.len(), grant.keys());
+        let count = grants.len();
+        let keys = grant.keys();
         grants.retain(|old| match keys {
             Some(_) => old.keys() != keys,
             None => old.scope != grant.scope || old.target != grant.target,

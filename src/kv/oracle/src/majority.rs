@@ -51,7 +51,8 @@ pub struct ClockComparison {
 impl ClockComparison {
     /// Compares the clocks of a cluster that has `nodes` nodes, including those without a sample.
     pub fn new(own: ClockSample, others: impl IntoIterator<Item = ClockSample>, nodes: usize) -> Self {
-        let (mut walls_unix_ms, mut steady_ms) = (Vec::with_capacity(nodes), 0);
+        let mut walls_unix_ms = Vec::with_capacity(nodes);
+        let mut steady_ms = 0;
         let mut earliest_ms = u64::MAX;
         for sample in others.into_iter().chain([own]) {
             walls_unix_ms.push(sample.wall_unix_ms);

@@ -59,7 +59,8 @@ pub(super) fn load_splits(
 /// Splits a shard that exceeds the limit of the policy, or that is much larger than a share. A node then has
 /// replicas of several shards, which different nodes can rebuild.
 pub(super) fn size_split(cluster: &ClusterLoad<'_>, shard: &PlacementShard) -> Option<PlacementDecision> {
-    let (bytes, max_bytes) = (shard.bytes, cluster.policy.max_shard_bytes);
+    let bytes = shard.bytes;
+    let max_bytes = cluster.policy.max_shard_bytes;
     let (percent, reason) = if bytes > max_bytes {
         (50, PlacementReason::ShardSize { bytes, max_bytes })
     } else {

@@ -111,7 +111,8 @@ impl<'a> ClusterLoad<'a> {
     /// wanted, and their number is even, it can lose one of them. For example, four voters tolerate no more
     /// failures than three.
     pub(super) fn needed_replicas(&self, shard: &PlacementShard) -> usize {
-        let (actual, wanted) = (shard.voters.len(), self.wanted_replicas());
+        let actual = shard.voters.len();
+        let wanted = self.wanted_replicas();
         if actual < wanted && actual.is_multiple_of(2) {
             actual.saturating_sub(1)
         } else {

@@ -149,7 +149,8 @@ fn shortest_chain<'a>(
         let is_target = |to: &NodeId| cluster.leaders(from) >= cluster.leaders(*to) + difference;
         let targets = next.iter().copied().filter(is_target);
         if let Some(to) = targets.min_by_key(|to| (cluster.leaders(*to), *to)) {
-            let (from_leaders, to_leaders) = (cluster.leaders(from), cluster.leaders(to));
+            let from_leaders = cluster.leaders(from);
+            let to_leaders = cluster.leaders(to);
             let reason = PlacementReason::UnevenLeaders { from, from_leaders, to, to_leaders };
             return chains.remove(&to).map(|transfers| LeaderChain { transfers, reason });
         }

@@ -66,7 +66,9 @@ impl Redundancy {
             |shard: &PlacementShard| shard.voters.iter().filter(|voter| serves(**voter, shard.id)).count();
         let tolerated = |shard: &PlacementShard| tolerated_failures(shard.voters.len(), serving(shard));
         let under_replicated = view.shards.iter().find_map(|shard| {
-            let (id, count, needed) = (shard.id, serving(shard), wanted.max(shard.voters.len()));
+            let id = shard.id;
+            let count = serving(shard);
+            let needed = wanted.max(shard.voters.len());
             (count < needed).then(|| UnderReplicatedShard {
                 message: format!("shard {id} has only {count} of {needed} replicas"),
                 obstacle: obstacle(view, policy, shard),

@@ -148,7 +148,8 @@ fn add_missing(cluster: &ClusterLoad<'_>, shard: &PlacementShard) -> Option<Repl
 /// leader's replica. Of the others, prefers one that shares a zone with another replica, and then the one on
 /// the node with the highest load.
 fn remove_surplus(cluster: &ClusterLoad<'_>, shard: &PlacementShard) -> Option<ReplicaChange> {
-    let (actual, wanted) = (shard.voters.len(), cluster.wanted_replicas());
+    let actual = shard.voters.len();
+    let wanted = cluster.wanted_replicas();
     if actual <= wanted {
         return None;
     }
@@ -207,7 +208,8 @@ fn keeps_zones(cluster: &ClusterLoad<'_>, shard: &PlacementShard, from: NodeId, 
 pub(super) fn even_out(cluster: &ClusterLoad<'_>, shard: &PlacementShard) -> Option<(u64, ReplicaChange)> {
     let moves = movable_voters(cluster, shard).filter_map(|from| {
         let to = balancing_target(cluster, shard, from)?;
-        let (from_bytes, to_bytes) = (cluster.weight(from), cluster.other_weight(to, shard));
+        let from_bytes = cluster.weight(from);
+        let to_bytes = cluster.other_weight(to, shard);
         let gap_bytes = from_bytes.saturating_sub(to_bytes);
         // `share_load` would reverse such a move.
         let gathers_load =
@@ -215,7 +217,8 @@ pub(super) fn even_out(cluster: &ClusterLoad<'_>, shard: &PlacementShard) -> Opt
         if gathers_load || !cluster.sizes.is_worth_moving(shard, gap_bytes) {
             return None;
         }
-        let (from_replicas, to_replicas) = (cluster.replicas(from), cluster.other_replicas(to, shard));
+        let from_replicas = cluster.replicas(from);
+        let to_replicas = cluster.other_replicas(to, shard);
         let reason = if shard.bytes > cluster.sizes.resolution_bytes {
             PlacementReason::UnevenData { from, from_bytes, to, to_bytes }
         } else if from_replicas >= to_replicas + 2 {

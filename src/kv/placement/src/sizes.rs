@@ -32,7 +32,8 @@ pub(super) struct SizeLimits {
 impl SizeLimits {
     /// `nodes` is the number of nodes that keep their replicas.
     pub(super) fn new(view: &ClusterView, policy: &PlacementPolicy, nodes: usize) -> Self {
-        let (nodes, replicas) = (nodes.max(1) as u64, u64::from(policy.replicas));
+        let nodes = nodes.max(1) as u64;
+        let replicas = u64::from(policy.replicas);
         let share_bytes = view.shards.iter().map(|shard| shard.bytes).sum::<u64>() / nodes;
         let resolution_bytes = (policy.max_shard_bytes / 128).clamp(1, RESOLUTION_BYTES);
         Self {

@@ -28,7 +28,8 @@ pub fn stop_obstacle(
         }
     };
     let obstacle = |shard: &PlacementShard| {
-        let (id, voters) = (shard.id, shard.voters.len());
+        let id = shard.id;
+        let voters = shard.voters.len();
         if shard.leader.is_none() {
             return Some(format!("shard {id} has no leader"));
         }
@@ -37,7 +38,8 @@ pub fn stop_obstacle(
         }
         let others = shard.voters.iter().filter(|voter| **voter != node);
         let mut reasons: Vec<String> = others.filter_map(|voter| why_not_counted(*voter, id)).collect();
-        let (left, needed) = (voters - 1 - reasons.len(), majority(voters));
+        let left = voters - 1 - reasons.len();
+        let needed = majority(voters);
         reasons
             .insert(0, format!("shard {id} needs {needed} of its {voters} replicas, but would have {left}"));
         (left < needed).then(|| reasons.join("; "))

@@ -96,7 +96,8 @@ fn execute(context: &mut CommandContext<'_, '_>, body: BatchBody<'_>) -> Result<
             return Ok(Outcome::Refused(Refusal::Locked(lock)));
         }
     }
-    let (mut stored, mut succeeded) = (StoredVersions::new(), true);
+    let mut stored = StoredVersions::new();
+    let mut succeeded = true;
     for Condition { key, expect } in body.conditions {
         succeeded = succeeded && {
             let existing = context.existing(read_once(&mut stored, key, current)?)?;

@@ -68,7 +68,8 @@ impl CommandBudget {
         if matches!(operation, Operation::Cleanup(_)) {
             return Self::SMALL;
         }
-        let (keys, size_bytes) = (operation.key_count(), operation.size_bytes());
+        let keys = operation.key_count();
+        let size_bytes = operation.size_bytes();
         let expected_bytes = size_bytes + size_bytes / 8 + keys * WRITTEN_BYTES_PER_KEY;
         if keys <= MAX_SMALL_KEYS && expected_bytes <= Self::SMALL.written_bytes {
             return Self::SMALL;

@@ -172,7 +172,8 @@ impl ChangesPagePlan {
         let through = through.max(request.after);
         let mut plan = Self { transactions: Vec::new(), size_bytes: 0, through, rest: None, blocked_by };
         // The timestamp of the last row, and the end and size of the page without the transaction of that row.
-        let (mut last, mut complete) = (request.after, (request.after, 0));
+        let mut last = request.after;
+        let mut complete = (request.after, 0);
         let mut first_row = 0;
         let logs = changelogs(state, through).filter(|log| log.through > request.after);
         let scans = logs.map(|log| rows_of(view, log, request.after, through));
@@ -221,7 +222,9 @@ impl ChangesPagePlan {
         range: &KeyRange,
         commit_ts: Timestamp,
     ) -> Result<Self> {
-        let (mut keys, mut size_bytes, mut rest) = (Vec::new(), 0, None);
+        let mut keys = Vec::new();
+        let mut size_bytes = 0;
+        let mut rest = None;
         let scans = changelogs(state, commit_ts).filter(|log| log.through >= commit_ts).map(|log| {
             let end = shard_history::between(log.shard, commit_ts.prev(), commit_ts).end;
             let rows = KeyRange::new(shard_history::key(log.shard, commit_ts, &range.start), end);
@@ -270,7 +273,8 @@ impl ChangesPagePlan {
     pub fn read_values(self, view: &dyn View, request: &ChangesRequest) -> Result<ChangesPage> {
         let empty = |&(commit_ts, _): &(Timestamp, _)| Changes { commit_ts, changes: Vec::new() };
         let mut transactions: Vec<Changes> = self.transactions.iter().map(empty).collect();
-        let (mut through, mut before_bytes) = (self.through, 0);
+        let mut through = self.through;
+        let mut before_bytes = 0;
         // The last change of each key so far, with its commit timestamp. Its value has not been read yet.
         let mut last_changes = HashMap::new();
         for (transaction, (commit_ts, keys)) in transactions.iter_mut().zip(&self.transactions) {
@@ -443,7 +447,8 @@ pub fn change_bytes_after(
 /// Errors of the storage engine; `Corrupt` if rows are malformed.
 pub fn truncation_point(view: &dyn View, state: &ShardState, max_bytes: u64) -> Result<Option<Timestamp>> {
     let fits = |after: Timestamp| -> Result<(bool, Option<Timestamp>)> {
-        let (mut kept, mut first) = (0, None);
+        let mut kept = 0;
+        let mut first = None;
         for changelog in changelogs(state, state.closed).filter(|changelog| changelog.through > after) {
             // For each row, compute the size of all changes that were written to this changelog after it. The
             // result is too small if the row was written late, because its transaction held locks for a long
@@ -468,7 +473,8 @@ pub fn truncation_point(view: &dyn View, state: &ShardState, max_bytes: u64) -> 
     }
     // The binary search assumes that rows with higher timestamps have higher totals. This is not always true
     // after transactions that held their locks for a long time, but the result is accurate enough.
-    let (mut too_low, mut sufficient) = (state.truncated, state.closed);
+    let mut too_low = state.truncated;
+    let mut sufficient = state.closed;
     while let Some(middle) = midpoint(too_low, sufficient) {
         match fits(middle)? {
             (true, _) => sufficient = middle,

@@ -76,7 +76,8 @@ fn set_constraint(context: &mut CommandContext<'_, '_>, constraint: &WriteConstr
     if !constraints.has_capacity_for(constraint) {
         return Ok(Outcome::Refused(Refusal::TooManyConstraints));
     }
-    let (since, range) = (constraints.install(constraint, context.timestamp), context.range().clone());
+    let since = constraints.install(constraint, context.timestamp);
+    let range = context.range().clone();
     let oldest = lock::oldest_write_lock(context.view(), context.state.counts, &range)?;
     Ok(Outcome::ConstraintSet {
         range,

@@ -151,7 +151,8 @@ impl KeyCounter<'_> {
                             break;
                         }
                     };
-                    let (is_full, keys) = (found.next.is_some(), found.rows.len());
+                    let is_full = found.next.is_some();
+                    let keys = found.rows.len();
                     // A scan that ends early, for example after many tombstones, has done the work of a whole page.
                     let ended_early = is_full && keys < self.span_keys;
                     scanned_keys += if ended_early { MAX_SCANNED_KEYS } else { self.span_keys };
@@ -179,7 +180,9 @@ impl KeyCounter<'_> {
     }
 
     fn scan(&self, range: KeyRange) -> Result<ReadAttempt<ScanPage>> {
-        let (direction, at, max_rows) = (Direction::Forward, self.at, self.span_keys);
+        let direction = Direction::Forward;
+        let at = self.at;
+        let max_rows = self.span_keys;
         let request = PageRequest {
             range,
             direction,
@@ -216,7 +219,8 @@ impl KeyCounter<'_> {
         // A change costs about as much as scanning two keys.
         let max_changes = MAX_CHANGES.min(spans.iter().map(|span| span.keys).sum::<u64>() / 2);
         let changes_after = |at| count_changes_after(self.view, self.state, at);
-        let (mut oldest, mut newest) = (self.at, self.at);
+        let mut oldest = self.at;
+        let mut newest = self.at;
         for at in spans.iter().map(|span| span.at).filter(|at| *at != self.at).collect::<BTreeSet<_>>() {
             if at.min(self.at) >= self.complete_after
                 && !(oldest..=newest).contains(&at)

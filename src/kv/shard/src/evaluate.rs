@@ -288,7 +288,8 @@ impl BatchEvaluation<'_> {
         excess: Option<BudgetExceeded>,
         wrapper: BoundWrapper<'_>,
     ) -> Result<Outcome> {
-        let (first, counts) = (self.overlay.batch().entries().len(), self.state.counts);
+        let first = self.overlay.batch().entries().len();
+        let counts = self.state.counts;
         // Other commands change only the counts.
         let saved =
             command::changes_shard(&command.operation).then(|| (self.state.clone(), self.shards.clone()));

@@ -23,7 +23,8 @@ pub(super) fn advance_safe_point(
 ) -> Result<Outcome> {
     // Consumers receive only the changes before the oldest write lock. Keep all later changes for them.
     let oldest = lock::oldest_write_lock(context.view(), context.state.counts, context.range())?;
-    let (state, timestamp) = (&mut *context.state, context.timestamp);
+    let state = &mut *context.state;
+    let timestamp = context.timestamp;
     let resolved = oldest.map_or(timestamp, |lock| lock.prepare_ts.prev());
     let usual = Timestamp::from_ms(timestamp.ms().saturating_sub(limits::RETENTION_MS));
     state.safe_point = state.safe_point.max(wanted.min(if is_urgent { resolved } else { usual }));

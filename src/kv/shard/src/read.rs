@@ -229,7 +229,8 @@ pub struct PageRequest {
 impl PageRequest {
     /// Returns the request for the first page of a forward scan, with values and of the maximum size.
     pub fn new(range: KeyRange, at: Timestamp) -> Self {
-        let (max_rows, max_bytes) = (limits::MAX_PAGE_ROWS, limits::MAX_PAGE_BYTES);
+        let max_rows = limits::MAX_PAGE_ROWS;
+        let max_bytes = limits::MAX_PAGE_BYTES;
         Self {
             range,
             direction: Direction::Forward,
@@ -315,7 +316,9 @@ pub(super) fn scan_page_examining(
     let max_bytes = request.max_bytes.min(limits::MAX_PAGE_BYTES);
     let mut page = ScanPage::default();
     let mut locks: Vec<Lock> = Vec::new();
-    let (mut rows, mut bytes, mut examined) = (0, 0, 0);
+    let mut rows = 0;
+    let mut bytes = 0;
+    let mut examined = 0;
     // The last key that was examined, unless it is in the page.
     let mut skipped = None;
     let hides_expired = !request.with_expired && request.at != Timestamp::MAX;
@@ -387,7 +390,8 @@ fn examine<'v>(
     request: &PageRequest,
     resolved: &'v ResolvedTxns,
 ) -> Box<dyn Iterator<Item = Result<ExaminedKey>> + 'v> {
-    let (at, direction) = (request.at, request.direction);
+    let at = request.at;
+    let direction = request.direction;
     let versions = mvcc::scan_encoded(view, &request.range, direction, at)
         .map_ok(|(key, raw)| -> ExaminedKey { (key, raw, None) });
     if counts.write_locks() == 0 || request.range.is_empty() {

@@ -139,7 +139,8 @@ impl PendingCalls {
         action: impl FnOnce(CallId) -> TxnAction,
         actions: &mut Vec<TxnAction>,
     ) -> CallId {
-        let (call, action) = (self.next, action(self.next));
+        let call = self.next;
+        let action = action(self.next);
         self.next += 1;
         actions.push(action.clone());
         self.pending.insert(call, PendingCall { action, failed: false });

@@ -127,7 +127,8 @@ impl Completion {
     pub(super) fn decide(&mut self, commit_ts: Timestamp, actions: &mut Vec<TxnAction>) {
         self.calls.clear();
         self.stage = CompletionStage::Deciding;
-        let (primary, spans) = (self.primary.clone(), self.lock_spans.clone());
+        let primary = self.primary.clone();
+        let spans = self.lock_spans.clone();
         let command = TxnCommand::Decide { primary, commit_ts, spans };
         self.calls.send(&self.primary, command, actions);
         if bugs::on(Bug::ResolveBeforeCommitted) {
@@ -140,7 +141,8 @@ impl Completion {
     pub(super) fn abort(&mut self, certain: bool, actions: &mut Vec<TxnAction>) {
         self.calls.clear();
         self.stage = CompletionStage::Aborting;
-        let (primary, spans) = (self.primary.clone(), self.lock_spans.clone());
+        let primary = self.primary.clone();
+        let spans = self.lock_spans.clone();
         self.calls.send(&self.primary, TxnCommand::Abort { primary, certain, spans }, actions);
     }
 
@@ -336,7 +338,8 @@ impl Completion {
         else {
             return self.calls.mark_failed(call);
         };
-        let (parts, decision) = (parts_of(&self.shards, span), *decision);
+        let parts = parts_of(&self.shards, span);
+        let decision = *decision;
         if parts.first() == Some(span) {
             return self.calls.mark_failed(call);
         }

@@ -71,7 +71,8 @@ impl LockResolver {
     /// `at`: reads ignore later locks without resolving them (rule R3).
     pub fn start(lock: &Lock, at: Timestamp) -> (Self, Vec<TxnAction>) {
         assert!(lock.prepare_ts <= at, "rule R3: a read ignores later locks");
-        let (stage, calls) = (ResolverStage::QueryingStatus { again: false }, PendingCalls::default());
+        let stage = ResolverStage::QueryingStatus { again: false };
+        let calls = PendingCalls::default();
         let mut resolver = Self { txn: lock.txn, primary: lock.primary.clone(), at, stage, calls };
         let mut actions = Vec::new();
         resolver.query_status(false, &mut actions);

@@ -83,7 +83,8 @@ pub fn open(data_dir: &Path, supported: SupportedVersions) -> Result<Identity> {
 
 /// Returns the cluster version of a member, which stores each new version in `data_dir`.
 pub fn stored_version(data_dir: &Path, supported: SupportedVersions) -> Result<StoredVersion> {
-    let (identity, data_dir) = (open(data_dir, supported)?, data_dir.to_owned());
+    let identity = open(data_dir, supported)?;
+    let data_dir = data_dir.to_owned();
     let stored = identity.version;
     let store = move |version| write(&data_dir, &Identity { version, ..identity.clone() });
     Ok(StoredVersion::new(stored, supported, store))
@@ -113,9 +114,11 @@ pub fn check_version(data_dir: &Path, supported: SupportedVersions) -> Result<()
 /// can't be read.
 pub fn read(data_dir: &Path, supported: SupportedVersions) -> Result<Option<Identity>> {
     check_version(data_dir, supported)?;
-    let (path, copy_path) = (data_dir.join(FILE_NAME), data_dir.join(COPY_NAME));
+    let path = data_dir.join(FILE_NAME);
+    let copy_path = data_dir.join(COPY_NAME);
     // A bad copy is replaced at the next start.
-    let (original, copy) = (read_file(&path), read_file(&copy_path).ok().flatten());
+    let original = read_file(&path);
+    let copy = read_file(&copy_path).ok().flatten();
     let member = copy.as_ref().filter(|copy| copy.membership.is_some());
     let has_data =
         || [store_dir(data_dir), log_dir(data_dir)].iter().any(|part| file_system().contains(part));
@@ -304,10 +307,8 @@ mod tests {
     #[test]
     fn the_version_only_rises_and_excludes_programs_that_are_too_old_or_too_new() {
         let directory = tempfile::tempdir().expect("a directory");
-        let (path, versions) = (directory.path(), |min, max| SupportedVersions {
-            min: ClusterVersion(min),
-            max: ClusterVersion(max),
-        });
+        let path = directory.path();
+        let versions = |min, max| SupportedVersions { min: ClusterVersion(min), max: ClusterVersion(max) };
         let identity = open(path, versions(1, 3)).expect("created");
         write(path, &Identity { membership: Some(member()), ..identity }).expect("written");
         let first = fs::read(path.join(FILE_NAME)).expect("read");

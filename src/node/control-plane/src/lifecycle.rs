@@ -252,7 +252,8 @@ impl NodeLifecycle {
     async fn store_settings(&self, init: &v1::InitRequest) -> Result<()> {
         let member = self.member()?;
         let deadline = Instant::now() + ELECTION_TIMEOUT;
-        let (replicas, max_moves) = ((init.replicas != 0).then_some(init.replicas), init.max_moves);
+        let replicas = (init.replicas != 0).then_some(init.replicas);
+        let max_moves = init.max_moves;
         let what = Some(What::Settings(v1::PlacementSettings { replicas, max_moves, ..Default::default() }));
         let request = Protobuf(v1::ChangePlacementRequest { what, dry_run: false });
         let store = || member.call_system_leader(placement::CHANGE_PLACEMENT, &request);
@@ -374,7 +375,8 @@ impl NodeLifecycle {
                                                                                       of its cluster");
         self.member.send_replace(Some(running.clone()));
         running.start_features(&self.stopping);
-        let (connector, join) = (self.security.connector.clone(), self.config.join.clone());
+        let connector = self.security.connector.clone();
+        let join = self.config.join.clone();
         let search = addresses::search(connector, join, Arc::downgrade(&running.member));
         task::spawn(self.stopping.clone().run_until_cancelled_owned(search));
         Ok(())
@@ -420,7 +422,8 @@ impl NodeLifecycle {
         if node.cluster_version == 0 {
             return Err(Error::unavailable(format!("the node at {addr} is starting or stopping")));
         }
-        let (cluster, version) = (node.cluster_id.parse()?, ClusterVersion(node.cluster_version));
+        let cluster = node.cluster_id.parse()?;
+        let version = ClusterVersion(node.cluster_version);
         peer_client::check_version(addr, &node, version)?;
         self.config.supported_versions().check("this node", "the cluster", version)?;
         let reply = peer_client::join(&self.security.connector, addr, &self.own, version, false).await?;

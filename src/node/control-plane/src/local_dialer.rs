@@ -88,7 +88,8 @@ struct InProcessLink {
 
 impl Link for InProcessLink {
     fn call(&self, request: Request, limit: AttemptDeadline) -> BoxFuture<'static, Result<Reply, LinkError>> {
-        let (node, mut memory) = (self.node.clone(), reply_memory(&self.memory, &request, limit.soft));
+        let node = self.node.clone();
+        let mut memory = reply_memory(&self.memory, &request, limit.soft);
         let request = Box::new(request);
         Box::pin(async move {
             let running = running(&node).map_err(|error| LinkError::NotSent(error.message))?;
@@ -108,7 +109,8 @@ struct RemoteLink {
 
 impl Link for RemoteLink {
     fn call(&self, request: Request, limit: AttemptDeadline) -> BoxFuture<'static, Result<Reply, LinkError>> {
-        let (link, mut memory) = (self.link.clone(), reply_memory(&self.memory, &request, limit.soft));
+        let link = self.link.clone();
+        let mut memory = reply_memory(&self.memory, &request, limit.soft);
         Box::pin(async move {
             let estimate = ReplyEstimate::of(&request);
             let reply = match memory.reserve(estimate).await {

@@ -147,7 +147,8 @@ impl RunningMember {
     }
 
     fn start_tasks(&self, FeatureContext { rows, config, .. }: &FeatureContext) {
-        let (member, stopping) = (Arc::downgrade(&self.member), &self.stopping);
+        let member = Arc::downgrade(&self.member);
+        let stopping = &self.stopping;
         task::spawn(self.replicas.clone().run(stopping.clone()));
         self.spawn(self.member.clocks.clone().run());
         self.spawn(history::prefetch(member.clone()));
@@ -172,7 +173,8 @@ impl RunningMember {
     /// Starts the background work of the features, which runs until `stopping` is cancelled.
     pub fn start_features(&self, stopping: &CancellationToken) {
         for feature in self.gate.dispatcher.features.all() {
-            let (feature, stopping) = (feature.clone(), stopping.clone());
+            let feature = feature.clone();
+            let stopping = stopping.clone();
             task::spawn(async move { feature.run(stopping).await });
         }
     }
@@ -200,7 +202,8 @@ impl RunningMember {
     }
 
     fn answer_peer_calls(&self) {
-        let (mut handlers, member) = (CallHandlers::default(), &self.member);
+        let mut handlers = CallHandlers::default();
+        let member = &self.member;
         handlers.add(calls::ALLOCATE_TIMESTAMPS, &self.oracle, OracleClient::answer);
         handlers.add(calls::GET_MAP, member, cluster_map::answer);
         handlers.add(calls::SYSTEM_OPERATION, member, |member, (id, operation)| async move {

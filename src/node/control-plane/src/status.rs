@@ -52,7 +52,8 @@ fn problems_of_replicas(member: &Member) -> Vec<Problem> {
         }
         problem
     });
-    let (mut unfinished, replicas) = (rebuild.unfinished.clone(), replica_problems::describe(&health));
+    let mut unfinished = rebuild.unfinished.clone();
+    let replicas = replica_problems::describe(&health);
     // Without a quorum or with damaged data, the node is not ready anyway, and can't catch up.
     let has_cause = damage.is_some() || replicas.iter().any(|problem| problem.kind == ProblemKind::NoQuorum);
     let missing = redundancy::problem(member).filter(|_| !has_cause);

@@ -138,7 +138,8 @@ pub struct IncomingConnection {
 
 impl IncomingConnection {
     pub fn info(&self, stream_window_bytes: usize) -> ConnectionInfo {
-        let (peer, account) = (self.stream.peer().clone(), self.slot.account.clone());
+        let peer = self.stream.peer().clone();
+        let account = self.slot.account.clone();
         let (permits, windows) = Default::default();
         ConnectionInfo { peer, account, permits, stream_window_bytes, windows }
     }

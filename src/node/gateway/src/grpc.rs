@@ -93,7 +93,8 @@ impl GrpcApi {
 
     /// Admits a call, receives its request, and runs its handler.
     pub async fn call(&self, head: Box<CallHead>, body: Body) -> Result<GrpcReplies, Status> {
-        let (method, deadline) = (self.method(head.path())?, head.deadline);
+        let method = self.method(head.path())?;
+        let deadline = head.deadline;
         let mut call = admit(&self.node, head, method.route).await.map_err(self.dialect.refused)?;
         if let Principal::User { token: Some(token), .. } = &mut call.caller.principal
             && !self.dialect.expiry_ends_calls
@@ -102,8 +103,8 @@ impl GrpcApi {
         }
         // Only the limit for waiting calls also counts a call while its replies are streamed.
         let _permit = call.permit.take_if(|_| method.route.class != CallClass::Waiting);
-        let (call, requests) =
-            (Arc::new(call), MessageReader::new(body, method.max_request_bytes, self.dialect));
+        let call = Arc::new(call);
+        let requests = MessageReader::new(body, method.max_request_bytes, self.dialect);
         let handled = match &method.handler {
             MethodHandler::Streaming(handler) => handler(call, requests),
             MethodHandler::Single(handler) => {

@@ -133,7 +133,8 @@ pub mod tests {
 
     #[tokio::test]
     async fn a_response_stays_uncompressed_without_memory() {
-        let (call, data) = (CallMemory::unopened(), Bytes::from(vec![0; MIN_COMPRESSED_BYTES]));
+        let call = CallMemory::unopened();
+        let data = Bytes::from(vec![0; MIN_COMPRESSED_BYTES]);
         assert!(compress(data.clone(), 0).await.is_some());
         call.open(
             kvorum_memory::MemoryLimit::new(ENCODER_BYTES)

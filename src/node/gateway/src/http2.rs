@@ -73,7 +73,8 @@ impl Http2Filter {
 
     /// Returns whether the next bytes to the client reset a stream because of a protocol error.
     pub fn send(&mut self, bytes: &[u8]) -> bool {
-        let (mut at, mut resets) = (0, false);
+        let mut at = 0;
+        let mut resets = false;
         while !self.is_http1
             && let Some((piece, offset)) = self.sent.next_payload(bytes, &mut at)
         {
@@ -192,7 +193,8 @@ impl HpackCursor {
     }
 
     fn advance_text(&mut self, byte: &mut u8) {
-        let (offset, is_huffman) = (self.number - self.missing_bytes, self.first >= 0x80);
+        let offset = self.number - self.missing_bytes;
+        let is_huffman = self.first >= 0x80;
         self.missing_bytes -= 1;
         if self.part == HpackPart::Name {
             let name = if is_huffman { HUFFMAN_AUTHORITY } else { AUTHORITY };
@@ -236,8 +238,8 @@ mod tests {
     fn only_the_authority_is_replaced_however_the_bytes_arrive() {
         let expected = connection(b"XXXXXXX", b"\xff\xef\xfb\xfc");
         for size_bytes in 1..=expected.len() {
-            let (mut filter, mut bytes) =
-                (Http2Filter::default(), connection(b"a:1,b:2", b"\xfa\xfa\xfa\xfa"));
+            let mut filter = Http2Filter::default();
+            let mut bytes = connection(b"a:1,b:2", b"\xfa\xfa\xfa\xfa");
             bytes.chunks_mut(size_bytes).for_each(|chunk| filter.receive(chunk));
             assert_eq!(bytes, expected, "{size_bytes}");
         }

@@ -60,7 +60,8 @@ pub fn stack(handler: Arc<dyn PortHandler>) -> impl PortService {
 /// Runs a call, and sends its response, within the node's memory limit.
 fn limit_memory<S: PortService>(handler: Arc<dyn PortHandler>, mut inner: S) -> impl PortService {
     service_fn(move |request: PortRequest| {
-        let (node, is_grpc) = (handler.node(&request.0).cloned(), request.0.is_grpc());
+        let node = handler.node(&request.0).cloned();
+        let is_grpc = request.0.is_grpc();
         let call = if node.is_some() { CallMemory::unopened() } else { CallMemory::default() };
         call.clone().scope(call.enter(|| inner.call(request))).map(move |Ok(response)| {
             let Some(node) = node else { return Ok::<_, Infallible>(response) };
@@ -76,7 +77,8 @@ fn enforce_deadline<S: PortService>(mut inner: S) -> impl PortService {
         let timeout = head.header(&GRPC_TIMEOUT).and_then(parse_timeout);
         head.deadline = timeout.and_then(|timeout| Instant::now().checked_add(timeout));
         let Some(deadline) = head.deadline else { return Either::Left(inner.call((head, body))) };
-        let (is_grpc, handled) = (head.is_grpc(), inner.call((head, body)));
+        let is_grpc = head.is_grpc();
+        let handled = inner.call((head, body));
         Either::Right(
             async move {
                 // `timeout_at` would start the call even after the deadline.

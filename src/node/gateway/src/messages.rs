@@ -292,7 +292,8 @@ mod tests {
 
     /// Reads a request on a node that has too little memory for the largest one.
     async fn read(body: &[u8]) -> Result<Bytes, Status> {
-        let (call, body) = (CallMemory::unopened(), Body::new(Full::new(Bytes::copy_from_slice(body))));
+        let call = CallMemory::unopened();
+        let body = Body::new(Full::new(Bytes::copy_from_slice(body)));
         call.open(MemoryLimit::new(MAX_BYTES).connection_account().reservation(Purpose::Requests));
         call.enter(|| MessageReader::new(body, MAX_BYTES, &DIALECT)).only_message("").await
     }

@@ -146,12 +146,11 @@ mod tests {
 
     #[test]
     fn a_caller_who_uses_up_a_limit_does_not_lock_out_the_others() {
-        let (memory, limit) = (kvorum_memory::MemoryLimit::new(1 << 30), ConcurrencyLimit::new("writes", 80));
+        let memory = kvorum_memory::MemoryLimit::new(1 << 30);
+        let limit = ConcurrencyLimit::new("writes", 80);
         let admit_all = |user, used_bytes| {
-            let (call, mut used) = (
-                CallMemory::unopened(),
-                memory.user_account(user).reservation(kvorum_memory::Purpose::Requests),
-            );
+            let call = CallMemory::unopened();
+            let mut used = memory.user_account(user).reservation(kvorum_memory::Purpose::Requests);
             used.force_size(used_bytes);
             call.open(used);
             call.enter(|| std::iter::from_fn(|| limit.admit().ok()).collect::<Vec<_>>())
@@ -161,7 +160,8 @@ mod tests {
 
     #[test]
     fn pauses_grow_with_the_number_of_rejections_and_shrink_afterwards() {
-        let (limit, now) = (ConcurrencyLimit::new("writes", 1), Instant::now());
+        let limit = ConcurrencyLimit::new("writes", 1);
+        let now = Instant::now();
         let pauses_ms: Vec<u128> = (0..10_000).map(|_| limit.next_pause(now).as_millis()).collect();
         assert_eq!([pauses_ms[0], pauses_ms[1000], pauses_ms[9999]], [50, 550, 3000]);
         assert_eq!(limit.next_pause(now + MAX_PAUSE), MIN_PAUSE);

@@ -85,7 +85,8 @@ pub fn serve(
     stopping: CancellationToken,
 ) -> BoxFuture<'static, ()> {
     Box::pin(async move {
-        let (stopping, aborted) = (stopping.child_token(), CancellationToken::new());
+        let stopping = stopping.child_token();
+        let aborted = CancellationToken::new();
         let _guards = (aborted.clone().drop_guard(), stopping.clone().drop_guard());
         let open = TaskTracker::new();
         let accept =

@@ -185,7 +185,8 @@ mod tests {
 
     #[tokio::test]
     async fn an_unread_response_is_cancelled_and_its_memory_is_returned() {
-        let (limit, responses) = (MemoryLimit::new(1 << 30), InFlightResponses::default());
+        let limit = MemoryLimit::new(1 << 30);
+        let responses = InFlightResponses::default();
         let source = Body::new(Full::new(Bytes::from(vec![0; 1 << 20])));
         let mut body = responses.send(source, CallMemory::default(), limit.connection_account(), true);
         assert_eq!(responses.cancel_unread(Instant::now() + UNREAD_TIMEOUT, true), 0, "nothing was sent yet");

@@ -53,7 +53,8 @@ mod tests {
 
     #[tokio::test]
     async fn a_busy_node_does_not_delay_another_node_of_the_process() {
-        let (busy, other) = (call_on_new_node(), call_on_new_node());
+        let busy = call_on_new_node();
+        let other = call_on_new_node();
         let _permits = take_all_permits(&busy).await;
         assert!(take_all_permits(&busy).now_or_never().is_none());
         assert!(take_all_permits(&other).now_or_never().is_some());
@@ -62,7 +63,8 @@ mod tests {
 
     #[tokio::test]
     async fn long_work_runs_on_another_thread_and_not_after_its_caller_has_gone() {
-        let (caller, this) = (call_on_new_node(), std::thread::current().id());
+        let caller = call_on_new_node();
+        let this = std::thread::current().id();
         for (size_bytes, is_inline) in [(LIGHT_WORK_BYTES, true), (LIGHT_WORK_BYTES + 1, false)] {
             let thread = run_work(&caller, size_bytes, || std::thread::current().id()).await;
             assert_eq!(thread.expect("done") == this, is_inline);

@@ -144,7 +144,8 @@ impl GatewayNode for GatewayHost {
 async fn watch_memory(core: Weak<NodeLifecycle>, responses: Arc<InFlightResponses>) {
     let mut timer = AlignedTimer::new(CHECK_INTERVAL);
     while let Some(core) = core.upgrade().filter(|core| !core.stopping.is_cancelled()) {
-        let (memory, plan) = (&core.memory, MemoryBudget::new(core.config.memory_mib));
+        let memory = &core.memory;
+        let plan = MemoryBudget::new(core.config.memory_mib);
         let cancelled = responses.cancel_unread(Instant::now(), memory.node_account().is_memory_short());
         metrics::counter!("kvorum_unread_responses_total").increment(cancelled);
         metrics::gauge!("kvorum_memory_limit_bytes").set(plan.limit_bytes as f64);

@@ -117,7 +117,8 @@ async fn forward(core: &NodeLifecycle, call: AdmittedCall, body: Body) -> Result
     let stopping = core.stopping.clone();
     Ok(response.map(|replies| {
         Body::new(StreamBody::new(async_stream::stream! {
-            let (_held, mut frames) = ((memory, channel), BodyStream::new(replies));
+            let _held = (memory, channel);
+            let mut frames = BodyStream::new(replies);
             while let Some(next) = stopping.run_until_cancelled(frames.next()).await {
                 let Some(frame) = next else { return };
                 yield frame;

@@ -86,7 +86,8 @@ fn readable_system(member: &Member) -> Option<Arc<Group>> {
 /// split, and both are kept.
 pub fn without_merged<T>(mut shards: Vec<T>, descriptor: impl Fn(&T) -> &ShardDescriptor) -> Vec<T> {
     shards.sort_by(|a, b| {
-        let (a, b) = (descriptor(a), descriptor(b));
+        let a = descriptor(a);
+        let b = descriptor(b);
         a.range.start.cmp(&b.range.start).then(b.epoch.cmp(&a.epoch))
     });
     let mut kept: Vec<T> = Vec::with_capacity(shards.len());

@@ -39,7 +39,8 @@ pub async fn admit<'k>(member: &Member, needs: impl FnOnce() -> Vec<(&'k Bytes, 
     if full.is_empty() {
         return Ok(());
     }
-    let (mut needs, shards) = (needs(), cluster_map::placements(member).await?);
+    let mut needs = needs();
+    let shards = cluster_map::placements(member).await?;
     let with_space = member.disk.nodes_with_space(member.multiraft());
     // Don't let a write wait for its deletions if it will be refused anyway.
     needs.sort_by_key(|(_, need)| *need == SpaceNeed::Temporary);
@@ -72,7 +73,8 @@ pub struct DiskMonitor {
 impl DiskMonitor {
     /// Takes the first measurement, so that a node that starts on a full disk accepts no write.
     pub async fn start(member: &Arc<Member>, config: &NodeConfig) -> Self {
-        let (data_dir, min_free_bytes) = (config.data_dir.clone(), config.min_free_disk_bytes);
+        let data_dir = config.data_dir.clone();
+        let min_free_bytes = config.min_free_disk_bytes;
         let mut monitor =
             Self { data_dir, min_free_bytes, failed_reserve: None, reported: (None, Instant::now()) };
         monitor.check(member).await;
@@ -93,8 +95,9 @@ impl DiskMonitor {
     }
 
     async fn check(&mut self, member: &Arc<Member>) {
-        let (data_dir, min_free_bytes, multiraft) =
-            (self.data_dir.clone(), self.min_free_bytes, member.multiraft().clone());
+        let data_dir = self.data_dir.clone();
+        let min_free_bytes = self.min_free_bytes;
+        let multiraft = member.multiraft().clone();
         let measure = move || {
             // In this order, an entry that is applied in between counts twice instead of not at all.
             let unapplied_bytes = multiraft.unapplied_bytes();
@@ -126,7 +129,8 @@ impl DiskMonitor {
                 None => tracing::info!("the disk has enough free space again"),
             }
         }
-        let (data_dir, wanted_bytes) = (self.data_dir.clone(), usage.wanted_reserve_bytes(level, data_bytes));
+        let data_dir = self.data_dir.clone();
+        let wanted_bytes = usage.wanted_reserve_bytes(level, data_bytes);
         if wanted_bytes != usage.reserve_bytes
             && self
                 .failed_reserve
@@ -141,7 +145,8 @@ impl DiskMonitor {
 
     /// Tells all nodes about each change at once, and repeats the report while the disk is full.
     fn report(&mut self, member: &Arc<Member>) {
-        let (own, disk) = (member.record.id, member.disk.own().if_full());
+        let own = member.record.id;
+        let disk = member.disk.own().if_full();
         member.disk.record(own, disk);
         let [now, before] = [disk, self.reported.0].map(|disk| disk.map(|disk| disk.pauses_deletions));
         if now == before && (disk.is_none() || self.reported.1.elapsed() < INTERVAL / 2) {

@@ -145,7 +145,8 @@ impl FullDisk {
     }
 
     fn describe(self, node: NodeId) -> String {
-        let (spare, resume) = (self.spare_bytes >> 20, self.resume_bytes >> 20);
+        let spare = self.spare_bytes >> 20;
+        let resume = self.resume_bytes >> 20;
         format!("the disk of node {node} is full: it has {spare} MiB left, and writes need {resume} MiB")
     }
 }

@@ -204,7 +204,8 @@ impl InternalRows {
     ///
     /// The errors of [`page`](Self::page).
     pub async fn all(&self, range: &KeyRange, at: ReadAt, within: Duration) -> Result<Vec<(Bytes, Record)>> {
-        let (mut rows, mut from) = (Vec::new(), Some(range.start.clone()));
+        let mut rows = Vec::new();
+        let mut from = Some(range.start.clone());
         while let Some(page) = self.next(range, &mut from, at, within).await? {
             rows.extend(page);
         }
@@ -302,7 +303,8 @@ mod tests {
 
     #[test]
     fn a_scan_never_skips_the_other_half_of_a_split_shard() {
-        let (left, right) = (KeyRange::new("a", Some("m".into())), KeyRange::new("m", None));
+        let left = KeyRange::new("a", Some("m".into()));
+        let right = KeyRange::new("m", None);
         let part = |shard, direction| first_part(shard, &KeyRange::new("a", None), direction);
         assert_eq!(part(&left, Direction::Forward), Some(left.clone()));
         assert_eq!(part(&left, Direction::Reverse), None);

@@ -182,7 +182,8 @@ impl Member {
             Some(leadership) => leadership.other_leader().into_iter().collect(),
             None => self.multiraft.peers().ids(),
         };
-        let (call, limit) = (&call, CallTimeout::Each(SYSTEM_OPERATION_TIMEOUT));
+        let call = &call;
+        let limit = CallTimeout::Each(SYSTEM_OPERATION_TIMEOUT);
         Candidates { nodes, limit, follow_hints: false }
             .try_each("the leader of the system shard is unknown: retry", |node, timeout| async move {
                 match call.send(&self.multiraft, node, request, timeout).await {

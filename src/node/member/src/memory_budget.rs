@@ -126,8 +126,8 @@ mod tests {
             default_mib(|path| files.iter().find(|file| Path::new(file.0) == path).map(|file| file.1.into()))
         };
         assert_eq!(default(&[]), 4096);
-        let (v2, unlimited) =
-            (("/proc/self/cgroup", "0::/a/b\n"), ("/sys/fs/cgroup/a/b/memory.max", "max\n"));
+        let v2 = ("/proc/self/cgroup", "0::/a/b\n");
+        let unlimited = ("/sys/fs/cgroup/a/b/memory.max", "max\n");
         assert_eq!(default(&[v2, unlimited]), 4096);
         assert_eq!(default(&[v2, unlimited, ("/sys/fs/cgroup/a/memory.max", "4294967296\n")]), 3072);
         let v1 =

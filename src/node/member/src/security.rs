@@ -41,8 +41,8 @@ impl NodeSecurity {
     pub fn open(config: &NodeConfig, advertised: &str) -> Result<Self> {
         let Some(files) = &config.tls else { return Ok(Self::default()) };
         let names = node_names(config, files, Some(advertised))?;
-        let (acceptor, node_names) =
-            (Acceptor::new(files.clone(), names.clone())?, names.common_names.clone());
+        let acceptor = Acceptor::new(files.clone(), names.clone())?;
+        let node_names = names.common_names.clone();
         let audit =
             AuditLog::open(config.audit_log.clone().unwrap_or_else(|| config.data_dir.join("audit.log")))?;
         Ok(Self {
@@ -65,7 +65,8 @@ impl NodeSecurity {
     /// Returns a warning for each certificate that expires soon, or has expired.
     pub fn problems(&self, now: SystemTime) -> Vec<Problem> {
         let Some(acceptor) = &self.acceptor else { return Vec::new() };
-        let (own, ca) = (acceptor.certificate(), acceptor.authority());
+        let own = acceptor.certificate();
+        let ca = acceptor.authority();
         let own = describe_expiry(own.expires, CERTIFICATE_WARNING_DAYS, now).map(|expiry| {
             Problem::new(
                 ProblemKind::CertificateExpiring,
@@ -96,7 +97,8 @@ impl NodeSecurity {
         let mut timer = AlignedTimer::new(RELOAD_INTERVAL);
         publish_expiry(&acceptor);
         while stopping.run_until_cancelled(timer.tick()).await.is_some() {
-            let (reloaded, mut last_error) = (acceptor.reload(), self.reload_error.lock());
+            let reloaded = acceptor.reload();
+            let mut last_error = self.reload_error.lock();
             let expires = acceptor.certificate().expires;
             match &reloaded {
                 Ok(true) => {

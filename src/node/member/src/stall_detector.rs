@@ -256,7 +256,9 @@ mod tests {
 
     #[test]
     fn a_node_is_slow_only_in_comparison_with_others() {
-        let (a, b, c) = (NodeId(1), NodeId(2), NodeId(3));
+        let a = NodeId(1);
+        let b = NodeId(2);
+        let c = NodeId(3);
         assert_eq!(slow_among(&vec![(a, 10), (b, 500), (c, 20)]), [b]);
         assert!(slow_among(&vec![(a, 400), (b, 500), (c, 450)]).is_empty(), "all are equally slow");
         assert!(slow_among(&vec![(a, 0), (b, 150)]).is_empty(), "not slow enough");

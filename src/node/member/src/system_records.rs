@@ -66,7 +66,8 @@ impl SystemRecords<'_> {
     pub async fn list<T: codec::Stored>(&self, range: &KeyRange, what: &str) -> Result<Vec<(Bytes, T)>> {
         let mut request = PageRequest::new(range.clone(), Timestamp::ZERO);
         let mut at = ReadAt::Latest;
-        let (mut records, mut size_bytes) = (Vec::new(), 0);
+        let mut records = Vec::new();
+        let mut size_bytes = 0;
         loop {
             let response = self.reads.page(request.clone(), at).await?;
             at = ReadAt::Snapshot(response.at);

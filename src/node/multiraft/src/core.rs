@@ -121,7 +121,8 @@ impl RaftCore {
             env.writer.sync().await?;
             let open = move |env: &Env| {
                 env.rows.write_lock.wait_for_splits();
-                let (engine, writer) = (Arc::clone(&env.engine), Arc::clone(&env.writer));
+                let engine = Arc::clone(&env.engine);
+                let writer = Arc::clone(&env.writer);
                 let record: Option<ReplicaRecord> = records::read(&*engine, shard, RecordKind::Replica)?;
                 let is_first_on_node = record.is_some_and(|record| record.is_first_on_node);
                 let machine = ReplicaStateMachine::open(Arc::clone(&engine), Arc::clone(&writer), shard)?;
@@ -130,7 +131,8 @@ impl RaftCore {
             };
             let (machine, log_store, is_first_on_node) = env.run_blocking("opening a replica", open).await?;
             let machine = machine.connect(log_store.log(), &env.rows);
-            let (replica, log) = (machine.replica(), log_store.log());
+            let replica = machine.replica();
+            let log = log_store.log();
             log.cache_budget.get_or_init(|| env.log_caches.clone());
             log.large_applies.get_or_init(|| env.large_applies.clone());
             let machine_dropped = machine.dropped.clone();

@@ -183,7 +183,8 @@ mod tests {
     #[test]
     fn a_snapshot_that_never_fits_is_tried_rarely_whatever_its_estimate() {
         let attempts_in_an_hour = |missing_bytes| {
-            let (mut backoff, start) = (SpaceBackoff::default(), Instant::now());
+            let mut backoff = SpaceBackoff::default();
+            let start = Instant::now();
             for now in (0..3600).map(|second| start + Duration::from_secs(second)) {
                 if backoff.check(missing_bytes, now).is_ok() {
                     backoff.record_failure(now);

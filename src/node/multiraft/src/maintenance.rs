@@ -57,7 +57,8 @@ impl MultiRaft {
             .filter_map(|group| Some((group.clone(), last_unneeded(&group, &self.env)?)))
             .collect();
         purge(&self.env, due.clone()).await;
-        let (writer, deadline) = (self.env.writer.clone(), Instant::now() + PURGE_TIMEOUT);
+        let writer = self.env.writer.clone();
+        let deadline = Instant::now() + PURGE_TIMEOUT;
         for (group, index) in due {
             while writer.segments.entry(group.id(), index).is_some() && Instant::now() < deadline {
                 tokio::time::sleep(PURGE_TIMEOUT / 100).await;

@@ -69,7 +69,9 @@ impl MultiRaft {
             let node_id = node.id;
             let closing = CancellationToken::new();
             let opening = {
-                let (engine, node, damage) = (Arc::clone(&engine), node.clone(), DamageState::new(&closing));
+                let engine = Arc::clone(&engine);
+                let node = node.clone();
+                let damage = DamageState::new(&closing);
                 task::run_blocking("opening the store", move || {
                     super::recover(engine.as_ref())?;
                     let segments = Arc::new(SegmentLog::open(log)?.with_recycling(timing.log_keep_bytes));

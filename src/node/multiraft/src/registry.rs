@@ -79,7 +79,8 @@ impl GroupRegistry {
     }
 
     pub fn find(&self, group: u64) -> Result<Arc<Group>> {
-        let (shard, node) = (ShardId(group), self.env.node_id);
+        let shard = ShardId(group);
+        let node = self.env.node_id;
         self.group(shard)
             .ok_or_else(|| Error::unavailable(format!("node {node} has no replica of shard {shard}")))
     }

@@ -62,7 +62,8 @@ mod tests {
     #[test]
     fn a_suspension_is_detected_and_restarts_the_awake_time() {
         let ms = Duration::from_millis;
-        let (start, wall) = (Instant::now(), SystemTime::now());
+        let start = Instant::now();
+        let wall = SystemTime::now();
         let detector = SuspendDetector::new(ms(50), start, wall);
         assert_eq!(detector.observe(start + ms(100), wall + ms(100)), ms(100));
         // Clocks that run at slightly different speeds are not taken for a suspension, however long they run.
@@ -70,7 +71,8 @@ mod tests {
             let awake = detector.observe(start + ms(1000 * second), wall + ms(1010 * second));
             assert_eq!(awake, ms(1000 * second));
         }
-        let (woke, wall) = (start + ms(100_100), wall + ms(105_000));
+        let woke = start + ms(100_100);
+        let wall = wall + ms(105_000);
         assert_eq!(detector.observe(woke, wall), ms(0));
         // Setting the wall clock back does not count as a suspension.
         assert_eq!(detector.observe(woke + ms(10), wall + ms(10)), ms(10));

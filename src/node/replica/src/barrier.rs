@@ -214,7 +214,8 @@ mod tests {
 
     #[test]
     fn every_key_of_a_batch_is_found() {
-        let (barrier, all) = (ReadBarrier::default(), ["a", "b", "c", "d", "e", "f", "g", "h"]);
+        let barrier = ReadBarrier::default();
+        let all = ["a", "b", "c", "d", "e", "f", "g", "h"];
         let _guard = barrier.open(keys(&all));
         assert!(all.into_iter().all(|key| !barrier.before_latest(&[key.into()]).is_empty()));
     }

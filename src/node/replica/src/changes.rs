@@ -66,8 +66,8 @@ impl Replica {
             self.read_timestamp(up_to).await?;
         }
         let ready = self.wait_readable_at(up_to, false, deadline).await?;
-        let (request, range) =
-            (request(range, (after, up_to), WaitContent::Changes { before_images }), range.clone());
+        let request = request(range, (after, up_to), WaitContent::Changes { before_images });
+        let range = range.clone();
         let read = move |state: &ShardState, view: &dyn View| {
             let mut plan = ChangesPagePlan::new(view, state, &request)?;
             check_page_size(plan.max_page_bytes(&request), plan.through)?;
@@ -172,11 +172,14 @@ impl Replica {
         content: WaitContent,
     ) -> Result<(ChangesPage, bool)> {
         consume_page_budget().await;
-        let (range, after, call) = (request.range.clone(), request.after, CallMemory::current());
+        let range = request.range.clone();
+        let after = request.after;
+        let call = CallMemory::current();
         let read = move |state: &ShardState, view: &dyn View| {
             let mut plan = ChangesPagePlan::new(view, state, &request)?;
             let blocked_by = plan.blocked_by.take();
-            let (max_bytes, has_changes) = (plan.max_page_bytes(&request), !plan.is_empty());
+            let max_bytes = plan.max_page_bytes(&request);
+            let has_changes = !plan.is_empty();
             let is_wanted = has_changes
                 && plan.rest.is_none()
                 && content != WaitContent::Timestamp
@@ -382,8 +385,8 @@ mod tests {
         let (found, waited) = next_changes(replica, start).await;
         assert_eq!((found, waited.available), (vec![first], Some(waited.page.through)));
         let now = store.timestamp().await;
-        let (range, soon) =
-            (keyspace::user_range(&KeyRange::all()), Instant::now() + Duration::from_millis(10));
+        let range = keyspace::user_range(&KeyRange::all());
+        let soon = Instant::now() + Duration::from_millis(10);
         let blocked = replica.changes(&range, (start, now), false, soon).await;
         assert!(blocked.is_err(), "a page up to a given timestamp is complete, so it waits for the batch");
         drop(batch);
@@ -402,8 +405,8 @@ mod tests {
 
     #[test]
     fn changes_between_two_checks_are_never_skipped() {
-        let (empty, changed) =
-            (ChangeCounters { entries: 5, locks: 0 }, ChangeCounters { entries: 6, locks: 0 });
+        let empty = ChangeCounters { entries: 5, locks: 0 };
+        let changed = ChangeCounters { entries: 6, locks: 0 };
         let mut detector = ChangeDetector { unchanged_through: ts(10), last_read: None };
         assert_eq!(
             detector.next_read(ts(20), empty, ts(20), false),

@@ -72,7 +72,8 @@ impl PeerClocks {
     /// Keeps the samples and the metric up to date, and logs new problems. Never returns.
     #[allow(clippy::cast_precision_loss, reason = "a gauge is a float; offsets stay far below 2^53")]
     pub async fn run(self: Arc<Self>) {
-        let (mut timer, mut logged) = (AlignedTimer::new(INTERVAL), Vec::new());
+        let mut timer = AlignedTimer::new(INTERVAL);
+        let mut logged = Vec::new();
         loop {
             self.request_samples();
             let offset_ms = self.compare().offset_ms(self.cluster_unix_ms());
@@ -97,7 +98,8 @@ impl PeerClocks {
     }
 
     pub fn compare(&self) -> ClockComparison {
-        let (own, samples) = (self.own_sample(), self.samples.lock());
+        let own = self.own_sample();
+        let samples = self.samples.lock();
         let others = samples.values().filter_map(|(sample, received)| {
             let age = received.elapsed();
             (age <= MAX_SAMPLE_AGE).then(|| sample.after(age.as_millis() as u64))
@@ -123,7 +125,8 @@ impl PeerClocks {
     }
 
     pub fn problems(&self) -> Vec<Problem> {
-        let (comparison, cluster_unix_ms) = (self.compare(), self.cluster_unix_ms());
+        let comparison = self.compare();
+        let cluster_unix_ms = self.cluster_unix_ms();
         let own = comparison.offset_ms(cluster_unix_ms).filter(|ms| ms.unsigned_abs() > MAX_CLOCK_OFFSET_MS);
         let is_current = self.timestamps.newest_age().is_some_and(|age| age <= MAX_TIMESTAMP_AGE);
         let cluster = comparison

@@ -222,7 +222,8 @@ impl OracleServer {
 
     fn now(&self) -> PhysicalMs {
         let agreed = self.peer_clocks.compare().majority_time();
-        let (mut clock, monotonic_ms) = (self.clock.lock(), self.monotonic_ms());
+        let mut clock = self.clock.lock();
+        let monotonic_ms = self.monotonic_ms();
         if let Some(agreed) = agreed {
             clock.advance_to(agreed, monotonic_ms);
         }

@@ -211,11 +211,13 @@ mod tests {
 
     #[tokio::test(flavor = "multi_thread")]
     async fn a_call_reaches_its_handler_until_the_state_is_dropped() {
-        let (single, times, mut handlers) =
-            (SingleReplica::start().await, Arc::new(2), CallHandlers::default());
+        let single = SingleReplica::start().await;
+        let times = Arc::new(2);
+        let mut handlers = CallHandlers::default();
         handlers.add(REPEAT, &times, |times, text| async move { Ok(text.0.repeat(*times)) });
         handlers.install(&single.multiraft);
-        let (text, timeout) = (Protobuf("ab".to_owned()), Duration::from_secs(60));
+        let text = Protobuf("ab".to_owned());
+        let timeout = Duration::from_secs(60);
         let send = |call: PeerCall<_, String>| call.send(&single.multiraft, NodeId(1), &text, timeout);
         assert_eq!(send(REPEAT).await.expect("a reply"), "abab");
         assert_eq!(send(PeerCall::new(CallKind::Clock)).await.expect_err("unknown").kind, ErrorKind::Invalid);

@@ -268,7 +268,8 @@ async fn run_tier(
         if message.is_empty() {
             continue;
         }
-        let (multiraft, slower) = (multiraft.clone(), slower.clone());
+        let multiraft = multiraft.clone();
+        let slower = slower.clone();
         task::spawn(async move {
             let replies = send(&multiraft, leader, tier, &message).await;
             for (position, pending) in message.into_iter().enumerate() {
@@ -302,7 +303,8 @@ async fn send(
     let replies =
         CALL.send(&multiraft, leader, &request, tier.timeout + MAJORITY_TIMEOUT + NETWORK_TIMEOUT).await?;
     if replies.len() != pending.len() {
-        let (queries, replies) = (pending.len(), replies.len());
+        let queries = pending.len();
+        let replies = replies.len();
         let message = format!("node {leader} sent {replies} replies to {queries} queries for read indexes");
         return Err(Error::corrupt(message));
     }

@@ -123,8 +123,8 @@ impl Replica {
         let applied_index = self.group.applied_index();
         let Some(leader) = self.group.leadership().other_leader() else { return };
         if self.group.replica().needed_index.begin_announcement(leader, applied_index) {
-            let (read_indexes, deadline) =
-                (self.context.read_indexes.clone(), Instant::now() + CATCH_UP_TIMEOUT);
+            let read_indexes = self.context.read_indexes.clone();
+            let deadline = Instant::now() + CATCH_UP_TIMEOUT;
             let group = self.group.clone();
             // An error affects only latency: the leader may delay changes until the next announcement.
             task::spawn(async move {
@@ -175,7 +175,8 @@ impl Replica {
             ReadRequirement::Latest(keys) => keys.first(),
             ReadRequirement::Snapshot(_) => None,
         });
-        let (began, _timer) = (Instant::now(), WaitTimer::start(WaitCause::ReadBarrier));
+        let began = Instant::now();
+        let _timer = WaitTimer::start(WaitCause::ReadBarrier);
         self.group.mark_used();
         let ready = match self.group.leadership() {
             Leadership::Leading(_) => self.wait_as_leader(need, deadline).await,
@@ -265,7 +266,8 @@ impl Replica {
     }
 
     pub(crate) fn not_ready(&self, why: &str) -> Error {
-        let (shard, node): (ShardId, NodeId) = (self.group.id(), self.group.node());
+        let shard: ShardId = self.group.id();
+        let node: NodeId = self.group.node();
         Error::unavailable(format!("the replica of shard {shard} on node {node} {why}; use another replica"))
     }
 
@@ -315,8 +317,10 @@ impl Replica {
         at: Timestamp,
         resolved: ResolvedTxns,
     ) -> Result<ReadAttempt<Vec<Option<Record>>>> {
-        let (replica, watermarks) = (self.group.replica(), self.context.gc_watermarks.clone());
-        let (key_count, keys) = (keys.len(), keys.to_vec());
+        let replica = self.group.replica();
+        let watermarks = self.context.gc_watermarks.clone();
+        let key_count = keys.len();
+        let keys = keys.to_vec();
         let read = move |views: &ReadViews<'_>| {
             // The closure must not own the hold: a stalled caller keeps the closure, and would block garbage collection.
             let _hold = watermarks.protect(replica.group(), at)?;
@@ -371,7 +375,8 @@ impl Replica {
         at: Timestamp,
         resolved: ResolvedTxns,
     ) -> Result<CountPage> {
-        let (replica, spans) = (self.group.replica(), self.counted_spans.clone());
+        let replica = self.group.replica();
+        let spans = self.counted_spans.clone();
         let watermarks = self.context.gc_watermarks.clone();
         let count = move || {
             let _hold = watermarks.protect(replica.group(), at)?;
@@ -384,7 +389,8 @@ impl Replica {
             let current = replica.state();
             shard::check_readable(&current, at)?;
             let complete_after = if history_hold.is_ok() { current.truncated } else { Timestamp::MAX };
-            let (resolved, span_keys) = (&resolved, shard::SPAN_KEYS);
+            let resolved = &resolved;
+            let span_keys = shard::SPAN_KEYS;
             let counter = KeyCounter { view: &*view, state: &state, complete_after, at, resolved, span_keys };
             let (page, counted) = counter.count(&range, known)?;
             let mut spans = spans.lock();
@@ -499,7 +505,8 @@ mod tests {
     #[tokio::test]
     async fn a_waiting_cold_get_does_not_block_garbage_collection() {
         let single = SingleReplica::start().await;
-        let (replica, watermarks) = (&single.replica, &single.replica.context.gc_watermarks);
+        let replica = &single.replica;
+        let watermarks = &single.replica.context.gc_watermarks;
         let at = single.put("a").await;
         let mut retention = replica.group.state().retention();
         retention.watermark.safe_point = single.put("a").await;
@@ -508,7 +515,8 @@ mod tests {
             let miss = replica.context.key_reads.run(ReadKeys::Counted(1), |_: &()| 0, |_| Err(not_cached()));
             miss.await.expect_err("misses");
         }
-        let (keys, resolved) = ([keyspace::user_key(b"a")], ResolvedTxns::new());
+        let keys = [keyspace::user_key(b"a")];
+        let resolved = ResolvedTxns::new();
         let mut get = replica.get_at(&keys, at, resolved).boxed();
         assert!((&mut get).now_or_never().is_none());
         watermarks.publish(replica.group.id(), retention);

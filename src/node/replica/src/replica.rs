@@ -135,7 +135,8 @@ impl Replica {
         deadline: Instant,
     ) -> Result<Option<Outcome>> {
         let deadlines = LockDeadlines::until(deadline);
-        let (operation, mut permit) = (Operation::Txn(command), None);
+        let operation = Operation::Txn(command);
+        let mut permit = None;
         if self.has_unreplicated_locks() {
             let waited = Box::pin(self.wait_for_unreplicated_locks(txn, &operation, deadline)).await;
             let Some(admitted) = waited.or_else(|| self.unreplicated_locks.overtake(txn, &operation)) else {

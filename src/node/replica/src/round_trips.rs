@@ -76,7 +76,8 @@ mod tests {
 
     #[test]
     fn a_majority_consists_of_the_nearest_replicas() {
-        let (trips, nodes) = (RoundTrips::default(), [1, 2, 3, 4, 5].map(NodeId));
+        let trips = RoundTrips::default();
+        let nodes = [1, 2, 3, 4, 5].map(NodeId);
         for (node, ms) in [(2, 30), (3, 2), (4, 10)] {
             record(&trips, node, ms, MIN_SAMPLES);
         }

@@ -43,7 +43,8 @@ pub struct SingleReplica {
 impl SingleReplica {
     pub async fn start() -> Self {
         let multiraft = start_multiraft().await;
-        let (range, replicas) = (KeyRange::all(), vec![NODE]);
+        let range = KeyRange::all();
+        let replicas = vec![NODE];
         let descriptor = ShardDescriptor { id: ShardId(1), range, epoch: Epoch::default(), replicas };
         let group = multiraft.create_group(descriptor).await.expect("a group");
         group.watch_leadership().wait_for(|now| now.token().is_some()).await.expect("a leader");
@@ -98,7 +99,8 @@ async fn start_multiraft() -> Arc<MultiRaft> {
         zone: String::new(),
         version: String::new(),
     };
-    let (cluster, timing) = (ClusterId(1), Timing::default());
+    let cluster = ClusterId(1);
+    let timing = Timing::default();
     MultiRaft::start(MultiRaftConfig {
         engine,
         log,

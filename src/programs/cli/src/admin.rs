@@ -145,7 +145,8 @@ pub async fn status_of_all(context: &CliContext, map: &GetMapReply) -> Vec<Resul
 
 /// Like [`status_of_all`], for one node.
 pub async fn checked_status(context: &CliContext, map: &GetMapReply, node: &Node) -> Result<GetStatusReply> {
-    let (id, address) = (node.id, &node.grpc_addr);
+    let id = node.id;
+    let address = &node.grpc_addr;
     let status = context.dialer()?.status_of(&NodeAddress::in_map(map, node));
     match tokio::time::timeout(context.deadline, status).await {
         Ok(Err(error))

@@ -140,7 +140,8 @@ pub async fn run(context: &CliContext, args: Args) -> Result<Exit, CliError> {
         let message = format!("--txn-keys ({}) must not exceed --keys ({})", args.txn_keys, args.keys);
         return Err(Error::invalid(message).into());
     }
-    let (client, at) = (args.reads.client(context).await?, args.reads.read_at(None)?);
+    let client = args.reads.client(context).await?;
+    let at = args.reads.read_at(None)?;
     let run = Arc::new(BenchRun { client, args, at });
     let args = &run.args;
     if matches!(args.load, BenchLoad::Get | BenchLoad::Scan | BenchLoad::Mixed | BenchLoad::Rmw)
@@ -180,7 +181,8 @@ impl BenchRun {
 
     async fn run_client(self: Arc<Self>, seed: u64, end: Instant) -> BenchStats {
         let mut random = SmallRng::seed_from_u64(seed);
-        let (mut stats, mut version) = (BenchStats::new(), 0);
+        let mut stats = BenchStats::new();
+        let mut version = 0;
         loop {
             let started = Instant::now();
             if started >= end {
@@ -267,7 +269,9 @@ fn report(context: &CliContext, stats: &BenchStats, elapsed: Duration) -> Result
     #[allow(clippy::cast_precision_loss, reason = "a rate")]
     let ops_per_s = ops as f64 / elapsed.as_secs_f64();
     let quantile = |share| latencies.value_at_quantile(share);
-    let (p50, p95, p99) = (quantile(0.5), quantile(0.95), quantile(0.99));
+    let p50 = quantile(0.5);
+    let p95 = quantile(0.95);
+    let p99 = quantile(0.99);
     let mut table = output::table(&["OPS", "OPS/S", "P50 US", "P95 US", "P99 US", "ERRORS"]);
     let mut text = table.add_row(cells![ops, format!("{ops_per_s:.0}"), p50, p95, p99, errors]).to_string();
     if !served_by.is_empty() {
@@ -287,7 +291,8 @@ mod tests {
 
     #[test]
     fn latencies_outside_the_bounds_can_be_merged() {
-        let (mut total, mut client) = (BenchStats::new(), BenchStats::new());
+        let mut total = BenchStats::new();
+        let mut client = BenchStats::new();
         client.latencies.saturating_record(0);
         client.latencies.saturating_record(u64::MAX);
         total.add(client);

@@ -105,7 +105,8 @@ impl ClusterCache {
     }
 
     async fn sample(&self, request: SampleRequest) -> Result<ClusterSample> {
-        let (unix_ms, (_, nodes)) = (now_unix_ms(), self.node.members()?);
+        let unix_ms = now_unix_ms();
+        let (_, nodes) = self.node.members()?;
         let samples = join_all(nodes.iter().map(|node| self.node.sample(node.id, request))).await;
         Ok(ClusterSample { unix_ms, nodes: nodes.into_iter().zip(samples).collect() })
     }

@@ -79,7 +79,8 @@ mod tests {
 
     #[test]
     fn other_websites_are_rejected() {
-        let (host, json) = (("host", "127.0.0.1:7480"), ("content-type", "application/json; charset=utf-8"));
+        let host = ("host", "127.0.0.1:7480");
+        let json = ("content-type", "application/json; charset=utf-8");
         for uses_tls in [false, true] {
             assert!(is_allowed(Method::POST, uses_tls, &[host, json]));
             assert!(is_allowed(Method::POST, uses_tls, &[host, json, ("origin", "http://127.0.0.1:7480")]));

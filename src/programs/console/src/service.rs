@@ -61,7 +61,8 @@ impl Console {
     }
 
     async fn api(&self, head: Box<CallHead>, body: Body) -> Response {
-        let (method, path) = (&head.http.method, head.path());
+        let method = &head.http.method;
+        let path = head.path();
         let Some(endpoint) = ENDPOINTS.iter().find(|known| known.method == method && known.path == path)
         else {
             let error =

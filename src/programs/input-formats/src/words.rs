@@ -245,7 +245,8 @@ mod tests {
     #[test]
     fn words_are_literal_or_quoted_as_in_a_shell() {
         const ALPHABET: &[u8] = b"a '\"\\#{}[,$";
-        let (mut literal, mut unquoted) = (0, 0);
+        let mut literal = 0;
+        let mut unquoted = 0;
         for number in 0..ALPHABET.len().pow(5) {
             let text: Vec<u8> =
                 (0..5).map(|place| ALPHABET[number / ALPHABET.len().pow(place) % ALPHABET.len()]).collect();

@@ -118,7 +118,8 @@ impl Process {
     }
 
     fn error(&self, problem: &str) -> io::Error {
-        let (log, lines) = (self.log.display(), log_tail(&self.log, ERROR_LINES));
+        let log = self.log.display();
+        let lines = log_tail(&self.log, ERROR_LINES);
         io::Error::other(format!("process {} {problem}; last lines of {log}:\n{lines}", self.id()))
     }
 }

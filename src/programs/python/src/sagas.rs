@@ -59,8 +59,10 @@ impl NativeWorker {
     /// Starts polling. For each handler, `handlers` has its name and whether it is a transaction.
     fn run(&self, handlers: Vec<(String, bool)>) -> PyResult<(NativeStream, NativeCall)> {
         let (python, tasks) = self.client.with(|_| Ok(PythonCallback::channel()))?;
-        let (queue, concurrency, grace, stop) =
-            (self.queue.clone(), self.concurrency, self.grace, self.stop.clone());
+        let queue = self.queue.clone();
+        let concurrency = self.concurrency;
+        let grace = self.grace;
+        let stop = self.stop.clone();
         let running = self.client.spawn(|client| async move {
             let mut worker = client.sagas().worker(queue).concurrency(concurrency).grace(grace);
             for (name, is_txn) in handlers {

@@ -65,8 +65,10 @@ impl NativeStream {
         items: impl Stream<Item = Result<T>> + Send + 'static,
         client_closed: &CancellationToken,
     ) -> Self {
-        let (items, closed) = (StreamItems::shared(items), client_closed.child_token());
-        let (remaining, closing) = (Arc::clone(&items), closed.clone());
+        let items = StreamItems::shared(items);
+        let closed = client_closed.child_token();
+        let remaining = Arc::clone(&items);
+        let closing = closed.clone();
         let closer = AbortOnDropHandle::new(tokio::spawn(async move {
             closing.cancelled().await;
             remaining.lock().await.clear();

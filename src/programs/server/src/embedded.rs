@@ -95,8 +95,8 @@ impl Embedded {
         let slots = kvorum_gateway::ConnectionLimiter::new(MAX_CONNECTIONS, Some(self.core.memory.clone()));
         let settings = kvorum_gateway::PortSettings::new(self.core.security.acceptor.clone(), slots);
         let settings = kvorum_gateway::PortSettings { version: kvorum_tls::HttpVersion::Both, ..settings };
-        let (port, stopping) =
-            (kvorum_temporal_server::TemporalApi::new(self.gateway.clone()).port(), &self.core.stopping);
+        let port = kvorum_temporal_server::TemporalApi::new(self.gateway.clone()).port();
+        let stopping = &self.core.stopping;
         let served = kvorum_gateway::serve(listener, settings, port, stopping.clone());
         // Don't wait for workers to disconnect when the store is closed.
         kvorum_platform::task::spawn(stopping.clone().run_until_cancelled_owned(served));

@@ -44,7 +44,8 @@ mod tests {
 
         fn call(&self, key: Bytes, value: Bytes, deadline: Instant) -> BoxFuture<'_, Result<Bytes>> {
             Box::pin(async move {
-                let (rows, put) = (&self.0.rows, TxnWrite::Put { key, value });
+                let rows = &self.0.rows;
+                let put = TxnWrite::Put { key, value };
                 rows.commit(rows.now().await?, Vec::new(), vec![put], deadline).await?;
                 Ok("stored".into())
             })
@@ -67,8 +68,8 @@ mod tests {
             }
         }
         store.core.gate()?.rules.latest().await?;
-        let (author, stranger) =
-            (store.core.client_of("author").await?, store.core.client_of("stranger").await?);
+        let author = store.core.client_of("author").await?;
+        let stranger = store.core.client_of("stranger").await?;
         let key = feature_key("probe", b"a");
         assert_eq!(author.connection().call_feature("probe", key.clone(), "first".into()).await?, "stored");
         for (client, feature, key, expected) in [

@@ -64,7 +64,8 @@ impl Node {
             let files = FileBudget::raise_limit();
             rebuild::prepare_directory(&mut config)?;
             let core = open(config, advertised, files).await?;
-            let (gateway, settings) = (GatewayHost::start(core.clone()), port_settings(&core, files));
+            let gateway = GatewayHost::start(core.clone());
+            let settings = port_settings(&core, files);
             let methods = FEATURES.iter().flat_map(|feature| (feature.methods)()).collect();
             let ports = [
                 Some(kvorum_grpc::serve(&core, &gateway, listener, &settings, methods)?),

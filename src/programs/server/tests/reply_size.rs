@@ -40,7 +40,9 @@ async fn large_replies_can_be_read_in_parts_below_4_mib() {
     let whole = v1::GetManyRequest { keys: keys.clone(), ..Default::default() };
     kv.get_many(whole).await.expect_err("the library rejects a message of 12 MiB");
 
-    let (mut left, mut at_ts, mut replies) = (keys.clone(), 0, 0);
+    let mut left = keys.clone();
+    let mut at_ts = 0;
+    let mut replies = 0;
     while !left.is_empty() {
         let limit_bytes = Some(limits::PORTABLE_REPLY_BYTES as u64);
         let part = v1::GetManyRequest { keys: left.clone(), at_ts, limit_bytes, ..Default::default() };
@@ -58,7 +60,9 @@ async fn large_replies_can_be_read_in_parts_below_4_mib() {
     while client.query("by_team").page().await.is_err() {
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
-    let (mut index, mut found, mut page_token) = (IndexClient::new(channel), 0, bytes::Bytes::new());
+    let mut index = IndexClient::new(channel);
+    let mut found = 0;
+    let mut page_token = bytes::Bytes::new();
     loop {
         let query = v1::IndexQuery { with_rows: true, page_token, ..Default::default() };
         let request = v1::QueryRequest { name: "by_team".into(), query: Some(query), ..Default::default() };

@@ -127,7 +127,8 @@ impl DiskSegments {
 
     /// Writes `contents` to the beginning of a segment's unfinished file, and gives the file its final name.
     fn finish(&self, number: u64, mode: OpenMode, contents: &[u8]) -> Result<Arc<dyn SegmentFile>> {
-        let (unfinished, path) = (self.file(number, UNFINISHED), self.file(number, EXTENSION));
+        let unfinished = self.file(number, UNFINISHED);
+        let path = self.file(number, EXTENSION);
         let written = file_system().open(&unfinished, mode).and_then(|file| {
             file.write_all_at(contents, 0)?;
             file.sync_all().map(|()| file)
@@ -181,7 +182,8 @@ impl SegmentDirectory for DiskSegments {
         if self.mark.is_none() {
             return self.open(number);
         }
-        let (path, length) = (self.file(number, EXTENSION), contents.len() as u64);
+        let path = self.file(number, EXTENSION);
+        let length = contents.len() as u64;
         if !file_system().space(&path).is_ok_and(|space| space.free_bytes < 2 * length) {
             return self.create(number, contents);
         }

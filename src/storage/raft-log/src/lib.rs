@@ -193,7 +193,9 @@ impl SegmentLog {
             buffer: Vec::new(),
         };
         let size_bytes = AtomicU64::new(files.values().map(|file| file.length()).sum::<Result<_>>()?);
-        let (tail, index, files) = (Mutex::new(tail), RwLock::new(index), RwLock::new(files));
+        let tail = Mutex::new(tail);
+        let index = RwLock::new(index);
+        let files = RwLock::new(files);
         let synced_end = Mutex::new(RecordPosition { segment: number, offset: length });
         Ok(Self {
             pending: Arc::default(),
@@ -356,7 +358,8 @@ impl SegmentLog {
         reached("segment_trimmed");
         self.set_file_bytes(tail, tail.length);
         tail.file.sync()?;
-        let (number, salt) = (tail.number + 1, rand::random());
+        let number = tail.number + 1;
+        let salt = rand::random();
         let mut contents = record::header(salt);
         let changes = self.index.read().votes_and_purges();
         if !changes.is_empty() {

@@ -193,7 +193,8 @@ impl LogRecord {
             return None;
         }
         let length = usize::try_from(head.get_u32()).ok()?;
-        let (synced, expected) = (head.get_u64(), head.get_u64());
+        let synced = head.get_u64();
+        let expected = head.get_u64();
         let start = offset + RECORD_HEAD_BYTES;
         let end = start.checked_add(length).filter(|end| *end <= contents.len())?;
         let body = contents.slice(start..end);
@@ -218,7 +219,9 @@ impl LogRecord {
             if rest.len() < CHANGE_HEAD_BYTES {
                 return Err(self.unreadable("a change is incomplete"));
             }
-            let (kind, group, length) = (rest.get_u8(), ShardId(rest.get_u64()), rest.get_u32());
+            let kind = rest.get_u8();
+            let group = ShardId(rest.get_u64());
+            let length = rest.get_u32();
             let offset = self.position.offset + (self.length() - rest.len()) as u64;
             let content = rest
                 .get(..length as usize)

@@ -31,7 +31,8 @@ pub(super) struct Recovered {
 ///
 /// `Unavailable` if a file can't be read; `Corrupt` if an intact record has an unknown format.
 pub(super) fn recover(directory: &dyn SegmentDirectory) -> Result<Recovered> {
-    let (numbers, mut log) = (directory.list()?, Recovered::default());
+    let numbers = directory.list()?;
+    let mut log = Recovered::default();
     if let Some([before, after]) = numbers.windows(2).find(|pair| pair[0] + 1 != pair[1]) {
         log.report(format!(
             "segment {} of the Raft log is missing, although {before} and {after} exist",
@@ -75,7 +76,8 @@ impl Recovered {
             record::guess_salt(number, contents)
         });
         let Some(salt) = salt else { return Ok(()) };
-        let (read, mut offset) = (|offset| LogRecord::read(number, salt, contents, offset), HEADER_BYTES);
+        let read = |offset| LogRecord::read(number, salt, contents, offset);
+        let mut offset = HEADER_BYTES;
         while offset < contents.len() {
             if let Some(record) = read(offset) {
                 self.apply(&record)?;

@@ -349,7 +349,8 @@ fn files_on_disk_survive_a_restart_and_unfinished_ones_are_deleted() {
 
 #[test]
 fn the_format_of_records_is_unchanged() {
-    let (group, upto) = (ShardId(7), log_id(2, 300));
+    let group = ShardId(7);
+    let upto = log_id(2, 300);
     let changes = [
         ("vote", LogChange::Vote { group, vote: Vote::new(2, NodeId(1)) }),
         ("append", LogChange::Append { group, entry: entry(2, 300, 3), end_position: 900 }),
@@ -377,7 +378,9 @@ fn a_busy_log_recycles_its_files_and_recovery_ignores_their_old_records() {
     let open = || {
         SegmentLog::open_with(directory.clone(), SEGMENT_BYTES).expect("opens").with_recycling(LIMIT_BYTES)
     };
-    let (mut log, group, mut overwrites) = (open(), ShardId(1), 0);
+    let mut log = open();
+    let group = ShardId(1);
+    let mut overwrites = 0;
     let files_bytes = || -> u64 {
         let length = |number| directory.open(number).and_then(|file| file.length()).expect("reads");
         directory.list().expect("lists").into_iter().map(length).sum()
@@ -424,7 +427,8 @@ fn small_records_rarely_change_the_size_of_the_file_and_recovery_ignores_the_pad
 
 #[test]
 fn a_record_is_valid_only_with_the_salt_of_its_segment() {
-    let (mut bytes, position) = (Vec::new(), RecordPosition { segment: 1, offset: 0 });
+    let mut bytes = Vec::new();
+    let position = RecordPosition { segment: 1, offset: 0 };
     record::encode(&[LogChange::Forget { group: ShardId(1) }], position, 7, 0, &mut bytes).expect("encodes");
     let bytes = Bytes::from(bytes);
     assert_eq!([7, 8].map(|salt| record::LogRecord::read(1, salt, &bytes, 0).is_some()), [true, false]);

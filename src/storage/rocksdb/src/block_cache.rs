@@ -107,7 +107,8 @@ mod tests {
         let dir = tempfile::tempdir().expect("a directory");
         let options = RocksOptions { block_cache_bytes: 64 * 1024, ..RocksOptions::default() };
         let database = Database::open(dir.path(), &options).expect("opens");
-        let (db, table) = (&database.db, database.table(Family::Current.name()).expect("exists"));
+        let db = &database.db;
+        let table = database.table(Family::Current.name()).expect("exists");
         let can_change =
             db.set_options_cf(table, &[("block_based_table_factory", PARTITIONED_METADATA)]).is_ok();
         // The metadata of each file has about 26 KiB.

@@ -146,7 +146,8 @@ pub(super) struct FamilyWrites<'a> {
 impl FamilyWrites<'_> {
     /// Adds the changes to `batch`. Nothing else may write to the database until this batch has been written.
     pub fn add_to(&self, batch: &mut rocksdb::WriteBatch, database: &Database, family: Family) -> Result<()> {
-        let (reader, (loose, blocks)) = (database.reader(), database.tables(family)?);
+        let reader = database.reader();
+        let (loose, blocks) = database.tables(family)?;
         for table in [loose].into_iter().chain(blocks) {
             for range in &self.deleted {
                 // RocksDB requires an end.
@@ -230,7 +231,8 @@ fn pack<'a>(
     blocks: &ColumnFamily,
     rows: impl Iterator<Item = RowWrite<'a>>,
 ) {
-    let (mut block, mut rows) = (Vec::new(), rows.filter(|(_, value)| value.is_some()).peekable());
+    let mut block = Vec::new();
+    let mut rows = rows.filter(|(_, value)| value.is_some()).peekable();
     while let Some(row) = rows.next() {
         rows::append(&mut block, row);
         if block.len() >= BLOCK_BYTES || rows.peek().is_none() {

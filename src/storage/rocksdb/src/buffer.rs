@@ -149,7 +149,8 @@ impl WriteBuffer {
     ) -> impl Iterator<Item = (Bytes, Option<Bytes>)> + use<'_> {
         let end = end[lane];
         let upper = range.end.clone().map_or(Bound::Unbounded, Bound::Excluded);
-        let (mut rest, mut step) = ((Bound::Included(range.start.clone()), upper), 2);
+        let mut rest = (Bound::Included(range.start.clone()), upper);
+        let mut step = 2;
         let steps = std::iter::from_fn(move || {
             step = MAX_SCAN_STEP.min(step * 2);
             self.index(lane, end, true).scan_step(&mut rest, direction, step, end)
@@ -186,7 +187,8 @@ impl BufferIndex {
     }
 
     fn add(&mut self, segment: Bytes, only_keyspace: Option<usize>) {
-        let (number, mut next_offset) = (self.segments.len(), 0);
+        let number = self.segments.len();
+        let mut next_offset = 0;
         self.segments.push(segment);
         for row in EncodedRows(&self.segments[number]) {
             let offset = next_offset;
@@ -194,8 +196,8 @@ impl BufferIndex {
             if only_keyspace.is_some_and(|keyspace| keyspace != keyspace_of(row.0)) {
                 continue;
             }
-            let (hash, write) =
-                (self.hash(row.0), IndexedRow { segment: number as u32, offset, previous: u32::MAX });
+            let hash = self.hash(row.0);
+            let write = IndexedRow { segment: number as u32, offset, previous: u32::MAX };
             let has_key =
                 |other: &(u32, IndexedRow)| other.0 == hash && other.1.read(&self.segments).0 == row.0;
             match self.latest.entry(widen(hash), has_key, |other| widen(other.0)) {
@@ -265,7 +267,8 @@ pub(super) fn last_writes(family: Family, segments: &[Bytes]) -> Vec<RowWrite<'_
     let writes = segments.iter().flat_map(|segment| EncodedRows(segment));
     // Hashing is much cheaper than sorting, but the rows of a shard history are unique, and often sorted
     // already. They are compared while they are in the CPU's cache.
-    let (mut previous, mut is_sorted) = (None, options::blocks_name(family).is_some());
+    let mut previous = None;
+    let mut is_sorted = options::blocks_name(family).is_some();
     let mut writes: Vec<_> = if is_sorted {
         writes.inspect(|(key, _)| is_sorted = is_sorted && previous.replace(*key) < Some(*key)).collect()
     } else {
@@ -285,7 +288,9 @@ mod tests {
     #[test]
     fn a_scan_finds_the_keys_of_its_range_and_indexes_no_other_keyspace() {
         let keys: [&[u8]; 8] = [b"", b"\0a", b"\x01", b"\x01a", b"\x02", b"\x03", b"\x04a", b"\xff"];
-        let (buffer, mut end, mut batch) = (WriteBuffer::default(), [0; LANES], WriteBatch::new());
+        let buffer = WriteBuffer::default();
+        let mut end = [0; LANES];
+        let mut batch = WriteBatch::new();
         for key in keys {
             batch.put(Family::Current, key, key);
         }

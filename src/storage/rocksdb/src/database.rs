@@ -72,7 +72,8 @@ impl Database {
         options: &RocksOptions,
         open: impl FnOnce(Options, Vec<ColumnFamilyDescriptor>) -> Result<DB>,
     ) -> Result<Self> {
-        let (db_options, gc) = (options.database(), GcState::default());
+        let db_options = options.database();
+        let gc = GcState::default();
         refuse_unknown_families(&db_options, path)?;
         let block_cache = BlockCache::new(options.block_cache_bytes);
         Ok(Self {
@@ -246,7 +247,8 @@ impl Database {
         let mut files: Vec<_> = files.filter_map(|file| Some((file.start_key?, file.size))).collect();
         files.sort_unstable();
         let part_bytes = 3 * files.iter().map(|(_, size_bytes)| *size_bytes).fold(1 << 20, usize::max);
-        let (mut bounds, mut bytes) = (Vec::new(), 0);
+        let mut bounds = Vec::new();
+        let mut bytes = 0;
         for (start, size_bytes) in files.into_iter().filter(|(start, _)| range.contains(start)) {
             if bytes >= part_bytes {
                 bounds.push(start.into());

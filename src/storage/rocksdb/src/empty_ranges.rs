@@ -63,7 +63,9 @@ mod tests {
 
     #[test]
     fn a_range_is_known_only_between_two_writes() {
-        let (ranges, wide, narrow) = (EmptyRanges::default(), KeyRange::prefix("a"), KeyRange::prefix("ab"));
+        let ranges = EmptyRanges::default();
+        let wide = KeyRange::prefix("a");
+        let narrow = KeyRange::prefix("ab");
         let before = ranges.period().expect("no write runs");
         ranges.insert(before, 1, &wide);
         assert!(ranges.contains(before, 1, &narrow) && !ranges.contains(before, 1, &KeyRange::all()));

@@ -75,7 +75,8 @@ impl RocksEngine {
         let staging_dir = &engine.staging_dir;
         std::fs::create_dir_all(staging_dir).map_err(|error| io_error("create", staging_dir, &error))?;
         engine.next_staging = AtomicU64::new(staging::recover(staging_dir)? + 1);
-        let (buffered, (wake, woken)) = (engine.buffered.clone(), sync_channel(1));
+        let buffered = engine.buffered.clone();
+        let (wake, woken) = sync_channel(1);
         let write_back = move || {
             let written = woken.iter().try_for_each(|()| buffered.write_frozen());
             // The next write returns this error, too.
@@ -236,7 +237,8 @@ impl Engine for RocksEngine {
     fn approximate_bytes(&self, family: Family, range: &KeyRange) -> u64 {
         // RocksDB requires an end. This key sorts after all stored keys.
         let end = range.end.clone().unwrap_or_else(|| Bytes::from_static(&[u8::MAX; 64]));
-        let (db, range) = (&self.database().db, [rocksdb::Range::new(&range.start, &end)]);
+        let db = &self.database().db;
+        let range = [rocksdb::Range::new(&range.start, &end)];
         let tables = options::table_names(family).filter_map(|name| db.cf_handle(name));
         tables.flat_map(|table| db.get_approximate_sizes_cf(table, &range)).sum()
     }

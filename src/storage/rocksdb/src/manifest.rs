@@ -100,7 +100,8 @@ fn readable_files(directory: &Path) -> Result<Vec<String>> {
 pub fn check_manifest(directory: &Path) -> Result<bool> {
     super::writer_version::check(directory)?;
     let mark = SyncMark::read(directory).map_err(unreadable(&SyncMark::path(directory)))?;
-    let (names, pointer) = (readable_files(directory)?, directory.join("CURRENT"));
+    let names = readable_files(directory)?;
+    let pointer = directory.join("CURRENT");
     let current = current(directory).map_err(unreadable(&pointer))?;
     if current.is_none() && mark.is_none() && !names.iter().any(|name| name.ends_with(".sst")) {
         return Ok(false);

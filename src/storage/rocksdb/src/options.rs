@@ -269,7 +269,8 @@ mod tests {
         let options =
             RocksOptions { write_buffer_bytes: MIB, file_bytes: 2 * MIB as u64, ..RocksOptions::default() };
         let database = Database::open(dir.path(), &options).expect("opens");
-        let (db, table) = (&database.db, database.table(name).expect("exists"));
+        let db = &database.db;
+        let table = database.table(name).expect("exists");
         let mut files = HashMap::new();
         for flush in 0..FLUSHES {
             let mut batch = rocksdb::WriteBatch::default();
@@ -298,7 +299,8 @@ mod tests {
             files.map(|file| file.metadata().expect("exists").len()).sum()
         };
         // The manifest contains the first and the last key of each file, so these flushes append twice its limit.
-        let (database, key) = (open(), vec![1; MAX_MANIFEST_BYTES / 128]);
+        let database = open();
+        let key = vec![1; MAX_MANIFEST_BYTES / 128];
         let log_bytes = size_bytes("LOG");
         for flush in 1..=128_u8 {
             let mut batch = rocksdb::WriteBatch::default();

@@ -113,7 +113,8 @@ pub(super) fn list(dir: &Path) -> Result<Vec<(StagedName, Option<Bytes>)>> {
 }
 
 pub(super) fn remove(dir: &Path, name: &str) -> Result<()> {
-    let (path, renamed) = (dir.join(name), dir.join(format!("{name}{UNFINISHED}")));
+    let path = dir.join(name);
+    let renamed = dir.join(format!("{name}{UNFINISHED}"));
     // Otherwise, a crash could leave the label with only some of the files.
     if if_found("rename", &path, std::fs::rename(&path, &renamed))?.is_some() {
         sync(dir)?;

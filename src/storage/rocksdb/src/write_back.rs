@@ -476,7 +476,8 @@ mod tests {
 
     #[test]
     fn a_flush_behind_another_one_waits_for_its_own_rows() {
-        let (dir, options) = (tempfile::tempdir().expect("a directory"), RocksOptions::default());
+        let dir = tempfile::tempdir().expect("a directory");
+        let options = RocksOptions::default();
         let buffered = BufferedDatabase::new(Database::open(dir.path(), &options).expect("opens"), 0);
         let write = |family, rows: u32| {
             let mut batch = WriteBatch::new();
@@ -490,7 +491,8 @@ mod tests {
         }
         write(Family::Current, 100_000);
         write(Family::Value, 100_000);
-        let (database, mut in_background) = (&buffered.database, rocksdb::FlushOptions::default());
+        let database = &buffered.database;
+        let mut in_background = rocksdb::FlushOptions::default();
         in_background.set_wait(false);
         let (values, _) = database.tables(Family::Value).expect("exists");
         database.db.flush_cf_opt(values, &in_background).expect("starts");

@@ -37,7 +37,8 @@ fn open(dir: &Path) -> RocksEngine {
 /// Each batch also stores its number, which begins with 1.
 fn batch(seed: u64, number: u8) -> (WriteBatch, Durability) {
     let mut rng = SmallRng::seed_from_u64(seed << 8 | u64::from(number));
-    let (first, count) = (rng.random_range(0..KEYS), rng.random_range(1..70));
+    let first = rng.random_range(0..KEYS);
+    let count = rng.random_range(1..70);
     let mut batch = batch_of(&[match rng.random_range(0..12) {
         0 => Edit::Delete { first, count },
         1 => Edit::DeleteRange(first, Some(first + count)),
@@ -89,7 +90,8 @@ fn crash_and_check(seed: u64, step: &str, hits: u32) -> bool {
     let synced = text.lines().filter_map(|line| line.strip_prefix("synced ")?.parse::<u8>().ok()).next_back();
 
     println!("seed {seed}, crash at {step}:{hits}");
-    let (engine, model) = (open(dir.path()), MemoryEngine::new());
+    let engine = open(dir.path());
+    let model = MemoryEngine::new();
     let kept = engine.get(Family::Group, b"last").expect("reads").map_or(0, |number| number[0]);
     assert!(Some(kept) >= synced, "{kept} batches were kept, but {synced:?} were synced");
     write(&model, seed, 1..=kept, drop);

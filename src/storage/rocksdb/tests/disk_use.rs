@@ -35,7 +35,8 @@ fn rounds(collect: bool) -> Vec<(u64, usize)> {
         epoch: Epoch(1),
         replicas: Vec::new(),
     });
-    let (mut evaluator, mut sizes) = (Evaluator::default(), Vec::new());
+    let mut evaluator = Evaluator::default();
+    let mut sizes = Vec::new();
     for round in 0..ROUNDS {
         let mut timestamp = Timestamp::from_ms((round + 1) * 11 * 60_000);
         let mut operations: Vec<Operation> = Vec::new();
@@ -83,9 +84,11 @@ fn rounds(collect: bool) -> Vec<(u64, usize)> {
 
 #[test]
 fn disk_usage_is_constant_under_overwrites() {
-    let (kept, collected) = (rounds(false), rounds(true));
+    let kept = rounds(false);
+    let collected = rounds(true);
     let round_bytes = OVERWRITES * VALUE_BYTES as u64;
-    let (first, last) = (collected[0].0, collected[ROUNDS as usize - 1].0);
+    let first = collected[0].0;
+    let last = collected[ROUNDS as usize - 1].0;
     assert!(first > round_bytes, "values are not compressed: {collected:?}");
     // After the last round, the store may be slightly larger than after the first: by one version of each
     // key, and by the markers of one round.

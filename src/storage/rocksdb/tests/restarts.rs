@@ -125,7 +125,8 @@ fn manifest(database: &Path) -> PathBuf {
 #[test]
 fn a_crash_during_a_sync_leaves_a_prefix_of_the_batches_in_all_families() {
     let dir = tempfile::tempdir().expect("a directory");
-    let (engine, database) = (open(dir.path()).expect("opens"), dir.path().join("db"));
+    let engine = open(dir.path()).expect("opens");
+    let database = dir.path().join("db");
     let manifest_bytes = || manifest(&database).metadata().expect("reads").len();
     let empty_bytes = manifest_bytes();
     // With these keys, the rows of shard histories are packed into blocks.

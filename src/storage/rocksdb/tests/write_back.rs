@@ -95,7 +95,9 @@ proptest! {
         batches in proptest::collection::vec((proptest::collection::vec(edit(), 1..3), 0..KEYS, 1..90u64), 1..24),
     ) {
         let dir = tempfile::tempdir().expect("a directory");
-        let (engine, model, mut views) = (open(dir.path()), MemoryEngine::new(), Vec::new());
+        let engine = open(dir.path());
+        let model = MemoryEngine::new();
+        let mut views = Vec::new();
         for (edits, start, length) in batches {
             let durability = if length % 5 == 0 { Durability::Synced } else { Durability::Buffered };
             engine.write(batch_of(&edits), durability).expect("writes");
@@ -242,7 +244,8 @@ fn a_cached_view_returns_the_right_row_or_a_miss() {
         );
     }
     drop(engine);
-    let (engine, mut misses) = (open(), 0);
+    let engine = open();
+    let mut misses = 0;
     for (family, key) in (0..KEYS).flat_map(|number| FAMILIES.map(|family| (family, key(number)))) {
         let value = engine.view_of(ReadTier::Memory).get(family, &key).or_else(|error| {
             assert!(is_not_cached(&error), "{error}");

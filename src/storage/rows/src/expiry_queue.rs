@@ -49,7 +49,8 @@ pub struct DuePage {
 ///
 /// Errors of the engine, and `Corrupt` if a row is malformed.
 pub fn read_page(view: &dyn View, range: &KeyRange) -> Result<DuePage> {
-    let (mut page, mut size_bytes) = (DuePage::default(), 0);
+    let mut page = DuePage::default();
+    let mut size_bytes = 0;
     for found in view.scan(Family::Expiry, range, Direction::Forward) {
         let (row, _) = found?;
         if page.keys.len() >= MAX_PAGE_KEYS || size_bytes >= MAX_PAGE_BYTES {

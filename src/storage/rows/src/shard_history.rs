@@ -101,7 +101,8 @@ pub fn between(shard: ShardId, after: Timestamp, through: Timestamp) -> KeyRange
 ///
 /// Errors of the engine, and `Corrupt` if a key is too short.
 pub fn stored(view: &dyn View, family: Family) -> Result<Vec<ShardId>> {
-    let (mut found, mut next) = (Vec::new(), Some(0));
+    let mut found = Vec::new();
+    let mut next = Some(0);
     while let Some(first) = next {
         let rest = KeyRange::new(key(ShardId(first), Timestamp::ZERO, &[]), None);
         let Some(row) = view.scan(family, &rest, Direction::Forward).next() else { break };

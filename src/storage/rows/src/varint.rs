@@ -15,7 +15,8 @@ pub fn put(buffer: &mut impl BufMut, mut number: u64) {
 
 /// Removes an integer from the start of `input`. Returns `None` if it is truncated or has more than 64 bits.
 pub fn take(input: &mut &[u8]) -> Option<u64> {
-    let (bytes, mut number) = (*input, 0);
+    let bytes = *input;
+    let mut number = 0;
     for (position, &byte) in bytes.iter().take(MAX_BYTES).enumerate() {
         number |= u64::from(byte & 0x7f) << (7 * position);
         if byte < 0x80 {

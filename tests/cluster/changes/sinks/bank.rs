@@ -63,7 +63,8 @@ async fn check_totals(replica: &Replica, client: &Client) -> usize {
 
 async fn the_total_never_changes(mut replica: Replica) {
     let mut source = Cluster::start(3, 4).await;
-    let (client, stop) = (source.client().await, CancellationToken::new());
+    let client = source.client().await;
+    let stop = CancellationToken::new();
     put_all(&client, (0..ACCOUNTS).map(key), "100").await;
     let writers: JoinSet<_> = (0..3).map(|_| transfer(client.clone(), stop.clone())).collect();
     let mut active = replica.spawn_sink(&source, "2s");

@@ -51,7 +51,8 @@ impl Target for Recorder {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_standby_continues_the_snapshot_with_the_same_ids() -> Result<()> {
     let source = Cluster::start(1, 2).await;
-    let (client, received) = (source.client().await, Arc::default());
+    let client = source.client().await;
+    let received = Arc::default();
     put_all(&client, ["a", "b", "y", "z"].iter(), "1").await;
     let start = |capacity| {
         let target = Recorder { received: Arc::clone(&received), capacity };
@@ -102,11 +103,14 @@ impl Target for Unreliable {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn repeated_writes_and_lost_replies_take_effect_once() -> Result<()> {
-    let (source, copy) = (Cluster::start(1, 2).await, second_cluster().await);
-    let (client, target) = (source.client().await, copy.client().await);
+    let source = Cluster::start(1, 2).await;
+    let copy = second_cluster().await;
+    let client = source.client().await;
+    let target = copy.client().await;
     put_all(&client, (0..2).map(key), "1").await;
     let unreliable = Unreliable(ClusterTarget::new(Client::builder().endpoints(copy.endpoints())));
-    let (now, sink) = (client.timestamp().await?, client.sink(NAME, Box::new(unreliable)).start()?);
+    let now = client.timestamp().await?;
+    let sink = client.sink(NAME, Box::new(unreliable)).start()?;
     sink.wait_for(now, TIMEOUT).await?;
     assert_eq!(rows(&target).await, rows(&client).await);
     let copied = target.scan(ScanOptions::range("0", "9")).collect_rows().await?;

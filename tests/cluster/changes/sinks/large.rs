@@ -32,7 +32,8 @@ async fn delete(client: &Client, ranges: &[(usize, usize)], written: &str) {
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "slow: run scripts/test --all"]
 async fn the_largest_transactions_stay_whole_in_another_cluster() {
-    let (source, replica) = (Cluster::start(1, 2).await, Replica::cluster().await);
+    let source = Cluster::start(1, 2).await;
+    let replica = Replica::cluster().await;
     let Replica::Cluster(_, target) = &replica else { unreachable!() };
     let client = source.client().await;
     put_all(&client, (0..100).map(key), "1").await;

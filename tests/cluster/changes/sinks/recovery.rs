@@ -105,7 +105,8 @@ async fn postgres_survives_restores_and_truncation() -> Result<()> {
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "slow: run scripts/test --all"]
 async fn foreign_rows_are_reported_and_the_runbook_switches_over() -> Result<()> {
-    let (source, replica) = (Cluster::start(1, 2).await, Replica::cluster().await);
+    let source = Cluster::start(1, 2).await;
+    let replica = Replica::cluster().await;
     let Replica::Cluster(copy, target) = &replica else { unreachable!() };
     let client = source.client().await;
     put_all(&client, ["a", "b", "z"].iter(), "1").await;
@@ -136,7 +137,8 @@ async fn foreign_rows_are_reported_and_the_runbook_switches_over() -> Result<()>
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "slow: run scripts/test --full"]
 async fn operators_see_refused_rows_and_lost_processes() -> Result<()> {
-    let (source, replica) = (Cluster::start(1, 2).await, Replica::cluster().await);
+    let source = Cluster::start(1, 2).await;
+    let replica = Replica::cluster().await;
     let Replica::Cluster(_, target) = &replica else { unreachable!() };
     let client = source.client().await;
     let expect_metric = async |name: &str, expected: f64| {

@@ -51,7 +51,8 @@ impl<'a> ListOrders<'a> {
                 }
                 order.broken = true;
                 findings.anomaly(INCOMPATIBLE, || {
-                    let (a, b) = (&txns.all[read.txn].call, &txns.all[longest.txn].call);
+                    let a = &txns.all[read.txn].call;
+                    let b = &txns.all[longest.txn].call;
                     let text = format!(
                         "{}\n{}\nKey {} was read as {} and as {}. Neither list is a prefix of the other.",
                         show::call(a),

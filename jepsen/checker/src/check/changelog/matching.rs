@@ -20,7 +20,8 @@ pub(super) fn check<'a>(
     let mut matching =
         TxnMatcher { stream, collected, delivered_at: vec![None; collected.txns.len()], found: 0 };
     let mut reads = collected.reads.iter().filter(|read| read.at <= stream.progress).peekable();
-    let (mut rows, mut compared) = (RowMap::new(), 0);
+    let mut rows = RowMap::new();
+    let mut compared = 0;
     for delivered in stream.transactions.values() {
         while let Some(read) = reads.next_if(|read| read.at < delivered.at) {
             check_read(name, read, &rows, findings);

@@ -42,7 +42,8 @@ pub(super) struct SubscriberStream<'a> {
 /// Sorts the events of a subscriber. Reports events that were delivered twice or in the wrong order.
 pub(super) fn check<'a>(subscriber: &'a SubscriberLog<'a>, findings: &mut Findings) -> SubscriberStream<'a> {
     let base = (!subscriber.args.initial_scan).then_some(0);
-    let (transactions, rows) = (BTreeMap::new(), BTreeMap::new());
+    let transactions = BTreeMap::new();
+    let rows = BTreeMap::new();
     let mut stream =
         SubscriberStream { subscriber, transactions, rows, base, scan_entries: Vec::new(), progress: 0 };
     for (call, event) in &subscriber.events {
@@ -113,7 +114,8 @@ impl<'a> SubscriberStream<'a> {
             self.scan_entries.extend(call.indexes());
         }
         if at < self.progress {
-            let (name, progress) = (self.subscriber.name, self.progress);
+            let name = self.subscriber.name;
+            let progress = self.progress;
             findings.anomaly(OUT_OF_ORDER, || {
                 let text = format!("The progress of subscriber {name:?} decreased from {progress} to {at}.");
                 (call.indexes(), text)

@@ -108,7 +108,8 @@ impl<'a> WatchedWrites<'a> {
 fn check_events(call: ClientCall<'_>, writes: &WatchedWrites<'_>, findings: &mut Findings) {
     let Some(OpValue::Events(events)) = call.response() else { return };
     let [RecordedEvent::Progress { at: from }, events @ ..] = &events[..] else { return };
-    let (mut through, mut seen) = (*from, BTreeSet::new());
+    let mut through = *from;
+    let mut seen = BTreeSet::new();
     for event in events {
         let (at, changes) = match event {
             RecordedEvent::Changes { at, changes } => (*at, &changes[..]),
@@ -161,7 +162,8 @@ fn field(call: &ClientCall<'_>, name: &str) -> i64 {
 }
 
 fn check_lease(call: ClientCall<'_>, findings: &mut Findings) {
-    let (keys, guaranteed_ms) = (field(&call, "keys"), field(&call, "guaranteed-ms"));
+    let keys = field(&call, "keys");
+    let guaranteed_ms = field(&call, "guaranteed-ms");
     findings.add("reads of guaranteed leases", u64::from(guaranteed_ms > 0));
     if keys == 1 {
         findings.anomaly(PARTIAL_EXPIRY, || {

@@ -136,7 +136,9 @@ pub(super) fn check(history: &History, findings: &mut Findings) {
         }
     }
     check_real_time(&calls, findings);
-    let (mut present, mut deletions, mut counts) = (BTreeSet::new(), 0, 0);
+    let mut present = BTreeSet::new();
+    let mut deletions = 0;
+    let mut counts = 0;
     for (at, calls) in calls.range(..=log.through) {
         let changes = log.changes(*at);
         for write in calls.iter().filter(|call| is_write(call)) {
@@ -188,7 +190,8 @@ fn explain(unknown: &mut Vec<ClientCall<'_>>, changes: &ItemChanges, present: &B
 }
 
 fn check_count(call: &ClientCall<'_>, present: &BTreeSet<i64>, findings: &mut Findings) {
-    let (reported, actual) = (reported_keys(call), present.range(items(call)).count() as i64);
+    let reported = reported_keys(call);
+    let actual = present.range(items(call)).count() as i64;
     if reported != actual {
         let text = format!("The call has reported {reported} keys, but its range had {actual}.");
         findings.anomaly(WRONG_COUNT, || (call.indexes(), text));

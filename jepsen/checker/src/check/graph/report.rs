@@ -83,12 +83,14 @@ fn explain<'h, C: Fn(u32) -> &'h ClientCall<'h>>(
         ops.extend(call.indexes());
     }
     for hop in cycle {
-        let (a, b) = (&name(hop.from), &name(hop.to));
+        let a = &name(hop.from);
+        let b = &name(hop.to);
         let why = match hop.class {
             DependencyKind::Realtime => format!("{a} finished before {b} started (real time)"),
             class => {
                 let key = nodes.keys.get(hop.why.key as usize).copied().unwrap_or_default();
-                let (from, to) = (show::version(hop.why.from), show::version(hop.why.to));
+                let from = show::version(hop.why.from);
+                let to = show::version(hop.why.to);
                 describe(&CycleStep { class, a, b, key, from, to })
             }
         };

@@ -32,7 +32,8 @@ pub(super) fn check<'a>(
     // committed. But these events end at the timestamp that the subscriber has reached. If there are
     // transactions with an unknown outcome, ignore the results after this timestamp.
     let progress = if collected.open.is_empty() { u64::MAX } else { collected.progress };
-    let (mut rows, mut left) = (IndexModel::default(), commits.iter().peekable());
+    let mut rows = IndexModel::default();
+    let mut left = commits.iter().peekable();
     let mut snapshots = collected.snapshots.iter().filter(|snapshot| snapshot.at <= progress).peekable();
     let mut queries = collected.queries.iter().filter(|answered| answered.watermark <= progress).peekable();
     loop {
@@ -92,7 +93,8 @@ fn check_query(
     findings: &mut Findings,
     counts: &mut ComparisonCounts,
 ) {
-    let (index, group) = (answered.call.key(), answered.query.group);
+    let index = answered.call.key();
+    let group = answered.query.group;
     if !INDEXES.contains(&index) {
         findings.caveat(format!("A query of the unknown index {index:?} succeeded."));
         return;

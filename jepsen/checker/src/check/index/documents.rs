@@ -37,7 +37,9 @@ impl Document {
             bits /= end;
             digit as usize
         };
-        let (person, tags, words) = (below(3), below(4), below(6));
+        let person = below(3);
+        let tags = below(4);
+        let words = below(6);
         Self {
             tags: (0..tags).map(|_| below(4)).collect(),
             name: NAMES[person][below(2)],

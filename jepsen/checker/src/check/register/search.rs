@@ -89,7 +89,9 @@ pub(super) fn search(register: &RegisterModel, max_states: usize, look_ahead: bo
             if seen.len() == 1 || stuck.certain < search.certain_taken() {
                 stuck = search.stuck();
             }
-            let (taken, state, choices) = (search.order.len(), search.state, search.choices());
+            let taken = search.order.len();
+            let state = search.state;
+            let choices = search.choices();
             frames.push(SearchFrame { taken, state, choices, next: 0 });
         }
         if !search.try_next(&mut frames) {
@@ -408,13 +410,15 @@ impl<'a> Search<'a> {
     }
 
     fn unlink(&mut self, event: usize) {
-        let (before, after) = (self.previous[event], self.next[event]);
+        let before = self.previous[event];
+        let after = self.next[event];
         self.next[before] = after;
         self.previous[after] = before;
     }
 
     fn link(&mut self, event: usize) {
-        let (before, after) = (self.previous[event], self.next[event]);
+        let before = self.previous[event];
+        let after = self.next[event];
         self.next[before] = event;
         self.previous[after] = event;
     }

@@ -114,7 +114,8 @@ impl<'a> SagaOps<'a> {
     /// Returns whether the effect of a step was in place in the external service just before position
     /// `before` of the history. Also returns the indexes of the history entries that prove it.
     pub(super) fn is_applied(&self, step: &str, before: usize) -> (bool, Vec<u64>) {
-        let (mut is_applied, mut ops) = (false, Vec::new());
+        let mut is_applied = false;
+        let mut ops = Vec::new();
         for (call, effect) in self.effects.iter().filter(|(call, effect)| {
             effect.step == step && !effect.refused && effect.kind != "check" && call.start < before
         }) {

@@ -65,7 +65,8 @@ pub(super) fn check_store(
 ) {
     for step in ended.template.steps.iter().filter(|step| step.work == StepWork::Txn) {
         let count = values.get(&count_key(ended.id, step.name)).copied().unwrap_or_default();
-        let (done, undone) = (count.rem_euclid(COMPENSATED), count.div_euclid(COMPENSATED));
+        let done = count.rem_euclid(COMPENSATED);
+        let undone = count.div_euclid(COMPENSATED);
         let name = match ended.read.status.as_str() {
             _ if done > 1 || undone > 1 || undone > done => DUPLICATE_EFFECT,
             "completed" if (done, undone) != (1, 0) => MISSING,

@@ -65,7 +65,8 @@ impl GrpcWorkflows {
         }
         let events = worker::history(nodes, id, Vec::new()).await?;
         let parent = ReplayedWorkflow::new(id, &events);
-        let (mut failures, mut runs) = (i64::from(parent.is_inconsistent), BTreeSet::new());
+        let mut failures = i64::from(parent.is_inconsistent);
+        let mut runs = BTreeSet::new();
         for child in parent.children {
             let events = worker::history(nodes, &child.workflow_id, Vec::new()).await?;
             failures += i64::from(ReplayedWorkflow::new(&child.workflow_id, &events).is_inconsistent);
@@ -127,7 +128,8 @@ async fn describe(nodes: &TemporalNodes, id: &str) -> Result<WorkflowExecutionIn
 
 impl Workload for GrpcWorkflows {
     fn connect(&self, cluster: &TestCluster, deadline: Duration, _: u64) -> Result<()> {
-        let (addresses, kills) = (cluster.temporal_addresses(), Arc::clone(&self.worker_kills));
+        let addresses = cluster.temporal_addresses();
+        let kills = Arc::clone(&self.worker_kills);
         self.nodes.get_or_init(|| TemporalNodes::new(&addresses, deadline));
         tokio::spawn(async move {
             loop {

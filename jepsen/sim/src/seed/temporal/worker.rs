@@ -56,7 +56,8 @@ pub async fn history(
 }
 
 async fn workflow_task(nodes: &TemporalNodes) -> Result<(), Status> {
-    let (namespace, task_queue) = (NAMESPACE.into(), api::normal_queue(QUEUE));
+    let namespace = NAMESPACE.into();
+    let task_queue = api::normal_queue(QUEUE);
     let poll = service::PollWorkflowTaskQueueRequest { namespace, task_queue, ..Default::default() };
     let task: service::PollWorkflowTaskQueueResponse = nodes.call(poll).await?;
     let Some(execution) = task.workflow_execution else { return Ok(()) };
@@ -76,7 +77,8 @@ async fn workflow_task(nodes: &TemporalNodes) -> Result<(), Status> {
 }
 
 async fn activity_task(nodes: &TemporalNodes) -> Result<(), Status> {
-    let (namespace, task_queue) = (NAMESPACE.into(), api::normal_queue(QUEUE));
+    let namespace = NAMESPACE.into();
+    let task_queue = api::normal_queue(QUEUE);
     let poll = service::PollActivityTaskQueueRequest { namespace, task_queue, ..Default::default() };
     let task: service::PollActivityTaskQueueResponse = nodes.call(poll).await?;
     if task.task_token.is_empty() {

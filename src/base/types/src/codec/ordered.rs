@@ -83,7 +83,8 @@ mod tests {
             a in proptest::collection::vec(prop_oneof![Just(0u8), Just(1), Just(255), any::<u8>()], 0..12),
             b in proptest::collection::vec(prop_oneof![Just(0u8), Just(1), Just(255), any::<u8>()], 0..12),
         ) {
-            let (left, right) = (encoded(&a), encoded(&b));
+            let left = encoded(&a);
+            let right = encoded(&b);
             prop_assert_eq!(a.cmp(&b), left.cmp(&right));
             let mut input = &left[..];
             prop_assert_eq!(take_bytes(&mut input).expect("well formed"), a);

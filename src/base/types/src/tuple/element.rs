@@ -63,7 +63,8 @@ pub fn encode(elements: &[Element]) -> Bytes {
 /// `Invalid` if the key is not a tuple, or if it contains a versionstamp, an integer outside the range of `i128`, or
 /// more than [`MAX_DEPTH`] levels of nested tuples.
 pub fn decode(key: &[u8]) -> Result<Vec<Element>> {
-    let (mut rest, mut elements) = (key, Vec::new());
+    let mut rest = key;
+    let mut elements = Vec::new();
     while !rest.is_empty() {
         let offset = key.len() - rest.len();
         elements.push(take_element(&mut rest, 0).ok_or_else(|| {

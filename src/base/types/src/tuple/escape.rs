@@ -26,7 +26,8 @@ fn is_invisible(character: char) -> bool {
 /// The inverse of [`escape`]. Also accepts `\"`. Returns `None` if an escape sequence is invalid.
 pub fn unescape(text: &str) -> Option<Vec<u8>> {
     let digit = |byte: &u8| char::from(*byte).to_digit(16);
-    let (mut bytes, mut rest) = (Vec::with_capacity(text.len()), text.as_bytes());
+    let mut bytes = Vec::with_capacity(text.len());
+    let mut rest = text.as_bytes();
     loop {
         let (byte, length) = match rest {
             [] => return Some(bytes),

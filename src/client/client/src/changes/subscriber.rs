@@ -180,7 +180,8 @@ impl Subscriber {
                 .map(|(request, up_to)| client.changes_up_to(request, up_to, self.before_images))
                 .buffer_unordered(SHARDS_AT_A_TIME);
             let before = merger.watermark();
-            let (mut advanced, mut failed) = (false, None);
+            let mut advanced = false;
+            let mut failed = None;
             while let Some(page) = pages.next().await {
                 match page {
                     Ok(page) => {
@@ -217,7 +218,8 @@ impl Subscriber {
     async fn deliver(&self, merger: &mut ChangelogMerger) -> Result<bool> {
         let mut sent_any = false;
         loop {
-            let (mut batch, mut size_bytes) = (Vec::new(), 0);
+            let mut batch = Vec::new();
+            let mut size_bytes = 0;
             while batch.len() < MAX_BATCH_EVENTS
                 && size_bytes < MAX_BATCH_BYTES
                 && let Some(changes) = merger.next()
@@ -359,7 +361,8 @@ impl Subscriber {
     async fn scan_range(&self, at: Timestamp, start: &mut Bytes, end: Option<Bytes>) -> Result<()> {
         let options = ScanOptions { start: start.clone(), end, with_expired: true, ..ScanOptions::default() };
         let mut scan = self.client.scan_as_of(options, ReadAt::Snapshot(at));
-        let (mut batch, mut size_bytes) = (Vec::new(), 0);
+        let mut batch = Vec::new();
+        let mut size_bytes = 0;
         while let Some(row) = scan.next().await {
             let row = match row {
                 Ok(row) => row,
@@ -468,7 +471,8 @@ impl Client {
         before_images: bool,
     ) -> Result<(Changes, Option<KeyRange>)> {
         let client = self.with_deadline_at(self.connection.deadline.until()?.into_std());
-        let (part, mut locked) = (ChangelogRequest { range, after: commit_ts.prev() }, LOCKED_BACKOFF);
+        let part = ChangelogRequest { range, after: commit_ts.prev() };
+        let mut locked = LOCKED_BACKOFF;
         loop {
             let mut page = client.changes_up_to(part.clone(), commit_ts, before_images).await?;
             if page.through >= commit_ts {

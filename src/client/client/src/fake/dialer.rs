@@ -15,7 +15,8 @@ impl Link for FakeLink {
         request: session_request::Request,
         _limit: AttemptDeadline,
     ) -> BoxFuture<'static, Result<Reply, LinkError>> {
-        let (state, node) = (Arc::clone(&self.0), self.1);
+        let state = Arc::clone(&self.0);
+        let node = self.1;
         Box::pin(async move {
             match state.lock().serve(node, request) {
                 FakeReply::Reply(reply) => Ok(*reply),
@@ -27,7 +28,8 @@ impl Link for FakeLink {
 
 impl Dialer for FakeDialer {
     fn link(&self, to: &NodeAddress) -> Arc<dyn Link> {
-        let (state, addr) = (self.0.lock(), &*to.addr);
+        let state = self.0.lock();
+        let addr = &*to.addr;
         let node = state.addrs.iter().find(|(_, known)| *known == addr).map_or(NodeId(0), |(node, _)| *node);
         Arc::new(FakeLink(Arc::clone(&self.0), node))
     }

@@ -166,8 +166,10 @@ fn parameter(value: &JsonValue) -> Result<String> {
 }
 
 fn substitute(text: &str, parameters: &[JsonValue]) -> Result<String> {
-    let (mut filter, mut placeholders) = (String::new(), 0);
-    let (mut is_quoted, mut is_escaped) = (false, false);
+    let mut filter = String::new();
+    let mut placeholders = 0;
+    let mut is_quoted = false;
+    let mut is_escaped = false;
     for character in text.chars() {
         if character == '?' && !is_quoted {
             filter.extend(parameters.get(placeholders).map(parameter).transpose()?);

@@ -334,7 +334,8 @@ impl IndexQuery {
                 return Err(Error::invalid(format!("index {}: {halted}", query.name)));
             }
             let warning = page.first_dead_letter.filter(|_| query.request.page_token.is_empty()).map(|first| {
-                let (name, key) = (&query.name, kvorum_types::quoted_key(&first.key));
+                let name = &query.name;
+                let key = kvorum_types::quoted_key(&first.key);
                 format!(
                     "index {name} lacks rows that can't be indexed ({} in total), such as {key}: {}. To list them, run \
                      `kvorum index dead-letters {name}`",

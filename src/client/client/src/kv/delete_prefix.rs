@@ -202,8 +202,8 @@ mod tests {
         let split = |deleted| {
             if deleted == 3 {
                 let mut state = cluster.state.lock();
-                let (mut left, mut right) =
-                    (shard(2, Some("h"), Some("m"), 2), shard(9, Some("m"), Some("p"), 3));
+                let mut left = shard(2, Some("h"), Some("m"), 2);
+                let mut right = shard(9, Some("m"), Some("p"), 3);
                 left.descriptor.epoch.0 = 2;
                 right.descriptor.epoch.0 = 2;
                 state.shards[2] = left;

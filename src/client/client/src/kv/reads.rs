@@ -235,7 +235,9 @@ impl MultiGet<'_> {
             }
             self.at = ReadAt::Snapshot(Timestamp(shared.timestamp(self.until).await?));
         }
-        let (at, keys, until) = (self.at, self.keys, self.until);
+        let at = self.at;
+        let keys = self.keys;
+        let until = self.until;
         let reading = self.client.connection.routing();
         // Prefer one node for all shards. If this node has replicas of all these shards, it usually reads all
         // keys at the same timestamp, and no second round is needed.

@@ -390,7 +390,8 @@ impl ScanCursor {
         } else {
             Destination::Key(&self.range.start)
         };
-        let (connection, is_latest) = (&self.client.connection, self.at == ReadAt::Latest);
+        let connection = &self.client.connection;
+        let is_latest = self.at == ReadAt::Latest;
         let mode = if self.lock_owner.is_empty() {
             SendMode::ReplicaRead(ReadRouting { prefer: self.by, is_latest, ..connection.routing() })
         } else {

@@ -118,7 +118,8 @@ impl Client {
         expiry: impl Into<Expiry>,
     ) -> Result<PutResult> {
         let expiry = convert::expiry_to_proto(convert::checked_expiry(expiry.into())?);
-        let (key, value) = (Bytes::copy_from_slice(key.as_ref()), value.into());
+        let key = Bytes::copy_from_slice(key.as_ref());
+        let value = value.into();
         validate::entry(&key, &value)?;
         let build = |header, _: &RequestTarget| {
             Ok(Request::Put(v1::PutRequest { header, key: key.clone(), value: value.clone(), expiry }))

@@ -45,7 +45,8 @@ impl<P: Projection> Target for ProjectionWriter<P> {
     }
 
     async fn write(&mut self, batch: &mut SinkBatch<'_>) -> Result<()> {
-        let (this, shared) = (&*self, &*batch);
+        let this = &*self;
+        let shared = &*batch;
         let applied = this.transaction().try_run(|txn| this.apply(txn, shared)).await;
         match (applied, batch.deliveries) {
             (Ok(_), _) => Ok(()),

@@ -73,7 +73,8 @@ impl Sagas<'_> {
 
     /// Lists all versions of the definition `name`, or of all definitions.
     pub fn definitions(self, name: Option<&str>) -> Listing<Definition> {
-        let (connection, name) = (self.client.connection.clone(), name.unwrap_or_default().to_owned());
+        let connection = self.client.connection.clone();
+        let name = name.unwrap_or_default().to_owned();
         Listing::whole(async move {
             each(connection.saga_definitions(&name).await?, |stored| Definition::from_json(&stored.json))
         })
@@ -142,7 +143,9 @@ impl Sagas<'_> {
     ///
     /// `Invalid` if the saga doesn't exist or has ended.
     pub async fn signal(self, id: &str, name: &str, payload: impl Into<Bytes>) -> Result<()> {
-        let (id, name, payload) = (id.to_owned(), name.to_owned(), payload.into());
+        let id = id.to_owned();
+        let name = name.to_owned();
+        let payload = payload.into();
         let signal = v1::SagaSignal { id, name, payload, ..Default::default() };
         self.client.connection.send_signal(signal).await.map(drop)
     }

@@ -66,7 +66,8 @@ async fn a_poll_with_one_reply_returns_no_tasks_instead_of_an_error() {
     let (_cluster, client) = cluster([Reply::Tasks(SagaTasks::default())]).await;
     assert_eq!(client.connection().poll_saga_tasks("trip", "worker", 1).await, Ok(Vec::new()));
     let task = SagaTask { step: "pay".into(), ..SagaTask::default() };
-    let (none, one) = (SagaTasks::default(), SagaTasks { tasks: vec![task.clone()], has_tasks: true });
+    let none = SagaTasks::default();
+    let one = SagaTasks { tasks: vec![task.clone()], has_tasks: true };
     let (_cluster, client) = cluster([none, one.clone(), one].map(Reply::Tasks)).await;
     assert_eq!(client.connection().poll_saga_tasks("trip", "worker", 1).await, Ok(vec![task]));
 }

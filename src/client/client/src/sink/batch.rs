@@ -136,7 +136,8 @@ impl SinkBatch<'_> {
                 delivery.position;
             match &delivery.event {
                 ChangeEvent::Row(row) => {
-                    let (change, sink) = (row_change(row), Arc::clone(sink));
+                    let change = row_change(row);
+                    let sink = Arc::clone(sink);
                     events.push(SinkEvent {
                         change,
                         ts,

@@ -197,8 +197,8 @@ impl TargetTxn {
     }
 
     async fn send(&self, commit: v1::CommitRequest) -> Result<()> {
-        let (connection, id) =
-            (&self.client.connection, RequestId { seen_ts: self.ts, unique: rand::random() });
+        let connection = &self.client.connection;
+        let id = RequestId { seen_ts: self.ts, unique: rand::random() };
         connection.shared.commit(commit, id, connection.deadline.until()?).await.map(drop).map_err(of_target)
     }
 }

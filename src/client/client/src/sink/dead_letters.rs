@@ -46,7 +46,8 @@ impl DeadLetters {
 
     /// Stores an event. A repeated call writes the same key.
     pub(super) async fn add(&self, event: &SinkEvent, reason: &str) -> Result<()> {
-        let (key, change) = ([&self.prefix[..], event.id().as_bytes()].concat(), &event.change);
+        let key = [&self.prefix[..], event.id().as_bytes()].concat();
+        let change = &event.change;
         let refused = convert::printable(&change.key);
         let is_new = self.client.get(&key).await?.is_none();
         let seems_full = self.status.lock().dead_letters >= MAX_DEAD_LETTERS;

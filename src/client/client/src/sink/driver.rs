@@ -270,7 +270,8 @@ impl Driver {
         };
         let mut ahead = ReadAhead::new(stream, self.progress.requested.subscribe(), self.limits);
         loop {
-            let (queue, mut done) = (ahead.take().await?, 0);
+            let queue = ahead.take().await?;
+            let mut done = 0;
             while done < queue.len() {
                 let status = tokio::select! {
                     biased;

@@ -200,7 +200,8 @@ impl SinkHandle {
 
 /// Runs the driver until there is a permanent error, and publishes that error.
 async fn run(mut driver: Driver) {
-    let (registration, dead_letters) = (driver.registration.clone(), driver.dead_letters.clone());
+    let registration = driver.registration.clone();
+    let dead_letters = driver.dead_letters.clone();
     let Err(mut error) = match (&registration, &dead_letters) {
         (None, _) => driver.run().await,
         (Some(registration), None) => registration.supervise(&mut driver).await,

@@ -153,7 +153,8 @@ impl SinkBuilder {
                 self.lease
             )));
         }
-        let (sink, address) = (SinkInfo { rebuild: self.rebuild, ..self.info()? }, self.target.describe());
+        let sink = SinkInfo { rebuild: self.rebuild, ..self.info()? };
+        let address = self.target.describe();
         let mut driver = Driver::new(self.client, sink, self.target, rand::random(), DRIVER_OPTIONS);
         driver.allows_empty_source = self.allows_empty_source;
         driver.protection = Some(driver.client.connection().protection(format!("sink/{}", self.name)));

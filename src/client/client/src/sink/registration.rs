@@ -209,7 +209,8 @@ impl Registration {
                 receipt: record.receipt.clone(),
                 ..identity
             };
-            let (name, cursor) = (self.name.clone(), record.cursor.clone());
+            let name = self.name.clone();
+            let cursor = record.cursor.clone();
             v1::Acknowledge { name, epoch: record.epoch, cursor, sink: Some(report) }
         };
         self.client.change_consumer(What::Acknowledge(acknowledge)).await.map(drop)
@@ -245,8 +246,8 @@ fn shortened(text: &str) -> String {
     match text.chars().count() {
         0..=MAX_TEXT_CHARS => text.to_owned(),
         count => {
-            let (head, tail) =
-                (text.chars().take(MAX_TEXT_CHARS / 2), text.chars().skip(count - MAX_TEXT_CHARS / 2));
+            let head = text.chars().take(MAX_TEXT_CHARS / 2);
+            let tail = text.chars().skip(count - MAX_TEXT_CHARS / 2);
             head.chain(" ... ".chars()).chain(tail).collect()
         }
     }

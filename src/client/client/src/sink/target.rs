@@ -116,7 +116,8 @@ pub struct SinkInfo {
 
 impl SinkInfo {
     pub(crate) fn new(client: &Client, name: &str, keys: &SubscribeOptions) -> Result<Self> {
-        let (cluster, ranges) = (client.connection.cluster()?, keys.key_ranges()?);
+        let cluster = client.connection.cluster()?;
+        let ranges = keys.key_ranges()?;
         Ok(Self {
             name: name.to_owned(),
             cluster,

@@ -211,7 +211,8 @@ async fn replace(
             done => Ok(done.commit_ts()),
         });
     }
-    let (value, old) = (&value, &old);
+    let value = &value;
+    let old = &old;
     let attempt = |txn: crate::Txn| async move {
         let current = txn.get(key).await?;
         if current != *old {

@@ -137,7 +137,8 @@ impl<K: TupleKey, V: Serialize + DeserializeOwned> TableTxn<K, V> {
     /// Returns the number of keys.
     async fn for_each_key(&self, options: ScanOptions, visit: impl Fn(&[u8]) -> Result<()>) -> Result<u64> {
         self.table.check_selection(&options)?;
-        let (mut rows, mut count) = (self.txn.scan(options.keys_only()), 0);
+        let mut rows = self.txn.scan(options.keys_only());
+        let mut count = 0;
         while let Some(row) = rows.next().await {
             visit(&row?.key)?;
             count += 1;

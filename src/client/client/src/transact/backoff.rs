@@ -96,7 +96,9 @@ mod tests {
 
     #[test]
     fn waits_grow_faster_for_conflicts_on_the_same_key() {
-        let (low, normal, high) = (Priority::Low, Priority::Normal, Priority::High);
+        let low = Priority::Low;
+        let normal = Priority::Normal;
+        let high = Priority::High;
         assert_eq!(ceilings(normal, 0, &["a", "b", "c", "d"]), [4, 8, 16, 32]);
         assert_eq!(ceilings(normal, 0, &["a", "a", "a", "a", "a", "a"]), [4, 8, 32, 128, 256, 256]);
         assert_eq!(ceilings(low, 0, &["a", "b"]), [16, 32]);

@@ -398,7 +398,9 @@ mod tests {
     fn commit_requests_have_merged_ranges_and_sorted_keys() {
         let mut buffer = TxnBuffer::default();
         buffer.record_reads(&[key("x"), key("b"), key("x")]).expect("recorded");
-        let (one, two, three) = (buffer.begin_scan(), buffer.begin_scan(), buffer.begin_scan());
+        let one = buffer.begin_scan();
+        let two = buffer.begin_scan();
+        let three = buffer.begin_scan();
         let range = |start, end| KeyRange::new(key(start), Some(key(end)));
         buffer.record_scanned(two, range("c", "d"));
         buffer.record_scanned(one, range("a", "b"));
@@ -455,7 +457,8 @@ mod tests {
 
     #[test]
     fn a_transaction_with_a_saga_or_a_workflow_cannot_become_read_only() {
-        let (mut saga, mut workflow) = (TxnBuffer::default(), TxnBuffer::default());
+        let mut saga = TxnBuffer::default();
+        let mut workflow = TxnBuffer::default();
         saga.start_saga(v1::SagaStart::default()).expect("buffered");
         workflow.add_workflow_operation(v1::WorkflowOperation::default()).expect("buffered");
         for mut buffer in [saga, workflow] {

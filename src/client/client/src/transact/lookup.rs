@@ -37,7 +37,8 @@ impl Txn {
     /// As for [`Client::lookup`](crate::Client::lookup) and [`get`](Self::get). `TooOld` if the index was built after the
     /// start timestamp. The closure then runs again.
     pub async fn lookup(&self, index: &str, value: impl Serialize) -> Result<Option<Row>> {
-        let (mut lookup, reader) = (request(value)?, &self.inner.reader);
+        let mut lookup = request(value)?;
+        let reader = &self.inner.reader;
         lookup.at_ts = self.start_ts().await?.0;
         let connection = &reader.client.connection;
         let found = connection.with_active_index(index, |index| self.lookup_in(index, lookup.clone())).await;
@@ -85,8 +86,8 @@ impl Txn {
             let request = v1::UniqueLookup { uncommitted, ..lookup.clone() };
             let found = self.inner.reader.client.connection.lookup_in(id, request).await?;
             for (number, position) in sent.into_iter().enumerate() {
-                let (row, received) =
-                    (&rows[position], found.uncommitted_hashes.get(number).ok_or_else(unexpected_reply)?);
+                let row = &rows[position];
+                let received = found.uncommitted_hashes.get(number).ok_or_else(unexpected_reply)?;
                 let hashed =
                     HashedRow { value: row.record.value.clone(), hashes: Bytes::copy_from_slice(received) };
                 self.inner.hashed_rows.lock().entry(id).or_default().insert(row.key.clone(), hashed);
@@ -107,7 +108,8 @@ impl Txn {
 
 /// Returns the first rows without hashes that fit into a request, with their positions.
 fn next_rows(rows: &[Row], hashes: &[Option<Bytes>]) -> Vec<(usize, v1::StoredRow)> {
-    let (mut next, mut size_bytes) = (Vec::new(), 0);
+    let mut next = Vec::new();
+    let mut size_bytes = 0;
     for (position, row) in rows.iter().enumerate().filter(|(position, _)| hashes[*position].is_none()) {
         size_bytes += row.key.len() + row.record.value.len();
         if size_bytes > MAX_LOOKUP_ROWS_BYTES && !next.is_empty() {

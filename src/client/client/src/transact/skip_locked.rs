@@ -44,7 +44,8 @@ impl Txn {
     /// - `Denied` unless the user may write the whole range.
     /// - `Unavailable` if a shard had no leader, or no room for locks, until the deadline.
     pub async fn scan_skip_locked(&self, options: ScanOptions) -> Result<Vec<Row>> {
-        let (reader, mut rest) = (&self.inner.reader, options.key_range()?);
+        let reader = &self.inner.reader;
+        let mut rest = options.key_range()?;
         let limit = self.check_locking_scan(&options)?;
         let mut rows = Vec::new();
         while let Some(range) = rest.take().filter(|_| rows.len() < limit) {
@@ -83,7 +84,8 @@ impl Txn {
         if options.at.is_some() || options.limit_bytes.is_some() {
             return Err(Error::invalid("a locking scan can't have `at` or `limit_bytes`: leave them out"));
         }
-        let (held, max) = (self.inner.reader.hints.lock().lock_count(), limits::MAX_TXN_LOCKS);
+        let held = self.inner.reader.hints.lock().lock_count();
+        let max = limits::MAX_TXN_LOCKS;
         match options.limit_rows {
             Some(rows) if rows <= max.saturating_sub(held) as u64 => Ok(rows as usize),
             Some(rows) => Err(Error::invalid(format!(

@@ -296,7 +296,8 @@ impl Txn {
     /// Ends the transaction and commits its writes. Returns the commit timestamp. Without writes, returns the
     /// timestamp of the reads, or 0 if there were no reads.
     pub(super) async fn commit(&self, until: Instant) -> Result<Timestamp> {
-        let (reader, (reads, writes)) = (&self.inner.reader, self.inner.buffer.lock().keys());
+        let reader = &self.inner.reader;
+        let (reads, writes) = self.inner.buffer.lock().keys();
         let mut commit = self.inner.buffer.lock().end();
         let started = reader.end(commit.as_mut(), &writes).await?;
         let Some(mut commit) = commit else { return Ok(started.unwrap_or_default()) };

@@ -302,7 +302,8 @@ fn check_lists(spec: &ParsedIndexSpec) -> Result<()> {
 }
 
 fn check_counts(spec: &ParsedIndexSpec) -> Result<()> {
-    let (name, kind) = (&spec.name, spec.kind.name());
+    let name = &spec.name;
+    let kind = spec.kind.name();
     if spec.on.is_empty() || spec.on.len() > MAX_INDEX_FIELDS {
         return Err(Error::invalid(format!(
             "index {name} is on {} fields, but must be on 1 to {MAX_INDEX_FIELDS}",
@@ -342,7 +343,8 @@ fn check_text_fields(spec: &ParsedIndexSpec) -> Result<()> {
 
 /// Validates the measure, and sets its type to number for a `sum` index.
 fn check_measure(spec: &mut ParsedIndexSpec) -> Result<()> {
-    let (name, kind) = (&spec.name, spec.kind);
+    let name = &spec.name;
+    let kind = spec.kind;
     match &mut spec.measure {
         None if kind.has_measure() => Err(Error::invalid(format!(
             "index {name} needs a measure: the field to find the {} of, such as $.amount",

@@ -109,7 +109,8 @@ impl FilterCondition {
     }
 
     fn resolve(&self, index: &str, field: &Field) -> Result<Self> {
-        let (name, (_, values)) = (&field.name, self.predicate.parts());
+        let name = &field.name;
+        let (_, values) = self.predicate.parts();
         if let Some(known) = field.known_type()
             && let Some(other) = values.iter().find(|value| !value.fits(known))
         {
@@ -136,8 +137,10 @@ impl fmt::Display for FilterCondition {
             let all = FilterExpr::all(bounds.iter().map(condition));
             return if self.is_negated { write!(f, "not ({all})") } else { write!(f, "{all}") };
         }
-        let (field, (operator, values)) = (&self.field, self.predicate.parts());
-        let (values, not) = (values.iter().join(", "), if self.is_negated { "not " } else { "" });
+        let field = &self.field;
+        let (operator, values) = self.predicate.parts();
+        let values = values.iter().join(", ");
+        let not = if self.is_negated { "not " } else { "" };
         match operator {
             "in" => write!(f, "{field} {not}in ({values})"),
             "=" if self.is_negated => write!(f, "{field} != {values}"),

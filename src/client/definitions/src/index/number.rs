@@ -96,7 +96,8 @@ impl Number {
     /// digits before the point. Returns `None` if there are more than `max[0]` digits before the point, or
     /// more than `max[1]` digits after it.
     pub fn plain_digits(&self, max: [usize; 2]) -> Option<[Vec<u8>; 2]> {
-        let (exponent, length) = (i64::from(self.exponent), self.digits.len());
+        let exponent = i64::from(self.exponent);
+        let length = self.digits.len();
         let integer_length = usize::try_from(exponent.max(0)).ok()?;
         let zeros = usize::try_from((-exponent).max(0)).ok()?;
         let fraction_length = (zeros + length).saturating_sub(integer_length);
@@ -182,7 +183,8 @@ impl fmt::Display for Number {
     /// Formats the number as in JSON, without rounding.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let text = |digits: &[u8]| digits.iter().map(|digit| char::from(b'0' + digit)).collect::<String>();
-        let (exponent, length) = (i64::from(self.exponent), self.digits.len() as i64);
+        let exponent = i64::from(self.exponent);
+        let length = self.digits.len() as i64;
         let sign = if self.is_negative { "-" } else { "" };
         if self.digits.is_empty() {
             return f.write_str("0");

@@ -185,7 +185,8 @@ fn plain_names(path: &str) -> Option<Vec<String>> {
 /// `$.first-name`. Also corrects `$[first-name]`, because a shell may have removed the quotes. Returns `None`
 /// if no name needs quotes, or if the path is invalid even with quotes.
 fn with_quoted_names(text: &str) -> Option<String> {
-    let (mut quoted, mut is_changed) = (String::from("$"), false);
+    let mut quoted = String::from("$");
+    let mut is_changed = false;
     let mut rest = text.strip_prefix('$')?;
     while !rest.is_empty() {
         let (name, behind) = if let Some(steps) = rest.strip_prefix("..").or_else(|| rest.strip_prefix('.')) {
@@ -235,7 +236,9 @@ fn compile(text: &str) -> Result<JsonPath, String> {
 /// Returns the path without its quoted names. The rest can then be searched for unsupported syntax. Also returns the
 /// last opening quote if it is not closed.
 fn without_quoted_names(text: &str) -> (String, Option<char>) {
-    let (mut out, mut quote, mut escaped) = (String::new(), None, false);
+    let mut out = String::new();
+    let mut quote = None;
+    let mut escaped = false;
     for character in text.chars() {
         match quote {
             Some(_) if escaped => escaped = false,

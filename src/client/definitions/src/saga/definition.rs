@@ -102,7 +102,8 @@ impl Definition {
         check_name("the queue", &queue)?;
         check_ms("timeout_ms", spec.timeout_ms, 1)?;
         check_ms("retention_ms", spec.retention_ms, 0)?;
-        let (mut steps, mut stages) = (Vec::new(), Vec::new());
+        let mut steps = Vec::new();
+        let mut stages = Vec::new();
         for stage in &spec.steps {
             let in_stage = match stage {
                 StageSpec::Parallel(parallel) => parallel.parallel.as_slice(),
@@ -312,7 +313,8 @@ fn check_step(step: &Step, queue: &str, stage: usize) -> Result<StepDefinition> 
     };
     let checked =
         |task: &Option<TaskSpec>| task.as_ref().map(|task| check_task(&step.name, task, queue)).transpose();
-    let (compensation, check) = (checked(&step.compensation)?, checked(&step.check)?);
+    let compensation = checked(&step.compensation)?;
+    let check = checked(&step.check)?;
     if check.as_ref().is_some_and(|check| check.is_txn) {
         return invalid("its `check` must be an `activity`, not a `txn`");
     }

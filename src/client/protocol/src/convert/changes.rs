@@ -125,7 +125,8 @@ fn change_from_proto(change: v1::Change) -> Change {
         Some(Proto::Value(value)) => BeforeImage::Value(value),
         Some(Proto::TooLarge(_)) => BeforeImage::TooLarge,
     };
-    let (create_ts, version) = (Timestamp(change.create_ts), change.version);
+    let create_ts = Timestamp(change.create_ts);
+    let version = change.version;
     let replaced = change.replaced.map(|old| ReplacedVersion {
         commit_ts: Timestamp(old.commit_ts),
         create_ts: Timestamp(old.create_ts),
@@ -163,7 +164,8 @@ mod tests {
     #[test]
     fn the_overhead_of_a_change_is_an_upper_bound() {
         // Each version has its own timestamp, so version numbers have the same limit.
-        let (ts, value) = (Timestamp::MAX, Bytes::from(vec![0; limits::MAX_VALUE_BYTES]));
+        let ts = Timestamp::MAX;
+        let value = Bytes::from(vec![0; limits::MAX_VALUE_BYTES]);
         let change = Change {
             key: vec![0; limits::MAX_KEY_BYTES].into(),
             value: Some(value.clone()),

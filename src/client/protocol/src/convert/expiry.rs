@@ -25,7 +25,8 @@ pub fn expiry_from_proto(expiry: Option<v1::Expiry>) -> Result<Expiry> {
 
 /// Fails with `Invalid` if an expiry is outside the limits. These also reject a time that was given in seconds.
 pub fn checked_expiry(expiry: Expiry) -> Result<Expiry> {
-    let (first, last) = (Timestamp::UNIX_OFFSET_MS, limits::MAX_EXPIRY_UNIX_MS);
+    let first = Timestamp::UNIX_OFFSET_MS;
+    let last = limits::MAX_EXPIRY_UNIX_MS;
     match expiry {
         Expiry::After { ttl_ms } if !(1..=limits::MAX_TTL_MS).contains(&ttl_ms) => {
             Err(Error::invalid(format!(

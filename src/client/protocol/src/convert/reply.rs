@@ -221,7 +221,8 @@ fn compare_and_swap_outcome(swap: v1::CompareAndSwapReply) -> Outcome {
 pub fn backup_row(key: Bytes, record: Record) -> v1::BackupRow {
     let Record { value, commit_ts, create_ts, version, lease, expiry } = record;
     let expires_unix_ms = expiry.unix_ms().unwrap_or_default();
-    let (original_ts, create_ts) = (commit_ts.0, create_ts.0);
+    let original_ts = commit_ts.0;
+    let create_ts = create_ts.0;
     v1::BackupRow {
         key,
         value: Some(value),

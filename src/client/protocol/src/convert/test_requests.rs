@@ -21,7 +21,8 @@ pub fn operation_to_proto(operation: Operation, header: v1::Header) -> Result<Re
         }),
         Operation::Delete { key } => Request::Delete(v1::DeleteRequest { header, key: to_user_key(&key)? }),
         Operation::CompareAndSwap { key, expect, value, expiry } => {
-            let (key, expect) = (to_user_key(&key)?, Some(expect_to_proto(expect)));
+            let key = to_user_key(&key)?;
+            let expect = Some(expect_to_proto(expect));
             Request::CompareAndSwap(v1::CompareAndSwapRequest {
                 header,
                 key,

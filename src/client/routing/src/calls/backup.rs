@@ -28,8 +28,8 @@ impl Connection {
         let end = range.end.clone().unwrap_or_default();
         let max_bytes = max_bytes.min(limits::MAX_PAGE_BYTES) as u32;
         let read = v1::BackupRead { start: range.start.clone(), end, at_ts: at.0, max_bytes };
-        let (mode, destination) =
-            (SendMode::ReplicaRead(self.routing()), Destination::Internal(&range.start));
+        let mode = SendMode::ReplicaRead(self.routing());
+        let destination = Destination::Internal(&range.start);
         expect_reply!(self.backup_request(mode, destination, What::Read(read)).await?, Reply::Backup)
     }
 

@@ -179,7 +179,8 @@ mod tests {
     #[test]
     fn consumers_cannot_change_their_keys() {
         let prefix = |prefix: &'static str| KeyRange::prefix(prefix);
-        let (a, b) = (prefix("a/"), prefix("b/"));
+        let a = prefix("a/");
+        let b = prefix("b/");
         let same: [(&[KeyRange], &[KeyRange]); 4] = [
             (&[], &[]),
             (&[], &[KeyRange::all()]),

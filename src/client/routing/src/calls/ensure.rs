@@ -202,7 +202,8 @@ impl Connection {
                 }
                 let other = if is_building { "" } else { ", which has another definition," };
                 let status = format!("version {number}{other} is being built: {}", describe_build(&progress));
-                let (record, progress) = (found.map(Box::new), Some(Box::new(progress)));
+                let record = found.map(Box::new);
+                let progress = Some(Box::new(progress));
                 return Ok(EnsureStatus::Pending { record, is_building, status, progress });
             }
             _ => {

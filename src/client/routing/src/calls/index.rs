@@ -122,7 +122,8 @@ impl Connection {
     /// none was halted.
     pub async fn resume_index(&self, name: &str, skip_row: bool) -> Result<IndexProgress> {
         let resume_if_halted = |progress: &IndexProgress| {
-            let (halted_key, halted_ts) = (progress.halted_key.clone(), progress.halted_ts);
+            let halted_key = progress.halted_key.clone();
+            let halted_ts = progress.halted_ts;
             let resume = v1::ResumeVersion { halted_key, halted_ts, skip_row };
             (progress.state == "halted").then_some(RequestKind::Resume(resume))
         };
@@ -181,7 +182,8 @@ impl Connection {
         request: impl Fn(&IndexProgress) -> Option<RequestKind>,
     ) -> Result<IndexProgress> {
         let found = self.require_index(name).await?;
-        let (mut changed, mut unchanged) = (None, IndexProgress::default());
+        let mut changed = None;
+        let mut unchanged = IndexProgress::default();
         for version in found.building.iter().chain(&found.active) {
             let progress = self.index_progress(found.id, version.number).await?;
             let Some(request) = request(&progress) else {

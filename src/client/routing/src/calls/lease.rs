@@ -51,7 +51,8 @@ impl Connection {
         let mut expires = None;
         let mut backoff = Backoff::REQUEST;
         loop {
-            let (sent, renewal) = (Instant::now(), self.keep_lease_alive(id));
+            let sent = Instant::now();
+            let renewal = self.keep_lease_alive(id);
             let renewed = match expires {
                 None => renewal.await,
                 Some(expires) => match timeout_at(expires, renewal).await {

@@ -34,7 +34,8 @@ impl ContendedKeys {
     }
 
     fn insert(&self, key: Bytes) {
-        let (mut keys, now) = (self.0.lock(), Instant::now());
+        let mut keys = self.0.lock();
+        let now = Instant::now();
         keys.retain(|other, seen| now - *seen < CONTENTION_MEMORY && *other != key);
         if keys.len() < MAX_CONTENDED_KEYS {
             keys.insert(key, now);
@@ -217,7 +218,8 @@ impl HeldLocks {
     }
 
     async fn notify(&self, keys: &BTreeSet<Bytes>, action: Action, releases: u32) {
-        let (connection, mut calls) = (&self.connection.with_deadline(RENEWAL_INTERVAL), Vec::new());
+        let connection = &self.connection.with_deadline(RENEWAL_INTERVAL);
+        let mut calls = Vec::new();
         for key in keys {
             calls.push(async move {
                 let request = self.request(std::slice::from_ref(key), action, releases);

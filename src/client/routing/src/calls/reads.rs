@@ -31,10 +31,12 @@ impl Connection {
     ) -> Result<Vec<Option<Record>>> {
         /// Each shard returns a page, and only the page of the first shard is certainly needed.
         const CONCURRENT_SHARDS: usize = 4;
-        let (at, until) = (snapshot_level(at)?, self.deadline.until()?);
+        let at = snapshot_level(at)?;
+        let until = self.deadline.until()?;
         let reading = self.routing();
         let value_bytes = |record: &Option<Record>| record.as_ref().map_or(0, |record| record.value.len());
-        let (mut found, mut read_bytes) = (vec![None; keys.len()], 0);
+        let mut found = vec![None; keys.len()];
+        let mut read_bytes = 0;
         while read_bytes <= max_bytes {
             let left: Vec<usize> = (0..keys.len()).filter(|index| found[*index].is_none()).collect();
             if left.is_empty() {

@@ -121,7 +121,8 @@ impl Connection {
 
     /// Returns all schedules, sorted by name.
     pub async fn saga_schedules(&self) -> Result<Vec<SagaSchedule>> {
-        let (mut all, mut next) = (Vec::new(), Some(keyspace::saga_range().start));
+        let mut all = Vec::new();
+        let mut next = Some(keyspace::saga_range().start);
         while let Some(key) = next.take() {
             let page = schedules(self.saga_request_at(&key, RequestKind::Schedules(true)).await?)?;
             kvorum_memory::charge(2 * prost::Message::encoded_len(&page))?;

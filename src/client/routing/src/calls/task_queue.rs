@@ -59,7 +59,9 @@ impl Connection {
         let first = rand::random::<u32>() as usize % shard_keys.len().max(1);
         shard_keys.rotate_left(first);
         let poll = new_poll(queue, worker, max, Duration::ZERO);
-        let (until, mut failed, mut has_reply) = (self.deadline.until()?, None, false);
+        let until = self.deadline.until()?;
+        let mut failed = None;
+        let mut has_reply = false;
         for shard_key in &shard_keys {
             // The timeout is short, so that an unavailable shard doesn't block the others.
             let client = self.with_deadline_at(until.min(Instant::now() + SHARD_TIMEOUT).into_std());

@@ -163,7 +163,8 @@ impl Dialer for GrpcDialer {
     }
 
     fn map(&self, addr: &str) -> BoxFuture<'static, Result<v1::GetMapReply>> {
-        let (dialer, addr) = (self.clone(), addr.to_owned());
+        let dialer = self.clone();
+        let addr = addr.to_owned();
         Box::pin(async move {
             let map = dialer.call_at(&addr, &|channel, token| dialer.get_map(channel, token)).await?;
             dialer.set_relay(&addr, &map);
@@ -172,14 +173,16 @@ impl Dialer for GrpcDialer {
     }
 
     fn status(&self, addr: &str) -> BoxFuture<'static, Result<v1::GetStatusReply>> {
-        let (dialer, addr) = (self.clone(), addr.to_owned());
+        let dialer = self.clone();
+        let addr = addr.to_owned();
         Box::pin(
             async move { dialer.call_at(&addr, &|channel, token| dialer.get_status(channel, token)).await },
         )
     }
 
     fn status_of(&self, to: &NodeAddress) -> BoxFuture<'static, Result<v1::GetStatusReply>> {
-        let (dialer, to) = (self.clone(), to.clone());
+        let dialer = self.clone();
+        let to = to.clone();
         Box::pin(async move { Ok(dialer.find(&to).await?.1) })
     }
 }

@@ -31,7 +31,8 @@ pub struct NodeAddress {
 impl NodeAddress {
     /// Returns the address of one of the nodes in `map`.
     pub fn in_map(map: &v1::GetMapReply, node: &v1::Node) -> Self {
-        let (cluster_id, addr) = (map.cluster_id.clone(), node.grpc_addr.as_str().into());
+        let cluster_id = map.cluster_id.clone();
+        let addr = node.grpc_addr.as_str().into();
         Self { cluster_id, node: kvorum_types::NodeId(node.id), addr }
     }
 }

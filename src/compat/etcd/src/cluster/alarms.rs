@@ -52,7 +52,8 @@ async fn change(
     stored: &BTreeSet<MemberAlarm>,
 ) -> Result<Option<MemberAlarm>, Status> {
     call.check(&|user| CallRoute::WRITE_CLUSTER.rule.check(&call.admitted.caller.principal, user)).await?;
-    let (alarm, activates) = ((request.member_id, request.alarm), request.action() == AlarmAction::Activate);
+    let alarm = (request.member_id, request.alarm);
+    let activates = request.action() == AlarmAction::Activate;
     if request.alarm() == AlarmType::None || !(activates || stored.contains(&alarm)) {
         return Ok(None);
     }

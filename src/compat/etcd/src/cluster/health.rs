@@ -33,8 +33,10 @@ async fn can_read(call: &EtcdCall, status: &GetStatusReply) -> bool {
 
 /// Answers `/health`.
 pub async fn health(call: &EtcdCall) -> TextPage {
-    let (uri, status) = (&call.admitted.head.http.uri, call.admitted.node.status());
-    let (excluded, is_local) = (parameter(uri, "exclude"), parameter(uri, "serializable") == ["true"]);
+    let uri = &call.admitted.head.http.uri;
+    let status = call.admitted.node.status();
+    let excluded = parameter(uri, "exclude");
+    let is_local = parameter(uri, "serializable") == ["true"];
     let active = alarms::active(call, &status).await;
     let alarm = active.iter().map(|(_, kind)| alarms::name(*kind)).find(|name| !excluded.contains(name));
     let reason = match alarm {
@@ -86,9 +88,10 @@ fn verdict(uri: &Uri, mut checks: Vec<(&str, bool)>) -> TextPage {
 
 /// Returns kvorum's metrics, and those of etcd that have an equivalent.
 pub async fn metrics(call: &EtcdCall) -> Result<TextPage, Status> {
-    let (status, id) = (status(call, StatusRequest {}).await?, call.api.node.identity().1);
-    let (version, server) =
-        (format!("{{server_version=\"{VERSION}\"}}"), format!("{{server_id=\"{id:x}\"}}"));
+    let status = status(call, StatusRequest {}).await?;
+    let id = call.api.node.identity().1;
+    let version = format!("{{server_version=\"{VERSION}\"}}");
+    let server = format!("{{server_id=\"{id:x}\"}}");
     let mut text = call.api.node.metrics();
     for (name, labels, value, help) in [
         ("server_version", &*version, 1, "The version of etcd's API."),

@@ -46,7 +46,8 @@ async fn check_health(call: &EtcdCall) -> Option<Timestamp> {
 
 /// Returns the status of the node. The Raft statistics are those of the system shard.
 pub async fn status(call: &EtcdCall, _: pb::StatusRequest) -> Result<pb::StatusResponse, Status> {
-    let (now, status) = (check_health(call).await, call.admitted.node.status());
+    let now = check_health(call).await;
+    let status = call.admitted.node.status();
     let alarms = alarms::active(call, &status).await;
     let mut errors = Vec::from_iter(now.is_none().then(|| errors::no_leader().message().to_owned()));
     errors.extend(
@@ -97,7 +98,8 @@ pub async fn hash_kv(call: &EtcdCall, request: pb::HashKvRequest) -> Result<pb::
     call.check_read(&all_keys()).await?;
     let (at, now) = range::resolve(call, request.revision).await?;
     let stored = call.prefix().stored_range(&all_keys());
-    let (mut rows, mut hash) = (call.client.scan(ScanOptions::within(stored).at(at)), Xxh3::new());
+    let mut rows = call.client.scan(ScanOptions::within(stored).at(at));
+    let mut hash = Xxh3::new();
     while let Some(row) = rows.next().await.transpose().or_status()? {
         hash.update(&prost::Message::encode_length_delimited_to_vec(
             &call.prefix().key_value(&row.key, row.record),

@@ -34,8 +34,10 @@ impl ShardFeed {
     pub(super) fn new(id: FeedId, shards: FeedShards, start: i64) -> Self {
         let mut cache = WatchCache::default();
         cache.restart_at(start);
-        let (cache, target) = (Mutex::new(cache), watch::Sender::new(0));
-        let (advanced_at, is_retired) = (Mutex::default(), AtomicBool::new(false));
+        let cache = Mutex::new(cache);
+        let target = watch::Sender::new(0);
+        let advanced_at = Mutex::default();
+        let is_retired = AtomicBool::new(false);
         Self { id, shards, cache, target, created_at: Instant::now(), advanced_at, is_retired }
     }
 

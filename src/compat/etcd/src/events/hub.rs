@@ -112,8 +112,8 @@ impl WatchHub {
     }
 
     fn shards_of(&self, client: &Client, stored: &KeyRange) -> FeedShards {
-        let ((keys, count), all) =
-            (client.connection().covering_shards(stored), self.prefix.stored_range(&all_keys()));
+        let (keys, count) = client.connection().covering_shards(stored);
+        let all = self.prefix.stored_range(&all_keys());
         (keys.intersect(&all).unwrap_or(all), count)
     }
 
@@ -185,7 +185,8 @@ impl WatchHub {
     /// Changes the position or the revisions of a feed.
     fn update<T>(&self, feed: &ShardFeed, change: impl FnOnce(&mut WatchCache) -> T) -> T {
         let mut cache = feed.cache();
-        let (position, size_bytes) = (cache.position, cache.size_bytes);
+        let position = cache.position;
+        let size_bytes = cache.size_bytes;
         let result = change(&mut cache);
         if cache.position > position {
             *feed.advanced_at.lock() = Some(Instant::now());
@@ -230,7 +231,8 @@ impl WatchHub {
 
     /// Converts a transaction, on another thread if it is large. Each subscription converts one at a time.
     async fn convert(&self, changes: Changes) -> Result<RevisionEvents> {
-        let (prefix, size_bytes) = (self.prefix.clone(), changes.size_bytes() + 256 * changes.changes.len());
+        let prefix = self.prefix.clone();
+        let size_bytes = changes.size_bytes() + 256 * changes.changes.len();
         let convert = move || RevisionEvents::from_changes(&prefix, changes).detached();
         if size_bytes <= LIGHT_WORK_BYTES {
             return Ok(convert());
@@ -254,11 +256,14 @@ impl WatchHub {
         if !feed.is_live() {
             return Err(no_progress());
         }
-        let (client, target) = (self.node.client().await?, feed.cache().position);
+        let client = self.node.client().await?;
+        let target = feed.cache().position;
         let ranges = keys.ranges().map(|range| self.prefix.stored_range(&range)).collect();
         let mut changes = self.changes(&client, ranges, after)?;
         changes.request_progress(timestamp(target));
-        let (mut revisions, mut size_bytes, mut through) = (Vec::new(), 0, after);
+        let mut revisions = Vec::new();
+        let mut size_bytes = 0;
+        let mut through = after;
         let began = Instant::now();
         let mut until = began + CATCH_UP_STEP;
         while size_bytes < BATCH_BYTES

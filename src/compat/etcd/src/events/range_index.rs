@@ -39,7 +39,8 @@ struct IntervalNode<Id> {
 impl<Id: Copy + Ord + Hash> RangeIndex<Id> {
     /// Adds a range. An id may have several ranges, if their starts differ.
     pub fn insert(&mut self, id: Id, range: &KeyRange) {
-        let (priority, max_end) = (self.priorities.hash_one((id, &range.start)), range.end.clone());
+        let priority = self.priorities.hash_one((id, &range.start));
+        let max_end = range.end.clone();
         let node = IntervalNode { id, range: range.clone(), priority, max_end, left: None, right: None };
         let (before, after) = split(self.root.take(), &|node| node.position() < (&range.start, id));
         self.root = join(join(before, Some(Box::new(node))), after);
@@ -140,7 +141,8 @@ mod tests {
             let ranges: Vec<_> = ranges.into_iter().map(|(start, end, kept)| (KeyRange::new(start, end), kept)).collect();
             let mut index = RangeIndex::default();
             ranges.iter().enumerate().for_each(|(id, (range, _))| index.insert(id, range));
-            let (mut expected, mut found) = (Vec::new(), Vec::new());
+            let mut expected = Vec::new();
+            let mut found = Vec::new();
             for (id, (range, is_kept)) in ranges.iter().enumerate() {
                 if *is_kept {
                     expected.extend(keys.iter().any(|key| range.contains(key)).then_some(id))

@@ -57,7 +57,8 @@ impl RevisionEvents {
                 // The put has created the key again, before the expired version was deleted.
                 (_, Some(old)) if change.value.is_some() && old.expiry.has_passed(commit_ts) => None,
                 (BeforeImage::Value(value), Some(old)) => {
-                    let (commit_ts, create_ts) = (old.commit_ts, old.create_ts);
+                    let commit_ts = old.commit_ts;
+                    let create_ts = old.create_ts;
                     let record = Record {
                         value,
                         commit_ts,
@@ -77,7 +78,9 @@ impl RevisionEvents {
                 (None, None) => continue,
             };
             let commit_ts = change.original_ts.unwrap_or(commit_ts);
-            let (create_ts, version, lease) = (change.create_ts, change.version, change.lease);
+            let create_ts = change.create_ts;
+            let version = change.version;
+            let lease = change.lease;
             let record = Record {
                 value: change.value.unwrap_or_default(),
                 commit_ts,

@@ -152,7 +152,8 @@ impl WatchCache {
             cursor.keys = RangeSet::default();
             return WatchCacheRead::Behind(next - 1);
         }
-        let (mut batch, mut size_bytes) = (Vec::new(), 0);
+        let mut batch = Vec::new();
+        let mut size_bytes = 0;
         for revision in self.revisions.range(self.revisions.partition_point(|one| one.revision < next)..) {
             if size_bytes >= BATCH_BYTES || batch.len() >= max_revisions || revision.revision > through {
                 cursor.next = Some(revision.revision);
@@ -232,7 +233,8 @@ mod tests {
 
     #[test]
     fn streams_that_are_not_read_cause_no_work_and_miss_no_revision() {
-        let (mut cache, mut keys) = (WatchCache::default(), RangeSet::default());
+        let mut cache = WatchCache::default();
+        let mut keys = RangeSet::default();
         keys.insert(KeyRange::prefix("a/"));
         let streams: Vec<StreamId> = (0..200).map(|_| cache.join(Arc::default())).collect();
         for stream in &streams {

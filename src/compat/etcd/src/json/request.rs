@@ -42,10 +42,12 @@ pub fn requests(
 ) -> impl Stream<Item = Result<Bytes, Status>> {
     let call = CallMemory::current();
     async_stream::try_stream! {
-        let (mut buffer, mut needs_request) = (RequestBuffer::default(), !method.is_client_streaming());
+        let mut buffer = RequestBuffer::default();
+        let mut needs_request = !method.is_client_streaming();
         // The memory for the buffer, which grows by doubling.
         let mut memory = call.reservation(Purpose::Requests);
-        let (mut deadline, mut discarded_bytes) = (None, 0);
+        let mut deadline = None;
+        let mut discarded_bytes = 0;
         while let Some(data) = next_data(&mut body, deadline).await? {
             if !needs_request && !method.is_client_streaming() {
                 // Unread data resets the stream, so discard the rest of the body, up to a limit.
@@ -105,7 +107,8 @@ impl RawRequest {
         memory: &mut Reservation,
     ) -> Result<Bytes, Status> {
         memory.grow(self.parsing_bytes).or_status()?;
-        let (size_bytes, held) = (self.parsing_bytes, memory.split_off(self.parsing_bytes));
+        let size_bytes = self.parsing_bytes;
+        let held = memory.split_off(self.parsing_bytes);
         let parse = move || (self.into_protobuf(&method).map(|message| frame(&message)), held).0;
         run_work(call, size_bytes, parse).await.or_status()?
     }
@@ -179,8 +182,8 @@ mod tests {
     fn json_objects_are_found_wherever_the_body_is_divided() {
         let body = br#" {"key":"YQ==","note":{"a":"}\"{\\"}}
             {"key":"Yg==","lease":"7"} "#;
-        let (mut buffer, method) =
-            (RequestBuffer::default(), method("/etcdserverpb.KV/Put").expect("a method"));
+        let mut buffer = RequestBuffer::default();
+        let method = method("/etcdserverpb.KV/Put").expect("a method");
         let mut puts = Vec::new();
         for byte in body {
             buffer.extend(&[*byte]);

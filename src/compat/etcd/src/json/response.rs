@@ -59,10 +59,12 @@ mod tests {
         let pool = DescriptorPool::decode(crate::pb::DESCRIPTORS).expect("descriptors");
         let methods = pool.services().flat_map(|service| service.methods().collect::<Vec<_>>());
         for output in methods.map(|method| method.output()) {
-            let (message, mut expected) = (example(&output, 4), serde_json::Serializer::new(Vec::new()));
+            let message = example(&output, 4);
+            let mut expected = serde_json::Serializer::new(Vec::new());
             let options = SerializeOptions::new().use_proto_field_name(true);
             message.serialize_with_options(&mut expected, &options).expect("JSON");
-            let (encoded, mut json) = (message.encode_to_vec(), Vec::new());
+            let encoded = message.encode_to_vec();
+            let mut json = Vec::new();
             let converted = WireJson::new(output, &encoded, FieldNames::Proto);
             converted.append_to(&mut json).expect("JSON");
             assert_eq!(converted.size_bytes().expect("a size"), json.len());

@@ -53,10 +53,14 @@ async fn measure(
     request: &RangeRequest,
     mut reader: RangeReader<'_>,
 ) -> Result<MessageStream<Bytes>, Status> {
-    let (mut limit, mut keys_bytes, (at, now)) = (0, 0, (reader.at, reader.now));
+    let mut limit = 0;
+    let mut keys_bytes = 0;
+    let at = reader.at;
+    let now = reader.now;
     let summary = loop {
         let keys = take_keys(&mut reader);
-        let (more_keys, size_bytes) = (keys.kvs.len() as i64, keys_bytes + keys.encoded_len());
+        let more_keys = keys.kvs.len() as i64;
+        let size_bytes = keys_bytes + keys.encoded_len();
         drop((keys, call.take_response_memory()));
         // The page fits into no message. A client that reads pages continues after the last key.
         if size_bytes > MAX_KEYS_BYTES && request.limit > 0 {
@@ -86,7 +90,8 @@ fn pieces(
     Box::pin(async_stream::try_stream! {
         // This covers the keys of an incomplete piece. The gateway counts the complete ones.
         let _memory = call.memory.reserve_within(Purpose::Results, CHUNK_BYTES, MEMORY_TIMEOUT).await.or_status()?;
-        let (mut reader, mut left_bytes) = (RangeReader::open(&call, &request, Some(times)).await?, keys_bytes);
+        let mut reader = RangeReader::open(&call, &request, Some(times)).await?;
+        let mut left_bytes = keys_bytes;
         yield first;
         while left_bytes > 0 {
             while reader.collector.size_bytes() < CHUNK_BYTES && reader.read_step().await? {}

@@ -111,7 +111,8 @@ pub fn range_stream(call: EtcdCall, request: RangeRequest) -> MessageStream<pb::
             }
         }
         let mut last = reader.finish().await?;
-        let (mut kvs, mut size_bytes) = (Vec::new(), 0);
+        let mut kvs = Vec::new();
+        let mut size_bytes = 0;
         for kv in std::mem::take(&mut last.kvs) {
             if size_bytes >= CHUNK_BYTES {
                 size_bytes = 0;

@@ -111,7 +111,8 @@ impl<'a> RangeCollector<'a> {
     /// Returns the response, without a header. `others` is the number of keys in the range that were not added.
     pub fn finish(mut self, others: u64) -> RangeResponse {
         let count = (self.seen as u64 + others).cast_signed();
-        let (more, keys_only) = (self.matching > self.limit(), self.request.keys_only);
+        let more = self.matching > self.limit();
+        let keys_only = self.request.keys_only;
         let returned =
             |SortedKey { kv, .. }| if keys_only { KeyValue { value: Bytes::new(), ..kv } } else { kv };
         self.kvs.extend(self.sorted.into_iter().map(returned));
@@ -164,11 +165,13 @@ mod tests {
         ) {
             let order = if is_descending { SortOrder::Descend } else { SortOrder::Ascend };
             let target = if by_key { SortTarget::Key } else { SortTarget::Mod };
-            let (sort_order, sort_target) = (order.into(), target.into());
+            let sort_order = order.into();
+            let sort_target = target.into();
             let request = RangeRequest { limit, min_mod_revision, sort_order, sort_target, ..Default::default() };
             let kv = |(nth, mod_revision)| KeyValue { key: format!("{nth:03}").into(), mod_revision, ..Default::default() };
             let mut all: Vec<KeyValue> = revisions.iter().copied().enumerate().map(kv).collect();
-            let (mut collector, mut kvs) = (RangeCollector::new(&request), Vec::new());
+            let mut collector = RangeCollector::new(&request);
+            let mut kvs = Vec::new();
             for kv in &all {
                 collector.add(kv, KeyValue::clone);
                 prop_assert!(limit == 0 || collector.size_bytes() <= limit as usize * memory_bytes(kv));

@@ -195,7 +195,9 @@ impl ChosenBranch {
     /// Returns the single keys whose current state the operations need. A plain put needs it only if a read of a range
     /// may return the new version.
     pub fn needed_keys(&self) -> Vec<NeededRange> {
-        let (mut keys, mut plain_puts, mut scanned) = (Vec::new(), Vec::new(), RangeSet::default());
+        let mut keys = Vec::new();
+        let mut plain_puts = Vec::new();
+        let mut scanned = RangeSet::default();
         self.visit(&mut |operation| {
             let (range, with_values) = match operation {
                 ChosenOperation::Range(read) if read.revision <= 0 => {
@@ -221,8 +223,10 @@ impl ChosenBranch {
 
     /// Returns the scans for the operations on more than one key.
     pub fn range_scans(&self, cost: &mut TxnCost) -> Result<Vec<RangeScan>, Status> {
-        let (mut operations, mut scans, mut deleted, mut puts) =
-            (Vec::new(), Vec::new(), RangeSet::default(), 0);
+        let mut operations = Vec::new();
+        let mut scans = Vec::new();
+        let mut deleted = RangeSet::default();
+        let mut puts = 0;
         self.visit(&mut |operation| operations.push(operation));
         for (operation, chosen) in operations.into_iter().enumerate() {
             puts += i64::from(matches!(chosen, ChosenOperation::Put(_)));
@@ -271,7 +275,8 @@ impl ChosenBranch {
         revision: i64,
         cost: &mut TxnCost,
     ) -> Result<TxnEffects, Status> {
-        let (kvs, historical) = (kvs.clone(), historical.iter());
+        let kvs = kvs.clone();
+        let historical = historical.iter();
         let mut executor =
             TxnExecutor { kvs, omitted, operation: 0, historical, revision, writes: Vec::new(), cost };
         let mut response = executor.run(self)?;

@@ -45,7 +45,9 @@ pub async fn run(
     (request, operations): (&Arc<TxnRequest>, usize),
     accessed: Vec<KeyRange>,
 ) -> Result<(TxnResponse, Timestamp), Status> {
-    let (unique, until, mut backoff) = (rand::random(), Instant::now() + RETRY_TIME, Backoff::URGENT);
+    let unique = rand::random();
+    let until = Instant::now() + RETRY_TIME;
+    let mut backoff = Backoff::URGENT;
     let mut locks = None;
     loop {
         // Without reads, any recent start timestamp will do. This saves a round trip to the oracle.
@@ -137,7 +139,8 @@ async fn evaluate(
     }
     snapshot.set_savepoint();
     snapshot.read_scans(call, &scans).await?;
-    let (chosen, own_call) = (branch.clone(), call.clone());
+    let chosen = branch.clone();
+    let own_call = call.clone();
     let execute = move |snapshot: &mut TxnSnapshot| {
         let (effects, response_bytes) = snapshot.execute(&chosen, snapshot.at.plus(1))?;
         own_call.reserve_response(response_bytes)?;
@@ -180,7 +183,8 @@ fn commit_request(
         deleted = deleted.iter().flat_map(|range| range.without(&kept)).collect();
         writes.retain(|(key, _)| KeyRange::single(key.clone()).overlapping(&deleted).is_empty());
     }
-    let (budget, advice) = ("single keys that a transaction changes", "split it into several transactions");
+    let budget = "single keys that a transaction changes";
+    let advice = "split it into several transactions";
     semantics::check_budget(budget, writes.len(), limits::MAX_TXN_KEYS, advice)?;
     let write = |(key, kv): (Bytes, Option<KeyValue>)| {
         let key = prefix.stored(&key);

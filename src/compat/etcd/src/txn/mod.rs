@@ -66,7 +66,8 @@ pub async fn delete_range(
     semantics::check_key(&delete.key)?;
     if delete.range_end.is_empty() && !delete.prev_kv {
         let done = call.client.delete(call.prefix().stored(&delete.key)).await.or_status()?;
-        let (header, deleted) = (call.header(done.commit_ts), done.existed.into());
+        let header = call.header(done.commit_ts);
+        let deleted = done.existed.into();
         return Ok(pb::DeleteRangeResponse { header, deleted, prev_kvs: Vec::new() });
     }
     match Box::pin(alone(call, Request::RequestDeleteRange(delete))).await? {
@@ -92,9 +93,11 @@ pub async fn txn(call: &EtcdCall, request: TxnRequest) -> Result<TxnResponse, St
 }
 
 async fn execute(call: &EtcdCall, request: TxnRequest) -> Result<TxnResponse, Status> {
-    let (mut operations, request) = (0, Arc::new(request));
+    let mut operations = 0;
+    let request = Arc::new(request);
     request.visit(&mut |txn| operations += txn.compare.len() + txn.success.len() + txn.failure.len());
-    let (checked, prefix) = (request.clone(), call.prefix().clone());
+    let checked = request.clone();
+    let prefix = call.prefix().clone();
     let [reads, writes] = call.work(work_bytes(operations, 0), move || check(&prefix, &checked)).await?;
     call.check_keys(&reads, &writes).await?;
     let mut accessed = reads;
@@ -134,7 +137,8 @@ fn check(prefix: &KeyPrefix, request: &TxnRequest) -> Result<[Vec<KeyRange>; 2],
 
 /// Returns the conditions and writes of a transaction as a batch, if a batch can express them.
 fn as_batch(prefix: &KeyPrefix, request: &TxnRequest) -> Option<Batch> {
-    let (mut batch, mut has_writes) = (Batch::new().without_results(), false);
+    let mut batch = Batch::new().without_results();
+    let mut has_writes = false;
     for compare in &request.compare {
         batch = batch.when(prefix.stored(&compare.key), expectation(compare)?);
     }
@@ -218,7 +222,8 @@ async fn run_swap(
     request: &TxnRequest,
     (key, expect, value): CasOperation<'_>,
 ) -> Result<(TxnResponse, Timestamp), Status> {
-    let (must_exist, mut known) = (expect != Expect::Absent, KeyValues::new());
+    let must_exist = expect != Expect::Absent;
+    let mut known = KeyValues::new();
     let result = call.client.compare_and_swap(call.prefix().stored(key), expect, value).await.or_status()?;
     if must_exist && matches!(result, CasResult::Deleted { .. }) {
         known.insert(key.clone(), pb::KeyValue { key: key.clone(), ..pb::KeyValue::default() });

@@ -96,13 +96,15 @@ impl TxnSnapshot {
 
     /// Returns the effects of a branch at a revision, and the size of its response.
     pub fn execute(&self, branch: &ChosenBranch, revision: Timestamp) -> Result<(TxnEffects, usize), Status> {
-        let (mut cost, revision) = (self.cost, revision.0.cast_signed());
+        let mut cost = self.cost;
+        let revision = revision.0.cast_signed();
         let effects = branch.execute(&self.kvs, &self.omitted, &self.historical, revision, &mut cost)?;
         Ok((effects, cost.response_bytes))
     }
 
     pub fn set_savepoint(&mut self) {
-        let (cost, held_bytes) = (self.cost, self.held_bytes);
+        let cost = self.cost;
+        let held_bytes = self.held_bytes;
         self.savepoint = Some(SnapshotSavepoint { cost, held_bytes, added_keys: Vec::new() });
     }
 
@@ -205,7 +207,8 @@ impl TxnSnapshot {
         if selection.count_only {
             return Ok(None);
         }
-        let (mut collector, stored) = (RangeCollector::new(selection), call.prefix().stored_range(range));
+        let mut collector = RangeCollector::new(selection);
+        let stored = call.prefix().stored_range(range);
         let mut rows = range::scan(call, stored, &collector, self.at);
         let keep: fn(&KeyValue) -> KeyValue =
             if collector.is_in_key_order() { KeyValue::clone } else { detached };
@@ -216,7 +219,8 @@ impl TxnSnapshot {
             collector.take_ready().into_iter().try_for_each(|kv| self.add(kv, true))?;
             self.reserve(collector.size_bytes())?;
         }
-        let (is_complete, found) = (collector.needs_more(), collector.finish(0));
+        let is_complete = collector.needs_more();
+        let found = collector.finish(0);
         found.kvs.into_iter().try_for_each(|kv| self.add(kv, true))?;
         Ok(is_complete.then_some(found.count.cast_unsigned()))
     }

@@ -163,8 +163,10 @@ impl WatcherGroup {
 
     /// Attaches those of the watchers that are behind, and whose next events are in the feed's cache.
     pub fn attach(&mut self, ids: &BTreeSet<i64>) {
-        let (start, mut keys) = (self.feed.cache().start, self.attached_keys.clone());
-        let (mut ready, mut oldest) = (Vec::new(), i64::MAX);
+        let start = self.feed.cache().start;
+        let mut keys = self.attached_keys.clone();
+        let mut ready = Vec::new();
+        let mut oldest = i64::MAX;
         for id in ids.iter().filter(|id| self.behind.contains(id)) {
             let Some(watcher) = self.by_id.get(id).filter(|watcher| watcher.after >= start) else { continue };
             keys.insert(watcher.range.clone());

@@ -61,7 +61,9 @@ impl<'a> EventChunks<'a> {
         let mut memory = self.call.memory.reservation(Purpose::Responses);
         loop {
             // As in a step of catching up, the page counts for the node, and no caller waits for memory while it has a permit.
-            let (call, range, revision) = (self.call.clone(), range.clone(), self.revision);
+            let call = self.call.clone();
+            let range = range.clone();
+            let revision = self.revision;
             let read =
                 tokio::spawn(async move { call.api.hub.read_part(&call.memory, range, revision).await });
             let read = AbortOnDropHandle::new(read).await.map_err(|_| errors::stopped())?;

@@ -244,7 +244,8 @@ impl WatchStream {
         // Copy the keys, so that they don't keep the buffer of the request in memory.
         let [key, end] = [&mut request.key, &mut request.range_end]
             .map(|key| Bytes::copy_from_slice(&std::mem::take(key)));
-        let (range, mut memory) = (selected(&key, &end), self.call.memory.reservation(Purpose::Streams));
+        let range = selected(&key, &end);
+        let mut memory = self.call.memory.reservation(Purpose::Streams);
         let (compacted, now) = match request.start_revision {
             ..=0 => (0, self.call.now().await?.0.cast_signed()),
             _ => {
@@ -402,7 +403,8 @@ impl WatchStream {
     /// Fills the outbox with the next events up to `through`, and with the progress notifications that are due.
     fn take_from_feeds(&mut self, through: i64) {
         let requested = self.requested_progress.map(|progress| progress.newest);
-        let (mut reached, mut notifications) = (i64::MAX, Vec::new());
+        let mut reached = i64::MAX;
+        let mut notifications = Vec::new();
         for group in self.watchers.groups.values_mut() {
             match group.take(requested, through) {
                 WatchCacheRead::UpToDate(position) => {
@@ -458,10 +460,12 @@ impl WatchStream {
         let behind = self.watchers.groups.values().filter_map(|group| Some((group.backlog_start()?, group)));
         let oldest = behind.filter(|(_, group)| group.feed.is_live()).min_by_key(|(after, _)| *after);
         let Some((after, group)) = oldest else { return };
-        let (call, feed) = (self.call.clone(), group.feed.clone());
+        let call = self.call.clone();
+        let feed = group.feed.clone();
         let task =
             tokio::spawn(catch_up::step(call, feed, group.backlog_keys(), after, group.max_revisions()));
-        let (watchers, task) = (group.behind.clone(), AbortOnDropHandle::new(task));
+        let watchers = group.behind.clone();
+        let task = AbortOnDropHandle::new(task);
         self.step = Some(CatchUpStep { feed: group.feed.id, watchers, after, task });
     }
 
@@ -546,10 +550,12 @@ fn distribute(
 /// Returns how many of the revisions go into a watcher's next response, the size of its events in them, and the number
 /// of events that were examined. A large revision, or one with previous values of unknown size, has its own response.
 fn measure(watcher: &EtcdWatcher, revisions: &[(i64, Weak<RevisionEvents>)]) -> (usize, usize, usize) {
-    let (mut size_bytes, mut examined) = (0, 0);
+    let mut size_bytes = 0;
+    let mut examined = 0;
     for (nth, (_, revision)) in revisions.iter().enumerate() {
         let Some(revision) = revision.upgrade() else { return (nth.max(1), size_bytes, examined) };
-        let (mut more_bytes, mut is_alone) = (0, revision.is_omitted);
+        let mut more_bytes = 0;
+        let mut is_alone = revision.is_omitted;
         for event in watcher.events(&revision) {
             (more_bytes, is_alone) = (more_bytes + event_bytes(&event), is_alone || lacks_previous(&event));
         }

@@ -81,7 +81,9 @@ impl UnsentEvents {
         call: &EtcdCall,
         allows_fragments: bool,
     ) -> Result<Option<Vec<Event>>, Status> {
-        let (mut count, mut size_bytes, mut encoded_bytes) = (0, 0, 0);
+        let mut count = 0;
+        let mut size_bytes = 0;
+        let mut encoded_bytes = 0;
         while count < self.events.len() {
             if lacks_previous(&self.events[count]) {
                 self.read_previous(call, count).await?;

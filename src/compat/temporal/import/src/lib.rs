@@ -54,7 +54,8 @@ impl<'p> TemporalImport<'p> {
         }
         names.sort();
         names.dedup();
-        let (mut namespaces, mut runs) = (Vec::new(), 0);
+        let mut namespaces = Vec::new();
+        let mut runs = 0;
         for name in names {
             let target = TargetNamespace::new(client.clone(), &name, retry_timeout);
             let namespace =

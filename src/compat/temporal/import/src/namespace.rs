@@ -180,8 +180,12 @@ impl<'p> NamespaceImport<'p> {
 
     /// Checks or copies all workflows that may have changed. Returns one that a client or a worker has changed.
     async fn visit_workflows(&mut self, step: &str) -> CopyResult<Option<String>> {
-        let (copier, workflows, progress) = (&self.copier, &mut self.workflows, self.progress);
-        let (name, other_runs, mut listed) = (&copier.settings.name, self.other_runs, 0_usize);
+        let copier = &self.copier;
+        let workflows = &mut self.workflows;
+        let progress = self.progress;
+        let name = &copier.settings.name;
+        let other_runs = self.other_runs;
+        let mut listed = 0_usize;
         let label = format!("{name}: listing runs");
         // A list of only the open runs can miss a workflow that continues as new between two pages.
         let listing = copier.source.visit_runs("", |run| {
@@ -197,7 +201,8 @@ impl<'p> NamespaceImport<'p> {
             Ok(())
         });
         listing.await?;
-        let (until, mut visits) = (Instant::now() + copier.source.retry_timeout, Vec::new());
+        let until = Instant::now() + copier.source.retry_timeout;
+        let mut visits = Vec::new();
         for (id, known) in workflows.iter_mut() {
             known.shows_use = false;
             visits.extend(known.needs_visit().then_some((id, known)));
@@ -227,7 +232,8 @@ impl<'p> NamespaceImport<'p> {
 
     /// Copies the children of recently closed runs again, because their copies may lack the effect of the close policy.
     async fn visit_orphans(&mut self) -> CopyResult<()> {
-        let (copier, workflows) = (&self.copier, &mut self.workflows);
+        let copier = &self.copier;
+        let workflows = &mut self.workflows;
         let label = format!("{}: comparing children", copier.settings.name);
         let until = Instant::now() + copier.source.retry_timeout;
         // Each round covers one generation.
@@ -364,8 +370,8 @@ fn merged_settings(
     existing: Option<Namespace>,
     skipped: &mut ImportedNamespace,
 ) -> Result<Namespace, ApiError> {
-    let (mut info, config) =
-        (original.namespace_info.unwrap_or_default(), original.config.unwrap_or_default());
+    let mut info = original.namespace_info.unwrap_or_default();
+    let config = original.config.unwrap_or_default();
     let archival = [config.history_archival_state(), config.visibility_archival_state()];
     let omissions = [
         (original.is_global_namespace, "kvorum doesn't replicate it to other clusters"),
@@ -406,7 +412,8 @@ fn merged_settings(
 }
 
 fn update_to(settings: &Namespace) -> rpc::UpdateNamespaceRequest {
-    let (description, owner_email) = (settings.description.clone(), settings.owner.clone());
+    let description = settings.description.clone();
+    let owner_email = settings.owner.clone();
     // An operator may have changed kvorum's own settings since they were read.
     let data = settings.data.clone().into_iter().filter(|(key, _)| !key.starts_with("kvorum.")).collect();
     let config = NamespaceConfig {
@@ -433,7 +440,8 @@ mod tests {
         original.namespace_info.get_or_insert_default().name.clone_from(&existing.name);
         // Each map has its own iteration order.
         for _ in 0..64 {
-            let (imported, mut report) = (attributes(IndexedValueType::Bool), ImportedNamespace::default());
+            let imported = attributes(IndexedValueType::Bool);
+            let mut report = ImportedNamespace::default();
             let error = merged_settings(original.clone(), &imported, Some(existing.clone()), &mut report)
                 .unwrap_err();
             assert_eq!(error.message, "the search attribute A has another type in kvorum: remove it there");

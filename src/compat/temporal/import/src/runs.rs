@@ -105,7 +105,8 @@ pub struct RunCopier {
 impl RunCopier {
     /// Checks or copies a workflow, and records the outcome in `known`. Waits for an unsettled workflow up to `until`.
     pub async fn visit(&self, id: &str, known: &mut KnownWorkflow, until: Instant) -> Result<()> {
-        let (mut backoff, until) = (Backoff::BACKGROUND, until.max(Instant::now() + MIN_SETTLING_TIME));
+        let mut backoff = Backoff::BACKGROUND;
+        let until = until.max(Instant::now() + MIN_SETTLING_TIME);
         loop {
             match self.attempt(id, known).await {
                 Ok(()) => return Ok(()),
@@ -238,8 +239,10 @@ impl RunCopier {
         let mut trial = Workflow::new(ObjectName::new(&self.settings.name, &run.workflow_id));
         trial.limits = self.settings.limits();
         let copied_id = if before.run_id == run.run_id { before.last_event_id } else { 0 };
-        let (mut part, mut part_bytes) = (self.empty_part(run, before), 0);
-        let (mut pages, mut inspection) = (SourcePages::default(), HistoryInspection::default());
+        let mut part = self.empty_part(run, before);
+        let mut part_bytes = 0;
+        let mut pages = SourcePages::default();
+        let mut inspection = HistoryInspection::default();
         while let Some(events) = self.source.events(run, AllEvent, &mut pages).await? {
             for event in events {
                 inspection.add(&self.settings.name, &event);
@@ -303,7 +306,8 @@ impl RunCopier {
 
     /// Returns a warning for each pending child that had closed before its parent was reset.
     async fn lost_results(&self, parent: &SourceRun) -> CopyResult<Vec<String>> {
-        let (started_ms, mut warnings) = (unix_ms(&parent.info.start_time), Vec::new());
+        let started_ms = unix_ms(&parent.info.start_time);
+        let mut warnings = Vec::new();
         let extended = parent.description.workflow_extended_info.as_ref();
         let was_reset = extended.is_some_and(|it| unix_ms(&it.original_start_time) < started_ms);
         for pending in

@@ -28,9 +28,11 @@ pub fn wall_time_ms() -> u64 {
 }
 
 pub async fn schedule_ids(source: &TemporalSource) -> ApiResult<BTreeSet<String>> {
-    let (mut ids, mut pages) = (BTreeSet::new(), SourcePages::default());
+    let mut ids = BTreeSet::new();
+    let mut pages = SourcePages::default();
     while let Some(next_page_token) = pages.advance() {
-        let (namespace, maximum_page_size) = (source.namespace.clone(), PAGE_ENTRIES);
+        let namespace = source.namespace.clone();
+        let maximum_page_size = PAGE_ENTRIES;
         let request =
             rpc::ListSchedulesRequest { namespace, maximum_page_size, next_page_token, ..Default::default() };
         let page: rpc::ListSchedulesResponse = source.call(request).await?;
@@ -47,8 +49,8 @@ pub async fn visit_schedule(
     workflows: &mut BTreeMap<String, KnownWorkflow>,
 ) -> CopyResult<Option<i64>> {
     let RunCopier { source, target, .. } = copier;
-    let (mut started, since) =
-        (BTreeSet::new(), format_second(copier.began_ms.saturating_sub(START_MARGIN_MS)));
+    let mut started = BTreeSet::new();
+    let since = format_second(copier.began_ms.saturating_sub(START_MARGIN_MS));
     let quoted = id.replace('\\', "\\\\").replace('\'', "\\'");
     let query = format!("{SCHEDULED_BY_ID} = '{quoted}' AND StartTime > '{since}'");
     let listing = source.visit_runs(&query, |run| {
@@ -122,8 +124,8 @@ async fn previous_closed_ms(source: &TemporalSource, info: &ScheduleInfo) -> Api
 async fn add_outcomes(copier: &RunCopier, info: &ScheduleInfo, record: &mut ScheduleRecord) -> ApiResult<()> {
     for action in &info.recent_actions {
         // An action whose workflow the schedule doesn't track keeps the status `Running`. Older servers give no status.
-        let (status, started) =
-            (action.start_workflow_status(), action.start_workflow_result.clone().unwrap_or_default());
+        let status = action.start_workflow_status();
+        let started = action.start_workflow_result.clone().unwrap_or_default();
         if !matches!(status, Status::Completed | Status::Failed | Status::Unspecified) {
             continue;
         }

@@ -15,7 +15,8 @@ const POLL_INTERVAL_MS: u64 = 70_000;
 /// Evaluates `$body` for each entry of a list, unless the server doesn't offer the list.
 macro_rules! for_each_listed {
     ($self:ident, $source:ident, $request:expr, $response:ty, $entry:ident in $field:ident => $body:expr) => {
-        let (mut pages, mut request) = (SourcePages::default(), $request);
+        let mut pages = SourcePages::default();
+        let mut request = $request;
         while let Some(token) = pages.advance() {
             request.next_page_token = token;
             let Some(page) = $self.optional::<$response>($source.call(request.clone()).await)? else { break };
@@ -44,7 +45,9 @@ impl ImportedNamespace {
     /// Adds the work that doesn't belong to a workflow.
     pub(crate) async fn add_work(&mut self, source: &TemporalSource) -> ApiResult<()> {
         const RUNNING: &str = "it is running: wait until it has finished, or stop it";
-        let (name, page_size, mut closed) = (&source.namespace, PAGE_ENTRIES, 0_u64);
+        let name = &source.namespace;
+        let page_size = PAGE_ENTRIES;
+        let mut closed = 0_u64;
         let request =
             rpc::ListActivityExecutionsRequest { namespace: name.clone(), page_size, ..Default::default() };
         for_each_listed!(self, source, request, rpc::ListActivityExecutionsResponse, it in executions => {
@@ -82,7 +85,9 @@ impl ImportedNamespace {
 
     /// Lists the worker deployments. Adds a warning if the server refuses this.
     pub(crate) async fn deployment_names(&mut self, source: &TemporalSource) -> ApiResult<BTreeSet<String>> {
-        let (namespace, page_size, mut names) = (source.namespace.clone(), PAGE_ENTRIES, BTreeSet::new());
+        let namespace = source.namespace.clone();
+        let page_size = PAGE_ENTRIES;
+        let mut names = BTreeSet::new();
         let request = rpc::ListWorkerDeploymentsRequest { namespace, page_size, ..Default::default() };
         for_each_listed!(self, source, request, rpc::ListWorkerDeploymentsResponse, it in worker_deployments => {
             names.insert(it.name)
@@ -92,7 +97,8 @@ impl ImportedNamespace {
 
     /// Adds the settings that an operator has to repeat.
     pub(crate) async fn add_settings(&mut self, source: &TemporalSource) -> ApiResult<()> {
-        let (name, page_size) = (&source.namespace, PAGE_ENTRIES);
+        let name = &source.namespace;
+        let page_size = PAGE_ENTRIES;
         let request = operator::ListNexusEndpointsRequest { page_size, ..Default::default() };
         for_each_listed!(self, source, request, operator::ListNexusEndpointsResponse, it in endpoints => {
             self.warn("Nexus endpoint", &it.spec.unwrap_or_default().name, "it is not copied: create it again")

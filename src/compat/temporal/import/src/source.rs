@@ -120,7 +120,8 @@ impl TemporalSource {
     }
 
     pub(crate) async fn namespace_names(&self) -> CopyResult<Vec<String>> {
-        let (mut names, mut pages) = (Vec::new(), SourcePages::default());
+        let mut names = Vec::new();
+        let mut pages = SourcePages::default();
         while let Some(next_page_token) = pages.advance() {
             let request =
                 rpc::ListNamespacesRequest { page_size: PAGE_ENTRIES, next_page_token, ..Default::default() };
@@ -139,7 +140,8 @@ impl TemporalSource {
     ) -> CopyResult<()> {
         let mut pages = SourcePages::default();
         while let Some(next_page_token) = pages.advance() {
-            let (namespace, query) = (self.namespace.clone(), query.to_owned());
+            let namespace = self.namespace.clone();
+            let query = query.to_owned();
             let request = rpc::ListWorkflowExecutionsRequest {
                 namespace,
                 query,

@@ -105,7 +105,8 @@ impl TargetNamespace {
         mut scan: ListScan,
         id_of: fn(T) -> String,
     ) -> ApiResult<Vec<String>> {
-        let (mut ids, mut pages) = (Vec::new(), SourcePages::default());
+        let mut ids = Vec::new();
+        let mut pages = SourcePages::default();
         while let Some(token) = pages.advance() {
             scan.after = token.into();
             let (entries, token) = self.retry(|| self.router.list::<T>(scan.clone())).await?;

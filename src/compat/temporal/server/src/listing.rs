@@ -44,7 +44,8 @@ impl ListKind {
 impl ListScan {
     /// Returns the request for the first page, with the maximum number of entries.
     pub fn new(kind: ListKind, namespace: &Namespace, query: &str) -> Self {
-        let (mut namespace, query) = (namespace.clone(), query.to_owned());
+        let mut namespace = namespace.clone();
+        let query = query.to_owned();
         // They can be large, and no query needs them.
         namespace.deployments = Default::default();
         Self { kind, namespace, query, after: Bytes::new(), max_entries: MAX_PAGE_ENTRIES }
@@ -59,9 +60,11 @@ impl EngineRouter {
     /// Returns the entries of a page, and the token for the next page. `T` must fit the kind of the list.
     pub async fn list<T: Message + Default>(&self, mut scan: ListScan) -> ApiResult<(Vec<T>, Vec<u8>)> {
         check_page_token(&scan.after)?;
-        let (began, mut page) = (Instant::now(), ListPage::new(scan.max_entries));
+        let began = Instant::now();
+        let mut page = ListPage::new(scan.max_entries);
         loop {
-            let (mut part, mut next) = (ListPage::new(scan.max_entries), Some(0));
+            let mut part = ListPage::new(scan.max_entries);
+            let mut next = Some(0);
             while let Some(partition) = next {
                 let (found, rest): (ListPage, Option<u8>) =
                     self.call(partition, &ShardCall::List(partition, Box::new(scan.clone()))).await?;
@@ -98,7 +101,8 @@ impl EngineRouter {
         query: &str,
         at: Timestamp,
     ) -> ApiResult<RunCounts> {
-        let (mut counts, mut next) = (RunCounts::default(), Some((0, Bytes::new())));
+        let mut counts = RunCounts::default();
+        let mut next = Some((0, Bytes::new()));
         while let Some((partition, after)) = next {
             let scan = ListScan { after, ..ListScan::new(ListKind::of(kind), namespace, query) };
             let progress: CountProgress =

@@ -201,7 +201,8 @@ impl TemporalApi {
         method: &TemporalMethod,
         request: &[u8],
     ) -> ApiResult<Bytes> {
-        let (router, access) = (self.router().await?.clone(), method.access);
+        let router = self.router().await?.clone();
+        let access = method.access;
         let call =
             TemporalCall { api: self.clone(), admitted: caller, router, access, subject: OnceLock::new() };
         let began = Instant::now();
@@ -233,7 +234,8 @@ async fn audited(call: &TemporalCall, run: impl Future<Output = ApiResult<Bytes>
             Error::new(kind, &failure.insert(error).message)
         })
     };
-    let (caller, action) = (&call.admitted.caller, call.admitted.head.path());
+    let caller = &call.admitted.caller;
+    let action = call.admitted.head.path();
     let response = call.api.node.audit().record_with_late_target(caller, action, &call.subject, run).await;
     response.map_err(|error| failure.unwrap_or_else(|| error.into()))
 }

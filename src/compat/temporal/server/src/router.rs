@@ -126,8 +126,8 @@ impl EngineRouter {
         start: rpc::StartWorkflowExecutionRequest,
         signal: rpc::SignalWorkflowExecutionRequest,
     ) -> ApiResult<rpc::SignalWithStartWorkflowExecutionResponse> {
-        let (name, request_id) =
-            (ObjectName::new(&start.namespace, &start.workflow_id), start.request_id.clone());
+        let name = ObjectName::new(&start.namespace, &start.workflow_id);
+        let request_id = start.request_id.clone();
         let Proto(rpc::StartWorkflowExecutionResponse { run_id, first_execution_run_id, started, .. }) =
             self.workflow(&name, WorkflowCall::Start(Proto(start), Some(Proto(signal)))).await?;
         let signal_link =

@@ -98,7 +98,7 @@ fn stored_values(
 
 /// Returns the type in the metadata of a value, or all types if it has none.
 pub(crate) fn stored_types(payload: &Payload) -> impl Iterator<Item = IndexedValueType> {
-    let (declared, all) =
-        (payload.metadata.get("type"), (1..).map_while(|it| IndexedValueType::try_from(it).ok()));
+    let declared = payload.metadata.get("type");
+    let all = (1..).map_while(|it| IndexedValueType::try_from(it).ok());
     all.filter(move |value_type| declared.is_none_or(|name| name == type_name(*value_type).as_bytes()))
 }

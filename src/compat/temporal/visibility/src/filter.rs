@@ -131,7 +131,8 @@ impl AttributePredicate {
         if is_supported {
             return Ok(());
         }
-        let (not, type_name) = (if is_negated { "NOT " } else { "" }, type_name(self.value_type));
+        let not = if is_negated { "NOT " } else { "" };
+        let type_name = type_name(self.value_type);
         Err(format!(
             "operation is not supported: operator '{not}{symbol}' not supported for {type_name} type search \
              attribute '{}'",

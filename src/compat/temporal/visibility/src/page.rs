@@ -115,7 +115,8 @@ mod tests {
             max_entries in 1..20_usize,
             budget in 1..20_usize,
         ) {
-            let (mut token, mut listed) = (Vec::new(), Vec::new());
+            let mut token = Vec::new();
+            let mut listed = Vec::new();
             loop {
                 let mut page = ListPage::new(max_entries);
                 for source in 0..4 {

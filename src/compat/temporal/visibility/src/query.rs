@@ -60,7 +60,8 @@ impl ListQuery {
         let syntax = syntax::parse(text).map_err(invalid)?;
         let filter = syntax.condition.map(|condition| ListFilter::new(condition, types));
         let filter = filter.transpose().map_err(invalid)?.unwrap_or(ListFilter::And(Vec::new()));
-        let (kind, partitions) = (ExecutionKind::Workflow, None);
+        let kind = ExecutionKind::Workflow;
+        let partitions = None;
         match &syntax.group_by[..] {
             _ if syntax.has_order_by => unsupported("'ORDER BY' clause"),
             [] => Ok(Self { filter, kind, is_grouped: false, partitions }),

@@ -267,7 +267,8 @@ impl Namespace {
         attributes: &mut Option<common::SearchAttributes>,
     ) -> ApiResult<()> {
         let Some(attributes) = attributes else { return Ok(()) };
-        let (count, bytes) = (attributes.indexed_fields.len(), attributes.encoded_len());
+        let count = attributes.indexed_fields.len();
+        let bytes = attributes.encoded_len();
         require!(
             count <= MAX_ATTRIBUTES,
             "number of search attributes {count} exceeds limit {MAX_ATTRIBUTES}"

@@ -110,7 +110,8 @@ pub fn check_queue_update(request: &UpdateTaskQueueConfigRequest) -> ApiResult<(
     if request.update_queue_concurrency_limit.as_ref().is_some_and(|it| it.concurrency_limit.is_some()) {
         return Err(ApiError::unimplemented("concurrency limits for task queues"));
     }
-    let (set, unset) = (&request.set_fairness_weight_overrides, &request.unset_fairness_weight_overrides);
+    let set = &request.set_fairness_weight_overrides;
+    let unset = &request.unset_fairness_weight_overrides;
     check_weight_count(set.len() + unset.len())?;
     // Sorted, so that the same request always gets the same error.
     let set = BTreeMap::from_iter(set);
@@ -151,7 +152,8 @@ mod tests {
             set_fairness_weight_overrides: weights.iter().cloned().collect(),
             ..Default::default()
         };
-        let (mut settings, weights) = (QueueSettings::default(), [("a".to_owned(), 2.0)]);
+        let mut settings = QueueSettings::default();
+        let weights = [("a".to_owned(), 2.0)];
         settings.update(&request(0, &weights), 0).unwrap();
         (1..500).try_for_each(|number| settings.update(&request(number, &[]), 0)).unwrap();
         assert_eq!(settings.weight(&request(0, &[]).task_queue, TaskQueueType::Workflow, "a"), Some(2.0));

@@ -35,7 +35,8 @@ pub fn header(ts: Timestamp) -> Vec<u8> {
 /// Returns the bytes after the data files.
 pub fn trailer(manifest: &Manifest) -> Result<Vec<u8>> {
     let mut trailer = Vec::from(seal(&manifest.encode()?, MANIFEST, None)?);
-    let (offset, size_bytes) = (HEADER_BYTES + manifest.size_bytes(), trailer.len() as u64);
+    let offset = HEADER_BYTES + manifest.size_bytes();
+    let size_bytes = trailer.len() as u64;
     let end = (offset + size_bytes + POSITION_BYTES).next_multiple_of(BLOCK_BYTES);
     if end - offset > MAX_PART_BYTES {
         return Err(Error::invalid("the backup is too large for one file: use `kvorum backup create`"));
@@ -85,8 +86,8 @@ impl ArchiveReader {
             return Err(damaged("its checksum is wrong"));
         }
         let manifest = Manifest::decode(&unseal(file.read(offset, size_bytes)?, MANIFEST, None)?)?;
-        let (mut parts, mut next) =
-            (BTreeMap::from([(MANIFEST.to_owned(), (offset, size_bytes))]), HEADER_BYTES);
+        let mut parts = BTreeMap::from([(MANIFEST.to_owned(), (offset, size_bytes))]);
+        let mut next = HEADER_BYTES;
         for data in &manifest.files {
             parts.insert(data.name(), (next, data.size_bytes));
             next = next.saturating_add(data.size_bytes);

@@ -54,7 +54,8 @@ impl BoltReader {
 
     /// Visits the rows of a bucket in order. Returns whether the bucket exists.
     pub fn visit(&self, name: &str, visit: &mut RowVisitor<'_>) -> Result<bool> {
-        let (mut bucket, mut unread_bytes) = (None, self.file.content_bytes()?);
+        let mut bucket = None;
+        let mut unread_bytes = self.file.content_bytes()?;
         self.visit_tree(self.root, 0, &mut unread_bytes, &mut |row| {
             if row.key == name {
                 bucket = Some(row);
@@ -118,7 +119,8 @@ fn visit_leaf(page: &Bytes, offset: u64, visit: &mut RowVisitor<'_>) -> Result<(
         let [_, distance, key_bytes, value_bytes] =
             numbers(page, at, LEAF_FIELDS)?.map(|field| field as usize);
         let start = at + distance;
-        let (middle, end) = (start + key_bytes, start + key_bytes + value_bytes);
+        let middle = start + key_bytes;
+        let end = start + key_bytes + value_bytes;
         if start < previous_end || end > page.len() {
             return Err(malformed());
         }
@@ -160,8 +162,8 @@ pub fn encode(buckets: &[(&str, Vec<BoltPair>)]) -> Vec<u8> {
 }
 
 fn encode_leaf(id: u64, flags: u64, rows: &[BoltPair]) -> Vec<u8> {
-    let (mut page, mut data) =
-        (encode_numbers([id, LEAF_PAGE, rows.len() as u64, 0], PAGE_FIELDS), Vec::<u8>::new());
+    let mut page = encode_numbers([id, LEAF_PAGE, rows.len() as u64, 0], PAGE_FIELDS);
+    let mut data = Vec::<u8>::new();
     for (number, (key, value)) in rows.iter().enumerate() {
         let distance = (rows.len() - number) * HEADER_BYTES + data.len();
         page.extend(encode_numbers(

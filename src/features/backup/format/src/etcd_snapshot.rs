@@ -71,7 +71,8 @@ impl EtcdSnapshotFile {
     pub fn open(path: &Path, progress: &dyn Fn(u64, u64)) -> Result<Self> {
         let file = UntrustedFile::open(path)?;
         let sha256 = verify_checksum(&file, progress)?;
-        let (database, mut users) = (BoltReader::open(file)?, 0);
+        let database = BoltReader::open(file)?;
+        let mut users = 0;
         database.visit("authUsers", &mut |_| {
             users += 1;
             Ok(())
@@ -93,7 +94,8 @@ impl EtcdSnapshotFile {
         if !self.indexed.contains(from) {
             self.build_index(from)?;
         }
-        let (mut rows, mut page_bytes) = (Vec::new(), 0);
+        let mut rows = Vec::new();
+        let mut page_bytes = 0;
         for (key, (offset, size_bytes)) in self.index.range(from.clone()..) {
             if page_bytes >= PAGE_BYTES {
                 return Ok(BackupReply { rows, next: Some(key.clone()), ..Default::default() });
@@ -118,7 +120,8 @@ impl EtcdSnapshotFile {
     fn build_index(&mut self, from: &Bytes) -> Result<()> {
         let Self { database, index, indexed, max_index_bytes, .. } = self;
         (*index, indexed.end) = (BTreeMap::new(), Some(Bytes::new()));
-        let (mut range, mut size_bytes) = (KeyRange::new(from.clone(), None), 0);
+        let mut range = KeyRange::new(from.clone(), None);
+        let mut size_bytes = 0;
         database.visit("key", &mut |row| {
             let (key, is_put) = parse_change(&row)?;
             if !range.contains(&key) {
@@ -147,7 +150,8 @@ impl EtcdSnapshotFile {
 }
 
 fn verify_checksum(file: &UntrustedFile, progress: &dyn Fn(u64, u64)) -> Result<String> {
-    let (end, mut hash) = (file.content_bytes()?, Context::new(&SHA256));
+    let end = file.content_bytes()?;
+    let mut hash = Context::new(&SHA256);
     for offset in (0..end).step_by(PAGE_BYTES) {
         progress(offset, end);
         hash.update(&file.read(offset, (end - offset).min(PAGE_BYTES as u64))?);
@@ -163,7 +167,8 @@ fn verify_checksum(file: &UntrustedFile, progress: &dyn Fn(u64, u64)) -> Result<
 }
 
 fn read_revision(database: &BoltReader) -> Result<u64> {
-    let (mut revision, mut previous) = (1, Bytes::new());
+    let mut revision = 1;
+    let mut previous = Bytes::new();
     let has_keys = database.visit("key", &mut |row| {
         parse_change(&row)?;
         if row.key <= previous {
@@ -208,7 +213,8 @@ fn parse_revision(bytes: &[u8]) -> Result<u64> {
 
 /// Returns the key that a row changes, and whether the change is a put.
 fn parse_change(row: &BoltRow) -> Result<(Bytes, bool)> {
-    let (revision, is_put) = (parse_revision(&row.key)?, row.key.len() == REVISION_BYTES);
+    let revision = parse_revision(&row.key)?;
+    let is_put = row.key.len() == REVISION_BYTES;
     // `etcdutl snapshot restore --bump-revision` writes an empty row, which changes no key.
     if row.value.is_empty() {
         return Ok((Bytes::new(), false));

@@ -281,7 +281,8 @@ mod tests {
 
     #[test]
     fn the_format_of_data_files_is_unchanged() {
-        let (key, value) = ("key".into(), Some("value".into()));
+        let key = "key".into();
+        let value = Some("value".into());
         let row = super::BackupRow {
             key,
             value,

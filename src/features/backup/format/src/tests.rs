@@ -18,7 +18,8 @@ use kvorum_types::{ErrorKind, Result, Timestamp};
 const ROOT: usize = 3 * PAGE_BYTES;
 
 fn put(revision: u64, key: u8, lease: u64) -> BoltPair {
-    let (key, value) = (vec![key].into(), "value".into());
+    let key = vec![key].into();
+    let value = "value".into();
     let row = EtcdKeyRow { key, value, create_revision: 2, mod_revision: revision, version: 1, lease };
     (revision_key(revision), row.encode_to_vec())
 }
@@ -50,7 +51,8 @@ fn open(database: &[u8]) -> Result<EtcdSnapshotFile> {
 
 /// Returns the first byte, the revision and the lease of each key.
 fn keys(snapshot: &mut EtcdSnapshotFile) -> Vec<(u8, u64, u64)> {
-    let (mut keys, mut next) = (Vec::new(), Some(Bytes::new()));
+    let mut keys = Vec::new();
+    let mut next = Some(Bytes::new());
     while let Some(from) = next {
         let page = snapshot.page(&from).unwrap();
         assert!(page.rows.len() <= (snapshot.max_index_bytes / ENTRY_BYTES).max(1));
@@ -79,7 +81,8 @@ fn the_empty_row_of_a_bumped_revision_is_not_a_key() {
 
 #[test]
 fn the_keys_are_the_same_with_any_size_of_the_index() {
-    let (mut changes, mut expected) = (Vec::new(), BTreeMap::new());
+    let mut changes = Vec::new();
+    let mut expected = BTreeMap::new();
     for revision in 2..60 {
         let key = (revision * 7 % 17) as u8;
         if revision % 3 == 1 {
@@ -121,7 +124,8 @@ fn a_malformed_database_with_a_correct_checksum_fails_when_it_is_opened_or_not_a
 #[test]
 fn an_archive_has_the_size_of_a_snapshot_and_its_damage_is_detected() {
     let (data, content) = DataFile::seal("", Section::Keys, vec![BackupRow::default()], None).unwrap();
-    let (ts, name) = (Timestamp(5), data.name());
+    let ts = Timestamp(5);
+    let name = data.name();
     let manifest = Manifest {
         cluster_version: kvorum_types::ClusterVersion::NEWEST,
         cluster_id: String::new(),

@@ -228,7 +228,9 @@ mod tests {
                 series: 0,
                 lacks_keys: false,
             };
-            let (id, ts, kind) = (manifest.id(), manifest.ts, manifest.kind());
+            let id = manifest.id();
+            let ts = manifest.ts;
+            let kind = manifest.kind();
             entries.push(BackupEntry { id, ts, kind, state: BackupState::Complete(manifest) });
         }
         entries

@@ -126,7 +126,8 @@ pub(crate) async fn create_protected(
 /// Fails if a restore or an import is unfinished at `ts`. Backups omit its record, so their data would seem complete.
 /// Returns `false` if the check passes only because of `allow_unfinished`.
 async fn check_no_restore(source: BackupSource<'_>, ts: Timestamp, allow_unfinished: bool) -> Result<bool> {
-    let (mut range, mut first) = (KeyRange::prefix(keyspace::RESTORE_PROGRESS), None);
+    let mut range = KeyRange::prefix(keyspace::RESTORE_PROGRESS);
+    let mut first = None;
     while first.is_none() && !range.is_empty() {
         first = source.read(&mut range, ts, 1).await?.into_iter().next();
     }

@@ -49,7 +49,8 @@ impl<'a> ImportTarget<'a> {
     }
 
     async fn check(&self, revision: u64, replaces: bool) -> Result<()> {
-        let (client, mut range) = (self.writer.client, key_range(Some(&self.prefix)));
+        let client = self.writer.client;
+        let mut range = key_range(Some(&self.prefix));
         check_no_overlap(client, &self.state.options).await?;
         if replaces || !has_rows(client, [range.clone()]).await? {
             return Ok(());
@@ -84,7 +85,8 @@ impl<'a> ImportTarget<'a> {
 
     /// Makes sure that new revisions are above `revision`. This matters only if it is very large.
     pub async fn advance_time_past(&self, revision: u64) -> Result<()> {
-        let (client, ts) = (self.writer.client, Timestamp(revision));
+        let client = self.writer.client;
+        let ts = Timestamp(revision);
         let now = client.timestamp().await?;
         if now > ts {
             return Ok(());
@@ -102,7 +104,8 @@ impl<'a> ImportTarget<'a> {
     /// Makes the keys from `from` to the end of `page` equal to the page. Returns the number of keys that it has put.
     pub async fn replace(&self, from: &[u8], page: BackupReply) -> Result<u64> {
         let end = page.next.map(|next| self.stored_key(&next)).or(key_range(Some(&self.prefix)).end);
-        let (mut range, mut puts) = (KeyRange::new(self.stored_key(from), end), self.stored_rows(page.rows));
+        let mut range = KeyRange::new(self.stored_key(from), end);
+        let mut puts = self.stored_rows(page.rows);
         while !range.is_empty() {
             let mut deletions = Vec::new();
             for old in next_rows(self.writer.client, &mut range).await? {

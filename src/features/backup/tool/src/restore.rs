@@ -132,7 +132,8 @@ pub async fn restore(
 
 /// Checks that all nodes can read the rows of a backup, and of the backups before it.
 async fn check_version(client: &Client, last: &Manifest) -> Result<()> {
-    let (needed, actual) = (last.cluster_version, BackupSource::Cluster(client).cluster_version().await?);
+    let needed = last.cluster_version;
+    let actual = BackupSource::Cluster(client).cluster_version().await?;
     if actual >= needed {
         return Ok(());
     }
@@ -149,7 +150,8 @@ async fn advance_time(
     at: Timestamp,
     state: &RestoreProgress,
 ) -> Result<u64> {
-    let (now, mut target) = (client.timestamp().await?, at);
+    let now = client.timestamp().await?;
+    let mut target = at;
     if state.discards_history {
         // The original cluster has issued the timestamps of its later backups too.
         for later in entries.iter().filter_map(|entry| entry.manifest().ok()) {
@@ -326,7 +328,8 @@ impl RunningRestore<'_> {
 
     /// Writes the records in a file, except for the one with the users, which it returns.
     async fn write_system(&mut self, id: &str, file: &DataFile) -> Result<Option<BackupRow>> {
-        let (mut users, mut others) = (None, Vec::new());
+        let mut users = None;
+        let mut others = Vec::new();
         for row in self.location.read_rows(id, file).await?? {
             if keyspace::index_records().contains(&row.key) {
                 self.create_index(row.value.as_deref().unwrap_or_default()).await?;

@@ -70,7 +70,8 @@ impl RestoreProgress {
 }
 
 pub(crate) async fn unfinished_restores(client: &Client) -> Result<Vec<RestoreProgress>> {
-    let (mut range, mut records) = (KeyRange::prefix(keyspace::RESTORE_PROGRESS), Vec::new());
+    let mut range = KeyRange::prefix(keyspace::RESTORE_PROGRESS);
+    let mut records = Vec::new();
     while !range.is_empty() {
         records.extend(next_rows(client, &mut range).await?);
     }

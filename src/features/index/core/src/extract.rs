@@ -228,7 +228,8 @@ impl UserRow<'_> {
 
     /// Returns what a `text` index stores. Missing fields count as empty.
     fn document(&self) -> Result<RowContribution, RowError> {
-        let (on, texts) = (&self.definition.spec().on, self.texts()?);
+        let on = &self.definition.spec().on;
+        let texts = self.texts()?;
         let Some(words) = Analyser::of(self.definition).row_words(&texts) else {
             let sizes = texts.iter().map(|texts| texts.iter().map(String::len).sum::<usize>());
             return Err(self.error(

@@ -85,7 +85,9 @@ pub(super) struct JsonShape {
 
 impl JsonShape {
     pub(super) fn of(text: &[u8]) -> Self {
-        let (mut shape, mut depth, mut at) = (Self::default(), 0_usize, 0);
+        let mut shape = Self::default();
+        let mut depth = 0_usize;
+        let mut at = 0;
         while let Some(byte) = text.get(at) {
             depth += usize::from(matches!(byte, b'{' | b'['));
             depth = depth.saturating_sub(usize::from(matches!(byte, b'}' | b']')));
@@ -108,7 +110,8 @@ fn check_parsed_size(text: &[u8]) -> Result<(), String> {
 
 /// Replaces each number in valid JSON by its index in the returned list.
 fn replace_numbers(text: &[u8]) -> (Vec<u8>, Vec<String>) {
-    let (mut replaced, mut numbers) = (Vec::with_capacity(text.len()), Vec::new());
+    let mut replaced = Vec::with_capacity(text.len());
+    let mut numbers = Vec::new();
     let mut at = 0;
     while let Some(byte) = text.get(at) {
         let length = match byte {

@@ -58,11 +58,13 @@ pub(super) fn header(definition: &IndexDefinition) -> Bytes {
 /// `Corrupt` if the key is malformed.
 pub(super) fn read_key(definition: &IndexDefinition, header: &[u8], key: &[u8]) -> Result<RowKey> {
     let corrupt = || {
-        let (index, key) = (definition.name(), key.escape_ascii());
+        let index = definition.name();
+        let key = key.escape_ascii();
         Error::corrupt(format!("index {index} has a row with the malformed key \"{key}\": rebuild the index"))
     };
     let mut input = key.strip_prefix(header).ok_or_else(corrupt)?;
-    let (mut fields, mut ends) = (Vec::with_capacity(definition.entry_columns().count()), vec![header.len()]);
+    let mut fields = Vec::with_capacity(definition.entry_columns().count());
+    let mut ends = vec![header.len()];
     for field in definition.entry_columns() {
         fields.push(Datum::take(field.order, &mut input).ok_or_else(corrupt)?);
         ends.push(key.len() - input.len());

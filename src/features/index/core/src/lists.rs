@@ -108,7 +108,8 @@ impl ScannedRows {
         page: impl IntoIterator<Item = (Bytes, Bytes)>,
         rest: Option<Bytes>,
     ) -> Result<Self> {
-        let (mut rows, mut shared_entries) = (Vec::new(), 0);
+        let mut rows = Vec::new();
+        let mut shared_entries = 0;
         for (key, value) in page {
             if value != layout::SHARED {
                 rows.push((key, value, None));

@@ -70,7 +70,8 @@ pub fn plan(definition: &IndexDefinition, query: &Query) -> Result<QueryPlan> {
     check_page_limit(query.limit)?;
     let search = SearchPlan::of(definition, query)?;
     let aggregates = aggregates(definition, query)?;
-    let (header, columns) = (layout::header(definition), Columns::of(definition));
+    let header = layout::header(definition);
+    let columns = Columns::of(definition);
     let filter = resolve_filter(definition, &columns, &query.filter)?;
     let on_keys = filter.relaxed(&|one| columns.key.iter().any(|field| field.name == one.field));
     let key_filter = match definition.list_column() {
@@ -227,7 +228,8 @@ fn choose_direction(required: Option<Direction>, grouping: Option<&mut Grouping>
 /// index does not support this.
 fn aggregates(definition: &IndexDefinition, query: &Query) -> Result<Option<Vec<Aggregate>>> {
     use Aggregate::{Count, Max, Min, Sum};
-    let (name, kind) = (definition.name(), definition.spec().kind);
+    let name = definition.name();
+    let kind = definition.spec().kind;
     let invalid =
         |problem: &str| Err(Error::invalid(format!("index {name} is a {} index{problem}", kind.name())));
     let wants_groups = query.group_by.is_some() || !query.aggregates.is_empty();
@@ -295,7 +297,8 @@ fn grouping(
 
 /// Rejects groups that would count a row once for each element, or that need to know several elements of a row.
 fn check_list_groups(index: &str, list: &Field, filter: &FilterExpr, has_one_element: bool) -> Result<()> {
-    let (name, required) = (&list.name, required_conditions(filter));
+    let name = &list.name;
+    let required = required_conditions(filter);
     let names_elements =
         required.iter().any(|one| list.is_called(&one.field) && one.listed_values().is_some());
     let on_list = filter.conditions().iter().filter(|one| list.is_called(&one.field)).count();

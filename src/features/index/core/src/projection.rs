@@ -290,7 +290,8 @@ impl ProjectionBatch {
     /// Adds the staged changes to an [empty](Self::is_empty) batch, as a part of the transaction at `commit_ts`. The next
     /// batch must continue this transaction. `now` is a timestamp after the commit of the previous batch.
     pub fn add_staged_part(&mut self, commit_ts: Timestamp, now: Timestamp) {
-        let (count, done_changes) = (self.staged.deltas.len() as u64, self.next_change() as u64);
+        let count = self.staged.deltas.len() as u64;
+        let done_changes = self.next_change() as u64;
         let read_ts =
             if let IndexState::Partial { read_ts, .. } = self.checkpoint.state { read_ts } else { now };
         if self.add(commit_ts, commit_ts) {

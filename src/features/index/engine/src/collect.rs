@@ -41,7 +41,9 @@ impl BatchCollector<'_> {
         first: Arc<Delivery>,
         stream: &mut ProjectorStream,
     ) -> Result<Option<Arc<Delivery>>> {
-        let (mut next, mut last_added, mut pending) = (Some(first), None, None);
+        let mut next = Some(first);
+        let mut last_added = None;
+        let mut pending = None;
         while let Some(delivery) = next {
             batch.provide(self.extraction.deltas(&delivery, stream).await);
             if !self.add_to_batch(batch, &delivery).await? {
@@ -149,7 +151,8 @@ impl BatchCollector<'_> {
     /// Returns the first changes, of about [`LOADED_BYTES`]. Events omit previous values that are too large,
     /// so this method reads them.
     async fn load_first(&self, commit_ts: Timestamp, changes: &[Change]) -> Result<Vec<Change>> {
-        let (mut loaded, mut size_bytes) = (Vec::new(), 0);
+        let mut loaded = Vec::new();
+        let mut size_bytes = 0;
         for mut change in changes.iter().cloned() {
             if change.before == BeforeImage::TooLarge {
                 let before = self.client.value_before(commit_ts, &change).await?;

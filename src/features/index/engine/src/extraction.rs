@@ -64,7 +64,8 @@ pub(super) async fn answer(
 }
 
 fn compute(definition: &IndexDefinition, events: Vec<EventRows>) -> Vec<EventDeltas> {
-    let (empty, mut size_bytes) = (CombinedDeltas::default(), 0);
+    let empty = CombinedDeltas::default();
+    let mut size_bytes = 0;
     let mut all = vec![EventDeltas::new(); events.len()];
     'events: for (rows, deltas) in events.into_iter().zip(&mut all) {
         for (key, before, after) in rows {
@@ -161,7 +162,8 @@ impl DistributedExtraction {
             let helper = (offset_bytes / share_bytes).checked_sub(1).and_then(|at| self.helpers.get(at));
             offset_bytes += size_bytes;
             let result = helper.filter(|_| size_bytes <= WINDOW_BYTES).map(|helper| {
-                let (share, (sender, result)) = (shares.entry(*helper).or_default(), oneshot::channel());
+                let share = shares.entry(*helper).or_default();
+                let (sender, result) = oneshot::channel();
                 share.events.push(rows_of(event));
                 share.results.push(sender);
                 result

@@ -226,7 +226,8 @@ impl IndexFeature {
     }
 
     async fn progress(&self, id: IndexVersionId, deadline: Instant) -> Result<v1::IndexProgress> {
-        let (key, version) = (checkpoint_key(id), id.1);
+        let key = checkpoint_key(id);
+        let version = id.1;
         let (_, Some(record)) = self.store.get(key, ReadAt::Latest, deadline).await? else {
             return Ok(v1::IndexProgress { version, ..Default::default() });
         };

@@ -98,7 +98,8 @@ impl ChangeFeed {
     fn start(client: Client, prefix: &Bytes) -> Self {
         let published = Arc::new(Mutex::new(None));
         let (progress_target, target) = watch::channel(Timestamp::ZERO);
-        let (prefix, shared) = (prefix.clone(), published.clone());
+        let prefix = prefix.clone();
+        let shared = published.clone();
         let task = task::spawn(async move {
             // After an error, the projectors subscribe on their own, and handle the error if it persists.
             if let Err(error) = publish(client, prefix, &shared, target).await {
@@ -147,7 +148,9 @@ async fn publish(
     let mut stream = subscribe(&client, &prefix, Since::Timestamp(start))?;
     let batches = broadcast::Sender::new(MAX_BATCHES);
     *published.lock() = Some(PublishedChanges { batches, position: start });
-    let (mut position, mut previous_bytes, mut awaited) = (start, 0, target.clone());
+    let mut position = start;
+    let mut previous_bytes = 0;
+    let mut awaited = target.clone();
     loop {
         let first = tokio::select! {
             delivery = stream.recv() => delivery?,
@@ -159,7 +162,9 @@ async fn publish(
                 Err(_) => return Ok(()),
             },
         };
-        let (mut batch, mut size_bytes, mut next) = (Vec::new(), 0, Some(first));
+        let mut batch = Vec::new();
+        let mut size_bytes = 0;
+        let mut next = Some(first);
         while let Some(delivery) = next {
             let event_bytes = event_bytes(&delivery) - size_of::<Delivery>();
             if event_bytes > MAX_SHARED_TXN_BYTES {
@@ -389,10 +394,14 @@ mod tests {
     async fn each_projector_receives_every_change_once() {
         let store = TestStore::open().await.expect("opened");
         let account = kvorum_memory::MemoryLimit::new(1 << 30).connection_account();
-        let (client, feeds) = (store.client(), Arc::new(ChangeFeeds::new(account)));
+        let client = store.client();
+        let feeds = Arc::new(ChangeFeeds::new(account));
         let open = || ProjectorStream::new(client.clone(), feeds.clone(), "row/".into(), Since::Oldest);
-        let (mut fast, mut slow) = (open().expect("a stream"), open().expect("a stream"));
-        let (mut all, mut by_fast, mut by_slow) = (Vec::new(), Vec::new(), Vec::new());
+        let mut fast = open().expect("a stream");
+        let mut slow = open().expect("a stream");
+        let mut all = Vec::new();
+        let mut by_fast = Vec::new();
+        let mut by_slow = Vec::new();
         while fast.own.is_some() || slow.own.is_some() {
             all.extend(write(&client, 1).await);
             by_fast.extend(read_until(&mut fast, all[all.len() - 1]).await);

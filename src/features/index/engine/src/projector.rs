@@ -162,7 +162,8 @@ impl Projector {
     /// shard.
     pub async fn run(mut self) {
         let mut backoff = Backoff::new(MIN_BACKOFF, MAX_BACKOFF);
-        let (name, version) = (self.definition.name().to_owned(), self.definition.version());
+        let name = self.definition.name().to_owned();
+        let version = self.definition.version();
         loop {
             let began = Instant::now();
             let Err(end) = self.project().await else { continue };
@@ -187,7 +188,8 @@ impl Projector {
 
     /// Requests a rebuild of the index as a new version, because this version can't continue.
     async fn restart(&mut self, reason: &str, failing: &str) {
-        let (index, version) = (self.definition.name(), self.definition.version());
+        let index = self.definition.name();
+        let version = self.definition.version();
         tracing::warn!(index, version, reason, "an index can't continue from its checkpoint, and is rebuilt");
         self.status.send_modify(|status| status.failing = Some(failing.to_owned()));
         let restart = |version| What::Restart(v1::IndexVersionRef { reason: reason.to_owned(), ..version });
@@ -325,11 +327,13 @@ impl Projector {
 
     async fn consume_changes(&mut self, mut current: CurrentCheckpoint) -> Result<(), ProjectorStopReason> {
         let cursor = Cursor::decode(&current.checkpoint.cursor)?;
-        let (client, prefix) = (self.client.clone(), self.definition.spec().prefix.clone());
+        let client = self.client.clone();
+        let prefix = self.definition.spec().prefix.clone();
         let mut stream = ProjectorStream::new(client, self.feeds.clone(), prefix, Since::Cursor(cursor))?;
         stream.request_progress(*self.target.borrow_and_update());
         let mut extraction = DistributedExtraction::new(self.store.clone(), self.definition.clone());
-        let (mut pending, mut next_batch) = (None, Instant::now());
+        let mut pending = None;
+        let mut next_batch = Instant::now();
         loop {
             let first = match pending.take() {
                 Some(delivery) => delivery,
@@ -502,7 +506,8 @@ impl Projector {
 
     fn publish_status(&self, current: &CurrentCheckpoint) {
         let halted = wire::halted(self.definition.name(), &current.checkpoint.state);
-        let (checkpoint_ts, mut watermark) = (current.commit_ts, current.checkpoint.watermark);
+        let checkpoint_ts = current.commit_ts;
+        let mut watermark = current.checkpoint.watermark;
         if bugs::on(Bug::IndexWatermarkAhead) {
             watermark = watermark.max(*self.target.borrow());
         }

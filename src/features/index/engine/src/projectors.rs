@@ -155,7 +155,8 @@ impl Projectors {
     }
 
     async fn sync_regularly(&self) {
-        let (mut timer, catalogue) = (AlignedTimer::new(SYNC_INTERVAL), SystemCache::default());
+        let mut timer = AlignedTimer::new(SYNC_INTERVAL);
+        let catalogue = SystemCache::default();
         loop {
             timer.tick().await;
             if !self.store.leads_any(&keyspace::index_range()) {
@@ -171,7 +172,8 @@ impl Projectors {
         let client = self.node.client.get().await?;
         let list = client.connection().index_catalogue_request(What::List(true));
         let leads = |id| self.store.check_leads(&checkpoint_key(id)).is_ok();
-        let (mut projected, mut deleted) = (HashMap::new(), HashMap::new());
+        let mut projected = HashMap::new();
+        let mut deleted = HashMap::new();
         for record in catalogue.get(self.store.replicas(), list).await? {
             match wire::definitions(&record) {
                 Ok(found) => projected.extend(found.into_iter().map(|found| (found.version_id(), found))),
@@ -247,7 +249,8 @@ impl Projectors {
     }
 
     async fn measure_lag(&self, projector: &ProjectorHandle) -> Result<()> {
-        let (definition, watermark) = (&projector.definition, projector.status.borrow().watermark);
+        let definition = &projector.definition;
+        let watermark = projector.status.borrow().watermark;
         if watermark == Timestamp::ZERO {
             return Ok(());
         }

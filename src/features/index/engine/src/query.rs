@@ -91,7 +91,8 @@ impl VersionReader<'_> {
     pub async fn dead_letters(&self, from: &[u8], limit: usize, at: ReadAt) -> Result<v1::DeadLetters> {
         let whole = dead_letter_range(self.id);
         let prefix_bytes = whole.start.len();
-        let (mut rows, mut next) = (Vec::new(), Some(Bytes::from([&whole.start[..], from].concat())));
+        let mut rows = Vec::new();
+        let mut next = Some(Bytes::from([&whole.start[..], from].concat()));
         while let Some(start) = next.take_if(|_| rows.is_empty()) {
             let range = KeyRange::new(start, whole.end.clone());
             ScanPage { rows, next, .. } =
@@ -117,7 +118,8 @@ impl VersionReader<'_> {
     /// Reads the checkpoint of an index version. Returns an error if the version was not built yet at the time `at`.
     async fn built_checkpoint(&self, at: ReadAt) -> Result<(Timestamp, IndexCheckpoint)> {
         let (read_ts, record) = self.stored_checkpoint(at).await?;
-        let (checkpoint, version) = (IndexCheckpoint::decode(&record.value)?, self.id.1);
+        let checkpoint = IndexCheckpoint::decode(&record.value)?;
+        let version = self.id.1;
         match (checkpoint.watermark, at) {
             (Timestamp::ZERO, ReadAt::Snapshot(at)) => Err(Error::invalid(format!(
                 "version {version} of the index was not built yet at {at}; read it at a later timestamp"
@@ -176,7 +178,8 @@ impl VersionReader<'_> {
                 SearchDriver { store: self.store, reader, read_ts, watermark, deadline: self.deadline };
             return Box::pin(driver.page()).await;
         }
-        let (direction, mut results) = (plan.direction(), PageResults::new());
+        let direction = plan.direction();
+        let mut results = PageResults::new();
         let (mut reader, mut next) = IndexReader::start(plan);
         let mut batch_rows = INITIAL_ROWS;
         while let ScanAction::SeekTo(range) = next {
@@ -185,7 +188,8 @@ impl VersionReader<'_> {
             let rows = page.rows.into_iter().map(|(key, record)| (key, record.value));
             let scanned = ScannedRows::new(reader.plan(), rows, page.next)?;
             let shared = self.store.values(&scanned.shared_keys(), read_ts, self.deadline).await?;
-            let (rest, rows) = (scanned.rest.clone(), scanned.resolve(&shared)?);
+            let rest = scanned.rest.clone();
+            let rows = scanned.resolve(&shared)?;
             results.rows_read += rows.len();
             batch_rows = (rows.len() * 4).clamp(INITIAL_ROWS, limits::MAX_PAGE_ROWS);
             next = reader.push_page(range, rows, rest)?;

@@ -27,11 +27,13 @@ pub struct SearchDriver<'a> {
 impl<'a> SearchDriver<'a> {
     /// Returns a page with only its items, its token and the number of hits.
     pub async fn page(mut self) -> Result<v1::IndexPage> {
-        let (mut hits, mut permit) = (Vec::new(), None);
+        let mut hits = Vec::new();
+        let mut permit = None;
         while hits.is_empty() && !self.reader.is_done() {
             hits = self.step(&mut permit).await?;
         }
-        let (mut results, mut last) = (PageResults::new(), None);
+        let mut results = PageResults::new();
+        let mut last = None;
         while !hits.is_empty() {
             last = self.add_first(&mut hits, &mut results).await?;
             if results.is_enough() {
@@ -46,8 +48,11 @@ impl<'a> SearchDriver<'a> {
     }
 
     async fn step(&mut self, permit: &mut Option<SemaphorePermit<'a>>) -> Result<Vec<SearchHit>> {
-        let (store, keys, mut stored) = (self.store, self.reader.keys(), BTreeMap::new());
-        let (mut unread, mut size_bytes) = (&keys[..], self.reader.processed_bytes());
+        let store = self.store;
+        let keys = self.reader.keys();
+        let mut stored = BTreeMap::new();
+        let mut unread = &keys[..];
+        let mut size_bytes = self.reader.processed_bytes();
         while !unread.is_empty() {
             let (_, records) =
                 store.read_first(unread, ReadAt::Snapshot(self.read_ts), self.deadline).await?;
@@ -77,7 +82,8 @@ impl<'a> SearchDriver<'a> {
         hits: &mut Vec<SearchHit>,
         results: &mut PageResults,
     ) -> Result<Option<SearchHit>> {
-        let (mut rows, mut last) = (vec![None; hits.len()], None);
+        let mut rows = vec![None; hits.len()];
+        let mut last = None;
         if self.reader.needs_highlights() {
             let keys: Vec<Bytes> = hits.iter().map(|hit| hit.entry.key.clone()).collect();
             let client = self.store.client().await?;

@@ -51,8 +51,8 @@ impl<E: ProcessEngine> Driver<E> {
     /// Writes a record if it has changed. If another writer was faster, fails with `Unavailable`, so that the
     /// sender of the call repeats it.
     pub async fn save_record<T: codec::Stored>(&self, record: &mut LoadedRecord<T>) -> Result<()> {
-        let (key, value) =
-            (record.key.clone(), record.value.as_ref().map(|value| Bytes::from(codec::encode(value))));
+        let key = record.key.clone();
+        let value = record.value.as_ref().map(|value| Bytes::from(codec::encode(value)));
         if value == record.stored {
             return Ok(());
         }

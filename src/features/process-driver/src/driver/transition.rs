@@ -38,7 +38,8 @@ impl<E: ProcessEngine> Driver<E> {
         mut freshness: Freshness,
         operation: &mut ProcessOperation<'_, E::State, T>,
     ) -> Result<(T, LockedProcess<'_, E>)> {
-        let (mut locked, mut attempts) = (self.lock(key).await, 0);
+        let mut locked = self.lock(key).await;
+        let mut attempts = 0;
         let error = loop {
             attempts += 1;
             match self.attempt(key, &mut locked.slot, freshness, operation).await {
@@ -144,8 +145,8 @@ impl<E: ProcessEngine> Driver<E> {
                 Err(error) => memory.wait_after(error).await?,
             }
         };
-        let (index_entries, memory) =
-            (Self::index_entries(&state), Some(self.caches.reservation(Some(memory))));
+        let index_entries = Self::index_entries(&state);
+        let memory = Some(self.caches.reservation(Some(memory)));
         Ok(CachedProcess { state, stored_ts, as_of, index_entries, checked_at, is_published: false, memory })
     }
 
@@ -155,7 +156,8 @@ impl<E: ProcessEngine> Driver<E> {
 
     /// Renews a copy and its inputs, or marks it as outdated. Returns true if it is current, and has no inputs.
     async fn check(&self, key: &Bytes, process: &mut CachedProcess<E::State>) -> Result<bool> {
-        let (checked_at, guards) = (Instant::now(), E::guards(key, &process.state));
+        let checked_at = Instant::now();
+        let guards = E::guards(key, &process.state);
         let (as_of, found) = self.store().read(&guards, ReadAt::Latest).await?;
         let rows = guards.into_iter().zip(found).filter_map(|(key, row)| Some((key, row?)));
         let (heads, inputs): (Vec<_>, Vec<_>) = rows.partition(|(key, _)| E::ROWS.is_head(key));
@@ -251,7 +253,8 @@ impl<E: ProcessEngine> Driver<E> {
             return;
         }
         let Some(delivery) = self.engine().ok().and_then(|engine| engine.delivery(state)) else { return };
-        let (driver, key) = (self.clone(), key.clone());
+        let driver = self.clone();
+        let key = key.clone();
         self.delivering.lock().insert(key.clone());
         spawn(async move {
             let delivered = delivery.await;

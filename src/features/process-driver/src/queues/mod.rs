@@ -350,7 +350,8 @@ impl<M> TaskQueues<M> {
     /// added to the queue's pollers. The memory for the tasks counts towards the current call.
     pub(crate) fn poll(&self, name: &str, worker: &str, max: usize, may_wait: bool) -> Result<PollResult<M>> {
         self.change(name, |queue| {
-            let (mut taken, mut total_bytes) = (Vec::new(), 0_u64);
+            let mut taken = Vec::new();
+            let mut total_bytes = 0_u64;
             while let Some((_, WindowEntry { size_bytes, .. })) = queue.ready.first() {
                 total_bytes += size_bytes;
                 let is_too_much = !taken.is_empty() && total_bytes > MAX_BATCH_BYTES;

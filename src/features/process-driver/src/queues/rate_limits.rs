@@ -111,7 +111,8 @@ pub struct TokenBuckets(Mutex<HashMap<String, (RateLimiter, Instant)>>);
 impl TokenBuckets {
     /// Takes the permits of one reservation. Returns the time until they may be used.
     pub fn reserve(&self, rate: &QueueRate) -> Result<Duration> {
-        let (now, mut buckets) = (Instant::now(), self.0.lock());
+        let now = Instant::now();
+        let mut buckets = self.0.lock();
         if buckets.len() >= MAX_BUCKETS && !buckets.contains_key(&rate.name) {
             return Err(Error::overloaded(format!(
                 "{MAX_BUCKETS} rate limits of task queues are in use; try again later"

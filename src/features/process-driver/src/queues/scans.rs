@@ -41,7 +41,8 @@ impl<M> TaskQueues<M> {
         ranges.reverse();
         let pages =
             stream::try_unfold((self.shard.store.clone(), ranges), |(store, mut ranges)| async move {
-                let (at, mut keys) = (store.now().await?, Vec::new());
+                let at = store.now().await?;
+                let mut keys = Vec::new();
                 while keys.len() < PAGE_ROWS && !ranges.is_empty() {
                     let mut range = ranges.pop();
                     let rows = store.next_page(&mut range, at, PAGE_ROWS).await?;
@@ -69,7 +70,8 @@ impl<M> TaskQueues<M> {
     /// Reads the finish tags of all stored tasks. Until then, new tasks get none.
     pub(crate) async fn recover_finish_tags(&self) -> Result<()> {
         let keyed = self.shard.ranges(&[self.rows.task]).into_iter().map(Subqueue::keyed_part);
-        let (mut pages, mut is_empty) = (self.scan(keyed.collect()), true);
+        let mut pages = self.scan(keyed.collect());
+        let mut is_empty = true;
         while let Some(keys) = pages.try_next().await? {
             is_empty = false;
             for (name, task) in keys.iter().filter_map(|key| parse_task_key(key)) {
@@ -94,7 +96,8 @@ impl<M> TaskQueues<M> {
         if let Some(stats) = self.change(name, |queue| queue.ready.backlog()).or_else(large) {
             return Ok(stats);
         }
-        let (mut pages, mut stats) = (self.scan_queue(name), QueueStats::default());
+        let mut pages = self.scan_queue(name);
+        let mut stats = QueueStats::default();
         while let Some(keys) = pages.try_next().await? {
             keys.iter().filter_map(|key| parse_task_key(key)).for_each(|(_, task)| stats.count(&task));
         }
@@ -122,7 +125,8 @@ impl<M: Send + 'static> TaskQueues<M> {
         let is_needed = !(backlog_scan.is_current || backlog_scan.is_running || inner.initial.is_complete());
         if is_needed && backlog_scan.next_at.is_none_or(|at| at <= Instant::now()) {
             (backlog_scan.is_current, backlog_scan.is_running) = (true, true);
-            let (queues, stopping) = (self.clone(), stopping.clone());
+            let queues = self.clone();
+            let stopping = stopping.clone();
             spawn(async move {
                 stopping.run_until_cancelled(queues.scan_backlogs()).await;
             });

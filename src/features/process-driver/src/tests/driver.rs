@@ -61,7 +61,8 @@ async fn a_new_leader_serves_tasks_by_priority_and_then_oldest_first() {
 async fn timers_and_tasks_that_do_not_fit_into_memory_are_read_again() {
     const COUNT: usize = 6_000;
     const NAME_BYTES: usize = 1_000;
-    let (store, key) = (Arc::default(), |number: usize| key(&format!("{number:NAME_BYTES$}")));
+    let store = Arc::default();
+    let key = |number: usize| key(&format!("{number:NAME_BYTES$}"));
     let jobs = Jobs::lead(&store).await;
     for number in (0..COUNT).map(|nth| nth * 7 % COUNT) {
         let new = Job { due_ms: NOW_MS + HOUR_MS + number as u64, ..Job::ready(1 + number as u64) };
@@ -108,7 +109,8 @@ async fn two_leaders_fire_each_timer_once() {
 
 #[tokio::test]
 async fn the_changes_of_other_writers_are_noticed() {
-    let (store, late) = (Arc::default(), Job::sleeping(NOW_MS + HOUR_MS));
+    let store = Arc::default();
+    let late = Job::sleeping(NOW_MS + HOUR_MS);
     let jobs = Jobs::lead(&store).await;
     jobs.change(&key("cached"), |job| *job = late).await.expect("started");
     store.replace("cached", late, Job::sleeping(NOW_MS + 50));
@@ -194,11 +196,13 @@ async fn retries_precede_an_older_stored_timer_only_if_there_are_many() {
 #[tokio::test]
 async fn a_deletion_fills_its_transactions_and_ends_with_the_last_keys() {
     for (rows_per_range, transactions) in [(3, 1), (1_200, 3)] {
-        let (store, head) = (Arc::<TestStore>::default(), [Bytes::from("head")]);
+        let store = Arc::<TestStore>::default();
+        let head = [Bytes::from("head")];
         let rows = (0..rows_per_range).flat_map(|row| ["a", "b"].map(|range| format!("{range}{row}")));
         let keys = rows.chain(["head".into(), "other".into()]);
         let at = store.write(keys.map(|key| Job::sleeping(1).head(&key.into())).collect());
-        let (shard, ranges): (Arc<dyn ShardStore>, _) = (store.clone(), ["a", "b"].map(KeyRange::prefix));
+        let shard: Arc<dyn ShardStore> = store.clone();
+        let ranges = ["a", "b"].map(KeyRange::prefix);
         let deleted = shard.subscribe(|_| true);
         let outdated = shard.delete(&ranges, head.to_vec(), at.prev(), &head).await;
         assert_eq!(outdated.map_err(|error| error.kind), Err(ErrorKind::Conflict));

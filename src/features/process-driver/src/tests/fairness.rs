@@ -33,7 +33,8 @@ impl QueueLeader {
             if tenant != '-' {
                 task.finish_tag = self.queues.assign_finish_tag(&task, tenant.into(), weight);
             }
-            let (process, mut writes) = (key(&format!("{tenant}{number}")), Vec::new());
+            let process = key(&format!("{tenant}{number}"));
+            let mut writes = Vec::new();
             let index_entries = IndexEntries::new(None, [(number, task.clone())]);
             Jobs::ROWS.write_index_entries(&process, &IndexEntries::default(), &index_entries, &mut writes);
             self.store.write(writes);
@@ -106,7 +107,8 @@ async fn a_new_leader_knows_the_backlog_of_a_queue_without_workers() {
         from_memory.0.iter().map(|(priority, it)| (*priority, it.count, it.oldest_ms)).collect();
     assert_eq!((by_priority, first.store.0.lock().rows_read), (vec![(0, 7, Some(0)), (7, 2, Some(7))], 0));
 
-    let (second, stopping) = (QueueLeader::new(first.store).await, CancellationToken::new());
+    let second = QueueLeader::new(first.store).await;
+    let stopping = CancellationToken::new();
     assert!(second.queues.backlogs(&stopping).is_empty(), "an unknown backlog is not reported as zero");
     until(|| second.queues.backlogs(&stopping).get("q") == Some(&from_memory)).await;
     assert_eq!(second.queues.backlog("q").await.expect("counted"), from_memory);

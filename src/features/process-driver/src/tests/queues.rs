@@ -78,7 +78,8 @@ fn waiting_workers_are_served_in_order_and_disconnected_ones_skipped() {
 
 #[test]
 fn a_task_is_removed_from_both_of_its_queues() {
-    let (queues, task) = (queues(), ReadyTask { preferred_queue: Some("other".to_owned()), ..ready() });
+    let queues = queues();
+    let task = ReadyTask { preferred_queue: Some("other".to_owned()), ..ready() };
     queues.push("other", &key("a"), 0, &task, false);
     push(&queues, "a", task.clone());
     push(&queues, "b", ready());
@@ -123,7 +124,8 @@ fn a_rate_limit_delays_tasks() {
     drop(queues.offer(Poller::direct("q", "w", &PolledTasks::direct().0)));
     push(&queues, "a", ready());
     assert_eq!(take(&queues, 2), "a");
-    let (_waiting, mut watch) = (wait(&queues, "q", "w"), queues.watch("q"));
+    let _waiting = wait(&queues, "q", "w");
+    let mut watch = queues.watch("q");
     let matches = queues.match_pollers();
     assert!(matches.pairs.is_empty() && matches.delay.is_some());
     // The limit also applies to watchers and to polls that don't wait.
@@ -135,7 +137,8 @@ fn a_rate_limit_delays_tasks() {
 
 #[test]
 fn shards_share_a_rate_limit_and_follow_its_changes() {
-    let (shards, buckets) = ([queues(), queues(), queues()], Arc::<TokenBuckets>::default());
+    let shards = [queues(), queues(), queues()];
+    let buckets = Arc::<TokenBuckets>::default();
     for shard in &shards {
         set_limit(shard, buckets.clone(), 0.001);
     }

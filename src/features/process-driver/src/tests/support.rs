@@ -75,7 +75,8 @@ impl TestStore {
 
     /// Changes a job as a user's transaction does.
     pub fn replace(&self, name: &str, old: Job, new: Job) {
-        let (key, [before, after]) = (key(name), [old, new].map(|job| Driver::<Jobs>::index_entries(&job)));
+        let key = key(name);
+        let [before, after] = [old, new].map(|job| Driver::<Jobs>::index_entries(&job));
         let mut writes = vec![new.head(&key)];
         Jobs::ROWS.write_index_entries(&key, &before, &after, &mut writes);
         self.write(writes);

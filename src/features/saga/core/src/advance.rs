@@ -65,7 +65,8 @@ impl SagaMachine<'_> {
     /// Schedules a task. Sleeps, signal steps and child sagas start immediately; other tasks wait for a
     /// worker.
     pub(super) fn schedule(&mut self, at: TaskRef) {
-        let (now_ms, fence) = (self.now_ms, self.state.fence + 1);
+        let now_ms = self.now_ms;
+        let fence = self.state.fence + 1;
         let step_kind = self.step_kind(at.step).filter(|_| at.kind == TaskKind::Action);
         let Some(task) = self.state.task_mut(at) else { return };
         task.step(TaskEvent::Schedule);

@@ -157,7 +157,8 @@ impl<'d> SagaMachine<'d> {
                 self.state.status().name()
             )));
         }
-        let (fence, now_ms) = (self.state.fence + 1, self.now_ms);
+        let fence = self.state.fence + 1;
+        let now_ms = self.now_ms;
         let task = self.task_mut(at)?;
         if !task.step(TaskEvent::Dispatch) {
             return Err(TransitionError::invalid_state(format!("the task is {}", task.status.name())));
@@ -280,7 +281,8 @@ impl<'d> SagaMachine<'d> {
         task.step(TaskEvent::FailAttempt);
         task.failure = Some(failure.clone());
         task.due_ms = due_ms;
-        let (kind, attempt) = (at.kind, task.attempts);
+        let kind = at.kind;
+        let attempt = task.attempts;
         self.record(Some(at.step), HistoryEntryKind::AttemptFailed { kind, attempt, failure, backoff_ms });
     }
 

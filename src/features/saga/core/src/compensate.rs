@@ -110,7 +110,8 @@ impl SagaMachine<'_> {
                     return true;
                 }
                 TaskStatus::Failed => {
-                    let (name, why) = (self.step_name(step).to_owned(), self.failure_message(at));
+                    let name = self.step_name(step).to_owned();
+                    let why = self.failure_message(at);
                     let reason = format!("the compensation of step {name} failed: {why}");
                     self.pause_for(PauseCause::TaskFailed { step }, reason);
                     return false;

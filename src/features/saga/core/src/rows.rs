@@ -295,7 +295,8 @@ pub fn transition_writes(
     for (step, output) in change.outputs.iter().filter(|(_, output)| !output.is_empty()) {
         writes.push(put(output_key(id, *step), output.clone()));
     }
-    let (now, before) = (by_status_key(id, new), old.map(|old| by_status_key(id, old)));
+    let now = by_status_key(id, new);
+    let before = old.map(|old| by_status_key(id, old));
     if before.as_ref() != Some(&now) {
         writes.extend(before.map(|key| TxnWrite::Delete { key }));
         writes.push(put(now, Bytes::new()));

@@ -70,7 +70,8 @@ impl SagaCatalogue<'_> {
 
     async fn define(&self, json: &str) -> Result<v1::SagaDefinition> {
         let definition = Definition::from_json(json)?;
-        let (name, version) = (definition.name().to_owned(), definition.version());
+        let name = definition.name().to_owned();
+        let version = definition.version();
         let json = definition.to_json();
         let change = |old: Option<DefinitionVersions>, now| {
             let mut versions = old.unwrap_or_default();

@@ -31,7 +31,8 @@ pub struct SagaEngines {
 
 impl SagaEngines {
     pub fn new(node: Arc<FeatureContext>) -> Self {
-        let (definitions, limits) = (Arc::<DefinitionCache>::default(), Arc::<Mutex<QueueRates>>::default());
+        let definitions = Arc::<DefinitionCache>::default();
+        let limits = Arc::<Mutex<QueueRates>>::default();
         let shared = (node.rows.clone(), definitions.clone(), limits.clone());
         let searches = Arc::<CronSearches>::default();
         let create = move |driver: Arc<Driver<SagaEngine>>, client| {
@@ -55,7 +56,8 @@ impl SagaEngines {
 
     /// Returns a reader for sagas. Its reads fail if they are not completed before `deadline`.
     pub fn reader(&self, deadline: Instant) -> Result<SagaReader<'_>> {
-        let (rows, client) = (self.rows(), self.host.client()?);
+        let rows = self.rows();
+        let client = self.host.client()?;
         Ok(SagaReader { rows, client, definitions: &self.definitions, clock: &self.host.clock, deadline })
     }
 

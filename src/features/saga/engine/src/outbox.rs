@@ -100,7 +100,8 @@ impl SagaEngine {
             // The child was not started, and another attempt would fail too. So the step fails.
             Err(error) if error.kind == ErrorKind::Invalid && end.is_empty() => {
                 tracing::warn!(id = sender.id, %error, "can't start a child saga");
-                let (created_ms, why) = (sender.created_ms, error.message);
+                let created_ms = sender.created_ms;
+                let why = error.message;
                 let event = SagaEvent::ChildStartFailed { token, created_ms, why };
                 self.apply_event(&sender.id, event).await.map(drop)
             }

@@ -171,8 +171,8 @@ impl ProcessEngine for SagaEngine {
 
     fn reserve_permits(&self, rate: QueueRate) -> BoxFuture<'_, Result<Duration>> {
         Box::pin(async move {
-            let (key, body) =
-                (saga_row(&rate.name, SAGA_ROWS.open, &[]), codec::encode_message(&rate).into());
+            let key = saga_row(&rate.name, SAGA_ROWS.open, &[]);
+            let body = codec::encode_message(&rate).into();
             let reply =
                 self.client.connection().call_feature(kvorum_protocol::feature::SAGA, key, body).await?;
             codec::decode_message(&reply, "a reservation of permits")
@@ -221,7 +221,8 @@ impl SagaEngine {
         if closed_keys.is_empty() {
             return Ok(());
         }
-        let (as_of, mut deletions) = (self.driver.store().now().await?, Vec::new());
+        let as_of = self.driver.store().now().await?;
+        let mut deletions = Vec::new();
         for key in closed_keys {
             if let Some(last_keys) = skip_damaged(key, self.expired_keys(key, as_of).await)? {
                 deletions
@@ -235,7 +236,8 @@ impl SagaEngine {
     async fn expired_keys(&self, closed_key: &Bytes, as_of: Timestamp) -> Result<Option<Vec<Bytes>>> {
         let found = self.driver.store().find(slice::from_ref(closed_key), ReadAt::Snapshot(as_of)).await?;
         let (_, Some(record)) = found else { return Ok(None) };
-        let (id, state) = (id_from_key(closed_key)?, SagaState::decode(&record.value)?);
+        let id = id_from_key(closed_key)?;
+        let state = SagaState::decode(&record.value)?;
         let definition = self.definition_of(&state).await?;
         let has_expired = expires_ms(&state, &definition) <= self.driver.clock.now_ms();
         Ok(has_expired.then(|| closed_saga_keys(&id, &definition, &state)))

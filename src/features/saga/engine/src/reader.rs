@@ -202,7 +202,8 @@ impl SagaReader<'_> {
     /// `Invalid` if the position is invalid. Errors from reads are passed on.
     pub async fn schedules(&self, start_key: &Bytes) -> Result<v1::SagaSchedules> {
         let (unread, next_shard) = self.rest_of_shard(start_key)?;
-        let (mut reply, page_end) = (v1::SagaSchedules::default(), self.page_end());
+        let mut reply = v1::SagaSchedules::default();
+        let page_end = self.page_end();
         for partition in start_key.get(1).copied().unwrap_or_default()..=u8::MAX {
             let prefix = keyspace::saga_prefix(partition, keyspace::SAGA_SCHEDULE);
             let Some(range) = KeyRange::prefix(prefix).intersect(&unread) else { continue };

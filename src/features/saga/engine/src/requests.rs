@@ -69,7 +69,8 @@ pub async fn serve(
             let until = now + Duration::from_millis(wait.wait_ms).min(left - to_read);
             let at = engine.wait_for_end(valid_id(&wait.id)?, until).await?;
             // The end of one saga can wake thousands of requests.
-            let (call, timeout) = (CallMemory::current(), deadline.saturating_duration_since(Instant::now()));
+            let call = CallMemory::current();
+            let timeout = deadline.saturating_duration_since(Instant::now());
             let _memory = call.reserve_for_read(limits::MAX_SAGA_BYTES, timeout).await?;
             Reply::View(reader()?.view(&wait.id, true, at).await?)
         }

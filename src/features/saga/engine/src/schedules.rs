@@ -123,7 +123,8 @@ impl SagaEngine {
 
     /// Starts a run of a locked schedule if one is due.
     pub(crate) async fn run_schedule(&self, name: &str) -> Result<()> {
-        let (driver, clock) = (&self.driver, &self.driver.clock);
+        let driver = &self.driver;
+        let clock = &self.driver.clock;
         let mut loaded = driver.load_record::<Schedule>(key_of(name)).await?;
         if let Some(schedule) = loaded.value.as_mut().filter(|schedule| schedule.is_due(clock.now_ms())) {
             let last_is_open = match &schedule.last_id {
@@ -192,7 +193,8 @@ impl SagaEngine {
         // The lock only saves conflicts. Its holder may be waiting for another shard.
         let _lock = tokio::time::timeout(LOCK_TIMEOUT, self.driver.lock_record(&key_of(name))).await;
         let mut loaded = self.driver.load_record(key_of(name)).await?;
-        let (existed, old) = (loaded.value.is_some(), loaded.value.take());
+        let existed = loaded.value.is_some();
+        let old = loaded.value.take();
         loaded.value =
             search(&self.searches.clients, deadline, || change(old, self.driver.clock.now_ms())).await?;
         self.driver.save_record(&mut loaded).await?;

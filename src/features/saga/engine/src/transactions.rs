@@ -47,7 +47,8 @@ pub async fn add_to_commit(
     engines: &SagaEngines,
     builder: &mut CommitBuilder,
 ) -> Result<()> {
-    let (start_ts, part) = (builder.commit.id.seen_ts, &mut builder.commit.part);
+    let start_ts = builder.commit.id.seen_ts;
+    let part = &mut builder.commit.part;
     engines.host.clock.observe(start_ts);
     for request in &std::mem::take(&mut builder.operations.starts) {
         check_start(request)?;

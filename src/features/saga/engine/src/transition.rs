@@ -104,7 +104,8 @@ impl SagaEngine {
         now_ms: u64,
         mut next: NextTask<'_>,
     ) -> SyncMatches {
-        let (queues, mut sync_matches) = (&self.driver.queues, Vec::new());
+        let queues = &self.driver.queues;
+        let mut sync_matches = Vec::new();
         for (number, ready) in ready_tasks(&transition.state, definition) {
             let offer = next
                 .take_if(|(poll, _)| poll.queue == ready.queue)

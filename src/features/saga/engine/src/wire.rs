@@ -15,7 +15,9 @@ pub(super) fn task_to_proto(
     at: TaskRef,
     (now_ms, dispatched): (u64, Timestamp),
 ) -> Option<v1::SagaTask> {
-    let (step, call, task) = (definition.step(at.step)?, task_definition(definition, at)?, state.task(at)?);
+    let step = definition.step(at.step)?;
+    let call = task_definition(definition, at)?;
+    let task = state.task(at)?;
     let outputs = payloads.outputs.iter().filter_map(|(number, output)| {
         let is_done = state.steps.get(*number)?.action.status == TaskStatus::Done;
         is_done.then(|| Some((definition.step(*number)?.name.clone(), output.clone())))?

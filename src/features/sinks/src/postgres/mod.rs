@@ -97,7 +97,8 @@ impl Target for Postgres {
         }
         // This must be the last statement. It fails in an aborted transaction, whereas COMMIT would report success.
         let update = "UPDATE kvorum_sinks SET checkpoint = $2, watermark = $3 WHERE name = $1";
-        let (checkpoint, watermark) = (batch.checkpoint().to_vec(), batch.watermark().map(|ts| ts.0 as i64));
+        let checkpoint = batch.checkpoint().to_vec();
+        let watermark = batch.watermark().map(|ts| ts.0 as i64);
         connection.query(update, &[&batch.sink().name, &checkpoint, &watermark]).await?;
         self.commit(connection, layout).await
     }

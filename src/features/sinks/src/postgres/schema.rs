@@ -148,8 +148,8 @@ async fn check_table(connection: &Connection, table: &Table, sink: &SinkInfo) ->
         UNION ALL SELECT format('has no column %s of the type %s: add it', name, kind)
           FROM unnest($4::text[], $5::text[]) AS wanted (name, kind) WHERE NOT EXISTS (
             SELECT FROM pg_attribute WHERE attrelid = to_regclass($1) AND attname = name AND atttypid = to_regtype(kind))";
-    let (name, (columns, kinds)): (_, (Vec<&str>, Vec<&str>)) =
-        (table.quoted(), FIXED_COLUMNS.into_iter().unzip());
+    let name = table.quoted();
+    let (columns, kinds): (Vec<&str>, Vec<&str>) = FIXED_COLUMNS.into_iter().unzip();
     let problems = connection.query(PROBLEMS, &[&name, &table.name, &sink.name, &columns, &kinds]).await?;
     let Some(problem) = problems.first() else { return Ok(()) };
     Err(Error::invalid(format!("the table {name} {}, or use another --table", get::<String>(problem, 0)?)))

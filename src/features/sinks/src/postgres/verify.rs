@@ -31,7 +31,9 @@ pub async fn compare(
     let query = all_rows(connection, layout).await?;
     let mut rows = pin!(within(TABLE_TIMEOUT, connection.client.query_raw(&query, [0_i32; 0])).await?);
     while let Some(row) = within(TABLE_TIMEOUT, rows.try_next()).await? {
-        let (key, text, table): (Vec<u8>, String, i32) = (get(&row, 0)?, get(&row, 1)?, get(&row, 2)?);
+        let key: Vec<u8> = get(&row, 0)?;
+        let text: String = get(&row, 1)?;
+        let table: i32 = get(&row, 2)?;
         let is_in_place = text == key_text(&key) && layout.table_of(&key) == Some(table as usize);
         let value = get::<Option<String>>(&row, 3)?.unwrap_or_default();
         let has_right_columns: bool = get(&row, 4)?;
@@ -69,7 +71,8 @@ type Digest = [u8; 16];
 fn digest(document: &[u8]) -> Option<Digest> {
     let mut rest = serde_json::from_slice::<&RawValue>(document).ok()?.get();
     // The names and values in all open arrays and objects, and the index at which each of these begins.
-    let (mut items, mut starts) = (Vec::<Digest>::new(), Vec::<usize>::new());
+    let mut items = Vec::<Digest>::new();
+    let mut starts = Vec::<usize>::new();
     while let Some(first) = rest.bytes().next() {
         let mut token_bytes = 1;
         match first {

@@ -123,10 +123,9 @@ fn the_bytes_of_format_1() {
     let cursor = |ranges: &[KeyRange], state| Cursor::new(ClusterId(0xc0ffee), ranges, state).to_string();
     let all = [KeyRange::all()];
     let some = [KeyRange::new("a", Some("c".into())), KeyRange::new("x", None)];
-    let (streaming, scanning) = (
-        "0100000000000000000000000000c0ffee44c1a4d0cef62e710100000000000003e8a9d7e571a704b68d",
-        "0100000000000000000000000000c0ffee68c11c4b8094e2160200000000000003e86200ff00019c5f9fb27514b1f4",
-    );
+    let streaming = "0100000000000000000000000000c0ffee44c1a4d0cef62e710100000000000003e8a9d7e571a704b68d";
+    let scanning =
+        "0100000000000000000000000000c0ffee68c11c4b8094e2160200000000000003e86200ff00019c5f9fb27514b1f4";
     assert_eq!(cursor(&all, CursorState::Streaming { after: Timestamp(1_000) }), streaming);
     assert_eq!(cursor(&some, CursorState::Scanning { at: Timestamp(1_000), next: "b\0".into() }), scanning);
 }

@@ -218,7 +218,8 @@ impl ConsumerModel {
     }
 
     fn merge(&mut self, at: u8) {
-        let (left, right) = (self.store.shard_of(&key(at)), self.store.shard_of(&key((at + 1) % KEYS)));
+        let left = self.store.shard_of(&key(at));
+        let right = self.store.shard_of(&key((at + 1) % KEYS));
         if left != right {
             self.store.merge(left, right);
         }
@@ -248,7 +249,9 @@ impl ConsumerModel {
 
     fn accept(&mut self, page: ChangelogPage) {
         let shown = format!("{page:?}");
-        let (after, through, range) = (page.after, page.through, page.range.clone());
+        let after = page.after;
+        let through = page.through;
+        let range = page.range.clone();
         let before = self.merger.ranges().to_vec();
         let overlaps: Vec<&RangeProgress> =
             before.iter().filter(|progress| progress.range.intersect(&range).is_some()).collect();
@@ -289,7 +292,8 @@ impl ConsumerModel {
     fn run(&mut self, op: ConsumerOp) {
         match op {
             ConsumerOp::Write { keys } => {
-                let (ts, writes) = (self.tick(), self.writes(&keys));
+                let ts = self.tick();
+                let writes = self.writes(&keys);
                 self.store.write(ts, &writes);
                 self.committed.extend((!writes.is_empty()).then_some((ts, writes)));
             }
@@ -385,7 +389,8 @@ impl ConsumerModel {
         assert_eq!((self.merger.position(), self.merger.buffered()), (end, 0));
         assert_eq!(self.received.len(), self.expected(Timestamp::MAX).len());
         // Once all ranges have the same position, the merger combines them again.
-        let (after, through) = (end, end.plus(1));
+        let after = end;
+        let through = end.plus(1);
         self.accept(ChangelogPage {
             range: KeyRange::all(),
             epoch: Epoch(99),
@@ -424,7 +429,8 @@ fn buffered_changes_are_limited() {
         model.run(ConsumerOp::Write { keys: vec![0] });
     }
     model.store.close(0, Timestamp(2_000));
-    let (mut max_buffered, mut pages) = (0, 0);
+    let mut max_buffered = 0;
+    let mut pages = 0;
     for closed in 0..=2_000 {
         model.store.close(1, Timestamp(closed));
         for request in model.merger.next_requests(LIMIT) {

@@ -182,7 +182,8 @@ impl ChangelogScript {
                 return Ok(Some(format!("shard {} starts at r={r}\n", child + 1)));
             }
             "merge" => {
-                let (into, other) = (shard(args.next_pos())?, shard(args.next_pos())?);
+                let into = shard(args.next_pos())?;
+                let other = shard(args.next_pos())?;
                 let r = self.store.merge(into, other);
                 return Ok(Some(format!("shard {} ends at r={r}\n", other + 1)));
             }
@@ -292,7 +293,8 @@ impl ChangelogScript {
             }
             "cursor" => self.cursor().to_string(),
             "scan" => {
-                let (at, next) = (ts(args.next_pos())?, bytes(args.next_pos().ok_or("no key")?)?);
+                let at = ts(args.next_pos())?;
+                let next = bytes(args.next_pos().ok_or("no key")?)?;
                 Cursor::new(cluster, &self.subscribed, CursorState::Scanning { at, next }).to_string()
             }
             "decode" => match args.next_pos().unwrap_or_default().parse::<Cursor>() {
@@ -321,7 +323,8 @@ impl ChangelogScript {
             }
             "raw" => {
                 let range = range(args.next_pos().ok_or("no range")?)?;
-                let (after, through) = (ts(args.next_pos())?, ts(args.next_pos())?);
+                let after = ts(args.next_pos())?;
+                let through = ts(args.next_pos())?;
                 let texts = std::iter::from_fn(|| args.next_pos());
                 let transactions = texts.map(transaction).collect::<ScriptResult<_>>()?;
                 self.accept(ChangelogPage { range, epoch: Epoch(1), after, through, transactions })

@@ -116,7 +116,8 @@ proptest! {
     ) {
         let mut mono = 1000;
         let mut clock = PhysicalClock::new(Timestamp::UNIX_OFFSET_MS + 5000, mono);
-        let (start, mut last) = ((5000, mono), (5000, mono));
+        let start = (5000, mono);
+        let mut last = (5000, mono);
         for (wall, passed) in readings {
             mono += passed;
             let now = clock.read(Timestamp::UNIX_OFFSET_MS + wall, mono).now.0;

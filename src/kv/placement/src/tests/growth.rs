@@ -136,11 +136,13 @@ impl Model {
     fn split(&mut self, at: usize, percent: u64) {
         let id = ShardId(100 + self.created.len() as u64);
         // With some seeds, large groups of keys stay together.
-        let (bytes, error) = (self.view.shards[at].bytes, if self.seed % 4 == 2 { 60 } else { 5 });
+        let bytes = self.view.shards[at].bytes;
+        let error = if self.seed % 4 == 2 { 60 } else { 5 };
         let smaller_bytes = self.distort(bytes * percent.min(100 - percent) / 100, error, id);
         let left_bytes = if percent <= 50 { smaller_bytes } else { bytes - smaller_bytes };
         let left = &mut self.view.shards[at];
-        let (bytes, busy_percent) = (left.bytes - left_bytes, left.busy_percent * (100 - percent) / 100);
+        let bytes = left.bytes - left_bytes;
+        let busy_percent = left.busy_percent * (100 - percent) / 100;
         let right = PlacementShard { id, bytes, busy_percent, is_automatic: true, ..left.clone() };
         (left.bytes, left.busy_percent) = (left_bytes, left.busy_percent - busy_percent);
         self.created.insert(id, self.round);
@@ -160,7 +162,8 @@ impl Model {
     /// Runs until nothing has changed for 100 rounds. Checks the result, and the bytes moved since the last call.
     #[track_caller]
     fn settle(&mut self, max_moved_bytes: u64) {
-        let (start, mut last_change) = (self.round, self.round);
+        let start = self.round;
+        let mut last_change = self.round;
         let mut busy_rounds = 0;
         while self.round < last_change + 100 {
             if self.run_round() {

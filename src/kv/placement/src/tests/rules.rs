@@ -377,7 +377,8 @@ fn after_a_failure_other_shards_and_other_nodes_come_first() {
 #[test]
 fn shards_are_merged_under_load_when_nothing_else_changes() {
     let merge = "2: merge the shard into shard 1: one shard is enough for the load and the 6000 MiB of both";
-    let (left, right) = ("1* 2 3 mib=3000 rate=9000 busy=20", "3 2* 1 mib=3000 rate=9000 busy=20 into=1");
+    let left = "1* 2 3 mib=3000 rate=9000 busy=20";
+    let right = "3 2* 1 mib=3000 rate=9000 busy=20 into=1";
     check("1, 2, 3", &[left, right], &[merge]);
     check("1, 2, 3", &[left, &format!("{right} busy=21")], &[]);
     check("1, 2, 3", &[left, "1 2* 3 rate=0"], &[]);

@@ -62,9 +62,11 @@ pub(super) fn prepare(
         let locked: Vec<_> = own_locks(context, range)?.iter().map(StoredLock::range).collect();
         missing.extend(range.without(&locked));
     }
-    let (txn, prepare_ts) = (context.id, context.timestamp);
+    let txn = context.id;
+    let prepare_ts = context.timestamp;
     for KeyRange { start: key, end } in missing {
-        let (primary, kind) = (primary.clone(), LockKind::Deletion { end });
+        let primary = primary.clone();
+        let kind = LockKind::Deletion { end };
         lock::insert(
             context,
             StoredLock { key, txn, primary, prepare_ts, expires_at: None, kind, others: None },
@@ -127,7 +129,9 @@ fn delete_first_keys(
     commit_ts: Timestamp,
 ) -> Result<Option<Bytes>> {
     let max_rows = context.meter.budget().range_rows.max(1);
-    let (mut existing, mut size_bytes, mut rest) = (Vec::new(), 0, None);
+    let mut existing = Vec::new();
+    let mut size_bytes = 0;
+    let mut rest = None;
     for (examined, found) in mvcc::scan(context.view(), range, Direction::Forward, Timestamp::MAX).enumerate()
     {
         let ScannedKey { key, row } = found?;

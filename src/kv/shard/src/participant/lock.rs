@@ -227,7 +227,9 @@ pub enum Access<'k> {
 ///
 /// If the shard has no locks of a conflicting kind, returns `None` without reading any rows.
 pub fn find_conflict(context: &CommandContext<'_, '_>, access: Access<'_>) -> Result<Option<Lock>> {
-    let (view, counts, ranges) = (context.view(), context.state.counts, context.range_locks);
+    let view = context.view();
+    let counts = context.state.counts;
+    let ranges = context.range_locks;
     let blocks = |held: &StoredLock| context.ignore_locks_of != Some(held.txn);
     // A transaction may read the keys that it deletes.
     let is_foreign = |held: &StoredLock| held.txn != context.id;

@@ -127,7 +127,8 @@ pub fn unfinished_txns(
     limit: usize,
     known: impl Fn(TxnId) -> bool,
 ) -> Result<CommittedRecords> {
-    let (mut found, mut total) = (Vec::new(), 0);
+    let mut found = Vec::new();
+    let mut total = 0;
     for row in view.scan(Family::Txn, &mvcc::family_range(Family::Txn, range), Direction::Forward) {
         let (row, value) = row?;
         if found.len() >= limit {

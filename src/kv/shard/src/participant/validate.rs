@@ -95,7 +95,8 @@ fn find_abort_reason(
     if part.ranges.is_empty() {
         return Ok(None);
     }
-    let (view, meter) = (context.view(), context.meter);
+    let view = context.view();
+    let meter = context.meter;
     let step = match context.validation {
         Some(validation) => {
             // Once the progress is complete, so is the expiry.
@@ -160,7 +161,8 @@ fn stage_writes(
     }
     let mut staged = Vec::with_capacity(part.writes.len());
     for write in &part.writes {
-        let (mut value, mut metadata) = (write.value().cloned(), StagedMetadata::of(write));
+        let mut value = write.value().cloned();
+        let mut metadata = StagedMetadata::of(write);
         if let TxnWrite::Add { key, delta, expiry } = write {
             let current = context.current(key)?;
             depend_on(current.as_ref());

@@ -72,7 +72,8 @@ pub fn unfreeze(state: &mut ShardState, frozen_at: Timestamp) -> Outcome {
 ///
 /// `Corrupt` if `neighbour` can't be decoded.
 pub fn absorb(context: &mut CommandContext<'_, '_>, neighbour: &Bytes) -> Result<Outcome> {
-    let (state, timestamp) = (&mut *context.state, context.timestamp);
+    let state = &mut *context.state;
+    let timestamp = context.timestamp;
     let neighbour: ShardState =
         codec::decode_message(neighbour, "the state of a shard that is being merged")?;
     if state.replicas_changing {
@@ -84,7 +85,8 @@ pub fn absorb(context: &mut CommandContext<'_, '_>, neighbour: &Bytes) -> Result
     };
     context.shards.absorbed.push(neighbour.descriptor.id);
     state.inherited = inherited(state, &neighbour);
-    let (ours, theirs) = (state.counts, neighbour.counts);
+    let ours = state.counts;
+    let theirs = neighbour.counts;
     state.counts = TxnCounts {
         locks: ours.locks + theirs.locks,
         read_locks: ours.read_locks + theirs.read_locks,

@@ -20,7 +20,8 @@ pub fn parts(range: &KeyRange, part_bytes: u64, estimate: SizeEstimator<'_>) -> 
     if range.is_empty() {
         return Vec::new();
     }
-    let (mut parts, mut start) = (Vec::new(), range.start.clone());
+    let mut parts = Vec::new();
+    let mut start = range.start.clone();
     for number in 1..estimate(range).div_ceil(part_bytes) {
         let end = search(range, number * part_bytes, part_bytes / ERROR_DIVISOR, estimate);
         if end > start && range.contains(&end) {

@@ -192,7 +192,8 @@ mod tests {
         (term, index): (u64, u64),
     ) -> RangeCopy {
         let range = KeyRange::new(&keys[..1], Some(keys[1..].into()));
-        let (owned, last_entry) = ((Timestamp(ts), proof), (term, NodeId(1), index));
+        let owned = (Timestamp(ts), proof);
+        let last_entry = (term, NodeId(1), index);
         RangeCopy { shard: ShardId(shard), range, owned, last_entry, has_diverged: false }
     }
 
@@ -214,7 +215,8 @@ mod tests {
 
     #[test]
     fn a_replica_from_before_a_split_or_merge_only_fills_gaps() {
-        let (old, left) = (copy(7, "az", (10, Applied), (9, 50)), copy(7, "am", (30, Applied), (9, 70)));
+        let old = copy(7, "az", (10, Applied), (9, 50));
+        let left = copy(7, "am", (30, Applied), (9, 70));
         let right = copy(8, "mz", (20, Applied), (1, 2));
         assert_eq!(chosen(&[old.clone(), left.clone()]), "-a1m0z-");
         assert_eq!(chosen(&[right.clone(), old.clone(), left]), "-a2m0z-");

@@ -39,7 +39,9 @@ pub fn split(
     child: ShardId,
     by_operator: bool,
 ) -> Result<Outcome> {
-    let (state, overlay, timestamp) = (&mut *context.state, &mut *context.overlay, context.timestamp);
+    let state = &mut *context.state;
+    let overlay = &mut *context.overlay;
+    let timestamp = context.timestamp;
     let range = state.descriptor.range.clone();
     if *at == range.start || !keyspace::is_split_key(at) {
         return Ok(Outcome::Refused(Refusal::InvalidSplitKey { at: at.clone() }));

@@ -125,7 +125,8 @@ fn first_key(view: &dyn View, range: &KeyRange, direction: Direction) -> Result<
 
 /// Returns the range in which a split key would divide an operation. The result shares no memory with the operation.
 pub fn request_span(operation: &Operation) -> Option<KeyRange> {
-    let (mut keys, part) = (operation.keys(), operation.txn_part());
+    let mut keys = operation.keys();
+    let part = operation.txn_part();
     // The keys of the later steps of two-phase commit don't have to be in the same shard.
     if part.is_none() && matches!(operation, Operation::Txn(_)) {
         keys.truncate(1);

@@ -103,7 +103,8 @@ impl GarbageTracker {
     /// size on disk.
     pub fn is_due(&mut self, state: &ShardState, size_bytes: impl FnOnce() -> u64) -> bool {
         self.observe(state);
-        let (expired, retained) = (self.expired.since(self.compacted), state.garbage.since(self.expired));
+        let expired = self.expired.since(self.compacted);
+        let retained = state.garbage.since(self.expired);
         let deleted_bytes =
             if expired.deleted_bytes >= retained.deleted_bytes { expired.deleted_bytes } else { 0 };
         // While overwrites continue, they cause compactions themselves.

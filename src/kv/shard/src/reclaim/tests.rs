@@ -17,7 +17,8 @@ fn new_state(range: KeyRange) -> ShardState {
 
 /// Returns the rounds in which a shard of 256 MiB is compacted. `load` returns the MiB that a round deletes and overwrites.
 fn compactions(is_complete: bool, load: impl Fn(u64) -> (u64, u64)) -> Vec<u64> {
-    let (mut state, mut tracker) = (new_state(KeyRange::all()), GarbageTracker::default());
+    let mut state = new_state(KeyRange::all());
+    let mut tracker = GarbageTracker::default();
     let mut rounds = Vec::new();
     for round in 1..=10 * RETENTION_MS {
         let (deleted_mib, overwritten_mib) = load(round);
@@ -47,7 +48,8 @@ fn compactions_are_proportional_to_the_expired_garbage() {
 #[test]
 fn useless_compactions_are_repeated_ever_more_rarely() {
     assert_eq!(compactions(false, |round| (if round == 1 { 100 } else { 0 }, 0)), [121, 125, 141, 205, 461]);
-    let (mut space, mut rounds) = (ReclaimableSpace::default(), Vec::new());
+    let mut space = ReclaimableSpace::default();
+    let mut rounds = Vec::new();
     for round in 0..100 {
         if space.is_due(2 * MIB, 0) {
             space.record(2 * MIB, 2 * MIB);
@@ -60,7 +62,8 @@ fn useless_compactions_are_repeated_ever_more_rarely() {
 
 #[test]
 fn a_stored_tracker_is_valid_until_the_range_changes() {
-    let (mut state, mut tracker) = (new_state(KeyRange::all()), GarbageTracker::default());
+    let mut state = new_state(KeyRange::all());
+    let mut tracker = GarbageTracker::default();
     state.garbage = GarbageTotals { last_write: Timestamp(5), deleted_bytes: MIB, overwritten_bytes: 0 };
     state.safe_point = Timestamp(5);
     assert!(tracker.is_due(&state, || MIB));
@@ -74,7 +77,8 @@ fn a_stored_tracker_is_valid_until_the_range_changes() {
 
 #[test]
 fn an_idle_shard_wakes_a_few_times_and_then_never_again() {
-    let (mut state, mut wakes) = (new_state(KeyRange::all()), Vec::new());
+    let mut state = new_state(KeyRange::all());
+    let mut wakes = Vec::new();
     state.garbage.last_write = Timestamp::from_ms(RETENTION_MS).plus(7);
     for now_ms in RETENTION_MS..100 * RETENTION_MS {
         if let Some(next) = idle_safe_point(&state, Timestamp::from_ms(now_ms), RETENTION_MS) {
@@ -100,7 +104,8 @@ fn rows_outside_of_all_shards_and_before_the_safe_point_are_unneeded() {
 
 #[test]
 fn replicas_count_overwritten_and_deleted_values() {
-    let (engine, mut state) = (MemoryEngine::new(), new_state(KeyRange::all()));
+    let engine = MemoryEngine::new();
+    let mut state = new_state(KeyRange::all());
     let key = Bytes::from(vec![codec::keyspace::USER, b'k']);
     let put = |size_bytes: usize| Operation::Put {
         key: key.clone(),
@@ -116,7 +121,8 @@ fn replicas_count_overwritten_and_deleted_values() {
             ShardCommand::new(RequestId { seen_ts: Timestamp(ts - 1), unique: 1 }, Timestamp(ts), operation);
         let evaluated =
             Evaluator::default().evaluate(1, (&state, &*engine.view()), &[command], &|_, run| run());
-        let (entry, mut batch) = (evaluated.expect("evaluated").entry.expect("an entry"), WriteBatch::new());
+        let entry = evaluated.expect("evaluated").entry.expect("an entry");
+        let mut batch = WriteBatch::new();
         shard::apply(&mut state, &*engine.view(), &mut batch, &entry.encode()).expect("applied");
         engine.write(batch, Durability::Buffered).expect("written");
     }
@@ -126,7 +132,8 @@ fn replicas_count_overwritten_and_deleted_values() {
 
 #[test]
 fn the_deletions_and_histories_that_a_split_passes_on_expire() {
-    let (engine, state) = (MemoryEngine::new(), new_state(KeyRange::all()));
+    let engine = MemoryEngine::new();
+    let state = new_state(KeyRange::all());
     let key = Bytes::from(vec![codec::keyspace::USER, b'k']);
     let commands = [
         (10, Operation::Put { key: key.clone(), value: vec![0; 1000].into(), expiry: Expiry::Never }),

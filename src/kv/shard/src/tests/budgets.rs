@@ -117,7 +117,8 @@ fn commands_and_retries_read_as_many_rows_however_often_their_key_was_written() 
         let read_rows = |writes: usize| {
             let mut leader = TestLeader::new();
             leader.run(add("hot"));
-            let (retried, delayed) = (leader.command(operation.clone()), leader.command(operation.clone()));
+            let retried = leader.command(operation.clone());
+            let delayed = leader.command(operation.clone());
             let first = leader.submit(&retried);
             for _ in 0..writes {
                 leader.run(add("hot"));
@@ -194,8 +195,8 @@ fn a_transaction_over_the_largest_budget_is_aborted_for_all_attempts() {
     // Each lock contains the primary key, and the first one lists all others.
     let long_key = |number| Bytes::from([&key(number)[..], &[b'k'; 1500]].concat());
     let writes = (0..limits::MAX_TXN_KEYS).map(|number| TxnWrite::Delete { key: long_key(number) }).collect();
-    let (primary, part) =
-        (vec![b'a'; limits::MAX_KEY_BYTES].into(), TxnPart { writes, ..TxnPart::default() });
+    let primary = vec![b'a'; limits::MAX_KEY_BYTES].into();
+    let part = TxnPart { writes, ..TxnPart::default() };
     let command =
         leader.command(Operation::Txn(TxnCommand::Prepare { primary, part: part.clone(), listed: None }));
     let refused = leader.submit(&command);
@@ -299,7 +300,8 @@ fn a_range_is_deleted_in_small_steps_and_a_late_prepare_deletes_nothing() {
     use kvorum_changelog::{ChangelogMerger, ChangelogPage};
 
     const KEYS: usize = 2 * limits::MAX_TXN_KEYS + 500;
-    let (mut leader, range) = (TestLeader::new(), KeyRange::prefix("k"));
+    let mut leader = TestLeader::new();
+    let range = KeyRange::prefix("k");
     leader.run(commit(
         Vec::new(),
         (0..KEYS).map(|number| TxnWrite::Put { key: key(number), value: "v".into() }).collect(),
@@ -327,7 +329,8 @@ fn a_range_is_deleted_in_small_steps_and_a_late_prepare_deletes_nothing() {
     // The first page ends before the deletion. A merger that omits the deletion doesn't need its last part.
     for (max_changes, expected) in [(None, (KEYS, 4)), (Some(limits::MAX_TXN_KEYS), (0, 3))] {
         let merger = ChangelogMerger::new(vec![range.clone()], prepare.id.seen_ts).expect("keys");
-        let (mut merger, mut pages) = (merger.with_max_changes(max_changes), 0);
+        let mut merger = merger.with_max_changes(max_changes);
+        let mut pages = 0;
         while merger.watermark() < commit_ts {
             let next = merger.next_requests(usize::MAX).remove(0);
             let request = ChangesRequest {
@@ -343,7 +346,9 @@ fn a_range_is_deleted_in_small_steps_and_a_late_prepare_deletes_nothing() {
             let plan = ChangesPagePlan::new(&*view, &leader.state, &request).expect("reads");
             let page = plan.read_values(&*view, &request).expect("reads");
             let range = KeyRange::new(next.range.start, page.rest.or(next.range.end));
-            let (after, through, transactions) = (next.after, page.through, page.transactions);
+            let after = next.after;
+            let through = page.through;
+            let transactions = page.transactions;
             merger
                 .accept(ChangelogPage { range, epoch: Epoch(1), after, through, transactions })
                 .expect("valid");

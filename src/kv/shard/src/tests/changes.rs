@@ -100,7 +100,8 @@ impl ChangelogModel {
         let engine = MemoryEngine::new();
         let gc_watermarks = GcWatermarks::new(shard::may_drop);
         engine.gc().set_policy(gc_watermarks.clone());
-        let (current, committed) = (BTreeMap::new(), BTreeMap::new());
+        let current = BTreeMap::new();
+        let committed = BTreeMap::new();
         Self {
             engine,
             state: new_state(),
@@ -149,7 +150,8 @@ impl ChangelogModel {
         let value = |byte: &u8| Bytes::from(vec![*byte; usize::from(byte % 9)]);
         match step {
             ChangelogStep::Put(at, byte) => {
-                let (key, value) = (key(at), value(byte));
+                let key = key(at);
+                let value = value(byte);
                 let (_, outcome) = self.apply(
                     None,
                     Operation::Put { key: key.clone(), value: value.clone(), expiry: Expiry::Never },
@@ -165,7 +167,8 @@ impl ChangelogModel {
                 }
             }
             ChangelogStep::CompareAndSwap(at, byte) => {
-                let (key, value) = (key(at), Some(value(byte)));
+                let key = key(at);
+                let value = Some(value(byte));
                 let expect = if byte % 2 == 0 { Expect::Present } else { Expect::Absent };
                 let swap = Operation::CompareAndSwap {
                     key: key.clone(),
@@ -304,7 +307,8 @@ impl ChangelogModel {
                 let keys = |parts: Vec<ShardRows>| -> Vec<Bytes> {
                     parts.iter().flat_map(|part| part.scan(&*view)).map(|row| row.expect("reads").0).collect()
                 };
-                let (spans, watermark) = (state.spans(), state.gc_watermark());
+                let spans = state.spans();
+                let watermark = state.gc_watermark();
                 let mut expected = keys(vec![ShardRows::new(family, state.stored_range())]);
                 assert_eq!(keys(spans.all_rows(&*view, family).expect("reads")), expected);
                 expected.retain(|key| !shard::may_drop(family, key, &[], watermark.of(family)));

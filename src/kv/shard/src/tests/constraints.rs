@@ -22,7 +22,8 @@ fn part() -> TxnPart {
 fn run<const N: usize>(commands: [(u64, Operation); N]) -> Vec<Outcome> {
     let engine = MemoryEngine::new();
     let view = engine.view();
-    let (mut overlay, mut state) = (Overlay::new(view.as_ref()), new_state());
+    let mut overlay = Overlay::new(view.as_ref());
+    let mut state = new_state();
     let outcomes = commands.into_iter().zip(100..).map(|((seen, operation), at)| {
         let id = RequestId { seen_ts: Timestamp(seen), unique: 1 };
         execute_one(&mut state, &mut overlay, ShardCommand::new(id, Timestamp(at), operation))
@@ -87,7 +88,8 @@ fn enforcing_a_constraint_waits_for_earlier_locks_and_aborts_earlier_transaction
 
 #[test]
 fn constraints_follow_splits_and_merges_and_expire_after_their_end() {
-    let (mut left, writes) = (new_state().constraints, part().writes);
+    let mut left = new_state().constraints;
+    let writes = part().writes;
     left.install(&constraint(Announced), Timestamp(10));
     assert!(left.starting_at(&"\x01n".into()).is_empty());
     let right = left.starting_at(&KEY);

@@ -46,7 +46,8 @@ impl<'v> CountedShard<'v> {
     /// Writes all keys, and counts them once.
     fn new(view: &'v dyn View) -> Self {
         let (spans, resolved, read_rows) = Default::default();
-        let (overlay, state) = (Overlay::new(view), new_state());
+        let overlay = Overlay::new(view);
+        let state = new_state();
         let mut shard = Self { overlay, state, spans, resolved, now: Timestamp(1), read_rows };
         for number in 0..KEYS {
             shard.write(number, Some("v"));
@@ -73,7 +74,9 @@ impl<'v> CountedShard<'v> {
     }
 
     fn count(&mut self, range: &KeyRange, at: Timestamp) -> CountPage {
-        let (state, resolved, complete_after) = (&self.state, &self.resolved, self.state.truncated);
+        let state = &self.state;
+        let resolved = &self.resolved;
+        let complete_after = self.state.truncated;
         let counter = KeyCounter { view: &*self, state, complete_after, at, resolved, span_keys: 4 };
         self.read_rows.set(0);
         let (page, spans) = counter.count(range, self.spans.within(range)).expect("counted");
@@ -102,7 +105,8 @@ proptest! {
         let mut shard = CountedShard::new(view.as_ref());
         for (number, value, start, end, age) in steps {
             shard.write(number, [None, None, Some(""), Some("v")][value]);
-            let (range, at) = (KeyRange::new(key(start), Some(key(end))), Timestamp(shard.now.0 - age));
+            let range = KeyRange::new(key(start), Some(key(end)));
+            let at = Timestamp(shard.now.0 - age);
             let rows = mvcc::scan(&shard.overlay, &range, Direction::Forward, at);
             let keys = rows.filter_map(|found| found.expect("read").row).count() as u64;
             prop_assert_eq!(shard.count(&range, at), CountPage { keys, ..CountPage::default() });

@@ -13,7 +13,9 @@ const ONE: Bytes = Bytes::from_static(b"1");
 fn run<const N: usize>(commands: [(u64, Operation); N]) -> (Option<Outcome>, Option<u64>) {
     let engine = MemoryEngine::new();
     let view = engine.view();
-    let (mut overlay, mut state, mut last) = (Overlay::new(view.as_ref()), new_state(), (None, None));
+    let mut overlay = Overlay::new(view.as_ref());
+    let mut state = new_state();
+    let mut last = (None, None);
     for (ms, operation) in commands {
         let unique = if matches!(operation, Operation::Txn(_)) { 0 } else { ms.into() };
         let command =

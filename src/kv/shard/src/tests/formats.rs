@@ -35,7 +35,9 @@ fn the_format_of_entries_and_rows_is_unchanged() {
     ];
     let engine = MemoryEngine::new();
     let view = engine.view();
-    let (mut state, mut overlay, mut now) = (new_state(), Overlay::new(view.as_ref()), 0);
+    let mut state = new_state();
+    let mut overlay = Overlay::new(view.as_ref());
+    let mut now = 0;
     let samples = operations.map(|(label, unique, operation)| {
         now += 10;
         let command =

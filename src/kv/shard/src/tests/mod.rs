@@ -83,7 +83,8 @@ fn a_batch_that_reads_too_much_is_refused() {
         let command = ShardCommand::new(id, Timestamp(timestamp), operation);
         execute_one(&mut state, &mut overlay, command)
     };
-    let (key, value) = (Bytes::from("k"), Bytes::from(vec![7; limits::MAX_VALUE_BYTES - 1]));
+    let key = Bytes::from("k");
+    let value = Bytes::from(vec![7; limits::MAX_VALUE_BYTES - 1]);
     run(Operation::Put { key: key.clone(), value, expiry: Expiry::Never }, 10);
     // Each read adds exactly `MAX_VALUE_BYTES` to the result: 1 byte for the key, and a value that is 1 byte
     // smaller than the limit.
@@ -94,8 +95,8 @@ fn a_batch_that_reads_too_much_is_refused() {
         then.extend((0..count).map(|_| BatchStep::Get { key: key.clone() }));
         run(Operation::Batch { conditions: Vec::new(), then, otherwise: Vec::new() }, timestamp)
     };
-    let (kind, amount) =
-        (BudgetKind::ReturnedBytes, ((max_values + 1) * (limits::MAX_VALUE_BYTES - 1)) as u64);
+    let kind = BudgetKind::ReturnedBytes;
+    let amount = ((max_values + 1) * (limits::MAX_VALUE_BYTES - 1)) as u64;
     assert_eq!(
         gets(max_values + 1, 20),
         Outcome::Refused(Refusal::OverBudget(BudgetExceeded { kind, amount }))
@@ -112,7 +113,8 @@ fn a_batch_that_reads_too_much_is_refused() {
 fn a_short_scan_returns_the_complete_page_or_nothing() {
     let engine = MemoryEngine::new();
     let view = engine.view();
-    let (mut overlay, mut state) = (Overlay::new(view.as_ref()), new_state());
+    let mut overlay = Overlay::new(view.as_ref());
+    let mut state = new_state();
     for n in 100..400_u64 {
         let put = Operation::Put {
             key: n.to_string().into(),

@@ -257,7 +257,8 @@ fn apply_all(
     ends: impl Fn(bool) -> bool,
 ) -> (ShardState, MemoryEngine, Vec<Outcome>) {
     let engine = MemoryEngine::new();
-    let (mut state, mut outcomes) = (new_state(), Vec::new());
+    let mut state = new_state();
+    let mut outcomes = Vec::new();
     let mut rest = entries;
     while !rest.is_empty() {
         let count = rest.iter().position(|(_, end)| ends(*end)).map_or(rest.len(), |index| index + 1);

@@ -103,7 +103,8 @@ impl ShardScript {
         let mut out = String::new();
         loop {
             let page = self.engines.on_each(|engine| {
-                let (view, resolved) = (engine.view(), ResolvedTxns::new());
+                let view = engine.view();
+                let resolved = ResolvedTxns::new();
                 scan_page_examining(view.as_ref(), self.state.counts, &request, &resolved, examine)?
                     .unlocked()
             })?;
@@ -157,7 +158,9 @@ fn expected(what: &str, with: &str) -> ScriptResult<Expect> {
 
 /// Parses `if="KEY EXPECT=WITH" then="put KEY VALUE" else="get KEY"`. Each part may occur several times.
 fn batch(args: &mut ArgumentConsumer<'_>) -> ScriptResult<Operation> {
-    let (mut conditions, mut then, mut otherwise) = (Vec::new(), Vec::new(), Vec::new());
+    let mut conditions = Vec::new();
+    let mut then = Vec::new();
+    let mut otherwise = Vec::new();
     while let Some((part, text)) = args.next_key() {
         match part {
             "if" => {

@@ -239,9 +239,11 @@ impl TxnScript {
     /// Returns the command that commits a transaction in the shard of its primary key. All other participants
     /// must already be prepared.
     fn commit_primary(&mut self, name: &str) -> ScriptResult<TxnCommand> {
-        let (primary, spans) = (self.txn(name)?.primary()?, self.spans(name)?.split_off(1));
+        let primary = self.txn(name)?.primary()?;
+        let spans = self.spans(name)?.split_off(1);
         let home = self.states[self.shard_of(&primary)].descriptor.range.clone();
-        let (part, prepare_ts) = (self.txn(name)?.part.within(&home), self.txn(name)?.prepared);
+        let part = self.txn(name)?.part.within(&home);
+        let prepare_ts = self.txn(name)?.prepared;
         let prepared = PreparedShards { after: prepare_ts.ok_or("not prepared")?, spans, expires_at: None };
         Ok(TxnCommand::CommitPrimary { primary, part, prepared })
     }
@@ -360,7 +362,8 @@ impl TxnScript {
         if line == "begin" {
             let seen = self.tick(args)?;
             let unique = self.txns.len() as u128 + 1;
-            let (id, part) = (TxnId { seen_ts: seen, unique }, TxnPart::default());
+            let id = TxnId { seen_ts: seen, unique };
+            let part = TxnPart::default();
             let txn = ScriptTxn { id, part, prepared: None, committed: None };
             self.txns.insert(name.to_owned(), txn);
             return Ok(String::new());
@@ -431,7 +434,8 @@ impl TxnScript {
     /// Runs a command that is not part of a transaction. The argument `id=SEEN.UNIQUE` sets its request id.
     /// By default, the command gets a new id.
     fn plain(&mut self, name: &str, args: &mut ArgumentConsumer<'_>) -> ScriptResult<String> {
-        let (timestamp, id) = (self.tick(args)?, args.take_key("id").map(testing::request_id).transpose()?);
+        let timestamp = self.tick(args)?;
+        let id = args.take_key("id").map(testing::request_id).transpose()?;
         let operation = match name {
             "safepoint" => {
                 let safe_point = testing::timestamp(args.next_pos().ok_or("no timestamp")?)?;
@@ -461,7 +465,8 @@ impl TxnScript {
     /// Runs `freeze KEY`, `unfreeze KEY` or `absorb KEY`. The key is the first key of the right one of two
     /// neighbouring shards, which is frozen, unfrozen or absorbed. `resend` repeats the last `absorb`.
     fn merge(&mut self, step: &str, args: &mut ArgumentConsumer<'_>) -> ScriptResult<String> {
-        let (timestamp, key) = (self.tick(args)?, bytes(args.next_pos().ok_or("no key")?));
+        let timestamp = self.tick(args)?;
+        let key = bytes(args.next_pos().ok_or("no key")?);
         let right = self.shard_of(&key);
         let left = right.checked_sub(1).ok_or("this is the first shard")?;
         let (shard, operation) = match step {

@@ -118,7 +118,9 @@ fn show_command(command: &TxnCommand) -> String {
         }
         TxnCommand::Forget { .. } => "forget".into(),
         TxnCommand::CommitPrimary { primary, part, prepared } => {
-            let (part, primary, spans) = (show_part(part), show_key(primary), show_ranges(&prepared.spans));
+            let part = show_part(part);
+            let primary = show_key(primary);
+            let spans = show_ranges(&prepared.spans);
             format!("commit last {part} primary {primary} after @{} spans {spans}", prepared.after)
         }
     }
@@ -157,7 +159,8 @@ fn show(action: &TxnAction) -> String {
 }
 
 fn lock(key: &str, primary: &str) -> Lock {
-    let (key, primary) = (testing::bytes(key), testing::bytes(primary));
+    let key = testing::bytes(key);
+    let primary = testing::bytes(primary);
     Lock { key, txn: TXN, primary, prepare_ts: Timestamp(20) }
 }
 

@@ -48,7 +48,8 @@ impl Compactor {
             tracing::warn!(%error, "can't read which shards were compacted; some will be compacted again");
             GarbageTrackers::default()
         });
-        let (mut timer, mut spaces) = (AlignedTimer::new(interval), HashMap::new());
+        let mut timer = AlignedTimer::new(interval);
+        let mut spaces = HashMap::new();
         loop {
             timer.tick().await;
             let Some(member) = member.upgrade() else { return };
@@ -88,7 +89,8 @@ impl Compactor {
 
     /// Compacts the replicas that have enough expired garbage. Returns whether there were any.
     async fn compact_due_shards(&self, member: &Member, trackers: &mut GarbageTrackers) -> Result<bool> {
-        let (states, known) = (shard_states(member), std::mem::take(trackers));
+        let states = shard_states(member);
+        let known = std::mem::take(trackers);
         let (known, due) = self.on_engine(move |engine| Ok(due_shards(engine, states, known))).await?;
         *trackers = known;
         if due.is_empty() {
@@ -96,8 +98,9 @@ impl Compactor {
         }
         self.publish(member).await?;
         for state in due {
-            let (shard, range, safe_point) =
-                (state.descriptor.id, state.stored_range().clone(), state.safe_point);
+            let shard = state.descriptor.id;
+            let range = state.stored_range().clone();
+            let safe_point = state.safe_point;
             tracing::info!(%shard, "compacting a replica to free the space of expired data");
             // A snapshot or a long read can hold back garbage collection. The compaction must then be repeated.
             let keys = range.clone();
@@ -190,8 +193,9 @@ impl Compactor {
         if member.multiraft().has_new_shards() {
             return Ok(());
         }
-        let (engine, multiraft, gc_watermarks) =
-            (self.engine.clone(), member.multiraft().clone(), self.gc_watermarks.clone());
+        let engine = self.engine.clone();
+        let multiraft = member.multiraft().clone();
+        let gc_watermarks = self.gc_watermarks.clone();
         let delete_files = move || {
             for (family, range) in gc_watermarks.deletable() {
                 engine.delete_files_in_range(family, &range)?;

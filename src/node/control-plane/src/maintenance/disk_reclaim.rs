@@ -74,7 +74,8 @@ impl DiskReclaimer {
         let mut groups = member.multiraft().groups();
         groups.sort_by_cached_key(|group| group.state().stored_range().start.clone());
         let ranges: Vec<KeyRange> = groups.iter().map(|group| group.state().stored_range().clone()).collect();
-        let (searched, began) = (ranges.clone(), Instant::now());
+        let searched = ranges.clone();
+        let began = Instant::now();
         let old =
             self.compactor.on_engine(move |engine| mvcc::old_versions(&*engine.view(), &searched)).await?;
         let mut old: Vec<_> =
@@ -156,7 +157,8 @@ async fn ask_leader(member: &Member, group: &Group, through: Timestamp) -> Resul
     if group.state().safe_point >= through {
         return Ok(());
     }
-    let (shard, leader) = (group.id(), group.leadership().other_leader().unwrap_or(member.record.id));
+    let shard = group.id();
+    let leader = group.leadership().other_leader().unwrap_or(member.record.id);
     let index = CALL.send(member.multiraft(), leader, &(shard, through), CALL_TIMEOUT).await?;
     let applied = tokio::time::timeout(CALL_TIMEOUT, group.replica().wait_applied(index)).await;
     applied

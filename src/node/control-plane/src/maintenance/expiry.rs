@@ -35,7 +35,9 @@ const COMMAND_TIMEOUT: Duration = Duration::from_secs(5);
 const LOCK_TIMEOUT: Duration = Duration::from_millis(750);
 
 pub async fn run(member: Weak<Member>, engine: SharedEngine) {
-    let (mut timer, mut from_unix_ms, mut complete_at) = (AlignedTimer::new(TICK), 0, Instant::now());
+    let mut timer = AlignedTimer::new(TICK);
+    let mut from_unix_ms = 0;
+    let mut complete_at = Instant::now();
     loop {
         timer.tick().await;
         let Some(member) = member.upgrade() else { return };
@@ -71,7 +73,8 @@ impl Sweep {
     async fn run(&mut self, member: &Member, engine: &SharedEngine, from_unix_ms: u64) -> Result<()> {
         let mut rest = Some(expiry_queue::between(from_unix_ms.min(self.now_unix_ms), self.now_unix_ms));
         while let Some(range) = rest {
-            let (began, engine) = (Instant::now(), engine.clone());
+            let began = Instant::now();
+            let engine = engine.clone();
             let read = move || expiry_queue::read_page(&*engine.view(), &range);
             let page = run_blocking("reading the expiry queue", read).await?;
             let led = self.led_keys(member, page.keys);

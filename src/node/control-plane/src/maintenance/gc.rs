@@ -143,7 +143,8 @@ async fn next_limits(
     let last_write = replica.context.timestamps.reached(state.garbage.last_write);
     let before = |ms: u64| Timestamp::from_ms(last_write.ms().saturating_sub(ms));
     let retention_ms = as_ms(changelog.time);
-    let (measured, max_bytes) = (state.clone(), changelog.size_bytes);
+    let measured = state.clone();
+    let max_bytes = changelog.size_bytes;
     let find = move || shard::truncation_point(&*rows.view()?, &measured, max_bytes);
     let by_size = run_blocking("reading the changelog", find).await?;
     let truncated = before(retention_ms).max(by_size.unwrap_or_default()).min(protected);

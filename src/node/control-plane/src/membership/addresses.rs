@@ -201,7 +201,8 @@ async fn ask(connector: &Connector, member: &Arc<Member>, addr: &str) -> Result<
     let ProbeReply { node_id, store_id, version, grpc_addr, http_addr, zone, connected, .. } = reply;
     let asked = Peer { node_id, store_id, grpc_addr, http_addr, zone, version };
     for peer in std::iter::once(asked).chain(connected) {
-        let (record, multiraft) = (peer_client::peer_from_proto(peer)?, member.multiraft().clone());
+        let record = peer_client::peer_from_proto(peer)?;
+        let multiraft = member.multiraft().clone();
         if !multiraft.is_connected(record.id) && !multiraft.peers().is_removed(record.id) {
             multiraft.peers().suggest(record.id, record.grpc_addr.clone());
             task::run_blocking("storing a node", move || multiraft.add_peer(&record)).await?;

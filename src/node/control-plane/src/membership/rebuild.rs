@@ -100,10 +100,12 @@ pub fn prepare_directory(config: &mut NodeConfig) -> Result<()> {
 }
 
 fn move_data(config: &NodeConfig, old: &Path) -> io::Result<()> {
-    let (files, data_dir) = (file_system(), config.data_dir.as_path());
+    let files = file_system();
+    let data_dir = config.data_dir.as_path();
     files.create_dir_all(old)?;
     let parts = |dir| {
-        let (store, log) = (identity::store_dir(dir), identity::log_dir(dir));
+        let store = identity::store_dir(dir);
+        let log = identity::log_dir(dir);
         [
             SyncMark::path(&store),
             SyncMark::path(&log),
@@ -182,7 +184,8 @@ pub async fn run(connector: &Connector, config: &NodeConfig, member: &Arc<Member
     loop {
         tokio::time::sleep(CHECK_INTERVAL).await;
         if member.rebuild.lock().unfinished.is_some() {
-            let (data_dir, member) = (config.data_dir.clone(), member.clone());
+            let data_dir = config.data_dir.clone();
+            let member = member.clone();
             let finished = task::spawn_blocking(move || finish(&data_dir, &member)).await;
             if let Err(error) = finished.map_err(io::Error::other).flatten() {
                 tracing::warn!(%error, "can't finish the rebuild; retrying");
@@ -247,7 +250,8 @@ fn rejoin_obstacle(config: &NodeConfig, member: &Member) -> Option<String> {
 /// A node notices a fork only in the entries that a leader sends. A replica that still counts itself as a voter has not
 /// received the entry that removed it, so its log may differ from the leader's.
 pub(crate) fn reason_to_keep_data(member: &Member) -> Option<Problem> {
-    let (id, multiraft) = (member.record.id, member.multiraft());
+    let id = member.record.id;
+    let multiraft = member.multiraft();
     if let Some(fork) = multiraft.damage().filter(|damage| damage.kind == DamageKind::Forked) {
         return Some(replica_problems::of_damage(id, &fork));
     }

@@ -73,7 +73,8 @@ pub struct StoredReplicaSummary {
 /// `Invalid` if `dir` is not a data directory; `Unavailable` if its node is running, or a file can't be read.
 /// Damage is part of the report.
 pub fn check_directory(dir: &Path) -> Result<DirectoryReport> {
-    let (directory, mut report) = (OfflineDirectory::lock(dir)?, DirectoryReport::default());
+    let directory = OfflineDirectory::lock(dir)?;
+    let mut report = DirectoryReport::default();
     report.check_data(&directory).map_err(|error| crate::store::with_advice(dir, error))?;
     drop(directory);
     let can_salvage = std::cell::LazyCell::new(|| {
@@ -137,8 +138,8 @@ impl DirectoryReport {
             return Ok(());
         };
         let Some(replica) = replica else {
-            let (message, fix) =
-                ("the replica has not received all of its data", "start the node with `kvorum serve`");
+            let message = "the replica has not received all of its data";
+            let fix = "start the node with `kvorum serve`";
             self.problems.push(Problem::new(ProblemKind::CatchingUp, message, fix).of_shard(shard));
             return Ok(());
         };

@@ -28,7 +28,8 @@ impl OfflineDirectory {
     ///
     /// `Invalid` if `path` is not a data directory; `Unavailable` if its node is running.
     pub fn lock(path: &Path) -> Result<Self> {
-        let (store, shown) = (identity::store_dir(path), path.display());
+        let store = identity::store_dir(path);
+        let shown = path.display();
         if !store.exists()
             && !identity::log_dir(path).exists()
             && (!path.is_dir() || identity::read(path, SupportedVersions::ALL)?.is_none())

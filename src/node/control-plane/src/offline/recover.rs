@@ -134,7 +134,8 @@ impl SurvivingData {
 
     /// Returns the records of one shard for each range. Everything before the start of these shards is too old to read.
     fn new_shards(&self, constraints: &[WriteConstraint]) -> WriteBatch {
-        let (start, mut batch) = (self.start_ts(), WriteBatch::new());
+        let start = self.start_ts();
+        let mut batch = WriteBatch::new();
         for ((range, source), id) in self.ranges.iter().zip((0..).map(ShardId)) {
             let mut state = ShardState {
                 closed: start,

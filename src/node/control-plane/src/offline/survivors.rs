@@ -37,7 +37,9 @@ impl SurvivingNode {
         let identity = directory.identity()?;
         let membership =
             identity.membership.ok_or_else(|| Error::invalid("its node has never joined a cluster"))?;
-        let ((store, damage), log, mut replicas) = (directory.store()?, directory.log()?, Vec::new());
+        let (store, damage) = directory.store()?;
+        let log = directory.log()?;
+        let mut replicas = Vec::new();
         for shard in kvorum_multiraft::list_groups(&store)? {
             replicas.extend(OfflineReplica::read(&*store.view(), &log, shard)?);
         }
@@ -153,7 +155,8 @@ impl SurvivingData {
     ///
     /// `Corrupt` if the rows are damaged.
     pub fn backup_page(&self, range: &KeyRange) -> Result<v1::BackupReply> {
-        let (mut page, mut size_bytes) = (v1::BackupReply::default(), 0);
+        let mut page = v1::BackupReply::default();
+        let mut size_bytes = 0;
         self.visit_rows(range, |key, version| {
             if size_bytes >= PAGE_BYTES {
                 page.next = Some(key);
@@ -254,7 +257,8 @@ fn unreadable_part(view: &dyn View, range: &KeyRange) -> Result<Option<KeyRange>
 }
 
 fn choose_sources(nodes: &[SurvivingNode]) -> Vec<(KeyRange, Option<RangeSource>)> {
-    let (mut copies, mut positions) = (Vec::<RangeCopy>::new(), Vec::new());
+    let mut copies = Vec::<RangeCopy>::new();
+    let mut positions = Vec::new();
     for (node_at, node) in nodes.iter().enumerate() {
         for (replica_at, replica) in node.replicas.iter().enumerate() {
             copies.extend_from_slice(&replica.copies);
@@ -262,7 +266,8 @@ fn choose_sources(nodes: &[SurvivingNode]) -> Vec<(KeyRange, Option<RangeSource>
         }
     }
     let source = |chosen: usize| {
-        let (RangeCopy { shard, has_diverged, .. }, position) = (copies[chosen].clone(), positions[chosen]);
+        let RangeCopy { shard, has_diverged, .. } = copies[chosen].clone();
+        let position = positions[chosen];
         let state = &nodes[position.0].replicas[position.1].state;
         let of_shard = copies.iter().zip(&positions).filter(|(copy, _)| copy.shard == shard);
         let holders: BTreeSet<NodeId> =

@@ -354,7 +354,8 @@ async fn create_replica(member: &Weak<Member>, node: NodeId, group: &Group) -> R
 async fn wait_until_caught_up(member: &Weak<Member>, group: &Group, node: NodeId) -> Result<()> {
     let mut earlier_failures = group.failed_snapshots(node);
     let mut most_copied_bytes = 0;
-    let (mut connected, mut without_data) = (Instant::now(), Instant::now());
+    let mut connected = Instant::now();
+    let mut without_data = Instant::now();
     loop {
         match group.lag_of(node) {
             Some(entries) if entries <= VOTER_LAG_ENTRIES => return Ok(()),

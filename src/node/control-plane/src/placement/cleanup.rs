@@ -36,7 +36,8 @@ impl Placement {
     /// nothing if the replica is already being checked.
     pub fn start_cleanup(&self, shard: ShardId) {
         let Some(running) = self.cleanups.try_lock(shard) else { return };
-        let (member, manager) = (self.member.clone(), self.manager.clone());
+        let member = self.member.clone();
+        let manager = self.manager.clone();
         task::spawn(async move {
             let is_removed = || -> BoxFuture<'static, Result<Option<RemovalVote>>> {
                 let member = member.clone();

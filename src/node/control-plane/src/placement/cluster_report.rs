@@ -80,7 +80,8 @@ pub fn shards(
         .windows(2)
         .filter(|pair| pair[0].range.end.as_ref() == Some(&pair[1].range.start))
         .filter_map(|pair| {
-            let ((_, left), (_, right)) = (led.get(&pair[0].id)?, led.get(&pair[1].id)?);
+            let (_, left) = led.get(&pair[0].id)?;
+            let (_, right) = led.get(&pair[1].id)?;
             let is_old = left.end_age_ms >= MERGE_AFTER_MS;
             (is_old && !right.is_start_fixed && !left.load.is_indivisible && !right.load.is_indivisible)
                 .then_some((pair[1].id, pair[0].id))

@@ -123,8 +123,8 @@ async fn find_diverged(member: &Member, replica: &Replica, round: &mut Compariso
 }
 
 async fn parts_of(replica: &Replica) -> Result<Vec<KeyRange>> {
-    let (engine, range) =
-        (replica.group().engine().clone(), replica.group().state().descriptor.range.clone());
+    let engine = replica.group().engine().clone();
+    let range = replica.group().state().descriptor.range.clone();
     let divide =
         move || Ok(shard::parts(&range, shard::PART_BYTES, &|keys| mvcc::approximate_bytes(&*engine, keys)));
     let mut parts: Vec<KeyRange> = run_blocking("dividing a shard into parts", divide).await?;
@@ -247,9 +247,11 @@ mod tests {
 
     #[test]
     fn a_failed_part_is_retried_with_growing_pauses_and_does_not_block_the_others() {
-        let (start, interval) = (Instant::now(), Duration::from_secs(256));
+        let start = Instant::now();
+        let interval = Duration::from_secs(256);
         let parts = ["a", "b", "c"].map(KeyRange::prefix);
-        let (mut round, mut attempts) = (ComparisonRound::new(parts.to_vec(), start + interval), Vec::new());
+        let mut round = ComparisonRound::new(parts.to_vec(), start + interval);
+        let mut attempts = Vec::new();
         for second in 0..10 {
             let now = start + Duration::from_secs(second);
             while let Some(part) = round.next_part(now) {

@@ -240,7 +240,8 @@ impl DriverRound<'_> {
     /// Returns the last cluster report. Makes a new one if it is from another leader term, is older than `max_age`,
     /// or if the next one is overdue.
     pub async fn last_report(&self, max_age: Duration) -> Result<Arc<CachedReport>> {
-        let (term, asked) = (self.system.group().leadership().token(), Instant::now());
+        let term = self.system.group().leadership().token();
+        let asked = Instant::now();
         let is_recent = |last: &Arc<CachedReport>| {
             last.term == term && last.made + max_age.min(MAX_INTERVAL + INTERVAL) >= asked
         };
@@ -379,7 +380,8 @@ impl DriverRound<'_> {
     ///
     /// `Moved` if this node doesn't lead the system shard.
     pub async fn collect_report(&self, record: &PlacementRecord) -> Result<ClusterReport> {
-        let (member, system) = (&self.member, &self.system);
+        let member = &self.member;
+        let system = &self.system;
         system.check_leads()?;
         let term = system.group().leadership().token();
         let records = self.records(Instant::now() + VERSION_TIMEOUT);
@@ -397,7 +399,8 @@ impl DriverRound<'_> {
         let replies = join_all(nodes.iter().map(ask)).await;
         let mut last = self.driver.replies.lock();
         last.note_collection(term);
-        let (mut placed, mut reports) = (Vec::new(), BTreeMap::new());
+        let mut placed = Vec::new();
+        let mut reports = BTreeMap::new();
         for (node, reply) in nodes.iter().zip(replies) {
             placed.push(PlacementNode {
                 id: node.id,

@@ -32,7 +32,8 @@ mod tests {
 
     #[test]
     fn a_shard_is_stalled_after_a_whole_minute_without_a_leader() {
-        let (mut leaderless, start) = (LeaderlessShards::default(), Instant::now());
+        let mut leaderless = LeaderlessShards::default();
+        let start = Instant::now();
         let reports = [(0, None), (59, None), (60, None), (61, Some(NodeId(1))), (62, None)];
         let stalled = reports.map(|(seconds, leader)| {
             let mut shards = [PlacementShard { leader, ..PlacementShard::default() }];

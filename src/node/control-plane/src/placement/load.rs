@@ -96,7 +96,8 @@ mod tests {
 
     #[test]
     fn the_load_is_measured_over_a_period() {
-        let (loads, start) = (ShardLoads::default(), Instant::now());
+        let loads = ShardLoads::default();
+        let start = Instant::now();
         let at = |s: u64, reads, writes, applied_s| {
             let totals = WorkTotals {
                 reads,
@@ -127,7 +128,8 @@ mod tests {
     /// With its old load, a shard would absorb one neighbour after the other, until it had to be split again.
     #[test]
     fn the_load_is_measured_again_after_a_merge() {
-        let (loads, start) = (ShardLoads::default(), Instant::now());
+        let loads = ShardLoads::default();
+        let start = Instant::now();
         let at = |s: u64, writes, merged_at| {
             let totals = WorkTotals {
                 reads: 0,

@@ -93,11 +93,13 @@ fn check(member: &Member, group: &Group, into: ShardId) -> Result<Arc<Group>> {
     let Some(neighbour) = member.multiraft().group(into) else {
         return refuse(MergeRefusalReason::DifferentReplicas);
     };
-    let (ours, theirs) = (group.state(), neighbour.state());
+    let ours = group.state();
+    let theirs = neighbour.state();
     if theirs.descriptor.range.end.as_ref() != Some(&ours.descriptor.range.start) {
         return refuse(MergeRefusalReason::NotAdjacent);
     }
-    let (members, others) = (group.members(), neighbour.members());
+    let members = group.members();
+    let others = neighbour.members();
     if members != others {
         return refuse(MergeRefusalReason::DifferentReplicas);
     }
@@ -215,7 +217,8 @@ pub async fn settle(member: &Arc<Member>, manager: &ReplicaManager, replica: &Ar
     if member.timestamps.take(1).await? <= frozen.deadline() {
         return Ok(());
     }
-    let (deadline, start) = (frozen.deadline(), frozen.range.start.clone());
+    let deadline = frozen.deadline();
+    let start = frozen.range.start.clone();
     let question = MergeStatusRequest { shard: group.id(), start, existed_at: frozen.at, deadline };
     match find_outcome(member, &question).await? {
         MergeOutcome::Separate if leads => {

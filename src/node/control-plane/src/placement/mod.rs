@@ -70,7 +70,8 @@ pub struct Placement {
 
 impl Placement {
     pub fn new(node: &FeatureContext, manager: Arc<ReplicaManager>) -> Arc<Self> {
-        let (member, config) = (node.member.clone(), node.config.clone());
+        let member = node.member.clone();
+        let config = node.config.clone();
         let driver = Arc::new(PlacementDriver::new(member.clone(), node.rows.clone()));
         let (changes, cleanups) = Default::default();
         Arc::new(Self { member, changes, cleanups, manager, driver, config })

@@ -38,7 +38,8 @@ pub struct PlacementEvent {
 
 impl PlacementEvent {
     pub fn new(ts: Timestamp, decision: &PlacementDecision) -> Self {
-        let (action, reason) = (decision.action.to_string(), decision.reason.to_string());
+        let action = decision.action.to_string();
+        let reason = decision.reason.to_string();
         Self { ts, shard: decision.shard, action, reason }
     }
 }

@@ -60,7 +60,9 @@ impl PlacementDriver {
 
 /// Keeps [`Member::redundancy`] up to date.
 pub async fn run(member: Weak<Member>, engine: SharedEngine) {
-    let (mut timer, mut retries, mut max_age) = (AlignedTimer::new(INTERVAL), RETRIES, Duration::ZERO);
+    let mut timer = AlignedTimer::new(INTERVAL);
+    let mut retries = RETRIES;
+    let mut max_age = Duration::ZERO;
     while let Some(member) = member.upgrade() {
         let refreshed = refresh(&member, &engine, max_age).await;
         let refreshed =

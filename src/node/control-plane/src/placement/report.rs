@@ -87,7 +87,8 @@ pub async fn report(placement: Arc<Placement>, request: ReportRequest) -> Result
     let replicas = all.iter().map(|group| group.id()).collect();
     let diverged =
         all.iter().filter(|group| group.replica().has_diverged()).map(|group| group.id()).collect();
-    let (serving, is_damaged) = (member.multiraft().serving_shards(), member.multiraft().damage().is_some());
+    let serving = member.multiraft().serving_shards();
+    let is_damaged = member.multiraft().damage().is_some();
     Ok(NodeReport {
         store_bytes,
         capacity_bytes,

@@ -116,7 +116,9 @@ async fn send_and_record(
     command: PlacementCommand,
     dry_run: bool,
 ) -> Result<v1::PlacementStep> {
-    let (shard, action, reason) = (command.shard, command.action.to_string(), "an operator has requested it");
+    let shard = command.shard;
+    let action = command.action.to_string();
+    let reason = "an operator has requested it";
     if !dry_run {
         round.send_command(cluster_report, command).await?;
         let update = |mut record: PlacementRecord, ts| {
@@ -201,7 +203,8 @@ fn check_merge(cluster_report: &ClusterReport, id: u64) -> Result<PlacementComma
     let only_in = |a: &PlacementShard, b: &PlacementShard| -> Option<NodeId> {
         a.voters.iter().copied().find(|node| !b.voters.contains(node))
     };
-    let (from, to) = (only_in(right, left), only_in(left, right));
+    let from = only_in(right, left);
+    let to = only_in(left, right);
     if from.is_some() || to.is_some() {
         let how = match (from, to) {
             (Some(from), Some(to)) => {
@@ -229,7 +232,8 @@ fn check_merge(cluster_report: &ClusterReport, id: u64) -> Result<PlacementComma
 
 /// Checks a request to move a replica.
 fn check_move(cluster_report: &ClusterReport, wanted: &v1::MoveReplica) -> Result<PlacementCommand> {
-    let (from, to) = (NodeId(wanted.from), NodeId(wanted.to));
+    let from = NodeId(wanted.from);
+    let to = NodeId(wanted.to);
     let shard = find_shard(cluster_report, wanted.shard)?;
     if !shard.voters.contains(&from) {
         return refuse(format!(

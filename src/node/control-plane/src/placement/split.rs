@@ -33,7 +33,8 @@ const SPLIT_TIMEOUT: Duration = Duration::from_secs(10);
 /// Returns the key before which the shard has about `percent` of its data, or `None` if the shard can't
 /// be split.
 pub async fn key_at(replica: &Replica, percent: u64) -> Result<Option<Bytes>> {
-    let (data, engine) = (replica.group().replica(), replica.group().engine().clone());
+    let data = replica.group().replica();
+    let engine = replica.group().engine().clone();
     let search = move || {
         let (state, view) = data.state_and_view(|_| true)?;
         shard::split_key_for_size(&*view, &state.descriptor.range, percent as f64 / 100.0, &|keys| {
@@ -64,7 +65,8 @@ pub async fn split(member: &Member, replica: &Arc<Replica>, at: Bytes, by_operat
     reached("shard_split");
     // Add the new shard to the catalogue, unless its leader has already done so. If this fails, that leader does it
     // within a second.
-    let (key, value) = (keyspace::shard_record(&new.range.start), Some(codec::encode(&new).into()));
+    let key = keyspace::shard_record(&new.range.start);
+    let value = Some(codec::encode(&new).into());
     if let Err(error) = member
         .write_system(Operation::CompareAndSwap { key, expect: Expect::Absent, value, expiry: Expiry::Never })
         .await

@@ -69,7 +69,8 @@ mod tests {
     #[test]
     fn a_caller_uses_only_its_own_budget_and_many_callers_only_the_total() {
         let rate = |burst_bytes, bytes_per_s| ByteRate { burst_bytes, bytes_per_s };
-        let (mut budgets, now) = (AuditBudgets::new(rate(100, 10), rate(1000, 20)), Instant::now());
+        let mut budgets = AuditBudgets::new(rate(100, 10), rate(1000, 20));
+        let now = Instant::now();
         assert_eq!((0..50).filter(|_| budgets.take("eve", 10, now)).count(), 10);
         assert!(budgets.take("ada", 10, now));
         assert_eq!(budgets.summarise(now), BTreeMap::from([("eve".to_owned(), 40)]));

@@ -78,8 +78,8 @@ impl AuditLog {
     ///
     /// `Invalid` if a file can't be written.
     pub fn open(path: PathBuf) -> Result<Self> {
-        let (actions, denials) =
-            (AuditBudgets::new(USER_ACTIONS, ALL_ACTIONS), AuditBudgets::new(CALLER_DENIALS, ALL_DENIALS));
+        let actions = AuditBudgets::new(USER_ACTIONS, ALL_ACTIONS);
+        let denials = AuditBudgets::new(CALLER_DENIALS, ALL_DENIALS);
         Ok(Self(Some(Arc::new(AuditFiles {
             actions: BudgetedFile::open(&path, WriteFailurePolicy::Logged, actions)?,
             excess: AuditFile::open(&sibling(&path, "-excess"), WriteFailurePolicy::Counted, || None)?,

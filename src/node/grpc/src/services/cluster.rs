@@ -72,7 +72,8 @@ pub fn methods(core: Arc<NodeLifecycle>) -> Vec<GrpcMethod> {
 async fn init(call: ClusterCall, request: v1::InitRequest) -> Result<v1::InitReply> {
     // Use a separate task, so that the initialisation continues if the caller disconnects. If the node
     // crashes in the meantime, a repeated request continues with the stored plan.
-    let (core, nodes) = (call.state.core.clone(), request.nodes.join(","));
+    let core = call.state.core.clone();
+    let nodes = request.nodes.join(",");
     let init = async {
         let formed = task::spawn(async move { core.init(request).await }).await;
         formed.map_err(|error| Error::undetermined(format!("the initialisation was aborted: {error}")))?

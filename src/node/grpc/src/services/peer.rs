@@ -47,7 +47,8 @@ impl Node for PeerService {
         let JoinRequest { node, forwarded, cluster_version } = request.into_inner();
         let node = node.ok_or_else(|| Error::invalid("the join request has no node: set `node`"));
         let joining = node.and_then(peer_from_proto).map_err(status)?;
-        let (addr, security) = (joining.grpc_addr.clone(), &self.0.security);
+        let addr = joining.grpc_addr.clone();
+        let security = &self.0.security;
         let join = async {
             let accepted = ClusterVersion::sent_by("the new node", cluster_version)?;
             registration::register(&security.connector, &self.0.member()?, joining, accepted, forwarded).await

@@ -101,7 +101,8 @@ pub fn serve(
     let progress = Arc::clone(requests.progress.insert(Arc::default()));
     let reader = task::spawn(session.run(requests));
     async_stream::stream! {
-        let (mut next, mut receiving_since) = (None, None);
+        let mut next = None;
+        let mut receiving_since = None;
         loop {
             let mut message: ReplyMessage = tokio::select! {
                 biased;
@@ -200,8 +201,8 @@ impl ServedSession {
 
     /// Reserves memory for the data that arrives while the session doesn't read.
     fn reserve_window(&self) -> Result<Reservation, Status> {
-        let (mut memory, size_bytes) =
-            (self.account.reservation(Purpose::Connections), STREAM_WINDOW_BYTES as usize);
+        let mut memory = self.account.reservation(Purpose::Connections);
+        let size_bytes = STREAM_WINDOW_BYTES as usize;
         match memory.overdraw(size_bytes) {
             Ok(()) => Ok(memory),
             Err(error) => {
@@ -217,7 +218,8 @@ impl ServedSession {
         message: SessionRequests,
         mut memory: Reservation,
     ) -> Result<(), Status> {
-        let (message_memory, mut requests) = (MessageMemory::default(), message.requests.into_iter());
+        let message_memory = MessageMemory::default();
+        let mut requests = message.requests.into_iter();
         let mut admissions = Vec::with_capacity(requests.len().min(MAX_IN_FLIGHT));
         while let Some(request) = requests.as_slice().get(admissions.len()) {
             let size_bytes = (REQUEST_COPIES - 1) * request.encoded_len() + REQUEST_OVERHEAD_BYTES;
@@ -256,9 +258,12 @@ impl ServedSession {
         if admissions.is_empty() {
             return;
         }
-        let (session, running) = (self.clone(), self.tasks.token());
+        let session = self.clone();
+        let running = self.tasks.token();
         task::spawn(async move {
-            let (_running, _memory, gate) = (running, memory, session.core.gate());
+            let _running = running;
+            let _memory = memory;
+            let gate = session.core.gate();
             let calls = requests
                 .zip(admissions)
                 .map(|(request, admission)| session.process(&gate, request, admission));

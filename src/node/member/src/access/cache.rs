@@ -218,7 +218,8 @@ impl RulesCache {
     }
 
     async fn refresh(&self) -> Result<()> {
-        let (began, old) = (Instant::now(), self.current.read().0.clone());
+        let began = Instant::now();
+        let old = self.current.read().0.clone();
         let read = timeout(ATTEMPT_TIMEOUT, read_rules(&self.member, old.version)).await;
         let changed = read.map_err(|_| Error::unavailable("no reply"))??;
         let snapshot = changed.map_or(old, |(version, rules)| Arc::new(RulesSnapshot::new(version, rules)));

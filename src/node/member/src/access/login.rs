@@ -197,7 +197,8 @@ mod tests {
 
     #[test]
     fn the_pause_doubles_with_each_failure_but_only_for_that_address() {
-        let (mut failures, now) = (LoginFailures::default(), Instant::now());
+        let mut failures = LoginFailures::default();
+        let now = Instant::now();
         let pauses_s = [(); 30].map(|()| {
             failures.record(HERE, "ada", false, now);
             failures.pause(HERE, "ada", now).as_secs()
@@ -211,7 +212,8 @@ mod tests {
 
     #[test]
     fn trying_many_users_is_slowed_down_too() {
-        let (mut failures, now) = (LoginFailures::default(), Instant::now());
+        let mut failures = LoginFailures::default();
+        let now = Instant::now();
         for user in 0..FREE_FAILURES_PER_ADDRESS {
             failures.record(HERE, &format!("user-{user}"), false, now);
             failures.record(HERE, "own-account", true, now);

@@ -42,7 +42,8 @@ impl Quotas {
     pub fn count_request(&self, user: &UserPermissions) -> Result<()> {
         let limit @ 1.. = user.record.quota.requests_per_s else { return Ok(()) };
         let usage = self.usage(user);
-        let (mut rate, now) = (usage.rate.lock(), Instant::now());
+        let mut rate = usage.rate.lock();
+        let now = Instant::now();
         let rate = rate.get_or_insert_with(|| RateLimiter::per_second(limit.into()));
         rate.set_rate(limit.into(), now);
         rate.take(1, now).map_err(|pause| exceeded(user, &format!("{limit} requests per second"), pause))

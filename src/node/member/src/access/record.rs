@@ -35,7 +35,8 @@ pub async fn read_rules(member: &Member, known: Timestamp) -> Result<Option<(Tim
 /// Returns the rules and their version as this node's replica has applied them, or `None` if it has none.
 pub fn read_local_rules(member: &Member) -> Result<Option<(Timestamp, AccessRules)>> {
     let Some(system) = member.multiraft().group(kvorum_types::ShardId::SYSTEM) else { return Ok(None) };
-    let (replica, key) = (system.replica(), Bytes::from_static(keyspace::ACCESS_RULES));
+    let replica = system.replica();
+    let key = Bytes::from_static(keyspace::ACCESS_RULES);
     let view = replica.view()?;
     let Some(row) = kvorum_rows::mvcc::current(&*view, &key, Timestamp::ZERO)? else { return Ok(None) };
     let version = row.load(&*view, &key)?;
@@ -62,7 +63,8 @@ pub async fn change_rules(member: &Member, name: &str, change: AccessChange) -> 
 
 /// Handles [`GET_RULES`].
 pub async fn answer_get(rows: Arc<InternalRows>, known: Timestamp) -> Result<Option<(Timestamp, Bytes)>> {
-    let (system, key) = (rows.system()?, Bytes::from_static(keyspace::ACCESS_RULES));
+    let system = rows.system()?;
+    let key = Bytes::from_static(keyspace::ACCESS_RULES);
     let record = rows.reads(&system, Instant::now() + ANSWER_TIMEOUT).get(&key, ReadAt::Latest).await?.value;
     Ok(record.map(|record| (record.commit_ts, record.value)).filter(|(version, _)| *version != known))
 }

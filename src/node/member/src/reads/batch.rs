@@ -49,7 +49,8 @@ impl ReplicaReader<'_> {
         records: &mut BTreeMap<Bytes, Option<Record>>,
     ) -> Result<Option<Refusal>> {
         let keys: Vec<Bytes> = keys.into_iter().filter(|key| !records.contains_key(*key)).cloned().collect();
-        let (mut rest, mut size_bytes) = (&keys[..], 0);
+        let mut rest = &keys[..];
+        let mut size_bytes = 0;
         while !rest.is_empty() {
             let page = self.get_many(rest, ReadAt::Snapshot(at)).await?.value;
             let read = rest.split_off(..page.len()).filter(|read| !read.is_empty());

@@ -130,7 +130,8 @@ async fn request_update(member: &Arc<Member>, leader: NodeId, shards: Vec<ShardI
         let is_used =
             |shard: &ShardId| member.replicas().of(*shard).is_some_and(|replica| replica.group().is_in_use());
         let used = shards.iter().copied().filter(is_used).collect();
-        let (from, health) = (member.record.id, member.health.reports());
+        let from = member.record.id;
+        let health = member.health.reports();
         let request = ClosedTimestampRequest { from, shards, used, health };
         let timeout = ORACLE_TIMEOUT + BARRIER_TIMEOUT + MAJORITY_TIMEOUT + NETWORK_TIMEOUT;
         let reply = CALL.send(member.multiraft(), leader, &request, timeout).await?;
@@ -181,7 +182,8 @@ async fn create_reply(
     let replicas: Vec<_> = shards.into_iter().filter_map(|shard| member.replicas().of(shard)).collect();
     let used: Vec<_> = replicas.into_iter().filter(|replica| replica.group().is_in_use()).collect();
     if used.is_empty() {
-        let (closed, indexes) = (Timestamp::ZERO, Vec::new());
+        let closed = Timestamp::ZERO;
+        let indexes = Vec::new();
         return Ok(ClosedTimestampReply { closed, indexes, health: member.health.reports() });
     }
     let closed = tokio::time::timeout(ORACLE_TIMEOUT, member.timestamps.take(1)).await.map_err(|_| {

@@ -229,7 +229,8 @@ fn write(row: v1::BackupRow, start_ts: Timestamp) -> Result<TxnWrite> {
 /// Keeps [`Member::is_restoring`], [`Member::last_backup`] and [`Member::protections`] up to date. Reads only the local
 /// replica, so that the system shard can hibernate.
 pub async fn watch_records(member: Weak<Member>) {
-    let (mut timer, mut checked) = (AlignedTimer::new(CHECK_INTERVAL), None);
+    let mut timer = AlignedTimer::new(CHECK_INTERVAL);
+    let mut checked = None;
     loop {
         timer.tick().await;
         let Some(member) = member.upgrade() else { return };

@@ -143,7 +143,8 @@ impl ConstrainedWrites {
                 .entry(step.key().clone())
                 .or_insert(matches!(step, BatchStep::Get { .. } | BatchStep::Add { .. }));
         }
-        let (keys, mut records) = (uses_value.keys().cloned().collect::<Vec<_>>(), BTreeMap::new());
+        let keys = uses_value.keys().cloned().collect::<Vec<_>>();
+        let mut records = BTreeMap::new();
         while records.len() < keys.len() {
             let rest = &keys[records.len()..];
             let (_, found) = self.rows.read_first(rest, ReadAt::Snapshot(at), deadline).await?;

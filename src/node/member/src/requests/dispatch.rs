@@ -149,8 +149,8 @@ impl Dispatcher {
         if let Operation::Batch { conditions, then, otherwise } = operation
             && operation.is_read_only()
         {
-            let (_guard, reads) =
-                (self.node.in_flight.begin_read()?, self.node.rows.reads(&replica, deadline));
+            let _guard = self.node.in_flight.begin_read()?;
+            let reads = self.node.rows.reads(&replica, deadline);
             let outcome = Box::pin(reads.batch(conditions, then, otherwise)).await?;
             return convert::write_reply(operation, outcome);
         }
@@ -314,14 +314,17 @@ impl Dispatcher {
         let replica = replica.ok_or_else(|| not_here(&scan.range.start))?;
         let here = first_part(&replica.group().state().descriptor.range, &scan.range, scan.direction);
         let here = here.ok_or_else(|| not_here(&scan.range.start))?;
-        let (guard, reads) = (self.node.in_flight.begin_read()?, self.node.rows.reads(&replica, deadline));
+        let guard = self.node.in_flight.begin_read()?;
+        let reads = self.node.rows.reads(&replica, deadline);
         let next_bound = |next: Option<Bytes>| {
             Some(user_bound(&next.or_else(|| rest(&here, &scan.range, scan.direction))?))
         };
         if scan.count_only {
             let response = reads.count(&here, scan.at).await?;
-            let (at_ts, read_info) = (response.at.0, Some(self.read_info(&response, &guard)));
-            let (next, count) = (next_bound(response.value.next), response.value.keys);
+            let at_ts = response.at.0;
+            let read_info = Some(self.read_info(&response, &guard));
+            let next = next_bound(response.value.next);
+            let count = response.value.keys;
             let reply = v1::ScanPageReply { at_ts, next, read_info, count, ..Default::default() };
             return Ok(Reply::ScanPage(reply));
         }
@@ -341,7 +344,8 @@ impl Dispatcher {
             Some(owner) => Box::pin(locks::scan(&reads, owner, request, scan.at)).await?,
             None => reads.page(request, scan.at).await?,
         };
-        let (at, read_info) = (response.at, Some(self.read_info(&response, &guard)));
+        let at = response.at;
+        let read_info = Some(self.read_info(&response, &guard));
         let page = response.value;
         let size_bytes: usize =
             page.rows.iter().map(|(key, record)| key.len() - 1 + record.value.len()).sum();
@@ -351,7 +355,8 @@ impl Dispatcher {
                     limit <= limits::MAX_PAGE_BYTES as u64 || size_bytes as u64 >= limit
                 }));
         let rows = page.rows.into_iter().map(|(key, record)| convert::row_to_proto(key, record));
-        let (rows, next) = (rows.collect::<Result<_>>()?, next_bound(page.next));
+        let rows = rows.collect::<Result<_>>()?;
+        let next = next_bound(page.next);
         Ok(Reply::ScanPage(v1::ScanPageReply { rows, at_ts: at.0, next, limited, read_info, count: 0 }))
     }
 
@@ -474,7 +479,8 @@ mod tests {
             let shard = ShardDescriptor { id: ShardId(1), range, epoch: Epoch(2), replicas: Vec::new() };
             check_one_shard(&shard, keys).err().map(|error| error.kind)
         };
-        let (left, right) = (Bytes::from("b"), Bytes::from("x"));
+        let left = Bytes::from("b");
+        let right = Bytes::from("x");
         assert_eq!(error("m", &[&left]), None);
         assert_eq!(error("m", &[&left, &right]), Some(ErrorKind::Invalid));
         assert_eq!(error("m", &[&right]), Some(ErrorKind::Moved), "after a split");

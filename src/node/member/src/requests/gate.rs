@@ -46,13 +46,15 @@ impl RequestGate {
     ///
     /// The request is boxed. Otherwise, each of the nested futures would contain and copy it.
     pub async fn call(&self, caller: &Caller, request: Box<Request>, memory: &mut ReplyMemory) -> Reply {
-        let (began, kind, is_wait) =
-            (Instant::now(), RequestKind::of(&request), request_kind::is_wait(&request));
+        let began = Instant::now();
+        let kind = RequestKind::of(&request);
+        let is_wait = request_kind::is_wait(&request);
         let class = request_kind::traffic_class(&request);
         let delegated = delegated_user(caller, &request)
             .map(|user| Caller { principal: Principal::named(user), addr: None });
         let caller = delegated.as_ref().unwrap_or(caller);
-        let (span, waits) = (self.span(&request, kind, is_wait), WaitTimes::default());
+        let span = self.span(&request, kind, is_wait);
+        let waits = WaitTimes::default();
         let result = match caller.principal {
             Principal::Node => waits.clone().scope(self.dispatch(request, memory)).instrument(span).await,
             Principal::Anonymous => waits.clone().scope(self.execute(request, memory)).instrument(span).await,
@@ -137,7 +139,8 @@ impl RequestGate {
         if user.permissions.is_unrestricted() {
             return Ok(());
         }
-        let (check, features) = (RequestAuthorizer { user }, &self.dispatcher.features);
+        let check = RequestAuthorizer { user };
+        let features = &self.dispatcher.features;
         if let Some(feature) = features.of_request(request) {
             return feature.authorize(check, request).await;
         }

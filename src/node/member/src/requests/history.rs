@@ -122,8 +122,8 @@ pub async fn discard(
         )));
     }
     let replica = rows.containing(&key)?;
-    let (state, reply) =
-        (replica.group().state(), |next| Reply::Backup(v1::BackupReply { next, ..Default::default() }));
+    let state = replica.group().state();
+    let reply = |next| Reply::Backup(v1::BackupReply { next, ..Default::default() });
     if id.is_some_and(|id| id.seen_ts < state.history_start) && state.descriptor.range.contains(&key) {
         return Ok(reply(state.descriptor.range.end.clone()));
     }

@@ -170,8 +170,9 @@ pub async fn scan(
 ) -> Result<ReadResponse<ScanPage>> {
     reader.replica.group().mark_used();
     reader.replica.check_leads()?;
-    let (locks, max_keys, direction) =
-        (&reader.replica.unreplicated_locks, request.max_rows, request.direction);
+    let locks = &reader.replica.unreplicated_locks;
+    let max_keys = request.max_rows;
+    let direction = request.direction;
     request.max_rows += locks.count() + SPARE_KEYS;
     let mut response = reader.page(request, at).await?;
     let page = &mut response.value;

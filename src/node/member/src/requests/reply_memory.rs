@@ -79,7 +79,8 @@ impl ReplyEstimate {
         let gets = |steps: &[v1::Step]| {
             steps.iter().filter(|it| matches!(it.step, Some(step::Step::Get(_)))).count()
         };
-        let (then, otherwise) = (gets(&batch.then), gets(&batch.otherwise));
+        let then = gets(&batch.then);
+        let otherwise = gets(&batch.otherwise);
         let value_bytes = then.max(otherwise).saturating_mul(limits::MAX_VALUE_BYTES);
         Self {
             reserved_bytes: REPLY_COPIES * value_bytes.min(limits::MAX_BATCH_RESULT_BYTES),

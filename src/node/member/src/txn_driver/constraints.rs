@@ -89,7 +89,8 @@ pub(super) async fn check_and_confirm(
 /// Advances a constraint to its stage in all shards that need it, and waits until they have no earlier write locks.
 /// Retries until it succeeds.
 pub async fn set_constraint(router: &TxnRouter, constraint: &WriteConstraint) {
-    let (mut next, mut backoff) = (Some(keyspace::user_key(b"")), Backoff::BACKGROUND);
+    let mut next = Some(keyspace::user_key(b""));
+    let mut backoff = Backoff::BACKGROUND;
     while let Some(key) = next.clone().filter(|key| constraint.range.end.as_ref().is_none_or(|end| key < end))
     {
         // The command is idempotent, so its id is irrelevant.

@@ -196,7 +196,8 @@ impl Recoveries {
                 Recovery::resume(record.primary, record.commit_ts, record.spans, &shards)
             }
         };
-        let (router, permits) = (self.router.clone(), self.permits.clone());
+        let router = self.router.clone();
+        let permits = self.permits.clone();
         let task = task::spawn(async move {
             // Can't fail: the semaphore is never closed.
             let Ok(_permit) = permits.acquire().await else { return };
@@ -262,7 +263,8 @@ async fn find_unfinished(
         let view = replica.view()?;
         // The state must match the rows exactly, so read it from the same view.
         let Some(applied) = AppliedRecord::read(&*view, group.id())? else { return Ok(FoundTxns::default()) };
-        let (descriptor, counts) = (&applied.state.descriptor, applied.state.counts);
+        let descriptor = &applied.state.descriptor;
+        let counts = applied.state.counts;
         let range = &descriptor.range;
         let mut found = FoundTxns::default();
         let known = |txn: TxnId| running.contains(&txn);

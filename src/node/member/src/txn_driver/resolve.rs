@@ -70,7 +70,8 @@ mod tests {
 
     #[tokio::test]
     async fn a_query_is_sent_again_if_it_fails_or_reaches_the_wrong_shard() {
-        let (txn, commit_ts) = (TxnId { seen_ts: Timestamp(10), unique: 1 }, Timestamp(30));
+        let txn = TxnId { seen_ts: Timestamp(10), unique: 1 };
+        let commit_ts = Timestamp(30);
         let lock = Lock { key: "z".into(), txn, primary: "a".into(), prepare_ts: Timestamp(20) };
         let mut queries = 0;
         let send = |action| {

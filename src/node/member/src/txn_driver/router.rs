@@ -204,7 +204,8 @@ impl TxnRouter {
     pub async fn attempt(&self, txn: TxnId, to: &Bytes, request: TxnRequest) -> Result<TxnReply> {
         let member = self.member()?;
         let timeout = ATTEMPT_TIMEOUT + request.part().map(transfer_time).unwrap_or_default();
-        let (nodes, limit) = (self.candidates(&member, to).await?, CallTimeout::Total(timeout));
+        let nodes = self.candidates(&member, to).await?;
+        let limit = CallTimeout::Total(timeout);
         let mut last = None;
         // Trying another node is safe, because a repeated request is recognised.
         let result = Candidates { nodes, limit, follow_hints: true }
@@ -248,7 +249,8 @@ impl TxnRouter {
     /// comes from this node's replica or from the catalogue, and may be outdated.
     async fn candidates(&self, member: &Member, key: &[u8]) -> Result<Vec<NodeId>> {
         if let Some(replica) = member.replicas().containing(key) {
-            let (leader, state) = (cluster_map::leader_of(replica.group()), replica.group().state());
+            let leader = cluster_map::leader_of(replica.group());
+            let state = replica.group().state();
             return Ok(leader.iter().chain(&state.descriptor.replicas).copied().collect());
         }
         let found = self.other_shards.get(member, key).await?;

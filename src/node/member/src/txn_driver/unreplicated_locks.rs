@@ -14,8 +14,8 @@ use kvorum_types::{KeyRange, Result, Timestamp, TxnId};
 /// Reports a wait to the leader of the system shard, and returns whether `waiter` must give up. A report can be lost, so
 /// repeat it while the wait lasts.
 pub async fn is_deadlock(router: &TxnRouter, waiter: u128, holder: u128) -> bool {
-    let (waiter, to) =
-        (TxnId { seen_ts: Timestamp::ZERO, unique: waiter }, Bytes::from_static(&[keyspace::SYSTEM]));
+    let waiter = TxnId { seen_ts: Timestamp::ZERO, unique: waiter };
+    let to = Bytes::from_static(&[keyspace::SYSTEM]);
     let result = router.attempt(waiter, &to, TxnRequest::WaitFor(holder)).await;
     matches!(result, Ok(TxnReply::Deadlock))
 }
@@ -61,7 +61,8 @@ impl TxnLocks {
 impl Drop for TxnLocks {
     fn drop(&mut self) {
         for to in std::mem::take(&mut self.locked) {
-            let (router, owner) = (self.router.clone(), self.owner);
+            let router = self.router.clone();
+            let owner = self.owner;
             // If this fails, the lock expires.
             task::spawn(async move { drop(router.attempt(owner, &to, TxnRequest::Unlock).await) });
         }

@@ -69,7 +69,8 @@ impl Group {
 
     /// After the crash of a node, the elections of its hibernating groups are spread over many seconds.
     fn is_election_queued(&self, node_heartbeats: &RecentHeartbeats) -> bool {
-        let (state, limit) = (self.state(), self.env.timing.health_limit());
+        let state = self.state();
+        let limit = self.env.timing.health_limit();
         let voters = &state.descriptor.replicas;
         let others = voters
             .iter()
@@ -132,7 +133,8 @@ impl Group {
     }
 
     fn keeps_up_with(&self, index: u64) -> bool {
-        let (applied, limit) = (self.applied_index(), self.env.timing.health_limit());
+        let applied = self.applied_index();
+        let limit = self.env.timing.health_limit();
         self.progress.lag.lock().observe(applied, index, Instant::now(), limit)
     }
 }
@@ -145,7 +147,8 @@ mod tests {
 
     /// Returns the verdicts for one observation of (applied, newest) per second, with a limit of two seconds.
     fn verdicts<const N: usize>(observations: [(u64, u64); N]) -> [bool; N] {
-        let (mut watch, mut now) = (LagTracker::default(), Instant::now());
+        let mut watch = LagTracker::default();
+        let mut now = Instant::now();
         observations.map(|(applied, newest)| {
             now += Duration::from_secs(1);
             watch.observe(applied, newest, now, Duration::from_secs(2))

@@ -149,8 +149,10 @@ mod tests {
 
     #[test]
     fn both_nodes_have_the_same_summary_of_the_groups_that_hibernate_on_both() {
-        let (one, two) = (NodeId(1), NodeId(2));
-        let (mut leader, mut follower) = (HibernationTable::default(), HibernationTable::default());
+        let one = NodeId(1);
+        let two = NodeId(2);
+        let mut leader = HibernationTable::default();
+        let mut follower = HibernationTable::default();
         for shard in [A, B] {
             leader.insert(shard, HibernatingRole::Leader);
             leader.add_follower(shard, two);

@@ -58,7 +58,8 @@ struct AppliedMark {
 
 /// Checks the logs of all groups periodically until the node shuts down.
 pub(crate) async fn purge_logs(registry: Arc<GroupRegistry>) {
-    let (env, timing) = (&registry.env, &registry.env.timing);
+    let env = &registry.env;
+    let timing = &registry.env.timing;
     let mut marks: HashMap<ShardId, AppliedMark> = HashMap::new();
     let mut timer = AlignedTimer::new(timing.log_check_interval);
     let mut scan = GroupScan::default();
@@ -68,8 +69,8 @@ pub(crate) async fn purge_logs(registry: Arc<GroupRegistry>) {
         // Compare the monotonic clock with the wall clock regularly. Otherwise, their normal drift could add
         // up, and look as if the machine had been suspended.
         env.awake_for();
-        let (segments, written_bytes) =
-            (&env.writer.segments, env.writer.status.bytes.load(Ordering::Relaxed));
+        let segments = &env.writer.segments;
+        let written_bytes = env.writer.status.bytes.load(Ordering::Relaxed);
         let is_too_large = schedule.is_due(segments.used_bytes(), written_bytes, timing.log_keep_bytes);
         let groups = if is_too_large { registry.groups() } else { scan.next_in(&registry) };
         catch_up.update(&registry, &groups);
@@ -94,7 +95,8 @@ pub(crate) async fn purge_logs(registry: Arc<GroupRegistry>) {
 fn targets_by_size(groups: &[Arc<Group>], env: &Env) -> HashMap<ShardId, u64> {
     let mut logs: Vec<_> = groups.iter().map(|group| (group.core().log.size_bytes(), group)).collect();
     logs.sort_unstable_by_key(|(size_bytes, group)| (*size_bytes, group.id()));
-    let (limit_bytes, mut total_bytes) = (env.timing.log_keep_bytes, 0);
+    let limit_bytes = env.timing.log_keep_bytes;
+    let mut total_bytes = 0;
     let large = logs.into_iter().skip_while(|(size_bytes, _)| {
         total_bytes += *size_bytes;
         total_bytes <= limit_bytes / 16
@@ -155,7 +157,8 @@ fn purge_index(
     marks: &mut HashMap<ShardId, AppliedMark>,
     mut target: Option<u64>,
 ) -> Option<u64> {
-    let (core, timing) = (group.core(), &group.env.timing);
+    let core = group.core();
+    let timing = &group.env.timing;
     let applied = core.replica.applied().index();
     let (first, _) = core.log.bounds()?;
     if applied.saturating_sub(first) >= timing.log_keep_entries {
@@ -174,7 +177,8 @@ fn purge_index(
 /// Returns the last index in the log that neither this replica nor a connected follower needs.
 pub(crate) fn last_unneeded(group: &Group, env: &Env) -> Option<u64> {
     let core = group.core();
-    let ((first, _), metrics) = (core.log.bounds()?, core.metrics());
+    let (first, _) = core.log.bounds()?;
+    let metrics = core.metrics();
     let connected =
         metrics.replication.iter().flatten().filter(|(node, _)| env.transport.is_connected(**node));
     // A follower that is further behind needs a snapshot anyway.

@@ -119,7 +119,8 @@ impl Log {
     /// different entry, which can't be committed.
     fn repair(&self, applied: LogId) -> Result<()> {
         let mut state = self.state.lock();
-        let (last, purged) = (state.last, state.purged);
+        let last = state.last;
+        let purged = state.purged;
         if let Some(purged) = purged.filter(|purged| purged.index > applied.index) {
             return Err(Error::corrupt(format!(
                 "the log of group {} is purged up to {purged}, but its rows on disk end with {applied}",
@@ -227,7 +228,8 @@ impl Log {
     ) -> impl Stream<Item = io::Result<EntryResponder<TypeConfig>>> + Send {
         async_stream::try_stream! {
             let end = placeholders.last().map_or(0, |(last, _)| last.log_id.index + 1);
-            let (mut entries, mut permit) = (Vec::new().into_iter(), None);
+            let mut entries = Vec::new().into_iter();
+            let mut permit = None;
             for (LogEntry { log_id, .. }, responder) in placeholders {
                 if entries.len() == 0 {
                     drop(permit.take());
@@ -304,7 +306,8 @@ fn take_bytes(
     mut entries: impl Iterator<Item = Result<LogEntry>>,
     limit_bytes: u64,
 ) -> Result<Vec<LogEntry>> {
-    let (mut taken, mut size_bytes) = (Vec::new(), 0);
+    let mut taken = Vec::new();
+    let mut size_bytes = 0;
     while size_bytes < limit_bytes
         && let Some(entry) = entries.next().transpose()?
     {
@@ -360,7 +363,8 @@ impl RaftLogReader<TypeConfig> for LogReader {
     where
         RB: RangeBounds<u64> + Clone + Debug + OptionalSend,
     {
-        let (log, (start, end)) = (&self.0, bounds_of(&range));
+        let log = &self.0;
+        let (start, end) = bounds_of(&range);
         let retained = log.bounds().map_or(0..0, |(first, last)| start.max(first)..end.min(last + 1));
         futures::stream::iter(retained.map(|index| log.placeholder(index).map_err(io::Error::other)))
     }

@@ -194,7 +194,9 @@ impl WriteCompletion {
 
 async fn run(mut queue: ThreadInbox<WriterMessage>, segments: Arc<SegmentLog>, status: Arc<LogWriterStatus>) {
     while let Some(first @ WriterMessage::Write(..)) = queue.recv().await {
-        let (mut changes, mut completions, mut size_bytes) = (Vec::new(), Vec::new(), 0);
+        let mut changes = Vec::new();
+        let mut completions = Vec::new();
+        let mut size_bytes = 0;
         // Take queued writes until the queue is empty or the record is full.
         let mut next = Some(first);
         while let Some(WriterMessage::Write(more, done)) = next {

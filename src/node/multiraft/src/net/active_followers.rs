@@ -44,7 +44,8 @@ impl ActiveFollowers {
     /// Records an acknowledgement, and returns whether its follower is now spare. The follower stays active unless
     /// `may_wait` is true.
     pub(super) fn acknowledge(&self, follower: NodeId, entry: LogId, may_wait: bool) -> bool {
-        let (voters, mut state) = ((self.voters)(), self.state.lock());
+        let voters = (self.voters)();
+        let mut state = self.state.lock();
         state.acknowledged.retain(|node, _| *node != follower && voters.contains(node));
         let faster = state.acknowledged.values().filter(|other| **other >= entry).count();
         let is_spare = may_wait && faster >= voters.len() / 2 && entry.index >= state.paused_until_index;
@@ -116,7 +117,9 @@ mod tests {
             voters in 1..8_u64,
             steps in prop::collection::vec((2..10_u64, 0..3_u64, any::<bool>()), 0..64),
         ) {
-            let (followers, mut indexes, mut is_spare) = (followers(voters), [0; 10], [false; 10]);
+            let followers = followers(voters);
+            let mut indexes = [0; 10];
+            let mut is_spare = [false; 10];
             for (node, entries, may_wait) in steps {
                 indexes[node as usize] += entries;
                 is_spare[node as usize] =

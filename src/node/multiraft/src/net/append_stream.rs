@@ -86,7 +86,8 @@ impl AppendWindow {
     }
 
     fn record_sent(&mut self, request: &AppendRequest, size_bytes: usize, permit: Option<BytePermit>) {
-        let (last, entries) = (last_log_id(request), request.entries.len());
+        let last = last_log_id(request);
+        let entries = request.entries.len();
         self.in_flight.push_back(InFlightRequest { size_bytes, last, entries, _permit: permit });
         self.in_flight_bytes += size_bytes;
         let [last_index, commit_index] =

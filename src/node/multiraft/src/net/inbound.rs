@@ -59,7 +59,8 @@ impl FrameHandler for GroupRegistry {
                 }
             }
         });
-        let (replica, probed) = (Arc::clone(&group), Arc::new(OnceLock::new()));
+        let replica = Arc::clone(&group);
+        let probed = Arc::new(OnceLock::new());
         let conflict = Arc::clone(&probed);
         // Only the first request can be a probe. The others follow entries that may not be stored yet.
         let decoded = decoded.enumerate().map(move |(position, request)| match request.prev_log_id {

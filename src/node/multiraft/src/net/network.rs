@@ -160,7 +160,8 @@ impl PeerNetwork {
             let input = futures::stream::iter([first]).chain(input);
             let mut slow_start = SlowStart::default();
             let input = input.flat_map(move |request| futures::stream::iter(slow_start.split(request)));
-            let (positions, large_appends) = (self.local.positions.clone(), self.link.large_appends.clone());
+            let positions = self.local.positions.clone();
+            let large_appends = self.link.large_appends.clone();
             let answers = stream_appends((self.target, call), input, positions, large_appends, stall);
             let mut answers = std::pin::pin!(answers);
             while let Some(answer) = answers.next().await {
@@ -222,7 +223,8 @@ impl NetSnapshot<TypeConfig> for PeerNetwork {
         cancel: impl Future<Output = ReplicationClosed> + Send + 'static,
         _option: RPCOption,
     ) -> Result<SnapshotResponse<TypeConfig>, StreamingError<TypeConfig>> {
-        let (sender, group) = (&self.local.snapshot_sender, self.local.group);
+        let sender = &self.local.snapshot_sender;
+        let group = self.local.group;
         tokio::select! {
             sent = sender.send(self.target, group, vote, snapshot) => sent.map_err(|error| {
                 sender.count_failure(group, self.target);

@@ -60,7 +60,8 @@ impl AddressBook {
         let RemovedPeers(removed) =
             keys::read_node_record(&*engine, REMOVED, "the list of removed nodes")?.unwrap_or_default();
         let predecessor = keys::read_node_record(&*engine, PREDECESSOR, "the id of the previous cluster")?;
-        let (records, removed) = (RwLock::new(records), RwLock::new(removed));
+        let records = RwLock::new(records);
+        let removed = RwLock::new(removed);
         let book = Self {
             engine,
             node_id,

@@ -84,8 +84,8 @@ impl LogPositions {
     /// Records that a follower has acknowledged entries. If it is now spare, returns the limits of its next batch. Don't
     /// call this again until that batch has ended.
     pub(super) fn next_batch(&self, follower: NodeId, acknowledged: SentEntries) -> Option<SpareLimits> {
-        let (limits, applied_index) =
-            (SpareLimits::new(acknowledged.mean_bytes), self.applied.borrow().index);
+        let limits = SpareLimits::new(acknowledged.mean_bytes);
+        let applied_index = self.applied.borrow().index;
         // With an index, readers need every other entry.
         let is_needed = *self.needed_index.borrow() >= applied_index.saturating_sub(1);
         let may_wait = !is_needed && limits.entries > 1;
@@ -127,7 +127,8 @@ mod tests {
     /// Also returns the senders, which keep the channels open.
     fn positions(last: u64, applied: u64, needed: u64) -> (LogPositions, impl Sized) {
         let applied = watch::channel(ApplyProgress { index: applied, ..ApplyProgress::default() });
-        let (last, needed) = (watch::channel(last), watch::channel(needed));
+        let last = watch::channel(last);
+        let needed = watch::channel(needed);
         let followers = Arc::new(ActiveFollowers::new(|| [1, 2, 3].map(NodeId).to_vec()));
         (
             LogPositions { last_index: last.1, applied: applied.1, needed_index: needed.1, followers },
@@ -163,7 +164,8 @@ mod tests {
             (13, 13, 10, 0, 0, false),
             (99, 99, 9, 0, 0, false),
         ] {
-            let ((positions, _senders), began) = (positions(last, applied, needed), Instant::now());
+            let (positions, _senders) = positions(last, applied, needed);
+            let began = Instant::now();
             positions.end_of_batch(SpareLimits::new(entry_kib * 1024), SENT).await;
             let actual = (began.elapsed().as_millis(), !is_second_spare(&positions, last, 0));
             assert_eq!(actual, (expected_ms, stays_active), "{last}, {applied}, {needed}, {entry_kib} KiB");

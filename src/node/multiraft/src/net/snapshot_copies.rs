@@ -62,7 +62,9 @@ pub(super) struct ReplicaCopy {
 
 impl ReplicaCopy {
     fn purge_limit(&self, group: &Group) -> Option<u64> {
-        let (core, timing, mut state) = (group.core(), &group.env.timing, self.state.lock());
+        let core = group.core();
+        let timing = &group.env.timing;
+        let mut state = self.state.lock();
         let to = state.progress.to;
         let replicated = core.metrics().replication.and_then(|nodes| nodes.get(&to).copied().flatten());
         if state.advanced.is_some()
@@ -76,8 +78,8 @@ impl ReplicaCopy {
                 state.advanced = Some(Instant::now());
             }
         }
-        let (kept_bytes, limit_bytes) =
-            (core.log.bytes_after(state.kept_after), timing.snapshot_log_bytes.max(state.size_bytes));
+        let kept_bytes = core.log.bytes_after(state.kept_after);
+        let limit_bytes = timing.snapshot_log_bytes.max(state.size_bytes);
         if kept_bytes <= limit_bytes {
             return Some(state.kept_after);
         }

@@ -151,7 +151,9 @@ struct SnapshotCall {
 
 impl SnapshotCall {
     fn offer(self, start: &RowPosition, remaining_bytes: u64, is_disk_full: bool) -> Result<OfferReply> {
-        let (engine, shard, state) = (&**self.group.engine(), self.group.id(), &self.applied.state);
+        let engine = &**self.group.engine();
+        let shard = self.group.id();
+        let state = &self.applied.state;
         // Check the range now, because the transfer can take a long time. It is checked again before the installation.
         check_free(engine, shard, state.stored_range(), state.closed)?;
         let staged = staged_ranges::of_group(engine, shard)?;
@@ -216,7 +218,8 @@ impl SnapshotCall {
         reused: Option<ReusedBlocks>,
     ) -> Result<(), Status> {
         let has_base = reused.is_some();
-        let (group, (parts, waiting)) = (Arc::clone(&self.group), mpsc::channel(CHUNKS_WAITING));
+        let group = Arc::clone(&self.group);
+        let (parts, waiting) = mpsc::channel(CHUNKS_WAITING);
         let staging = thread::spawn_blocking_future(move || self.stage(waiting, remaining_bytes, reused));
         while let Some(chunk) = next_chunk(&group, &mut chunks).await? {
             // If staging has failed, its error is returned below.
@@ -282,7 +285,8 @@ impl SnapshotCall {
     fn take_space(&self, size_bytes: usize, missing_bytes: u64) -> Result<()> {
         let Err(error) = self.group.env.disk_budget.admit_chunk(size_bytes as u64) else { return Ok(()) };
         self.group.space_backoff.lock().record_failure(Instant::now());
-        let (engine, state) = (&**self.group.engine(), self.group.state());
+        let engine = &**self.group.engine();
+        let state = self.group.state();
         let old_bytes = || {
             mvcc::approximate_bytes(engine, state.stored_range())
                 + state.spans().history_bytes(engine, Timestamp::ZERO)

@@ -189,7 +189,8 @@ impl SnapshotSender {
         let permit = Arc::clone(&self.permits).acquire_owned().await;
         let permit = permit.map_err(|_| Error::unavailable("the node is shutting down"))?;
         tracing::info!(shard = %group, %to, "sending a snapshot");
-        let (engine, identity) = (Arc::clone(&source.engine), &self.transport.identity);
+        let engine = Arc::clone(&source.engine);
+        let identity = &self.transport.identity;
         let (reader, applied, spans) = SnapshotReader::open(source, vote.leader_id, to, permit).await?;
         let head = v1::SnapshotHead {
             cluster_id: identity.cluster.to_string(),
@@ -236,7 +237,8 @@ impl Transfer<'_> {
     /// Returns the reply to the installation. After an interruption, waits for about as long as a new transfer would
     /// need to reach the same point.
     async fn run(mut self) -> Result<Bytes> {
-        let (stall, mut backoff) = (self.sender.stall, Backoff::from_millis(50, 400));
+        let stall = self.sender.stall;
+        let mut backoff = Backoff::from_millis(50, 400);
         loop {
             let began = Instant::now();
             let (error, phase, limit) = match self.attempt().await {

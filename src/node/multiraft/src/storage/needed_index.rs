@@ -50,7 +50,8 @@ impl NeededIndex {
 
     /// Raises the index if subscribers or the cluster map can see the difference between two states.
     pub(super) fn note_applied(&self, before: &AppliedRecord, after: &AppliedRecord, has_system_keys: bool) {
-        let (old, new) = (&before.state, &after.state);
+        let old = &before.state;
+        let new = &after.state;
         // Nodes read system keys from their own replicas.
         let has_readers = has_system_keys || after.index() <= self.readers_until.load(Ordering::Relaxed);
         let is_visible = (old.changes != new.changes && has_readers)

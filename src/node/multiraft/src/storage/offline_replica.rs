@@ -39,8 +39,10 @@ impl OfflineReplica {
             return Ok(None);
         };
         let Some(mut last) = applied.last_log_id else { return Ok(None) };
-        let (applied_index, stored) = (last.index, applied.state.clone());
-        let (mut state, mut rows) = (ShardState::clone(&stored), Overlay::new(view));
+        let applied_index = last.index;
+        let stored = applied.state.clone();
+        let mut state = ShardState::clone(&stored);
+        let mut rows = Overlay::new(view);
         let mut ranges = Vec::new();
         let continues = continues_after(log, shard, last);
         while continues == Ok(true)
@@ -48,7 +50,9 @@ impl OfflineReplica {
             // In a damaged log, the record that has truncated this entry may be missing.
             && next.entry.log_id.leader_id >= last.leader_id
         {
-            let (id, mut after, mut batch) = (next.entry.log_id, state.clone(), WriteBatch::new());
+            let id = next.entry.log_id;
+            let mut after = state.clone();
+            let mut batch = WriteBatch::new();
             let result = applied.apply(&mut after, &rows, &mut batch, next.entry)?;
             has_diverged |= result.has_diverged;
             let absorbed = result.absorbed.into_iter().map(|other| frozen_range(view, other, &after));
@@ -134,15 +138,17 @@ mod tests {
 
     /// Returns the copies of the first of the `stored` replicas, whose log ends with an unapplied `operation`.
     fn copies(stored: &[ShardState], (term, ts): (u64, u64), operation: Operation) -> Vec<RangeCopy> {
-        let (engine, mut batch, segments) =
-            (MemoryEngine::new(), WriteBatch::new(), MemorySegments::default());
+        let engine = MemoryEngine::new();
+        let mut batch = WriteBatch::new();
+        let segments = MemorySegments::default();
         for state in stored {
             put_group(&mut batch, state.clone());
         }
         engine.write(batch, Durability::Synced).unwrap();
         SegmentLog::create(&segments).unwrap();
-        let (log, view, group) =
-            (SegmentLog::open(Arc::new(segments)).unwrap(), engine.view(), stored[0].descriptor.id);
+        let log = SegmentLog::open(Arc::new(segments)).unwrap();
+        let view = engine.view();
+        let group = stored[0].descriptor.id;
         let command =
             ShardCommand::new(RequestId { seen_ts: Timestamp(1), unique: 1 }, Timestamp(ts), operation);
         let evaluated =

@@ -87,7 +87,8 @@ impl AppliedRecord {
                     if error.kind != ErrorKind::Corrupt {
                         return error;
                     }
-                    let (id, group) = (entry.log_id, state.descriptor.id);
+                    let id = entry.log_id;
+                    let group = state.descriptor.id;
                     Error::corrupt(format!("can't apply entry {id} of group {group}: {error}"))
                 })
             }

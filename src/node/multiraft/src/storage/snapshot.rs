@@ -128,10 +128,12 @@ impl SnapshotSource {
 
     /// Copies the snapshot to a replica in the same process, in ranges of about `range_bytes`.
     pub(crate) fn copy_to(&self, engine: &dyn Engine, range_bytes: u64) -> Result<ReceivedSnapshot> {
-        let (snapshot, end) = (self.open(None)?, RowPosition::end());
+        let snapshot = self.open(None)?;
+        let end = RowPosition::end();
         let mut ranges: Vec<SnapshotRange> = Vec::new();
         while RowPosition::after(&ranges) < end {
-            let (start, mut hasher) = (RowPosition::after(&ranges), RangeHasher::default());
+            let start = RowPosition::after(&ranges);
+            let mut hasher = RangeHasher::default();
             let chunk = snapshot.spans.read(&*snapshot.view, &start, &end, range_bytes)?;
             hasher.add(&chunk.rows);
             let range = hasher.finish(start, chunk.next);

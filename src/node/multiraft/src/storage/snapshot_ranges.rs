@@ -136,7 +136,8 @@ pub(crate) struct SnapshotSpans {
 
 impl SnapshotSpans {
     pub fn new(view: &dyn View, state: &ShardState) -> Result<Self> {
-        let (spans, mut all) = (state.spans(), Vec::new());
+        let spans = state.spans();
+        let mut all = Vec::new();
         for family in Family::SHARD_DATA {
             all.extend(spans.needed_rows(view, family, state.gc_watermark())?);
         }

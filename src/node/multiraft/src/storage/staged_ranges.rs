@@ -107,7 +107,8 @@ impl<'e> RangeReceiver<'e> {
     /// `state` is the state of the shard in the snapshot.
     pub fn begin(engine: &'e dyn Engine, state: &ShardState) -> Result<Self> {
         let expected = Family::SHARD_DATA.map(|family| ShardRows::new(family, state.stored_range())).into();
-        let (group, staging) = (state.descriptor.id, engine.stage()?);
+        let group = state.descriptor.id;
+        let staging = engine.stage()?;
         Ok(Self { engine, group, expected, staging, hasher: RangeHasher::default() })
     }
 
@@ -140,7 +141,8 @@ impl<'e> RangeReceiver<'e> {
     ///
     /// `Corrupt` if the rows differ from those that the sender has described in `range`. Errors of the engine.
     pub fn finish(self, range: SnapshotRange) -> Result<()> {
-        let (group, found) = (self.group, self.hasher.finish(range.start.clone(), range.end.clone()));
+        let group = self.group;
+        let found = self.hasher.finish(range.start.clone(), range.end.clone());
         if found != range {
             return Err(Error::corrupt(format!(
                 "a range of the snapshot of group {group} has the digest {:032x}, but its sender computed {:032x}",

@@ -137,7 +137,8 @@ impl ReplicaStateMachine {
         let mut applied = AppliedRecord::clone(&current);
         let mut state = ShardState::clone(&current.state);
         let mut answers = Vec::with_capacity(chunk.len());
-        let (mut new_shards, mut absorbed) = (Vec::new(), Vec::new());
+        let mut new_shards = Vec::new();
+        let mut absorbed = Vec::new();
         let mut batch = WriteBatch::new();
         let mut has_diverged = false;
         let stored = self.replica.deleted_spans.view(&*self.replica.engine, tier);
@@ -286,7 +287,8 @@ impl ReplicaStateMachine {
         received.check(self.replica.group, meta)?;
         // Entries can be applied while the snapshot is queued. The error then restarts the replica with its old rows.
         received.check_kept(&replica.applied())?;
-        let (_reserved, lock) = (received.reserved.take(), received.lock.take());
+        let _reserved = received.reserved.take();
+        let lock = received.lock.take();
         let _installing = self.rows.write_lock.installing.read().await;
         // After a split, the snapshot may cover only a part of the rows that this replica has. The other rows
         // must be deleted as well.
@@ -304,7 +306,9 @@ impl ReplicaStateMachine {
         // Openraft may have removed log entries that contradict the snapshot. Sync the log before the first
         // row is replaced. Otherwise, a crash could bring these entries back.
         self.writer.sync().await?;
-        let (writer, fence, rows) = (self.writer.clone(), self.fence.clone(), self.rows.clone());
+        let writer = self.writer.clone();
+        let fence = self.fence.clone();
+        let rows = self.rows.clone();
         let install = move || -> Result<()> {
             let _lock = lock;
             rows.write_lock.wait_for_splits();

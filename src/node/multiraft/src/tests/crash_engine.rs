@@ -123,7 +123,8 @@ pub(super) fn acknowledged(trace: &[Event], kept: usize) -> usize {
 /// Returns the engine and the log after a crash. They contain the first `kept` events of the trace, except
 /// for the unsynced data in `lost`.
 pub(super) fn rebuild(trace: &[Event], kept: usize, lost: Lost) -> (MemoryEngine, Arc<MemorySegments>) {
-    let (engine, log) = (MemoryEngine::new(), Arc::new(MemorySegments::default()));
+    let engine = MemoryEngine::new();
+    let log = Arc::new(MemorySegments::default());
     let trace = &trace[..kept];
     let after_last = |is_sync: fn(&Event) -> bool| trace.iter().rposition(is_sync).map_or(0, |last| last + 1);
     let rows_synced =

@@ -137,7 +137,8 @@ impl Node {
         let engine = CrashEngine::default();
         let shared = shared(engine.clone());
         let writer = writer_on(engine.log());
-        let (mut stores, mut machines) = (Vec::new(), Vec::new());
+        let mut stores = Vec::new();
+        let mut machines = Vec::new();
         for descriptor in descriptors() {
             assert!(create_groups(shared.as_ref(), std::slice::from_ref(&descriptor)).expect("creates"));
         }

@@ -217,8 +217,10 @@ async fn an_empty_replica_on_disk_installs_a_snapshot_durably() {
 #[tokio::test]
 async fn a_damaged_range_is_rejected() {
     let sent = snapshot_of(&mut replica(&shared(MemoryEngine::new()), 30).await).await;
-    let (snapshot, engine) = (sent.open(None).expect("opens"), MemoryEngine::new());
-    let (rows, mut hasher) = (chunks(&snapshot).remove(0).rows, RangeHasher::default());
+    let snapshot = sent.open(None).expect("opens");
+    let engine = MemoryEngine::new();
+    let rows = chunks(&snapshot).remove(0).rows;
+    let mut hasher = RangeHasher::default();
     hasher.add(&rows);
     let receive = |rows: &[SnapshotRow]| -> kvorum_types::Result<()> {
         let mut receiver = RangeReceiver::begin(&engine, &snapshot.applied.state)?;
@@ -251,7 +253,8 @@ async fn ignoring_a_missing_range_is_detected() {
 
 async fn assemble_with_missing_ranges() {
     let sent = snapshot_of(&mut replica(&shared(MemoryEngine::new()), 60).await).await;
-    let (engine, applied) = (MemoryEngine::new(), sent.open(None).expect("opens").applied);
+    let engine = MemoryEngine::new();
+    let applied = sent.open(None).expect("opens").applied;
     let received = sent.copy_to(&engine, RANGE_BYTES).expect("receives");
     received.check(ShardId(2), &received.meta()).expect_err("another group");
     received.check(ShardId(1), &AppliedRecord::empty(ShardId(1)).snapshot_meta()).expect_err("another entry");

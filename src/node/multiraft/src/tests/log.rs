@@ -129,7 +129,8 @@ async fn reads_for_replication_are_bounded_but_streams_are_not() {
         assert_eq!(one, all[29..]);
         let whole = reader.try_get_log_entries(2..).await.expect("reads");
         assert_eq!(whole, all[2..]);
-        let (log, backlog) = (store.log(), placeholders(&mut reader, 1..28).await);
+        let log = store.log();
+        let backlog = placeholders(&mut reader, 1..28).await;
         let backlog_bytes: u64 = backlog.iter().map(|(entry, _)| counted_bytes(entry)).sum();
         assert!(backlog_bytes < 10_000, "openraft holds {backlog_bytes} bytes before it applies anything");
         let streamed: Vec<LogEntry> =

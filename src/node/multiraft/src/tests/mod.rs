@@ -32,7 +32,8 @@ fn log_id(term: u64, index: u64) -> LogId {
 fn put_entry(term: u64, index: u64, key: &str, value: &str) -> LogEntry {
     let closed = |index: u64| if index < 2 { Timestamp::ZERO } else { Timestamp::from_ms(index + 1) };
     let id = RequestId { seen_ts: Timestamp::from_ms(index), unique: u128::from(index * 1000 + term) };
-    let (key, value) = (Bytes::copy_from_slice(key.as_bytes()), Bytes::copy_from_slice(value.as_bytes()));
+    let key = Bytes::copy_from_slice(key.as_bytes());
+    let value = Bytes::copy_from_slice(value.as_bytes());
     let mut rows = WriteBatch::new();
     // One row in a family that is sorted by key, and one in the history of shard 1.
     let history_row = kvorum_rows::shard_history::key(ShardId(1), closed(index), &key);

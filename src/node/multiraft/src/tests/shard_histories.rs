@@ -66,7 +66,8 @@ impl SplitStore {
     }
 
     fn split_off(&mut self, number: u8) {
-        let (at, child) = (user_key(&[number]), ShardId(number.into()));
+        let at = user_key(&[number]);
+        let child = ShardId(number.into());
         self.run(number - 1, Operation::Split { at, child, by_operator: true });
     }
 
@@ -184,7 +185,8 @@ fn a_removal_deletes_exactly_its_rows_from_a_shared_history() {
 #[test]
 fn a_removal_keeps_the_rows_of_a_snapshot_that_is_being_installed() {
     let store = SplitStore::with_shared_history();
-    let (heir, state) = (ShardId(1), &store.shards[1]);
+    let heir = ShardId(1);
+    let state = &store.shards[1];
     let applied = AppliedRecord { state: Arc::new(state.clone()), ..AppliedRecord::empty(heir) };
     let record = InstallingRecord {
         staged: Vec::new(),

@@ -73,7 +73,8 @@ pub async fn accept(
     if transport.closing.is_cancelled() {
         return Err(shutting_down());
     }
-    let (claimed, process) = (NodeId(hello.from_node), hello.from_process);
+    let claimed = NodeId(hello.from_node);
+    let process = hello.from_process;
     if let Some(copy) = transport.find_original(&hello).await.map_err(|error| refusal(&error))? {
         return Err(Status::already_exists(copy.refusal().message));
     }
@@ -221,7 +222,8 @@ impl FrameReader {
             return Err(Error::invalid(format!("append stream {call} was opened twice")));
         }
         let mut replies = self.handler.append(frame.group, requests);
-        let (send_queue, from) = (self.send_queue.clone(), self.from);
+        let send_queue = self.send_queue.clone();
+        let from = self.from;
         task::spawn(async move {
             while let Some(result) = replies.next().await {
                 if !respond(&send_queue, from, call, FrameKind::AppendReply, result).await {

@@ -88,7 +88,8 @@ impl FrameReassembler {
         if frame.kind != FrameKind::Piece as u32 {
             return Ok(Some(frame));
         }
-        let (total_bytes, max_bytes) = (frame.group as usize, super::MAX_MESSAGE_BYTES);
+        let total_bytes = frame.group as usize;
+        let max_bytes = super::MAX_MESSAGE_BYTES;
         if total_bytes > max_bytes || self.0.len() + frame.body.len() > total_bytes {
             return Err(Error::invalid(format!(
                 "the pieces exceed their announced size of {total_bytes} bytes, or the limit of {max_bytes}"

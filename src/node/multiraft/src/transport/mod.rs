@@ -145,7 +145,8 @@ impl Transport {
 
     /// Calls [`LocalIdentity::check`] on a thread for blocking work, because it may have to sync the engine.
     async fn check_hello(self: &Arc<Self>, hello: Hello) -> Result<NodeId> {
-        let (transport, process) = (Arc::clone(self), hello.from_process);
+        let transport = Arc::clone(self);
+        let process = hello.from_process;
         let check = move || transport.identity.check(&hello, &transport.peers);
         let from = kvorum_platform::task::run_blocking("checking the other node", check).await?;
         self.processes.lock().insert(from, process);

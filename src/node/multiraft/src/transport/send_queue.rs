@@ -112,7 +112,8 @@ pub fn send_queue() -> (SendQueue, QueuedMessages) {
     let (urgent, urgent_out) = mpsc::channel(LANE_FRAMES);
     let (bulk, bulk_out) = mpsc::channel(LANE_FRAMES);
     let (end, end_out) = mpsc::channel(1);
-    let (bulk_capacity, flow) = (ByteSemaphore::new(BULK_BYTES), Arc::<SharedFlow>::default());
+    let bulk_capacity = ByteSemaphore::new(BULK_BYTES);
+    let flow = Arc::<SharedFlow>::default();
     (
         SendQueue { urgent, bulk, bulk_capacity, end, flow: flow.clone() },
         QueuedMessages { urgent: urgent_out, bulk: bulk_out, end: end_out, flow, partial: None },
@@ -196,7 +197,8 @@ impl QueuedMessages {
             // Let the tasks that are ready add their frames, because a message costs much more than a frame.
             tokio::task::yield_now().await;
 
-            let (mut frames, is_blocked) = (self.take_urgent(urgent), is_blocked());
+            let mut frames = self.take_urgent(urgent);
+            let is_blocked = is_blocked();
             frames.retain(|_| !is_blocked);
             let owed = self.flow.owed_receipt.swap(0, Ordering::Relaxed);
             frames.extend((owed > 0).then(|| receipt(owed)));
@@ -211,7 +213,8 @@ impl QueuedMessages {
     }
 
     fn take_urgent(&mut self, mut first: Option<QueuedFrame>) -> Vec<Frame> {
-        let (mut frames, mut size_bytes) = (Vec::new(), 0);
+        let mut frames = Vec::new();
+        let mut size_bytes = 0;
         while size_bytes < MESSAGE_BYTES
             && frames.len() < MESSAGE_FRAMES
             && let Some(waiting) = first.take().or_else(|| self.urgent.try_recv().ok())
@@ -223,7 +226,9 @@ impl QueuedMessages {
     }
 
     fn take_bulk(&mut self, mut first: Option<QueuedFrame>, is_blocked: bool, frames: &mut Vec<Frame>) {
-        let (now, mut size_bytes, max_frames) = (Instant::now(), 0, frames.len() + MESSAGE_FRAMES);
+        let now = Instant::now();
+        let mut size_bytes = 0;
+        let max_frames = frames.len() + MESSAGE_FRAMES;
         let available_bytes = self.flow.window.lock().available_bytes(now).max(RECEIPT_BYTES) as usize;
         while size_bytes < available_bytes.min(MESSAGE_BYTES) && frames.len() < max_frames {
             if let Some(PartialFrame { rest, total_bytes, .. }) = &mut self.partial {
@@ -272,7 +277,9 @@ mod tests {
         for frame in &large {
             send_queue.send(FramePriority::Bulk, frame.clone()).await.expect("queued");
         }
-        let (mut pieces, mut received, mut rounds) = (FrameReassembler::default(), Vec::new(), Vec::new());
+        let mut pieces = FrameReassembler::default();
+        let mut received = Vec::new();
+        let mut rounds = Vec::new();
         while received.len() < large.len() {
             send_queue.send(FramePriority::Urgent, frame(9, 10)).await.expect("queued");
             let mut frames = Vec::new();

@@ -225,7 +225,8 @@ mod tests {
 
     #[tokio::test]
     async fn stalled_callers_hold_limited_memory_and_block_nobody() {
-        let (reads, half_bytes) = (Arc::default(), SLOTS / 2 * SLOT_BYTES);
+        let reads = Arc::default();
+        let half_bytes = SLOTS / 2 * SLOT_BYTES;
         let mut stalled = cold_get(&reads, half_bytes).boxed();
         assert!((&mut stalled).now_or_never().is_none());
         while reads.slots.available_permits() > SLOTS / 2 {
@@ -258,7 +259,8 @@ mod tests {
 
     #[tokio::test]
     async fn the_memory_is_rarely_tried_while_all_reads_miss() {
-        let (reads, mut attempts) = (KeyReads::default(), 0);
+        let reads = KeyReads::default();
+        let mut attempts = 0;
         for _ in 0..MAX_MISSES + 9 * GETS_PER_TRY {
             reads.try_memory(|_| Err::<(), _>(not_cached()).inspect_err(|_| attempts += 1));
         }
@@ -268,7 +270,8 @@ mod tests {
 
     #[tokio::test]
     async fn a_rare_hit_causes_few_further_searches() {
-        let (reads, mut attempts) = (KeyReads { misses: MAX_MISSES.into(), ..KeyReads::default() }, 0);
+        let reads = KeyReads { misses: MAX_MISSES.into(), ..KeyReads::default() };
+        let mut attempts = 0;
         assert_eq!(reads.try_memory(|_| Ok(())), Some(Ok(())));
         for _ in 0..MAX_MISSES {
             reads.try_memory(|_| Err::<(), _>(not_cached()).inspect_err(|_| attempts += 1));

@@ -59,7 +59,8 @@ mod tests {
 
     #[test]
     fn only_the_wait_that_closes_a_cycle_is_refused_and_old_waits_expire() {
-        let (mut graph, start) = (WaitForGraph::default(), Instant::now());
+        let mut graph = WaitForGraph::default();
+        let start = Instant::now();
         for now in [start, start + PERIOD] {
             let waits = [(1, 2), (2, 3), (4, 1), (3, 1)];
             assert_eq!(

@@ -54,7 +54,8 @@ impl PipelineSlot {
             pipeline.batches += 1;
             pipeline.size_bytes += size_bytes;
         });
-        let (pipeline, validity) = (pipeline.clone(), Arc::default());
+        let pipeline = pipeline.clone();
+        let validity = Arc::default();
         Self { pipeline, size_bytes, validity, is_valid: false, duration: None }
     }
 }
@@ -260,10 +261,12 @@ mod tests {
     #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
     async fn a_slow_store_is_not_reported_as_a_lost_quorum() {
         let single = SingleReplica::start().await;
-        let (multiraft, group) = (single.multiraft.clone(), single.replica.group().clone());
+        let multiraft = single.multiraft.clone();
+        let group = single.replica.group().clone();
         let token = group.ensure_leader().await.expect("leads").token;
 
-        let ((stalled, is_stalled), (resume, is_resumed)) = (mpsc::channel(), mpsc::channel::<()>());
+        let (stalled, is_stalled) = mpsc::channel();
+        let (resume, is_resumed) = mpsc::channel::<()>();
         let stall = task::spawn_blocking(move || {
             let wait = || (stalled.send(()).is_ok(), is_resumed.recv().is_err());
             while multiraft.while_rows_are_unchanged(wait).is_none() {}

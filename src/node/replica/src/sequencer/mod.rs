@@ -187,12 +187,13 @@ impl Sequencer {
         deadline: Instant,
     ) -> Result<CommandResult> {
         let Submission { id, operation, may_wait_for_younger } = submission;
-        let (mut _outcome_memory, mut rows) = (None, None);
+        let mut _outcome_memory = None;
+        let mut rows = None;
         if !budget.is_small() {
             // The gate has reserved the results of batches. A compare-and-swap rarely returns a large value.
             if matches!(operation, Operation::CompareAndSwap { .. }) {
-                let (call, size_bytes) =
-                    (CallMemory::current(), budget.returned_bytes.min(limits::MAX_VALUE_BYTES));
+                let call = CallMemory::current();
+                let size_bytes = budget.returned_bytes.min(limits::MAX_VALUE_BYTES);
                 _outcome_memory =
                     Some(Box::pin(call.reserve_within(Purpose::Results, size_bytes, MEMORY_TIMEOUT)).await?);
             }

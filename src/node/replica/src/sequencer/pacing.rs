@@ -80,7 +80,8 @@ mod tests {
 
     /// Returns how long commands wait, if the last batch took `duration_ms`.
     fn wait_ms(round_trip_ms: u64, duration_ms: u64, batches: usize, waiting: usize) -> Option<u128> {
-        let (now, last_duration) = (Instant::now(), Duration::from_millis(duration_ms));
+        let now = Instant::now();
+        let last_duration = Duration::from_millis(duration_ms);
         let pipeline = Pipeline { batches, last_duration, ..Pipeline::default() };
         let pacing = BatchPacing::new(Some(Duration::from_millis(round_trip_ms)));
         let start = pacing.start_time(&pipeline, waiting, (batches > 0).then_some(now), now);

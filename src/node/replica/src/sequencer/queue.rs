@@ -242,9 +242,12 @@ impl WaitingCommands {
     /// Removes the commands for the next batch.
     pub fn take_batch(&mut self, now: Instant) -> (Vec<BoxedCommand>, Vec<CommandCaller>) {
         let capacity = self.len().min(MAX_BATCH_COMMANDS);
-        let (mut commands, mut callers) = (Vec::with_capacity(capacity), Vec::with_capacity(capacity));
+        let mut commands = Vec::with_capacity(capacity);
+        let mut callers = Vec::with_capacity(capacity);
         for queue in [&mut self.small, &mut self.large] {
-            let (first, mut requests_bytes, mut budgets_bytes) = (commands.len(), 0, 0);
+            let first = commands.len();
+            let mut requests_bytes = 0;
+            let mut budgets_bytes = 0;
             while commands.len() - first < MAX_BATCH_COMMANDS
                 && requests_bytes < MAX_REQUESTS_BYTES
                 && budgets_bytes < MAX_BUDGETS_BYTES
@@ -273,7 +276,9 @@ mod tests {
 
     #[test]
     fn a_small_command_does_not_wait_for_all_earlier_large_ones() {
-        let (mut waiting, mut receivers, now) = (WaitingCommands::default(), Vec::new(), Instant::now());
+        let mut waiting = WaitingCommands::default();
+        let mut receivers = Vec::new();
+        let now = Instant::now();
         let budgets = std::iter::repeat_n(CommandBudget::LARGEST, 100).chain([CommandBudget::SMALL]);
         for (budget, unique) in budgets.zip(0..) {
             let id = RequestId { seen_ts: Timestamp::ZERO, unique };

@@ -86,7 +86,8 @@ impl RangeValidator {
                 Some(running) => running,
                 None => {
                     let _slot = self.slots.clone().acquire_owned().await.ok()?;
-                    let (validation, user) = (RangeValidation::new(ranges, id.seen_ts), Arc::default());
+                    let validation = RangeValidation::new(ranges, id.seen_ts);
+                    let user = Arc::default();
                     let running =
                         Arc::new(RunningValidation { id, ranges: ranges.to_vec(), validation, user, _slot });
                     self.running.lock().push(Arc::downgrade(&running));
@@ -111,8 +112,9 @@ impl RangeValidator {
     /// Reads the remaining pages of a validation that the sequencer has registered.
     pub async fn read_all(&self, permit: &ValidationPermit, deadline: Instant) -> Result<()> {
         while Instant::now() < deadline {
-            let (replica, running, user) =
-                (self.group.replica(), permit.running.clone(), permit.user.clone());
+            let replica = self.group.replica();
+            let running = permit.running.clone();
+            let user = permit.user.clone();
             // If the shard is split or loses its leader meanwhile, the evaluator discards the result.
             let page = task::spawn_blocking(move || {
                 let _user = user;

@@ -95,13 +95,15 @@ impl SequencerTask {
     /// that clients can try another node.
     async fn wait_for_next_batch(&mut self, queue: &mut mpsc::Receiver<Submitted>) -> Option<()> {
         let mut changes = self.pipeline.subscribe();
-        let (mut quorum_check, mut check_at) = (QuorumCheck::default(), None);
+        let mut quorum_check = QuorumCheck::default();
+        let mut check_at = None;
         let mut is_drained = false;
         loop {
             while let Ok(next) = queue.try_recv() {
                 self.waiting.receive(next);
             }
-            let (pipeline, now) = (*changes.borrow_and_update(), Instant::now());
+            let pipeline = *changes.borrow_and_update();
+            let now = Instant::now();
             if pipeline.batches == 0 && !is_drained {
                 self.forget_batches(pipeline.is_broken);
                 is_drained = true;
@@ -202,7 +204,8 @@ impl SequencerTask {
         let slot =
             PipelineSlot::new(&self.pipeline, payload.as_deref().map_or(0, kvorum_shard::applied_bytes));
         let previous = self.previous.replace((slot.validity.clone(), began)).map(|(validity, _)| validity);
-        let (group, locks) = (self.group.clone(), self.locks.clone());
+        let group = self.group.clone();
+        let locks = self.locks.clone();
         let in_flight = InFlightBatch { group, token, slot, locks, results, ended_txns, unconfirmed };
         if let Some(payload) = payload {
             kvorum_platform::reached("batch_evaluated");
@@ -227,7 +230,8 @@ impl SequencerTask {
             && commands.iter().all(|command| command.budget.is_small())
             && commands.iter().map(|command| command.operation.key_count()).sum::<usize>() <= MAX_INLINE_KEYS;
         let tier = if is_short { ReadTier::Memory } else { ReadTier::Disk };
-        let (evaluator, replica) = (self.evaluator.clone(), self.group.replica());
+        let evaluator = self.evaluator.clone();
+        let replica = self.group.replica();
         let evaluate = move || {
             let state = replica.state();
             let wrapper = |position: usize, execute: &mut dyn FnMut() -> Result<Outcome>| {
@@ -274,7 +278,8 @@ impl SequencerTask {
         callers: Vec<CommandCaller>,
         results: Vec<CommandResult>,
     ) -> Vec<(CommandCaller, CommandResult)> {
-        let (mut held, mut deferred) = (Vec::with_capacity(results.len()), Vec::new());
+        let mut held = Vec::with_capacity(results.len());
+        let mut deferred = Vec::new();
         for ((command, caller), result) in commands.into_iter().zip(callers).zip(results) {
             match result {
                 CommandResult::Outcome(_) | CommandResult::NeedsRangeValidation => {

@@ -137,7 +137,9 @@ impl LockTable {
         if used_bytes > 0 && used_bytes + size_bytes > MAX_BYTES {
             return None;
         }
-        let (ticket, expires, changed) = (self.next_ticket, Instant::now() + TTL, CancellationToken::new());
+        let ticket = self.next_ticket;
+        let expires = Instant::now() + TTL;
+        let changed = CancellationToken::new();
         self.next_ticket += 1;
         self.locks.push(UnreplicatedLock {
             owner,
@@ -220,7 +222,8 @@ impl UnreplicatedLocks {
     }
 
     fn update<T>(&self, change: impl FnOnce(&mut LockTable) -> T) -> T {
-        let (mut queue, now) = (self.queue.lock(), Instant::now());
+        let mut queue = self.queue.lock();
+        let now = Instant::now();
         queue.locks.retain(|lock| lock.expires > now);
         let forgotten = queue.released.partition_point(|(_, _, expires)| *expires <= now);
         queue.released.drain(..forgotten);
@@ -291,7 +294,8 @@ impl UnreplicatedLocks {
             };
             let own = ranges_of(&|lock| lock.owner == owner && lock.state == LockState::Granted);
             let all = ranges_of(&|_| true);
-            let (mut results, mut owned) = (Vec::new(), 0);
+            let mut results = Vec::new();
+            let mut owned = 0;
             for key in keys.cloned().map(KeyRange::single) {
                 let is_free = key.overlapping(&all).is_empty();
                 let is_owned = is_free || !key.overlapping(&own).is_empty();
@@ -319,7 +323,8 @@ impl UnreplicatedLocks {
         else {
             return None;
         };
-        let (owner, ranges) = (id.unique, blocked_ranges(operation));
+        let owner = id.unique;
+        let ranges = blocked_ranges(operation);
         // A lock that still waits behind a locking read loses nothing.
         let forbids = |lock: &UnreplicatedLock| {
             !lock.is_locking_read
@@ -362,13 +367,12 @@ impl UnreplicatedLocks {
         operation: &Operation,
         mut deadline: Instant,
     ) -> Option<WritePermit<'_>> {
-        let (owner, mut ranges) = (id.unique, blocked_ranges(operation));
+        let owner = id.unique;
+        let mut ranges = blocked_ranges(operation);
         let mut permit = WritePermit { locks: self, owner, place: None, handed_on: None };
         let (ticket, is_owner) = self.update(|queue| {
-            let (own, others) = (
-                queue.locked(&ranges, |other| other == owner),
-                queue.locked(&ranges, |other| other != owner),
-            );
+            let own = queue.locked(&ranges, |other| other == owner);
+            let others = queue.locked(&ranges, |other| other != owner);
             ranges
                 .retain(|range| range.overlapping(&own).is_empty() && !range.overlapping(&others).is_empty());
             let is_owner =

@@ -159,7 +159,8 @@ mod tests {
 
     #[test]
     fn the_bounds_of_a_range_can_be_tuples() {
-        let (low, high) = (tuple::pack("a..b"), tuple::pack(("c", 1)));
+        let low = tuple::pack("a..b");
+        let high = tuple::pack(("c", 1));
         for (text, range) in [
             (r#"("a..b")..("c", 1)"#, Some(KeyRange::new(low.clone(), Some(high.clone())))),
             (r#"("a..b").."#, Some(KeyRange::new(low.clone(), None))),

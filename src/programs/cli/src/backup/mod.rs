@@ -150,7 +150,8 @@ pub async fn run(context: &CliContext, command: Command) -> Result<Exit, CliErro
                 allow_unfinished,
             };
             let created = if data.is_empty() {
-                let (client, location) = (context.client().await?, location.open(!incremental)?);
+                let client = context.client().await?;
+                let location = location.open(!incremental)?;
                 let source = BackupSource::Cluster(&client);
                 kvorum_backup_tool::create(source, &location, options, &progress_bars()).await?
             } else {
@@ -161,7 +162,8 @@ pub async fn run(context: &CliContext, command: Command) -> Result<Exit, CliErro
                 for warning in recover::warnings(&data) {
                     tracing::warn!("{warning}");
                 }
-                let (cluster, ts) = (data.backup_cluster_id(), data.last_write_ts());
+                let cluster = data.backup_cluster_id();
+                let ts = data.last_write_ts();
                 let source = BackupSource::Fixed {
                     cluster,
                     version: data.version,
@@ -179,7 +181,8 @@ pub async fn run(context: &CliContext, command: Command) -> Result<Exit, CliErro
         Command::Restore { location, at, prefix, without_sagas, ranges } => {
             let prefix =
                 prefix.map(|prefix| crate::input::prefix(prefix.as_ref(), context.hex)).transpose()?;
-            let (location, client) = (location.open(false)?, context.client().await?);
+            let location = location.open(false)?;
+            let client = context.client().await?;
             let options = RestoreOptions { at, prefix, without_sagas };
             let report =
                 kvorum_backup_tool::restore(&client, &location, options, ranges.parallel, &progress_bars())

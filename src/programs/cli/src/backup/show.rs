@@ -65,7 +65,9 @@ pub fn created(
     context: &CliContext,
     CreatedBackup { manifest, was_resumed }: &CreatedBackup,
 ) -> Result<(), CliError> {
-    let (id, rows, size_bytes) = (manifest.id(), manifest.rows(), manifest.size_bytes());
+    let id = manifest.id();
+    let rows = manifest.rows();
+    let size_bytes = manifest.size_bytes();
     let text = format!(
         "{} backup {id} at {}: {rows} {}{}, {}",
         if *was_resumed { "finished the interrupted" } else { "created" },
@@ -92,7 +94,8 @@ pub fn list(context: &CliContext, entries: &[BackupEntry]) -> Result<(), CliErro
         let manifest = entry.manifest().ok();
         let from = manifest.and_then(|manifest| manifest.previous_ts());
         let (rows, size_bytes) = manifest.map(|manifest| (manifest.rows(), manifest.size_bytes())).unzip();
-        let (first, size) = (or_dash(from.map(time)), or_dash(size_bytes.map(output::mebibytes)));
+        let first = or_dash(from.map(time));
+        let size = or_dash(size_bytes.map(output::mebibytes));
         let described = error.map_or(state.to_owned(), |error| format!("{state}: {error}"));
         table.add_row(cells![entry.id, first, time(entry.ts), or_dash(rows), size, described]);
         objects.push(json!({

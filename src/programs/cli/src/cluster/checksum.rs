@@ -174,7 +174,8 @@ fn print(context: &CliContext, shards: &ShardChecksums, are_equal: bool) -> Resu
         output::table(&["SHARD", "NODE", "APPLIED", "ROWS", "ROWS CHECKSUM", "RUNNING", "REPLICAS"]);
     let mut list = Vec::new();
     for (shard, found @ ShardReplicas { replicas, wanted }) in shards {
-        let (verdict, mut objects) = (ReplicaAgreement::of(found).name(), Vec::new());
+        let verdict = ReplicaAgreement::of(found).name();
+        let mut objects = Vec::new();
         for (node, replica) in replicas {
             let ReplicaChecksum { applied_index, rows, rows_checksum, running, .. } = replica;
             let [checksum, running] = [rows_checksum, running].map(|sum| format!("{sum:016x}"));

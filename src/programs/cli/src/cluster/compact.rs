@@ -79,7 +79,8 @@ async fn compact_node(
 }
 
 fn report(context: &CliContext, results: &[(u64, Result<CompactReply>)]) -> Result<(), CliError> {
-    let (mut table, mut nodes) = (output::table(&["NODE", "BEFORE", "AFTER", "RESULT"]), Vec::new());
+    let mut table = output::table(&["NODE", "BEFORE", "AFTER", "RESULT"]);
+    let mut nodes = Vec::new();
     for (node, result) in results {
         let before_bytes = result.as_ref().ok().map(|sizes| sizes.before_bytes);
         let after_bytes = result.as_ref().ok().map(|sizes| sizes.after_bytes);

@@ -98,7 +98,8 @@ pub fn request(context: &CliContext, args: Args) -> Result<InitRequest> {
 }
 
 pub fn print_created(context: &CliContext, reply: InitReply) -> Result<Exit, CliError> {
-    let (cluster_id, shards) = (reply.cluster_id, reply.shards.len());
+    let cluster_id = reply.cluster_id;
+    let shards = reply.shards.len();
     let mut text = format!("created cluster {cluster_id}: {} nodes, {shards} shards", reply.nodes.len());
     let mut nodes = Vec::new();
     for node in reply.nodes {

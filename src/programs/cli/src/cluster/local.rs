@@ -127,7 +127,8 @@ pub async fn run(context: &CliContext, args: Args) -> Result<Exit, CliError> {
         let cluster = ready.ok_or_else(|| Error::unavailable("stopped before the cluster was ready"))??;
         cluster.write(&path)?;
         announce(context, &cluster, &path)?;
-        let (cluster, path) = (&Mutex::new(cluster), &path);
+        let cluster = &Mutex::new(cluster);
+        let path = &path;
         let running = nodes.iter_mut().enumerate().map(|(index, node)| {
             node.keep_running(!args.no_restart, move |pid| {
                 let mut cluster = cluster.lock();

@@ -340,8 +340,8 @@ fn nodes_text(placement: &GetPlacementReply) -> String {
 /// Describes an unfinished upgrade. Returns an empty text if the cluster already has the newest version that any
 /// of its nodes supports.
 fn upgrade_text(placement: &GetPlacementReply) -> String {
-    let (current, versions) =
-        (placement.cluster_version, placement.nodes.iter().map(|node| node.max_cluster_version));
+    let current = placement.cluster_version;
+    let versions = placement.nodes.iter().map(|node| node.max_cluster_version);
     let Some(newest) = versions.max().flatten().filter(|newest| *newest > current) else {
         return String::new();
     };

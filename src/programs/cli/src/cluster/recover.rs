@@ -69,7 +69,8 @@ pub fn run(context: &CliContext, args: &Args) -> Result<Exit, CliError> {
     let bar = progress::bar(None, Unit::Bytes).with_message("copying");
     let cluster = data.recover_into(target, &|bytes| bar.inc(bytes));
     bar.finish_and_clear();
-    let (cluster, target) = (cluster?.to_string(), target.display().to_string());
+    let cluster = cluster?.to_string();
+    let target = target.display().to_string();
     let text = format!(
         "\nrecovered as cluster {cluster}: start it with `kvorum serve --data {target}`, and let empty nodes join it"
     );

@@ -127,7 +127,8 @@ pub async fn list(context: &CliContext) -> Result<Exit, CliError> {
             _ => "ok".to_owned(),
         };
         let [from, to, leader] = output::shard_cells(&shard.start, shard.end.as_deref(), shard.leader);
-        let (size, rate) = (output::mebibytes(shard.size_bytes), or_dash(shard.requests_per_s));
+        let size = output::mebibytes(shard.size_bytes);
+        let rate = or_dash(shard.requests_per_s);
         table.add_row(cells![shard.id, from, to, leader, replicas, size, rate, state]);
     }
     print_line(table)?;
@@ -214,7 +215,8 @@ async fn wait(
     let spinner = progress::spinner(what.clone());
     // The placement driver may change the shard again right afterwards, so remember a success.
     let mut was_complete = false;
-    let (mut idle_polls, mut last_seen) = (0, Instant::now());
+    let mut idle_polls = 0;
+    let mut last_seen = Instant::now();
     while last_seen.elapsed() < STUCK_TIMEOUT {
         // After an error, try again, because the leader of the system shard may be changing.
         if let Ok(placement) = get(context).await {
@@ -265,7 +267,8 @@ pub async fn rebalance(context: &CliContext, args: RebalanceArgs) -> Result<Exit
     }
     let spinner = progress::spinner("balancing".to_owned());
     let mut steps: Vec<PlacementStep> = Vec::new();
-    let (mut idle_polls, mut last_reply) = (0, Instant::now());
+    let mut idle_polls = 0;
+    let mut last_reply = Instant::now();
     let placement = loop {
         for step in next.drain(..) {
             if context.output == OutputFormat::Text {

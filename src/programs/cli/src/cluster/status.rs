@@ -190,7 +190,8 @@ fn text(map: &GetMapReply, statuses: &[Result<GetStatusReply>]) -> String {
         let state = status.map_or("unreachable", |status| &status.state);
         let uptime = or_dash(status.map(|status| output::duration(status.uptime_s.saturating_mul(1000))));
         let size = or_dash(status.map(|status| output::mebibytes(status.store_bytes)));
-        let (http, zone) = (output::dash(&node.http_addr), output::dash(&node.zone));
+        let http = output::dash(&node.http_addr);
+        let zone = output::dash(&node.zone);
         nodes.add_row(cells![node.id, node.grpc_addr, http, zone, node.version, state, leads, uptime, size]);
     }
     let mut shards = output::table(&["SHARD", "FROM", "TO", "LEADER", "REPLICAS"]);

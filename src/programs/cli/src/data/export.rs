@@ -60,8 +60,10 @@ pub async fn run(context: &CliContext, args: Args) -> Result<Exit, CliError> {
     } else {
         progress::bar(None, progress::Unit::Keys)
     };
-    let (mut rows, mut out) = (client.scan(options), output::stdout());
-    let (mut is_first, mut expiring_keys) = (true, 0_u64);
+    let mut rows = client.scan(options);
+    let mut out = output::stdout();
+    let mut is_first = true;
+    let mut expiring_keys = 0_u64;
     while let Some(Row { key, record }) = rows.next().await.transpose()? {
         match args.format {
             ExportFormat::Ndjson => writeln!(out, "{}", exported_row(&key, &record.value, context.hex))?,

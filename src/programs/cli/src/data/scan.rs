@@ -74,7 +74,8 @@ pub async fn run(context: &CliContext, args: Args) -> Result<Exit, CliError> {
     let at = args.reads.read_at(args.at)?;
     let client = args.reads.client(context).await?;
     let mut rows = reads::scan(&client, options, at);
-    let (keys_only, hex) = (args.keys_only, context.hex);
+    let keys_only = args.keys_only;
+    let hex = context.hex;
     let mut out = output::stdout();
     let to_terminal = std::io::stdout().is_terminal();
     while let Some(Row { key, record }) = rows.next().await.transpose()? {

@@ -76,7 +76,8 @@ pub async fn run(context: &CliContext, args: Args) -> Result<Exit, CliError> {
             list.push(object.and(fields!(diff => present, wrong, examples)));
         }
     }
-    let (records, replicas) = (expected.len(), list.len());
+    let records = expected.len();
+    let replicas = list.len();
     let text = format!(
         "{table}\n\ncompared {records} records with {replicas} replicas: {bad} wrong or missing; \
              {bad_lines} invalid lines skipped"
@@ -90,7 +91,8 @@ pub async fn run(context: &CliContext, args: Args) -> Result<Exit, CliError> {
 /// Reads the records of the file, and counts the lines without a valid record. These are the lines that
 /// `import --on-error skip` skips.
 fn read_expected(source: &SourceArgs, hex: bool) -> Result<(ExpectedRecords, u64)> {
-    let (mut expected, mut bad_lines) = (ExpectedRecords::new(), 0);
+    let mut expected = ExpectedRecords::new();
+    let mut bad_lines = 0;
     for next in RecordReader::open(source, hex)? {
         match next? {
             Ok(record) => _ = expected.insert(record.key, xxh3_128(&record.value)),

@@ -79,7 +79,8 @@ impl Batcher {
         records.collected_bytes = 0;
         let mut run = std::mem::take(&mut records.collected);
         run.sort_unstable_by(|a, b| a.key.cmp(&b.key));
-        let (mut batch, mut batch_bytes) = (Vec::new(), 0);
+        let mut batch = Vec::new();
+        let mut batch_bytes = 0;
         for record in run {
             batch_bytes += record.size_bytes();
             batch.push(record);

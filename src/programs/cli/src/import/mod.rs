@@ -163,7 +163,8 @@ pub async fn run(context: &CliContext, args: Args) -> Result<Exit, CliError> {
 fn read_on_thread(mut records: RecordReader) -> (mpsc::Receiver<Vec<ParsedRecord>>, JoinHandle<Result<()>>) {
     let (sender, receiver) = mpsc::channel(READ_AHEAD);
     let reader = tokio::task::spawn_blocking(move || {
-        let (mut chunk, mut bytes) = (Vec::new(), 0);
+        let mut chunk = Vec::new();
+        let mut bytes = 0;
         let result = loop {
             match records.next() {
                 None => break Ok(()),
@@ -231,7 +232,8 @@ impl Import {
     /// line. After a failed write, starts no more writes, but waits for those that have been sent, so that
     /// the statistics include them.
     async fn write_all(&mut self, mut chunks: mpsc::Receiver<Vec<ParsedRecord>>) -> Result<(), CliError> {
-        let (mut is_open, mut can_write) = (true, true);
+        let mut is_open = true;
+        let mut can_write = true;
         let mut result = Ok(());
         while is_open || !self.writes.is_empty() {
             let step = tokio::select! {
@@ -309,7 +311,9 @@ impl Import {
     }
 
     fn bad_line(&mut self, bad: &BadLine) -> Result<(), CliError> {
-        let (line, file, reason) = (bad.line, &self.file, &bad.reason);
+        let line = bad.line;
+        let file = &self.file;
+        let reason = &bad.reason;
         match self.on_error {
             BadLinePolicy::Stop => Err(Error::invalid(format!(
                 "line {line} of {file}: {reason}. Nothing after this line was imported. Correct the line, or \

@@ -92,7 +92,8 @@ pub async fn run(
         }
     }
     bar.finish_and_clear();
-    let (report, is_complete) = (import.report(), is_movable(&import));
+    let report = import.report();
+    let is_complete = is_movable(&import);
     let advice = if is_complete || args.skip_unmovable {
         ""
     } else {

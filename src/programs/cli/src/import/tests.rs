@@ -149,7 +149,8 @@ fn any_file() -> impl Strategy<Value = File> {
 fn write_in_any_order(records: RecordReader, choices: &[prop::sample::Index]) -> Rows {
     let mut window = InFlightWindow::new(4, 20_000);
     let mut records = records.map(|next| next.expect("readable").unwrap_or_else(|bad| panic!("{bad:?}")));
-    let (mut writing, mut rows) = (Vec::new(), Rows::new());
+    let mut writing = Vec::new();
+    let mut rows = Rows::new();
     for choice in choices.iter().cycle() {
         while window.has_capacity()
             && let Some(record) = records.next()

@@ -28,7 +28,9 @@ pub(super) async fn run(context: &CliContext, client: &Client, name: &str) -> Re
     stored.rows = normalise_dump(&definition, &stored.rows)?;
     let computed = compute(client, &definition, &stored).await?;
     let differences = differences(&stored.rows, &computed);
-    let (watermark, rows, count) = (stored.watermark, stored.rows.len(), differences.len());
+    let watermark = stored.watermark;
+    let rows = stored.rows.len();
+    let count = differences.len();
     let listed = &differences[..count.min(MAX_LISTED)];
     let text = match count {
         0 => format!("index {name} is correct: all {rows} entries match the rows at {watermark}"),

@@ -42,7 +42,8 @@ pub struct RecentLog;
 
 impl<S: Subscriber> Layer<S> for RecentLog {
     fn on_event(&self, event: &Event<'_>, _: Context<'_, S>) {
-        let (level, target) = (*event.metadata().level(), event.metadata().target());
+        let level = *event.metadata().level();
+        let target = event.metadata().target();
         if level > Level::INFO || !target.starts_with("kvorum_") {
             return;
         }

@@ -236,7 +236,8 @@ pub async fn run(context: &CliContext, command: Command) -> Result<Exit, CliErro
         }
         Command::Terminate(args) => {
             let changed = client.sagas().terminate(&args.id, &args.reason).await?;
-            let (mut last, mut next) = (None, Some(0));
+            let mut last = None;
+            let mut next = Some(0);
             while let Some(from) = next {
                 let (entries, after) = client.connection().saga_history(&args.id, from).await?;
                 last = entries.into_iter().last().or(last);
@@ -290,7 +291,8 @@ async fn define(context: &CliContext, file: &std::path::Path, check_only: bool) 
     print_line(match context.output {
         OutputFormat::Text => {
             let result = if check_only { "is valid" } else { "is stored" };
-            let (name, version) = (definition.name(), definition.version());
+            let name = definition.name();
+            let version = definition.version();
             format!("definition {name} version {version} {result}\n{}", show::outline(&definition))
         }
         OutputFormat::Json => definition.to_json(),
@@ -423,7 +425,8 @@ async fn queue(context: &CliContext, client: &Client, command: QueueCommand) -> 
             context.finish(text, json!({ "name": name, "rate_per_s": rate }))
         }
         QueueCommand::List => {
-            let (mut table, mut objects) = (output::table(&["QUEUE", "TASKS/S"]), Vec::new());
+            let mut table = output::table(&["QUEUE", "TASKS/S"]);
+            let mut objects = Vec::new();
             for queue in client.connection().saga_queues().await? {
                 table.add_row(cells![queue.name, queue.rate_per_s]);
                 objects.push(fields!(queue => name, rate_per_s));

@@ -37,7 +37,9 @@ impl HttpListeners {
         probes: Option<&str>,
         stop: &CancellationToken,
     ) -> Result<Self> {
-        let (metrics, node, mut tasks) = (install_metrics()?, Arc::new(OnceLock::new()), JoinSet::new());
+        let metrics = install_metrics()?;
+        let node = Arc::new(OnceLock::new());
+        let mut tasks = JoinSet::new();
         let port =
             |tls, only_probes| HttpPort { node: node.clone(), tls, metrics: metrics.clone(), only_probes };
         if let Some(address) = http {

@@ -325,7 +325,8 @@ fn check_not_zero(option: &str, value: Option<u64>) -> Result<()> {
 }
 
 fn check_cluster_version(version: ClusterVersion) -> Result<()> {
-    let (oldest, newest) = (ClusterVersion::OLDEST, ClusterVersion::NEWEST);
+    let oldest = ClusterVersion::OLDEST;
+    let newest = ClusterVersion::NEWEST;
     // The test of rolling upgrades lets a node pose as the next release.
     let is_simulated = kvorum_platform::HAS_FAILPOINTS && version.0 == newest.0 + 1;
     if (oldest..=newest).contains(&version) || is_simulated {
@@ -384,7 +385,9 @@ pub async fn run(context: &CliContext, args: Args, build: BuildInfo) -> Result<E
         stop_on_stdin_eof(stop.clone())?;
     }
     let listeners = HttpListeners::start(&mut config, http.as_deref(), probes.as_deref(), &stop).await?;
-    let (http, tls, memory_mib) = (config.http_addr.clone(), config.tls.is_some(), config.memory_mib);
+    let http = config.http_addr.clone();
+    let tls = config.tls.is_some();
+    let memory_mib = config.memory_mib;
     let data_dir = config.data_dir.clone();
     let was_restarted = needs_restart(&data_dir);
     let node = Node::start(config).await.inspect_err(|error| {

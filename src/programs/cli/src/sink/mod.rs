@@ -83,7 +83,8 @@ impl SinkArgs {
     }
 
     async fn connect(&self, context: &CliContext) -> Result<(Client, SinkBuilder)> {
-        let (ranges, options) = (self.ranges(context.hex)?, self.target.options(context.hex)?);
+        let ranges = self.ranges(context.hex)?;
+        let options = self.target.options(context.hex)?;
         let url = self.target.url()?;
         let target = match url.strip_prefix("kvorum://") {
             Some(address) => cluster_target(address, options, context.deadline)?,
@@ -143,7 +144,8 @@ async fn run_sink(context: &CliContext, args: &RunArgs) -> Result<Exit, CliError
         input::check_plain_prefix("--dead-letters", prefix.as_encoded_bytes())?;
         builder = builder.dead_letters(input::bound(prefix, context.hex)?);
     }
-    let (ranges, started) = (args.sink.ranges(context.hex)?, client.timestamp().await?);
+    let ranges = args.sink.ranges(context.hex)?;
+    let started = client.timestamp().await?;
     let stop = serve::stop_on_signals()?;
     let sink = builder.takeover_after(args.takeover_after).start()?;
     let is_complete = tokio::select! {
@@ -168,7 +170,8 @@ async fn verify(context: &CliContext, args: &SinkArgs) -> Result<Exit, CliError>
     spinner.enable_steady_tick(follow::REFRESH);
     let result = builder.verify().await?;
     drop(spinner);
-    let (mut text, mut examples) = (String::new(), Vec::<Value>::new());
+    let mut text = String::new();
+    let mut examples = Vec::<Value>::new();
     for (key, difference) in &result.examples {
         text += &format!("{}\t{}\n", difference.name(), output::key(key, context.hex));
         examples.push(objects::key(key, context.hex).with("difference", difference.name()));

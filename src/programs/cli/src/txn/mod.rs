@@ -163,7 +163,8 @@ async fn execute(txn: Txn, statements: &[Statement]) -> Result<Vec<StatementResu
             Command::Expect(key, expected) => {
                 let found = txn.get(key).await?;
                 if found.as_ref().map(|record| &record.value) != expected.as_ref() {
-                    let (key, expected) = (key.clone(), expected.clone());
+                    let key = key.clone();
+                    let expected = expected.clone();
                     return Err(FailedExpectation { line, key, expected, found }.into());
                 }
             }

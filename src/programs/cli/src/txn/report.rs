@@ -38,7 +38,8 @@ pub fn print_results(
 }
 
 pub fn print_failed_expectation(context: &CliContext, unmet: &FailedExpectation) -> Result<Exit, CliError> {
-    let (FailedExpectation { line, key, expected, found }, hex) = (unmet, context.hex);
+    let FailedExpectation { line, key, expected, found } = unmet;
+    let hex = context.hex;
     let shown =
         |value: Option<&Bytes>| value.map_or("no value".into(), |value| output::line_bytes(value, hex));
     let text = format!(

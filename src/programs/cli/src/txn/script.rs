@@ -206,7 +206,8 @@ fn command(words: Vec<OsString>, hex: bool) -> Result<Command> {
     Ok(match line {
         ScriptLine::Get { key: of } => Command::Get(key(&of)?),
         ScriptLine::Put { key: of, value } => {
-            let (of, value) = (key(&of)?, literal(value)?);
+            let of = key(&of)?;
+            let value = literal(value)?;
             validate::value(&of, &value)?;
             Command::Put(of, value)
         }

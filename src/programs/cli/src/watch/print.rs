@@ -80,7 +80,8 @@ impl Printer {
             ChangeEvent::Changes(changes) => {
                 for (position, change) in changes.changes.iter().enumerate() {
                     let ack = first_column(position + 1 == changes.changes.len());
-                    let (ts, key) = (changes.commit_ts, output::key(&change.key, self.hex));
+                    let ts = changes.commit_ts;
+                    let key = output::key(&change.key, self.hex);
                     let before = self.text_before(&change.before);
                     match &change.value {
                         Some(value) => writeln!(out, "{ack}{ts}\tput\t{key}\t{}{before}", bytes(value))?,
@@ -164,7 +165,8 @@ mod tests {
         let printer = Printer { format: OutputFormat::Text, hex: false, progress: false, envelope: None };
         let mut out = Vec::new();
         printer.text(&mut out, &ChangeEvent::Changes(changes), Some(&tokens)).expect("printed");
-        let (before, after) = (&tokens.before, &tokens.after);
+        let before = &tokens.before;
+        let after = &tokens.after;
         assert_eq!(
             String::from_utf8(out).expect("text"),
             format!("{before}\t2\tput\ta\tv\n{before}\t2\tput\tb\tv\n{after}\t2\tput\tc\tv\n")

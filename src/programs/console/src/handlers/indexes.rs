@@ -30,7 +30,8 @@ impl ListedIndex {
 
 /// Returns the versions of all indexes that the caller may read, together with their keys.
 pub async fn versions(caller: &AdmittedCall) -> Result<Vec<ListedIndex>> {
-    let (client, mut all) = (caller.client().await?, Vec::new());
+    let client = caller.client().await?;
+    let mut all = Vec::new();
     for record in client.connection().indexes().await?.into_iter().filter(|record| !record.dropped) {
         for (is_active, version) in [(true, record.active), (false, record.building)] {
             let Some(v1::IndexVersion { number, spec: Some(spec) }) = version else { continue };

@@ -32,7 +32,8 @@ fn folder_of(key: &Bytes, prefix_bytes: usize, delimiter: &[u8]) -> Option<KeyRa
         return None;
     }
     if tuple::display(key).is_some() {
-        let (elements, mut length) = (tuple::decode(key).ok()?, 0);
+        let elements = tuple::decode(key).ok()?;
+        let mut length = 0;
         let mut elements = elements.chunks(1);
         while length <= prefix_bytes {
             length += tuple::encode(elements.next()?).len();
@@ -44,7 +45,8 @@ fn folder_of(key: &Bytes, prefix_bytes: usize, delimiter: &[u8]) -> Option<KeyRa
 }
 
 pub async fn list(request: &ApiRequest) -> Result<Value> {
-    let (prefix, delimiter) = (request.key("prefix")?, request.key("delimiter")?);
+    let prefix = request.key("prefix")?;
+    let delimiter = request.key("delimiter")?;
     let limit = request.number("limit", 1..=200, 50)? as usize;
     let client = request.caller.client().await?;
     let at_ts = request.timestamp("at_ts", &client).await?;
@@ -77,12 +79,14 @@ pub async fn list(request: &ApiRequest) -> Result<Value> {
 
 /// Returns a key with its earlier versions, back to its creation or to the oldest version that is still stored.
 pub async fn get(request: &ApiRequest) -> Result<Value> {
-    let (key, client) = (request.key("key")?, request.caller.client().await?);
+    let key = request.key("key")?;
+    let client = request.caller.client().await?;
     let at_ts = request.timestamp("at_ts", &client).await?;
     let record = client.get_at(&key, at_ts).await?;
     // With escapes, the value can be six times as long in JSON.
     kvorum_memory::charge(7 * record.as_ref().map_or(0, |record| record.value.len()))?;
-    let (mut versions, mut next) = (Vec::new(), record.clone());
+    let mut versions = Vec::new();
+    let mut next = record.clone();
     while let Some(version) = next.take() {
         versions.push(record_json(&version, PREVIEW_BYTES));
         if version.version > 1 && versions.len() < MAX_VERSIONS {
@@ -114,7 +118,8 @@ struct KeyWriteBody {
 
 pub async fn write(request: &ApiRequest) -> Result<Value> {
     let body: KeyWriteBody = request.json()?;
-    let (key, client) = (parse_key(&body.key)?, request.caller.client().await?);
+    let key = parse_key(&body.key)?;
+    let client = request.caller.client().await?;
     let action = if body.value.is_some() { "console.put" } else { "console.delete" };
     let expect = match body.expected_commit_ts {
         0 => Expect::Absent,

@@ -19,10 +19,12 @@ const REPORT_TIMEOUT: Duration = Duration::from_millis(250);
 const REPORT_AGE_PER_SHARD: Duration = Duration::from_millis(30);
 
 pub async fn get(request: &ApiRequest) -> Result<Value> {
-    let (cluster, seconds) = (&request.cluster, request.number("seconds", 0..=HISTORY_S, RECENT_S)?);
+    let cluster = &request.cluster;
+    let seconds = request.number("seconds", 0..=HISTORY_S, RECENT_S)?;
     let (sample, cached) =
         tokio::join!(cluster.traffic(seconds), cluster.report(REPORT_TIMEOUT, REPORT_AGE_PER_SHARD));
-    let (sample, report) = (sample?, cached.report.as_ref());
+    let sample = sample?;
+    let report = cached.report.as_ref();
     let end_unix_ms = sample.unix_ms - sample.unix_ms % INTERVAL_MS;
     let placed = |record: &NodeRecord| report.and_then(|report| report.node(record.id.0));
     // The console can notice a failure before the nodes do. Until then, it must not call any of them safe to stop.

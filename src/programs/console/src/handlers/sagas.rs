@@ -185,7 +185,8 @@ fn offered_actions(saga: &v1::SagaView, permissions: &Permissions) -> Vec<&'stat
 }
 
 pub async fn get(request: &ApiRequest) -> Result<Value> {
-    let (id, client) = (request.text("id"), request.caller.client().await?);
+    let id = request.text("id");
+    let client = request.caller.client().await?;
     let saga = client.connection().saga(id).await?;
     let (history, next) =
         client.connection().saga_history(id, request.number("history_from", 0..=u64::MAX, 0)?).await?;
@@ -228,7 +229,8 @@ pub async fn control(request: &ApiRequest) -> Result<Value> {
             ACTIONS.join(", ")
         )));
     }
-    let (target, client) = (format!("{action} {id}"), request.caller.client().await?);
+    let target = format!("{action} {id}");
+    let client = request.caller.client().await?;
     let send = async {
         let reply = client
             .connection()

@@ -142,7 +142,8 @@ struct WorkflowActionBody {
 
 pub async fn control(request: &ApiRequest) -> Result<Value> {
     let WorkflowActionBody { namespace, id, run, action, reason } = request.json()?;
-    let (target, workflow_execution) = (format!("{action} {namespace} {id}"), execution(&id, &run));
+    let target = format!("{action} {namespace} {id}");
+    let workflow_execution = execution(&id, &run);
     let identity = request.user().map_or("console".to_owned(), |user| format!("{user} (console)"));
     let send = async {
         let sent = match action.as_str() {

@@ -45,7 +45,8 @@ impl Feature for ConsoleFeature {
 
     fn run(&self, stopping: CancellationToken) -> BoxFuture<'_, ()> {
         Box::pin(async move {
-            let (mut timer, mut last) = (AlignedTimer::new(Duration::from_millis(INTERVAL_MS)), None);
+            let mut timer = AlignedTimer::new(Duration::from_millis(INTERVAL_MS));
+            let mut last = None;
             while stopping.run_until_cancelled(timer.tick()).await.is_some() {
                 let Some(used) = usage::cpu_time() else { return };
                 if let Some((since, used_before)) = last.replace((Instant::now(), used)) {

@@ -40,7 +40,8 @@ pub fn listen(node: &FeatureContext, new: ListListener) {
 
 pub fn announce(node: &FeatureContext, list: AnnouncedList) {
     deliver(node, &list);
-    let (multiraft, own) = (node.member.multiraft().clone(), node.member.record.id);
+    let multiraft = node.member.multiraft().clone();
+    let own = node.member.record.id;
     let peers: Vec<_> =
         multiraft.peers().all().into_iter().map(|peer| peer.id).filter(|id| *id != own).collect();
     let sending = announcements(node).sending.clone();

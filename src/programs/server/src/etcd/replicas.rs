@@ -23,7 +23,8 @@ const RECOUNT_TIME: Duration = Duration::from_secs(600);
 
 /// See [`kvorum_etcd::EtcdNode::stale_timestamp`].
 pub fn stale_timestamp(replicas: &LocalReplicas, stored: &[KeyRange]) -> Option<Timestamp> {
-    let (mut found, mut is_stale) = (Vec::new(), false);
+    let mut found = Vec::new();
+    let mut is_stale = false;
     for range in stored.iter().map(keyspace::user_range) {
         let mut missing = Some(range.start.clone());
         while let Some(key) = missing {

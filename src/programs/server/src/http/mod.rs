@@ -121,7 +121,8 @@ impl HttpPort {
     }
 
     async fn status_page(&self, head: Box<CallHead>) -> Response {
-        let (uri, is_read) = (head.http.uri.clone(), matches!(head.http.method, Method::GET | Method::HEAD));
+        let uri = head.http.uri.clone();
+        let is_read = matches!(head.http.method, Method::GET | Method::HEAD);
         let has_credentials =
             head.header(header::AUTHORIZATION).or(head.connection.peer.certificate_name()).is_some();
         match self.authorize(head).await {

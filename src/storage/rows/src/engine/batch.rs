@@ -46,7 +46,9 @@ impl RowSegment {
     fn take(encoded: &mut Bytes) -> Option<Self> {
         let family = *Family::ALL.get(usize::from(encoded.try_get_u8().ok()?))?;
         let length = encoded.try_get_u32_le().ok()? as usize;
-        let (mut rest, mut count, mut has_deletions) = (EncodedRows(encoded.get(..length)?), 0, false);
+        let mut rest = EncodedRows(encoded.get(..length)?);
+        let mut count = 0;
+        let mut has_deletions = false;
         let mut keyspaces = [false; rows::KEYSPACES];
         for (key, value) in &mut rest {
             keyspaces[rows::keyspace_of(key)] = true;
@@ -90,7 +92,8 @@ impl WriteBatch {
     }
 
     pub fn put(&mut self, family: Family, key: impl Into<Bytes>, value: impl Into<Bytes>) {
-        let (key, value) = (key.into(), value.into());
+        let key = key.into();
+        let value = value.into();
         self.size_bytes += key.len() + value.len();
         self.entries.push(BatchEntry::Put(family, key, value));
     }

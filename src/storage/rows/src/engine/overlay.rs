@@ -58,7 +58,8 @@ impl WrittenRows {
 
     /// Adds the last write of the batch to the indexes that exist.
     fn index_last_write(&mut self, family: Family) {
-        let (index, position) = (&mut self.indexes[family as usize], self.batch.entries().len() - 1);
+        let index = &mut self.indexes[family as usize];
+        let position = self.batch.entries().len() - 1;
         if let Some(table) = index.hashed.get_mut() {
             insert_position(table, &self.hasher, &self.batch, position);
         }
@@ -227,7 +228,9 @@ pub fn merge_rows<'a>(
     written: impl Iterator<Item = Result<(Bytes, Option<Bytes>)>> + 'a,
     direction: Direction,
 ) -> RowIter<'a> {
-    let (mut base, mut written, mut has_failed) = (base.fuse().peekable(), written.fuse().peekable(), false);
+    let mut base = base.fuse().peekable();
+    let mut written = written.fuse().peekable();
+    let mut has_failed = false;
     Box::new(std::iter::from_fn(move || {
         while !has_failed {
             let order = match (written.peek(), base.peek()) {

@@ -89,7 +89,8 @@ mod tests {
     #[test]
     fn only_recent_rows_that_were_never_written_are_excluded() {
         let row = |shard, ts, rest: &str| shard_history::key(ShardId(shard), Timestamp(ts), rest.as_bytes());
-        let (mut recent, mut closed) = (RecentRequests::new(ShardId(1), Timestamp(10)), 10);
+        let mut recent = RecentRequests::new(ShardId(1), Timestamp(10));
+        let mut closed = 10;
         for rows in [1, 1500, 1500, 7, 9000, 1, 1792, 1792, 1] {
             let mut batch = WriteBatch::new();
             for ts in closed + 1..=closed + rows {

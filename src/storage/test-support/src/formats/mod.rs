@@ -51,7 +51,8 @@ pub fn check_samples(name: &str, samples: &[(&str, Vec<u8>)]) {
 }
 
 fn describe<T: DeserializeOwned>(encode: fn(&T) -> Vec<u8>) -> String {
-    let (mut schema, mut samples) = (Schema::default(), String::new());
+    let mut schema = Schema::default();
+    let mut samples = String::new();
     while !schema.is_complete() {
         assert!(samples.len() < 1 << 20, "the type never reads some of its fields; does one have an alias?");
         let sample = T::deserialize(&mut schema).expect("the type accepts the sample values");

@@ -17,7 +17,8 @@ async fn application_errors_end_the_transaction() {
     let cluster = FakeCluster::start().await;
     let client = cluster.client().await;
     client.put("stock", "1").await.expect("put");
-    let (stock, order) = (String::from("stock"), String::from("order"));
+    let stock = String::from("stock");
+    let order = String::from("order");
     let buy = || {
         client.try_transact(async |txn| {
             if txn.get(&stock).await?.map_or(Ok(0), |record| record.counter())? == 0 {

@@ -112,7 +112,8 @@ async fn changes_to_keys_that_were_read_cause_a_retry() {
     let runs = AtomicU32::new(0);
     let done = client
         .transact(|txn| {
-            let (runs, client) = (&runs, &client);
+            let runs = &runs;
+            let client = &client;
             async move {
                 let held = number(txn.get("b").await?);
                 if runs.fetch_add(1, Ordering::Relaxed) < 2 {
@@ -180,7 +181,9 @@ async fn a_recorded_conflict_is_the_outcome_of_earlier_attempts() {
     let runs = AtomicU32::new(0);
     let done = client
         .transact(|txn| {
-            let (runs, cluster, client) = (&runs, &cluster, &client);
+            let runs = &runs;
+            let cluster = &cluster;
+            let client = &client;
             async move {
                 txn.get("b").await?;
                 if runs.fetch_add(1, Ordering::Relaxed) == 0 {
@@ -337,7 +340,8 @@ async fn transactions_over_the_limits_are_rejected_by_the_client() {
             let mut buffer = txn.inner.buffer.lock();
             for n in 0..=limits::MAX_TXN_RANGES {
                 let scan = buffer.begin_scan();
-                let (start, end) = (format!("k{n:04}"), format!("k{n:04}a"));
+                let start = format!("k{n:04}");
+                let end = format!("k{n:04}a");
                 buffer.record_scanned(scan, kvorum_types::KeyRange::new(start, Some(end.into())));
             }
             drop(buffer);

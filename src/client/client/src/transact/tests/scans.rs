@@ -13,7 +13,9 @@ async fn attempts_with(
     let changed = AtomicU32::new(0);
     let done = client
         .transact(|txn| {
-            let (changed, change, options) = (&changed, &change, options.clone());
+            let changed = &changed;
+            let change = &change;
+            let options = options.clone();
             async move {
                 let mut scan = txn.scan(options);
                 for _ in 0..take {

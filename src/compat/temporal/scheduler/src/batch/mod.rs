@@ -218,8 +218,10 @@ impl BatchOperationRecord {
 
     /// Returns the request for one workflow, or an error if the operation is not supported.
     pub fn effect(&self, run: &WorkflowExecution) -> ApiResult<BatchOperationEffect> {
-        let (namespace, reason) = (self.name.namespace.clone(), self.request.reason.clone());
-        let (workflow_execution, identity) = (Some(run.clone()), self.kind().1.to_owned());
+        let namespace = self.name.namespace.clone();
+        let reason = self.request.reason.clone();
+        let workflow_execution = Some(run.clone());
+        let identity = self.kind().1.to_owned();
         let request_id = derived_uuid(&format!("batch {} {} {}", self.name.id, self.started_ms, run.run_id));
         Ok(match &self.request.operation {
             Some(Operation::TerminationOperation(termination)) => {

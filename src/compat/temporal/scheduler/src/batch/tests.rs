@@ -65,7 +65,8 @@ fn a_reset_skips_the_runs_that_it_has_created_or_terminated() {
     let reset = Operation::ResetOperation(BatchOperationReset { options, ..Default::default() });
     let batch = start("WorkflowType = 'a'", 0, reset).unwrap();
     let includes = |start_ms, status: WorkflowExecutionStatus, close_ms: Option<u64>| {
-        let (start_time, close_time) = (timestamp(start_ms), close_ms.and_then(timestamp));
+        let start_time = timestamp(start_ms);
+        let close_time = close_ms.and_then(timestamp);
         batch.includes(&WorkflowExecutionInfo {
             start_time,
             close_time,

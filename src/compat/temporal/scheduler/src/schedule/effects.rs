@@ -75,7 +75,8 @@ impl ScheduleRecord {
             return Some(ScheduleEffect::Start(Box::new(self.start_request(start))));
         }
         let (running, policy) = self.running.as_ref().zip(self.stopping_policy())?;
-        let (namespace, identity) = (self.name.namespace.clone(), self.identity());
+        let namespace = self.name.namespace.clone();
+        let identity = self.identity();
         // Without a run id, the request reaches the latest run, even after a continue-as-new.
         let workflow_execution = execution(&running.workflow_id, "");
         let first_execution_run_id = running.first_run_id.clone();

@@ -68,7 +68,8 @@ impl ScheduleRecord {
             count <= MAX_WAITING_ACTIONS,
             "it has {count} buffered starts, over the limit of {MAX_WAITING_ACTIONS}"
         )?;
-        let (policy, running) = (self.definition.policies.overlap_policy(), self.tracked_run());
+        let policy = self.definition.policies.overlap_policy();
+        let running = self.tracked_run();
         // Actions after that of the running workflow have bypassed the buffer.
         let position = self.recent_actions.iter().position(|action| action.start_workflow_result == running);
         let earlier = self.recent_actions.iter().take(position.map_or(usize::MAX, |index| index + 1));

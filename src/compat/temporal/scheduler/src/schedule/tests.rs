@@ -47,7 +47,8 @@ fn create(policy: ScheduleOverlapPolicy) -> ScheduleRecord {
 
 /// Acts as the driver. Returns the effects. A start is represented by the minutes and seconds in its id.
 fn run(record: &mut ScheduleRecord, now_s: u64) -> Vec<String> {
-    let (mut effects, now_ms) = (Vec::new(), now_s * 1000);
+    let mut effects = Vec::new();
+    let now_ms = now_s * 1000;
     loop {
         record.advance(now_ms);
         match record.next_effect() {
@@ -173,7 +174,8 @@ fn a_buffered_action_counts_as_dropped_if_a_later_one_uses_up_the_limit() {
 #[test]
 fn a_backfill_that_exceeds_the_buffer_runs_completely_and_in_order() {
     let mut record = create(Skip);
-    let (start_time, end_time) = (timestamp(10_000), timestamp(12_000_000));
+    let start_time = timestamp(10_000);
+    let end_time = timestamp(12_000_000);
     let backfill_request = vec![BackfillRequest { start_time, end_time, overlap_policy: BufferAll.into() }];
     record.patch(SchedulePatch { backfill_request, ..Default::default() }, "", 0).unwrap();
     for number in 1..=1200 {
@@ -204,7 +206,8 @@ fn an_update_needs_the_current_conflict_token_unless_it_is_repeated() {
 
 #[test]
 fn new_times_keep_the_overdue_actions_of_the_old_ones() {
-    let (mut record, mut schedule) = (create(AllowAll), definition(AllowAll));
+    let mut record = create(AllowAll);
+    let mut schedule = definition(AllowAll);
     schedule.spec = Some(ScheduleSpec { cron_string: vec!["@every 7s".to_owned()], ..Default::default() });
     let request = service::UpdateScheduleRequest { schedule: Some(schedule), ..Default::default() };
     record.update(request, &Namespace::default_namespace(), 25_000).unwrap();
@@ -217,7 +220,8 @@ fn a_short_pause_keeps_an_action_that_jitter_has_delayed() {
     record.definition.spec.jitter = duration(9_000);
     let due_ms = record.wake_ms().unwrap();
     assert!(due_ms > 10_000);
-    let (pause, unpause) = ("stop".to_owned(), "go".to_owned());
+    let pause = "stop".to_owned();
+    let unpause = "go".to_owned();
     record.patch(SchedulePatch { pause, unpause, ..Default::default() }, "", due_ms - 1).unwrap();
     assert_eq!(run(&mut record, 19), ["00:10"]);
 }
@@ -304,7 +308,8 @@ fn an_import_finds_the_start_that_was_buffered_while_the_original_was_late() {
     assert_eq!([run(&mut original, 10), run(&mut original, 30)].concat(), ["00:10"]);
     original.observe(ScheduledRunProgress::Canceled);
     assert_eq!(run(&mut original, 55), ["00:20"]);
-    let (description, namespace) = (original.describe(56_000), Namespace::default_namespace());
+    let description = original.describe(56_000);
+    let namespace = Namespace::default_namespace();
     let mut copy = ScheduleRecord::import("s", description, Some(35_000), &namespace, 56_000).unwrap();
     copy.release();
     assert_eq!(drain(&mut copy, 57), drain(&mut original, 57));

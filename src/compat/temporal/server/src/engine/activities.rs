@@ -39,7 +39,8 @@ impl WorkflowEngine {
         request: &DescribeActivityExecutionRequest,
         limit: &WaitDeadline,
     ) -> ApiResult<Description> {
-        let (token, run_id) = (&request.long_poll_token, &request.run_id);
+        let token = &request.long_poll_token;
+        let run_id = &request.run_id;
         if !token.is_empty() {
             require!(!run_id.is_empty(), "run id is required when long poll token is provided")?;
             let invalid = || ApiError::invalid("invalid long poll token");
@@ -88,7 +89,8 @@ impl WorkflowEngine {
     ) -> ApiResult<PollActivityExecutionResponse> {
         let mut changes = self.waiters.subscribe(workflow_key(name), true);
         let run = self.find_run(name, run_id).await?;
-        let (run_id, mut description) = (run.run.id.clone(), Description::default());
+        let run_id = run.run.id.clone();
+        let mut description = Description::default();
         let Some(event) = self.wait_for_close(run, &mut changes, limit).await?.events.pop() else {
             return Ok(PollActivityExecutionResponse::default());
         };

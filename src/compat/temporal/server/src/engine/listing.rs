@@ -103,7 +103,8 @@ async fn add_runs(
     snapshot: &impl ListSnapshot,
     on_marked: impl FnOnce(BTreeSet<u8>),
 ) -> ApiResult<Option<u8>> {
-    let (began, query) = (Instant::now(), run_query(scan)?);
+    let began = Instant::now();
+    let query = run_query(scan)?;
     let plan = ListPlan::new(&query, &scan.namespace.name);
     let mut scanner = ListScanner::new(&plan, snapshot, false);
     for partition in partitions.by_ref() {
@@ -121,7 +122,8 @@ async fn add_runs(
             break;
         }
         let visit = |position: Bytes, row: Bytes| {
-            let (run, is_covered) = (decode_listing(&row)?, page.covers(&position));
+            let run = decode_listing(&row)?;
+            let is_covered = page.covers(&position);
             if is_covered && query.matches(&run) {
                 page.insert(position.clone(), run.encode_to_vec().into());
             }
@@ -176,10 +178,10 @@ impl WorkflowEngine {
         scan: &ListScan,
         snapshot: &CountedSnapshot<'_>,
     ) -> ApiResult<Option<u8>> {
-        let (query, namespace) =
-            (ListQuery::for_schedules(&scan.query, &scan.namespace)?, &scan.namespace.name);
-        let (prefix_bytes, mut budget) =
-            (namespace_prefix(0, 0, namespace).len(), RunListBudget::new(Instant::now(), true));
+        let query = ListQuery::for_schedules(&scan.query, &scan.namespace)?;
+        let namespace = &scan.namespace.name;
+        let prefix_bytes = namespace_prefix(0, 0, namespace).len();
+        let mut budget = RunListBudget::new(Instant::now(), true);
         for partition in partitions.by_ref() {
             let mut rest = Some(listed_range(partition, WORKFLOW_SCHEDULE, namespace, &scan.after));
             budget.steps = 0;
@@ -239,11 +241,12 @@ impl WorkflowEngine {
         at: Timestamp,
     ) -> ApiResult<CountProgress> {
         let _permit = self.limits.scans.acquire(&CallMemory::current()).await;
-        let (query, snapshot) = (run_query(scan)?, self.list_snapshot("count", at));
+        let query = run_query(scan)?;
+        let snapshot = self.list_snapshot("count", at);
         let plan = ListPlan::new(&query, &scan.namespace.name);
         let mut scanner = ListScanner::new(&plan, &snapshot, true);
-        let (mut counts, mut budget) =
-            (RunCounts::default(), RunListBudget::new(Instant::now(), is_slow(scan)));
+        let mut counts = RunCounts::default();
+        let mut budget = RunListBudget::new(Instant::now(), is_slow(scan));
         for partition in self.partitions_from(first_partition) {
             if partition != first_partition && Instant::now() > budget.until {
                 return Ok(CountProgress { counts, next: Some((partition, Bytes::new())) });
@@ -310,7 +313,9 @@ mod tests {
     #[tokio::test]
     async fn with_a_slow_disk_a_list_leaves_partitions_and_rows_to_later_calls() {
         let scan = ListScan::new(ListKind::Runs, &Namespace::default_namespace(), "");
-        let (rows, mut page, mut opened) = (SlowListRows::default(), ListPage::new(10), BTreeSet::new());
+        let rows = SlowListRows::default();
+        let mut page = ListPage::new(10);
+        let mut opened = BTreeSet::new();
         let limiter = ComputeLimiter::default();
         let next =
             add_runs(&limiter, &mut page, 0..=u8::MAX, &scan, &rows, |marked| opened = marked).await.unwrap();

@@ -26,7 +26,8 @@ pub fn next_batch(workflow: &Workflow) -> OutboxMessages {
 impl WorkflowEngine {
     /// Fails if no message was delivered.
     pub(super) async fn deliver_batch(&self, name: &ObjectName, batch: OutboxMessages) -> ApiResult<()> {
-        let (mut memory, batch) = (self.driver.caches.work_memory(WorkKind::Coordination), &batch);
+        let mut memory = self.driver.caches.work_memory(WorkKind::Coordination);
+        let batch = &batch;
         memory.add(REQUEST_COPIES * codec::encode_message(batch).len() + DELIVERY_BYTES * batch.len())?;
         let mut by_receiver: BTreeMap<&str, Vec<usize>> = BTreeMap::new();
         for (index, (_, message)) in batch.iter().enumerate() {

@@ -101,7 +101,9 @@ impl WorkflowEngine {
     }
 
     pub(super) async fn describe_queue(&self, queue: &QueueName, has_stats: bool) -> ApiResult<QueueReport> {
-        let (key, now_ms, mut stats) = (key_of(queue), self.clock.now_ms(), QueueStats::default());
+        let key = key_of(queue);
+        let now_ms = self.clock.now_ms();
+        let mut stats = QueueStats::default();
         if has_stats {
             stats = self.driver.queues.backlog(&key).await?;
             stats.merge(self.driver.queues.rates(&key, now_ms));

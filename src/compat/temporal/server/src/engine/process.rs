@@ -86,7 +86,8 @@ impl ProcessEngine for WorkflowEngine {
     ) -> BoxFuture<'a, Result<CachedWorkflow>> {
         Box::pin(async move {
             let mut workflow = Workflow::new(ObjectName::from_key(key)?);
-            let (mut memory, mut parts) = (WorkflowMemory::default(), None);
+            let mut memory = WorkflowMemory::default();
+            let mut parts = None;
             if let Some(head) = head {
                 loaded.add(REQUEST_COPIES * head.len())?;
                 memory.set_row(key, Some(head));

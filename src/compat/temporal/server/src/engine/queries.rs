@@ -54,9 +54,11 @@ impl WorkflowEngine {
             return Ok(QueryWorkflowResponse { query_rejected, ..Default::default() });
         }
         let run = self.wait_for_earlier_events(run, limit).await?;
-        let (number, (answer, answered)) = (rand::random::<u64>() | FIRST_QUERY_ID, oneshot::channel());
-        let (id, query, task) =
-            (number.into(), request.query.unwrap_or_default(), self.ready_query(&run).await?);
+        let number = rand::random::<u64>() | FIRST_QUERY_ID;
+        let (answer, answered) = oneshot::channel();
+        let id = number.into();
+        let query = request.query.unwrap_or_default();
+        let task = self.ready_query(&run).await?;
         self.queries
             .lock()
             .insert(id, WaitingQuery { run_id: run.run.id.clone(), query, task: task.clone(), answer });

@@ -11,8 +11,8 @@ impl WorkflowEngine {
     pub(super) async fn delete(&self, name: &ObjectName, run_id: &str) -> ApiResult<()> {
         let run = self.find_run(name, run_id).await?.run;
         if run.is_running() {
-            let (workflow_execution, reason) =
-                (execution(&name.id, &run.id), "Delete workflow execution".to_owned());
+            let workflow_execution = execution(&name.id, &run.id);
+            let reason = "Delete workflow execution".to_owned();
             let request =
                 TerminateWorkflowExecutionRequest { workflow_execution, reason, ..Default::default() };
             let terminated = self.change(name, |transition| {

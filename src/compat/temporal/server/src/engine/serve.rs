@@ -68,7 +68,8 @@ impl WorkflowEngine {
         let call = codec::decode_message(call, "the call").map_err(|_| {
             Error::unavailable("this node doesn't recognize the workflow engine call: upgrade all nodes")
         })?;
-        let (cancelled, (sender, reply)) = (self.driver.stopping.child_token(), oneshot::channel());
+        let cancelled = self.driver.stopping.child_token();
+        let (sender, reply) = oneshot::channel();
         let _cancel_on_drop = cancelled.clone().drop_guard();
         // In a task of its own, a transition completes even if the caller disconnects. Only waits are cancelled.
         // The request's memory stays reserved until then.
@@ -87,7 +88,8 @@ impl WorkflowEngine {
             }
             reply => reply,
         };
-        let (first_partition, end_partition) = (self.partitions.start.into(), self.partitions.end.into());
+        let first_partition = self.partitions.start.into();
+        let end_partition = self.partitions.end.into();
         Ok(v1::WorkflowReply { body: codec::encode_message(&reply).into(), first_partition, end_partition })
     }
 

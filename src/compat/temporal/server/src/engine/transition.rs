@@ -120,7 +120,9 @@ impl WorkflowEngine {
         operation: &'a mut WorkflowOperation<'a>,
     ) -> BoxFuture<'a, ApiResult<RunSnapshot>> {
         Box::pin(async move {
-            let (key, mut recorded, mut pins) = (workflow_key(name), None::<WorkerVersion>, 0);
+            let key = workflow_key(name);
+            let mut recorded = None::<WorkerVersion>;
+            let mut pins = 0;
             let (effects, mut process) = loop {
                 let mut compute =
                     |cached: &mut CachedWorkflow| self.compute(cached, operation, recorded.as_ref());
@@ -156,7 +158,8 @@ impl WorkflowEngine {
         operation: &mut WorkflowOperation<'_>,
         recorded_pin: Option<&WorkerVersion>,
     ) -> (ProcessChange, TransitionEffects) {
-        let (pinned, now_ms) = (cached.workflow.pinned_version(), self.clock.now_ms());
+        let pinned = cached.workflow.pinned_version();
+        let now_ms = self.clock.now_ms();
         let mut transition = cached.workflow.begin(now_ms, rand::random());
         let error = operation(&mut transition).and_then(|()| transition.check_hold()).err();
         let pin = transition.workflow().unrecorded_pin(pinned.as_ref(), now_ms);
@@ -171,7 +174,8 @@ impl WorkflowEngine {
             effects.sync_matches.extend(self.place(&mut transition, task));
         }
         let mut change = transition.finish();
-        let (writes, parts) = (std::mem::take(&mut change.writes), cached.workflow.parts_range());
+        let writes = std::mem::take(&mut change.writes);
+        let parts = cached.workflow.parts_range();
         for write in
             writes.iter().filter(|write| WORKFLOW_ROWS.is_head(write.key()) || parts.contains(write.key()))
         {

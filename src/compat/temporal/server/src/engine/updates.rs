@@ -74,9 +74,11 @@ impl WorkflowEngine {
         limit: &WaitDeadline,
     ) -> ApiResult<UpdateWorkflowExecutionResponse> {
         let mut changes = self.waiters.subscribe(workflow_key(name), false);
-        let (id, mut run_id) = (update_id(request), run_id_in(&request.workflow_execution).to_owned());
+        let id = update_id(request);
+        let mut run_id = run_id_in(&request.workflow_execution).to_owned();
         let can_send = request.request.as_ref().is_some_and(|request| request.input.is_some());
-        let (mut must_send, mut notices) = (can_send, Vec::new());
+        let mut must_send = can_send;
+        let mut notices = Vec::new();
         loop {
             let (progress, run) = self.update_progress(name, request, &run_id, must_send).await?;
             (run_id, must_send) = (run.run.id.clone(), false);
@@ -144,7 +146,8 @@ impl WorkflowEngine {
             return Ok((progress, latest));
         }
         // For earlier runs, only the history knows the updates.
-        let ((_, run), mut progress) = (self.earlier_run(name, run_id).await?, None);
+        let (_, run) = self.earlier_run(name, run_id).await?;
+        let mut progress = None;
         self.visit_events(&run, &mut |event| {
             match event.attributes {
                 Some(Attributes::WorkflowExecutionUpdateAcceptedEventAttributes(it))

@@ -67,7 +67,8 @@ pub struct RecentWorkers {
 
 impl RecentWorkers {
     pub fn record(&self, key: &str, poll: &TaskPoll) {
-        let (now, mut queues) = (Instant::now(), self.queues.lock());
+        let now = Instant::now();
+        let mut queues = self.queues.lock();
         if !queues.contains_key(key) && !self.add_entry(key, MAX_RECENT_BYTES) {
             return;
         }
@@ -106,7 +107,8 @@ impl RecentWorkers {
 
     /// Returns the queues of one kind in a namespace.
     pub fn queues(&self, namespace: &str, kind: QueueKind) -> Vec<QueueName> {
-        let (prefix, queues) = (queue_key(namespace, kind, ""), self.queues.lock());
+        let prefix = queue_key(namespace, kind, "");
+        let queues = self.queues.lock();
         let names = queues.keys().filter_map(|key| key.strip_prefix(&prefix));
         names.map(|name| QueueName { namespace: namespace.to_owned(), kind, name: name.to_owned() }).collect()
     }

@@ -78,7 +78,8 @@ impl TemporalPort {
         let GrpcReplies::One(reply) = self.0.call(head, Body::new(StreamBody::new(request))).await? else {
             return Err(Status::internal("the call has returned a stream: report this"));
         };
-        let (call, output) = (CallMemory::current(), route.method()?.output());
+        let call = CallMemory::current();
+        let output = route.method()?.output();
         let mut text = ReservedText { text: Vec::new(), memory: call.reservation(Purpose::Responses) };
         let converted = run_work(&call, JSON_EXPANSION * reply.len(), move || {
             let message = response_json(output, &reply[FRAME_HEADER_BYTES..], style.has_shorthand);
@@ -122,7 +123,8 @@ fn exhausted(error: Error) -> Status {
 /// Returns the request as a gRPC frame.
 async fn read_request(route: &'static JsonRoute, url: Uri, mut body: Body) -> Result<Bytes, Status> {
     let call = CallMemory::current();
-    let (mut json, mut memory) = (Vec::new(), call.reservation(Purpose::Requests));
+    let mut json = Vec::new();
+    let mut memory = call.reservation(Purpose::Requests);
     while route.verb == "POST"
         && let Some(part) = body.frame().await
     {

@@ -35,7 +35,8 @@ pub fn to_protobuf(
     };
     let body = Some(body.trim_ascii()).filter(|body| !body.is_empty()).unwrap_or(b"{}");
     check_names(body).map_err(invalid)?;
-    let (mut json, mut reserved) = (serde_json::Deserializer::from_slice(body), Ok(()));
+    let mut json = serde_json::Deserializer::from_slice(body);
+    let mut reserved = Ok(());
     let mut reserve_payload = || {
         reserved = reserve(PAYLOAD_BYTES);
         reserved.is_ok()
@@ -174,7 +175,8 @@ impl<'de> Visitor<'de> for ShorthandParser<'_> {
     }
 
     fn visit_map<A: MapAccess<'de>>(mut self, mut object: A) -> Result<Value, A::Error> {
-        let (kind, mut members) = (self.kind.clone(), Map::new());
+        let kind = self.kind.clone();
+        let mut members = Map::new();
         while let Some(mut name) = object.next_key::<String>()? {
             let value = if self.shape == SlotShape::Map {
                 object.next_value_seed(self.nested(kind.clone(), SlotShape::Element))?

@@ -53,7 +53,8 @@ fn to_json(message: &MessageDescriptor, encoded: &[u8], has_shorthand: bool) -> 
 fn each_route_is_found_sets_its_fields_and_has_standard_json() {
     assert_eq!(ROUTES.len(), include_str!("routes.txt").lines().count());
     for route in ROUTES.iter() {
-        let (path, method) = (route.segments.join("/"), route.method().unwrap());
+        let path = route.segments.join("/");
+        let method = route.method().unwrap();
         assert_eq!(JsonRoute::find(route.verb, &path).unwrap().grpc_path, route.grpc_path);
         let request =
             to_protobuf(&method.input(), b"", route.parameters(&path, "").unwrap(), &mut |_| Ok(())).unwrap();

@@ -64,12 +64,14 @@ impl WorkerRegistry {
         namespace: RegisteredName,
         heartbeats: impl Iterator<Item = WorkerHeartbeat>,
     ) -> ApiResult<()> {
-        let (mut all, mut refused) = (self.0.lock(), 0);
+        let mut all = self.0.lock();
+        let mut refused = 0;
         let total_bytes: usize = all.values().map(|it| it.size_bytes).sum();
         let own = all.entry(namespace).or_default();
         let max_bytes = MAX_NAMESPACE_BYTES.min(MAX_TOTAL_BYTES - (total_bytes - own.size_bytes));
         for heartbeat in heartbeats {
-            let (key, encoded) = (&heartbeat.worker_instance_key, heartbeat.encode_to_vec());
+            let key = &heartbeat.worker_instance_key;
+            let encoded = heartbeat.encode_to_vec();
             own.size_bytes -= own.workers.remove(key).map_or(0, |(old, _)| entry_bytes(key, &old));
             if heartbeat.status() == WorkerStatus::Shutdown {
                 continue;
@@ -95,7 +97,8 @@ impl WorkerRegistry {
     async fn list(&self, namespace: &RegisteredName, scan: &WorkerScan) -> ApiResult<(ListPage, i64)> {
         let query = ListQuery::for_workers(&scan.query)?;
         let all = self.0.lock().get(namespace).map(|it| Vec::from_iter(it.workers.values().cloned()));
-        let (mut page, mut count) = (ListPage::new(scan.max_entries), 0);
+        let mut page = ListPage::new(scan.max_entries);
+        let mut count = 0;
         for (encoded, _) in all.unwrap_or_default() {
             tokio::task::coop::consume_budget().await;
             let worker =
@@ -133,8 +136,8 @@ mod tests {
     fn a_full_namespace_refuses_only_its_own_new_workers_until_old_ones_expire() {
         let registry = WorkerRegistry::default();
         let record = |namespace: &str, key: usize| {
-            let (worker_instance_key, worker_identity) =
-                (key.to_string(), "x".repeat(MAX_NAMESPACE_BYTES / 8));
+            let worker_instance_key = key.to_string();
+            let worker_identity = "x".repeat(MAX_NAMESPACE_BYTES / 8);
             let heartbeat = WorkerHeartbeat { worker_instance_key, worker_identity, ..Default::default() };
             registry.record((namespace.to_owned(), 0), [heartbeat].into_iter()).is_ok()
         };

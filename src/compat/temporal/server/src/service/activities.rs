@@ -22,7 +22,8 @@ const LONG_POLL: Duration = Duration::from_secs(20);
 pub async fn start(call: &TemporalCall, it: rpc::StartActivityExecutionRequest) -> ApiResult<Encoded> {
     let name = call.activity(&it.namespace, ["", "", &it.activity_id]).await?;
     // These policies of activities have the same numbers as those of workflows.
-    let (reuse, conflict) = (it.id_reuse_policy().into(), it.id_conflict_policy().into());
+    let reuse = it.id_reuse_policy().into();
+    let conflict = it.id_conflict_policy().into();
     checks::payloads(&it.input)?;
     let options = ActivityOptions {
         task_queue: it.task_queue,
@@ -183,7 +184,9 @@ macro_rules! selector {
 }
 
 pub async fn pause_selected(call: &TemporalCall, it: rpc::PauseActivityRequest) -> ApiResult<()> {
-    let (request_id, identity, reason) = (it.request_id, it.identity, it.reason);
+    let request_id = it.request_id;
+    let identity = it.identity;
+    let reason = it.reason;
     let control =
         ActivityControl { action: ActivityAction::Pause, request_id, identity, reason, ..Default::default() };
     let selector = selector!(it, pause_activity_request);

@@ -119,8 +119,8 @@ pub async fn create(
 ) -> ApiResult<rpc::CreateWorkerDeploymentResponse> {
     call.namespace(&request.namespace).await?;
     ensure_id("RequestId", &mut request.request_id)?;
-    let (name, creation) =
-        (&request.deployment_name, DeploymentChange::Create { request_id: request.request_id });
+    let name = &request.deployment_name;
+    let creation = DeploymentChange::Create { request_id: request.request_id };
     let all = change(call, &request.namespace, for_deployment(name, request.identity, creation)).await?;
     Ok(rpc::CreateWorkerDeploymentResponse { conflict_token: all.get(name)?.conflict_token() })
 }
@@ -157,7 +157,8 @@ pub async fn describe_version(
     use rpc::describe_worker_deployment_version_response::VersionTaskQueue;
     let namespace = call.current_namespace(&request.namespace).await?;
     let version = WorkerVersion::requested(request.deployment_version.as_ref(), &request.version)?;
-    let (info, mut version_task_queues) = (namespace.deployments.describe_version(&version)?, Vec::new());
+    let info = namespace.deployments.describe_version(&version)?;
+    let mut version_task_queues = Vec::new();
     for queue in &info.task_queue_infos {
         let mut entry =
             VersionTaskQueue { name: queue.name.clone(), r#type: queue.r#type, ..Default::default() };
@@ -193,7 +194,8 @@ async fn route(
     request: rpc::SetWorkerDeploymentCurrentVersionRequest,
     ramp_percent: Option<f32>,
 ) -> ApiResult<(Vec<u8>, RoutingConfig)> {
-    let (namespace, name) = (call.current_namespace(&request.namespace).await?, &request.deployment_name);
+    let namespace = call.current_namespace(&request.namespace).await?;
+    let name = &request.deployment_name;
     let is_valid = ramp_percent.is_none_or(|percent| (0.0..=100.0).contains(&percent));
     require!(is_valid, "Percentage must be between 0 and 100 (inclusive)")?;
     let version = match (&*request.build_id, &*request.version) {
@@ -206,14 +208,16 @@ async fn route(
         "the version belongs to another deployment",
     )?;
     let may_add_version = version.is_some() && request.allow_no_pollers;
-    let (build_id, mut lacks_queues) = (version.map(|it| it.build_id).unwrap_or_default(), false);
+    let build_id = version.map(|it| it.build_id).unwrap_or_default();
+    let mut lacks_queues = false;
     if !request.ignore_missing_task_queues {
         for (queue, kind) in namespace.deployments.missing_queues(name, &build_id) {
             let stats = report(call, &namespace.name, queue, kind).await?.stats();
             lacks_queues |= stats.approximate_backlog_count > 0 || stats.tasks_add_rate > 0.0;
         }
     }
-    let (conflict_token, allows_no_pollers) = (request.conflict_token, request.allow_no_pollers);
+    let conflict_token = request.conflict_token;
+    let allows_no_pollers = request.allow_no_pollers;
     let routing = RoutingChange { ramp_percent, conflict_token, allows_no_pollers, lacks_queues };
     let routing = DeploymentChange::Route(routing);
     let routing = DeploymentRequest { build_id, ..for_deployment(name, request.identity, routing) };
@@ -271,7 +275,8 @@ pub async fn set_manager(
     request: rpc::SetWorkerDeploymentManagerRequest,
 ) -> ApiResult<rpc::SetWorkerDeploymentManagerResponse> {
     use rpc::set_worker_deployment_manager_request::NewManagerIdentity;
-    let (namespace, name) = (call.current_namespace(&request.namespace).await?, &request.deployment_name);
+    let namespace = call.current_namespace(&request.namespace).await?;
+    let name = &request.deployment_name;
     let manager = match request.new_manager_identity {
         Some(NewManagerIdentity::ManagerIdentity(manager)) => manager,
         Some(NewManagerIdentity::Self_(true)) => request.identity.clone(),

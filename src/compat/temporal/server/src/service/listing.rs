@@ -36,7 +36,8 @@ async fn check_query(
 }
 
 pub async fn list(call: &TemporalCall, request: rpc::ListWorkflowExecutionsRequest) -> ApiResult<RunPage> {
-    let (token, size) = (request.next_page_token, request.page_size);
+    let token = request.next_page_token;
+    let size = request.page_size;
     page(call, ExecutionKind::Workflow, &request.namespace, &request.query, token, size).await
 }
 
@@ -82,7 +83,8 @@ pub async fn list_open(
         Some(OpenFilter::TypeFilter(filter)) => and_equals("WorkflowType", &filter.name),
     };
     let query = format!("CloseTime IS NULL{filter}{}", and_between("StartTime", request.start_time_filter)?);
-    let (token, size) = (request.next_page_token, request.maximum_page_size);
+    let token = request.next_page_token;
+    let size = request.maximum_page_size;
     page(call, ExecutionKind::Workflow, &request.namespace, &query, token, size).await
 }
 
@@ -104,7 +106,8 @@ pub async fn list_closed(
     // Despite its name, the filter applies to the close time.
     let query =
         format!("CloseTime IS NOT NULL{filter}{}", and_between("CloseTime", request.start_time_filter)?);
-    let (token, size) = (request.next_page_token, request.maximum_page_size);
+    let token = request.next_page_token;
+    let size = request.maximum_page_size;
     page(call, ExecutionKind::Workflow, &request.namespace, &query, token, size).await
 }
 
@@ -114,8 +117,8 @@ fn and_equals(attribute: &str, value: &str) -> String {
 
 fn and_between(attribute: &str, filter: Option<StartTimeFilter>) -> ApiResult<String> {
     let StartTimeFilter { earliest_time, latest_time } = filter.unwrap_or_default();
-    let (earliest_ms, latest_ms) =
-        (unix_ms(&earliest_time), optional_unix_ms(&latest_time).unwrap_or(u64::MAX));
+    let earliest_ms = unix_ms(&earliest_time);
+    let latest_ms = optional_unix_ms(&latest_time).unwrap_or(u64::MAX);
     require!(
         earliest_ms <= latest_ms,
         "EarliestTime in StartTimeFilter should not be larger than LatestTime.",

@@ -160,8 +160,9 @@ impl PendingPoll {
             identities.sort_unstable();
             identities.dedup();
             let peek = TaskPoll { identities, wait_ms: SHARD_WAIT.as_millis() as u64, ..self.poll.clone() };
-            let (matcher, router, name) =
-                (self.matcher.clone(), self.router.clone(), self.poll.queue.clone());
+            let matcher = self.matcher.clone();
+            let router = self.router.clone();
+            let name = self.poll.queue.clone();
             kvorum_process_driver::spawn(async move {
                 let backlog = router.call(shard, &ShardCall::Peek(peek, end)).await;
                 if let Err(error) = &backlog {

@@ -51,7 +51,8 @@ async fn readable_page(
     page_size: i32,
 ) -> ApiResult<(Vec<Namespace>, Vec<u8>)> {
     check_page_token(&token)?;
-    let (mut namespaces, mut token) = (Vec::new(), token);
+    let mut namespaces = Vec::new();
+    let mut token = token;
     loop {
         let page: ListPage =
             call.router.call(0, &ShardCall::ListNamespaces(token.into(), page_entries(page_size))).await?;

@@ -28,7 +28,8 @@ async fn reports(
 ) -> ApiResult<Vec<(Option<WorkerVersion>, QueueReport)>> {
     let name = checks::queue(&request.task_queue)?;
     let is_sticky = request.task_queue.as_ref().is_some_and(|queue| queue.kind() == TaskQueueKind::Sticky);
-    let (mut versions, mut reports) = (vec![None], Vec::new());
+    let mut versions = vec![None];
+    let mut reports = Vec::new();
     versions.extend(
         namespace.deployments.versions().filter(|(_, it)| it.has_queue(name, kind)).map(|it| Some(it.0)),
     );
@@ -66,7 +67,8 @@ pub async fn describe(
         return describe_by_version(call, &namespace, &request).await;
     }
     let kind = request.task_queue_type().max(TaskQueueType::Workflow);
-    let (mut response, mut total) = (rpc::DescribeTaskQueueResponse::default(), QueueReport::default());
+    let mut response = rpc::DescribeTaskQueueResponse::default();
+    let mut total = QueueReport::default();
     for (version, report) in reports(call, &namespace, &request, kind).await? {
         response.pollers.extend(pollers(version.as_ref(), &report));
         total.merge(report);

@@ -24,7 +24,8 @@ use kvorum_types::{Conflict, ConflictReason, Error, Result};
 /// `Invalid` if an operation is malformed, or if a workflow id is in use. `Denied` if the workflow has closed, doesn't
 /// exist, or no longer waits for the activity. Nothing was committed in these cases.
 pub async fn add_to_commit(router: &EngineRouter, builder: &mut CommitBuilder) -> Result<()> {
-    let (id, part) = (builder.commit.id, &mut builder.commit.part);
+    let id = builder.commit.id;
+    let part = &mut builder.commit.part;
     let operations = std::mem::take(&mut builder.operations.workflows);
     // The request was within the limits for users. The rows of its workflows may exceed them.
     builder.has_internal_limits |= !operations.is_empty();
@@ -75,7 +76,8 @@ async fn convert(
             TxnOperation::Start(Box::new(Proto(request)))
         }
         What::Signal(signal_name) => {
-            let (workflow_execution, input) = (execution(&name.id, ""), Some(input));
+            let workflow_execution = execution(&name.id, "");
+            let input = Some(input);
             let request = rpc::SignalWorkflowExecutionRequest {
                 workflow_execution,
                 signal_name,

@@ -189,7 +189,8 @@ macro_rules! activity_handlers {
 
         #[allow(clippy::needless_update, reason = "only some responses have further fields")]
         pub async fn $by_id(call: &TemporalCall, $request: rpc::$id_request) -> ApiResult<rpc::$id_response> {
-            let (run_id, id) = ($request.run_id, $request.activity_id);
+            let run_id = $request.run_id;
+            let id = $request.activity_id;
             let workflow = call.activity(&$request.namespace, [&$request.workflow_id, &run_id, &id]).await?;
             let token = WorkerToken { workflow, run_id, task: TokenTask::ActivityId(id) };
             let _status = report(call, token, $request.identity, $report).await?;

@@ -58,7 +58,8 @@ pub struct ListPlan<'q> {
 
 impl<'q> ListPlan<'q> {
     pub fn new(query: &'q ListQuery, namespace: &'q str) -> Self {
-        let (filter, tests) = (&query.filter, query.filter.tests());
+        let filter = &query.filter;
+        let tests = query.filter.tests();
         let closed_ms = time_bounds(filter, "CloseTime");
         let possible = all_statuses().skip(1).filter(|status| closed_ms == ANY_TIME || !is_open(*status));
         let statuses = possible.filter_map(|status| {
@@ -102,7 +103,8 @@ impl<'q> ListPlan<'q> {
     /// Considers the open runs and the closed runs separately. If at most one in `rarity` of them has a possible status,
     /// returns the groups of these statuses. Also returns the part of the list for which this is not the case.
     pub(super) fn rare_statuses(&self, totals: &ListTotals, rarity: i64) -> (Vec<u8>, Range<SortKey>) {
-        let (mut groups, mut rest) = (Vec::new(), ALL_SORT_KEYS);
+        let mut groups = Vec::new();
+        let mut rest = ALL_SORT_KEYS;
         let runs = |status: &i32| totals.of(status_group(*status));
         for (is_closed, bound) in [(false, &mut rest.start), (true, &mut rest.end)] {
             let mut statuses: Vec<i32> =
@@ -167,7 +169,8 @@ fn evaluate_for_status(test: &AttributePredicate, status: WorkflowExecutionStatu
 
 /// Returns the smallest and the largest value that a comparison may accept.
 fn operand_bounds(test: &AttributePredicate) -> [Option<&AttributeValue>; 2] {
-    let (first, last) = (test.operands.first(), test.operands.last());
+    let first = test.operands.first();
+    let last = test.operands.last();
     match test.operator {
         QueryOperator::Equal | QueryOperator::Between | QueryOperator::StartsWith => [first, last],
         QueryOperator::Less | QueryOperator::LessOrEqual => [None, last],

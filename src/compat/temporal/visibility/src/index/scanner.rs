@@ -145,7 +145,8 @@ impl<'q, S: ListSnapshot> ListScanner<'q, S> {
 
     /// Adds the runs of a partition that follow a position. If they can be counted at once, returns their numbers instead.
     pub async fn open(&mut self, partition: u8, after: &[u8]) -> Result<RunCounts> {
-        let (plan, part) = (self.plan, self.part(partition));
+        let plan = self.plan;
+        let part = self.part(partition);
         if !plan.query.includes(partition) {
             return Ok(RunCounts::default());
         }
@@ -176,7 +177,8 @@ impl<'q, S: ListSnapshot> ListScanner<'q, S> {
         totals: &ListTotals,
         marks: &ListRows,
     ) -> Result<Option<RunCounts>> {
-        let (mut counts, mut further_pages) = (RunCounts::default(), 0);
+        let mut counts = RunCounts::default();
+        let mut further_pages = 0;
         let mut add = |status: i32, count: i64| {
             if self.plan.statuses.contains_key(&status) {
                 counts.add(status, count);
@@ -240,7 +242,8 @@ impl<'q, S: ListSnapshot> ListScanner<'q, S> {
 
     /// Returns false, and adds nothing, if the ranges of values have too many runs.
     async fn add_lookups(&mut self, part: ListPartition<'_>, spans: &[Range<SortKey>]) -> Result<bool> {
-        let (plan, mut found) = (self.plan, Vec::new());
+        let plan = self.plan;
+        let mut found = Vec::new();
         for lookup in &plan.lookups {
             let TermLookup::Between(first, last) = lookup else { continue };
             let keys = KeyRange::new(part.postings(first), KeyRange::prefix(part.postings(last)).end);
@@ -271,7 +274,8 @@ impl<'q, S: ListSnapshot> ListScanner<'q, S> {
         spans: &[Range<SortKey>],
         holds: Option<&'q AttributePredicate>,
     ) {
-        let (prefix, max_rows) = (part.postings(term), self.first_read_rows());
+        let prefix = part.postings(term);
+        let max_rows = self.first_read_rows();
         for span in spans.iter().cloned() {
             let keys = keys_in(&prefix, bucket_of(span.start)..span.end);
             let cursor = PostingCursor { keys, prefix_bytes: prefix.len(), span, holds, max_rows };
@@ -304,7 +308,8 @@ impl<'q, S: ListSnapshot> ListScanner<'q, S> {
     }
 
     fn add_marks(&mut self, part: ListPartition<'_>, marks: &ListRows, rest: Option<KeyRange>) {
-        let (prefix, spans) = (part.head(), self.spans(&ALL_SORT_KEYS, u64::MAX));
+        let prefix = part.head();
+        let spans = self.spans(&ALL_SORT_KEYS, u64::MAX);
         for (key, _) in marks {
             let bucket = sort_key_in(key, prefix.len());
             self.add_listing(part.partition, bucket..bucket + BUCKET_MS);
@@ -368,9 +373,10 @@ impl<'q, S: ListSnapshot> ListScanner<'q, S> {
         limit: SortKey,
         max_rows: usize,
     ) -> Result<ListRows> {
-        let (prefix, scanned) = (part.listing(), self.partitions.entry(part.partition).or_default());
-        let (start, end) =
-            (key_at(&prefix, span.start).max(scanned.next_key.clone()), key_at(&prefix, limit));
+        let prefix = part.listing();
+        let scanned = self.partitions.entry(part.partition).or_default();
+        let start = key_at(&prefix, span.start).max(scanned.next_key.clone());
+        let end = key_at(&prefix, limit);
         if start >= key_at(&prefix, span.end) {
             return Ok(Vec::new());
         }

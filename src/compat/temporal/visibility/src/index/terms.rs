@@ -90,7 +90,8 @@ pub fn has_own_term(value: &AttributeValue) -> bool {
 /// Returns the term of a value, or a term for each word of a text.
 pub fn value_terms(name: &str, value_type: IndexedValueType, value: &AttributeValue) -> Vec<Bytes> {
     let term = |value: &AttributeValue| {
-        let (mut term, sortable) = (attribute_prefix(name, value_type), sortable(value));
+        let mut term = attribute_prefix(name, value_type);
+        let sortable = sortable(value);
         term.extend(&sortable);
         match value {
             AttributeValue::String(text) if text.len() == sortable.len() => term.extend([0, 0]),

@@ -83,7 +83,8 @@ impl ModelRows {
 
     fn list(&self, query: &ListQuery, after: &[u8], size: usize) -> ListPage {
         let plan = ListPlan::new(query, "default");
-        let (mut scanner, mut page) = (ListScanner::new(&plan, self, false), ListPage::new(size));
+        let mut scanner = ListScanner::new(&plan, self, false);
+        let mut page = ListPage::new(size);
         for partition in partitions(query.kind) {
             ready(scanner.open(partition, after));
         }
@@ -99,10 +100,13 @@ impl ModelRows {
 
     /// Like a shard whose time is up, begins a new scan after `max_steps`.
     fn count(&self, query: &ListQuery, max_steps: usize) -> RunCounts {
-        let (plan, mut counts) = (ListPlan::new(query, "default"), RunCounts::default());
+        let plan = ListPlan::new(query, "default");
+        let mut counts = RunCounts::default();
         let mut rest = Vec::from_iter(partitions(query.kind).map(|partition| (partition, Bytes::new())));
         while let Some((partition, after)) = rest.pop() {
-            let (mut scanner, mut last, mut steps) = (ListScanner::new(&plan, self, true), Bytes::new(), 0);
+            let mut scanner = ListScanner::new(&plan, self, true);
+            let mut last = Bytes::new();
+            let mut steps = 0;
             counts.merge(ready(scanner.open(partition, &after)));
             while let Some(position) = scanner.position() {
                 steps += usize::from(position > after);
@@ -204,7 +208,8 @@ proptest! {
         size in 10..80_usize,
         max_steps in 1..200_usize,
     ) {
-        let (mut store, mut keys) = (ModelRows::default(), BTreeMap::new());
+        let mut store = ModelRows::default();
+        let mut keys = BTreeMap::new();
         let kinds = [ExecutionKind::Workflow, ExecutionKind::Activity];
         for (number, status, [start, age], value, action) in changes {
             let mut writes = Vec::from_iter(keys.remove(&number).map(|key| TxnWrite::Delete { key }));
@@ -223,7 +228,8 @@ proptest! {
                 store.index(1);
             }
             let query = query(kinds[usize::from(number % 6 == 1)], text);
-            let (mut expected, mut counts) = (BTreeMap::new(), RunCounts::default());
+            let mut expected = BTreeMap::new();
+            let mut counts = RunCounts::default();
             for (key, row) in store.live().filter(|it| ListPartition::of_listing(it.0).is_some_and(|it| it.0.kind == query.kind)) {
                 let run = decode_listing(row).unwrap();
                 if query.matches(&run) {
@@ -231,7 +237,8 @@ proptest! {
                     counts.add(run.status, 1);
                 }
             }
-            let (mut listed, mut token) = (Vec::new(), Some(Vec::new()));
+            let mut listed = Vec::new();
+            let mut token = Some(Vec::new());
             while let Some(after) = token {
                 let page = store.list(&query, &after, size);
                 listed.extend(page.entries().cloned());
@@ -289,7 +296,8 @@ fn the_rows_that_are_read_do_not_depend_on_the_number_of_runs() {
 
 #[test]
 fn the_count_of_a_large_marked_bucket_can_be_interrupted() {
-    let (mut store, kind) = (ModelRows::default(), ExecutionKind::Workflow);
+    let mut store = ModelRows::default();
+    let kind = ExecutionKind::Workflow;
     // Even numbers share a partition.
     let run = |number: u64, started_s: u64| listed(kind, 2 * number, 1, [started_s, 0], 0);
     store.commit(vec![run(0, 100), run(1, 1)], false);

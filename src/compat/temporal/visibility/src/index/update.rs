@@ -39,7 +39,8 @@ pub async fn update_index(snapshot: &impl ListSnapshot, marks: &[Bytes]) -> Resu
         return Ok(update);
     };
     let stored: ListTotals = read_or_default(snapshot, part.head()).await?;
-    let (mut totals, mut runs) = (stored.clone(), 0);
+    let mut totals = stored.clone();
+    let mut runs = 0;
     let buckets: Vec<&[Bytes]> =
         marks.chunk_by(|a, b| ListPartition::of_mark(a) == ListPartition::of_mark(b)).collect();
     for marks in buckets {
@@ -89,7 +90,8 @@ impl BucketPostings {
         part: ListPartition<'_>,
         bucket: SortKey,
     ) -> Result<Option<Self>> {
-        let (mut postings, prefix) = (Self::default(), part.listing());
+        let mut postings = Self::default();
+        let prefix = part.listing();
         let mut rest = Some(keys_in(&prefix, bucket..bucket + BUCKET_MS));
         while let Some(range) = rest {
             let (rows, next) = snapshot.page(range, READ_ROWS).await?;

@@ -92,7 +92,8 @@ fn invalid_cron_strings_are_rejected() {
 
 #[test]
 fn the_start_and_the_end_are_included() {
-    let (first, last) = ("2027-03-01T01:00:00Z", "2027-03-01T02:00:00Z");
+    let first = "2027-03-01T01:00:00Z";
+    let last = "2027-03-01T02:00:00Z";
     let spec =
         ScheduleSpec { start_time: timestamp(ms(first)), end_time: timestamp(ms(last)), ..spec("@hourly") };
     assert_eq!(times(spec, "2020-01-01T00:00:00Z", 5), [first, last]);

@@ -73,7 +73,8 @@ pub fn duration_ns(text: &str) -> Option<i64> {
         return Some(0);
     }
     let is_numeric = |c: char| c.is_ascii_digit() || c == '.';
-    let (mut rest, mut total_ns) = (text, 0_i64);
+    let mut rest = text;
+    let mut total_ns = 0_i64;
     loop {
         let (number, after) = rest.split_at(rest.find(|c| !is_numeric(c))?);
         let (unit, after) = after.split_at(after.find(is_numeric).unwrap_or(after.len()));

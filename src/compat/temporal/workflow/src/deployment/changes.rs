@@ -78,7 +78,8 @@ impl DeploymentRequest {
     }
 
     pub fn for_import(imported: Deployment) -> Self {
-        let (deployment, change) = (imported.name.clone(), DeploymentChange::Import(Box::new(imported)));
+        let deployment = imported.name.clone();
+        let change = DeploymentChange::Import(Box::new(imported));
         Self { deployment, build_id: String::new(), identity: String::new(), change }
     }
 
@@ -120,7 +121,8 @@ impl Deployments {
     /// Returns the deployments after a request.
     pub fn changed(mut self, request: &DeploymentRequest, now_ms: u64) -> ApiResult<Self> {
         use DeploymentChange as Change;
-        let (name, old_bytes) = (&request.deployment, codec::encode_message(&self).len());
+        let name = &request.deployment;
+        let old_bytes = codec::encode_message(&self).len();
         let new = |request_id: &str| Deployment {
             name: name.clone(),
             request_id: request_id.to_owned(),
@@ -294,8 +296,10 @@ impl Deployment {
     }
 
     fn route(&mut self, request: &DeploymentRequest, change: &RoutingChange, now_ms: u64) -> ApiResult<()> {
-        let (build_id, identity) = (&*request.build_id, &*request.identity);
-        let (old_current, old_ramping) = (self.current.clone(), self.ramping.clone());
+        let build_id = &*request.build_id;
+        let identity = &*request.identity;
+        let old_current = self.current.clone();
+        let old_ramping = self.ramping.clone();
         let (current, ramping, percent) = match change.ramp_percent {
             None if self.is_ramping(build_id) => (build_id, None, 0.0),
             None => (build_id, old_ramping.as_deref(), self.ramp_percent),
@@ -337,7 +341,8 @@ impl Deployment {
     }
 
     fn activate(&mut self, build_id: &str, change: &RoutingChange, now_ms: u64) -> ApiResult<()> {
-        let (name, is_current) = (&self.name, change.ramp_percent.is_none());
+        let name = &self.name;
+        let is_current = change.ramp_percent.is_none();
         let is_usable = change.allows_no_pollers || self.versions.contains_key(build_id);
         require!(is_usable, not_found, "build ID '{build_id}' not found in Worker Deployment '{name}'")?;
         if change.lacks_queues && (is_current || !self.is_ramping(build_id)) {

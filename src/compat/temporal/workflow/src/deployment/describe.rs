@@ -38,8 +38,8 @@ impl QueueRouting {
 
 impl Deployment {
     pub fn routing_config(&self) -> RoutingConfig {
-        let (current, ramping) =
-            (self.named(&self.current), self.ramping.as_ref().and_then(|it| self.named(it)));
+        let current = self.named(&self.current);
+        let ramping = self.ramping.as_ref().and_then(|it| self.named(it));
         let info = QueueRouting { current, ramping, ramp_percent: self.ramp_percent, ..Default::default() }
             .describe();
         RoutingConfig {
@@ -133,7 +133,8 @@ impl Deployments {
     pub fn describe_version(&self, version: &WorkerVersion) -> ApiResult<WorkerDeploymentVersionInfo> {
         let state = self.version(version).ok_or_else(VersionState::not_found)?;
         let deployment = self.get(&version.deployment)?;
-        let (summary, mut metadata) = (deployment.summary(version, state), VersionMetadata::default());
+        let summary = deployment.summary(version, state);
+        let mut metadata = VersionMetadata::default();
         for (name, value) in &state.metadata {
             let damaged = |error: prost::DecodeError| {
                 Error::corrupt(format!("the metadata of {version} is damaged: {error}"))

@@ -32,10 +32,13 @@ fn finalize(state: HashWord) -> HashWord {
 
 pub fn fingerprint32(bytes: &[u8]) -> u32 {
     let at = |start: usize| Wrapping(u32::from_le_bytes(std::array::from_fn(|index| bytes[start + index])));
-    let (end, length, nine) = (bytes.len(), Wrapping(bytes.len() as u32), Wrapping(9_u32));
+    let end = bytes.len();
+    let length = Wrapping(bytes.len() as u32);
+    let nine = Wrapping(9_u32);
     let hash = match end {
         0..=4 => {
-            let (mut sum, mut state) = (Wrapping(0_u32), nine);
+            let mut sum = Wrapping(0_u32);
+            let mut state = nine;
             for byte in bytes {
                 sum = sum * C1 + Wrapping(i32::from(byte.cast_signed()).cast_unsigned());
                 state ^= sum;

@@ -51,7 +51,8 @@ impl Deployment {
     ) -> ApiResult<()> {
         let version = WorkerVersion::requested(summary.deployment_version.as_ref(), &summary.version)?;
         let info = original.worker_deployment_version_info.unwrap_or_default();
-        let (is_routed, created_ms) = (self.is_routed(&version.build_id), unix_ms(&info.create_time));
+        let is_routed = self.is_routed(&version.build_id);
+        let created_ms = unix_ms(&info.create_time);
         let metadata = info.metadata.unwrap_or_default().entries.into_iter();
         let mut state = VersionState {
             created_ms,

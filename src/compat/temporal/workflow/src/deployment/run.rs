@@ -71,8 +71,8 @@ impl InheritedVersions {
 
 impl RunVersions {
     pub(crate) fn at_start(started: &StartedAttributes) -> Self {
-        let (pinned, upgrading) =
-            (started.inherited_pinned_version.as_ref(), started.inherited_auto_upgrade_info.as_ref());
+        let pinned = started.inherited_pinned_version.as_ref();
+        let upgrading = started.inherited_auto_upgrade_info.as_ref();
         Self {
             reported: pinned
                 .or(upgrading.and_then(|it| it.source_deployment_version.as_ref()))

@@ -154,7 +154,8 @@ impl Deployment {
             self.versions.get(build_id).filter(|it| it.has_queue(queue, kind))?;
             self.named(build_id)
         };
-        let (current, ramping) = (member(&self.current), self.ramping.as_deref().and_then(member));
+        let current = member(&self.current);
+        let ramping = self.ramping.as_deref().and_then(member);
         (current.is_some() || ramping.is_some()).then_some(QueueRouting {
             current,
             ramping,
@@ -215,7 +216,8 @@ impl Deployments {
         let Some(it) = self.by_name.get(deployment).filter(|_| !build_id.is_empty()) else {
             return Vec::new();
         };
-        let (current, proposed) = (it.named(&it.current), it.versions.get(build_id));
+        let current = it.named(&it.current);
+        let proposed = it.versions.get(build_id);
         let queues = it.versions.get(&it.current).into_iter().flat_map(VersionState::queues);
         queues
             .filter(|(name, kind)| proposed.is_none_or(|proposed| !proposed.has_queue(name, *kind)))

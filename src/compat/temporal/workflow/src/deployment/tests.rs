@@ -27,7 +27,8 @@ fn route(all: &mut Deployments, name: &str, ramp_percent: Option<f32>) {
 
 #[test]
 fn a_higher_percentage_only_adds_workflows_to_the_ramp() {
-    let (mut all, mut before) = (Deployments::default(), BTreeSet::new());
+    let mut all = Deployments::default();
+    let mut before = BTreeSet::new();
     route(&mut all, "d:A", None);
     for (percent, expected) in [(0.0, 0..=0), (10.0, 60..=140), (50.0, 440..=560), (100.0, 1000..=1000)] {
         route(&mut all, "d:B", Some(percent));
@@ -128,7 +129,8 @@ fn import(source: &Deployments, target: &mut Deployments) -> ApiResult<()> {
 
 #[test]
 fn an_import_can_be_repeated_and_replaces_no_routing() {
-    let (mut source, mut target) = (Deployments::default(), Deployments::default());
+    let mut source = Deployments::default();
+    let mut target = Deployments::default();
     for (name, ramp_percent) in [("d:A", None), ("d:B", None), ("d:C", Some(30.0))] {
         route(&mut source, name, ramp_percent);
     }

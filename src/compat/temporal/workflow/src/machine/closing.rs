@@ -48,7 +48,8 @@ impl WorkflowTransition<'_> {
     }
 
     pub(super) fn terminated_event(&self, reason: &str, identity: &str) -> HistoryEvent {
-        let (reason, identity) = (reason.to_owned(), identity.to_owned());
+        let reason = reason.to_owned();
+        let identity = identity.to_owned();
         self.event(history::WorkflowExecutionTerminatedEventAttributes { reason, identity, details: None })
     }
 
@@ -80,7 +81,8 @@ impl WorkflowTransition<'_> {
         successor: Option<StartedAttributes>,
     ) {
         if let (Some(parent), None) = (self.run().parent.clone(), &successor) {
-            let (first_run_id, event) = (self.run().first_id.clone(), Box::new(Proto(event.clone())));
+            let first_run_id = self.run().first_id.clone();
+            let event = Box::new(Proto(event.clone()));
             let closed = MessageBody::ChildClosed { parent_run_id: parent.run_id, first_run_id, event };
             self.workflow.send(self.run().last_event_id + 1, parent.workflow_id, parent.initiated_id, closed);
         }
@@ -144,7 +146,8 @@ impl WorkflowTransition<'_> {
         base: StartedAttributes,
     ) -> StartedAttributes {
         let original_execution_run_id = self.new_uuid();
-        let (run, name) = (self.run(), &self.workflow.name);
+        let run = self.run();
+        let name = &self.workflow.name;
         let mut next = StartedAttributes {
             workflow_id: name.id.clone(),
             original_execution_run_id,

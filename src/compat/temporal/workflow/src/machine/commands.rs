@@ -89,7 +89,8 @@ impl WorkflowTransition<'_> {
             Command::ScheduleActivityTaskCommandAttributes(it) => {
                 let cause = Cause::BadScheduleActivityAttributes;
                 check_field(cause, "ScheduleActivityTaskCommandAttributes.Input", &it.input)?;
-                let (count, limit) = (self.workflow.activities.len(), limits.pending_activities);
+                let count = self.workflow.activities.len();
+                let limit = limits.pending_activities;
                 check_count(Cause::PendingActivitiesLimitExceeded, "activities", count, limit)?;
                 let is_new = self.workflow.activities.values().all(|activity| activity.id != it.activity_id);
                 require!(is_new, "an activity with this id is pending")
@@ -108,7 +109,8 @@ impl WorkflowTransition<'_> {
                 let cause = Cause::BadStartChildExecutionAttributes;
                 check_field(cause, "StartChildWorkflowExecutionCommandAttributes.Input", &it.input)?;
                 check_field(cause, "StartChildWorkflowExecutionCommandAttributes.Memo", &it.memo)?;
-                let (count, limit) = (self.workflow.children.len(), limits.pending_children);
+                let count = self.workflow.children.len();
+                let limit = limits.pending_children;
                 let what = "child workflow executions";
                 check_count(Cause::PendingChildWorkflowsLimitExceeded, what, count, limit)?;
                 self.start_child(it, task_id).map_err(bad(cause))
@@ -141,7 +143,8 @@ impl WorkflowTransition<'_> {
             Command::ScheduleNexusOperationCommandAttributes(it) => {
                 let cause = Cause::BadScheduleNexusOperationAttributes;
                 check_field(cause, "ScheduleNexusOperationCommandAttributes.Input", &it.input)?;
-                let (count, limit) = (self.workflow.operations.len(), limits.pending_nexus_operations);
+                let count = self.workflow.operations.len();
+                let limit = limits.pending_nexus_operations;
                 check_count(Cause::PendingNexusOperationsLimitExceeded, "nexus operations", count, limit)?;
                 self.schedule_operation(it, task_id).map_err(bad(cause))
             }
@@ -231,7 +234,8 @@ impl WorkflowTransition<'_> {
     }
 
     fn start_timer(&self, it: command::StartTimerCommandAttributes, task_id: i64) -> CommandCheck<Event> {
-        let (cause, timers) = (Cause::BadStartTimerAttributes, &self.workflow.timers);
+        let cause = Cause::BadStartTimerAttributes;
+        let timers = &self.workflow.timers;
         checks::id("TimerId", &it.timer_id).map_err(bad(cause))?;
         checks::not_negative("StartToFireTimeout", &it.start_to_fire_timeout).map_err(bad(cause))?;
         check_count(cause, "timers", timers.len(), MAX_PENDING_TIMERS)?;
@@ -399,7 +403,8 @@ impl WorkflowTransition<'_> {
         mut it: command::ContinueAsNewWorkflowExecutionCommandAttributes,
         task_id: i64,
     ) -> ApiResult<()> {
-        let (run, upgrade) = (self.run(), it.initial_versioning_behavior());
+        let run = self.run();
+        let upgrade = it.initial_versioning_behavior();
         let workflow_type =
             it.workflow_type.filter(|kind| !kind.name.is_empty()).or_else(|| run.workflow_type());
         checks::length("WorkflowType", workflow_type.as_ref().map_or("", |kind| &kind.name))?;

@@ -172,8 +172,9 @@ impl WorkflowTransition<'_> {
     ) -> Result<Vec<i64>, BadCommand> {
         let bad_message = bad(Cause::BadUpdateWorkflowExecutionMessage);
         let has_unseen_events = self.workflow.has_buffered_events();
-        let (mut messages, mut eager_ids, mut closing) =
-            (Vec::from_iter(&request.messages), Vec::new(), None);
+        let mut messages = Vec::from_iter(&request.messages);
+        let mut eager_ids = Vec::new();
+        let mut closing = None;
         for command in &request.commands {
             match command.attributes.clone() {
                 None => return Err(BadCommand::new(Cause::Unspecified, "a command has no attributes")),
@@ -190,8 +191,8 @@ impl WorkflowTransition<'_> {
                 Some(attributes) => {
                     let is_eager = matches!(&attributes, Command::ScheduleActivityTaskCommandAttributes(it) if it.request_eager_execution);
                     let event = self.event_of_command(attributes, task_id, &request.identity)?;
-                    let (user_metadata, event_group_markers) =
-                        (command.user_metadata.clone(), command.event_group_markers.clone());
+                    let user_metadata = command.user_metadata.clone();
+                    let event_group_markers = command.event_group_markers.clone();
                     let id =
                         self.append(HistoryEvent { user_metadata, event_group_markers, ..self.event(event) });
                     eager_ids.extend(is_eager.then_some(id));

@@ -156,8 +156,8 @@ impl Workflow {
             (None, true) if activity.phase == ActivityPhase::BackingOff => PendingActivityState::Paused,
             (None, _) => PendingActivityState::Scheduled,
         };
-        let (has_failed, is_backing_off) =
-            (activity.failed_ms > 0, activity.phase == ActivityPhase::BackingOff && !activity.is_paused);
+        let has_failed = activity.failed_ms > 0;
+        let is_backing_off = activity.phase == ActivityPhase::BackingOff && !activity.is_paused;
         let queue = TaskQueue { name: activity.queue.clone(), kind: 0, normal_name: activity.queue.clone() };
         PendingActivityInfo {
             activity_id: activity.id.clone(),

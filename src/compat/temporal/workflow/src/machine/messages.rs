@@ -56,7 +56,8 @@ impl OutboxMessage {
     /// Returns the answer to this message for a child whose last run `run_id` has closed with `event`.
     pub fn child_result(&self, first_run_id: &str, run_id: String, event: HistoryEvent) -> Self {
         let ParentRun { workflow_id: to, run_id: parent_run_id, initiated_id } = self.from.clone();
-        let (first_run_id, event) = (first_run_id.to_owned(), Box::new(Proto(event)));
+        let first_run_id = first_run_id.to_owned();
+        let event = Box::new(Proto(event));
         let from = ParentRun { workflow_id: self.to.clone(), run_id, initiated_id };
         Self { to, from, body: MessageBody::ChildClosed { parent_run_id, first_run_id, event } }
     }
@@ -165,8 +166,10 @@ impl WorkflowTransition<'_> {
         let header = start.and_then(OutboxMessage::child_header);
         self.record_child_start(initiated_event_id, first_run_id, header);
         let Some(child) = self.workflow.children.get(&initiated_event_id) else { return };
-        let (namespace, started_event_id) = (self.workflow.name.namespace.clone(), child.started_id);
-        let (namespace_id, workflow_execution) = (namespace_id(&namespace), from.execution());
+        let namespace = self.workflow.name.namespace.clone();
+        let started_event_id = child.started_id;
+        let namespace_id = namespace_id(&namespace);
+        let workflow_execution = from.execution();
         let workflow_type = Some(WorkflowType { name: child.type_name.clone() });
         macro_rules! closed {
             ($kind:ident { $($field:ident: $value:expr),* }) => {
@@ -222,8 +225,9 @@ impl WorkflowTransition<'_> {
 /// Returns the event that tells the sender's code about the outcome of a message.
 #[allow(clippy::needless_update, reason = "only some of the events have further fields")]
 fn outcome(namespace: &str, message: &OutboxMessage, error: Option<&ApiError>) -> Option<Event> {
-    let (namespace_id, namespace, initiated_event_id) =
-        (namespace_id(namespace), namespace.to_owned(), message.from.initiated_id);
+    let namespace_id = namespace_id(namespace);
+    let namespace = namespace.to_owned();
+    let initiated_event_id = message.from.initiated_id;
     macro_rules! event {
         ($kind:ident { $($field:ident: $value:expr),* }) => {
             Some(history::$kind { namespace, namespace_id, initiated_event_id, $($field: $value,)* ..Default::default() }.into())

@@ -55,7 +55,8 @@ impl Workflow {
         let key = finish_tag_key(task)?;
         let own = self.activities.get(&key).and_then(|activity| unwrapped(&activity.priority));
         let priority = self.run().inherited_priority(own).filter(|it| !it.fairness_key.is_empty())?;
-        let (ready, key_hash) = (self.ready(task)?, xxh3_64(priority.fairness_key.as_bytes()));
+        let ready = self.ready(task)?;
+        let key_hash = xxh3_64(priority.fairness_key.as_bytes());
         let placement =
             format!("{} {} {}", ready.priority_key, ready.ready_ms, self.routed_queue(task, ready.queue)?);
         let placement = xxh3_64_with_seed(placement.as_bytes(), key_hash);
@@ -89,7 +90,8 @@ impl Workflow {
     }
 
     pub(super) fn labels(&self, task: WorkflowTaskId) -> Option<MetricLabels> {
-        let (own, run) = (&self.name.namespace, self.run());
+        let own = &self.name.namespace;
+        let run = self.run();
         let (namespace, queue, kind, type_name) = match task {
             WorkflowTaskId::Workflow | WorkflowTaskId::Query(_) => {
                 (own, &run.queue, TaskQueueType::Workflow, &run.type_name)

@@ -111,7 +111,8 @@ impl WorkflowTransition<'_> {
     ) -> ApiResult<()> {
         self.free_id(request)?;
         let is_eager = self.workflow.accepts_eager_start(request);
-        let (run_id, mut request) = (self.new_uuid(), request.clone());
+        let run_id = self.new_uuid();
+        let mut request = request.clone();
         request.versioning_override.iter_mut().try_for_each(check_override)?;
         let queue = request.task_queue.unwrap_or_default().name;
         self.check_overriding_version(&request.versioning_override, &queue)?;
@@ -189,8 +190,10 @@ impl WorkflowTransition<'_> {
             ),
             _ => return Ok(()),
         };
-        let (run, id) = (self.run(), &self.workflow.name.id);
-        let (start_request_id, run_id) = (run.request_id.clone(), run.id.clone());
+        let run = self.run();
+        let id = &self.workflow.name.id;
+        let start_request_id = run.request_id.clone();
+        let run_id = run.id.clone();
         Err(match self.workflow.name.kind() {
             ExecutionKind::Workflow => ApiError::already_exists(
                 format!("Workflow execution {state}. WorkflowId: {id}, RunId: {run_id}.{policy}"),

@@ -114,7 +114,8 @@ pub type RowChanges = BTreeMap<Bytes, Option<Bytes>>;
 
 /// Each row has the encoding of a `History` message.
 pub fn add_history(rows: &mut RowChanges, name: &ObjectName, run_id: &str, events: &[HistoryEvent]) {
-    let (mut row, mut count) = (Vec::new(), 0);
+    let mut row = Vec::new();
+    let mut count = 0;
     for (index, event) in events.iter().enumerate() {
         prost::encoding::message::encode(1, event, &mut row);
         count += 1;

@@ -33,7 +33,8 @@ impl WorkflowTransition<'_> {
 
     /// Schedules a workflow task, unless there is one already. This ends the start delay, unless the task is dropped.
     pub(super) fn schedule_task_of_kind(&mut self, kind: WorkflowTaskKind) {
-        let (now_ms, has_code) = (self.now_ms, self.workflow.name.kind() == ExecutionKind::Workflow);
+        let now_ms = self.now_ms;
+        let has_code = self.workflow.name.kind() == ExecutionKind::Workflow;
         let run = self.run_mut();
         if run.task.is_some() || !run.is_running() || run.is_paused() || !has_code {
             return;
@@ -86,7 +87,8 @@ impl WorkflowTransition<'_> {
             self.append(started_event(self.run(), task.scheduled_id, &start));
         }
         let task_token = self.token(TokenTask::Workflow(start.number));
-        let (attempt, scheduled_time) = (task.attempt, timestamp(task.scheduled_ms));
+        let attempt = task.attempt;
+        let scheduled_time = timestamp(task.scheduled_ms);
         task.started = Some(start);
         self.run_mut().task = Some(task);
         let run = self.run();

@@ -60,8 +60,9 @@ impl WorkflowTransition<'_> {
 
     /// Returns each expired deadline with its time, and the event that has set it. The event orders equal times.
     fn expired_deadlines(&self) -> Vec<(u64, i64, RunDeadline)> {
-        let (run, activities, operations) =
-            (self.run(), &self.workflow.activities, &self.workflow.operations);
+        let run = self.run();
+        let activities = &self.workflow.activities;
+        let operations = &self.workflow.operations;
         let task = run.task_due_ms().zip(run.task.as_ref());
         let timers = self.workflow.timers.iter().filter(|(_, timer)| timer.due_ms <= self.now_ms);
         let mut expired: Vec<_> = timers

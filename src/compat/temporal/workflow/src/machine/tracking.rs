@@ -24,7 +24,8 @@ impl Workflow {
     /// Updates the state for an event. The id of a buffered event is 0.
     pub(super) fn track(&mut self, event: &HistoryEvent) {
         let Some(attributes) = &event.attributes else { return };
-        let (id, at_ms) = (event.event_id, unix_ms(&event.event_time));
+        let id = event.event_id;
+        let at_ms = unix_ms(&event.event_time);
         self.track_nexus(event, attributes);
         if let Some(scheduled_id) = closed_activity(attributes) {
             self.activity_extras.remove(&scheduled_id);
@@ -49,7 +50,8 @@ impl Workflow {
                 self.head.run.is_cancel_requested = true
             }
             Event::WorkflowExecutionPausedEventAttributes(it) => {
-                let (identity, reason) = (it.identity.clone(), it.reason.clone());
+                let identity = it.identity.clone();
+                let reason = it.reason.clone();
                 self.track_pause(Some(WorkflowExecutionPauseInfo {
                     identity,
                     reason,
@@ -153,7 +155,8 @@ impl Workflow {
 
     /// Copies the totals of a closing run's external payloads to its search attributes.
     pub(super) fn list_external_payloads(&mut self) {
-        let (count, bytes) = (self.run().extras.external_payloads, self.run().extras.external_bytes);
+        let count = self.run().extras.external_payloads;
+        let bytes = self.run().extras.external_bytes;
         if count > 0 {
             self.set_attribute("TemporalExternalPayloadCount", IndexedValueType::Int, Some(count.into()));
             self.set_attribute("TemporalExternalPayloadSizeBytes", IndexedValueType::Int, Some(bytes.into()));
@@ -208,7 +211,8 @@ impl Workflow {
             Event::RequestCancelExternalWorkflowExecutionInitiatedEventAttributes(initiated) => {
                 let WorkflowExecution { workflow_id, run_id } =
                     initiated.workflow_execution.clone().unwrap_or_default();
-                let (child_only, reason) = (initiated.child_workflow_only, initiated.reason.clone());
+                let child_only = initiated.child_workflow_only;
+                let reason = initiated.reason.clone();
                 self.send(id, workflow_id, id, MessageBody::Cancel { run_id, child_only, reason });
             }
             _ => {}
@@ -220,7 +224,8 @@ impl Workflow {
         event: &HistoryEvent,
         child: &history::StartChildWorkflowExecutionInitiatedEventAttributes,
     ) {
-        let (id, child) = (event.event_id, child.clone());
+        let id = event.event_id;
+        let child = child.clone();
         let pending = PendingChild {
             workflow_id: child.workflow_id.clone(),
             type_name: child.workflow_type.clone().unwrap_or_default().name,

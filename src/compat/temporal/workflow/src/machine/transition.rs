@@ -154,7 +154,8 @@ impl WorkflowTransition<'_> {
 
     /// Moves the buffered events to the history. As in Temporal, the results of activities and children come last.
     pub(super) fn flush_buffered(&mut self) {
-        let (mut events, mut results) = (Vec::new(), Vec::new());
+        let mut events = Vec::new();
+        let mut results = Vec::new();
         for Proto(mut event) in self.workflow.buffered.values().cloned() {
             let is_result = event.attributes.as_mut().and_then(start_reference).is_some();
             if is_result { &mut results } else { &mut events }.push(event);
@@ -208,7 +209,8 @@ impl WorkflowTransition<'_> {
 
     /// Adds or replaces the row under which the run is listed.
     pub(super) fn store_listing(&mut self) {
-        let (run, name) = (self.workflow.run(), &self.workflow.name);
+        let run = self.workflow.run();
+        let name = &self.workflow.name;
         let info = run.info(name, self.workflow.details.get(&()));
         self.rows.insert(run.listing_key(name), Some(info.encode_to_vec().into()));
     }
@@ -254,13 +256,15 @@ impl WorkflowTransition<'_> {
     }
 
     fn finish_and_store(mut self, must_store: bool) -> WorkflowChange {
-        let (run, old) = (self.run(), &self.stored_head.run);
+        let run = self.run();
+        let old = &self.stored_head.run;
         let is_new = (&run.id, run.status, &run.queue, run.execution_ms)
             != (&old.id, old.status, &old.queue, old.execution_ms);
         if self.run().is_running() && (is_new || self.workflow.details.has_changed(&())) {
             self.store_listing();
         }
-        let (events, tasks) = (self.store_events(), self.changed_tasks());
+        let events = self.store_events();
+        let tasks = self.changed_tasks();
         let rows = std::mem::take(&mut self.rows).into_iter();
         let mut writes: Vec<_> = rows
             .map(|(key, value)| match value {

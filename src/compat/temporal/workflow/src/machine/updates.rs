@@ -42,7 +42,8 @@ pub fn abandoned_update() -> Failure {
 impl WorkflowTransition<'_> {
     /// Stores an update until a worker accepts or rejects it. A known update only gets the callbacks.
     pub fn admit_update(&mut self, request: &UpdateWorkflowExecutionRequest) -> ApiResult<()> {
-        let (id, updates) = (update_id(request), &self.workflow.updates);
+        let id = update_id(request);
+        let updates = &self.workflow.updates;
         match self.check_running(run_id_in(&request.workflow_execution), &request.first_execution_run_id) {
             Err(error) if error != ApiError::completed() => return Err(error),
             _ if updates.contains_key(id) => return self.attach_to_update(id, request.request.as_ref()),
@@ -73,8 +74,8 @@ impl WorkflowTransition<'_> {
             let message = format!(
                 "limit on number of concurrent in-flight updates has been reached ({pending_updates} updates, or {MAX_PENDING_BYTES} bytes)"
             );
-            let (cause, scope) =
-                (ResourceExhaustedCause::ConcurrentLimit.into(), ResourceExhaustedScope::Namespace.into());
+            let cause = ResourceExhaustedCause::ConcurrentLimit.into();
+            let scope = ResourceExhaustedScope::Namespace.into();
             return Err(ApiError::new(ApiCode::ResourceExhausted, message)
                 .with_detail(&ResourceExhaustedFailure { cause, scope }));
         }
@@ -97,7 +98,8 @@ impl WorkflowTransition<'_> {
 
     /// Applies a worker's message about an update.
     pub(super) fn apply_update_message(&mut self, message: &protocol::Message) -> ApiResult<()> {
-        let (id, body) = (&message.protocol_instance_id, message.body.clone().unwrap_or_default());
+        let id = &message.protocol_instance_id;
+        let body = message.body.clone().unwrap_or_default();
         let wrong_state = || {
             ApiError::invalid(format!("update {id} doesn't expect a message of the type {:?}", body.type_url))
         };

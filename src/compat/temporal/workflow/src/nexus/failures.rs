@@ -62,7 +62,8 @@ pub fn from_nexus(old: nexus::Failure) -> Failure {
         _ if old.metadata.is_empty() && old.details.is_empty() => Failure::default(),
         _ => {
             let payload = json_payload(json!({ "metadata": old.metadata, "details": details }));
-            let (r#type, details) = ("NexusFailure".to_owned(), Some(Payloads { payloads: vec![payload] }));
+            let r#type = "NexusFailure".to_owned();
+            let details = Some(Payloads { payloads: vec![payload] });
             let info = ApplicationFailureInfo { r#type, details, ..Default::default() };
             failure("", FailureInfo::ApplicationFailureInfo(info))
         }

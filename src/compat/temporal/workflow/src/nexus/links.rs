@@ -19,7 +19,9 @@ const ESCAPED: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'_').remove(b'
 
 /// Standalone executions have no visible history, so their links ignore `reference`.
 fn link_to(name: &ObjectName, run_id: &str, reference: Reference) -> Link {
-    let (namespace, id, run_id) = (name.namespace.clone(), name.public_id().to_owned(), run_id.to_owned());
+    let namespace = name.namespace.clone();
+    let id = name.public_id().to_owned();
+    let run_id = run_id.to_owned();
     let variant = match name.kind() {
         ExecutionKind::Workflow => Variant::WorkflowEvent(link::WorkflowEvent {
             namespace,
@@ -98,7 +100,10 @@ fn parse(url: &str) -> Option<Link> {
     let rest = url.strip_prefix(URL_PREFIX)?;
     let (path, query) = rest.split_once('?').unwrap_or((rest, ""));
     let mut parts = path.split('/').map(unescape);
-    let (namespace, kind, id, run_id) = (parts.next()?, parts.next()?, parts.next()?, parts.next()?);
+    let namespace = parts.next()?;
+    let kind = parts.next()?;
+    let id = parts.next()?;
+    let run_id = parts.next()?;
     let variant = match (&*kind, parts.next().as_deref()) {
         ("workflows", Some("history")) => {
             let reference = Some(parse_reference(query)?);
@@ -121,7 +126,8 @@ fn parse(url: &str) -> Option<Link> {
 
 fn parse_reference(query: &str) -> Option<Reference> {
     // SDKs write either `EVENT_TYPE_TIMER_FIRED` or `TimerFired`.
-    let (name, mut long_name) = (parameter(query, "eventType"), "EVENT_TYPE".to_owned());
+    let name = parameter(query, "eventType");
+    let mut long_name = "EVENT_TYPE".to_owned();
     for letter in name.chars() {
         long_name.extend(letter.is_ascii_uppercase().then_some('_'));
         long_name.push(letter.to_ascii_uppercase());

@@ -153,7 +153,8 @@ impl PendingOperation {
 
     #[expect(deprecated, reason = "older clients read `operation_id`")]
     pub fn info(&self, scheduled_event_id: i64) -> PendingNexusOperationInfo {
-        let (it, attempts) = (&self.scheduled, &self.start_attempts);
+        let it = &self.scheduled;
+        let attempts = &self.start_attempts;
         let (state, retry_ms) = match (self.started_ms, self.retry_ms()) {
             (Some(_), _) => (PendingNexusOperationState::Started, None),
             (None, None) => (PendingNexusOperationState::Scheduled, None),

@@ -68,7 +68,8 @@ fn compare(a: &Value, b: &Value) -> Ordering {
 }
 
 fn compare_numbers(a: &str, b: &str) -> Ordering {
-    let (a, b) = (to_digits(a), to_digits(b));
+    let a = to_digits(a);
+    let b = to_digits(b);
     let zero = to_digits("0").1;
     let sign = |(is_negative, digits): &(bool, String)| match (*digits == zero, is_negative) {
         (true, _) => 0,
@@ -117,7 +118,8 @@ proptest! {
     #[test]
     fn encodings_keep_the_order_of_values(a in scalar(), b in scalar()) {
         let expected = compare(&a, &b);
-        let (a, b) = (datum(&a), datum(&b));
+        let a = datum(&a);
+        let b = datum(&b);
         prop_assert_eq!(a.cmp(&b), expected);
         prop_assert_eq!(encoded(&a, SortOrder::Asc).cmp(&encoded(&b, SortOrder::Asc)), expected);
         prop_assert_eq!(encoded(&a, SortOrder::Desc).cmp(&encoded(&b, SortOrder::Desc)), expected.reverse());
@@ -129,7 +131,8 @@ proptest! {
         let json = |n: i128| i64::try_from(n).map_or_else(|_| (n as u64).into(), Value::from);
         let b = (a + offset).clamp(i128::from(i64::MIN), i128::from(u64::MAX));
         let b = if as_float { Value::from(b as f64) } else { json(b) };
-        let (x, y) = (datum(&json(a)), datum(&b));
+        let x = datum(&json(a));
+        let y = datum(&b);
         prop_assert_eq!(x.cmp(&y), compare(&json(a), &b));
         prop_assert_eq!(encoded(&x, SortOrder::Asc).cmp(&encoded(&y, SortOrder::Asc)), compare(&json(a), &b));
     }
@@ -176,7 +179,8 @@ proptest! {
         }
         for b in [b, String::from_utf8(near).expect("ASCII")] {
             let expected = compare_numbers(&a, &b);
-            let (x, y) = (parsed(&a), parsed(&b));
+            let x = parsed(&a);
+            let y = parsed(&b);
             prop_assert_eq!(x.cmp(&y), expected);
             prop_assert_eq!(x == y, expected == Ordering::Equal);
             prop_assert_eq!(encoded(&x, SortOrder::Asc).cmp(&encoded(&y, SortOrder::Asc)), expected);

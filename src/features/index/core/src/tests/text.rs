@@ -40,10 +40,12 @@ fn store_with_list(stemming: Option<Language>) -> Store {
 
 /// Returns the hits on all pages, and the number of index rows that were read.
 fn search(store: &Store, mut query: Query) -> Result<(Vec<SearchHit>, usize)> {
-    let (mut found, mut rows_read) = (Vec::new(), 0);
+    let mut found = Vec::new();
+    let mut rows_read = 0;
     loop {
         let planned = plan(&store.definition, &query)?;
-        let (mut reader, mut hits) = (SearchReader::start(&planned).unwrap(), Vec::new());
+        let mut reader = SearchReader::start(&planned).unwrap();
+        let mut hits = Vec::new();
         while !reader.is_done() {
             rows_read += reader.keys().len();
             hits.extend(reader.push(&store.values(&reader.keys()))?);
@@ -109,7 +111,8 @@ proptest! {
         limit in 1..8_usize,
         halvings in 7..12_u32,
     ) {
-        let (mut store, mut rows) = (Store { halvings, ..store_with_list(None) }, BTreeMap::new());
+        let mut store = Store { halvings, ..store_with_list(None) };
+        let mut rows = BTreeMap::new();
         for writes in batches {
             let mut batch = CombinedDeltas::default();
             for (key, row) in writes {

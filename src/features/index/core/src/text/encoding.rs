@@ -29,9 +29,11 @@ impl TextEncoder {
 
     /// Appends a list without its length.
     pub(super) fn numbers(&mut self, numbers: &[u32]) {
-        let (packer, (blocks, rest)) = (BitPacker1x::new(), numbers.as_chunks::<BLOCK_NUMBERS>());
+        let packer = BitPacker1x::new();
+        let (blocks, rest) = numbers.as_chunks::<BLOCK_NUMBERS>();
         for block in blocks {
-            let (bits, mut buffer) = (packer.num_bits(block), [0; 4 * BLOCK_NUMBERS]);
+            let bits = packer.num_bits(block);
+            let mut buffer = [0; 4 * BLOCK_NUMBERS];
             let size_bytes = packer.compress(block, &mut buffer, bits);
             self.0.push(bits);
             self.0.extend_from_slice(&buffer[..size_bytes]);
@@ -89,7 +91,8 @@ impl<'v> TextDecoder<'v> {
 
     pub(super) fn sorted(&mut self) -> Result<Vec<u32>> {
         let count = self.number()?;
-        let (mut numbers, mut sum) = (self.numbers(count)?, 0_u32);
+        let mut numbers = self.numbers(count)?;
+        let mut sum = 0_u32;
         for number in &mut numbers {
             sum = sum.checked_add(*number).ok_or_else(malformed)?;
             *number = sum;

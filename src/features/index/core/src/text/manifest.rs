@@ -47,7 +47,8 @@ pub fn manifest_key(definition: &IndexDefinition) -> Bytes {
 
 /// Describes the difference if a stored manifest has another [`text_format`] than this node. Fails with `Corrupt`.
 pub fn text_format_mismatch(definition: &IndexDefinition, manifest: &[u8]) -> Result<Option<String>> {
-    let (stored, own) = (String::from_utf8_lossy(TextDecoder(manifest).bytes()?), text_format(definition));
+    let stored = String::from_utf8_lossy(TextDecoder(manifest).bytes()?);
+    let own = text_format(definition);
     Ok((stored != own)
         .then(|| format!("index {} was built with {stored}, but this program has {own}", definition.name())))
 }
@@ -102,7 +103,9 @@ impl TextManifest {
 
     /// Returns the runs of segments to replace with one segment each. Their live documents have at most `max_bytes`.
     pub(super) fn merges(&self, max_bytes: u64) -> Vec<Range<usize>> {
-        let (mut runs, mut start, mut left_bytes) = (Vec::new(), 0, max_bytes);
+        let mut runs = Vec::new();
+        let mut start = 0;
+        let mut left_bytes = max_bytes;
         while start < self.segments.len() {
             let run = start..start + mergeable(&self.segments[start..], max_bytes);
             let cost_bytes = self.segments[run.clone()].iter().map(merge_cost_bytes).sum();
@@ -121,7 +124,9 @@ fn merge_cost_bytes(segment: &TextSegment) -> u64 {
 
 /// Returns how many of the first segments to merge. A single one is rewritten if more than half of it is deleted.
 fn mergeable(segments: &[TextSegment], max_bytes: u64) -> usize {
-    let (first, mut cost_bytes, mut count) = (&segments[0], 0, 0);
+    let first = &segments[0];
+    let mut cost_bytes = 0;
+    let mut count = 0;
     for segment in segments {
         let last_offset = segment.document_id(segment.last_offset).wrapping_sub(first.first_document);
         if merge_cost_bytes(segment) > max_bytes - cost_bytes || last_offset > u64::from(u32::MAX) {

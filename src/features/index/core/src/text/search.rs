@@ -310,7 +310,8 @@ impl<'p> SearchReader<'p> {
     }
 
     fn take_hits(&mut self, stored: &StoredRows) -> Result<Vec<SearchHit>> {
-        let (definition, mut hits) = (&self.plan.definition, Vec::new());
+        let definition = &self.plan.definition;
+        let mut hits = Vec::new();
         while hits.len() < HITS_PER_READ
             && let Some(((Reverse(score), id), at, found)) = self.ranked.pop_front()
         {

@@ -72,7 +72,8 @@ impl TextSegment {
     }
 
     pub(super) fn keys(&self, definition: &IndexDefinition) -> Vec<Bytes> {
-        let (terms, documents) = (0..self.term_pages, 0..self.document_pages);
+        let terms = 0..self.term_pages;
+        let documents = 0..self.document_pages;
         let pages = terms.map(SegmentRow::Terms).chain(documents.map(SegmentRow::Documents));
         let rows = chain!([SegmentRow::Directory], self.deletions_row(), [SegmentRow::Lengths], pages);
         rows.map(|row| self.key(definition, row)).collect()
@@ -162,8 +163,8 @@ impl<'v> Postings<'v> {
     /// Returns the offset and the position of each occurrence, in ascending order.
     pub(super) fn positions(mut self) -> Result<Vec<(u32, u32)>> {
         let count = self.occurrences();
-        let (mut differences, mut found) =
-            (self.positions.numbers(count)?.into_iter(), Vec::with_capacity(count));
+        let mut differences = self.positions.numbers(count)?.into_iter();
+        let mut found = Vec::with_capacity(count);
         for (offset, repeats) in self.offsets.into_iter().zip(self.repeats) {
             let mut position = 0_u32;
             for difference in differences.by_ref().take(repeats as usize + 1) {
@@ -233,7 +234,8 @@ fn encode_terms(fields: usize, documents: &[(u32, &TextDocument)]) -> (Vec<u8>, 
         words.into_iter().map(move |(word, occurrences)| ([word, &[0, field]].concat(), occurrences))
     });
     let [mut directory, mut item, mut postings] = <[TextEncoder; 3]>::default();
-    let (mut pages, mut previous) = (Vec::new(), Vec::<u8>::new());
+    let mut pages = Vec::new();
+    let mut previous = Vec::<u8>::new();
     for (term, occurrences) in terms.sorted_unstable() {
         postings.0.clear();
         encode_postings(&occurrences, &mut postings);
@@ -249,7 +251,9 @@ fn encode_terms(fields: usize, documents: &[(u32, &TextDocument)]) -> (Vec<u8>, 
 
 /// Returns the lengths and the pages.
 fn encode_documents(documents: &[(u32, &TextDocument)]) -> (Vec<u8>, Vec<Vec<u8>>) {
-    let (mut item, mut pages, mut page_starts) = (TextEncoder::default(), Vec::new(), Vec::new());
+    let mut item = TextEncoder::default();
+    let mut pages = Vec::new();
+    let mut page_starts = Vec::new();
     for (offset, document) in documents {
         item.number(*offset);
         item.bytes(&document.key);

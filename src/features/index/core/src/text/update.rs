@@ -141,7 +141,8 @@ impl TextChanges<'_> {
         stored: &StoredRows,
         writes: &mut TextWrites,
     ) -> Result<()> {
-        let (definition, before) = (self.definition, manifest.segments.clone());
+        let definition = self.definition;
+        let before = manifest.segments.clone();
         let view = |at: usize| SegmentView { definition, segment: before[at], stored };
         let all_deletions = |at: usize, new: Vec<u32>| -> Result<Vec<u32>> {
             Ok(view(at).deletions()?.into_iter().chain(new).sorted().collect())

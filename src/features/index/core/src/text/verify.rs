@@ -30,7 +30,9 @@ pub fn normalise_dump(
     }
     let mut rows: StoredRows =
         dump.iter().map(|(key, value)| ([&[INDEX], &key[..]].concat().into(), value.clone())).collect();
-    let (manifest, mut documents, mut words) = (TextManifest::read(definition, &rows)?, 0, 0);
+    let manifest = TextManifest::read(definition, &rows)?;
+    let mut documents = 0;
+    let mut words = 0;
     rows.remove(&manifest_key(definition));
     for segment in manifest.segments {
         for (id, document) in live_documents(&SegmentView { definition, segment, stored: &rows })? {

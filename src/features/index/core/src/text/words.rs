@@ -63,7 +63,8 @@ impl Analyser {
         if text_bytes > MAX_TEXT_BYTES {
             return None;
         }
-        let (mut words, mut word_bytes) = (String::with_capacity(text_bytes + 2 * fields.len()), 0);
+        let mut words = String::with_capacity(text_bytes + 2 * fields.len());
+        let mut word_bytes = 0;
         for texts in fields {
             for text in texts {
                 let mut needs_gap = words.ends_with(' ');
@@ -89,7 +90,8 @@ impl Analyser {
     }
 
     fn for_each_word(self, text: &str, mut found: impl FnMut(Range<usize>, &str)) {
-        let (mut end, mut lower) = (0, String::new());
+        let mut end = 0;
+        let mut lower = String::new();
         while let Some(skipped) = text[end..].find(is_in_word) {
             let start = end + skipped;
             end = text[start..].find(|letter| !is_in_word(letter)).map_or(text.len(), |size| start + size);

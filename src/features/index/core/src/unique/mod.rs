@@ -142,7 +142,8 @@ impl<'d> UniqueValue<'d> {
     ///
     /// `Invalid` if the index is not unique, or if no row can own such a value.
     pub fn parse(definition: &'d IndexDefinition, json: &str) -> Result<Self, Error> {
-        let (name, on) = (definition.name(), &definition.spec().on);
+        let name = definition.name();
+        let on = &definition.spec().on;
         let invalid = |why: String| Error::invalid(format!("can't look up the value in index {name}: {why}"));
         if definition.spec().kind != IndexKind::Unique {
             return Err(invalid("the index is not unique; use a query".into()));
@@ -245,7 +246,8 @@ impl OwnerAssignment {
         let has = |key: &Bytes, row: &Bytes| {
             self.written.get(key).or(others.get(key)).is_some_and(|rows| rows.contains(row))
         };
-        let (mut taken, mut duplicates) = (BTreeMap::new(), Vec::new());
+        let mut taken = BTreeMap::new();
+        let mut duplicates = Vec::new();
         let mut reads: BTreeSet<&Bytes> = self.written.values().flatten().collect();
         for (key, row) in self.written.iter().flat_map(|(key, rows)| rows.iter().map(move |row| (key, row))) {
             match taken.get(row).copied().or(self.owners.get(row)) {

@@ -20,7 +20,8 @@ proptest! {
     ) {
         let mut snapshots = vec![ModelRows::new()];
         for (age, writes) in txns {
-            let (now, start) = (snapshots.len(), snapshots.len().saturating_sub(1 + age));
+            let now = snapshots.len();
+            let start = snapshots.len().saturating_sub(1 + age);
             let get = |key: &Bytes| snapshots[start].get(key).map(|row| row.1.clone()).unwrap_or_default();
             let name = |kind: u8, number: u8| Bytes::from(vec![kind, number]);
             let written = writes.into_iter().map(|(key, value)| (name(b'k', key), value.into_iter().map(|value| name(b'v', value)).collect())).collect();

@@ -54,7 +54,8 @@ pub struct UniqueIndexBuilder {
 
 impl UniqueIndexBuilder {
     pub fn new(store: IndexStore, client: Client, definition: IndexDefinition) -> Self {
-        let (id, step_rows) = (definition.version_id(), MAX_STEP_ROWS);
+        let id = definition.version_id();
+        let step_rows = MAX_STEP_ROWS;
         Self { store, client, definition, id, step_rows, is_enforced: false, is_reported: false, sweep: None }
     }
 
@@ -83,7 +84,8 @@ impl UniqueIndexBuilder {
 
     /// Returns the pause before the next step.
     async fn step(&mut self) -> Result<Duration> {
-        let (store, definition) = (self.store.clone(), self.definition.clone());
+        let store = self.store.clone();
+        let definition = self.definition.clone();
         let snapshot = &latest(&store, &definition).await?;
         let Some(checkpoint) = snapshot.get(&checkpoint_key(self.id)).await? else {
             return Ok(PROJECTOR_WAIT);
@@ -145,7 +147,8 @@ impl UniqueIndexBuilder {
         mut found: FoundDuplicates,
     ) -> Result<()> {
         let mut page = self.page(snapshot, KeyRange::new(next, self.indexed_keys().end)).await?;
-        let (mut values, mut count) = (ValuesByKey::new(), 0);
+        let mut values = ValuesByKey::new();
+        let mut count = 0;
         for (key, record) in page.rows {
             // A row with a list has many values.
             if count >= self.step_rows {
@@ -184,7 +187,8 @@ impl UniqueIndexBuilder {
         let page = self.page(snapshot, KeyRange::new(next, all.end)).await?;
         let owners = page.rows.iter().map(|(_, record)| record.value.clone()).sorted().dedup().collect_vec();
         let by_row = page.rows.iter().map(|(row, record)| (row.clone(), record.value.clone())).collect();
-        let (values, mut part) = (snapshot.values(&owners, &by_row).await?, TxnPart::default());
+        let values = snapshot.values(&owners, &by_row).await?;
+        let mut part = TxnPart::default();
         for (row, record) in page.rows {
             if values.get(&record.value).is_some_and(|rows| rows.contains(&row)) {
                 kept += 1;
@@ -235,7 +239,8 @@ fn put_state(id: IndexVersionId, state: &UniqueState) -> TxnWrite {
 async fn remaining(snapshot: &UniqueSnapshot<'_>, found: &FoundDuplicates) -> Result<Vec<String>> {
     let mut texts = Vec::new();
     for duplicate in &found.named {
-        let (owner, key) = (&duplicate.owner, &duplicate.key);
+        let owner = &duplicate.owner;
+        let key = &duplicate.key;
         if snapshot.has_value(owner, &duplicate.row).await?
             && let Some(value) = snapshot.duplicate_value(duplicate, snapshot.get(key).await?).await
         {

@@ -33,7 +33,8 @@ impl WriteCheck for UniqueCheck {
         deadline: Instant,
     ) -> BoxFuture<'a, Result<TxnPart>> {
         Box::pin(async move {
-            let (store, at) = (&self.0, commit.start_ts());
+            let store = &self.0;
+            let at = commit.start_ts();
             let corrupt = || Error::corrupt("a unique index for these keys has no definition: rebuild it");
             let id = UniqueState::parse_key(rule).ok_or_else(corrupt)?;
             let state = read_state(store, id, at, deadline).await?;
@@ -87,8 +88,11 @@ fn is_unscanned(state: Option<&UniqueState>) -> bool {
 
 async fn check_part(snapshot: &UniqueSnapshot<'_>, part: &TxnPart, is_complete: bool) -> Result<TxnPart> {
     let covered = keyspace::user_range(&snapshot.definition.spec().keys());
-    let (mut values, mut written, mut reads) = (BTreeMap::new(), ValuesByKey::new(), Vec::new());
-    let (is_partial, mut count) = (!snapshot.definition.spec().filter.is_empty(), 0);
+    let mut values = BTreeMap::new();
+    let mut written = ValuesByKey::new();
+    let mut reads = Vec::new();
+    let is_partial = !snapshot.definition.spec().filter.is_empty();
+    let mut count = 0;
     for write in &part.writes {
         let key = write.key();
         if !covered.contains(key) {

@@ -45,7 +45,8 @@ fn step(text: &str) -> ParseResult<Step> {
     let name = words.next().ok_or("a step has a name")?;
     let mut step = Step::activity(name);
     let mut current = "action";
-    let (mut undo, mut check) = (TaskSpec::default(), TaskSpec::default());
+    let mut undo = TaskSpec::default();
+    let mut check = TaskSpec::default();
     for word in words {
         let (key, value) = word.split_once('=').unwrap_or((word, ""));
         let (retry, timeouts) = match current {
@@ -249,7 +250,8 @@ pub(super) fn show_tasks(definition: &Definition, state: &SagaState, old: Option
     for step in 0..state.steps.len() {
         for kind in TaskKind::ALL {
             let at = TaskRef { step, kind };
-            let (task, before) = (state.task(at), old.and_then(|old| old.task(at)));
+            let task = state.task(at);
+            let before = old.and_then(|old| old.task(at));
             let Some(task) = task.filter(|task| {
                 Some(*task) != before && (task.status != TaskStatus::Idle || before.is_some())
             }) else {

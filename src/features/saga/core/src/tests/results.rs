@@ -88,7 +88,8 @@ fn the_output_of_a_compensation_may_have_any_size() {
 fn a_child_saga_that_cannot_be_started_fails_its_step_with_the_reason() {
     let mut machine = machine(Saga::define("s", 1).step(Step::child("c", "none")), 0);
     let task = TaskRef { step: 0, kind: TaskKind::Action };
-    let (token, created_ms) = (machine.token(task), machine.state.created_ms);
+    let token = machine.token(task);
+    let created_ms = machine.state.created_ms;
     let why = "there is no saga none".to_owned();
     machine
         .send(SagaEvent::ChildStartFailed { token, created_ms, why: why.clone() })

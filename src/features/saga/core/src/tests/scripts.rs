@@ -50,7 +50,8 @@ fn effect_line(machine: &Machine, state: &SagaState, records: &[HistoryEntry]) -
 
 /// Returns events of all kinds: for each task and step, and for a step that does not exist.
 fn all_events(machine: &Machine) -> Vec<(String, u64, SagaEvent)> {
-    let (definition, now_ms) = (&machine.definition, machine.now_ms);
+    let definition = &machine.definition;
+    let now_ms = machine.now_ms;
     let mut events = Vec::new();
     let mut add = |name: String, event: SagaEvent| events.push((name, now_ms, event));
     let nowhere = TaskRef { step: 99, kind: TaskKind::Action };
@@ -111,7 +112,8 @@ fn all_events(machine: &Machine) -> Vec<(String, u64, SagaEvent)> {
     // Invalid tokens: fence 0 is never issued, the fence after the last one has not been issued yet, and
     // fence 1 was issued for another task.
     let first = |kind| TaskRef { step: 0, kind };
-    let (action, undo) = (first(TaskKind::Action), first(TaskKind::Compensation));
+    let action = first(TaskKind::Action);
+    let undo = first(TaskKind::Compensation);
     for (task, fence) in [(action, 0), (action, machine.state.fence + 1), (undo, 1), (nowhere, 1)] {
         for (name, event) in events_with(TaskToken { task, fence }) {
             add(format!("{name} {}@{fence}", name_of(task)), event);
@@ -131,7 +133,8 @@ fn all_events(machine: &Machine) -> Vec<(String, u64, SagaEvent)> {
     add("resume".to_owned(), SagaEvent::Resume);
     add("retry".to_owned(), SagaEvent::Retry { step: None });
     for at in tasks.iter().filter(|task| task.kind == TaskKind::Action) {
-        let (step, name) = (at.step, name_of(*at));
+        let step = at.step;
+        let name = name_of(*at);
         add(format!("retry {name}"), SagaEvent::Retry { step: Some(step) });
         add(format!("resolve {name}"), SagaEvent::Resolve { step, is_done: true });
         add(format!("resolve {name} undone"), SagaEvent::Resolve { step, is_done: false });
@@ -240,7 +243,8 @@ impl Script {
         let (mut machine, _) = Machine::new(definition.clone(), StartOptions::default(), 0);
         let mut last = "start".to_owned();
         loop {
-            let (state, now_ms) = (machine.state.clone(), machine.now_ms);
+            let state = machine.state.clone();
+            let now_ms = machine.now_ms;
             let event = notation::event(&machine, words)?;
             let effect = match machine.send(event) {
                 Err(error) => show_error(&error),

@@ -111,7 +111,8 @@ fn jitter_shortens_backoffs_by_up_to_a_fifth() {
     for initial_ms in [1, 2, 4, 5, 1_000] {
         let retry = RetryPolicy { initial_ms, ..RetryPolicy::default() };
         let all: Vec<u64> = (0..2_000).map(|salt| backoff_ms(&retry, 1, salt)).collect();
-        let (least, most) = (all.iter().min().copied(), all.iter().max().copied());
+        let least = all.iter().min().copied();
+        let most = all.iter().max().copied();
         assert_eq!((least, most), (Some((initial_ms - initial_ms / 5).max(1)), Some(initial_ms)));
     }
 }

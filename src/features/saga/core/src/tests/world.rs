@@ -365,8 +365,8 @@ impl World {
     fn extend_lease(&mut self, token: TaskToken) {
         let now_ms = self.machine.now_ms;
         let Some(task_def) = self.task_definition(token.task) else { return };
-        let (attempt_ms, heartbeat_ms) =
-            (task_def.timeouts.start_to_close_ms, task_def.timeouts.heartbeat_ms);
+        let attempt_ms = task_def.timeouts.start_to_close_ms;
+        let heartbeat_ms = task_def.timeouts.heartbeat_ms;
         if let (Some(attempt), Some(heartbeat_ms)) = (self.attempt(token), heartbeat_ms) {
             let end_ms = (attempt.started_ms + attempt_ms).min(now_ms + heartbeat_ms);
             attempt.lease_end_ms = attempt.lease_end_ms.max(end_ms);

@@ -162,7 +162,8 @@ impl HistoryModel {
     /// therefore no longer be committed at or below the timestamp of the read.
     fn visibility(&self, lock: &Lock) -> TxnVisibility {
         let replica = &self.keeping;
-        let (view, home) = (replica.engine.view(), &replica.states[shard_of(&lock.primary)]);
+        let view = replica.engine.view();
+        let home = &replica.states[shard_of(&lock.primary)];
         let status = shard::txn_status(view.as_ref(), home, &lock.primary, lock.txn).expect("reads");
         match status {
             TxnStatus::Committed { commit_ts, .. } => TxnVisibility::Committed { commit_ts },
@@ -281,7 +282,8 @@ impl HistoryModel {
     /// duplicate, or may arrive long after the end of the transaction.
     fn prepare(&mut self, txn: usize, shard: usize) {
         let HistoryTxn { part, .. } = &self.txns[txn];
-        let (primary, participants) = (self.txns[txn].primary(), self.txns[txn].participants());
+        let primary = self.txns[txn].primary();
+        let participants = self.txns[txn].participants();
         if let [only] = participants[..] {
             let part = part.clone();
             match self.run(txn, only, TxnCommand::Commit { primary, part }) {
@@ -295,7 +297,8 @@ impl HistoryModel {
             return;
         }
         let staged = self.txns[txn].parallel() && shard_of(&primary) == shard;
-        let (listed, part) = (staged.then(|| part.keys()), part.within(&range_of(shard)));
+        let listed = staged.then(|| part.keys());
+        let part = part.within(&range_of(shard));
         match self.run(txn, shard, TxnCommand::Prepare { primary, part, listed }) {
             TxnOutcome::Prepared(_) if self.txns[txn].parallel() => {
                 if let Some(commit_ts) = self.txns[txn].all_prepared() {
@@ -321,7 +324,8 @@ impl HistoryModel {
     }
 
     fn decide(&mut self, txn: usize) {
-        let (primary, spans) = (self.txns[txn].primary(), self.spans(txn));
+        let primary = self.txns[txn].primary();
+        let spans = self.spans(txn);
         let Some(latest) = self.txns[txn].all_prepared() else { return };
         if self.txns[txn].certain {
             return;
@@ -351,8 +355,10 @@ impl HistoryModel {
     }
 
     fn abort(&mut self, txn: usize) {
-        let (primary, spans) = (self.txns[txn].primary(), self.spans(txn));
-        let (shard, certain) = (shard_of(&primary), self.txns[txn].certain);
+        let primary = self.txns[txn].primary();
+        let spans = self.spans(txn);
+        let shard = shard_of(&primary);
+        let certain = self.txns[txn].certain;
         match self.run(txn, shard, TxnCommand::Abort { primary, certain, spans }) {
             TxnOutcome::Aborted { .. } | TxnOutcome::AbortedLate if self.txns[txn].decided.is_none() => {
                 self.txns[txn].set_decision(Decision::Aborted);
@@ -392,7 +398,8 @@ impl HistoryModel {
     /// Recovers a transaction in the same way as a node that has found an expired lock and knows only the
     /// primary key.
     fn recover(&mut self, txn: usize) {
-        let (primary, id) = (self.txns[txn].primary(), self.txns[txn].id);
+        let primary = self.txns[txn].primary();
+        let id = self.txns[txn].id;
         if self.txns[txn].participants().len() == 1 {
             return;
         }
@@ -429,7 +436,8 @@ impl HistoryModel {
     }
 
     fn plain(&mut self, operation: Operation, write: TxnWrite) {
-        let (id, shard) = (self.new_id(), shard_of(write.key()));
+        let id = self.new_id();
+        let shard = shard_of(write.key());
         let done = self.apply(shard, id, operation.clone());
         assert!(!matches!(done, Outcome::Refused(Refusal::TooOld { .. } | Refusal::OutOfRange)));
         if let Outcome::Put { .. } | Outcome::Deleted { .. } | Outcome::Added { .. } = done {
@@ -501,7 +509,8 @@ impl HistoryModel {
             }
             HistoryStep::Collect => {
                 for shard in 0..SHARDS {
-                    let (id, safe_point) = (self.new_id(), self.now);
+                    let id = self.new_id();
+                    let safe_point = self.now;
                     self.apply(
                         shard,
                         id,

@@ -52,7 +52,8 @@ impl TxnScript {
     }
 
     pub(super) fn status(&mut self, name: &str) -> ScriptResult<String> {
-        let (id, primary) = (self.txn(name)?.id, self.txn(name)?.primary()?);
+        let id = self.txn(name)?.id;
+        let primary = self.txn(name)?.primary()?;
         let state = &self.states[self.shard_of(&primary)];
         let status: TxnStatus =
             self.engines.on_each(|engine| shard::txn_status(engine.view().as_ref(), state, &primary, id))?;

@@ -245,7 +245,8 @@ async fn a_new_replica_without_data_does_not_vote_for_a_stale_one() {
     let (leader, token) = cluster.leader_of(&[1, 2, 3]).await;
     propose_all(&leader, token, 1..100).await;
     let mut followers = (1..=3).filter(|id| node(*id) != leader.node());
-    let (stale, emptied) = (followers.next().expect("a follower"), followers.next().expect("a follower"));
+    let stale = followers.next().expect("a follower");
+    let emptied = followers.next().expect("a follower");
     let stays = leader.node().0;
     cluster.stop_node(node(stale)).await;
     cluster.add_learner(&leader, 4).await;
@@ -288,8 +289,8 @@ async fn a_new_replica_does_not_follow_a_leader_from_before_its_removal() {
     }
     let others: Vec<u64> = (1..=3).filter(|id| node(*id) != old.node()).collect();
     let (new, _) = cluster.leader_of(&others).await;
-    let (stays, emptied) =
-        (new.node().0, others.into_iter().find(|id| node(*id) != new.node()).expect("one"));
+    let stays = new.node().0;
+    let emptied = others.into_iter().find(|id| node(*id) != new.node()).expect("one");
     cluster.add_learner(&new, 4).await;
     new.change_voters(voters(&[stays, emptied, 4])).await.expect("changed");
     cluster.add_learner(&new, 5).await;

@@ -257,7 +257,8 @@ fn evaluate(
     operation: Operation,
 ) -> (Outcome, Option<Bytes>) {
     let id = RequestId { seen_ts: Timestamp::ZERO, unique: u128::from(timestamp) };
-    let (state, commands) = (group.state(), [ShardCommand::new(id, Timestamp(timestamp), operation)]);
+    let state = group.state();
+    let commands = [ShardCommand::new(id, Timestamp(timestamp), operation)];
     let batch = evaluator.evaluate(1, (&state, &*group.engine().view()), &commands, &|_, execute| execute());
     let mut batch = batch.expect("evaluates");
     let CommandResult::Outcome(outcome) = batch.results.remove(0) else { panic!("no outcome") };
@@ -300,7 +301,8 @@ async fn propose_all(group: &Group, token: LeaderToken, timestamps: std::ops::Ra
 /// Like [`propose_all`], but returns the first timestamp whose entry was ignored, or else the end of the range.
 async fn try_propose_all(group: &Group, token: LeaderToken, timestamps: std::ops::Range<u64>) -> u64 {
     let mut next = timestamps.start;
-    let (mut evaluator, mut proposals) = (Evaluator::default(), Vec::new());
+    let mut evaluator = Evaluator::default();
+    let mut proposals = Vec::new();
     for timestamp in timestamps {
         let put = put_operation(&format!("key{:04}", timestamp % 500), 100);
         let (outcome, entry) = evaluate(&mut evaluator, group, timestamp, put);

@@ -116,7 +116,8 @@ async fn connecting_to_a_stopped_node_waits_for_the_first_request() {
 
 async fn sender_to(multiraft: &MultiRaft, target: NodeId) -> PeerNetwork {
     let env = &multiraft.env;
-    let (transport, snapshot_sender) = (Arc::clone(&env.transport), Arc::clone(&env.snapshot_sender));
+    let transport = Arc::clone(&env.transport);
+    let snapshot_sender = Arc::clone(&env.snapshot_sender);
     let (_, last_index) = tokio::sync::watch::channel(u64::MAX);
     let (_, applied) = tokio::sync::watch::channel(crate::ApplyProgress::default());
     let followers = Arc::new(ActiveFollowers::new(Vec::new));
@@ -128,7 +129,8 @@ async fn sender_to(multiraft: &MultiRaft, target: NodeId) -> PeerNetwork {
 #[tokio::test(flavor = "local", start_paused = true)]
 async fn entries_are_deleted_only_when_others_replace_them() {
     let cluster = Cluster::start(2, Timing::fast()).await;
-    let (multiraft, target) = (cluster.multiraft(node(1)), node(2));
+    let multiraft = cluster.multiraft(node(1));
+    let target = node(2);
     cluster.multiraft(target).create_group(descriptor(vec![node(1), target])).await.expect("creates");
     let id = |term, index| crate::LogId::new(crate::LeaderId { term, node_id: node(1) }, index);
     let append = async |term, prev_log_id, indexes: &[u64]| {
@@ -136,8 +138,8 @@ async fn entries_are_deleted_only_when_others_replace_them() {
         let vote = openraft::Vote::<crate::LeaderId>::new_committed(term, node(1));
         let entries = indexes.iter().map(blank).collect();
         let request = AppendEntriesRequest { vote, prev_log_id, entries, leader_commit: None };
-        let (mut sender, option) =
-            (sender_to(multiraft, target).await, RPCOption::new(Duration::from_secs(3600)));
+        let mut sender = sender_to(multiraft, target).await;
+        let option = RPCOption::new(Duration::from_secs(3600));
         let answers = sender.stream_append(futures::stream::iter([request]), option).await;
         answers.expect("a stream").next().await.expect("an answer").expect("delivered")
     };
@@ -155,7 +157,8 @@ async fn entries_are_deleted_only_when_others_replace_them() {
 #[tokio::test(flavor = "local", start_paused = true)]
 async fn only_a_repeated_conflict_is_delayed() {
     let cluster = Cluster::start(2, Timing::fast()).await;
-    let (multiraft, target) = (cluster.multiraft(node(1)), node(2));
+    let multiraft = cluster.multiraft(node(1));
+    let target = node(2);
     // The only replica can't win an election, so it keeps the vote of the requests.
     cluster.multiraft(target).create_group(descriptor(vec![node(1), target])).await.expect("creates");
     let vote = openraft::Vote::<crate::LeaderId>::new_committed(1000, node(1));
@@ -167,8 +170,8 @@ async fn only_a_repeated_conflict_is_delayed() {
         let answer = answers.expect("a stream").next().await;
         assert!(matches!(answer, Some(Ok(Err(AppendError::Conflict { .. })))), "{answer:?}");
     };
-    let (mut repeating, mut probing) =
-        (sender_to(multiraft, target).await, sender_to(multiraft, target).await);
+    let mut repeating = sender_to(multiraft, target).await;
+    let mut probing = sender_to(multiraft, target).await;
     conflict(&mut repeating, 100).await;
     let probes = async {
         for index in 100..120 {

@@ -142,7 +142,8 @@ async fn a_replica_catches_up_from_a_snapshot_while_writes_continue() {
     cluster.start_node(behind).await;
     let stop = tokio_util::sync::CancellationToken::new();
     let writer = task::spawn({
-        let (group, stop) = (Arc::clone(&group), stop.clone());
+        let group = Arc::clone(&group);
+        let stop = stop.clone();
         async move {
             let mut next = 1000;
             while !stop.is_cancelled() {
@@ -226,7 +227,8 @@ async fn a_restarted_replica_does_not_vote_for_an_election_timeout() {
     propose_all(&group, token, 1..11).await;
     cluster.converge().await;
     let followers: Vec<NodeId> = cluster.nodes.keys().copied().filter(|id| *id != group.node()).collect();
-    let (restarted, asking) = (followers[0], followers[1]);
+    let restarted = followers[0];
+    let asking = followers[1];
     // Without the leader, no heartbeat renews the promise after the restart.
     let leader = group.node();
     drop(group);

@@ -177,7 +177,8 @@ async fn a_replica_asks_for_its_removal_while_a_snapshot_fits_only_in_its_place(
         cluster.write_keys(timestamp..timestamp + 1).await;
     }
     eventually("a purge", async || cluster.group(node(1)).status().first_log_index > 520).await;
-    let (receiver, replica) = (cluster.multiraft(node(2)), cluster.group(node(2)));
+    let receiver = cluster.multiraft(node(2));
+    let replica = cluster.group(node(2));
     receiver.set_disk_budget(Some(size_bytes * 3 / 4), 0);
     receiver.faults().heal();
     eventually("the refusal", async || replica.is_crowded()).await;
@@ -190,7 +191,8 @@ async fn a_replica_asks_for_its_removal_while_a_snapshot_fits_only_in_its_place(
 async fn the_log_for_a_copy_is_released_on_a_full_disk_unless_it_is_small() {
     let (cluster, _) =
         Cluster::with_half_a_copy(Timing { snapshot_stall: Duration::from_secs(300), ..timing() }).await;
-    let (sender, leader) = (cluster.multiraft(node(1)), cluster.group(node(1)));
+    let sender = cluster.multiraft(node(1));
+    let leader = cluster.group(node(1));
     cluster.write_keys(501..701).await;
     let is_purged = async |max_bytes: u64| {
         sender.release_log_of_copies(max_bytes);
@@ -205,7 +207,8 @@ async fn the_log_for_a_copy_is_released_on_a_full_disk_unless_it_is_small() {
 #[tokio::test(flavor = "local", start_paused = true)]
 async fn a_snapshot_that_has_run_out_of_space_waits_for_enough_of_it() {
     let (cluster, size_bytes) = Cluster::with_half_a_copy(timing()).await;
-    let (sender, receiver) = (cluster.multiraft(node(1)), cluster.multiraft(node(2)));
+    let sender = cluster.multiraft(node(1));
+    let receiver = cluster.multiraft(node(2));
     receiver.set_disk_budget(Some(0), 0);
     receiver.faults().heal();
     eventually("the ranges to be discarded", async || {

@@ -30,7 +30,8 @@ fn increment(from: &'static str) -> Operation {
 
 #[tokio::test]
 async fn locks_and_writes_are_served_in_order_and_abandoned_locks_expire() {
-    let (locks, deadline) = (UnreplicatedLocks::default(), Instant::now() + Duration::from_secs(3600));
+    let locks = UnreplicatedLocks::default();
+    let deadline = Instant::now() + Duration::from_secs(3600);
     let [inside, outside] = ["a1", "b"].map(|key| Operation::Delete { key: key.into() });
     let lock_range = |owner| locks.lock_ranges(owner, vec![KeyRange::prefix("a")], Instant::now());
     assert_eq!(lock_range(1).await, Granted);
@@ -54,7 +55,8 @@ async fn locks_and_writes_are_served_in_order_and_abandoned_locks_expire() {
 
 #[tokio::test]
 async fn values_are_handed_on_until_a_commit_fails() {
-    let (locks, now) = (UnreplicatedLocks::default(), Instant::now());
+    let locks = UnreplicatedLocks::default();
+    let now = Instant::now();
     assert_eq!((lock(&locks, 1, true).await, lock(&locks, 2, true).await), (Granted, BlockedBy(1)));
     let first = locks.admit(id(1), &increment("7"), now).await.expect("the owner");
     assert_eq!(lock(&locks, 2, false).await, BlockedBy(1));

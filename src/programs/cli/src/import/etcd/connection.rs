@@ -141,7 +141,8 @@ impl RunningEtcd {
 
     /// etcd can't limit the size of a page, so the number of keys follows the size of the previous page.
     pub async fn page(&mut self, from: &Bytes, revision: u64) -> Result<BackupReply> {
-        let (key, revision) = (from.clone().max(ALL_KEYS), revision.cast_signed());
+        let key = from.clone().max(ALL_KEYS);
+        let revision = revision.cast_signed();
         let request = pb::RangeRequest { key, range_end: ALL_KEYS, revision, ..Default::default() };
         if from.is_empty() {
             self.page_keys = FIRST_PAGE_KEYS;

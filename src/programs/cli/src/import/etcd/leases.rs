@@ -82,7 +82,8 @@ impl CopiedLeases {
 
     /// Revokes a copy, unless it has keys outside the prefix. Returns whether the copy is gone.
     async fn revoke(&self, id: u64) -> Result<bool> {
-        let (what, revoke_prefix) = (Some(What::Revoke(true)), self.prefix.clone());
+        let what = Some(What::Revoke(true));
+        let revoke_prefix = self.prefix.clone();
         let request = LeaseRequest { id, what, revoke_prefix, ..Default::default() };
         match self.client.connection().send_lease_request(request).await {
             Ok(_) => Ok(true),

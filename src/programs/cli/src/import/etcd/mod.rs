@@ -140,8 +140,8 @@ impl EtcdImport<'_> {
     async fn copy_once(&mut self) -> Result<()> {
         (self.revision, self.stats.copied) = (self.source.identify().await?.1, 0);
         self.target.advance_time_past(self.revision).await?;
-        let (mut next, bar) =
-            (Some(Bytes::new()), progress::bar(Some(self.stats.checked), progress::Unit::Keys));
+        let mut next = Some(Bytes::new());
+        let bar = progress::bar(Some(self.stats.checked), progress::Unit::Keys);
         while let Some(from) = next {
             let mut page = self.source.page(&from, self.revision).await?;
             self.leases.copy_for(&mut self.source, &mut page.rows).await?;
@@ -165,7 +165,9 @@ impl EtcdImport<'_> {
 
     /// Applies the changes until `stop` is cancelled, and then up to etcd's revision at that time.
     async fn follow(&mut self, stop: &CancellationToken) -> Result<()> {
-        let (mut last, mut events, status) = (None, None, progress::spinner(String::new()));
+        let mut last = None;
+        let mut events = None;
+        let status = progress::spinner(String::new());
         let mut lease_list = tokio::time::interval(LEASE_LIST_INTERVAL);
         // Each revision of etcd has an event, because all keys are watched.
         while last.is_none_or(|last| self.revision < last) {

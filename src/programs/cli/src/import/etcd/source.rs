@@ -58,7 +58,8 @@ impl EtcdSource {
         match self {
             Self::Running(etcd) => etcd.page(from, revision).await,
             Self::File(file) => {
-                let (file, from) = (file.clone(), from.clone());
+                let file = file.clone();
+                let from = from.clone();
                 let read = tokio::task::spawn_blocking(move || file.lock().page(&from)).await;
                 read.map_err(|error| Error::unavailable(format!("the reading thread failed: {error}")))?
                     .map_err(|error| Error::new(error.kind, format!("the snapshot {error}")))
@@ -90,8 +91,11 @@ impl EtcdSource {
                 limits::MAX_LEASES
             )));
         }
-        let (mut keys, mut rejected, mut problems) = (0, 0, Vec::new());
-        let (mut next, status) = (Some(Bytes::new()), progress::spinner(String::new()));
+        let mut keys = 0;
+        let mut rejected = 0;
+        let mut problems = Vec::new();
+        let mut next = Some(Bytes::new());
+        let status = progress::spinner(String::new());
         while let Some(from) = next {
             status.set_message(format!("checked {keys} keys"));
             let page = self.page(&from, 0).await?;

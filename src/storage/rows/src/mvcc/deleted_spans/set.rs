@@ -118,7 +118,8 @@ impl SpanSet {
         let end = (position + 1..self.spans.len()).find(has_gap_before).unwrap_or(self.spans.len());
         for last in (first + MAX_ADJACENT_SPANS..end).rev() {
             let closeness = |next: &usize| {
-                let (one, other) = (self.spans[next - 1].generation, self.spans[*next].generation);
+                let one = self.spans[next - 1].generation;
+                let other = self.spans[*next].generation;
                 (generation - one.max(other)) * 16 / one.abs_diff(other).max(1)
             };
             let Some(next) = (first + 1..=last).max_by_key(closeness) else { return };

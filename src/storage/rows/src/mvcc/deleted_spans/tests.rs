@@ -96,7 +96,8 @@ fn the_head_of_a_busy_queue_is_cheap_to_read_even_in_a_slightly_older_snapshot()
 
 #[test]
 fn writes_that_overlap_with_the_check_of_a_range_are_not_hidden() {
-    let (store, all) = (SpannedStore::new(), KeyRange::all());
+    let store = SpannedStore::new();
+    let all = KeyRange::all();
     store.write(batch(0..100, true, 1));
     // The write is announced before the scan, and takes effect after it.
     let put = batch([50], false, 2);

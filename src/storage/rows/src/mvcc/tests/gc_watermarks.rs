@@ -133,8 +133,8 @@ fn an_inherited_history_is_kept_as_long_as_it_is_needed() {
 fn reads_in_progress_protect_their_versions() {
     let watermarks = GcWatermarks::new(by_value);
     watermarks.publish(ShardId(1), retention(KeyRange::all(), watermark(10)));
-    let (first, second) =
-        (watermarks.protect(ShardId(1), Timestamp(10)), watermarks.protect(ShardId(1), Timestamp(30)));
+    let first = watermarks.protect(ShardId(1), Timestamp(10));
+    let second = watermarks.protect(ShardId(1), Timestamp(30));
     let third = watermarks.protect(ShardId(1), Timestamp(30)).expect("the read is allowed");
     watermarks.publish(ShardId(1), retention(KeyRange::all(), watermark(50)));
     assert_eq!(watermark_at(&watermarks, Family::History, b"k"), 10);

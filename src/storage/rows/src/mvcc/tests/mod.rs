@@ -33,7 +33,8 @@ fn rows_round_trip_and_slice_their_value() {
         let raw = version.encode(ShardId(300), SkipPointer::default());
         let row = VersionRow::decode(raw.clone()).expect("decodes");
         assert_eq!(row.version.with_value(row.inline_value().cloned()), version);
-        let (value_bytes, stored_bytes) = (row.value_bytes(), row.stored_bytes());
+        let value_bytes = row.value_bytes();
+        let stored_bytes = row.stored_bytes();
         assert_eq!(
             VersionSummary::of(&raw),
             Ok(VersionSummary {

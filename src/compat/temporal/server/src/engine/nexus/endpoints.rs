@@ -41,7 +41,8 @@ impl WorkflowEngine {
     ) -> ApiResult<ListNexusEndpointsResponse> {
         let _permit = self.limits.scans.acquire(&CallMemory::current()).await;
         let mut range = Some(KeyRange::new(id_key(from_id), KeyRange::prefix(id_key("")).end));
-        let (at, mut page) = (self.store.now().await?, ListNexusEndpointsResponse::default());
+        let at = self.store.now().await?;
+        let mut page = ListNexusEndpointsResponse::default();
         let mut size_bytes = 0;
         while let Some(rows) = self.store.next_page(&mut range, at, max_entries + 1).await? {
             for (_, row) in rows {
@@ -59,7 +60,8 @@ impl WorkflowEngine {
     }
 
     async fn check_endpoint_limit(&self, at: Timestamp) -> ApiResult<()> {
-        let (mut range, mut count) = (Some(KeyRange::prefix(id_key(""))), 0);
+        let mut range = Some(KeyRange::prefix(id_key("")));
+        let mut count = 0;
         while let Some(rows) = self.store.next_page(&mut range, at, MAX_ENDPOINTS).await? {
             count += rows.len();
             if count >= MAX_ENDPOINTS {
@@ -99,7 +101,8 @@ impl WorkflowEngine {
         };
         let mut writes = Vec::from_iter(old.iter().flat_map(keys_of).map(|key| TxnWrite::Delete { key }));
         if let Some(new) = &new {
-            let (name, keys) = (name_of(new), keys_of(new));
+            let name = name_of(new);
+            let keys = keys_of(new);
             let (_, owner) = self.read_endpoint(&[name_key(name)], ReadAt::Snapshot(at)).await?;
             if owner.is_some_and(|owner| owner.id != id) {
                 let message =

@@ -32,7 +32,8 @@ fn or_implicit(stored: Option<Namespace>, name: &str) -> Option<Namespace> {
 }
 
 fn changed(mut namespace: Namespace, change: NamespaceChange, now_ms: u64) -> ApiResult<Namespace> {
-    let (name, deleted_ms) = (&namespace.name, namespace.deleted_ms);
+    let name = &namespace.name;
+    let deleted_ms = namespace.deleted_ms;
     match change {
         NamespaceChange::Delete => namespace.deleted_ms = deleted_ms.or(Some(now_ms)),
         NamespaceChange::Register(_) if deleted_ms.is_some() => {
@@ -70,7 +71,8 @@ impl WorkflowEngine {
         max_entries: usize,
     ) -> ApiResult<ListPage> {
         let _permit = self.limits.scans.acquire(&CallMemory::current()).await;
-        let (at, mut page) = (self.store.now().await?, ListPage::new(max_entries));
+        let at = self.store.now().await?;
+        let mut page = ListPage::new(max_entries);
         if DEFAULT_NAMESPACE.as_bytes() > after {
             page.insert(DEFAULT_NAMESPACE.into(), codec::encode(&Namespace::default_namespace()).into());
         }

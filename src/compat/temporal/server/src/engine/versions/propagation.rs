@@ -23,7 +23,9 @@ fn record_runs(version: &WorkerVersion, has_runs: bool, at_ms: u64) -> Namespace
 impl WorkflowEngine {
     /// Takes one step. Each write of the namespace causes another call.
     pub(in crate::engine) async fn tick_deployments(&self, namespace: &Namespace) -> ApiResult<()> {
-        let (name, all, now_ms) = (&namespace.name, &namespace.deployments, self.clock.now_ms());
+        let name = &namespace.name;
+        let all = &namespace.deployments;
+        let now_ms = self.clock.now_ms();
         if all.propagated_revision < all.revision {
             if self.router.reroute(name, all.revision).await? {
                 self.change_namespace(name, NamespaceChange::Propagated(all.revision)).await?;
@@ -82,7 +84,8 @@ impl WorkflowEngine {
         namespace: &str,
         version: &WorkerVersion,
     ) -> ApiResult<bool> {
-        let (mut settings, now_ms) = (self.read_routing(namespace).await?, self.clock.now_ms());
+        let mut settings = self.read_routing(namespace).await?;
+        let now_ms = self.clock.now_ms();
         if settings.deployments.may_miss_pin(version, now_ms) {
             let recorded = self.router.change_namespace(namespace, record_runs(version, true, now_ms)).await;
             settings = self.read_routing(namespace).await?;

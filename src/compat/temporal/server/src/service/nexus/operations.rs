@@ -148,7 +148,8 @@ pub async fn list(
     call: &TemporalCall,
     request: rpc::ListNexusOperationExecutionsRequest,
 ) -> ApiResult<rpc::ListNexusOperationExecutionsResponse> {
-    let (token, size) = (request.next_page_token, request.page_size);
+    let token = request.next_page_token;
+    let size = request.page_size;
     let page = listing::page(call, KIND, &request.namespace, &request.query, token, size).await?;
     let operations = page.executions.into_iter().map(listed_operation).collect();
     Ok(rpc::ListNexusOperationExecutionsResponse { operations, next_page_token: page.next_page_token })

@@ -45,7 +45,8 @@ async fn handler_token(call: &TemporalCall, namespace: &str, token: &[u8]) -> Ap
 
 pub async fn complete(call: &TemporalCall, request: rpc::RespondNexusTaskCompletedRequest) -> ApiResult<()> {
     let token = handler_token(call, &request.namespace, &request.task_token).await?;
-    let (caller, response) = (token.workflow.clone(), Box::new(Proto(request.response.unwrap_or_default())));
+    let caller = token.workflow.clone();
+    let response = Box::new(Proto(request.response.unwrap_or_default()));
     call.send(&caller, WorkflowCall::Nexus(NexusCall::Complete(token, request.namespace, response))).await
 }
 

@@ -106,8 +106,9 @@ impl WorkflowTransition<'_> {
         let activity = self.workflow.activities.get_mut(&scheduled_id)?;
         activity.starts += 1;
         (activity.phase, activity.identity) = (ActivityPhase::Running(self.now_ms), identity.to_owned());
-        let (activity, run, name) =
-            (self.workflow.activities.get(&scheduled_id)?, self.run(), &self.workflow.name);
+        let activity = self.workflow.activities.get(&scheduled_id)?;
+        let run = self.run();
+        let name = &self.workflow.name;
         let is_standalone = self.workflow.is_standalone_activity();
         Some(PollActivityTaskQueueResponse {
             task_token: self.token(TokenTask::Activity { scheduled_id, start: activity.starts }),
@@ -177,8 +178,9 @@ impl WorkflowTransition<'_> {
         report: ActivityReport,
     ) -> ApiResult<ActivityStatus> {
         let (id, activity) = self.activity_of(token, matches!(report, ActivityReport::Completed(_)))?;
-        let (cancel_event_id, identity, now_ms) =
-            (activity.cancel_event_id, identity.to_owned(), self.now_ms);
+        let cancel_event_id = activity.cancel_event_id;
+        let identity = identity.to_owned();
+        let now_ms = self.now_ms;
         let status = ActivityStatus {
             is_cancel_requested: cancel_event_id > 0,
             is_paused: activity.is_paused,
@@ -245,8 +247,8 @@ impl WorkflowTransition<'_> {
         change(activity);
         if is_standalone {
             // Lists show these fields of the run.
-            let (run, is_paused) =
-                (&mut self.workflow.head.run, activity.is_paused && activity.started_ms().is_none());
+            let run = &mut self.workflow.head.run;
+            let is_paused = activity.is_paused && activity.started_ms().is_none();
             run.status = if is_paused { Status::Paused } else { Status::Running }.into();
             run.queue.clone_from(&activity.queue);
             run.execution_ms = activity.scheduled_ms;
@@ -276,7 +278,8 @@ impl WorkflowTransition<'_> {
     /// Schedules the next attempt, or returns the reason why there is none.
     fn retry_activity(&mut self, id: i64, failure: &Failure) -> Result<(), RetryState> {
         self.observe(WorkflowTaskId::Activity(id), MetricEvent::TaskFailed);
-        let (now_ms, is_standalone) = (self.now_ms, self.workflow.is_standalone_activity());
+        let now_ms = self.now_ms;
+        let is_standalone = self.workflow.is_standalone_activity();
         let activity = self.workflow.activities.get(&id).ok_or(RetryState::InternalServerError)?;
         if activity.cancel_event_id > 0 {
             return Err(RetryState::CancelRequested);
@@ -303,8 +306,8 @@ impl WorkflowTransition<'_> {
 
     /// Ends the running attempt, and applies the parts of a reset that have waited for this.
     fn await_attempt(&mut self, id: i64, attempt: i32, ready_ms: u64) {
-        let (now_ms, extras) =
-            (self.now_ms, self.workflow.activity_extras.get(&id).cloned().unwrap_or_default());
+        let now_ms = self.now_ms;
+        let extras = self.workflow.activity_extras.get(&id).cloned().unwrap_or_default();
         self.change_extras(id, |extras| (extras.resets_heartbeat, extras.restores_options) = (false, false));
         self.change_activity(id, |activity| {
             if extras.resets_heartbeat {
@@ -351,8 +354,8 @@ impl WorkflowTransition<'_> {
         let Some((_, kind)) = activity.timeout().filter(|(due_ms, _)| *due_ms <= self.now_ms) else {
             return self.change_activity(id, |activity| activity.phase = ActivityPhase::Ready);
         };
-        let (details, cause) =
-            (unwrapped(&activity.heartbeat_details), unwrapped(&activity.last_failure).map(Box::new));
+        let details = unwrapped(&activity.heartbeat_details);
+        let cause = unwrapped(&activity.last_failure).map(Box::new);
         let is_standalone = self.workflow.is_standalone_activity();
         let timeout = |message: &str, kind, details| match timeout_failure(message, kind, details) {
             failure if is_standalone => Failure { source: String::new(), ..failure },
@@ -397,7 +400,8 @@ impl WorkflowTransition<'_> {
         if activity.cancel_event_id > 0 {
             return self.report_activity(token, "", ActivityReport::Canceled(None)).map(drop);
         }
-        let (attempt, ready_ms) = (if activity.is_reset { 1 } else { activity.attempt }, activity.ready_ms);
+        let attempt = if activity.is_reset { 1 } else { activity.attempt };
+        let ready_ms = activity.ready_ms;
         self.await_attempt(id, attempt, ready_ms);
         Ok(())
     }

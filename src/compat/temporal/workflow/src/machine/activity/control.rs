@@ -158,7 +158,8 @@ impl WorkflowTransition<'_> {
         if self.workflow.is_standalone_activity() {
             control.action.check_standalone(activity, self.now_ms)?;
         }
-        let (identity, reason) = (control.identity.clone(), control.reason.clone());
+        let identity = control.identity.clone();
+        let reason = control.reason.clone();
         match (&control.action, activity.is_paused) {
             (ActivityAction::Pause, true) if matches!(control.selector, ActivitySelector::Id(_)) => {
                 return Err(ApiError::precondition("activity is already paused"));
@@ -188,7 +189,8 @@ impl WorkflowTransition<'_> {
 
     /// Unpauses or resets an activity.
     fn restart_activity(&mut self, id: i64, restart: ActivityRestart, is_reset: bool) -> ApiResult<()> {
-        let (now_ms, is_standalone) = (self.now_ms, self.workflow.is_standalone_activity());
+        let now_ms = self.now_ms;
+        let is_standalone = self.workflow.is_standalone_activity();
         let is_running = self.workflow.activities.get(&id).is_some_and(|it| it.started_ms().is_some());
         let is_deferred = is_running && is_standalone;
         if restart.restores_options && !is_deferred {
@@ -222,9 +224,10 @@ impl WorkflowTransition<'_> {
 
     fn update_activity_options(&mut self, id: i64, update: &OptionsUpdate) -> ApiResult<()> {
         let Some(activity) = self.workflow.activities.get(&id) else { return Ok(()) };
-        let (old, new) =
-            (self.workflow.options_of(activity), self.workflow.updated_options(id, activity, update)?);
-        let (now_ms, is_standalone) = (self.now_ms, self.workflow.is_standalone_activity());
+        let old = self.workflow.options_of(activity);
+        let new = self.workflow.updated_options(id, activity, update)?;
+        let now_ms = self.now_ms;
+        let is_standalone = self.workflow.is_standalone_activity();
         let has_new_policy = old.retry_policy != new.retry_policy;
         let first_ms = self.run().started_ms + duration_ms(&new.start_delay);
         self.change_extras(id, |extras| _ = extras.original_options.get_or_insert(Proto(old)));

@@ -45,7 +45,8 @@ impl WorkflowTransition<'_> {
         scheduled: &history::ActivityTaskScheduledEventAttributes,
         delay_ms: u64,
     ) -> ApiResult<StartActivityExecutionResponse> {
-        let (earlier_id, now_ms) = (self.run().id.clone(), self.now_ms);
+        let earlier_id = self.run().id.clone();
+        let now_ms = self.now_ms;
         let run_id = self.start(request, None)?.run_id;
         let started = run_id != earlier_id;
         if started {
@@ -181,9 +182,11 @@ impl Workflow {
 
     /// Returns `None` once the activity has closed.
     fn standalone_activity_info(&self) -> Option<ActivityExecutionInfo> {
-        let (run, activity) = (self.run(), self.activities.get(&SCHEDULED_ID)?);
+        let run = self.run();
+        let activity = self.activities.get(&SCHEDULED_ID)?;
         let extras = self.activity_extras.get(&SCHEDULED_ID).cloned().unwrap_or_default();
-        let (pending, options) = (self.activity_info(SCHEDULED_ID, activity), self.options_of(activity));
+        let pending = self.activity_info(SCHEDULED_ID, activity);
+        let options = self.options_of(activity);
         Some(ActivityExecutionInfo {
             activity_id: pending.activity_id,
             run_id: run.id.clone(),
@@ -253,7 +256,8 @@ pub fn add_to_description(description: &mut Description, event: HistoryEvent) ->
 
 /// Converts the listing row of a standalone activity.
 pub fn listed_activity(run: WorkflowExecutionInfo) -> ActivityExecutionListInfo {
-    let (status, execution) = (activity_status(run.status()).into(), run.execution.unwrap_or_default());
+    let status = activity_status(run.status()).into();
+    let execution = run.execution.unwrap_or_default();
     ActivityExecutionListInfo {
         activity_id: ExecutionKind::split(&execution.workflow_id).1.to_owned(),
         run_id: execution.run_id,

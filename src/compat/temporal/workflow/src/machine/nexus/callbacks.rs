@@ -28,7 +28,8 @@ fn attachment(
     request_id: &str,
     attached_completion_callbacks: Vec<Callback>,
 ) -> OptionsUpdated {
-    let (update_id, attached_request_id) = (update_id.to_owned(), request_id.to_owned());
+    let update_id = update_id.to_owned();
+    let attached_request_id = request_id.to_owned();
     if update_id.is_empty() {
         return OptionsUpdated { attached_request_id, attached_completion_callbacks, ..Default::default() };
     }

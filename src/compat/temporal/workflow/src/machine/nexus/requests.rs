@@ -68,7 +68,8 @@ impl WorkflowTransition<'_> {
         (operation.phase, operation.phase_ms) = (NexusPhase::Running, self.now_ms);
         operation.dispatches += 1;
         let operation = self.workflow.operations.get(&scheduled_id)?;
-        let (it, mut header) = (&operation.scheduled, operation.scheduled.nexus_header.clone());
+        let it = &operation.scheduled;
+        let mut header = operation.scheduled.nexus_header.clone();
         let left_ms = |due_ms: u64| due_ms.saturating_sub(self.now_ms).max(1);
         let request_ms = operation.timeout().map_or(u64::MAX, |(due_ms, _)| left_ms(due_ms));
         let request_ms = request_ms.min(REQUEST_TIMEOUT_MS - ANSWER_MARGIN_MS);
@@ -92,13 +93,16 @@ impl WorkflowTransition<'_> {
 
     #[expect(deprecated, reason = "older SDKs read `operation_id`")]
     fn request_of(&self, scheduled_id: i64, pending: &PendingOperation) -> request::Variant {
-        let (service, operation) = (pending.scheduled.service.clone(), pending.scheduled.operation.clone());
+        let service = pending.scheduled.service.clone();
+        let operation = pending.scheduled.operation.clone();
         if pending.started_ms.is_some() {
-            let (operation_id, operation_token) = (pending.token.clone(), pending.token.clone());
+            let operation_id = pending.token.clone();
+            let operation_token = pending.token.clone();
             let cancel = nexus::CancelOperationRequest { service, operation, operation_id, operation_token };
             return request::Variant::CancelOperation(cancel);
         }
-        let (caller, request_id) = (self.workflow.name.clone(), pending.scheduled.request_id.clone());
+        let caller = self.workflow.name.clone();
+        let request_id = pending.scheduled.request_id.clone();
         request::Variant::StartOperation(nexus::StartOperationRequest {
             service,
             operation,
@@ -279,7 +283,8 @@ fn close_event(
     operation: &PendingOperation,
     outcome: NexusOutcome,
 ) -> (Status, Event) {
-    let (it, request_id) = (&operation.scheduled, operation.scheduled.request_id.clone());
+    let it = &operation.scheduled;
+    let request_id = operation.scheduled.request_id.clone();
     let wrap = |mut cause: Failure| {
         cut_causes(&mut cause);
         let info = FailureInfo::NexusOperationExecutionFailureInfo(NexusOperationFailureInfo {

@@ -127,8 +127,8 @@ pub fn listed_operation(run: WorkflowExecutionInfo) -> NexusOperationExecutionLi
         // The other statuses have the same numbers.
         _ => run.status,
     };
-    let (execution, mut attributes) =
-        (run.execution.unwrap_or_default(), run.search_attributes.unwrap_or_default());
+    let execution = run.execution.unwrap_or_default();
+    let mut attributes = run.search_attributes.unwrap_or_default();
     let [endpoint, service] = HIDDEN_ATTRIBUTES.map(|name| {
         let payload = attributes.indexed_fields.remove(name).unwrap_or_default();
         serde_json::from_slice::<String>(&payload.data).unwrap_or_default()
@@ -155,9 +155,11 @@ pub fn describe_operation(
     events: Vec<HistoryEvent>,
     now_ms: u64,
 ) -> rpc::DescribeNexusOperationExecutionResponse {
-    let (mut info, mut pending) =
-        (NexusOperationExecutionInfo::default(), run.pending_nexus_operations.pop());
-    let (mut input, mut outcome, mut reason) = (None, None, String::new());
+    let mut info = NexusOperationExecutionInfo::default();
+    let mut pending = run.pending_nexus_operations.pop();
+    let mut input = None;
+    let mut outcome = None;
+    let mut reason = String::new();
     let cause = |failure: Option<Failure>| Some(Outcome::Failure(*failure?.cause?));
     for event in events {
         info.links.extend(event.links);
@@ -189,8 +191,8 @@ pub fn describe_operation(
     let mut listed = listed_operation(run.workflow_execution_info.unwrap_or_default());
     listed.execution_duration =
         listed.execution_duration.or(duration(now_ms.saturating_sub(unix_ms(&listed.schedule_time))));
-    let (run_id, info) =
-        (listed.run_id.clone(), Some(complete(info, listed, pending.unwrap_or_default(), reason)));
+    let run_id = listed.run_id.clone();
+    let info = Some(complete(info, listed, pending.unwrap_or_default(), reason));
     rpc::DescribeNexusOperationExecutionResponse { run_id, info, input, outcome, ..Default::default() }
 }
 

@@ -80,8 +80,11 @@ impl Workflow {
     }
 
     fn track_scheduled(&mut self, event: &HistoryEvent, mut it: NexusOperationScheduledEventAttributes) {
-        let (id, input, request_id) = (event.event_id, it.input.take(), it.request_id.clone());
-        let (is_system, scheduled_ms) = (it.endpoint == SYSTEM_ENDPOINT, unix_ms(&event.event_time));
+        let id = event.event_id;
+        let input = it.input.take();
+        let request_id = it.request_id.clone();
+        let is_system = it.endpoint == SYSTEM_ENDPOINT;
+        let scheduled_ms = unix_ms(&event.event_time);
         self.operations
             .insert(id, PendingOperation { scheduled: Proto(it), scheduled_ms, ..Default::default() });
         if is_system {
@@ -103,7 +106,8 @@ impl Workflow {
     pub(super) fn find_endpoint(&mut self, scheduled_id: i64) {
         let Some(operation) = self.operations.get_mut(&scheduled_id) else { return };
         operation.phase = NexusPhase::Resolving;
-        let (id, name) = (operation.scheduled.endpoint_id.clone(), operation.scheduled.endpoint.clone());
+        let id = operation.scheduled.endpoint_id.clone();
+        let name = operation.scheduled.endpoint.clone();
         self.send_nexus(scheduled_id, NexusMessage::FindEndpoint { id, name });
     }
 

@@ -52,7 +52,8 @@ pub struct ImportProgress {
 impl Workflow {
     pub fn import_progress(&self) -> ImportProgress {
         let run = self.run();
-        let (run_id, last_event_id) = (run.id.clone(), run.last_event_id);
+        let run_id = run.id.clone();
+        let last_event_id = run.last_event_id;
         ImportProgress { run_id, last_event_id, is_running: run.is_running(), is_held: self.is_held() }
     }
 }
@@ -180,12 +181,14 @@ impl WorkflowTransition<'_> {
         original: &DescribeWorkflowExecutionResponse,
         info: &WorkflowExecutionInfo,
     ) -> ApiResult<()> {
-        let (workflow, run) = (&*self.workflow, self.run());
+        let workflow = &*self.workflow;
+        let run = self.run();
         if let Some(message) = workflow.outbox.values().find(|message| message.from.run_id == run.id) {
             let reason = format!("its message to the workflow {:?} is still in transit", message.to);
             return Err(ApiError::new(ApiCode::Aborted, reason));
         }
-        let (max_events, max_bytes) = (workflow.limits.events as i64, workflow.limits.history_bytes as u64);
+        let max_events = workflow.limits.events as i64;
+        let max_bytes = workflow.limits.history_bytes as u64;
         require!(
             run.last_event_id <= max_events && run.history_bytes <= max_bytes,
             "its history has {} events and {} bytes, but the limits are {max_events} and {max_bytes}",
@@ -262,8 +265,8 @@ fn restore_attempt(activity: &mut PendingActivity, original: &PendingActivityInf
     use crate::api::enums::PendingActivityState::{Paused, Scheduled};
     // A reset restarts the timeouts.
     activity.scheduled_ms = activity.scheduled_ms.max(run_started_ms);
-    let (started_ms, retry_ms) =
-        (unix_ms(&original.last_started_time), unix_ms(&original.next_attempt_schedule_time));
+    let started_ms = unix_ms(&original.last_started_time);
+    let retry_ms = unix_ms(&original.next_attempt_schedule_time);
     activity.ready_ms = unix_ms(&original.scheduled_time).max(retry_ms).max(activity.scheduled_ms);
     activity.phase = if started_ms > 0 && !matches!(original.state(), Scheduled | Paused) {
         ActivityPhase::Running(started_ms)

@@ -15,7 +15,9 @@ use crate::time::unix_ms;
 impl WorkflowTransition<'_> {
     /// Appends a copy of an event. For new events, the workflow task causes the event. Here, the event determines the task.
     fn replay(&mut self, event: HistoryEvent) {
-        let (run, event_id, at_ms) = (self.run_mut(), event.event_id, unix_ms(&event.event_time));
+        let run = self.run_mut();
+        let event_id = event.event_id;
+        let at_ms = unix_ms(&event.event_time);
         match &event.attributes {
             Some(Event::WorkflowTaskScheduledEventAttributes(scheduled)) => {
                 run.is_delayed = false;

@@ -31,7 +31,8 @@ const RESET_IDENTITY: &str = "history-resetter";
 
 /// Returns the id of the run that a reset creates. If this run exists, the request has already been applied.
 pub fn reset_run_id(name: &ObjectName, request: &ResetWorkflowExecutionRequest) -> String {
-    let (base, event_id) = (run_id_in(&request.workflow_execution), request.workflow_task_finish_event_id);
+    let base = run_id_in(&request.workflow_execution);
+    let event_id = request.workflow_task_finish_event_id;
     derived_uuid(&format!("reset {} {base} {event_id} {:?} {}", name.namespace, name.id, request.request_id))
 }
 
@@ -102,7 +103,8 @@ impl WorkflowTransition<'_> {
         if self.run().reset_request_id == request.request_id {
             return Ok(Some(self.run().id.clone()));
         }
-        let (base, is_latest) = (&source.base, self.run().id == source.run_id);
+        let base = &source.base;
+        let is_latest = self.run().id == source.run_id;
         if is_latest && self.run().last_event_id != source.last_event_id {
             return Ok(None);
         }
@@ -165,7 +167,8 @@ impl WorkflowTransition<'_> {
         })?;
         let scheduled_event_id = task.scheduled_id;
         let started_event_id = task.started.map(|started| started.event_id).unwrap_or_else(|| {
-            let (identity, request_id) = (SERVER_IDENTITY.to_owned(), "emptyUuid".to_owned());
+            let identity = SERVER_IDENTITY.to_owned();
+            let request_id = "emptyUuid".to_owned();
             self.record(history::WorkflowTaskStartedEventAttributes {
                 scheduled_event_id,
                 identity,
@@ -222,8 +225,8 @@ impl WorkflowTransition<'_> {
 
 /// Returns whether signals are reapplied, and whether updates are.
 fn reapplied_kinds(request: &ResetWorkflowExecutionRequest) -> (bool, bool) {
-    let (kind, is_allowed) =
-        (request.reset_reapply_type(), |it| request.reset_reapply_exclude_types().all(|other| other != it));
+    let kind = request.reset_reapply_type();
+    let is_allowed = |it| request.reset_reapply_exclude_types().all(|other| other != it);
     let has_signals = kind != ResetReapplyType::None && is_allowed(Exclude::Signal);
     let has_updates =
         !matches!(kind, ResetReapplyType::None | ResetReapplyType::Signal) && is_allowed(Exclude::Update);
@@ -244,8 +247,8 @@ fn reapplied(request: &ResetWorkflowExecutionRequest, event: &HistoryEvent) -> O
             Some(it.clone().into())
         }
         Event::WorkflowExecutionUpdateAcceptedEventAttributes(accepted) if has_updates => {
-            let (request, origin) =
-                (Some(accepted.accepted_request.clone()?), UpdateAdmittedEventOrigin::Reapply.into());
+            let request = Some(accepted.accepted_request.clone()?);
+            let origin = UpdateAdmittedEventOrigin::Reapply.into();
             Some(history::WorkflowExecutionUpdateAdmittedEventAttributes { request, origin }.into())
         }
         _ => None,

@@ -45,7 +45,8 @@ fn the_total_timeout_precedes_that_of_an_attempt_in_the_same_millisecond() {
     for event in world.history_of(&world.workflow.run().id) {
         add_to_description(&mut description, event).unwrap();
     }
-    let (info, outcome) = (description.info.unwrap(), description.outcome.unwrap());
+    let info = description.info.unwrap();
+    let outcome = description.outcome.unwrap();
     assert_eq!(
         (info.status(), outcome.retry_state()),
         (ActivityExecutionStatus::TimedOut, RetryState::Timeout)

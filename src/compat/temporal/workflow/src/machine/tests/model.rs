@@ -104,8 +104,8 @@ impl WorkflowActors {
             1 => vec![answer(id, &update::Acceptance::default())],
             _ => vec![answer(id, &update::Acceptance::default()), answer(id, &update::Response::default())],
         });
-        let (run_id, seen) =
-            (world.workflow.run().id.clone(), self.task.history.clone().unwrap_or_default().events);
+        let run_id = world.workflow.run().id.clone();
+        let seen = self.task.history.clone().unwrap_or_default().events;
         if let Ok(Ok(response)) = world.complete(&self.task.task_token, commands, messages.collect())
             && response.reset_history_event_id == 0
         {
@@ -119,7 +119,9 @@ impl WorkflowActors {
 }
 
 fn check_history(history: &[HistoryEvent]) {
-    let (mut scheduled, mut started, mut closed) = (None, None, BTreeSet::new());
+    let mut scheduled = None;
+    let mut started = None;
+    let mut closed = BTreeSet::new();
     for (id, event) in (1..).zip(history) {
         assert_eq!(event.event_id, id);
         let mut attributes = event.attributes.clone().expect("attributes");
@@ -164,11 +166,15 @@ fn check_history(history: &[HistoryEvent]) {
 
 /// Imports the latest run in small parts, each of them twice, and compares the copy with the original.
 fn check_import(world: &WorkflowWorld) {
-    let (original, run, mut copy) = (&world.workflow, world.workflow.run(), WorkflowWorld::new("w"));
+    let original = &world.workflow;
+    let run = world.workflow.run();
+    let mut copy = WorkflowWorld::new("w");
     if run.is_task_running() || original.outbox().next().is_some() {
         return;
     }
-    let (run_id, started_ms, execution_ms) = (run.id.clone(), run.started_ms, run.execution_ms);
+    let run_id = run.id.clone();
+    let started_ms = run.started_ms;
+    let execution_ms = run.execution_ms;
     let mut part = RunImport { run_id, started_ms, execution_ms, ..RunImport::default() };
     for events in world.history_of(&run.id).chunks(7).flat_map(|events| [events; 2]) {
         part.events = events.iter().cloned().map(Proto).collect();
@@ -206,7 +212,8 @@ proptest! {
 
     #[test]
     fn histories_are_well_formed_and_no_signal_is_lost(steps in prop::collection::vec(any::<[u8; 3]>(), 1..200)) {
-        let (mut world, mut actors) = (WorkflowWorld::started("w"), WorkflowActors::default());
+        let mut world = WorkflowWorld::started("w");
+        let mut actors = WorkflowActors::default();
         for (step, choices) in steps.into_iter().enumerate() {
             actors.act(&mut world, step, choices);
             let run = world.workflow.run();

@@ -126,7 +126,8 @@ fn a_callback_directly_after_a_reset_of_the_caller_is_retried() {
 
 #[test]
 fn an_attached_callback_survives_a_reset_and_a_repeated_request() {
-    let (mut caller, mut handler) = (caller(), WorkflowWorld::started("handler"));
+    let mut caller = caller();
+    let mut handler = WorkflowWorld::started("handler");
     let request = attaching(dispatch(&mut caller).1);
     handler.run_task(Vec::new());
     handler.apply(|it| it.start(&request, None)).expect("attached");
@@ -138,13 +139,15 @@ fn an_attached_callback_survives_a_reset_and_a_repeated_request() {
 
 #[test]
 fn an_operation_fails_if_the_workflow_closes_before_its_update_completes() {
-    let (mut caller, mut handler) = (caller(), WorkflowWorld::started("handler"));
+    let mut caller = caller();
+    let mut handler = WorkflowWorld::started("handler");
     let meta = Some(update::Meta { update_id: "u".to_owned(), ..Default::default() });
     let request =
         Some(update::Request { meta, completion_callbacks: dispatch(&mut caller).1, ..Default::default() });
     let request = UpdateWorkflowExecutionRequest { request, ..Default::default() };
     handler.apply(|it| it.admit_update(&request)).expect("admitted");
-    let (task, accepted) = (handler.take_task().expect("ready"), answer("u", &update::Acceptance::default()));
+    let task = handler.take_task().expect("ready");
+    let accepted = answer("u", &update::Acceptance::default());
     handler.complete(&task.task_token, vec![finish()], vec![accepted]).expect("a token").expect("valid");
     assert_eq!(call_back(&handler, "shop", &mut caller), Ok(()));
     assert_eq!(caller.events_from(7), "NexusOperationFailed TaskScheduled");

@@ -117,7 +117,8 @@ fn a_rejected_update_leaves_no_events() {
 fn a_rejected_update_neither_shortens_nor_extends_a_start_delay() {
     // The delay can also end while a worker has the update.
     for task_ms in [0, 2_000] {
-        let (mut world, mut request) = (WorkflowWorld::new("w"), start_request());
+        let mut world = WorkflowWorld::new("w");
+        let mut request = start_request();
         request.workflow_start_delay = duration(1_000);
         world.apply(|it| it.start(&request, None)).expect("started");
         let due_ms = world.workflow.due_ms();
@@ -144,7 +145,8 @@ fn a_repeated_signal_has_no_effect_even_after_the_run_has_continued_as_new() {
 
 #[test]
 fn repeated_and_overtaking_messages_between_parent_and_child_take_effect_once() {
-    let (mut parent, mut offspring) = (WorkflowWorld::started("parent"), WorkflowWorld::new("child"));
+    let mut parent = WorkflowWorld::started("parent");
+    let mut offspring = WorkflowWorld::new("child");
     parent.run_task(vec![child("child")]);
     let start = outbox(&parent).remove(0);
     let receipt = offspring.apply(|it| it.receive(&start.1));
@@ -233,7 +235,8 @@ fn a_paused_activity_is_not_attempted_again_until_it_is_unpaused() {
 
 #[test]
 fn a_reset_keeps_a_started_child_and_its_result() {
-    let (mut parent, mut offspring) = (WorkflowWorld::started("parent"), WorkflowWorld::new("child"));
+    let mut parent = WorkflowWorld::started("parent");
+    let mut offspring = WorkflowWorld::new("child");
     parent.run_task(vec![child("child")]);
     let start = outbox(&parent).remove(0);
     confirm(&mut parent, &start, &offspring.apply(|it| it.receive(&start.1)));
@@ -252,10 +255,8 @@ fn the_heartbeats_of_all_activities_together_are_limited() {
     world.run_task(["a", "b", "c", "d", "e"].map(activity).into());
     let details = Payloads { payloads: vec![Payload { data: vec![0; 2_000_000], ..Payload::default() }] };
     for id in 5..10 {
-        let (token, heartbeat) = (
-            world.take_activity(id).expect("ready"),
-            ActivityReport::Heartbeat(Some(Proto(details.clone()))),
-        );
+        let token = world.take_activity(id).expect("ready");
+        let heartbeat = ActivityReport::Heartbeat(Some(Proto(details.clone())));
         world.apply(|it| it.report_activity(&token, "", heartbeat)).expect("running");
     }
     assert_eq!(world.events_from(10), "ActivityTaskStarted ActivityTaskFailed TaskScheduled");

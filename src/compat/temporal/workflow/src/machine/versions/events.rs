@@ -29,7 +29,8 @@ pub fn pinned_runs_query(version: &WorkerVersion) -> String {
 impl Workflow {
     pub(crate) fn track_versions(&mut self, event: &HistoryEvent, attributes: &Event) {
         let run = &mut self.head.run;
-        let (versions, mut used) = (&mut run.versions, None);
+        let versions = &mut run.versions;
+        let mut used = None;
         let was_versioned = versions.reported.is_some() || versions.overridden.is_some();
         match attributes {
             Event::WorkflowExecutionStartedEventAttributes(started) => {

@@ -19,8 +19,8 @@ impl Workflow {
 
     /// Sets the versioning fields of a successor's first event. For a retry, it has those of the previous attempt.
     pub(crate) fn pass_on_versions(&self, next: &mut StartedAttributes, upgrade: Upgrade, now_ms: u64) {
-        let (versions, inherited) =
-            (&self.run().versions, self.inherited_versions(&next.task_queue, upgrade));
+        let versions = &self.run().versions;
+        let inherited = self.inherited_versions(&next.task_queue, upgrade);
         let (keeps_version, offered) = match next.initiator() {
             Initiator::CronSchedule => (false, None),
             Initiator::Retry if versions.pinned().is_some() => {

@@ -27,7 +27,8 @@ fn merged(
 ) -> ApiResult<WorkflowExecutionOptions> {
     let new = request.workflow_execution_options.clone().unwrap_or_default();
     checks::priority(&new.priority)?;
-    let (priority, mut sets_override) = (new.priority.unwrap_or_default(), false);
+    let priority = new.priority.unwrap_or_default();
+    let mut sets_override = false;
     for path in request.update_mask.iter().flat_map(|mask| &mask.paths) {
         match path.as_str() {
             "versioning_override" => sets_override = true,

@@ -60,7 +60,8 @@ impl Workflow {
 
     /// An activity follows its run if the run's version polls its queue.
     fn activity_route(&self, queue: &str) -> Option<TaskRoute> {
-        let (all, run) = (&self.settings.deployments, self.run());
+        let all = &self.settings.deployments;
+        let run = self.run();
         let target = all.routing(queue, TaskQueueType::Activity).target(&self.name.id);
         if let Some(pinned) = run.versions.pinned() {
             let follows = all
@@ -118,7 +119,8 @@ impl WorkflowTransition<'_> {
     fn route_activities(&mut self) {
         let workflow = &*self.workflow;
         let closed = workflow.routes.keys().filter(|id| !workflow.activities.contains_key(*id));
-        let (mut by_queue, mut routes) = (BTreeMap::new(), Vec::from_iter(closed.map(|id| (*id, None))));
+        let mut by_queue = BTreeMap::new();
+        let mut routes = Vec::from_iter(closed.map(|id| (*id, None)));
         for id in workflow.activities.keys() {
             if let Some(ready) = workflow.ready(WorkflowTaskId::Activity(*id)) {
                 let route =
@@ -164,7 +166,8 @@ impl WorkflowTransition<'_> {
             return;
         }
         let routing = settings.deployments.routing(&head.run.queue, TaskQueueType::Workflow);
-        let (revision_number, target) = (routing.revision_number, routing.target(&name.id));
+        let revision_number = routing.revision_number;
+        let target = routing.target(&name.id);
         let deployment_version = target.as_ref().map(WorkerVersion::message);
         versions.declined.take_if(|declined| declined.deployment_version != deployment_version);
         if target != versions.reported && versions.declined.is_none() {
