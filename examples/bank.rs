@@ -22,19 +22,29 @@ const AUDITS: usize = 10;
 #[tokio::main]
 async fn main() -> kvorum::Result<()> {
     let endpoints: Vec<String> = std::env::args().skip(1).collect();
-    let client =
-        if endpoints.is_empty() { Client::from_env().await? } else { Client::connect(endpoints).await? };
+    let client = if endpoints.is_empty() {
+        Client::from_env().await?
+    } else {
+        Client::connect(endpoints).await?
+    };
 
     // One transaction opens all accounts, so other clients see either none or all of them.
     let opened = client
-        .transact(async |txn| (0..ACCOUNTS).try_for_each(|nth| txn.put(account(nth), OPENING.to_string())))
+        .transact(async |txn| {
+            (0..ACCOUNTS).try_for_each(|nth| txn.put(account(nth), OPENING.to_string()))
+        })
         .await?;
     println!("opened {ACCOUNTS} accounts at {}", opened.commit_ts);
 
     let tellers = try_join_all((0..TELLERS).map(|_| teller(client.clone())));
     let (done, ()) = try_join(tellers, auditor(&client)).await?;
-    let (made, attempts) = done.iter().fold((0, 0), |sum, one| (sum.0 + one.0, sum.1 + one.1));
-    println!("{made} of {} transfers made, in {attempts} attempts", TELLERS * TRANSFERS);
+    let (made, attempts) = done
+        .iter()
+        .fold((0, 0), |sum, one| (sum.0 + one.0, sum.1 + one.1));
+    println!(
+        "{made} of {} transfers made, in {attempts} attempts",
+        TELLERS * TRANSFERS
+    );
 
     let total = total(&client.snapshot(client.timestamp().await?)).await?;
     println!("the total is correct: {total}");

@@ -10,12 +10,16 @@ use kvorum::client::ScanOptions;
 
 #[tokio::main]
 async fn main() -> kvorum::Result<()> {
-    let path = std::env::args().nth(1).unwrap_or_else(|| "./embedded-data".into());
+    let path = std::env::args()
+        .nth(1)
+        .unwrap_or_else(|| "./embedded-data".into());
     let store = Embedded::open(&path).await?;
     let client = store.client();
 
     let runs = client.add("embedded/runs", 1).await?;
-    client.put(format!("embedded/run/{:06}", runs.value), "was here").await?;
+    client
+        .put(format!("embedded/run/{:06}", runs.value), "was here")
+        .await?;
     println!("run {} on {path}", runs.value);
 
     // The rows of earlier runs are still there.

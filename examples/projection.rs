@@ -12,7 +12,8 @@
 use std::time::Duration;
 
 use kvorum::client::{
-    BeforeImage, ChangeEvent, Projection, ScanOptions, Since, SubscribeOptions, Table, Txn, clear_prefix,
+    BeforeImage, ChangeEvent, Projection, ScanOptions, Since, SubscribeOptions, Table, Txn,
+    clear_prefix,
 };
 use kvorum::types::value;
 use kvorum::{Client, Result};
@@ -34,7 +35,9 @@ struct OrdersOfCustomers;
 impl Projection for OrdersOfCustomers {
     fn subscription(&self) -> SubscribeOptions {
         // Before-images are needed to subtract the previous version of a changed order.
-        SubscribeOptions::prefix(ORDERS.key_prefix()).since(Since::Scan).before_images()
+        SubscribeOptions::prefix(ORDERS.key_prefix())
+            .since(Since::Scan)
+            .before_images()
     }
 
     async fn apply(&self, event: &ChangeEvent, txn: &Txn) -> Result<()> {
@@ -58,20 +61,38 @@ impl Projection for OrdersOfCustomers {
 /// Adds an order to its customer's totals, or subtracts it if `times` is -1.
 fn count(txn: &Txn, order: &CustomerOrder, times: i64) -> Result<()> {
     txn.add(format!("view/{}/orders", order.customer), times)?;
-    txn.add(format!("view/{}/amount", order.customer), times * order.amount)
+    txn.add(
+        format!("view/{}/amount", order.customer),
+        times * order.amount,
+    )
 }
 
 #[tokio::main]
 async fn main() -> Result<()> {
     let endpoints: Vec<String> = std::env::args().skip(1).collect();
-    let client =
-        if endpoints.is_empty() { Client::from_env().await? } else { Client::connect(endpoints).await? };
-    let view = client.projection("orders-of-customers", OrdersOfCustomers).start().await?;
+    let client = if endpoints.is_empty() {
+        Client::from_env().await?
+    } else {
+        Client::connect(endpoints).await?
+    };
+    let view = client
+        .projection("orders-of-customers", OrdersOfCustomers)
+        .start()
+        .await?;
 
     // Writers don't have to know about the read model.
     let orders = client.table(ORDERS);
-    for (number, customer, amount) in [(1, "ann", 30), (2, "bob", 5), (3, "ann", 12), (2, "ann", 8)] {
-        orders.put(number, &CustomerOrder { customer: customer.into(), amount }).await?;
+    for (number, customer, amount) in [(1, "ann", 30), (2, "bob", 5), (3, "ann", 12), (2, "ann", 8)]
+    {
+        orders
+            .put(
+                number,
+                &CustomerOrder {
+                    customer: customer.into(),
+                    amount,
+                },
+            )
+            .await?;
     }
     let last = orders.delete(3).await?.commit_ts;
 

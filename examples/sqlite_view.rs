@@ -17,7 +17,9 @@
 
 use std::time::Duration;
 
-use kvorum::client::{ChangeEvent, ChangeStream, Cursor, Delivery, Since, SubscribeOptions, Timestamp};
+use kvorum::client::{
+    ChangeEvent, ChangeStream, Cursor, Delivery, Since, SubscribeOptions, Timestamp,
+};
 use kvorum::{Client, Error, ErrorKind, Result};
 use rusqlite::{Connection, OptionalExtension, Transaction, TransactionBehavior, params};
 
@@ -42,7 +44,11 @@ async fn main() -> Result<()> {
     } else {
         Client::connect(options.endpoints.clone()).await?
     };
-    let until = if options.once { Some(client.timestamp().await?) } else { options.until };
+    let until = if options.once {
+        Some(client.timestamp().await?)
+    } else {
+        options.until
+    };
     let mut database = open(&options.file).map_err(sqlite_error)?;
     loop {
         match consume(&client, &mut database, &options.prefix, until).await {
@@ -76,7 +82,14 @@ async fn consume(
         None => Since::Scan,
     };
     let mut is_scanning = since == Since::Scan;
-    println!("{}", if is_scanning { "starting with a scan" } else { "resuming from the stored position" });
+    println!(
+        "{}",
+        if is_scanning {
+            "starting with a scan"
+        } else {
+            "resuming from the stored position"
+        }
+    );
     let mut changes = client.subscribe(SubscribeOptions::prefix(prefix).since(since))?;
     if let Some(until) = until {
         changes.request_progress(until);
@@ -84,15 +97,22 @@ async fn consume(
     loop {
         let deliveries = next_batch(&mut changes).await?;
         if !apply(database, &mut position, &deliveries).map_err(sqlite_error)? {
-            return Err(Error::denied("another process uses this file: stop one of the two"));
+            return Err(Error::denied(
+                "another process uses this file: stop one of the two",
+            ));
         }
-        if is_scanning && deliveries.iter().any(|delivery| matches!(delivery.event, ChangeEvent::Progress(_)))
+        if is_scanning
+            && deliveries
+                .iter()
+                .any(|delivery| matches!(delivery.event, ChangeEvent::Progress(_)))
         {
             is_scanning = false;
-            println!("the scan is complete: {}", totals(database).map_err(sqlite_error)?);
+            println!(
+                "the scan is complete: {}",
+                totals(database).map_err(sqlite_error)?
+            );
         }
-        let reaches_end =
-            |delivery: &Delivery| matches!(delivery.event, ChangeEvent::Progress(ts) if Some(ts) >= until);
+        let reaches_end = |delivery: &Delivery| matches!(delivery.event, ChangeEvent::Progress(ts) if Some(ts) >= until);
         if until.is_some() && deliveries.iter().any(reaches_end) {
             return Ok(());
         }
@@ -124,7 +144,9 @@ fn open(file: &str) -> rusqlite::Result<Connection> {
 }
 
 fn stored_position(database: &Connection) -> rusqlite::Result<Option<Vec<u8>>> {
-    database.query_row("SELECT cursor FROM position", [], |row| row.get(0)).optional()
+    database
+        .query_row("SELECT cursor FROM position", [], |row| row.get(0))
+        .optional()
 }
 
 /// Applies events in one transaction, which also stores the position of the last event. If another process
@@ -134,21 +156,30 @@ fn apply(
     position: &mut Option<Vec<u8>>,
     deliveries: &[Delivery],
 ) -> rusqlite::Result<bool> {
-    let Some(last) = deliveries.last() else { return Ok(true) };
+    let Some(last) = deliveries.last() else {
+        return Ok(true);
+    };
     let transaction = database.transaction_with_behavior(TransactionBehavior::Immediate)?;
     if stored_position(&transaction)? != *position {
         return Ok(false);
     }
     for delivery in deliveries {
         match &delivery.event {
-            ChangeEvent::Row(row) => put(&transaction, &row.key, &row.record.value, row.record.commit_ts)?,
+            ChangeEvent::Row(row) => put(
+                &transaction,
+                &row.key,
+                &row.record.value,
+                row.record.commit_ts,
+            )?,
             ChangeEvent::Changes(changes) => {
                 for change in &changes.changes {
                     match &change.value {
                         Some(value) => put(&transaction, &change.key, value, changes.commit_ts)?,
                         None => {
-                            transaction
-                                .execute("DELETE FROM rows WHERE key = ?1", params![&change.key[..]])?;
+                            transaction.execute(
+                                "DELETE FROM rows WHERE key = ?1",
+                                params![&change.key[..]],
+                            )?;
                         }
                     }
                 }
@@ -157,7 +188,10 @@ fn apply(
         }
     }
     let cursor = last.cursor().encode().to_vec();
-    transaction.execute("INSERT OR REPLACE INTO position VALUES (1, ?1)", params![cursor])?;
+    transaction.execute(
+        "INSERT OR REPLACE INTO position VALUES (1, ?1)",
+        params![cursor],
+    )?;
     transaction.commit()?;
     *position = Some(cursor);
     Ok(true)
@@ -182,7 +216,8 @@ fn clear(database: &mut Connection) -> rusqlite::Result<()> {
 
 fn totals(database: &Connection) -> rusqlite::Result<String> {
     let totals = "SELECT count(*), coalesce(sum(length(key) + length(value)), 0) FROM rows";
-    let (rows, bytes): (i64, i64) = database.query_row(totals, [], |row| Ok((row.get(0)?, row.get(1)?)))?;
+    let (rows, bytes): (i64, i64) =
+        database.query_row(totals, [], |row| Ok((row.get(0)?, row.get(1)?)))?;
     Ok(format!("{rows} rows, {bytes} bytes"))
 }
 
@@ -195,16 +230,26 @@ fn sqlite_error(error: rusqlite::Error) -> Error {
 
 fn options() -> Result<Options> {
     let mut arguments = std::env::args().skip(1);
-    let usage = "usage: sqlite_view FILE [--prefix PREFIX] [--once | --until TIMESTAMP] [ENDPOINT]...";
+    let usage =
+        "usage: sqlite_view FILE [--prefix PREFIX] [--once | --until TIMESTAMP] [ENDPOINT]...";
     let file = arguments.next().ok_or_else(|| Error::invalid(usage))?;
     let prefix = String::new();
     let once = false;
     let until = None;
     let endpoints = Vec::new();
-    let mut options = Options { file, prefix, once, until, endpoints };
+    let mut options = Options {
+        file,
+        prefix,
+        once,
+        until,
+        endpoints,
+    };
     while let Some(argument) = arguments.next() {
-        let mut value =
-            || arguments.next().ok_or_else(|| Error::invalid(format!("{argument} needs a value; {usage}")));
+        let mut value = || {
+            arguments
+                .next()
+                .ok_or_else(|| Error::invalid(format!("{argument} needs a value; {usage}")))
+        };
         match argument.as_str() {
             "--prefix" => options.prefix = value()?,
             "--once" => options.once = true,

@@ -20,17 +20,39 @@ struct Product {
 #[tokio::main]
 async fn main() -> kvorum::Result<()> {
     let endpoints: Vec<String> = std::env::args().skip(1).collect();
-    let client =
-        if endpoints.is_empty() { Client::from_env().await? } else { Client::connect(endpoints).await? };
+    let client = if endpoints.is_empty() {
+        Client::from_env().await?
+    } else {
+        Client::connect(endpoints).await?
+    };
     let products = client.table(PRODUCTS);
 
-    products.put("apple", &Product { name: "Apple".into(), stock: 0 }).await?;
-    products.put("pear", &Product { name: "Pear".into(), stock: 7 }).await?;
+    products
+        .put(
+            "apple",
+            &Product {
+                name: "Apple".into(),
+                stock: 0,
+            },
+        )
+        .await?;
+    products
+        .put(
+            "pear",
+            &Product {
+                name: "Pear".into(),
+                stock: 7,
+            },
+        )
+        .await?;
 
     // Ten concurrent updates. Each update uses compare-and-swap, and retries if another update was faster.
     let deliveries = (0..10).map(|_| {
         products.update("apple", |held| {
-            let mut product = held.unwrap_or(Product { name: "Apple".into(), stock: 0 });
+            let mut product = held.unwrap_or(Product {
+                name: "Apple".into(),
+                stock: 0,
+            });
             product.stock += 1;
             product
         })

@@ -36,9 +36,10 @@
 /// The ids, keys, values and limits that appear in the client's interface.
 pub mod types {
     pub use kvorum_types::{
-        BatchResult, BeforeImage, Change, Changes, ClusterId, Conflict, ConflictReason, DuplicateValue,
-        Expect, Expiry, KeyRange, LeaseId, NodeId, ReadAt, ReadInfo, ReadLevel, Record, ReplacedVersion,
-        ReplicaRole, ShardId, Timestamp, key_after, limits, prefix_end, value,
+        BatchResult, BeforeImage, Change, Changes, ClusterId, Conflict, ConflictReason,
+        DuplicateValue, Expect, Expiry, KeyRange, LeaseId, NodeId, ReadAt, ReadInfo, ReadLevel,
+        Record, ReplacedVersion, ReplicaRole, ShardId, Timestamp, key_after, limits, prefix_end,
+        value,
     };
 }
 
@@ -47,8 +48,9 @@ pub mod types {
 #[cfg(feature = "client")]
 pub mod saga {
     pub use kvorum_definitions::saga::{
-        ChildSaga, CompensationOrder, Definition, Failure, Parallel, RetryPolicy, Saga, SagaSpec, SagaStatus,
-        StageSpec, Step, StepDefinition, StepKind, TaskDefinition, TaskKind, TaskSpec, Timeouts,
+        ChildSaga, CompensationOrder, Definition, Failure, Parallel, RetryPolicy, Saga, SagaSpec,
+        SagaStatus, StageSpec, Step, StepDefinition, StepKind, TaskDefinition, TaskKind, TaskSpec,
+        Timeouts,
     };
 }
 

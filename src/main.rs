@@ -16,5 +16,8 @@ const COMMIT: &str = match option_env!("KVORUM_COMMIT") {
 };
 
 fn main() -> std::process::ExitCode {
-    kvorum_cli::main(kvorum_cli::BuildInfo { commit: COMMIT, has_jemalloc: cfg!(feature = "jemalloc") })
+    kvorum_cli::main(kvorum_cli::BuildInfo {
+        commit: COMMIT,
+        has_jemalloc: cfg!(feature = "jemalloc"),
+    })
 }

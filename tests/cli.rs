@@ -22,7 +22,10 @@ fn rejected(arguments: &[&str]) -> String {
     let output = run(arguments);
     let errors = String::from_utf8_lossy(&output.stderr).into_owned();
     assert_eq!(output.status.code(), Some(2), "{arguments:?}: {errors}");
-    assert!(output.stdout.is_empty(), "{arguments:?} wrote to standard output");
+    assert!(
+        output.stdout.is_empty(),
+        "{arguments:?} wrote to standard output"
+    );
     errors
 }
 
@@ -34,16 +37,32 @@ fn unused_address() -> String {
 #[test]
 fn the_version_names_the_commit_and_the_features() {
     let text = String::from_utf8(run(&["--version"]).stdout).expect("text");
-    let [version, commit, features] = text.lines().collect::<Vec<_>>()[..] else { panic!("{text}") };
+    let [version, commit, features] = text.lines().collect::<Vec<_>>()[..] else {
+        panic!("{text}")
+    };
     assert_eq!(version, concat!("kvorum ", env!("CARGO_PKG_VERSION")));
-    assert!(features.starts_with("features: etcd, temporal, console"), "{features}");
-    assert_eq!(features.ends_with("failpoints, injected-bugs"), kvorum_types::bugs::ARE_INCLUDED);
+    assert!(
+        features.starts_with("features: etcd, temporal, console"),
+        "{features}"
+    );
+    assert_eq!(
+        features.ends_with("failpoints, injected-bugs"),
+        kvorum_types::bugs::ARE_INCLUDED
+    );
 
-    let head = Command::new("git").args(["rev-parse", "--short=8", "HEAD"]).output().ok();
-    let head = head.filter(|git| git.status.success()).map_or(b"unknown".to_vec(), |git| git.stdout);
+    let head = Command::new("git")
+        .args(["rev-parse", "--short=8", "HEAD"])
+        .output()
+        .ok();
+    let head = head
+        .filter(|git| git.status.success())
+        .map_or(b"unknown".to_vec(), |git| git.stdout);
     let head = String::from_utf8(head).expect("text");
     let expected = option_env!("KVORUM_COMMIT").unwrap_or(head.trim());
-    assert_eq!(commit.trim_end_matches("-modified"), format!("commit: {expected}"));
+    assert_eq!(
+        commit.trim_end_matches("-modified"),
+        format!("commit: {expected}")
+    );
 }
 
 const COMMANDS: [&str; 25] = [
@@ -80,14 +99,25 @@ fn every_command_has_help_with_examples() {
     let text = String::from_utf8_lossy(&help.stdout).into_owned();
     assert!(help.status.success());
     for command in COMMANDS {
-        assert!(text.contains(&format!("\n  {command} ")), "{command} is not in the help:\n{text}");
+        assert!(
+            text.contains(&format!("\n  {command} ")),
+            "{command} is not in the help:\n{text}"
+        );
     }
-    let each =
-        COMMANDS.iter().filter(|command| **command != "cluster").map(|command| vec![*command, "--help"]);
-    for arguments in each.chain([vec!["cluster", "init", "--help"], vec!["cluster", "local", "--help"]]) {
+    let each = COMMANDS
+        .iter()
+        .filter(|command| **command != "cluster")
+        .map(|command| vec![*command, "--help"]);
+    for arguments in each.chain([
+        vec!["cluster", "init", "--help"],
+        vec!["cluster", "local", "--help"],
+    ]) {
         let output = run(&arguments);
         let text = String::from_utf8_lossy(&output.stdout).into_owned();
-        assert!(output.status.success() && text.contains("Examples:"), "{arguments:?}:\n{text}");
+        assert!(
+            output.status.success() && text.contains("Examples:"),
+            "{arguments:?}:\n{text}"
+        );
     }
 }
 
@@ -98,7 +128,10 @@ fn every_command_has_a_manual_page() {
     assert!(run(&["manual", &dir]).status.success());
     for command in COMMANDS.into_iter().chain(["cluster-init"]) {
         let page = std::fs::read_to_string(format!("{dir}/kvorum-{command}.1")).expect(command);
-        assert!(page.contains(".SH SYNOPSIS") && page.contains("KVORUM_ENDPOINTS"), "{page}");
+        assert!(
+            page.contains(".SH SYNOPSIS") && page.contains("KVORUM_ENDPOINTS"),
+            "{page}"
+        );
     }
     assert!(rejected(&["manual", &format!("{dir}/kvorum.1")]).contains("kvorum.1"));
 }
@@ -108,7 +141,9 @@ fn invalid_usage_is_rejected() {
     assert!(rejected(&["put", "key"]).contains("not provided:\n  <VALUE>"));
     assert!(rejected(&["nonsense"]).contains("nonsense"));
     assert!(rejected(&["cas", "key", "new"]).contains("not provided:\n  <--absent|"));
-    assert!(rejected(&["cas", "key", "new", "--absent", "--present"]).contains("cannot be used with"));
+    assert!(
+        rejected(&["cas", "key", "new", "--absent", "--present"]).contains("cannot be used with")
+    );
     assert!(rejected(&["--deadline", "soon", "get", "key"]).contains("unit"));
     assert!(rejected(&["--deadline", "1h", "get", "key"]).contains("5m"));
     assert!(rejected(&["--endpoints", "nowhere", "get", "key"]).contains("host:port"));
@@ -152,9 +187,19 @@ fn scripts_are_checked_before_anything_is_sent() {
         .stderr(Stdio::piped())
         .spawn()
         .expect("the command runs");
-    child.stdin.take().expect("piped").write_all(b"add a 1 # one more\n").expect("written");
+    child
+        .stdin
+        .take()
+        .expect("piped")
+        .write_all(b"add a 1 # one more\n")
+        .expect("written");
     let output = child.wait_with_output().expect("the command ends");
-    assert_eq!(output.status.code(), Some(3), "{}", String::from_utf8_lossy(&output.stderr));
+    assert_eq!(
+        output.status.code(),
+        Some(3),
+        "{}",
+        String::from_utf8_lossy(&output.stderr)
+    );
 }
 
 #[test]
@@ -162,9 +207,17 @@ fn a_consumer_in_a_pipe_needs_an_acknowledgement_mode() {
     let address = unused_address();
     let watch = ["--endpoints", &address, "watch", "--consumer", "mail"];
     let error = rejected(&watch);
-    assert!(error.contains("--exec") && error.contains("--ack manual"), "{error}");
+    assert!(
+        error.contains("--exec") && error.contains("--ack manual"),
+        "{error}"
+    );
     let output = run(&[&["--deadline", "200ms"], &watch[..], &["--exec", "true"]].concat());
-    assert_eq!(output.status.code(), Some(3), "{}", String::from_utf8_lossy(&output.stderr));
+    assert_eq!(
+        output.status.code(),
+        Some(3),
+        "{}",
+        String::from_utf8_lossy(&output.stderr)
+    );
 }
 
 #[test]
@@ -182,9 +235,14 @@ fn configuration_files_are_checked() {
 fn a_missing_node_is_reported_as_unavailable() {
     let address = unused_address();
     let base = ["--endpoints", address.as_str(), "--deadline", "300ms"];
-    for arguments in
-        [&["get", "key"][..], &["put", "key", "value"], &["scan"], &["status"], &["checksum"], &["timestamp"]]
-    {
+    for arguments in [
+        &["get", "key"][..],
+        &["put", "key", "value"],
+        &["scan"],
+        &["status"],
+        &["checksum"],
+        &["timestamp"],
+    ] {
         let output = run(&[&base[..], arguments].concat());
         assert_eq!(
             output.status.code(),
@@ -193,22 +251,36 @@ fn a_missing_node_is_reported_as_unavailable() {
             String::from_utf8_lossy(&output.stderr)
         );
         let output = run(&[&base[..], &["--output", "json"], arguments].concat());
-        let error: serde_json::Value = serde_json::from_slice(&output.stderr).expect("a JSON object");
+        let error: serde_json::Value =
+            serde_json::from_slice(&output.stderr).expect("a JSON object");
         assert_eq!(error["error"]["kind"], "unavailable", "{arguments:?}");
-        assert!(error["error"]["message"].as_str().is_some_and(|message| !message.is_empty()));
+        assert!(
+            error["error"]["message"]
+                .as_str()
+                .is_some_and(|message| !message.is_empty())
+        );
     }
 }
 
 #[test]
 fn a_watched_status_prints_errors_as_json_until_the_pipe_is_closed() {
     let mut child = kvorum()
-        .args(["--endpoints", &unused_address(), "--deadline", "100ms", "--output", "json"])
+        .args([
+            "--endpoints",
+            &unused_address(),
+            "--deadline",
+            "100ms",
+            "--output",
+            "json",
+        ])
         .args(["status", "--watch"])
         .stdout(Stdio::piped())
         .spawn()
         .expect("the command runs");
     let mut line = String::new();
-    BufReader::new(child.stdout.take().expect("piped")).read_line(&mut line).expect("a line");
+    BufReader::new(child.stdout.take().expect("piped"))
+        .read_line(&mut line)
+        .expect("a line");
     assert!(child.wait().expect("the command ends").success());
     let error: serde_json::Value = serde_json::from_str(&line).expect("a JSON object");
     assert_eq!(error["error"]["kind"], "unavailable");
@@ -228,7 +300,8 @@ fn errors_name_the_invalid_import_file() {
     let file = tempfile::NamedTempFile::new().expect("a temporary file");
     let path = file.path().display().to_string();
     std::fs::write(file.path(), "name,code\na,b\n").expect("written");
-    let import = |arguments: &[&str]| rejected(&[&["--endpoints", &address, "import"], arguments].concat());
+    let import =
+        |arguments: &[&str]| rejected(&[&["--endpoints", &address, "import"], arguments].concat());
     assert!(import(&["/no/such/file"]).contains("/no/such/file"));
     assert!(import(&[&path, "--format", "csv"]).contains("--key"));
     assert!(import(&[&path, "--format", "csv", "--key", "id"]).contains("name, code"));
@@ -272,7 +345,15 @@ fn a_closed_pipe_is_not_an_error() {
 fn values_are_read_from_standard_input() {
     let address = unused_address();
     let mut child = kvorum()
-        .args(["--endpoints", &address, "--deadline", "100ms", "put", "key", "-"])
+        .args([
+            "--endpoints",
+            &address,
+            "--deadline",
+            "100ms",
+            "put",
+            "key",
+            "-",
+        ])
         .stdin(Stdio::piped())
         .stdout(Stdio::null())
         .stderr(Stdio::piped())
@@ -283,5 +364,10 @@ fn values_are_read_from_standard_input() {
     let _ = stdin.write_all(&vec![b'x'; 2 * 1024 * 1024 + 100]);
     drop(stdin);
     let output = child.wait_with_output().expect("the command ends");
-    assert_eq!(output.status.code(), Some(2), "{}", String::from_utf8_lossy(&output.stderr));
+    assert_eq!(
+        output.status.code(),
+        Some(2),
+        "{}",
+        String::from_utf8_lossy(&output.stderr)
+    );
 }

@@ -8,14 +8,26 @@ use std::process::Command;
 use serde_json::Value;
 
 /// From the lowest layer to the highest.
-const GROUPS: [&str; 8] = ["base", "storage", "kv", "client", "node", "features", "compat", "programs"];
+const GROUPS: [&str; 8] = [
+    "base", "storage", "kv", "client", "node", "features", "compat", "programs",
+];
 
 /// Libraries with I/O, clocks, randomness or global state.
-const IMPURE_LIBRARIES: [&str; 6] = ["metrics", "rand", "tokio", "tokio-stream", "tokio-util", "tonic"];
+const IMPURE_LIBRARIES: [&str; 6] = [
+    "metrics",
+    "rand",
+    "tokio",
+    "tokio-stream",
+    "tokio-util",
+    "tonic",
+];
 
 /// Packages outside of the groups, such as the root package, belong to the highest layer.
 fn layer(src: &Path, package: &Path) -> usize {
-    GROUPS.iter().position(|group| package.starts_with(src.join(group))).unwrap_or(GROUPS.len() - 1)
+    GROUPS
+        .iter()
+        .position(|group| package.starts_with(src.join(group)))
+        .unwrap_or(GROUPS.len() - 1)
 }
 
 /// A crate is pure if Clippy checks it with `src/kv/clippy.toml`.
@@ -26,26 +38,40 @@ fn is_pure(src: &Path, package: &Path) -> bool {
 
 #[test]
 fn crates_depend_only_on_permitted_layers() {
-    let output =
-        Command::new("cargo").args(["metadata", "--no-deps", "--format-version=1"]).output().unwrap();
+    let output = Command::new("cargo")
+        .args(["metadata", "--no-deps", "--format-version=1"])
+        .output()
+        .unwrap();
     assert!(output.status.success(), "{output:?}");
     let metadata: Value = serde_json::from_slice(&output.stdout).unwrap();
     let src = Path::new(metadata["workspace_root"].as_str().unwrap()).join("src");
 
     let mut violations = Vec::new();
     for package in metadata["packages"].as_array().unwrap() {
-        let directory = Path::new(package["manifest_path"].as_str().unwrap()).parent().unwrap();
-        for dependency in
-            package["dependencies"].as_array().unwrap().iter().filter(|entry| entry["kind"] != "dev")
+        let directory = Path::new(package["manifest_path"].as_str().unwrap())
+            .parent()
+            .unwrap();
+        for dependency in package["dependencies"]
+            .as_array()
+            .unwrap()
+            .iter()
+            .filter(|entry| entry["kind"] != "dev")
         {
             let name = dependency["name"].as_str().unwrap();
             let path = dependency["path"].as_str().map(Path::new);
             if path.is_some_and(|path| layer(&src, path) > layer(&src, directory)) {
-                violations.push(format!("{} depends on {name}, which is in a higher layer", package["name"]));
+                violations.push(format!(
+                    "{} depends on {name}, which is in a higher layer",
+                    package["name"]
+                ));
             }
-            let is_impure = IMPURE_LIBRARIES.contains(&name) || path.is_some_and(|path| !is_pure(&src, path));
+            let is_impure =
+                IMPURE_LIBRARIES.contains(&name) || path.is_some_and(|path| !is_pure(&src, path));
             if is_impure && is_pure(&src, directory) {
-                violations.push(format!("{} is pure, but its dependency {name} is not", package["name"]));
+                violations.push(format!(
+                    "{} is pure, but its dependency {name} is not",
+                    package["name"]
+                ));
             }
         }
     }

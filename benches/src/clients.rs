@@ -29,18 +29,24 @@ pub async fn measure(system: &System, load: &Load, length: Duration) -> Result<M
         BenchOperation::Consume(consumers) => {
             return consumers::measure_live(system, load, consumers, length).await;
         }
-        BenchOperation::CatchUp(consumers) => return consumers::catch_up(system, load, consumers).await,
+        BenchOperation::CatchUp(consumers) => {
+            return consumers::catch_up(system, load, consumers).await;
+        }
         BenchOperation::Indexes(index_load) => {
             return indexes::measure(system, load, index_load, length).await;
         }
-        BenchOperation::Sagas(steps) => return sagas::measure(system, load.clients, steps, length).await,
+        BenchOperation::Sagas(steps) => {
+            return sagas::measure(system, load.clients, steps, length).await;
+        }
         _ => {}
     }
     let started = Instant::now();
     let shared = Arc::new(RunningLoad {
         load: load.clone(),
         until: started + length + load.ops_per_s.map_or(Duration::ZERO, |_| MAX_BACKLOG),
-        schedule: load.ops_per_s.map(|ops_per_s| FixedRate::start(ops_per_s, load.arrivals, length)),
+        schedule: load
+            .ops_per_s
+            .map(|ops_per_s| FixedRate::start(ops_per_s, load.arrivals, length)),
         inserts: YcsbInserts::new(rand::random()),
     });
     let mut tasks = JoinSet::new();
@@ -50,11 +56,20 @@ pub async fn measure(system: &System, load: &Load, length: Duration) -> Result<M
     let mut measured = new_measurement()?;
     while let Some(joined) = tokio::time::timeout_at(shared.until + MAX_OVERRUN, tasks.join_next())
         .await
-        .map_err(|_| format!("{}: an operation has not ended within {MAX_OVERRUN:?}", load.name()))?
+        .map_err(|_| {
+            format!(
+                "{}: an operation has not ended within {MAX_OVERRUN:?}",
+                load.name()
+            )
+        })?
     {
         let client = joined??;
         let ops = client.latencies.len();
-        measured.fewest_client_ops = Some(measured.fewest_client_ops.map_or(ops, |fewest| fewest.min(ops)));
+        measured.fewest_client_ops = Some(
+            measured
+                .fewest_client_ops
+                .map_or(ops, |fewest| fewest.min(ops)),
+        );
         measured.latencies.add(client.latencies)?;
         measured.attempts += client.attempts;
         measured.errors += client.errors;
@@ -62,7 +77,10 @@ pub async fn measure(system: &System, load: &Load, length: Duration) -> Result<M
             *measured.served.entry(node).or_default() += reads;
         }
     }
-    measured.errors += shared.schedule.as_ref().map_or(0, |schedule| schedule.remaining());
+    measured.errors += shared
+        .schedule
+        .as_ref()
+        .map_or(0, |schedule| schedule.remaining());
     measured.took = started.elapsed();
     Ok(measured)
 }
@@ -76,7 +94,11 @@ struct RunningLoad {
     inserts: YcsbInserts,
 }
 
-async fn run_client(system: System, shared: Arc<RunningLoad>, client: usize) -> Result<Measurement> {
+async fn run_client(
+    system: System,
+    shared: Arc<RunningLoad>,
+    client: usize,
+) -> Result<Measurement> {
     // With a fixed seed, each round would find the keys of the previous round in the caches.
     let mut random = SmallRng::seed_from_u64(rand::random());
     let mut measured = new_measurement()?;
@@ -86,13 +108,17 @@ async fn run_client(system: System, shared: Arc<RunningLoad>, client: usize) -> 
             break;
         }
         if let Some(schedule) = &shared.schedule {
-            let Some(due) = schedule.take().await else { break };
+            let Some(due) = schedule.take().await else {
+                break;
+            };
             began = due;
         }
         match execute(&system, &shared, client, iteration, &mut random).await {
             Ok(done) => {
                 measured.attempts += u64::from(done.attempts);
-                measured.latencies.saturating_record(began.elapsed().as_micros() as u64);
+                measured
+                    .latencies
+                    .saturating_record(began.elapsed().as_micros() as u64);
                 if let Some(node) = done.served_by {
                     *measured.served.entry(node).or_default() += 1;
                 }
@@ -125,12 +151,22 @@ async fn execute(
     let load = &shared.load;
     let number = random.random_range(load.keys.clone());
     let attempts = match load.operation {
-        BenchOperation::Put => system.put(client, key(number), value(random)).await.map(|()| 1)?,
+        BenchOperation::Put => system
+            .put(client, key(number), value(random))
+            .await
+            .map(|()| 1)?,
         BenchOperation::Get
         | BenchOperation::GetOneShard
         | BenchOperation::GetAllHealthy
         | BenchOperation::GetWithSlowNode => {
-            return get(system, client, iteration, key(number), Consistency::Linearizable).await;
+            return get(
+                system,
+                client,
+                iteration,
+                key(number),
+                Consistency::Linearizable,
+            )
+            .await;
         }
         BenchOperation::Consume(_)
         | BenchOperation::CatchUp(_)
@@ -145,16 +181,23 @@ async fn execute(
         }
         BenchOperation::Scan => {
             let first = number.min(KEYS - SCAN_ROWS);
-            system.scan(client, key(first)..key(KEYS), SCAN_ROWS).await.map(|()| 1)?
+            system
+                .scan(client, key(first)..key(KEYS), SCAN_ROWS)
+                .await
+                .map(|()| 1)?
         }
         // Every shard begins at a multiple of 10, so these two keys are in the same shard.
         BenchOperation::TxnOneShard => {
             let even = number / 2 * 2;
-            system.put_two(client, [key(even), key(even + 1)], value(random)).await?
+            system
+                .put_two(client, [key(even), key(even + 1)], value(random))
+                .await?
         }
         BenchOperation::TxnTwoShards => {
             let other = (number + KEYS / 2) % KEYS;
-            system.put_two(client, [key(number), key(other)], value(random)).await?
+            system
+                .put_two(client, [key(number), key(other)], value(random))
+                .await?
         }
         // `own` is in the first shard, and the counter is in the last one. `iteration` is different for each
         // operation of a client, so each operation writes a new key.
@@ -165,14 +208,23 @@ async fn execute(
         }
         BenchOperation::Increment(locking) => system.increment("increment", locking).await?,
         BenchOperation::EmptyCall => system.defragment(client).await.map(|()| 1)?,
-        BenchOperation::Ycsb(workload) => workload.execute(system, client, &shared.inserts, random).await?,
+        BenchOperation::Ycsb(workload) => {
+            workload
+                .execute(system, client, &shared.inserts, random)
+                .await?
+        }
         BenchOperation::ReadModifyWrite(contention) => {
             // Use keys that are distributed over all shards.
             let number = random.random_range(0..contention.keys()) * (KEYS / contention.keys());
-            system.read_modify_write(client, key(number), value(random)).await?
+            system
+                .read_modify_write(client, key(number), value(random))
+                .await?
         }
     };
-    Ok(OperationResult { attempts, served_by: None })
+    Ok(OperationResult {
+        attempts,
+        served_by: None,
+    })
 }
 
 /// Executes a read. If the system reads from all nodes in turn, each read of a client uses the next node.
@@ -183,6 +235,13 @@ async fn get(
     key: String,
     level: Consistency,
 ) -> Result<OperationResult> {
-    let iteration = if system.reads() == Some(ReadTarget::RoundRobin) { iteration } else { client };
-    Ok(OperationResult { attempts: 1, served_by: system.get(iteration, key, level).await? })
+    let iteration = if system.reads() == Some(ReadTarget::RoundRobin) {
+        iteration
+    } else {
+        client
+    };
+    Ok(OperationResult {
+        attempts: 1,
+        served_by: system.get(iteration, key, level).await?,
+    })
 }

@@ -30,13 +30,24 @@ impl NodeCounters {
         for at in 0..servers.endpoints.len() {
             metrics.push(servers.metrics_text(at).await?);
         }
-        Ok(Self { cpu: servers.cpu_times()?, metrics })
+        Ok(Self {
+            cpu: servers.cpu_times()?,
+            metrics,
+        })
     }
 
     pub fn costs_since(&self, before: &Self, ops: u64) -> Costs {
-        let per_op = |total: Option<u64>| total.filter(|_| ops > 0).map(|total| total as f64 / ops as f64);
+        let per_op = |total: Option<u64>| {
+            total
+                .filter(|_| ops > 0)
+                .map(|total| total as f64 / ops as f64)
+        };
         let increase = |name: &str| self.total(name)?.checked_sub(before.total(name)?);
-        let cpu = self.cpu.iter().zip(&before.cpu).map(|(new, old)| new.saturating_sub(*old));
+        let cpu = self
+            .cpu
+            .iter()
+            .zip(&before.cpu)
+            .map(|(new, old)| new.saturating_sub(*old));
         Costs {
             busiest_cpu_us: per_op(cpu.max().map(|cpu| cpu.as_micros() as u64)),
             entries: per_op(self.entries_since(before)),
@@ -46,7 +57,11 @@ impl NodeCounters {
     }
 
     fn total(&self, name: &str) -> Option<u64> {
-        let total: Option<u64> = self.metrics.iter().map(|text| find_metric(text, name)).sum();
+        let total: Option<u64> = self
+            .metrics
+            .iter()
+            .map(|text| find_metric(text, name))
+            .sum();
         total.filter(|_| !self.metrics.is_empty())
     }
 
@@ -56,7 +71,10 @@ impl NodeCounters {
         if new.is_empty() || !new.keys().eq(old.keys()) {
             return None;
         }
-        new.values().zip(old.values()).map(|(new, old)| new.checked_sub(*old)).sum()
+        new.values()
+            .zip(old.values())
+            .map(|(new, old)| new.checked_sub(*old))
+            .sum()
     }
 
     /// Returns the highest log index among the replicas of each shard.
@@ -80,16 +98,29 @@ mod tests {
         let index = format!("kvorum_replica_last_log_index{{shard=\"{shard}\"}}");
         NodeCounters {
             cpu: nodes.map(Duration::from_micros).into(),
-            metrics: nodes.map(|count| format!("{index} {count}\nkvorum_log_syncs_total {count}\n")).into(),
+            metrics: nodes
+                .map(|count| format!("{index} {count}\nkvorum_log_syncs_total {count}\n"))
+                .into(),
         }
     }
 
     #[test]
     fn entries_count_once_and_missing_metrics_are_unknown() {
         let before = counters(1, [10, 0]);
-        let Costs { busiest_cpu_us, entries, messages, syncs } =
-            counters(1, [30, 30]).costs_since(&before, 10);
-        assert_eq!([busiest_cpu_us, entries, messages, syncs], [Some(3.0), Some(2.0), None, Some(5.0)]);
-        assert_eq!(counters(2, [30, 30]).costs_since(&before, 10).entries, None, "other shards");
+        let Costs {
+            busiest_cpu_us,
+            entries,
+            messages,
+            syncs,
+        } = counters(1, [30, 30]).costs_since(&before, 10);
+        assert_eq!(
+            [busiest_cpu_us, entries, messages, syncs],
+            [Some(3.0), Some(2.0), None, Some(5.0)]
+        );
+        assert_eq!(
+            counters(2, [30, 30]).costs_since(&before, 10).entries,
+            None,
+            "other shards"
+        );
     }
 }

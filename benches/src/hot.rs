@@ -35,10 +35,17 @@ impl HotShard {
     /// Returns the shard that contains the most keys of the benchmark.
     pub async fn choose(client: &kvorum::Client) -> Result<Self> {
         let map = client.connection().map().await?;
-        let shards = map.shards.into_iter().filter_map(|placement| placement.shard);
-        let candidates = shards.map(|shard| Self { id: shard.id, keys: keys_in(&shard) });
+        let shards = map
+            .shards
+            .into_iter()
+            .filter_map(|placement| placement.shard);
+        let candidates = shards.map(|shard| Self {
+            id: shard.id,
+            keys: keys_in(&shard),
+        });
         let hot = candidates.max_by_key(|shard| (shard.keys.end - shard.keys.start, shard.id));
-        hot.filter(|shard| !shard.keys.is_empty()).ok_or_else(|| "no shard contains any of the keys".into())
+        hot.filter(|shard| !shard.keys.is_empty())
+            .ok_or_else(|| "no shard contains any of the keys".into())
     }
 
     pub async fn leaders(&self, client: &kvorum::Client) -> Result<Leaders> {
@@ -49,7 +56,11 @@ impl HotShard {
             }
             tokio::time::sleep(RETRY_INTERVAL).await;
         }
-        Err(format!("the shard map has no leader for shard {} or for the system shard", self.id).into())
+        Err(format!(
+            "the shard map has no leader for shard {} or for the system shard",
+            self.id
+        )
+        .into())
     }
 }
 
@@ -66,8 +77,13 @@ impl Leaders {
 }
 
 fn leader(map: &v1::GetMapReply, id: u64) -> Option<u64> {
-    let has_id = |placement: &&v1::Placement| placement.shard.as_ref().is_some_and(|shard| shard.id == id);
-    map.shards.iter().find(has_id).map(|placement| placement.leader).filter(|node| *node != 0)
+    let has_id =
+        |placement: &&v1::Placement| placement.shard.as_ref().is_some_and(|shard| shard.id == id);
+    map.shards
+        .iter()
+        .find(has_id)
+        .map(|placement| placement.leader)
+        .filter(|node| *node != 0)
 }
 
 /// Returns the numbers of the keys that a shard contains (see [`HotShard::keys`]). They are consecutive,
@@ -89,7 +105,12 @@ mod tests {
 
     fn shard(id: u64, start: &str, end: Option<&str>) -> v1::Shard {
         let internal = |key: &str| keyspace::user_key(key.as_bytes());
-        v1::Shard { id, start: internal(start), end: end.map(internal), ..Default::default() }
+        v1::Shard {
+            id,
+            start: internal(start),
+            end: end.map(internal),
+            ..Default::default()
+        }
     }
 
     #[test]
@@ -98,16 +119,32 @@ mod tests {
         let last = shard(2, &key(70), None);
         assert_eq!((keys_in(&first), keys_in(&last)), (0..70, 70..KEYS));
         assert!(keys_in(&shard(3, "x", None)).is_empty());
-        let system = v1::Shard { start: [0].to_vec().into(), end: Some([1].to_vec().into()), ..first };
+        let system = v1::Shard {
+            start: [0].to_vec().into(),
+            end: Some([1].to_vec().into()),
+            ..first
+        };
         assert!(keys_in(&system).is_empty());
     }
 
     #[test]
     fn the_slow_node_leads_neither_shard() {
         for (leaders, slow) in [((1, 1), 2), ((1, 2), 3), ((2, 1), 3), ((3, 1), 2)] {
-            let leaders = Leaders { hot: leaders.0, system: leaders.1 };
-            assert_eq!(leaders.idle_follower(&[1, 2, 3]).expect("a node that leads neither shard"), slow);
+            let leaders = Leaders {
+                hot: leaders.0,
+                system: leaders.1,
+            };
+            assert_eq!(
+                leaders
+                    .idle_follower(&[1, 2, 3])
+                    .expect("a node that leads neither shard"),
+                slow
+            );
         }
-        assert!(Leaders { hot: 1, system: 2 }.idle_follower(&[1, 2]).is_err());
+        assert!(
+            Leaders { hot: 1, system: 2 }
+                .idle_follower(&[1, 2])
+                .is_err()
+        );
     }
 }

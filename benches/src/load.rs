@@ -58,11 +58,19 @@ impl Load {
 
     /// Returns a name such as `20 ms: put, 64 clients`.
     pub fn name(&self) -> String {
-        format!("{}, {}", self.operation.name_in(self.setup), self.clients_text())
+        format!(
+            "{}, {}",
+            self.operation.name_in(self.setup),
+            self.clients_text()
+        )
     }
 
     pub fn clients_text(&self) -> String {
-        format!("{} client{}", self.clients, if self.clients == 1 { "" } else { "s" })
+        format!(
+            "{} client{}",
+            self.clients,
+            if self.clients == 1 { "" } else { "s" }
+        )
     }
 }
 
@@ -172,7 +180,11 @@ impl BenchOperation {
 
     /// Returns the name, preceded by [`Load::setup`].
     pub fn name_in(self, setup: &str) -> String {
-        if setup.is_empty() { self.name().to_owned() } else { format!("{setup}: {}", self.name()) }
+        if setup.is_empty() {
+            self.name().to_owned()
+        } else {
+            format!("{setup}: {}", self.name())
+        }
     }
 
     /// Returns whether the benchmark also measures empty calls, for comparison (see [`System::EmptyCalls`]).
@@ -183,7 +195,10 @@ impl BenchOperation {
     pub fn reads_one_shard(self) -> bool {
         matches!(
             self,
-            Self::GetOneShard | Self::BoundedGetOneShard | Self::GetAllHealthy | Self::GetWithSlowNode
+            Self::GetOneShard
+                | Self::BoundedGetOneShard
+                | Self::GetAllHealthy
+                | Self::GetWithSlowNode
         )
     }
 
@@ -241,7 +256,9 @@ pub async fn write_round_robin(
                 if number >= count {
                     return Ok(());
                 }
-                system.put(client, key(number % KEYS), value(number, &mut random)).await?;
+                system
+                    .put(client, key(number % KEYS), value(number, &mut random))
+                    .await?;
             }
         });
     }
@@ -254,7 +271,14 @@ pub async fn write_round_robin(
 pub fn new_measurement() -> Result<Measurement> {
     let served = BTreeMap::new();
     let took = Duration::ZERO;
-    Ok(Measurement { latencies: histogram()?, attempts: 0, served, fewest_client_ops: None, errors: 0, took })
+    Ok(Measurement {
+        latencies: histogram()?,
+        attempts: 0,
+        served,
+        fewest_client_ops: None,
+        errors: 0,
+        took,
+    })
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]

@@ -108,7 +108,10 @@ async fn run(args: &Args) -> Result<()> {
         if !results.is_empty() || error.is_some() {
             has_results = true;
             let stolen_percent = CoreTimes::now()?.stolen_percent_since(core_times);
-            println!("\n{name}, in {:.0?}, with {stolen_percent:.0} % stolen time", began.elapsed());
+            println!(
+                "\n{name}, in {:.0?}, with {stolen_percent:.0} % stolen time",
+                began.elapsed()
+            );
             println!("{}", results.text());
             let mut json = results.json(options);
             json["stolen_percent"] = stolen_percent.into();
@@ -136,10 +139,18 @@ async fn run(args: &Args) -> Result<()> {
     if args.gate {
         failures.extend(targets::check(&all_targets).err());
     }
-    if failures.is_empty() { Ok(()) } else { Err(failures.join("\n").into()) }
+    if failures.is_empty() {
+        Ok(())
+    } else {
+        Err(failures.join("\n").into())
+    }
 }
 
-async fn measure(section: BenchSection, options: &BenchOptions, results: &mut Results) -> Result<()> {
+async fn measure(
+    section: BenchSection,
+    options: &BenchOptions,
+    results: &mut Results,
+) -> Result<()> {
     match section {
         BenchSection::Operations => run::all(options, results).await,
         BenchSection::Curve => compare::curve(options, results).await,
@@ -198,26 +209,38 @@ mod tests {
     #[test]
     fn the_last_output_directory_is_used() {
         assert_eq!(parse(&[]).expect("valid options").out, Path::new("default"));
-        assert_eq!(parse(&["--out", "other"]).expect("valid options").out, Path::new("other"));
+        assert_eq!(
+            parse(&["--out", "other"]).expect("valid options").out,
+            Path::new("other")
+        );
     }
 
     #[test]
     fn loads_are_selected_by_name_and_by_target() {
         let selected = |options: &[&str]| -> Vec<usize> {
             let loads = [1, 64, 256].map(|clients| (load::BenchOperation::Put, clients));
-            let loads =
-                parse(options).expect("valid options").options.select(BenchSection::Operations, "", loads);
+            let loads = parse(options).expect("valid options").options.select(
+                BenchSection::Operations,
+                "",
+                loads,
+            );
             loads.iter().map(|load| load.clients).collect()
         };
         assert_eq!(selected(&[]), [1, 64, 256]);
-        assert_eq!(selected(&["--only", "put, 1 client", "--only", "operations: put, 64"]), [1, 64]);
+        assert_eq!(
+            selected(&["--only", "put, 1 client", "--only", "operations: put, 64"]),
+            [1, 64]
+        );
         assert!(selected(&["--only", "curve: put"]).is_empty());
         assert_eq!(selected(&["--targets"]), [256]);
     }
 
     #[test]
     fn options_are_validated() {
-        for valid in [&["--gate", "--quick", "--only", "put"][..], &["--section", "curve,etcd-api"]] {
+        for valid in [
+            &["--gate", "--quick", "--only", "put"][..],
+            &["--section", "curve,etcd-api"],
+        ] {
             parse(valid).unwrap_or_else(|error| panic!("{valid:?}: {error}"));
         }
         parse(&["--rounds", "0"]).expect_err("too few rounds");

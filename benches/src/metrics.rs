@@ -8,7 +8,8 @@ pub const FAR_SHARDED: &str = "20 ms, 6 shards";
 // The sections `growth` and `snapshot`.
 pub const LOG_MIB: &str = "Raft log after the import, MiB";
 pub const MEMORY_MIB: &str = "peak memory, MiB";
-pub const SNAPSHOT_RATIO: &str = "bytes read for the snapshot of one of 64 shards, ratio to its size";
+pub const SNAPSHOT_RATIO: &str =
+    "bytes read for the snapshot of one of 64 shards, ratio to its size";
 pub const MEMORY_LIMIT_MIB: u32 = 384;
 pub const CLIENTS: usize = 256;
 
@@ -34,7 +35,8 @@ pub const CUT_LEADER: FailoverMetrics = FailoverMetrics {
     etcd_ms: "isolated leader: longest time without a put, etcd, ms",
     ratio: "isolated leader: longest time without a put, ratio to etcd",
 };
-pub const LOCKED_KEYS_MS: &str = "killed coordinator: time until all its keys are written again, ms";
+pub const LOCKED_KEYS_MS: &str =
+    "killed coordinator: time until all its keys are written again, ms";
 
 // The section `queue`.
 pub const WORKER_RATIO: &str = "jobs of 10 ms with eight workers, ratio to one";
@@ -71,7 +73,11 @@ pub const FAILED_WRITES: &str = "failed requests";
 pub const LOST_ROWS: &str = "missing or wrong rows";
 pub const RESENT_PERCENT: &str = "bytes of an interrupted copy that were sent again, %";
 /// These have one name for six nodes, and one for three.
-pub const IMBALANCE_PERCENT: [&str; 2] =
-    ["six nodes: largest deviation from equal data, %", "three nodes: largest deviation from equal data, %"];
-pub const MOST_LED: [&str; 2] =
-    ["six nodes: most shards that a node leads", "three nodes: most shards that a node leads"];
+pub const IMBALANCE_PERCENT: [&str; 2] = [
+    "six nodes: largest deviation from equal data, %",
+    "three nodes: largest deviation from equal data, %",
+];
+pub const MOST_LED: [&str; 2] = [
+    "six nodes: most shards that a node leads",
+    "three nodes: most shards that a node leads",
+];

@@ -33,7 +33,9 @@ pub enum BenchSection {
 
 impl BenchSection {
     pub fn name(self) -> String {
-        self.to_possible_value().map(|value| value.get_name().to_owned()).unwrap_or_default()
+        self.to_possible_value()
+            .map(|value| value.get_name().to_owned())
+            .unwrap_or_default()
     }
 }
 
@@ -46,7 +48,12 @@ pub struct Shape {
 
 fn parse_shape(text: &str) -> Result<Shape, &'static str> {
     text.split_once('x')
-        .and_then(|(nodes, shards)| Some(Shape { nodes: nodes.parse().ok()?, shards: shards.parse().ok()? }))
+        .and_then(|(nodes, shards)| {
+            Some(Shape {
+                nodes: nodes.parse().ok()?,
+                shards: shards.parse().ok()?,
+            })
+        })
         .filter(|shape| shape.nodes > 0 && (1..=1000).contains(&shape.shards))
         .ok_or("expected NODESxSHARDS with 1 to 1000 shards, such as 3x64")
 }
@@ -130,10 +137,15 @@ impl BenchOptions {
     }
 
     pub fn growth_keys(&self) -> u64 {
-        self.growth_keys.unwrap_or(if self.quick { 200_000 } else { GROWTH_KEYS })
+        self.growth_keys
+            .unwrap_or(if self.quick { 200_000 } else { GROWTH_KEYS })
     }
 
     pub fn sections(&self) -> &[BenchSection] {
-        if self.section.is_empty() { BenchSection::value_variants() } else { &self.section }
+        if self.section.is_empty() {
+            BenchSection::value_variants()
+        } else {
+            &self.section
+        }
     }
 }

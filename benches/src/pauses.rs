@@ -36,7 +36,10 @@ impl Drop for Paused {
 /// Dropping the future resumes the process. Don't run the future in a separate task: an aborted task drops
 /// its future only some time later, and the process can stay paused until then.
 pub async fn pause_repeatedly(pid: u32) -> Result<Infallible> {
-    let pid = i32::try_from(pid).ok().and_then(Pid::from_raw).ok_or("invalid process id")?;
+    let pid = i32::try_from(pid)
+        .ok()
+        .and_then(Pid::from_raw)
+        .ok_or("invalid process id")?;
     let process = Paused(pid);
     let mut half = interval(PAUSE);
     // If a tick is late, delay the following ticks too. Otherwise, the next pause would be too short.
@@ -57,13 +60,18 @@ mod tests {
 
     /// Returns the letter of the process state. `T` means stopped.
     fn state(pid: u32) -> String {
-        let stat = std::fs::read_to_string(format!("/proc/{pid}/stat")).expect("the process exists");
+        let stat =
+            std::fs::read_to_string(format!("/proc/{pid}/stat")).expect("the process exists");
         stat.rsplit_once(") ").expect("a name in parentheses").1[..1].to_owned()
     }
 
     #[tokio::test]
     async fn a_process_is_paused_and_always_resumed() {
-        let mut child = Command::new("sleep").arg("60").stdin(Stdio::null()).spawn().expect("sleep");
+        let mut child = Command::new("sleep")
+            .arg("60")
+            .stdin(Stdio::null())
+            .spawn()
+            .expect("sleep");
         let pid = child.id();
         let mut stopped = 0;
         for _ in 0..20 {
@@ -82,10 +90,16 @@ mod tests {
             tokio::time::sleep(Duration::from_millis(20)).await;
             assert_ne!(state(pid), "T");
         }
-        assert!((30..=130).contains(&stopped), "paused in {stopped} of 140 samples");
+        assert!(
+            (30..=130).contains(&stopped),
+            "paused in {stopped} of 140 samples"
+        );
         child.kill().expect("the process is running");
         child.wait().expect("the process exits");
         let failed = tokio::time::timeout(Duration::from_secs(5), pause_repeatedly(pid)).await;
-        assert!(failed.expect("the future completes").is_err(), "the process has exited");
+        assert!(
+            failed.expect("the future completes").is_err(),
+            "the process has exited"
+        );
     }
 }

@@ -34,20 +34,34 @@ struct RelayedConnection {
 
 impl RelayedConnection {
     fn is_cut(&self) -> bool {
-        let Some(server) = self.isolation.get() else { return false };
-        *self.is_cut.get_or_init(|| server.addr == self.target || owns_port(server.pid, self.source_port))
+        let Some(server) = self.isolation.get() else {
+            return false;
+        };
+        *self
+            .is_cut
+            .get_or_init(|| server.addr == self.target || owns_port(server.pid, self.source_port))
     }
 }
 
 /// Returns whether a process has a TCP socket with this local port. A process that has exited has none.
 fn owns_port(pid: u32, port: u16) -> bool {
-    let Ok(descriptors) = fs::read_dir(format!("/proc/{pid}/fd")) else { return false };
-    let Ok(table) = fs::read_to_string(format!("/proc/{pid}/net/tcp")) else { return false };
-    let files: Vec<_> = descriptors.flatten().filter_map(|entry| fs::read_link(entry.path()).ok()).collect();
+    let Ok(descriptors) = fs::read_dir(format!("/proc/{pid}/fd")) else {
+        return false;
+    };
+    let Ok(table) = fs::read_to_string(format!("/proc/{pid}/net/tcp")) else {
+        return false;
+    };
+    let files: Vec<_> = descriptors
+        .flatten()
+        .filter_map(|entry| fs::read_link(entry.path()).ok())
+        .collect();
     table.lines().any(|line| {
         let fields: Vec<&str> = line.split_whitespace().collect();
-        let [_, local_addr, _, _, _, _, _, _, _, inode, ..] = fields[..] else { return false };
-        local_addr.ends_with(&format!(":{port:04X}")) && files.contains(&format!("socket:[{inode}]").into())
+        let [_, local_addr, _, _, _, _, _, _, _, inode, ..] = fields[..] else {
+            return false;
+        };
+        local_addr.ends_with(&format!(":{port:04X}"))
+            && files.contains(&format!("socket:[{inode}]").into())
     })
 }
 
@@ -75,19 +89,31 @@ async fn connect(
     connection: Arc<RelayedConnection>,
     delay: Duration,
 ) -> io::Result<()> {
-    let far = tokio::net::TcpStream::connect(&connection.target).await?.into_std()?;
+    let far = tokio::net::TcpStream::connect(&connection.target)
+        .await?
+        .into_std()?;
     let near = near.into_std()?;
     for stream in [&near, &far] {
         stream.set_nonblocking(false)?;
         stream.set_nodelay(true)?;
     }
-    forward(near.try_clone()?, far.try_clone()?, delay, connection.clone());
+    forward(
+        near.try_clone()?,
+        far.try_clone()?,
+        delay,
+        connection.clone(),
+    );
     forward(far, near, delay, connection);
     Ok(())
 }
 
 /// Starts two threads that copy one direction, until either side closes its connection.
-fn forward(mut from: TcpStream, mut to: TcpStream, delay: Duration, connection: Arc<RelayedConnection>) {
+fn forward(
+    mut from: TcpStream,
+    mut to: TcpStream,
+    delay: Duration,
+    connection: Arc<RelayedConnection>,
+) {
     let (sender, in_transit) = mpsc::sync_channel::<(Instant, Vec<u8>)>(MAX_CHUNKS);
     thread::spawn(move || {
         let mut buffer = vec![0; CHUNK_BYTES];
@@ -95,7 +121,10 @@ fn forward(mut from: TcpStream, mut to: TcpStream, delay: Duration, connection: 
             if connection.is_cut() {
                 continue;
             }
-            if sender.send((Instant::now() + delay, buffer[..length].to_vec())).is_err() {
+            if sender
+                .send((Instant::now() + delay, buffer[..length].to_vec()))
+                .is_err()
+            {
                 break;
             }
         }

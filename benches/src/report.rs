@@ -119,7 +119,14 @@ impl RowStats {
     }
 
     fn add(&mut self, round: RoundResult) -> Result<()> {
-        let RoundResult { measured, cpu, client_cpu, leaders, slow, costs } = round;
+        let RoundResult {
+            measured,
+            cpu,
+            client_cpu,
+            leaders,
+            slow,
+            costs,
+        } = round;
         self.per_round.push(RoundStats::new(&measured, cpu, costs));
         self.latencies.add(measured.latencies)?;
         self.attempts += measured.attempts;
@@ -161,7 +168,11 @@ impl RowStats {
 
     /// Returns the median of each cost, if the section measures costs.
     fn costs(&self) -> Option<Costs> {
-        let rounds: Vec<Costs> = self.per_round.iter().filter_map(|round| round.costs).collect();
+        let rounds: Vec<Costs> = self
+            .per_round
+            .iter()
+            .filter_map(|round| round.costs)
+            .collect();
         let of = |cost: fn(&Costs) -> Option<f64>| median(rounds.iter().filter_map(cost));
         (!rounds.is_empty()).then(|| Costs {
             busiest_cpu_us: of(|costs| costs.busiest_cpu_us),
@@ -187,7 +198,10 @@ impl RowStats {
     /// machine affected the results.
     fn spread(&self) -> (f64, f64) {
         let rates = || self.per_round.iter().map(|round| round.ops_per_s);
-        (rates().fold(f64::INFINITY, f64::min), rates().fold(0.0, f64::max))
+        (
+            rates().fold(f64::INFINITY, f64::min),
+            rates().fold(0.0, f64::max),
+        )
     }
 }
 
@@ -328,14 +342,24 @@ impl Results {
             ));
         }
         for (system, kib) in &self.peak_memory_kib {
-            lines.push(format!("peak memory of the largest node of {system}: {} MiB", kib.div_ceil(1024)));
+            lines.push(format!(
+                "peak memory of the largest node of {system}: {} MiB",
+                kib.div_ceil(1024)
+            ));
         }
-        lines.extend(self.metrics.iter().map(|(name, rounds)| format!("{name}: {rounds:.2?}")));
+        lines.extend(
+            self.metrics
+                .iter()
+                .map(|(name, rounds)| format!("{name}: {rounds:.2?}")),
+        );
         lines.join("\n")
     }
 
     pub fn json(&self, options: &BenchOptions) -> Value {
-        let cells: Vec<Value> = self.cells().map(|(row, cell)| cell_json(row, cell)).collect();
+        let cells: Vec<Value> = self
+            .cells()
+            .map(|(row, cell)| cell_json(row, cell))
+            .collect();
         json!({
             "rounds": options.rounds(),
             "round_seconds": options.length().as_secs(),
@@ -356,9 +380,16 @@ fn cell_json(row: &BenchRow, cell: &RowStats) -> Value {
     let by_round: Vec<f64> = cell.per_round.iter().map(|round| round.ops_per_s).collect();
     let served_by: Vec<Value> = cell
         .shares()
-        .map(|NodeShare { node, share, leads, is_slow }| {
-            json!({ "node": node, "share": share, "leads_the_shard": leads, "slow": is_slow })
-        })
+        .map(
+            |NodeShare {
+                 node,
+                 share,
+                 leads,
+                 is_slow,
+             }| {
+                json!({ "node": node, "share": share, "leads_the_shard": leads, "slow": is_slow })
+            },
+        )
         .collect();
     json!({
         "operation": row.operation.name_in(row.setup),
@@ -408,7 +439,14 @@ pub async fn with_cpu_time(
     let measured = measurement.await?;
     let cpu = servers.cpu_time()?.saturating_sub(servers_before);
     let client_cpu = own_cpu_time()?.saturating_sub(own_before);
-    Ok(RoundResult { measured, cpu, client_cpu, leaders: Vec::new(), slow: None, costs: None })
+    Ok(RoundResult {
+        measured,
+        cpu,
+        client_cpu,
+        leaders: Vec::new(),
+        slow: None,
+        costs: None,
+    })
 }
 
 #[cfg(test)]
@@ -430,8 +468,14 @@ mod tests {
         };
         let cpu = Duration::ZERO;
         let client_cpu = Duration::ZERO;
-        let round =
-            RoundResult { measured, cpu, client_cpu, leaders: vec![2, 2], slow: Some(3), costs: None };
+        let round = RoundResult {
+            measured,
+            cpu,
+            client_cpu,
+            leaders: vec![2, 2],
+            slow: Some(3),
+            costs: None,
+        };
         cell.add(round).expect("same bounds");
         let shares: Vec<String> = cell.shares().map(|share| share.to_string()).collect();
         assert_eq!(shares, ["1 75.0%", "2 L 25.0%", "3 S 0.0%"]);

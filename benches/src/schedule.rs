@@ -60,7 +60,9 @@ impl FixedRate {
         // tokio's timers would add up to a millisecond to each latency.
         thread::spawn(move || {
             for &offset in &releasing.offsets {
-                thread::sleep((releasing.started + offset).saturating_duration_since(Instant::now()));
+                thread::sleep(
+                    (releasing.started + offset).saturating_duration_since(Instant::now()),
+                );
                 releasing.released.add_permits(1);
             }
             releasing.released.close();
@@ -74,7 +76,9 @@ impl FixedRate {
             permit.forget();
         }
         let number = self.taken.fetch_add(1, Ordering::Relaxed);
-        self.offsets.get(number as usize).map(|&offset| self.started + offset)
+        self.offsets
+            .get(number as usize)
+            .map(|&offset| self.started + offset)
     }
 
     /// Returns the number of operations that no client has taken.
@@ -90,9 +94,16 @@ mod tests {
     #[test]
     fn poisson_arrivals_have_the_rate_and_exponential_intervals() {
         let offsets = Arrivals::Poisson.offsets(1000.0, Duration::from_secs(100));
-        assert!((97_000..103_000).contains(&offsets.len()), "{}", offsets.len());
+        assert!(
+            (97_000..103_000).contains(&offsets.len()),
+            "{}",
+            offsets.len()
+        );
         // A share of 1/e is longer than the mean.
-        let long = offsets.windows(2).filter(|pair| pair[1] - pair[0] > Duration::from_millis(1)).count();
+        let long = offsets
+            .windows(2)
+            .filter(|pair| pair[1] - pair[0] > Duration::from_millis(1))
+            .count();
         assert!((35_000..39_000).contains(&long), "{long}");
     }
 

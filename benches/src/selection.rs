@@ -8,8 +8,15 @@ impl BenchOptions {
     /// Returns whether to measure the load or the metric with this name.
     pub fn selects(&self, section: BenchSection, name: &str) -> bool {
         let full_name = format!("{}: {name}", section.name());
-        (self.only.is_empty() || self.only.iter().any(|text| full_name.contains(text.as_str())))
-            && (!self.targets || targets::of(section, self).iter().any(|target| target.needs(name)))
+        (self.only.is_empty()
+            || self
+                .only
+                .iter()
+                .any(|text| full_name.contains(text.as_str())))
+            && (!self.targets
+                || targets::of(section, self)
+                    .iter()
+                    .any(|target| target.needs(name)))
     }
 
     /// Returns the selected ones of these operations and numbers of clients.
@@ -19,8 +26,12 @@ impl BenchOptions {
         setup: &'static str,
         loads: impl IntoIterator<Item = (BenchOperation, usize)>,
     ) -> Vec<Load> {
-        let loads =
-            loads.into_iter().map(|(operation, clients)| Load { setup, ..Load::new(operation, clients) });
-        loads.filter(|load| self.selects(section, &load.name())).collect()
+        let loads = loads.into_iter().map(|(operation, clients)| Load {
+            setup,
+            ..Load::new(operation, clients)
+        });
+        loads
+            .filter(|load| self.selects(section, &load.name()))
+            .collect()
     }
 }

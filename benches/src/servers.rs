@@ -96,8 +96,13 @@ pub struct Servers {
 impl Drop for Servers {
     fn drop(&mut self) {
         // A node that counts its branches for scripts/release saves the counts only if it exits normally.
-        let saves_counts = !self.endpoints.is_empty() && std::env::var_os("LLVM_PROFILE_FILE").is_some();
-        for process in self.processes.iter_mut().filter(|process| !self.killed_pids.contains(&process.id())) {
+        let saves_counts =
+            !self.endpoints.is_empty() && std::env::var_os("LLVM_PROFILE_FILE").is_some();
+        for process in self
+            .processes
+            .iter_mut()
+            .filter(|process| !self.killed_pids.contains(&process.id()))
+        {
             if let Err(error) = process.check_running() {
                 eprintln!("{}: {error}", self.program.display());
             } else if let Err(error) = stop(process, saves_counts) {
@@ -118,7 +123,10 @@ fn stop(process: &mut Process, is_graceful: bool) -> std::io::Result<()> {
         let began = Instant::now();
         while process.try_wait()?.is_none() {
             if began.elapsed() > TIMEOUT {
-                eprintln!("process {} has not exited within {TIMEOUT:?}, and is killed", process.id());
+                eprintln!(
+                    "process {} has not exited within {TIMEOUT:?}, and is killed",
+                    process.id()
+                );
                 break;
             }
             std::thread::sleep(Duration::from_millis(50));
@@ -161,9 +169,19 @@ impl Servers {
         let shards = setup.shards.to_string();
         let mut init = vec!["cluster", "init", "--deadline", "60s"];
         if setup.split_keys.is_empty() {
-            init.extend(["--shards", shards.as_str(), "--sample-keys", sample.as_str()]);
+            init.extend([
+                "--shards",
+                shards.as_str(),
+                "--sample-keys",
+                sample.as_str(),
+            ]);
         }
-        init.extend(setup.split_keys.iter().flat_map(|key| ["--split-key", key.as_str()]));
+        init.extend(
+            setup
+                .split_keys
+                .iter()
+                .flat_map(|key| ["--split-key", key.as_str()]),
+        );
         servers.command(&init).await?;
         let client = kvorum::Client::connect(servers.endpoints.iter().cloned()).await?;
         for endpoint in &servers.endpoints {
@@ -189,8 +207,10 @@ impl Servers {
                 leaders.extend(led.filter_map(|replica| Some((replica.shard?.id, replica.leader))));
             }
             let shards = client.connection().map().await?.shards;
-            let found: Option<Vec<u64>> =
-                shards.into_iter().map(|placed| leaders.get(&placed.shard?.id).copied()).collect();
+            let found: Option<Vec<u64>> = shards
+                .into_iter()
+                .map(|placed| leaders.get(&placed.shard?.id).copied())
+                .collect();
             Ok(found)
         })
         .await
@@ -203,7 +223,10 @@ impl Servers {
         self.start_nodes(1, None).await?;
         let id = wait_for("a node to join", async || {
             let nodes = client.connection().map().await?.nodes;
-            Ok(nodes.iter().find(|node| node.grpc_addr == self.endpoints[at]).map(|node| node.id))
+            Ok(nodes
+                .iter()
+                .find(|node| node.grpc_addr == self.endpoints[at])
+                .map(|node| node.id))
         })
         .await?;
         self.ids.push(id);
@@ -212,7 +235,11 @@ impl Servers {
 
     /// Sends SIGKILL to a node of kvorum, and returns its position.
     fn kill_node(&mut self, node: u64) -> Result<usize> {
-        let at = self.ids.iter().position(|id| *id == node).ok_or_else(|| format!("unknown node {node}"))?;
+        let at = self
+            .ids
+            .iter()
+            .position(|id| *id == node)
+            .ok_or_else(|| format!("unknown node {node}"))?;
         self.killed_peak_kib = self.peak_memory_kib()?;
         self.processes[at].kill()?;
         Ok(at)
@@ -225,15 +252,26 @@ impl Servers {
     }
 
     pub fn signal(&self, position: usize, signal: Signal) -> Result<()> {
-        let pid = Pid::from_raw(self.processes[position].id().cast_signed()).ok_or("a server has no id")?;
+        let pid = Pid::from_raw(self.processes[position].id().cast_signed())
+            .ok_or("a server has no id")?;
         Ok(kill_process(pid, signal)?)
     }
 
     /// Makes the relays discard all data from and to the server at this position.
     pub fn cut_off(&self, position: usize) -> Result<()> {
-        let addr = self.relay_targets.get(position).ok_or("the cluster has no relays")?.clone();
-        let server = IsolatedServer { addr, pid: self.processes[position].id() };
-        Ok(self.isolation.set(server).map_err(|_| "a server is cut off already")?)
+        let addr = self
+            .relay_targets
+            .get(position)
+            .ok_or("the cluster has no relays")?
+            .clone();
+        let server = IsolatedServer {
+            addr,
+            pid: self.processes[position].id(),
+        };
+        Ok(self
+            .isolation
+            .set(server)
+            .map_err(|_| "a server is cut off already")?)
     }
 
     /// Kills a node of kvorum, and starts it again with its data.
@@ -247,8 +285,11 @@ impl Servers {
     /// Restarts a single node of kvorum gracefully, so that it writes all rows to files. Returns its CPU time and the
     /// size of its store when it stopped.
     pub async fn flush_and_restart(&mut self) -> Result<(Duration, u64)> {
-        let pid =
-            self.pids().next().and_then(|pid| Pid::from_raw(pid.cast_signed())).ok_or("there is no node")?;
+        let pid = self
+            .pids()
+            .next()
+            .and_then(|pid| Pid::from_raw(pid.cast_signed()))
+            .ok_or("there is no node")?;
         let mut cpu_time = self.cpu_time()?;
         let began = tokio::time::Instant::now();
         kill_process(pid, Signal::TERM)?;
@@ -268,7 +309,11 @@ impl Servers {
     /// Kills a node of kvorum, and deletes its data.
     pub fn destroy_node(&mut self, node: u64) -> Result<()> {
         let at = self.kill_node(node)?;
-        for addresses in [&mut self.endpoints, &mut self.etcd_endpoints, &mut self.http_addrs] {
+        for addresses in [
+            &mut self.endpoints,
+            &mut self.etcd_endpoints,
+            &mut self.http_addrs,
+        ] {
             addresses.remove(at);
         }
         self.ids.remove(at);
@@ -279,12 +324,17 @@ impl Servers {
 
     /// Fails with the end of a server's log if the server has exited.
     pub fn check_running(&mut self) -> Result<()> {
-        Ok(self.processes.iter_mut().try_for_each(Process::check_running)?)
+        Ok(self
+            .processes
+            .iter_mut()
+            .try_for_each(Process::check_running)?)
     }
 
     async fn spawn_node(&self, options: &NodeOptions) -> Result<Process> {
         let mut command = Command::new(&self.program);
-        command.envs(self.environment.iter().cloned()).args(options.args());
+        command
+            .envs(self.environment.iter().cloned())
+            .args(options.args());
         let mut process = Process::spawn(&mut command, &options.data.with_extension("log"))?;
         process.wait_listening(&options.listen, TIMEOUT).await?;
         Ok(process)
@@ -292,7 +342,8 @@ impl Servers {
 
     async fn start_nodes(&mut self, count: usize, round_trip: Option<Duration>) -> Result<()> {
         let nodes = self.choose_ports(count, round_trip).await?;
-        self.endpoints.extend(nodes.iter().map(|node| node.advertise.clone()));
+        self.endpoints
+            .extend(nodes.iter().map(|node| node.advertise.clone()));
         for node in nodes {
             let options = NodeOptions {
                 data: self.next_data_dir(),
@@ -316,32 +367,59 @@ impl Servers {
     pub async fn etcd(program: &Path, round_trip: Option<Duration>) -> Result<Self> {
         let mut servers = Self::new(program)?;
         let nodes = servers.choose_ports(3, round_trip).await?;
-        let cluster: Vec<String> =
-            nodes.iter().enumerate().map(|(at, node)| format!("e{at}=http://{}", node.advertise)).collect();
+        let cluster: Vec<String> = nodes
+            .iter()
+            .enumerate()
+            .map(|(at, node)| format!("e{at}=http://{}", node.advertise))
+            .collect();
         for (at, node) in nodes.into_iter().enumerate() {
             let [client, listen, advertise] =
                 [node.etcd, node.listen, node.advertise].map(|addr| format!("http://{addr}"));
             let mut command = Command::new(program);
             command
                 .args(["--name", &format!("e{at}")])
-                .args(["--listen-client-urls", &client, "--advertise-client-urls", &client])
-                .args(["--listen-peer-urls", &listen, "--initial-advertise-peer-urls", &advertise])
-                .args(["--initial-cluster", &cluster.join(","), "--initial-cluster-state", "new"]);
+                .args([
+                    "--listen-client-urls",
+                    &client,
+                    "--advertise-client-urls",
+                    &client,
+                ])
+                .args([
+                    "--listen-peer-urls",
+                    &listen,
+                    "--initial-advertise-peer-urls",
+                    &advertise,
+                ])
+                .args([
+                    "--initial-cluster",
+                    &cluster.join(","),
+                    "--initial-cluster-state",
+                    "new",
+                ]);
             let data = servers.next_data_dir();
             command.arg("--data-dir").arg(&data);
-            servers.processes.push(Process::spawn(&mut command, &data.with_extension("log"))?);
+            servers
+                .processes
+                .push(Process::spawn(&mut command, &data.with_extension("log"))?);
             servers.etcd_endpoints.push(client);
         }
         wait_for("etcd's leader", async || {
             servers.check_running()?;
-            Ok(all_have_a_leader(&servers.etcd_endpoints).await.unwrap_or(false).then_some(()))
+            Ok(all_have_a_leader(&servers.etcd_endpoints)
+                .await
+                .unwrap_or(false)
+                .then_some(()))
         })
         .await?;
         Ok(servers)
     }
 
     /// Chooses free ports. With a round trip, also starts a relay for each node.
-    async fn choose_ports(&mut self, nodes: usize, round_trip: Option<Duration>) -> Result<Vec<ServerPorts>> {
+    async fn choose_ports(
+        &mut self,
+        nodes: usize,
+        round_trip: Option<Duration>,
+    ) -> Result<Vec<ServerPorts>> {
         let mut ports = Vec::new();
         for _ in 0..nodes {
             let listen = self.ports.reserve()?;
@@ -349,7 +427,12 @@ impl Servers {
             if let Some(round_trip) = round_trip {
                 let listener = TcpListener::bind("127.0.0.1:0").await?;
                 advertise = listener.local_addr()?.to_string();
-                self.relays.spawn(relay::serve(listener, listen.clone(), round_trip, self.isolation.clone()));
+                self.relays.spawn(relay::serve(
+                    listener,
+                    listen.clone(),
+                    round_trip,
+                    self.isolation.clone(),
+                ));
                 self.relay_targets.push(listen.clone());
             }
             ports.push(ServerPorts {
@@ -364,7 +447,9 @@ impl Servers {
 
     /// Returns the data directory for the next server.
     fn next_data_dir(&self) -> PathBuf {
-        self.dir.path().join((self.processes.len() + self.removed_nodes).to_string())
+        self.dir
+            .path()
+            .join((self.processes.len() + self.removed_nodes).to_string())
     }
 
     /// Runs a command of kvorum against this cluster.
@@ -384,13 +469,18 @@ impl Servers {
         if output.status.success() {
             return Ok(String::from_utf8(output.stdout)?);
         }
-        Err(format!("`kvorum {}` failed: {}", arguments.join(" "), String::from_utf8_lossy(&output.stderr))
-            .into())
+        Err(format!(
+            "`kvorum {}` failed: {}",
+            arguments.join(" "),
+            String::from_utf8_lossy(&output.stderr)
+        )
+        .into())
     }
 
     /// Prevents splits, merges and moves of kvorum's shards.
     pub async fn pause_placement(&self) -> Result<()> {
-        self.command(&["cluster", "settings", "--max-moves", "0"]).await
+        self.command(&["cluster", "settings", "--max-moves", "0"])
+            .await
     }
 
     fn pids(&self) -> impl Iterator<Item = u32> {
@@ -398,7 +488,11 @@ impl Servers {
     }
 
     pub fn pid_of(&self, node: u64) -> Option<u32> {
-        self.ids.iter().zip(self.pids()).find(|(id, _)| **id == node).map(|(_, pid)| pid)
+        self.ids
+            .iter()
+            .zip(self.pids())
+            .find(|(id, _)| **id == node)
+            .map(|(_, pid)| pid)
     }
 
     /// Returns the user and system time of all servers since their start. Fails if a server has exited.
@@ -408,12 +502,16 @@ impl Servers {
 
     /// Returns the CPU time of each server.
     pub fn cpu_times(&self) -> Result<Vec<Duration>> {
-        self.pids().map(|pid| cpu_time(&pid.to_string(), UTIME..CUTIME)).collect()
+        self.pids()
+            .map(|pid| cpu_time(&pid.to_string(), UTIME..CUTIME))
+            .collect()
     }
 
     /// Returns the largest amount of resident memory that any server has used since its start, in KiB.
     pub fn peak_memory_kib(&self) -> Result<u64> {
-        self.pids().try_fold(self.killed_peak_kib, |peak, pid| Ok(read_status(pid, "VmHWM:")?.max(peak)))
+        self.pids().try_fold(self.killed_peak_kib, |peak, pid| {
+            Ok(read_status(pid, "VmHWM:")?.max(peak))
+        })
     }
 
     /// Reads all files in a subdirectory of the first node's data directory, and returns their total size.
@@ -435,7 +533,11 @@ impl Servers {
     }
 
     /// Returns metrics without labels from the node with the endpoint at this position.
-    pub async fn metrics<const N: usize>(&self, at: usize, names: [&str; N]) -> Result<[Option<u64>; N]> {
+    pub async fn metrics<const N: usize>(
+        &self,
+        at: usize,
+        names: [&str; N],
+    ) -> Result<[Option<u64>; N]> {
         let text = self.metrics_text(at).await?;
         Ok(names.map(|name| find_metric(&text, name)))
     }
@@ -452,14 +554,20 @@ impl Servers {
 
 /// Returns the value of a metric without labels.
 pub fn find_metric(text: &str, name: &str) -> Option<u64> {
-    text.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(' ')?.parse().ok())
+    text.lines()
+        .find_map(|line| line.strip_prefix(name)?.strip_prefix(' ')?.parse().ok())
 }
 
 /// Returns the first line of `etcd --version`.
 pub fn etcd_version(program: &Path) -> Result<String> {
     let output = Command::new(program).arg("--version").output();
-    let output = output.map_err(|error| format!("{} can't be started: {error}", program.display()))?;
-    Ok(String::from_utf8_lossy(&output.stdout).lines().next().unwrap_or("etcd").to_owned())
+    let output =
+        output.map_err(|error| format!("{} can't be started: {error}", program.display()))?;
+    Ok(String::from_utf8_lossy(&output.stdout)
+        .lines()
+        .next()
+        .unwrap_or("etcd")
+        .to_owned())
 }
 
 /// Positions in /proc/PID/stat, counted from the field after the process name. The fields `utime` and `stime`
@@ -477,7 +585,9 @@ pub fn own_cpu_time() -> Result<Duration> {
 pub fn cpu_time_with_children(pid: u32) -> Result<Duration> {
     let mut total = cpu_time(&pid.to_string(), UTIME..CUTIME + 2)?;
     for entry in fs::read_dir("/proc")? {
-        let Ok(other) = entry?.file_name().to_string_lossy().parse::<u32>() else { continue };
+        let Ok(other) = entry?.file_name().to_string_lossy().parse::<u32>() else {
+            continue;
+        };
         // A process can exit at any moment. Its parent then counts its time.
         if read_status(other, "PPid:").is_ok_and(|parent| parent == u64::from(pid)) {
             total += cpu_time(&other.to_string(), UTIME..CUTIME).unwrap_or_default();
@@ -494,9 +604,18 @@ fn cpu_time(pid: &str, fields: Range<usize>) -> Result<Duration> {
     if after_name.starts_with(" Z") {
         return Err(format!("process {pid} has exited").into());
     }
-    let times: Vec<&str> = after_name.split_whitespace().skip(fields.start).take(fields.len()).collect();
-    let ticks = times.iter().map(|ticks| ticks.parse::<u64>()).sum::<Result<u64, _>>()?;
-    Ok(Duration::from_secs_f64(ticks as f64 / rustix::param::clock_ticks_per_second() as f64))
+    let times: Vec<&str> = after_name
+        .split_whitespace()
+        .skip(fields.start)
+        .take(fields.len())
+        .collect();
+    let ticks = times
+        .iter()
+        .map(|ticks| ticks.parse::<u64>())
+        .sum::<Result<u64, _>>()?;
+    Ok(Duration::from_secs_f64(
+        ticks as f64 / rustix::param::clock_ticks_per_second() as f64,
+    ))
 }
 
 /// Returns a number from /proc/PID/status. Amounts of memory are in KiB.
@@ -508,7 +627,10 @@ fn read_status(pid: u32, name: &str) -> Result<u64> {
 }
 
 /// Repeats `poll` until it returns a value or an error.
-pub async fn wait_for<T>(what: &str, mut poll: impl AsyncFnMut() -> Result<Option<T>>) -> Result<T> {
+pub async fn wait_for<T>(
+    what: &str,
+    mut poll: impl AsyncFnMut() -> Result<Option<T>>,
+) -> Result<T> {
     let polling = async {
         loop {
             if let Some(result) = poll().await.transpose() {

@@ -11,14 +11,25 @@ pub struct CoreTimes {
 
 impl CoreTimes {
     pub fn now() -> Result<Self> {
-        Ok(Self::parse(&std::fs::read_to_string("/proc/stat")?).ok_or("/proc/stat has no CPU times")?)
+        Ok(Self::parse(&std::fs::read_to_string("/proc/stat")?)
+            .ok_or("/proc/stat has no CPU times")?)
     }
 
     /// See proc_stat(5). The fields after `steal` are already included in earlier ones.
     fn parse(stat: &str) -> Option<Self> {
-        let fields = stat.lines().next()?.strip_prefix("cpu ")?.split_whitespace();
-        let ticks: Vec<u64> = fields.take(8).map(|field| field.parse().ok()).collect::<Option<_>>()?;
-        Some(Self { stolen_ticks: *ticks.get(7)?, all_ticks: ticks.iter().sum() })
+        let fields = stat
+            .lines()
+            .next()?
+            .strip_prefix("cpu ")?
+            .split_whitespace();
+        let ticks: Vec<u64> = fields
+            .take(8)
+            .map(|field| field.parse().ok())
+            .collect::<Option<_>>()?;
+        Some(Self {
+            stolen_ticks: *ticks.get(7)?,
+            all_ticks: ticks.iter().sum(),
+        })
     }
 
     pub fn stolen_percent_since(self, earlier: Self) -> f64 {
@@ -35,7 +46,12 @@ mod tests {
     fn stolen_time_is_a_share_of_all_time_in_between() {
         let times = |stat| CoreTimes::parse(stat).expect("valid");
         let earlier = times("cpu  10 0 10 10 0 0 0 70 5 0\ncpu0 1");
-        assert_eq!(times("cpu  60 0 20 25 0 0 0 95 50 0").stolen_percent_since(earlier).round() as u8, 25);
+        assert_eq!(
+            times("cpu  60 0 20 25 0 0 0 95 50 0")
+                .stolen_percent_since(earlier)
+                .round() as u8,
+            25
+        );
         assert!(CoreTimes::parse("cpu  1 2 3 4").is_none());
     }
 }

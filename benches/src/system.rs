@@ -159,7 +159,10 @@ impl System {
                 clients[client % clients.len()].put(key, value).await?;
             }
             Self::Etcd(clients, _) => {
-                clients[client % clients.len()].kv_client().put(key, value, None).await?;
+                clients[client % clients.len()]
+                    .kv_client()
+                    .put(key, value, None)
+                    .await?;
             }
             Self::EmptyCalls(kvorum) => kvorum.connection().empty(value).await?,
         }
@@ -171,22 +174,35 @@ impl System {
     /// # Errors
     ///
     /// A missing key is an error, because all keys were written before.
-    pub async fn get(&self, iteration: usize, key: String, level: Consistency) -> Result<Option<u64>> {
+    pub async fn get(
+        &self,
+        iteration: usize,
+        key: String,
+        level: Consistency,
+    ) -> Result<Option<u64>> {
         let (found, node) = match self {
             Self::Kvorum(clients, _) => {
                 let at = match level {
                     Consistency::Linearizable => ReadAt::Latest,
-                    Consistency::Bounded => ReadAt::Bounded { max_staleness_ms: BOUND.as_millis() as u64 },
+                    Consistency::Bounded => ReadAt::Bounded {
+                        max_staleness_ms: BOUND.as_millis() as u64,
+                    },
                 };
                 let reply = clients[iteration % clients.len()].read(key, at).await?;
-                (reply.record.is_some(), reply.read_info.map(|info| info.node.0))
+                (
+                    reply.record.is_some(),
+                    reply.read_info.map(|info| info.node.0),
+                )
             }
             Self::Etcd(clients, _) => {
                 let options = match level {
                     Consistency::Linearizable => None,
                     Consistency::Bounded => Some(GetOptions::new().with_serializable()),
                 };
-                let reply = clients[iteration % clients.len()].kv_client().get(key, options).await?;
+                let reply = clients[iteration % clients.len()]
+                    .kv_client()
+                    .get(key, options)
+                    .await?;
                 (!reply.kvs().is_empty(), None)
             }
             Self::EmptyCalls(kvorum) => {
@@ -194,7 +210,11 @@ impl System {
                 (true, None)
             }
         };
-        if found { Ok(node) } else { Err("a key is missing, although it was written".into()) }
+        if found {
+            Ok(node)
+        } else {
+            Err("a key is missing, although it was written".into())
+        }
     }
 
     /// Reads up to `rows` rows of a range whose first key exists.
@@ -205,16 +225,29 @@ impl System {
                 clients[0].scan(options).collect_rows().await?.len()
             }
             Self::Etcd(clients, _) => {
-                let options = GetOptions::new().with_range(keys.end).with_limit(rows as i64);
-                clients[client % clients.len()].kv_client().get(keys.start, Some(options)).await?.kvs().len()
+                let options = GetOptions::new()
+                    .with_range(keys.end)
+                    .with_limit(rows as i64);
+                clients[client % clients.len()]
+                    .kv_client()
+                    .get(keys.start, Some(options))
+                    .await?
+                    .kvs()
+                    .len()
             }
             Self::EmptyCalls(_) => return Err("scans can't be measured with empty calls".into()),
         };
-        if found > 0 { Ok(()) } else { Err("a range is empty, although its keys were written".into()) }
+        if found > 0 {
+            Ok(())
+        } else {
+            Err("a range is empty, although its keys were written".into())
+        }
     }
 
     pub async fn defragment(&self, client: usize) -> Result<()> {
-        let Self::Etcd(clients, _) = self else { return Err("only etcd's API can defragment".into()) };
+        let Self::Etcd(clients, _) = self else {
+            return Err("only etcd's API can defragment".into());
+        };
         let mut client = clients[client % clients.len()].maintenance_client();
         client.defragment().await?;
         Ok(())
@@ -223,7 +256,9 @@ impl System {
     /// Returns the current end of the changelog. A consumer that starts there receives only later writes.
     pub async fn position(&self) -> Result<ChangelogPosition> {
         match self {
-            Self::Kvorum(clients, _) => Ok(ChangelogPosition::Timestamp(clients[0].timestamp().await?.0)),
+            Self::Kvorum(clients, _) => Ok(ChangelogPosition::Timestamp(
+                clients[0].timestamp().await?.0,
+            )),
             Self::Etcd(clients, _) => {
                 let status = clients[0].maintenance_client().status().await?;
                 let revision = status.header().map(etcd_client::ResponseHeader::revision);
@@ -243,12 +278,20 @@ impl System {
                     let puts = keys.iter().try_for_each(|key| txn.put(key, value.clone()));
                     std::future::ready(puts)
                 };
-                Ok(clients[client % clients.len()].transact(put).await?.attempts)
+                Ok(clients[client % clients.len()]
+                    .transact(put)
+                    .await?
+                    .attempts)
             }
             Self::Etcd(clients, _) => {
-                let puts: Vec<TxnOp> =
-                    keys.into_iter().map(|key| TxnOp::put(key, value.clone(), None)).collect();
-                clients[client % clients.len()].kv_client().txn(Txn::new().and_then(puts)).await?;
+                let puts: Vec<TxnOp> = keys
+                    .into_iter()
+                    .map(|key| TxnOp::put(key, value.clone(), None))
+                    .collect();
+                clients[client % clients.len()]
+                    .kv_client()
+                    .txn(Txn::new().and_then(puts))
+                    .await?;
                 Ok(1)
             }
             Self::EmptyCalls(_) => Err("transactions can't be measured with empty calls".into()),
@@ -261,7 +304,9 @@ impl System {
             return Err("only kvorum's transactions can add to a counter".into());
         };
         let write = |txn: kvorum::client::Txn| {
-            let written = txn.put(&key, value.clone()).and_then(|()| txn.add(&counter, 1));
+            let written = txn
+                .put(&key, value.clone())
+                .and_then(|()| txn.add(&counter, 1));
             std::future::ready(written)
         };
         Ok(clients[0].transact(write).await?.attempts)
@@ -269,16 +314,25 @@ impl System {
 
     /// Reads a counter, and writes its next value. Returns the number of attempts.
     pub async fn increment(&self, key: &str, locking: Locking) -> Result<u32> {
-        let Self::Kvorum(clients, _) = self else { return Err("only kvorum has locking reads".into()) };
+        let Self::Kvorum(clients, _) = self else {
+            return Err("only kvorum has locking reads".into());
+        };
         let options = clients[0].transaction();
-        let options = if locking == Locking::Never { options.optimistic() } else { options };
+        let options = if locking == Locking::Never {
+            options.optimistic()
+        } else {
+            options
+        };
         let change = |txn: kvorum::client::Txn| async move {
             let record = if locking == Locking::Explicit {
                 txn.get_for_update(key).await?
             } else {
                 txn.get(key).await?
             };
-            txn.put(key, (record.map_or(Ok(0), |record| record.counter())? + 1).to_string())
+            txn.put(
+                key,
+                (record.map_or(Ok(0), |record| record.counter())? + 1).to_string(),
+            )
         };
         Ok(options.run(change).await?.attempts)
     }
@@ -307,7 +361,11 @@ impl System {
                     let revision = reply.kvs().first().map_or(0, |kv| kv.mod_revision());
                     let unchanged = Compare::mod_revision(key.as_str(), CompareOp::Equal, revision);
                     let put = TxnOp::put(key.as_str(), value.clone(), None);
-                    if etcd.txn(Txn::new().when([unchanged]).and_then([put])).await?.succeeded() {
+                    if etcd
+                        .txn(Txn::new().when([unchanged]).and_then([put]))
+                        .await?
+                        .succeeded()
+                    {
                         return Ok(attempts);
                     }
                 }

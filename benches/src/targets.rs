@@ -15,16 +15,16 @@ use comfy_table::{Table, presets};
 use serde_json::{Value, json};
 
 use crate::load::BenchOperation::{
-    Consume, EmptyCall, Get, Import, Increment, Indexes, Put, Sagas, Scan, SharedCounter, TxnOneShard,
-    TxnTwoShards,
+    Consume, EmptyCall, Get, Import, Increment, Indexes, Put, Sagas, Scan, SharedCounter,
+    TxnOneShard, TxnTwoShards,
 };
 use crate::load::{IndexLoad, Load};
 use crate::metrics::{
-    CLIENTS, CUT_LEADER, EVEN_RATE, FAILED_WRITES, FAR, FAR_SHARDED, GROWN, IDLE_PERCENT, IMBALANCE_PERCENT,
-    KILLED_LEADER, LOG_MIB, LOST_ROWS, MEMORY_LIMIT_MIB, MEMORY_MIB, MOST_LED, NEAR, NEW, QUEUE_RATIO,
-    REPEATED_JOBS, RESENT_PERCENT, RESIZE_MEMORY_MIB, SEARCH_BUILD_RATIO, SEARCH_SIZE_RATIO,
-    SEARCH_TIME_RATIO, SINK_RATIO, SNAPSHOT_RATIO, SPACE_LIMIT_PERCENT, SPACE_PERCENT, STOPPED_LEADER,
-    WORKER_RATIO,
+    CLIENTS, CUT_LEADER, EVEN_RATE, FAILED_WRITES, FAR, FAR_SHARDED, GROWN, IDLE_PERCENT,
+    IMBALANCE_PERCENT, KILLED_LEADER, LOG_MIB, LOST_ROWS, MEMORY_LIMIT_MIB, MEMORY_MIB, MOST_LED,
+    NEAR, NEW, QUEUE_RATIO, REPEATED_JOBS, RESENT_PERCENT, RESIZE_MEMORY_MIB, SEARCH_BUILD_RATIO,
+    SEARCH_SIZE_RATIO, SEARCH_TIME_RATIO, SINK_RATIO, SNAPSHOT_RATIO, SPACE_LIMIT_PERCENT,
+    SPACE_PERCENT, STOPPED_LEADER, WORKER_RATIO,
 };
 use crate::options::{BenchOptions, BenchSection, GROWTH_KEYS};
 use crate::report::{Results, RoundStats, median};
@@ -50,8 +50,12 @@ type RoundMetric = fn(&RoundStats) -> f64;
 
 const RATE: RoundMetric = |round| round.ops_per_s;
 const CPU: RoundMetric = |round| round.cpu_us_per_op;
-const BUSIEST_CPU: RoundMetric =
-    |round| round.costs.and_then(|costs| costs.busiest_cpu_us).unwrap_or(f64::NAN);
+const BUSIEST_CPU: RoundMetric = |round| {
+    round
+        .costs
+        .and_then(|costs| costs.busiest_cpu_us)
+        .unwrap_or(f64::NAN)
+};
 const P99_MS: RoundMetric = |round| round.p99_us / 1000.0;
 
 /// How the value of a target is computed in each round.
@@ -86,7 +90,13 @@ struct TargetResult {
 
 impl Target {
     fn new(name: impl Into<String>, limit: Limit, source: TargetSource) -> Self {
-        Self { name: name.into(), earlier: None, limit, source, result: None }
+        Self {
+            name: name.into(),
+            earlier: None,
+            limit,
+            source,
+            result: None,
+        }
     }
 
     fn named(name: &str, limit: Limit) -> Self {
@@ -94,13 +104,26 @@ impl Target {
     }
 
     /// Returns a target for the ratio between kvorum and `system` under the same load.
-    fn against(system: &'static str, name: &str, metric: RoundMetric, load: Load, limit: Limit) -> Self {
+    fn against(
+        system: &'static str,
+        name: &str,
+        metric: RoundMetric,
+        load: Load,
+        limit: Limit,
+    ) -> Self {
         let name = format!("{name}, {}, ratio to {system}", load.clients_text());
-        Self::new(name, limit, TargetSource::Ratio(metric, load.clone(), system, load))
+        Self::new(
+            name,
+            limit,
+            TargetSource::Ratio(metric, load.clone(), system, load),
+        )
     }
 
     fn was(self, earlier: &'static str) -> Self {
-        Self { earlier: Some(earlier), ..self }
+        Self {
+            earlier: Some(earlier),
+            ..self
+        }
     }
 
     /// Returns whether the target is computed from the load or the metric with this name.
@@ -137,7 +160,9 @@ impl Target {
     fn result_text(&self) -> String {
         match self.result {
             None => "not measured".to_owned(),
-            Some(TargetResult { value, errors: 0, .. }) => short(value),
+            Some(TargetResult {
+                value, errors: 0, ..
+            }) => short(value),
             Some(TargetResult { value, errors, .. }) => {
                 format!("{}, {errors} failed operations", short(value))
             }
@@ -162,7 +187,16 @@ pub fn of(section: BenchSection, options: &BenchOptions) -> Vec<Target> {
         BenchSection::EtcdApi => etcd_api_targets(),
         BenchSection::Sagas => {
             let load = Load::new(Sagas(10), 64);
-            vec![Target::against("baseline", "steps of ten-step sagas", RATE, load, AtLeast(3.0)).was("1")]
+            vec![
+                Target::against(
+                    "baseline",
+                    "steps of ten-step sagas",
+                    RATE,
+                    load,
+                    AtLeast(3.0),
+                )
+                .was("1"),
+            ]
         }
         BenchSection::Scale => scale_targets(options),
         BenchSection::Resize => resize_targets(options.grown_mib),
@@ -174,12 +208,16 @@ pub fn of(section: BenchSection, options: &BenchOptions) -> Vec<Target> {
             Target::named(CUT_LEADER.ratio, AtMost(1.0)),
         ],
         BenchSection::Transactions => {
-            let target =
-                |goal: &transactions::Goal| Target::named(&goal.name(), AtMost(goal.limit)).was(goal.earlier);
+            let target = |goal: &transactions::Goal| {
+                Target::named(&goal.name(), AtMost(goal.limit)).was(goal.earlier)
+            };
             transactions::GOALS.iter().map(target).collect()
         }
         BenchSection::Queue => {
-            vec![Target::named(WORKER_RATIO, AtLeast(5.0)), Target::named(REPEATED_JOBS, AtMost(0.0))]
+            vec![
+                Target::named(WORKER_RATIO, AtLeast(5.0)),
+                Target::named(REPEATED_JOBS, AtMost(0.0)),
+            ]
         }
         BenchSection::Reclaim => vec![
             Target::named(QUEUE_RATIO, AtMost(2.0)).was("15 to 20"),
@@ -195,7 +233,9 @@ pub fn of(section: BenchSection, options: &BenchOptions) -> Vec<Target> {
         BenchSection::Snapshot => {
             vec![Target::named(SNAPSHOT_RATIO, AtMost(2.0)).was("history of all shards")]
         }
-        BenchSection::Curve | BenchSection::Ycsb | BenchSection::Tpcc | BenchSection::FixedRate => Vec::new(),
+        BenchSection::Curve | BenchSection::Ycsb | BenchSection::Tpcc | BenchSection::FixedRate => {
+            Vec::new()
+        }
     };
     targets.retain(|target| !options.targets || target.earlier.is_some());
     targets
@@ -207,22 +247,61 @@ fn operation_targets() -> Vec<Target> {
     };
     let own = |name: &str, metric: RoundMetric, operation, clients, limit| {
         let load = Load::new(operation, clients);
-        Target::new(format!("{name}, {}", load.clients_text()), limit, TargetSource::Own(metric, load))
+        Target::new(
+            format!("{name}, {}", load.clients_text()),
+            limit,
+            TargetSource::Own(metric, load),
+        )
     };
     let json_puts = |indexes| Load::new(Indexes(IndexLoad::Puts(indexes)), 64);
-    let with_indexes = |indexes| TargetSource::Ratio(RATE, json_puts(indexes), "kvorum", json_puts(0));
+    let with_indexes =
+        |indexes| TargetSource::Ratio(RATE, json_puts(indexes), "kvorum", json_puts(0));
     let attempts: RoundMetric = |round| (round.attempts_per_op * TRANSACTIONS).round();
     let [optimistic, locking] = [Locking::Never, Locking::Explicit].map(Increment);
     vec![
         etcd("puts", RATE, Put, 256, AtLeast(5.0)).was("2.0"),
         etcd("server CPU time of a put", CPU, Put, 256, AtMost(0.17)).was("0.47"),
-        etcd("transactions of two puts", RATE, TxnTwoShards, 64, AtLeast(4.0)).was("1.1 to 1.3"),
-        Target::against("empty calls", "linearizable gets", RATE, Load::new(Get, 64), AtLeast(0.75))
-            .was("0.45"),
-        Target::new("puts with five indexes, ratio to none", AtLeast(0.7), with_indexes(5)).was("0.43"),
-        Target::new("puts with one index, ratio to none", AtLeast(0.9), with_indexes(1)),
-        etcd("p50 latency of a put", |round: &RoundStats| round.p50_us, Put, 1, AtMost(0.7)),
-        own("transactions per second with a shared counter", RATE, SharedCounter, 200, AtLeast(2000.0)),
+        etcd(
+            "transactions of two puts",
+            RATE,
+            TxnTwoShards,
+            64,
+            AtLeast(4.0),
+        )
+        .was("1.1 to 1.3"),
+        Target::against(
+            "empty calls",
+            "linearizable gets",
+            RATE,
+            Load::new(Get, 64),
+            AtLeast(0.75),
+        )
+        .was("0.45"),
+        Target::new(
+            "puts with five indexes, ratio to none",
+            AtLeast(0.7),
+            with_indexes(5),
+        )
+        .was("0.43"),
+        Target::new(
+            "puts with one index, ratio to none",
+            AtLeast(0.9),
+            with_indexes(1),
+        ),
+        etcd(
+            "p50 latency of a put",
+            |round: &RoundStats| round.p50_us,
+            Put,
+            1,
+            AtMost(0.7),
+        ),
+        own(
+            "transactions per second with a shared counter",
+            RATE,
+            SharedCounter,
+            200,
+            AtLeast(2000.0),
+        ),
         own(
             "attempts for 150 transactions with a shared counter",
             attempts,
@@ -233,7 +312,12 @@ fn operation_targets() -> Vec<Target> {
         Target::new(
             "locking reads of one key, 64 clients, ratio to optimistic transactions",
             AtLeast(2.0),
-            TargetSource::Ratio(RATE, Load::new(locking, 64), "kvorum", Load::new(optimistic, 64)),
+            TargetSource::Ratio(
+                RATE,
+                Load::new(locking, 64),
+                "kvorum",
+                Load::new(optimistic, 64),
+            ),
         ),
         own(
             "locking reads of one key: ratio of p99 to p50",
@@ -249,20 +333,43 @@ fn operation_targets() -> Vec<Target> {
             64,
             AtLeast(0.8),
         ),
-        own("p99 delay of changes to a consumer in ms", P99_MS, Consume(1), 64, AtMost(5.0)),
-        own("imported records per second", RATE, Import, 1, AtLeast(60_000.0)),
+        own(
+            "p99 delay of changes to a consumer in ms",
+            P99_MS,
+            Consume(1),
+            64,
+            AtMost(5.0),
+        ),
+        own(
+            "imported records per second",
+            RATE,
+            Import,
+            1,
+            AtLeast(60_000.0),
+        ),
         Target::named(IDLE_PERCENT, AtMost(1.0)),
     ]
 }
 
 fn etcd_api_targets() -> Vec<Target> {
     let etcd = |name: &str, metric: RoundMetric, operation, clients, limit| {
-        Target::against("etcd", &format!("etcd's API: {name}"), metric, Load::new(operation, clients), limit)
+        Target::against(
+            "etcd",
+            &format!("etcd's API: {name}"),
+            metric,
+            Load::new(operation, clients),
+            limit,
+        )
     };
-    let mut targets = vec![etcd("server CPU time of a put", CPU, Put, 256, AtMost(0.35)).was("0.63")];
+    let mut targets =
+        vec![etcd("server CPU time of a put", CPU, Put, 256, AtMost(0.35)).was("0.63")];
     for clients in [64, 256] {
-        let to_empty =
-            TargetSource::Ratio(RATE, Load::new(Get, clients), "kvorum", Load::new(EmptyCall, clients));
+        let to_empty = TargetSource::Ratio(
+            RATE,
+            Load::new(Get, clients),
+            "kvorum",
+            Load::new(EmptyCall, clients),
+        );
         targets.extend([
             etcd("gets", RATE, Get, clients, AtLeast(2.0)),
             Target::new(
@@ -279,8 +386,17 @@ fn etcd_api_targets() -> Vec<Target> {
 
 fn delay_targets() -> Vec<Target> {
     let etcd = |setup: &'static str, name: &str, metric: RoundMetric, operation, clients, limit| {
-        let load = Load { setup, ..Load::new(operation, clients) };
-        Target::against("etcd", &format!("round trip of {setup}: {name}"), metric, load, limit)
+        let load = Load {
+            setup,
+            ..Load::new(operation, clients)
+        };
+        Target::against(
+            "etcd",
+            &format!("round trip of {setup}: {name}"),
+            metric,
+            load,
+            limit,
+        )
     };
     vec![
         etcd(NEAR, "puts", RATE, Put, 3, AtLeast(1.1)).was("0.60"),
@@ -288,15 +404,30 @@ fn delay_targets() -> Vec<Target> {
         etcd(FAR, "puts", RATE, Put, 64, AtLeast(1.1)).was("0.88"),
         etcd(FAR, "p99 of puts", P99_MS, Put, 64, AtMost(0.9)).was("1.3"),
         etcd(FAR_SHARDED, "puts", RATE, Put, 64, AtLeast(0.9)).was("0.48"),
-        etcd(FAR_SHARDED, "two-key transactions", RATE, TxnTwoShards, 3, AtLeast(0.6)).was("0.22"),
+        etcd(
+            FAR_SHARDED,
+            "two-key transactions",
+            RATE,
+            TxnTwoShards,
+            3,
+            AtLeast(0.6),
+        )
+        .was("0.22"),
     ]
 }
 
 fn scale_targets(options: &BenchOptions) -> Vec<Target> {
-    let on = |setup: &'static str, operation, clients| Load { setup, ..Load::new(operation, clients) };
+    let on = |setup: &'static str, operation, clients| Load {
+        setup,
+        ..Load::new(operation, clients)
+    };
     let ratio = |name: &str, metric: RoundMetric, own: Load, other: Load, limit: f64| {
         let name = format!("{name}, {}, ratio to {}", own.clients_text(), other.setup);
-        Target::new(name, AtMost(limit), TargetSource::Ratio(metric, own, "kvorum", other))
+        Target::new(
+            name,
+            AtMost(limit),
+            TargetSource::Ratio(metric, own, "kvorum", other),
+        )
     };
     let cpu = |system: &'static str, name: &str, load: Load, limit: f64| {
         let name = format!("{}: CPU time of a {name}", load.setup);
@@ -304,14 +435,33 @@ fn scale_targets(options: &BenchOptions) -> Vec<Target> {
     };
     let busiest = |name: &str, operation, clients, limit| {
         let name = format!("9x9: busiest node's CPU time for a {name}");
-        ratio(&name, BUSIEST_CPU, on("9x9", operation, clients), on("3x3", operation, clients), limit)
+        ratio(
+            &name,
+            BUSIEST_CPU,
+            on("9x9", operation, clients),
+            on("3x3", operation, clients),
+            limit,
+        )
     };
     let at_rate = format!("put at {} per second", options.rate);
     let two_shards = "3x3: CPU time of a transaction over two shards";
     vec![
-        ratio(two_shards, CPU, on("3x3", TxnTwoShards, 64), on("3x1", TxnOneShard, 64), 2.0).was("4.5"),
+        ratio(
+            two_shards,
+            CPU,
+            on("3x3", TxnTwoShards, 64),
+            on("3x1", TxnOneShard, 64),
+            2.0,
+        )
+        .was("4.5"),
         cpu("baseline", "put", on("3x64", Put, 256), 0.5).was("1"),
-        cpu("baseline", "transaction", on("3x64", TxnTwoShards, 64), 0.33).was("1"),
+        cpu(
+            "baseline",
+            "transaction",
+            on("3x64", TxnTwoShards, 64),
+            0.33,
+        )
+        .was("1"),
         busiest("put", Put, 4096, 0.4).was("0.5"),
         busiest("transaction", TxnTwoShards, 1024, 0.5).was("1.2"),
         cpu("etcd", &at_rate, on(EVEN_RATE, Put, 256), 0.45).was("0.85"),
@@ -322,11 +472,21 @@ fn scale_targets(options: &BenchOptions) -> Vec<Target> {
 }
 
 fn resize_targets(mib: Option<u64>) -> Vec<Target> {
-    let [grown, new] = [GROWN, NEW].map(|setup| Load { setup, ..Load::new(Put, CLIENTS) });
-    let name = format!("CPU time of a put, {}, ratio to a new cluster", grown.clients_text());
+    let [grown, new] = [GROWN, NEW].map(|setup| Load {
+        setup,
+        ..Load::new(Put, CLIENTS)
+    });
+    let name = format!(
+        "CPU time of a put, {}, ratio to a new cluster",
+        grown.clients_text()
+    );
     let mut targets = vec![
-        Target::new(name, AtMost(1.3), TargetSource::Ratio(CPU, grown, "kvorum", new))
-            .was("2.3 with 8 shards"),
+        Target::new(
+            name,
+            AtMost(1.3),
+            TargetSource::Ratio(CPU, grown, "kvorum", new),
+        )
+        .was("2.3 with 8 shards"),
         Target::named(FAILED_WRITES, AtMost(0.0)),
         Target::named(LOST_ROWS, AtMost(0.0)),
         Target::named(MEMORY_MIB, AtMost(f64::from(RESIZE_MEMORY_MIB))),
@@ -338,41 +498,71 @@ fn resize_targets(mib: Option<u64>) -> Vec<Target> {
         None | Some(6144) => "6 GiB".to_owned(),
         Some(mib) => format!("{mib} MiB, not 6 GiB"),
     };
-    targets.into_iter().map(|target| Target { name: format!("{size}: {}", target.name), ..target }).collect()
+    targets
+        .into_iter()
+        .map(|target| Target {
+            name: format!("{size}: {}", target.name),
+            ..target
+        })
+        .collect()
 }
 
 fn growth_targets(keys: u64) -> Vec<Target> {
-    let cpu =
-        |name, operation, limit| Target::against("baseline", name, CPU, Load::new(operation, CLIENTS), limit);
-    let size =
-        if keys == GROWTH_KEYS { "8 million keys".to_owned() } else { format!("{keys} keys, not 8 million") };
+    let cpu = |name, operation, limit| {
+        Target::against("baseline", name, CPU, Load::new(operation, CLIENTS), limit)
+    };
+    let size = if keys == GROWTH_KEYS {
+        "8 million keys".to_owned()
+    } else {
+        format!("{keys} keys, not 8 million")
+    };
     let targets = [
         cpu("CPU time of a put", Put, AtMost(0.4)).was("1 (119 us)"),
         cpu("CPU time of a get", Get, AtMost(0.6)).was("1 (39 to 65 us)"),
         Target::named(LOG_MIB, AtMost(LOG_LIMIT_MIB)).was("786"),
         Target::named(MEMORY_MIB, AtMost(f64::from(MEMORY_LIMIT_MIB))).was("620"),
     ];
-    targets.into_iter().map(|target| Target { name: format!("{size}: {}", target.name), ..target }).collect()
+    targets
+        .into_iter()
+        .map(|target| Target {
+            name: format!("{size}: {}", target.name),
+            ..target
+        })
+        .collect()
 }
 
 /// Returns the targets of a section with their results. With `--only`, omits those that were not measured.
 pub fn compare(section: BenchSection, options: &BenchOptions, results: &Results) -> Vec<Target> {
     let targets = of(section, options).into_iter();
-    let compared = targets.map(|target| Target { result: target.source.result(results), ..target });
-    compared.filter(|target| options.only.is_empty() || target.result.is_some()).collect()
+    let compared = targets.map(|target| Target {
+        result: target.source.result(results),
+        ..target
+    });
+    compared
+        .filter(|target| options.only.is_empty() || target.result.is_some())
+        .collect()
 }
 
 impl TargetSource {
     fn result(&self, results: &Results) -> Option<TargetResult> {
         let values: Vec<(f64, u64)> = match self {
-            Self::Own(metric, load) => {
-                rounds(results, "kvorum", load).iter().map(|round| (metric(round), round.errors)).collect()
-            }
+            Self::Own(metric, load) => rounds(results, "kvorum", load)
+                .iter()
+                .map(|round| (metric(round), round.errors))
+                .collect(),
             Self::Ratio(metric, own, system, other) => {
-                let pairs = rounds(results, "kvorum", own).iter().zip(rounds(results, system, other));
-                pairs.map(|(own, other)| (metric(own) / metric(other), own.errors + other.errors)).collect()
+                let pairs = rounds(results, "kvorum", own)
+                    .iter()
+                    .zip(rounds(results, system, other));
+                pairs
+                    .map(|(own, other)| (metric(own) / metric(other), own.errors + other.errors))
+                    .collect()
             }
-            Self::Named(name) => results.metric(name).iter().map(|value| (*value, 0)).collect(),
+            Self::Named(name) => results
+                .metric(name)
+                .iter()
+                .map(|value| (*value, 0))
+                .collect(),
         };
         Some(TargetResult {
             value: median(values.iter().map(|(value, _)| *value))?,
@@ -405,7 +595,10 @@ pub fn table(targets: &[Target]) -> String {
             None => "",
         };
         let earlier = target.earlier.unwrap_or_default();
-        let rounds = target.result.map(|result| result.rounds.to_string()).unwrap_or_default();
+        let rounds = target
+            .result
+            .map(|result| result.rounds.to_string())
+            .unwrap_or_default();
         table.add_row([
             target.name.as_str(),
             earlier,
@@ -438,13 +631,23 @@ pub fn check(targets: &[Target]) -> Result<(), String> {
         .iter()
         .filter(|target| target.is_met() != Some(true))
         .map(|target| {
-            format!("\n  {}: {}, target: {}", target.name, target.result_text(), target.limit_text())
+            format!(
+                "\n  {}: {}, target: {}",
+                target.name,
+                target.result_text(),
+                target.limit_text()
+            )
         })
         .collect();
     if missed.is_empty() {
         return Ok(());
     }
-    Err(format!("{} of {} targets are not met:{}", missed.len(), targets.len(), missed.concat()))
+    Err(format!(
+        "{} of {} targets are not met:{}",
+        missed.len(),
+        targets.len(),
+        missed.concat()
+    ))
 }
 
 #[cfg(test)]
@@ -457,7 +660,11 @@ mod tests {
 
     fn all(options: &[&str], results: &Results) -> Vec<Target> {
         let options = crate::tests::parse(options).expect("valid options").options;
-        options.sections().iter().flat_map(|section| compare(*section, &options, results)).collect()
+        options
+            .sections()
+            .iter()
+            .flat_map(|section| compare(*section, &options, results))
+            .collect()
     }
 
     /// Adds one round for each element of `ops_per_s`. Each operation takes 1 ms, and 10 us of CPU time.
@@ -470,7 +677,10 @@ mod tests {
     ) {
         for ops in ops_per_s {
             let mut measured = load::new_measurement().expect("valid bounds");
-            measured.latencies.record_n(1000, *ops).expect("within bounds");
+            measured
+                .latencies
+                .record_n(1000, *ops)
+                .expect("within bounds");
             measured.attempts = *ops;
             measured.errors = errors;
             measured.took = Duration::from_secs(1);
@@ -485,13 +695,24 @@ mod tests {
             };
             let reads = (operation == BenchOperation::Get).then_some(ReadTarget::Leader);
             results
-                .add(BenchRow { setup: "", operation, clients, system, reads }, round)
+                .add(
+                    BenchRow {
+                        setup: "",
+                        operation,
+                        clients,
+                        system,
+                        reads,
+                    },
+                    round,
+                )
                 .expect("same bounds");
         }
     }
 
     fn find(results: &Results, name: &str) -> Target {
-        let found = all(&[], results).into_iter().find(|target| target.name == name);
+        let found = all(&[], results)
+            .into_iter()
+            .find(|target| target.name == name);
         found.unwrap_or_else(|| panic!("no target {name:?}"))
     }
 
@@ -502,7 +723,14 @@ mod tests {
         add(&mut results, "etcd", puts, &[5000, 2000, 5000], 0);
         add(&mut results, "kvorum", puts, &[10_000, 8000, 11_000], 0);
         let target = find(&results, "puts, 256 clients, ratio to etcd");
-        assert_eq!(target.result, Some(TargetResult { value: 2.2, rounds: 3, errors: 0 }));
+        assert_eq!(
+            target.result,
+            Some(TargetResult {
+                value: 2.2,
+                rounds: 3,
+                errors: 0
+            })
+        );
         assert_eq!(target.is_met(), Some(false));
     }
 
@@ -511,10 +739,21 @@ mod tests {
         let mut results = Results::default();
         let gets = (BenchOperation::Get, 64);
         add(&mut results, "kvorum", gets, &[100], 0);
-        assert_eq!(find(&results, "linearizable gets, 64 clients, ratio to empty calls").result, None);
+        assert_eq!(
+            find(
+                &results,
+                "linearizable gets, 64 clients, ratio to empty calls"
+            )
+            .result,
+            None
+        );
         add(&mut results, "empty calls", gets, &[10], 0);
         assert_eq!(
-            find(&results, "linearizable gets, 64 clients, ratio to empty calls").is_met(),
+            find(
+                &results,
+                "linearizable gets, 64 clients, ratio to empty calls"
+            )
+            .is_met(),
             Some(true)
         );
     }
@@ -524,7 +763,13 @@ mod tests {
         let name = "transactions per second with a shared counter, 200 clients";
         for (errors, met) in [(0, true), (1, false)] {
             let mut results = Results::default();
-            add(&mut results, "kvorum", (BenchOperation::SharedCounter, 200), &[2500], errors);
+            add(
+                &mut results,
+                "kvorum",
+                (BenchOperation::SharedCounter, 200),
+                &[2500],
+                errors,
+            );
             let target = find(&results, name);
             assert_eq!(target.is_met(), Some(met), "{target:?}");
         }
@@ -533,12 +778,30 @@ mod tests {
     #[test]
     fn metrics_are_converted_to_the_unit_of_their_target() {
         let mut results = Results::default();
-        add(&mut results, "kvorum", (BenchOperation::SharedCounter, 1), &[300], 0);
-        add(&mut results, "kvorum", (BenchOperation::Consume(1), 64), &[300], 0);
+        add(
+            &mut results,
+            "kvorum",
+            (BenchOperation::SharedCounter, 1),
+            &[300],
+            0,
+        );
+        add(
+            &mut results,
+            "kvorum",
+            (BenchOperation::Consume(1), 64),
+            &[300],
+            0,
+        );
         results.add_metric(MEMORY_MIB, 340.0);
         for (name, measured) in [
-            ("attempts for 150 transactions with a shared counter, 1 client", "150"),
-            ("p99 delay of changes to a consumer in ms, 64 clients", "1.00"),
+            (
+                "attempts for 150 transactions with a shared counter, 1 client",
+                "150",
+            ),
+            (
+                "p99 delay of changes to a consumer in ms, 64 clients",
+                "1.00",
+            ),
             ("8 million keys: peak memory, MiB", "340"),
         ] {
             assert_eq!(find(&results, name).result_text(), measured, "{name}");
@@ -548,10 +811,21 @@ mod tests {
     #[test]
     fn the_check_lists_missed_targets() {
         let target = |name, measured: Option<f64>| {
-            let result = measured.map(|value| TargetResult { value, rounds: 1, errors: 0 });
-            Target { result, ..Target::named(name, AtLeast(5.0)) }
+            let result = measured.map(|value| TargetResult {
+                value,
+                rounds: 1,
+                errors: 0,
+            });
+            Target {
+                result,
+                ..Target::named(name, AtLeast(5.0))
+            }
         };
-        let targets = [target("fast", Some(5.0)), target("slow", Some(2.5)), target("unknown", None)];
+        let targets = [
+            target("fast", Some(5.0)),
+            target("slow", Some(2.5)),
+            target("unknown", None),
+        ];
         assert_eq!(
             check(&targets),
             Err("2 of 3 targets are not met:\n  slow: 2.50, target: at least 5\n  unknown: not measured, \

@@ -25,26 +25,40 @@ const MAX_ATTEMPTS: u32 = 10;
 #[tokio::main]
 async fn main() -> Result<()> {
     let endpoints: Vec<String> = std::env::args().skip(1).collect();
-    let client =
-        if endpoints.is_empty() { Client::from_env().await? } else { Client::connect(endpoints).await? };
+    let client = if endpoints.is_empty() {
+        Client::from_env().await?
+    } else {
+        Client::connect(endpoints).await?
+    };
     repeat(|| shop::open(&client)).await?;
-    let sale = repeat(|| client.add("shop-sales", 1)).await?.value.unsigned_abs();
+    let sale = repeat(|| client.add("shop-sales", 1))
+        .await?
+        .value
+        .unsigned_abs();
     let name = format!("Red desk lamp, model {sale}");
     let offered_ts = repeat(|| shop::offer(&client, sale, &name, LAMPS)).await?;
     println!("offered: {name}");
 
     let visitors = sale * VISITORS..(sale + 1) * VISITORS;
-    let visits = visitors.clone().map(|visitor| visit(&client, visitor, sale, offered_ts));
+    let visits = visitors
+        .clone()
+        .map(|visitor| visit(&client, visitor, sale, offered_ts));
     let confirmed: u64 = try_join_all(visits).await?.into_iter().sum();
 
     let audit = || {
         client.transact(async |txn| {
-            let orders =
-                txn.table(ORDERS).count(ORDERS.range((visitors.start, 0)..(visitors.end, 0))).await?;
+            let orders = txn
+                .table(ORDERS)
+                .count(ORDERS.range((visitors.start, 0)..(visitors.end, 0)))
+                .await?;
             Ok((orders, txn.table(STOCK).get(sale).await?))
         })
     };
-    assert_eq!(repeat(audit).await?.value, (confirmed, Some(0)), "the stored orders and the stock");
+    assert_eq!(
+        repeat(audit).await?.value,
+        (confirmed, Some(0)),
+        "the stored orders and the stock"
+    );
     println!("sold {confirmed} of {LAMPS} lamps");
     Ok(())
 }
@@ -65,7 +79,10 @@ async fn visit(
     let text = format!("lam* \"model {sale}\"");
     let found = repeat(|| shop::search(client, &text, offered_ts)).await?;
     assert_eq!(found, [sale], "the results of the search");
-    let order = Order { product: sale, pieces: 1 };
+    let order = Order {
+        product: sale,
+        pieces: 1,
+    };
     let mut confirmed = 0;
     for number in 0..ORDERS_PER_CUSTOMER {
         confirmed += u64::from(repeat(|| buy(client, visitor, number, &order)).await?);

@@ -41,16 +41,31 @@ impl From<kvorum::Error> for OrderError {
 
 /// Creates the indexes, unless they exist.
 pub async fn open(client: &Client) -> Result<()> {
-    let mails =
-        IndexSpec::new("shop-mails", IndexKind::Unique).tuple_prefix(CUSTOMERS.key_prefix()).on("$.mail");
-    let names =
-        IndexSpec::new("shop-names", IndexKind::Text).tuple_prefix(PRODUCTS.key_prefix()).on("$.name");
-    tokio::try_join!(client.indexes().ensure(mails), client.indexes().ensure(names)).map(drop)
+    let mails = IndexSpec::new("shop-mails", IndexKind::Unique)
+        .tuple_prefix(CUSTOMERS.key_prefix())
+        .on("$.mail");
+    let names = IndexSpec::new("shop-names", IndexKind::Text)
+        .tuple_prefix(PRODUCTS.key_prefix())
+        .on("$.name");
+    tokio::try_join!(
+        client.indexes().ensure(mails),
+        client.indexes().ensure(names)
+    )
+    .map(drop)
 }
 
 /// Returns false if another customer has this address.
 pub async fn register(client: &Client, customer: u64, mail: &str) -> Result<bool> {
-    match client.table(CUSTOMERS).put(customer, &Customer { mail: mail.to_lowercase() }).await {
+    match client
+        .table(CUSTOMERS)
+        .put(
+            customer,
+            &Customer {
+                mail: mail.to_lowercase(),
+            },
+        )
+        .await
+    {
         Err(error) if error.is_duplicate() => Ok(false),
         written => written.map(|_| true),
     }
@@ -59,7 +74,8 @@ pub async fn register(client: &Client, customer: u64, mail: &str) -> Result<bool
 /// Adds a product with its initial stock. Returns a timestamp at which the product exists.
 pub async fn offer(client: &Client, product: u64, name: &str, pieces: u32) -> Result<Timestamp> {
     let committed = client.transact(async |txn| {
-        txn.table(PRODUCTS).put(product, &CatalogueItem { name: name.into() })?;
+        txn.table(PRODUCTS)
+            .put(product, &CatalogueItem { name: name.into() })?;
         txn.table(STOCK).insert(product, &pieces).await
     });
     Ok(committed.await?.commit_ts)
@@ -67,23 +83,44 @@ pub async fn offer(client: &Client, product: u64, name: &str, pieces: u32) -> Re
 
 /// Returns the first page of the products that match a search, including those offered up to `at_least`.
 pub async fn search(client: &Client, text: &str, at_least: Timestamp) -> Result<Vec<u64>> {
-    let page = client.query("shop-names").search(text).at_least(at_least).page().await?;
-    page.items.into_iter().filter_map(|item| item.key).map(|key| PRODUCTS.decode_key(&key)).collect()
+    let page = client
+        .query("shop-names")
+        .search(text)
+        .at_least(at_least)
+        .page()
+        .await?;
+    page.items
+        .into_iter()
+        .filter_map(|item| item.key)
+        .map(|key| PRODUCTS.decode_key(&key))
+        .collect()
 }
 
 /// Takes the pieces from the stock, stores the order and starts its workflow, all in one transaction.
-pub async fn place(client: &Client, customer: u64, number: u32, order: &Order) -> Result<(), OrderError> {
+pub async fn place(
+    client: &Client,
+    customer: u64,
+    number: u32,
+    order: &Order,
+) -> Result<(), OrderError> {
     let committed = client.try_transact(async |txn| {
         // Buyers of the same product take turns, instead of conflicting.
-        let left = txn.table(STOCK).get_for_update(order.product).await?.unwrap_or(0);
+        let left = txn
+            .table(STOCK)
+            .get_for_update(order.product)
+            .await?
+            .unwrap_or(0);
         if !txn.table(ORDERS).insert((customer, number), order).await? {
             // An earlier call has placed this order.
             return Ok(());
         }
-        let rest = left.checked_sub(order.pieces).ok_or(OrderError::SoldOut { left })?;
+        let rest = left
+            .checked_sub(order.pieces)
+            .ok_or(OrderError::SoldOut { left })?;
         txn.table(STOCK).put(order.product, &rest)?;
         let id = format!("order-{customer}-{number}");
-        txn.workflow(WorkflowAction::start(id, "ShipOrder", "shipping").arg(order)).map_err(OrderError::from)
+        txn.workflow(WorkflowAction::start(id, "ShipOrder", "shipping").arg(order))
+            .map_err(OrderError::from)
     });
     committed.await.map(drop)
 }

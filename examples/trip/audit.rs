@@ -49,14 +49,21 @@ impl ServiceBookings {
     }
 
     fn cents(&self, trip: &str) -> u64 {
-        self.trips.get(trip).map_or(0, |bookings| bookings.values().sum())
+        self.trips
+            .get(trip)
+            .map_or(0, |bookings| bookings.values().sum())
     }
 
     /// Returns the number and the total price of all valid bookings.
     fn total(&self) -> (usize, u64) {
-        self.trips.values().fold((0, 0), |(count, cents), bookings| {
-            (count + bookings.len(), cents + bookings.values().sum::<u64>())
-        })
+        self.trips
+            .values()
+            .fold((0, 0), |(count, cents), bookings| {
+                (
+                    count + bookings.len(),
+                    cents + bookings.values().sum::<u64>(),
+                )
+            })
     }
 }
 
@@ -80,7 +87,8 @@ struct ConfirmationLine {
 impl Audit {
     pub async fn read(client: &Client, config: &RunConfig) -> Result<Self> {
         let names = RunNames::new(&config.run);
-        let [flights, hotels, payments] = SERVICES.map(|name| ServiceBookings::read(&config.ledger(name)));
+        let [flights, hotels, payments] =
+            SERVICES.map(|name| ServiceBookings::read(&config.ledger(name)));
         let mut confirmations = HashMap::new();
         let mail = match std::fs::read_to_string(config.mail()) {
             Err(error) if error.kind() == std::io::ErrorKind::NotFound => String::new(),
@@ -91,8 +99,10 @@ impl Audit {
             *confirmations.entry(line.trip).or_default() += 1;
         }
         let settled = rows(client, &names.settled_key("")).await?;
-        let settled =
-            settled.into_iter().map(|(trip, count)| Ok((trip, count.parse()?))).collect::<Result<_>>()?;
+        let settled = settled
+            .into_iter()
+            .map(|(trip, count)| Ok((trip, count.parse()?)))
+            .collect::<Result<_>>()?;
         let filter = SagaFilter::all().name(names.saga());
         let listed = client
             .sagas()
@@ -103,7 +113,13 @@ impl Audit {
             .map(|saga| (saga.id, saga.status.to_string()))
             .collect();
         let orders = rows(client, &names.order_key("")).await?;
-        Ok(Self { services: [flights?, hotels?, payments?], confirmations, settled, orders, listed })
+        Ok(Self {
+            services: [flights?, hotels?, payments?],
+            confirmations,
+            settled,
+            orders,
+            listed,
+        })
     }
 
     pub fn mismatches(&self, trips: &[TripResult]) -> Vec<String> {
@@ -115,32 +131,56 @@ impl Audit {
             let is_sold = status == SagaStatus::Completed;
             let mut compare = |what: &str, actual: String, expected: String| {
                 if actual != expected {
-                    found.push(format!("{id} is {status}, but {what}: {actual}, expected {expected}"));
+                    found.push(format!(
+                        "{id} is {status}, but {what}: {actual}, expected {expected}"
+                    ));
                 }
             };
-            let final_statuses = [SagaStatus::Completed, SagaStatus::Compensated, SagaStatus::Cancelled];
+            let final_statuses = [
+                SagaStatus::Completed,
+                SagaStatus::Compensated,
+                SagaStatus::Cancelled,
+            ];
             if !final_statuses.contains(&status) {
-                compare("status", status.to_string(), format!("one of {final_statuses:?}"));
+                compare(
+                    "status",
+                    status.to_string(),
+                    format!("one of {final_statuses:?}"),
+                );
             }
             let count = if is_sold { "1" } else { "0" };
             compare("flights", flights.count(id).to_string(), count.to_owned());
             compare("hotels", hotels.count(id).to_string(), count.to_owned());
             compare("payments", payments.count(id).to_string(), count.to_owned());
             let cents = if is_sold { trip.cents } else { 0 };
-            compare("cents paid", payments.cents(id).to_string(), cents.to_string());
+            compare(
+                "cents paid",
+                payments.cents(id).to_string(),
+                cents.to_string(),
+            );
             let settled = self.settled.get(id).copied().unwrap_or(0);
             compare("times settled", settled.to_string(), count.to_owned());
             let is_confirmed = self.confirmations.contains_key(id);
             compare("confirmed", is_confirmed.to_string(), is_sold.to_string());
-            let order = self
-                .orders
-                .get(id)
-                .map_or("none", |order| if order.contains("sold") { "sold" } else { "open" });
+            let order = self.orders.get(id).map_or("none", |order| {
+                if order.contains("sold") {
+                    "sold"
+                } else {
+                    "open"
+                }
+            });
             // Half of the sagas are started by a transaction that also writes the order. Such an order
             // contains the city. The other orders are written later, by the step `settle`, and don't contain
             // it.
-            let has_city = self.orders.get(id).is_some_and(|order| order.contains("\"city\""));
-            compare("order written with the start", has_city.to_string(), trip.has_order.to_string());
+            let has_city = self
+                .orders
+                .get(id)
+                .is_some_and(|order| order.contains("\"city\""));
+            compare(
+                "order written with the start",
+                has_city.to_string(),
+                trip.has_order.to_string(),
+            );
             let expected = if is_sold {
                 "sold"
             } else if trip.has_order {
@@ -150,13 +190,24 @@ impl Audit {
             };
             compare("order", order.to_owned(), expected.to_owned());
             if status == SagaStatus::Cancelled {
-                compare("cancellation accepted", trip.cancel_accepted.to_string(), "true".to_owned());
+                compare(
+                    "cancellation accepted",
+                    trip.cancel_accepted.to_string(),
+                    "true".to_owned(),
+                );
             }
             // If the payment was already in progress when the cancellation was accepted, the trip can still
             // be completed.
             if trip.cancel_accepted && is_sold {
-                let too_late = trip.history.iter().any(|entry| entry.event == "too_late_to_compensate");
-                compare("cancellation came too late", too_late.to_string(), "true".to_owned());
+                let too_late = trip
+                    .history
+                    .iter()
+                    .any(|entry| entry.event == "too_late_to_compensate");
+                compare(
+                    "cancellation came too late",
+                    too_late.to_string(),
+                    "true".to_owned(),
+                );
             }
             if !is_sold {
                 compare(
@@ -166,7 +217,11 @@ impl Audit {
                 );
             }
             let listed = self.listed.get(id).map_or("not listed", String::as_str);
-            compare("status in the list of sagas", listed.to_owned(), status.to_string());
+            compare(
+                "status in the list of sagas",
+                listed.to_owned(),
+                status.to_string(),
+            );
         }
         self.compare_totals(trips, &mut found);
         found
@@ -175,29 +230,40 @@ impl Audit {
     /// Compares the number of bookings and the total of the payments with the completed trips. Also reports
     /// sagas that this run has not started.
     fn compare_totals(&self, trips: &[TripResult], found: &mut Vec<String>) {
-        let sold: Vec<&TripResult> =
-            trips.iter().filter(|trip| trip.view.status == SagaStatus::Completed).collect();
+        let sold: Vec<&TripResult> = trips
+            .iter()
+            .filter(|trip| trip.view.status == SagaStatus::Completed)
+            .collect();
         for (name, service) in SERVICES.iter().zip(&self.services) {
             let (count, _) = service.total();
             if count != sold.len() {
-                found.push(format!("{name}: {count} valid bookings for {} completed trips", sold.len()));
+                found.push(format!(
+                    "{name}: {count} valid bookings for {} completed trips",
+                    sold.len()
+                ));
             }
         }
         let paid = self.services[2].total().1;
         let due = sold.iter().map(|trip| trip.cents).sum::<u64>();
         if paid != due {
-            found.push(format!("{paid} cents were paid, but the completed trips cost {due}"));
+            found.push(format!(
+                "{paid} cents were paid, but the completed trips cost {due}"
+            ));
         }
         let known: HashSet<&str> = trips.iter().map(|trip| trip.id.as_str()).collect();
         let unknown = self.listed.keys().filter(|id| !known.contains(id.as_str()));
-        found.extend(unknown.map(|id| format!("{id} is in the list of sagas, but was not started")));
+        found
+            .extend(unknown.map(|id| format!("{id} is in the list of sagas, but was not started")));
     }
 
     pub fn summary(&self) -> String {
         let [flights, hotels, payments] = &self.services;
-        let (repeated, outdated) = self.services.iter().fold((0, 0), |(repeated, outdated), service| {
-            (repeated + service.repeated, outdated + service.outdated)
-        });
+        let (repeated, outdated) =
+            self.services
+                .iter()
+                .fold((0, 0), |(repeated, outdated), service| {
+                    (repeated + service.repeated, outdated + service.outdated)
+                });
         let cents = payments.total().1;
         format!(
             "requests to services: {repeated} repeated, {outdated} rejected as outdated\n{} flights and {} \
@@ -224,7 +290,13 @@ fn compensated_steps(trip: &TripResult) -> Vec<String> {
 
 /// Returns the compensated steps in the expected order: later stages first.
 fn expected_order(trip: &TripResult) -> Vec<String> {
-    let stage = |name: &String| trip.view.steps.iter().find(|step| step.name == *name).map(|step| step.stage);
+    let stage = |name: &String| {
+        trip.view
+            .steps
+            .iter()
+            .find(|step| step.name == *name)
+            .map(|step| step.stage)
+    };
     let mut steps = compensated_steps(trip);
     // Steps of one stage may be compensated in any order. The sort is stable, so it keeps their actual order.
     steps.sort_by_key(|name| std::cmp::Reverse(stage(name)));

@@ -17,7 +17,8 @@ use crate::process::ChildProcess;
 use crate::worker::RunNames;
 
 /// The time between two kills is chosen at random from this range.
-const KILL_INTERVAL: std::ops::Range<Duration> = Duration::from_millis(1_000)..Duration::from_millis(2_500);
+const KILL_INTERVAL: std::ops::Range<Duration> =
+    Duration::from_millis(1_000)..Duration::from_millis(2_500);
 
 /// The names of the services. Each service writes its bookings to its ledger, the file `NAME.jsonl`.
 pub const SERVICES: [&str; 3] = ["flights", "hotels", "payments"];
@@ -89,7 +90,8 @@ impl Processes {
         let mut workers = Vec::new();
         for number in 1..=config.workers {
             let mut args = vec!["worker".to_owned()];
-            let mut option = |name: &str, value: &str| args.extend([format!("--{name}"), value.to_owned()]);
+            let mut option =
+                |name: &str, value: &str| args.extend([format!("--{name}"), value.to_owned()]);
             option("endpoints", &config.endpoints.join(","));
             option("run", &config.run);
             for (service, address) in &services {
@@ -98,20 +100,42 @@ impl Processes {
             if config.python.is_none() {
                 option("mail", &config.mail().display().to_string());
             }
-            workers.push(ChildProcess::new(format!("worker-{number}"), &program, &config.dir, args));
+            workers.push(ChildProcess::new(
+                format!("worker-{number}"),
+                &program,
+                &config.dir,
+                args,
+            ));
         }
         if let Some(python) = &config.python {
             let script = include_str!("../python/saga_worker.py");
-            let mut args = vec!["-c".to_owned(), script.to_owned(), "--stop-on-stdin-eof".to_owned()];
-            args.extend(["--queue".to_owned(), RunNames::new(&config.run).mail_queue()]);
+            let mut args = vec![
+                "-c".to_owned(),
+                script.to_owned(),
+                "--stop-on-stdin-eof".to_owned(),
+            ];
+            args.extend([
+                "--queue".to_owned(),
+                RunNames::new(&config.run).mail_queue(),
+            ]);
             args.extend(["--file".to_owned(), config.mail().display().to_string()]);
             args.extend(config.endpoints.clone());
-            workers.push(ChildProcess::new("worker-python", Path::new(python), &config.dir, args));
+            workers.push(ChildProcess::new(
+                "worker-python",
+                Path::new(python),
+                &config.dir,
+                args,
+            ));
         }
         for worker in &mut workers {
             worker.start(&[])?;
         }
-        Ok(Self { services, workers, random, _ports: ports })
+        Ok(Self {
+            services,
+            workers,
+            random,
+            _ports: ports,
+        })
     }
 
     /// Kills and restarts a node, a worker and a service in turn, until `stop` is cancelled. If `cluster` is
@@ -131,8 +155,12 @@ impl Processes {
                     () = stop.cancelled() => return Ok(kills),
                 }
                 self.workers.iter_mut().try_for_each(ChildProcess::check)?;
-                self.services.iter_mut().try_for_each(|(service, _)| service.check())?;
-                let Some(cluster) = cluster.as_mut() else { continue };
+                self.services
+                    .iter_mut()
+                    .try_for_each(|(service, _)| service.check())?;
+                let Some(cluster) = cluster.as_mut() else {
+                    continue;
+                };
                 match turn {
                     0 => kills.nodes += u32::from(cluster.kill_leader(client).await?),
                     1 => self.kill_worker(&mut kills)?,

@@ -44,13 +44,26 @@ impl LocalCluster {
         for (node, address) in &mut nodes {
             node.wait_listening(address).await?;
         }
-        bootstrap(InitRequest { nodes: addresses, shards: SHARDS, ..InitRequest::default() }, INIT_TIMEOUT)
-            .await?;
-        Ok(Self { nodes, _ports: ports })
+        bootstrap(
+            InitRequest {
+                nodes: addresses,
+                shards: SHARDS,
+                ..InitRequest::default()
+            },
+            INIT_TIMEOUT,
+        )
+        .await?;
+        Ok(Self {
+            nodes,
+            _ports: ports,
+        })
     }
 
     pub fn endpoints(&self) -> Vec<String> {
-        self.nodes.iter().map(|(_, address)| address.clone()).collect()
+        self.nodes
+            .iter()
+            .map(|(_, address)| address.clone())
+            .collect()
     }
 
     /// Kills the node that leads the largest number of shards with sagas, and restarts it after a moment. If
@@ -65,10 +78,16 @@ impl LocalCluster {
                 _ => return Ok(false),
             }
         }
-        let Ok(map) = client.connection().map().await else { return Ok(false) };
+        let Ok(map) = client.connection().map().await else {
+            return Ok(false);
+        };
         let sagas = keyspace::saga_range();
         let saga_shards_led = |address: &str| {
-            let node = map.nodes.iter().find(|node| node.grpc_addr == address).map_or(0, |node| node.id);
+            let node = map
+                .nodes
+                .iter()
+                .find(|node| node.grpc_addr == address)
+                .map_or(0, |node| node.id);
             let holds_sagas = |shard: &kvorum_protocol::v1::Shard| {
                 let begins_before = sagas.end.as_ref().is_none_or(|end| shard.start < *end);
                 begins_before && shard.end.as_ref().is_none_or(|end| *end > sagas.start)
@@ -79,7 +98,10 @@ impl LocalCluster {
                 .filter(|one| one.leader == node && one.shard.as_ref().is_some_and(holds_sagas));
             led.count()
         };
-        let Some((node, _)) = self.nodes.iter_mut().max_by_key(|(_, address)| saga_shards_led(address))
+        let Some((node, _)) = self
+            .nodes
+            .iter_mut()
+            .max_by_key(|(_, address)| saga_shards_led(address))
         else {
             return Ok(false);
         };
@@ -105,13 +127,22 @@ pub async fn find_kvorum(given: Option<String>) -> Result<PathBuf> {
     }
     // Examples are built in target/debug/examples, and the command in target/debug.
     let own = std::env::current_exe()?;
-    let beside = own.parent().and_then(Path::parent).map(|dir| dir.join("kvorum"));
+    let beside = own
+        .parent()
+        .and_then(Path::parent)
+        .map(|dir| dir.join("kvorum"));
     if let Some(beside) = beside.filter(|path| path.exists()) {
         return Ok(beside);
     }
-    let on_path = Command::new("kvorum").arg("--version").stdin(Stdio::null()).output();
+    let on_path = Command::new("kvorum")
+        .arg("--version")
+        .stdin(Stdio::null())
+        .output();
     match timeout(Duration::from_secs(10), on_path).await {
         Ok(Ok(_)) => Ok("kvorum".into()),
-        _ => Err("can't find the `kvorum` command beside this program or in PATH: set --kvorum PATH".into()),
+        _ => Err(
+            "can't find the `kvorum` command beside this program or in PATH: set --kvorum PATH"
+                .into(),
+        ),
     }
 }

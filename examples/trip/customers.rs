@@ -59,8 +59,8 @@ pub struct TripResult {
 impl Customers {
     /// Books all trips, and returns when all of them have ended or timed out.
     pub async fn book_all(self: Arc<Self>) -> Result<Vec<TripResult>> {
-        let trips =
-            futures::stream::iter(0..self.sagas).map(|number| tokio::spawn(self.clone().book(number)));
+        let trips = futures::stream::iter(0..self.sagas)
+            .map(|number| tokio::spawn(self.clone().book(number)));
         let mut trips = trips.buffer_unordered(self.concurrency);
         let mut results = Vec::new();
         while let Some(result) = trips.next().await {
@@ -104,12 +104,23 @@ impl Customers {
         } else {
             Vec::new()
         };
-        let tasks = view
-            .steps
-            .iter()
-            .flat_map(|step| [Some(&step.action), step.compensation.as_ref(), step.check.as_ref()]);
+        let tasks = view.steps.iter().flat_map(|step| {
+            [
+                Some(&step.action),
+                step.compensation.as_ref(),
+                step.check.as_ref(),
+            ]
+        });
         let attempts = tasks.flatten().map(|task| u64::from(task.attempts)).sum();
-        Ok(TripResult { id, cents, cancel_accepted, has_order, attempts, view, history })
+        Ok(TripResult {
+            id,
+            cents,
+            cancel_accepted,
+            has_order,
+            attempts,
+            view,
+            history,
+        })
     }
 
     /// Starts the saga. After temporary errors, retries until the trip's timeout.
@@ -118,7 +129,9 @@ impl Customers {
     /// a saga with this id exists, even if an earlier attempt started this saga and only the reply was lost.
     /// After such an attempt, this function therefore checks whether the existing saga is the requested one.
     async fn start(&self, id: &str, trip: &TripRequest, with_order: bool) -> Result<()> {
-        let start = SagaStart::new(self.names.saga(), id).input_json(trip)?.attribute("city", &trip.city);
+        let start = SagaStart::new(self.names.saga(), id)
+            .input_json(trip)?
+            .attribute("city", &trip.city);
         let deadline = Instant::now() + self.trip_timeout;
         let mut may_be_started = false;
         loop {
@@ -129,7 +142,9 @@ impl Customers {
                 let start = &start;
                 let value = json!({ "state": "open", "city": trip.city }).to_string();
                 let body = |txn: kvorum::client::Txn| {
-                    let result = txn.put(&order, value.clone()).and_then(|()| txn.start_saga(start.clone()));
+                    let result = txn
+                        .put(&order, value.clone())
+                        .and_then(|()| txn.start_saga(start.clone()));
                     async move { result }
                 };
                 self.client.transact(body).await.map(drop)
@@ -172,7 +187,12 @@ impl Customers {
     async fn cancel(&self, id: &str) -> Result<bool> {
         let deadline = Instant::now() + self.trip_timeout;
         loop {
-            match self.client.sagas().cancel(id, "cancelled by the customer").await {
+            match self
+                .client
+                .sagas()
+                .cancel(id, "cancelled by the customer")
+                .await
+            {
                 Ok(_) => return Ok(true),
                 Err(error) if error.kind == ErrorKind::Invalid => return Ok(false),
                 Err(error) if is_temporary(&error) && Instant::now() < deadline => {}
@@ -189,7 +209,8 @@ impl Customers {
                     return Ok(view);
                 }
                 Ok(_) => {}
-                Err(error) if is_temporary(&error) && started_at.elapsed() <= self.trip_timeout => {}
+                Err(error) if is_temporary(&error) && started_at.elapsed() <= self.trip_timeout => {
+                }
                 Err(error) => return Err(format!("can't wait for saga {id}: {error}").into()),
             }
         }
@@ -199,7 +220,11 @@ impl Customers {
     pub async fn show_progress(&self) {
         let is_terminal = std::io::stderr().is_terminal();
         let started_at = Instant::now();
-        let interval = if is_terminal { Duration::from_millis(200) } else { Duration::from_secs(5) };
+        let interval = if is_terminal {
+            Duration::from_millis(200)
+        } else {
+            Duration::from_secs(5)
+        };
         loop {
             sleep(interval).await;
             let count = |counter: &AtomicUsize| counter.load(Ordering::Relaxed);

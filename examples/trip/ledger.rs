@@ -99,7 +99,12 @@ impl Ledger {
         let file = OpenOptions::new().create(true).append(true).open(path)?;
         // Remove an incomplete last line. Its request was never acknowledged.
         file.set_len(length)?;
-        let mut ledger = Self { file, trips: HashMap::new(), bookings: 0, bugs };
+        let mut ledger = Self {
+            file,
+            trips: HashMap::new(),
+            bookings: 0,
+            bugs,
+        };
         for entry in &entries {
             ledger.apply(entry);
         }
@@ -107,7 +112,9 @@ impl Ledger {
     }
 
     pub fn is_booked(&self, trip: &str) -> bool {
-        self.trips.get(trip).is_some_and(|trip| trip.booking.is_some())
+        self.trips
+            .get(trip)
+            .is_some_and(|trip| trip.booking.is_some())
     }
 
     /// Executes a request. The ledger is synced to disk before this returns the reply.
@@ -139,15 +146,23 @@ impl Ledger {
         if request.fencing_token < trip.fencing_token && !self.bugs.no_fence {
             return (EntryKind::Outdated, String::new(), ServiceReply::Outdated);
         }
-        let done = |number: &str| ServiceReply::Done { number: number.to_owned() };
+        let done = |number: &str| ServiceReply::Done {
+            number: number.to_owned(),
+        };
         match (request.action, &trip.booking) {
             // The same idempotency key: an earlier attempt took effect, but its reply was lost.
-            (ServiceAction::Book, Some((key, number))) if *key == request.key && !self.bugs.double_pay => {
+            (ServiceAction::Book, Some((key, number)))
+                if *key == request.key && !self.bugs.double_pay =>
+            {
                 (EntryKind::Repeated, number.clone(), done(number))
             }
             (ServiceAction::Book, Some((key, _))) if *key != request.key => {
                 let reason = format!("{key} already has a booking");
-                (EntryKind::Repeated, String::new(), ServiceReply::Rejected { reason })
+                (
+                    EntryKind::Repeated,
+                    String::new(),
+                    ServiceReply::Rejected { reason },
+                )
             }
             // Make the booking even if an earlier booking of this trip was cancelled: a saga that was
             // reset repeats its steps. The fencing token shows that this request is newer than the
@@ -165,18 +180,25 @@ impl Ledger {
             // Record the cancellation even if there is no booking, because the booking request may still
             // arrive. It is then rejected, because its fencing token is smaller than the one in this entry.
             (ServiceAction::Cancel, booking) => {
-                let number = booking.as_ref().map(|(_, number)| number.clone()).unwrap_or_default();
+                let number = booking
+                    .as_ref()
+                    .map(|(_, number)| number.clone())
+                    .unwrap_or_default();
                 (EntryKind::Cancelled, number.clone(), done(&number))
             }
-            (ServiceAction::Check, Some((_, number))) => {
-                (EntryKind::Repeated, number.clone(), ServiceReply::Checked { is_booked: true })
-            }
+            (ServiceAction::Check, Some((_, number))) => (
+                EntryKind::Repeated,
+                number.clone(),
+                ServiceReply::Checked { is_booked: true },
+            ),
             // Record the check. Only payments are checked. After this reply, the saga compensates its earlier
             // steps, so the payment must not take effect any more. If the payment request still arrives, it
             // is rejected, because its fencing token is smaller than the one in this entry.
-            (ServiceAction::Check, None) => {
-                (EntryKind::Checked, String::new(), ServiceReply::Checked { is_booked: false })
-            }
+            (ServiceAction::Check, None) => (
+                EntryKind::Checked,
+                String::new(),
+                ServiceReply::Checked { is_booked: false },
+            ),
         }
     }
 
@@ -206,7 +228,10 @@ pub fn read(path: &Path) -> Result<(Vec<LedgerEntry>, u64)> {
         Err(error) => return Err(format!("can't read {}: {error}", path.display()).into()),
     };
     // A crash may have cut off the last line, even within a character.
-    let length = bytes.iter().rposition(|byte| *byte == b'\n').map_or(0, |end| end + 1);
+    let length = bytes
+        .iter()
+        .rposition(|byte| *byte == b'\n')
+        .map_or(0, |end| end + 1);
     bytes.truncate(length);
     let entries = String::from_utf8(bytes)?;
     let entries = entries

@@ -121,7 +121,9 @@ async fn run(mut args: Args) -> Result<bool> {
     let mut config = RunConfig {
         dir: dir.path().to_owned(),
         endpoints: split(
-            &endpoints.or(std::env::var("KVORUM_ENDPOINTS").ok()).unwrap_or("127.0.0.1:7400".to_owned()),
+            &endpoints
+                .or(std::env::var("KVORUM_ENDPOINTS").ok())
+                .unwrap_or("127.0.0.1:7400".to_owned()),
         ),
         run: format!("{:08x}", rand::random::<u32>()),
         workers: args.number("--workers", 3_usize)?.max(1),
@@ -139,7 +141,11 @@ async fn run(mut args: Args) -> Result<bool> {
     }
     let client = worker::connect(&config.endpoints).await?;
     let names = RunNames::new(&config.run);
-    client.with_deadline(trip_timeout).sagas().define(&worker::definition(&names)?).await?;
+    client
+        .with_deadline(trip_timeout)
+        .sagas()
+        .define(&worker::definition(&names)?)
+        .await?;
     let run = config.run.clone();
     println!(
         "run {run}, seed {}, on {}; ledgers and logs are in {}",
@@ -190,7 +196,8 @@ async fn run_trips(
         stop.cancel();
         trips
     };
-    let (trips, kills) = tokio::try_join!(booking, processes.inject_faults(cluster, &client, &stop))?;
+    let (trips, kills) =
+        tokio::try_join!(booking, processes.inject_faults(cluster, &client, &stop))?;
     let elapsed = started_at.elapsed();
     // The services may still execute requests that were delayed on purpose. Wait until all delays are over,
     // so that the audit notices a request that takes effect after its trip has ended.
@@ -199,7 +206,9 @@ async fn run_trips(
 
     let audit = Audit::read(&client, config).await?;
     let mut mismatches = audit.mismatches(&trips);
-    let open = SagaFilter::all().name(RunNames::new(&config.run).saga()).open();
+    let open = SagaFilter::all()
+        .name(RunNames::new(&config.run).saga())
+        .open();
     for saga in client.sagas().list(open).all().await? {
         mismatches.push(format!(
             "{} has not ended: it is {} at {:?} {}",
@@ -212,9 +221,15 @@ async fn run_trips(
         return Ok(true);
     }
     println!("THE AUDIT FAILED with {} mismatches:", mismatches.len());
-    mismatches.iter().take(MAX_MISMATCHES).for_each(|mismatch| println!("  {mismatch}"));
-    let affected =
-        trips.iter().filter(|trip| mismatches.iter().any(|mismatch| mismatch.starts_with(&trip.id)));
+    mismatches
+        .iter()
+        .take(MAX_MISMATCHES)
+        .for_each(|mismatch| println!("  {mismatch}"));
+    let affected = trips.iter().filter(|trip| {
+        mismatches
+            .iter()
+            .any(|mismatch| mismatch.starts_with(&trip.id))
+    });
     for trip in affected.take(MAX_HISTORIES) {
         print_history(&client, &trip.id).await?;
     }
@@ -222,7 +237,12 @@ async fn run_trips(
 }
 
 fn print_statistics(trips: &[TripResult], kills: KillCounts, elapsed: Duration, audit: &Audit) {
-    let count = |status: SagaStatus| trips.iter().filter(|trip| trip.view.status == status).count();
+    let count = |status: SagaStatus| {
+        trips
+            .iter()
+            .filter(|trip| trip.view.status == status)
+            .count()
+    };
     let attempts: u64 = trips.iter().map(|trip| trip.attempts).sum();
     println!(
         "\n{} trips in {:.1} s: {} completed, {} compensated, {} cancelled",

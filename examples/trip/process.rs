@@ -32,11 +32,22 @@ pub struct ChildProcess {
 
 impl ChildProcess {
     /// Creates a process without starting it. Its log is written to `dir`.
-    pub fn new(name: impl Into<String>, program: &Path, dir: &Path, args: Vec<impl Into<OsString>>) -> Self {
+    pub fn new(
+        name: impl Into<String>,
+        program: &Path,
+        dir: &Path,
+        args: Vec<impl Into<OsString>>,
+    ) -> Self {
         let name = name.into();
         let log = dir.join(format!("{name}.log"));
         let args = args.into_iter().map(Into::into).collect();
-        Self { name, program: program.to_owned(), args, log, running: None }
+        Self {
+            name,
+            program: program.to_owned(),
+            args,
+            log,
+            running: None,
+        }
     }
 
     pub fn start(&mut self, more: &[String]) -> Result<()> {
@@ -57,7 +68,9 @@ impl ChildProcess {
 
     /// Lets the process finish its work and stop.
     pub async fn stop(&mut self) -> Result<()> {
-        let Some(mut process) = self.running.take() else { return Ok(()) };
+        let Some(mut process) = self.running.take() else {
+            return Ok(());
+        };
         process.close_stdin();
         let problem = match process.wait_or_kill(TIMEOUT).await? {
             Some(status) if status.success() => return Ok(()),
@@ -68,11 +81,17 @@ impl ChildProcess {
     }
 
     pub fn check(&mut self) -> Result<()> {
-        Ok(self.running.as_mut().map_or(Ok(()), Process::check_running)?)
+        Ok(self
+            .running
+            .as_mut()
+            .map_or(Ok(()), Process::check_running)?)
     }
 
     pub async fn wait_listening(&mut self, address: &str) -> Result<()> {
-        let process = self.running.as_mut().ok_or("the process has not been started")?;
+        let process = self
+            .running
+            .as_mut()
+            .ok_or("the process has not been started")?;
         Ok(process.wait_listening(address, TIMEOUT).await?)
     }
 }

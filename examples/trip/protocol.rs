@@ -62,7 +62,9 @@ pub enum ServiceReply {
 pub async fn call(address: &str, request: &ServiceRequest) -> Result<ServiceReply, Failure> {
     let connection = timeout(REPLY_TIMEOUT, TcpStream::connect(address)).await;
     let Ok(Ok(mut stream)) = connection else {
-        return Err(Failure::new("can't connect to the service").kind("unreachable").did_nothing());
+        return Err(Failure::new("can't connect to the service")
+            .kind("unreachable")
+            .did_nothing());
     };
     // If the call fails after this point, the service may have executed the request, or may still execute it.
     let unknown = |reason: &str| {
@@ -82,9 +84,13 @@ pub async fn call(address: &str, request: &ServiceRequest) -> Result<ServiceRepl
 
 /// Reads a line. Returns `None` if the connection is closed before the end of the line, or if the line is
 /// longer than `MAX_LINE_BYTES`.
-pub async fn read_line<T: serde::de::DeserializeOwned>(stream: &mut TcpStream) -> std::io::Result<Option<T>> {
+pub async fn read_line<T: serde::de::DeserializeOwned>(
+    stream: &mut TcpStream,
+) -> std::io::Result<Option<T>> {
     let mut line = String::new();
-    BufReader::new(stream.take(MAX_LINE_BYTES)).read_line(&mut line).await?;
+    BufReader::new(stream.take(MAX_LINE_BYTES))
+        .read_line(&mut line)
+        .await?;
     if !line.ends_with('\n') {
         return Ok(None);
     }

@@ -18,7 +18,8 @@ use crate::protocol::{ServiceAction, ServiceReply, ServiceRequest, read_line, wr
 
 /// The injected delays. All of them are longer than the time that a worker waits for a reply. Some are also
 /// longer than the lease of an attempt.
-pub const DELAYS: std::ops::Range<Duration> = Duration::from_millis(1_200)..Duration::from_millis(3_500);
+pub const DELAYS: std::ops::Range<Duration> =
+    Duration::from_millis(1_200)..Duration::from_millis(3_500);
 
 /// How the service handles a request.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -54,7 +55,9 @@ struct TripService {
 
 /// Runs `trip service NAME --listen ADDRESS --ledger FILE`.
 pub async fn run(mut args: Args) -> Result<()> {
-    let name = args.positional().ok_or("name the service: flights, hotels or payments")?;
+    let name = args
+        .positional()
+        .ok_or("name the service: flights, hotels or payments")?;
     let listen = args.required("--listen")?;
     let path = PathBuf::from(args.required("--ledger")?);
     let fail_percent = args.number("--fail-percent", 0)?;
@@ -111,7 +114,10 @@ impl TripService {
         if let Some(reply) = self.handle(&request).await
             && let Err(error) = write_line(&mut stream, &reply).await
         {
-            eprintln!("can't reply to {} of {}: {error}", request.key, request.trip);
+            eprintln!(
+                "can't reply to {} of {}: {error}",
+                request.key, request.trip
+            );
         }
     }
 
@@ -127,7 +133,10 @@ impl TripService {
                 return Some(ServiceReply::Rejected { reason });
             }
             Behavior::DelayExecution => sleep(delay).await,
-            Behavior::Normal | Behavior::Reject | Behavior::DisconnectAfter | Behavior::DelayReply => {}
+            Behavior::Normal
+            | Behavior::Reject
+            | Behavior::DisconnectAfter
+            | Behavior::DelayReply => {}
         }
         let result = {
             let mut ledger = self.ledger.lock().await;

@@ -36,7 +36,9 @@ pub struct RunNames {
 
 impl RunNames {
     pub fn new(run: &str) -> Self {
-        Self { run: run.to_owned() }
+        Self {
+            run: run.to_owned(),
+        }
     }
 
     /// Returns the name of the saga. The queue for its steps has the same name. Only the confirmation uses
@@ -64,12 +66,22 @@ impl RunNames {
 /// Defines the saga: flight, hotel, payment (the pivot), the order's row, and the confirmation.
 pub fn definition(names: &RunNames) -> Result<Definition> {
     // Short timeouts and retry delays, so that thousands of trips end soon despite the injected faults.
-    let timeouts = Timeouts { start_to_close_ms: 2_000, ..Timeouts::default() };
-    let unlimited = RetryPolicy { initial_ms: 50, max_ms: 1_000, ..RetryPolicy::default() };
+    let timeouts = Timeouts {
+        start_to_close_ms: 2_000,
+        ..Timeouts::default()
+    };
+    let unlimited = RetryPolicy {
+        initial_ms: 50,
+        max_ms: 1_000,
+        ..RetryPolicy::default()
+    };
     // The pivot and the steps before it have a limited number of attempts. If all attempts of a step before
     // the pivot fail, the saga is undone. If one of these attempts may have taken effect, the failed step is
     // compensated, too. The compensation must therefore accept that there may be no booking.
-    let limited = RetryPolicy { max_attempts: 6, ..unlimited.clone() };
+    let limited = RetryPolicy {
+        max_attempts: 6,
+        ..unlimited.clone()
+    };
     // Compensations, checks and the steps after the pivot are retried until they succeed.
     let until_success = |handler: &str| TaskSpec {
         activity: Some(handler.to_owned()),
@@ -87,20 +99,31 @@ pub fn definition(names: &RunNames) -> Result<Definition> {
     // have taken effect, the check decides whether the saga continues or is undone.
     let payment = Step {
         check: Some(until_success("was-paid")),
-        ..Step::activity("payment").pivot().retry(limited.clone()).timeouts(timeouts.clone())
+        ..Step::activity("payment")
+            .pivot()
+            .retry(limited.clone())
+            .timeouts(timeouts.clone())
     };
     let saga = Saga::define(names.saga(), 1)
         .step(book("flight"))
         .step(book("hotel"))
         .step(payment)
-        .step(Step::txn("settle").retry(unlimited.clone()).timeouts(timeouts.clone()))
+        .step(
+            Step::txn("settle")
+                .retry(unlimited.clone())
+                .timeouts(timeouts.clone()),
+        )
         .step(
             Step::activity("confirmation")
                 .queue(names.mail_queue())
                 .retry(unlimited.clone())
                 // The step is retried after one second without a heartbeat, so a killed worker causes only a
                 // short delay.
-                .timeouts(Timeouts { start_to_close_ms: 10_000, heartbeat_ms: Some(1_000), ..timeouts }),
+                .timeouts(Timeouts {
+                    start_to_close_ms: 10_000,
+                    heartbeat_ms: Some(1_000),
+                    ..timeouts
+                }),
         );
     Ok(saga.check()?)
 }
@@ -143,18 +166,41 @@ pub async fn run(mut args: Args) -> Result<()> {
         .sagas()
         .worker(names.saga())
         .activity("flight", move |task| {
-            book(to_flights.clone(), task, |to| &to.flights, |trip| trip.flight_cents)
+            book(
+                to_flights.clone(),
+                task,
+                |to| &to.flights,
+                |trip| trip.flight_cents,
+            )
         })
-        .activity("cancel-flight", move |task| cancel(no_flights.clone(), task, |to| &to.flights))
+        .activity("cancel-flight", move |task| {
+            cancel(no_flights.clone(), task, |to| &to.flights)
+        })
         .activity("hotel", move |task| {
-            book(to_hotels.clone(), task, |to| &to.hotels, |trip| trip.hotel_cents)
+            book(
+                to_hotels.clone(),
+                task,
+                |to| &to.hotels,
+                |trip| trip.hotel_cents,
+            )
         })
-        .activity("cancel-hotel", move |task| cancel(no_hotels.clone(), task, |to| &to.hotels))
+        .activity("cancel-hotel", move |task| {
+            cancel(no_hotels.clone(), task, |to| &to.hotels)
+        })
         .activity("payment", move |task| {
-            book(to_payments.clone(), task, |to| &to.payments, |trip| trip.flight_cents + trip.hotel_cents)
+            book(
+                to_payments.clone(),
+                task,
+                |to| &to.payments,
+                |trip| trip.flight_cents + trip.hotel_cents,
+            )
         })
-        .activity("was-paid", move |task| check_payment(was_paid.clone(), task))
-        .txn("settle", move |task, txn| settle(settling.clone(), task, txn))
+        .activity("was-paid", move |task| {
+            check_payment(was_paid.clone(), task)
+        })
+        .txn("settle", move |task, txn| {
+            settle(settling.clone(), task, txn)
+        })
         .run(stop.clone());
     let mailer = async {
         match mail {
@@ -188,7 +234,10 @@ pub async fn run(mut args: Args) -> Result<()> {
 pub async fn connect(endpoints: &[String]) -> Result<Client> {
     let deadline = Instant::now() + Duration::from_secs(60);
     loop {
-        let connecting = Client::builder().endpoints(endpoints).deadline(Duration::from_secs(30)).connect();
+        let connecting = Client::builder()
+            .endpoints(endpoints)
+            .deadline(Duration::from_secs(30))
+            .connect();
         match connecting.await {
             Ok(client) => return Ok(client),
             Err(error) if Instant::now() >= deadline => return Err(error.into()),
@@ -216,7 +265,12 @@ async fn book(
     cents: fn(&TripRequest) -> u64,
 ) -> Result<Bytes, Failure> {
     let trip: TripRequest = task.input_json()?;
-    match call(address(&services), &request(&task, ServiceAction::Book, cents(&trip))).await? {
+    match call(
+        address(&services),
+        &request(&task, ServiceAction::Book, cents(&trip)),
+    )
+    .await?
+    {
         ServiceReply::Done { number } => Ok(json!({ "number": number }).to_string().into()),
         // The service guarantees that a rejected request never takes effect. The step is therefore neither
         // retried nor compensated.
@@ -231,7 +285,12 @@ async fn cancel(
     task: Task,
     address: fn(&ServiceAddresses) -> &str,
 ) -> Result<Bytes, Failure> {
-    match call(address(&services), &request(&task, ServiceAction::Cancel, 0)).await? {
+    match call(
+        address(&services),
+        &request(&task, ServiceAction::Cancel, 0),
+    )
+    .await?
+    {
         ServiceReply::Done { .. } => Ok(Bytes::new()),
         reply => Err(temporary_failure(&reply)),
     }
@@ -248,7 +307,9 @@ async fn check_payment(services: Arc<ServiceAddresses>, task: Task) -> Result<By
 
 fn temporary_failure(reply: &ServiceReply) -> Failure {
     match reply {
-        ServiceReply::Busy => Failure::new("the service is busy").kind("busy").did_nothing(),
+        ServiceReply::Busy => Failure::new("the service is busy")
+            .kind("busy")
+            .did_nothing(),
         reply => Failure::new(format!("unexpected reply from the service: {reply:?}")),
     }
 }
@@ -258,14 +319,18 @@ fn temporary_failure(reply: &ServiceReply) -> Failure {
 async fn settle(names: Arc<RunNames>, task: Task, txn: Txn) -> Result<Bytes, Failure> {
     let trip = task.saga_id();
     let number = |step| -> Result<serde_json::Value, Failure> {
-        Ok(task.output_json::<serde_json::Value>(step)?.unwrap_or_default()["number"].take())
+        Ok(task
+            .output_json::<serde_json::Value>(step)?
+            .unwrap_or_default()["number"]
+            .take())
     };
     // The order exists if it was written in the same transaction as the start of the saga. Otherwise it is
     // created here.
     let key = names.order_key(trip);
     let mut order: serde_json::Map<String, serde_json::Value> = match txn.get(&key).await? {
-        Some(order) => serde_json::from_slice(&order.value)
-            .map_err(|error| Failure::refused(format!("{key} doesn't contain an order: {error}")))?,
+        Some(order) => serde_json::from_slice(&order.value).map_err(|error| {
+            Failure::refused(format!("{key} doesn't contain an order: {error}"))
+        })?,
         None => serde_json::Map::new(),
     };
     order.insert("state".to_owned(), "sold".into());
@@ -273,7 +338,10 @@ async fn settle(names: Arc<RunNames>, task: Task, txn: Txn) -> Result<Bytes, Fai
     order.insert("hotel".to_owned(), number("hotel")?);
     // The payment's number is unknown if the reply with this number was lost, and the check has then found
     // out that the trip was paid.
-    if task.output("payment").is_some_and(|output| !output.is_empty()) {
+    if task
+        .output("payment")
+        .is_some_and(|output| !output.is_empty())
+    {
         order.insert("payment".to_owned(), number("payment")?);
     }
     txn.put(key, json!(order).to_string())?;
@@ -285,8 +353,7 @@ async fn settle(names: Arc<RunNames>, task: Task, txn: Txn) -> Result<Bytes, Fai
 /// worker can be killed after it has sent the mail and before it has reported this.
 async fn confirm(mail: PathBuf, task: Task) -> Result<Bytes, Failure> {
     let trip: TripRequest = task.input_json()?;
-    let line =
-        json!({ "trip": task.saga_id(), "key": task.idempotency_key(), "to": trip.customer, "by": "rust" });
+    let line = json!({ "trip": task.saga_id(), "key": task.idempotency_key(), "to": trip.customer, "by": "rust" });
     append(&mail, format!("{line}\n"))
         .await
         .map_err(|error| Failure::new(format!("can't send the mail: {error}")))?;
@@ -294,7 +361,11 @@ async fn confirm(mail: PathBuf, task: Task) -> Result<Bytes, Failure> {
 }
 
 async fn append(path: &Path, line: String) -> std::io::Result<()> {
-    let mut file = tokio::fs::OpenOptions::new().create(true).append(true).open(path).await?;
+    let mut file = tokio::fs::OpenOptions::new()
+        .create(true)
+        .append(true)
+        .open(path)
+        .await?;
     file.write_all(line.as_bytes()).await?;
     file.sync_data().await
 }

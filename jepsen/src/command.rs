@@ -59,10 +59,20 @@ struct Args {
     #[arg(long, value_name = "MS", default_value_t = 4_000, value_parser = clap::value_parser!(u64).range(100..=60_000))]
     deadline: u64,
     /// Read level: linearizable-leader, linearizable-balanced, snapshot or bounded
-    #[arg(long = "reads", alias = "read-level", value_name = "LEVEL", default_value_t)]
+    #[arg(
+        long = "reads",
+        alias = "read-level",
+        value_name = "LEVEL",
+        default_value_t
+    )]
     read_level: WorkloadReadLevel,
     /// The kvorum executable to test
-    #[arg(long, value_name = "FILE", env = "KVORUM_BIN", default_value = "target/debug/kvorum")]
+    #[arg(
+        long,
+        value_name = "FILE",
+        env = "KVORUM_BIN",
+        default_value = "target/debug/kvorum"
+    )]
     server: PathBuf,
     /// Start the nodes with this older executable. Under load, replace them one by one with --server, go back, go
     /// forward again, and finalise the upgrade [default workload: append]
@@ -121,7 +131,11 @@ enum ResultFormat {
 
 pub fn main() -> ExitCode {
     let args = Args::parse();
-    let runtime = match tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build() {
+    let runtime = match tokio::runtime::Builder::new_multi_thread()
+        .worker_threads(2)
+        .enable_all()
+        .build()
+    {
         Ok(runtime) => runtime,
         Err(error) => return failed(&format!("cannot start the async runtime: {error}")),
     };
@@ -143,8 +157,12 @@ fn failed(why: &str) -> ExitCode {
 /// Returns the result of `work`. If the process receives a signal first, returns the exit code for this
 /// signal.
 async fn until_signal(work: impl Future<Output = Result<u8>>) -> Result<u8> {
-    let signals =
-        |kind| signal(kind).map_err(|source| HarnessError::Io { what: "watch for signals".into(), source });
+    let signals = |kind| {
+        signal(kind).map_err(|source| HarnessError::Io {
+            what: "watch for signals".into(),
+            source,
+        })
+    };
     let mut terminate = signals(SignalKind::terminate())?;
     let mut interrupt = signals(SignalKind::interrupt())?;
     tokio::select! {
@@ -187,7 +205,13 @@ async fn dispatch(args: &Args) -> Result<u8> {
             "the workload {workload} reads at its own timestamps; use a linearizable level with --reads"
         )));
     }
-    let run = plan(args, &capabilities, workload, seed, directory(args, workload.name())?)?;
+    let run = plan(
+        args,
+        &capabilities,
+        workload,
+        seed,
+        directory(args, workload.name())?,
+    )?;
     let results = execute(&run).await?;
     print(&results, &run.directory, args.output);
     Ok(run::exit_code(results.valid))
@@ -201,10 +225,18 @@ async fn run_all(args: &Args, capabilities: &Capabilities, seed: u64) -> Result<
     let home = directory(args, "all")?;
     let mut done = Vec::new();
     let mut codes = Vec::new();
-    let workloads = WorkloadKind::ALL.into_iter().filter(|workload| supports(*workload, args.read_level));
+    let workloads = WorkloadKind::ALL
+        .into_iter()
+        .filter(|workload| supports(*workload, args.read_level));
     for (workload, more) in workloads.zip(0..) {
         // Use another seed for each workload, so that the runs cover different faults.
-        let run = plan(args, capabilities, workload, seed.wrapping_add(more), home.join(workload.name()))?;
+        let run = plan(
+            args,
+            capabilities,
+            workload,
+            seed.wrapping_add(more),
+            home.join(workload.name()),
+        )?;
         match execute(&run).await {
             Ok(results) => {
                 print(&results, &run.directory, args.output);
@@ -219,14 +251,22 @@ async fn run_all(args: &Args, capabilities: &Capabilities, seed: u64) -> Result<
         }
     }
     if args.output == ResultFormat::Text {
-        println!("\n{}\nseed {seed}; results are in {}", table(&done), home.display());
+        println!(
+            "\n{}\nseed {seed}; results are in {}",
+            table(&done),
+            home.display()
+        );
     }
     Ok(worst(&codes))
 }
 
 /// Returns the exit code for several runs. Invalid takes precedence over unknown.
 fn worst(codes: &[u8]) -> u8 {
-    if codes.contains(&1) { 1 } else { codes.iter().copied().max().unwrap_or(0) }
+    if codes.contains(&1) {
+        1
+    } else {
+        codes.iter().copied().max().unwrap_or(0)
+    }
 }
 
 /// Performs the control runs, then searches for each bug. Returns exit code 0 if all control runs are valid
@@ -236,7 +276,15 @@ async fn test_bugs(args: &Args, capabilities: &Capabilities, names: &str, seed: 
     let home = directory(args, "bugs")?;
     let mut table = Table::new();
     table.load_preset(presets::UTF8_HORIZONTAL_ONLY);
-    table.set_header(["bug", "workload", "nemesis", "found", "after", "seed", "anomalies"]);
+    table.set_header([
+        "bug",
+        "workload",
+        "nemesis",
+        "found",
+        "after",
+        "seed",
+        "anomalies",
+    ]);
     let mut controls_are_valid = true;
     for case in CONTROLS {
         controls_are_valid &= control(args, capabilities, case, seed, &home, &mut table).await?;
@@ -251,7 +299,15 @@ async fn test_bugs(args: &Args, capabilities: &Capabilities, names: &str, seed: 
             None => ("NO", String::new(), String::new()),
         };
         let after = format!("{} s", began.elapsed().as_secs());
-        table.add_row([case.bug, case.workload.name(), case.nemeses, found, &after, &seed, &anomalies]);
+        table.add_row([
+            case.bug,
+            case.workload.name(),
+            case.nemeses,
+            found,
+            &after,
+            &seed,
+            &anomalies,
+        ]);
     }
     println!("\n{table}\nseed {seed}; results are in {}", home.display());
     Ok(u8::from(missed > 0 || !controls_are_valid))
@@ -268,14 +324,28 @@ async fn control(
     table: &mut Table,
 ) -> Result<bool> {
     let workload = case.workload.name();
-    let run = buggy_run(args, capabilities, case, seed, home.join(format!("control-{workload}")))?;
+    let run = buggy_run(
+        args,
+        capabilities,
+        case,
+        seed,
+        home.join(format!("control-{workload}")),
+    )?;
     let began = Instant::now();
     let results = execute(&run).await?;
     print(&results, &run.directory, ResultFormat::Text);
     let after = format!("{} s", began.elapsed().as_secs());
     let verdict = label(results.valid);
     let anomalies = names_of_anomalies(&results);
-    table.add_row([case.bug, workload, case.nemeses, verdict, &after, &seed.to_string(), &anomalies]);
+    table.add_row([
+        case.bug,
+        workload,
+        case.nemeses,
+        verdict,
+        &after,
+        &seed.to_string(),
+        &anomalies,
+    ]);
     Ok(results.valid == Validity::Valid)
 }
 
@@ -290,7 +360,13 @@ async fn search_for(
 ) -> Result<Option<(u64, String)>> {
     for attempt in 0..ATTEMPTS {
         let seed = seed.wrapping_add(u64::from(attempt));
-        let run = buggy_run(args, capabilities, case, seed, home.join(format!("{}-{seed}", case.bug)))?;
+        let run = buggy_run(
+            args,
+            capabilities,
+            case,
+            seed,
+            home.join(format!("{}-{seed}", case.bug)),
+        )?;
         let results = match execute(&run).await {
             Ok(results) => results,
             Err(error) => {
@@ -301,7 +377,10 @@ async fn search_for(
         print(&results, &run.directory, ResultFormat::Text);
         let found = case.found(&results);
         if !found.is_empty() {
-            return Ok(Some((seed, found.into_iter().collect::<Vec<_>>().join(", "))));
+            return Ok(Some((
+                seed,
+                found.into_iter().collect::<Vec<_>>().join(", "),
+            )));
         }
     }
     Ok(None)
@@ -314,7 +393,9 @@ fn parse_bugs(names: &str) -> Result<Vec<BugCase>> {
     let known = BUG_CASES.map(|case| case.bug).join(", ");
     let find = |name: &str| {
         let found = BUG_CASES.into_iter().find(|case| case.bug == name);
-        found.ok_or_else(|| HarnessError::Other(format!("unknown bug {name:?}; expected one of: {known}")))
+        found.ok_or_else(|| {
+            HarnessError::Other(format!("unknown bug {name:?}; expected one of: {known}"))
+        })
     };
     names.split(',').map(find).collect()
 }
@@ -332,16 +413,21 @@ fn buggy_run(
     // any bug.
     args.environment.retain(|(name, _)| name != BUG_VARIABLE);
     if case.bug != NO_BUG {
-        args.environment.push((BUG_VARIABLE.into(), case.bug.into()));
+        args.environment
+            .push((BUG_VARIABLE.into(), case.bug.into()));
     }
-    args.environment.extend(case.environment.map(|(name, value)| (name.to_owned(), value.to_owned())));
+    args.environment.extend(
+        case.environment
+            .map(|(name, value)| (name.to_owned(), value.to_owned())),
+    );
     (args.seconds, args.rate, args.clients) = (case.seconds, case.rate, case.clients);
     (args.nodes, args.shards, args.deadline) = (case.nodes, case.shards, case.deadline_ms);
     plan(&args, capabilities, case.workload, seed, directory)
 }
 
 fn names_of_anomalies(results: &RunResults) -> String {
-    let names: std::collections::BTreeSet<&str> = results.anomalies().map(|one| one.name.as_str()).collect();
+    let names: std::collections::BTreeSet<&str> =
+        results.anomalies().map(|one| one.name.as_str()).collect();
     names.into_iter().collect::<Vec<_>>().join(", ")
 }
 
@@ -367,7 +453,10 @@ fn plan(
     };
     let find = |program: &Path, option: &str| {
         std::fs::canonicalize(program).map_err(|source| HarnessError::Io {
-            what: format!("server {} (build it, or specify another one with {option})", program.display()),
+            what: format!(
+                "server {} (build it, or specify another one with {option})",
+                program.display()
+            ),
             source,
         })
     };
@@ -385,7 +474,11 @@ fn plan(
             deadline_ms: args.deadline,
             read_level: args.read_level,
             server: find(&args.server, "--server")?,
-            upgrade_from: args.upgrade_from.as_deref().map(|old| find(old, "--upgrade-from")).transpose()?,
+            upgrade_from: args
+                .upgrade_from
+                .as_deref()
+                .map(|old| find(old, "--upgrade-from"))
+                .transpose()?,
             environment: args.environment.clone(),
         },
         directory,
@@ -398,7 +491,9 @@ fn plan(
         eprintln!("{kind} is unavailable: {why}");
     }
     if !missing.is_empty() && missing.len() == run.parameters.nemeses.len() {
-        return Err(HarnessError::Other("none of the requested faults is available on this machine".into()));
+        return Err(HarnessError::Other(
+            "none of the requested faults is available on this machine".into(),
+        ));
     }
     if let Err(why) = &capabilities.namespaces {
         eprintln!("nodes use the loopback device, without partitions: {why}");
@@ -408,9 +503,14 @@ fn plan(
 
 /// Creates the directory for the results. Fails if it exists and is not empty.
 fn directory(args: &Args, name: &str) -> Result<PathBuf> {
-    let directory =
-        args.out.clone().unwrap_or_else(|| PathBuf::from(format!("kvorum-jepsen/{}-{name}", seed_of_now())));
-    let io = |source| HarnessError::Io { what: format!("directory {}", directory.display()), source };
+    let directory = args
+        .out
+        .clone()
+        .unwrap_or_else(|| PathBuf::from(format!("kvorum-jepsen/{}-{name}", seed_of_now())));
+    let io = |source| HarnessError::Io {
+        what: format!("directory {}", directory.display()),
+        source,
+    };
     std::fs::create_dir_all(&directory).map_err(io)?;
     if std::fs::read_dir(&directory).map_err(io)?.next().is_some() {
         return Err(HarnessError::Other(format!(
@@ -422,7 +522,9 @@ fn directory(args: &Args, name: &str) -> Result<PathBuf> {
 }
 
 fn seed_of_now() -> u64 {
-    SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).map_or(0, |since| since.as_secs())
+    SystemTime::now()
+        .duration_since(SystemTime::UNIX_EPOCH)
+        .map_or(0, |since| since.as_secs())
 }
 
 fn pair(text: &str) -> std::result::Result<(String, String), String> {
@@ -449,9 +551,17 @@ fn print_list(capabilities: &Capabilities, nodes: usize) {
     }
     println!("\nInjected bugs (--bugs):");
     for case in BUG_CASES {
-        println!("  {:<29} {} ({}, {})", case.bug, case.about, case.workload, case.nemeses);
+        println!(
+            "  {:<29} {} ({}, {})",
+            case.bug, case.about, case.workload, case.nemeses
+        );
     }
-    println!("\nRead levels: {}", WorkloadReadLevel::ALL.map(WorkloadReadLevel::name).join(", "));
+    println!(
+        "\nRead levels: {}",
+        WorkloadReadLevel::ALL
+            .map(WorkloadReadLevel::name)
+            .join(", ")
+    );
 }
 
 fn print(results: &RunResults, directory: &Path, output: ResultFormat) {
@@ -477,10 +587,18 @@ fn print(results: &RunResults, directory: &Path, output: ResultFormat) {
         directory.join("report.html").display()
     );
     for anomaly in results.anomalies().take(10) {
-        println!("  {}: {}", anomaly.name, anomaly.explanation.replace('\n', "\n    "));
+        println!(
+            "  {}: {}",
+            anomaly.name,
+            anomaly.explanation.replace('\n', "\n    ")
+        );
     }
     // Print the checker's notes only if the run is not valid.
-    let checker = results.verdict.notes.iter().filter(|_| results.valid != Validity::Valid);
+    let checker = results
+        .verdict
+        .notes
+        .iter()
+        .filter(|_| results.valid != Validity::Valid);
     for note in results.caveats.iter().chain(checker).chain(&results.notes) {
         println!("  note: {note}");
     }
@@ -497,7 +615,16 @@ fn label(valid: Validity) -> &'static str {
 fn table(done: &[RunResults]) -> Table {
     let mut table = Table::new();
     table.load_preset(presets::UTF8_HORIZONTAL_ONLY);
-    table.set_header(["workload", "verdict", "seed", "ok", "failed", "unknown", "faults", "anomalies"]);
+    table.set_header([
+        "workload",
+        "verdict",
+        "seed",
+        "ok",
+        "failed",
+        "unknown",
+        "faults",
+        "anomalies",
+    ]);
     for results in done {
         let total = results.total();
         table.add_row([

@@ -14,7 +14,10 @@
 //! `nemesis`, `hosts`, `check` and `history`. Each module imports only from the modules after it in this
 //! list. `check` and `history` perform no network I/O.
 
-#![allow(missing_docs, reason = "this crate is a test tool, not a published library")]
+#![allow(
+    missing_docs,
+    reason = "this crate is a test tool, not a published library"
+)]
 
 pub use kvorum_jepsen_checker::{check, history};
 pub use kvorum_jepsen_hosts as hosts;

@@ -24,8 +24,14 @@ const SHARDS: u32 = 4;
 const SHORT: Duration = Duration::from_secs(2);
 
 /// Makes a call that must fail by its deadline. Returns the kind of the error.
-async fn error_kind<T: std::fmt::Debug>(call: impl Future<Output = kvorum::Result<T>>) -> ErrorKind {
-    timeout(TIMEOUT, call).await.expect("the call ends by its deadline").expect_err("there is no quorum").kind
+async fn error_kind<T: std::fmt::Debug>(
+    call: impl Future<Output = kvorum::Result<T>>,
+) -> ErrorKind {
+    timeout(TIMEOUT, call)
+        .await
+        .expect("the call ends by its deadline")
+        .expect_err("there is no quorum")
+        .kind
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -65,20 +71,40 @@ async fn calls_fail_without_a_quorum_and_succeed_after_it_returns() {
             error_kind(short.put(key, "rejected")),
             error_kind(short.delete(key)),
         );
-        assert_eq!([get, put, delete], [ErrorKind::Unavailable; 3], "get, put and delete of {key}");
+        assert_eq!(
+            [get, put, delete],
+            [ErrorKind::Unavailable; 3],
+            "get, put and delete of {key}"
+        );
     }))
     .await;
-    assert_eq!(error_kind(short.get_many(KEYS)).await, ErrorKind::Unavailable, "get of several shards");
-    assert_eq!(error_kind(short.timestamp()).await, ErrorKind::Unavailable, "timestamp");
+    assert_eq!(
+        error_kind(short.get_many(KEYS)).await,
+        ErrorKind::Unavailable,
+        "get of several shards"
+    );
+    assert_eq!(
+        error_kind(short.timestamp()).await,
+        ErrorKind::Unavailable,
+        "timestamp"
+    );
     assert_unavailable_exit_code(&cluster.nodes[left].grpc);
 
     // Restart one node, so that there is a majority again. The existing client must recover by itself.
     cluster.restart(down[0]);
     for key in KEYS {
-        let value = client.get(key).await.expect("read").expect("the key exists").value;
+        let value = client
+            .get(key)
+            .await
+            .expect("read")
+            .expect("the key exists")
+            .value;
         let was_written =
             value == "before" || (key == KEYS[1] && undetermined.iter().any(|one| value == *one));
-        assert!(was_written, "the value {value:?} of {key} was never written");
+        assert!(
+            was_written,
+            "the value {value:?} of {key} was never written"
+        );
         client.put(key, "after").await.expect("written");
     }
     cluster.restart(down[1]);
@@ -86,16 +112,25 @@ async fn calls_fail_without_a_quorum_and_succeed_after_it_returns() {
     cluster.assert_equal_replicas().await;
     for at in 0..3 {
         let rows = cluster.replica_rows(at).await;
-        assert!(rows.len() == KEYS.len() && rows.values().all(|value| value == "after"), "{rows:?}");
+        assert!(
+            rows.len() == KEYS.len() && rows.values().all(|value| value == "after"),
+            "{rows:?}"
+        );
     }
 }
 
 /// Checks that the command line exits with the code for an unavailable cluster.
 fn assert_unavailable_exit_code(endpoint: &str) {
-    let get = kvorum().args(["--endpoints", endpoint, "--deadline", "2s", "get", KEYS[0]]).output();
+    let get = kvorum()
+        .args(["--endpoints", endpoint, "--deadline", "2s", "get", KEYS[0]])
+        .output();
     let output = get.expect("the command runs");
     let errors = String::from_utf8_lossy(&output.stderr);
-    assert_eq!(output.status.code(), Some(i32::from(ErrorKind::Unavailable.exit_code())), "{errors}");
+    assert_eq!(
+        output.status.code(),
+        Some(i32::from(ErrorKind::Unavailable.exit_code())),
+        "{errors}"
+    );
 }
 
 const LEADERS_KILLED: usize = 5;
@@ -106,7 +141,10 @@ async fn a_killed_leader_is_replaced() {
     let client = cluster.client().await;
     let mut load = JoinSet::new();
     for n in 0..16 {
-        load.spawn(put_repeatedly(client.clone(), format!("{}/load/{n}", KEYS[n % KEYS.len()])));
+        load.spawn(put_repeatedly(
+            client.clone(),
+            format!("{}/load/{n}", KEYS[n % KEYS.len()]),
+        ));
     }
     let mut times = Vec::new();
     for round in 0..LEADERS_KILLED {
@@ -115,17 +153,30 @@ async fn a_killed_leader_is_replaced() {
         let leader = cluster.leader_of(key.as_bytes()).await;
         cluster.kill(leader);
         let since = Instant::now();
-        client.put(&key, round.to_string()).await.expect("written on another node");
+        client
+            .put(&key, round.to_string())
+            .await
+            .expect("written on another node");
         times.push(since.elapsed());
         let next = cluster.leader_of(key.as_bytes()).await;
         assert_ne!(next, leader, "the leader was killed");
         cluster.restart(leader);
         cluster.wait_serving().await;
-        assert_eq!(client.get(&key).await.expect("read").expect("the key exists").value, round.to_string());
+        assert_eq!(
+            client
+                .get(&key)
+                .await
+                .expect("read")
+                .expect("the key exists")
+                .value,
+            round.to_string()
+        );
     }
     load.shutdown().await;
     times.sort_unstable();
-    println!("times from killing a leader under load to the first write on another node: {times:.2?}");
+    println!(
+        "times from killing a leader under load to the first write on another node: {times:.2?}"
+    );
     cluster.assert_equal_replicas().await;
 }
 
@@ -150,13 +201,19 @@ async fn a_paused_leader_returns_no_stale_values() {
     let mut rejected = 0;
     for round in 1..=LEADERS_PAUSED {
         let leader = cluster.leader_of(key.as_bytes()).await;
-        let mut session =
-            SingleNodeSession::open(&cluster.nodes[leader].grpc, &client.connection().cluster_id()).await;
+        let mut session = SingleNodeSession::open(
+            &cluster.nodes[leader].grpc,
+            &client.connection().cluster_id(),
+        )
+        .await;
         let before = session.get(0, key).await.expect("read from the leader");
         assert_eq!(before, (round - 1).to_string());
 
         cluster.nodes[leader].signal(Signal::STOP);
-        client.put(key, round.to_string()).await.expect("written on another node");
+        client
+            .put(key, round.to_string())
+            .await
+            .expect("written on another node");
         for call in 1..=READS_WAITING {
             session.send(call, key).await;
         }
@@ -165,7 +222,11 @@ async fn a_paused_leader_returns_no_stale_values() {
         for _ in 1..=READS_WAITING {
             match session.reply().await {
                 Ok(value) => {
-                    assert_eq!(value, round.to_string(), "the paused node returned a stale value");
+                    assert_eq!(
+                        value,
+                        round.to_string(),
+                        "the paused node returned a stale value"
+                    );
                     current += 1;
                 }
                 Err(error) => {
@@ -177,7 +238,9 @@ async fn a_paused_leader_returns_no_stale_values() {
         }
         cluster.wait_serving().await;
     }
-    println!("reads at paused leaders: {current} returned the current value, {rejected} were rejected");
+    println!(
+        "reads at paused leaders: {current} returned the current value, {rejected} were rejected"
+    );
     cluster.assert_equal_replicas().await;
 }
 
@@ -191,28 +254,61 @@ struct SingleNodeSession {
 
 impl SingleNodeSession {
     async fn open(addr: &str, cluster: &str) -> Self {
-        let mut client = KvClient::connect(format!("http://{addr}")).await.expect("connected");
+        let mut client = KvClient::connect(format!("http://{addr}"))
+            .await
+            .expect("connected");
         let (requests, stream) = mpsc::channel(READS_WAITING as usize + 1);
-        let replies = client.session(ReceiverStream::new(stream)).await.expect("a session").into_inner();
-        Self { requests, replies, received: Vec::new(), cluster: cluster.to_owned() }
+        let replies = client
+            .session(ReceiverStream::new(stream))
+            .await
+            .expect("a session")
+            .into_inner();
+        Self {
+            requests,
+            replies,
+            received: Vec::new(),
+            cluster: cluster.to_owned(),
+        }
     }
 
     async fn send(&self, call: u64, key: &str) {
-        let header = v1::Header { cluster_id: self.cluster.clone(), ..v1::Header::default() };
-        let get = v1::GetRequest { header: Some(header), key: key.to_owned().into(), ..Default::default() };
-        let request = v1::SessionRequest { call, request: Some(Request::Get(get)) };
+        let header = v1::Header {
+            cluster_id: self.cluster.clone(),
+            ..v1::Header::default()
+        };
+        let get = v1::GetRequest {
+            header: Some(header),
+            key: key.to_owned().into(),
+            ..Default::default()
+        };
+        let request = v1::SessionRequest {
+            call,
+            request: Some(Request::Get(get)),
+        };
         self.requests
-            .send(v1::SessionRequests { requests: vec![request] })
+            .send(v1::SessionRequests {
+                requests: vec![request],
+            })
             .await
             .expect("the session is open");
     }
 
     async fn reply(&mut self) -> Result<String, v1::Error> {
         while self.received.is_empty() {
-            let message = timeout(TIMEOUT, self.replies.message()).await.expect("a reply");
-            self.received = message.expect("the session is open").expect("the session is open").replies;
+            let message = timeout(TIMEOUT, self.replies.message())
+                .await
+                .expect("a reply");
+            self.received = message
+                .expect("the session is open")
+                .expect("the session is open")
+                .replies;
         }
-        match self.received.remove(0).reply.expect("a reply of a known kind") {
+        match self
+            .received
+            .remove(0)
+            .reply
+            .expect("a reply of a known kind")
+        {
             Reply::Get(reply) => {
                 let value = reply.record.expect("the key exists").value;
                 Ok(String::from_utf8(value.to_vec()).expect("text"))

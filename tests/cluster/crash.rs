@@ -50,7 +50,11 @@ async fn acknowledged_writes_survive_repeated_kills() {
 }
 
 async fn kill_in_rounds(default_rounds: u64) {
-    let setting = |name: &str| env::var(name).ok().map(|text| text.parse::<u64>().expect("a number"));
+    let setting = |name: &str| {
+        env::var(name)
+            .ok()
+            .map(|text| text.parse::<u64>().expect("a number"))
+    };
     let seed = seeded::seed();
     let rounds = setting("KVORUM_TEST_ROUNDS").unwrap_or(default_rounds);
     println!("crash test: KVORUM_TEST_SEED={seed}, {rounds} rounds");
@@ -76,7 +80,12 @@ async fn kill_in_rounds(default_rounds: u64) {
 
 /// Kills the nodes one after the other, and then restarts them. After each kill and each restart, waits for a
 /// random time, which may be 0.
-async fn kill_and_restart(cluster: &mut Cluster, load: &Load, nodes: &[usize], random: &mut StdRng) {
+async fn kill_and_restart(
+    cluster: &mut Cluster,
+    load: &Load,
+    nodes: &[usize],
+    random: &mut StdRng,
+) {
     let pause = |random: &mut StdRng| {
         let long = random.random_bool(0.5);
         Duration::from_millis(if long { random.random_range(0..300) } else { 0 })
@@ -147,7 +156,9 @@ impl<'a> Call<'a> {
     }
 
     fn complete(self, kind: OpType) {
-        self.history.record(Op { kind, ..self.op }).expect("recorded");
+        self.history
+            .record(Op { kind, ..self.op })
+            .expect("recorded");
     }
 
     fn complete_read(mut self, result: Result<Option<i64>>) {
@@ -165,20 +176,34 @@ impl<'a> Call<'a> {
 }
 
 fn number(record: &Record) -> i64 {
-    std::str::from_utf8(&record.value).expect("text").parse().expect("a number")
+    std::str::from_utf8(&record.value)
+        .expect("text")
+        .parse()
+        .expect("a number")
 }
 
 /// Returns the value of a register, which must be the same for all of its keys.
 fn common_value(keys: &[String], records: &[Option<Record>]) -> Option<i64> {
-    let values: Vec<_> = records.iter().map(|record| record.as_ref().map(number)).collect();
-    assert_eq!(values, vec![values[0]; keys.len()], "{keys:?} were written together");
+    let values: Vec<_> = records
+        .iter()
+        .map(|record| record.as_ref().map(number))
+        .collect();
+    assert_eq!(
+        values,
+        vec![values[0]; keys.len()],
+        "{keys:?} were written together"
+    );
     values[0]
 }
 
 /// Returns a value that a compare-and-swap has written, and checks its version.
 fn swapped_value(key: &str, record: &Record) -> i64 {
     let value = number(record);
-    assert_eq!(record.version as i64, value / VERSION_FACTOR, "{key}: the version of {value}");
+    assert_eq!(
+        record.version as i64,
+        value / VERSION_FACTOR,
+        "{key}: the version of {value}"
+    );
     value
 }
 
@@ -191,7 +216,10 @@ fn counter_key(n: usize) -> String {
 fn shard_prefix(n: usize, count: usize) -> String {
     let digits = b"0123456789abcdefghijklmnopqrstuvwxyz";
     let at = (n * digits.len() * digits.len()) / count;
-    [digits[at / digits.len()], digits[at % digits.len()]].iter().map(|digit| char::from(*digit)).collect()
+    [digits[at / digits.len()], digits[at % digits.len()]]
+        .iter()
+        .map(|digit| char::from(*digit))
+        .collect()
 }
 
 struct Load {
@@ -216,7 +244,10 @@ impl Load {
         for _ in 0..READERS {
             tasks.spawn(read(client.clone(), shared.clone()));
         }
-        Self { shared, tasks: Mutex::new(tasks) }
+        Self {
+            shared,
+            tasks: Mutex::new(tasks),
+        }
     }
 
     /// Waits until `writes` more writes have been acknowledged. Fails if a writer or reader has failed.
@@ -227,7 +258,11 @@ impl Load {
                 ended.expect("no panic in a writer or reader");
             }
             let so_far = self.shared.acknowledged.load(Ordering::Relaxed);
-            if so_far >= wanted { Ok(()) } else { Err(format!("{so_far} of {wanted}")) }
+            if so_far >= wanted {
+                Ok(())
+            } else {
+                Err(format!("{so_far} of {wanted}"))
+            }
         })
         .await;
     }
@@ -251,7 +286,13 @@ struct Writer {
 
 impl Writer {
     fn new(id: usize, client: Client, shared: Arc<SharedState>) -> Self {
-        Self { id, client, shared, created_keys: 0, attempt: 0 }
+        Self {
+            id,
+            client,
+            shared,
+            created_keys: 0,
+            attempt: 0,
+        }
     }
 
     async fn run(mut self) {
@@ -293,7 +334,10 @@ impl Writer {
     /// Creates a register with new keys in one shard.
     fn register(&mut self, names: &[&str]) -> Vec<String> {
         let prefix = self.key("register");
-        let keys: Vec<String> = names.iter().map(|name| format!("{prefix}/{name}")).collect();
+        let keys: Vec<String> = names
+            .iter()
+            .map(|name| format!("{prefix}/{name}"))
+            .collect();
         self.shared.registers.write().push(keys.clone());
         keys
     }
@@ -309,7 +353,9 @@ impl Writer {
             },
         };
         call.complete(outcome);
-        self.shared.acknowledged.fetch_add(u64::from(result.is_ok()), Ordering::Relaxed);
+        self.shared
+            .acknowledged
+            .fetch_add(u64::from(result.is_ok()), Ordering::Relaxed);
         outcome
     }
 
@@ -326,7 +372,9 @@ impl Writer {
         let written = match keys {
             [key] => self.client.put(key, text).await.map(|_| ()),
             keys => {
-                let batch = keys.iter().fold(Batch::new(), |batch, key| batch.then_put(key, text.clone()));
+                let batch = keys
+                    .iter()
+                    .fold(Batch::new(), |batch, key| batch.then_put(key, text.clone()));
                 self.client.batch(batch).await.map(|_| ())
             }
         };
@@ -356,19 +404,33 @@ impl Writer {
         let history = &self.shared.register_history;
         let version = old.unwrap_or(0) / VERSION_FACTOR;
         let new = (version + 1) * VERSION_FACTOR + self.attempt;
-        let expect = if version == 0 { Expect::Absent } else { Expect::Version(version as u64) };
+        let expect = if version == 0 {
+            Expect::Absent
+        } else {
+            Expect::Version(version as u64)
+        };
         let call = Call::invoke(history, key, Function::Cas, OpValue::Cas { old, new });
-        let result = self.client.compare_and_swap(key, expect, Some(Bytes::from(new.to_string()))).await;
+        let result = self
+            .client
+            .compare_and_swap(key, expect, Some(Bytes::from(new.to_string())))
+            .await;
         let current = match &result {
             Ok(CasResult::Written(written)) => {
-                assert_eq!(written.version as i64, version + 1, "{key}: the version must follow {version}");
+                assert_eq!(
+                    written.version as i64,
+                    version + 1,
+                    "{key}: the version must follow {version}"
+                );
                 Some(new)
             }
             // A mismatch is correct only if an earlier swap with an unknown outcome has taken effect. The
             // checker verifies this, because the current value is recorded as a read.
             Ok(CasResult::Mismatch { current, .. }) => {
                 let found = current.as_ref().map(|record| swapped_value(key, record));
-                assert_ne!(found, old, "{key}: a mismatch, although the version is the expected one");
+                assert_ne!(
+                    found, old,
+                    "{key}: a mismatch, although the version is the expected one"
+                );
                 call.complete(OpType::Fail);
                 Call::read(history, key).complete_read(Ok(found));
                 return found;
@@ -395,16 +457,27 @@ async fn read(client: Client, shared: Arc<SharedState>) {
         }
         let key = counter_key(seeded::random_range(0..COUNTERS));
         let call = Call::read(&shared.counter_history, &key);
-        call.complete_read(client.get(&key).await.map(|found| found.as_ref().map(number)));
+        call.complete_read(
+            client
+                .get(&key)
+                .await
+                .map(|found| found.as_ref().map(number)),
+        );
     }
 }
 
 /// After the last write, checks that all replicas are equal, and that each contains all acknowledged writes.
 async fn verify(cluster: &Cluster, shared: &SharedState) {
     let client = cluster.client().await;
-    let rows = client.scan(ScanOptions::all()).collect_rows().await.expect("scanned");
-    let read: BTreeMap<Bytes, Bytes> =
-        rows.iter().map(|row| (row.key.clone(), row.record.value.clone())).collect();
+    let rows = client
+        .scan(ScanOptions::all())
+        .collect_rows()
+        .await
+        .expect("scanned");
+    let read: BTreeMap<Bytes, Bytes> = rows
+        .iter()
+        .map(|row| (row.key.clone(), row.record.value.clone()))
+        .collect();
     cluster.assert_equal_replicas().await;
     for status in cluster.statuses().await {
         for replica in status.expect("every node answers").replicas {
@@ -419,7 +492,11 @@ async fn verify(cluster: &Cluster, shared: &SharedState) {
         );
     }
     // The scan is the final read of every key.
-    let find = |key: &str| rows.iter().find(|row| row.key == key.as_bytes()).map(|row| &row.record);
+    let find = |key: &str| {
+        rows.iter()
+            .find(|row| row.key == key.as_bytes())
+            .map(|row| &row.record)
+    };
     let registers = &shared.register_history;
     let counters = &shared.counter_history;
     for keys in shared.registers.read().iter() {
@@ -427,7 +504,8 @@ async fn verify(cluster: &Cluster, shared: &SharedState) {
         Call::read(registers, &keys[0]).complete_read(Ok(common_value(keys, &records)));
     }
     for key in shared.swapped_keys.lock().iter() {
-        Call::read(registers, key).complete_read(Ok(find(key).map(|record| swapped_value(key, record))));
+        Call::read(registers, key)
+            .complete_read(Ok(find(key).map(|record| swapped_value(key, record))));
     }
     for key in (0..COUNTERS).map(counter_key) {
         Call::read(counters, &key).complete_read(Ok(find(&key).map(number)));

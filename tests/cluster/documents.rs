@@ -52,13 +52,20 @@ fn steps(document: &str) -> Vec<Step> {
                 }
             }
             (Some(_), Some(_)) => block = None,
-            (Some("sh"), None) if !BUILD_COMMANDS.iter().any(|command| line.starts_with(command)) => {
+            (Some("sh"), None)
+                if !BUILD_COMMANDS
+                    .iter()
+                    .any(|command| line.starts_with(command)) =>
+            {
                 let step = steps.last_mut().expect("a step for this block");
                 step.commands += &format!("{line}\n");
             }
             (Some("console"), None) => match line.strip_prefix("$ ") {
                 Some(command) => {
-                    steps.push(Step { commands: format!("{command}\n"), output: Some(String::new()) });
+                    steps.push(Step {
+                        commands: format!("{command}\n"),
+                        output: Some(String::new()),
+                    });
                 }
                 None => {
                     let output = steps.last_mut().and_then(|step| step.output.as_mut());
@@ -74,14 +81,20 @@ fn steps(document: &str) -> Vec<Step> {
 /// Returns the text between two headings of a document, without the headings.
 fn part<'a>(document: &'a str, [from, to]: [&str; 2]) -> &'a str {
     let (_, part) = document.split_once(from).expect("the first heading");
-    part.split_once(to).expect("the second heading, after the first one").0
+    part.split_once(to)
+        .expect("the second heading, after the first one")
+        .0
 }
 
 /// Returns a script that runs the steps one after the other, and ends at the first command that fails.
 fn script(steps: &[Step]) -> String {
     let mut script =
-        "set -e\nexec 2>&1 </dev/null\ntrap 'kill $(jobs -p) 2>/dev/null || true; wait' EXIT\n".to_owned();
-    for line in steps.iter().flat_map(|step| step.commands.lines().chain([END_OF_STEP])) {
+        "set -e\nexec 2>&1 </dev/null\ntrap 'kill $(jobs -p) 2>/dev/null || true; wait' EXIT\n"
+            .to_owned();
+    for line in steps
+        .iter()
+        .flat_map(|step| step.commands.lines().chain([END_OF_STEP]))
+    {
         // Writing to a String can't fail.
         let _ = match line {
             END_OF_STEP => writeln!(script, "printf '\\n%s\\n' '{END_OF_STEP}'"),
@@ -101,8 +114,18 @@ fn script(steps: &[Step]) -> String {
 /// placeholder.
 fn comparable(output: &str) -> Vec<Vec<&str>> {
     let has_many_digits = |word: &str| word.chars().filter(char::is_ascii_digit).count() >= 5;
-    let word = |word| if has_many_digits(word) { "(number)" } else { word };
-    output.trim().lines().map(|line| line.split_whitespace().map(word).collect()).collect()
+    let word = |word| {
+        if has_many_digits(word) {
+            "(number)"
+        } else {
+            word
+        }
+    };
+    output
+        .trim()
+        .lines()
+        .map(|line| line.split_whitespace().map(word).collect())
+        .collect()
 }
 
 /// Runs all commands of a document in an empty directory, and compares their output with the document.
@@ -120,12 +143,21 @@ fn check_with_tools(document: &str, tools: &str) {
 /// Returns a shell that works in `directory`, and finds `kvorum` and the programs in the directory `tools`.
 pub fn shell(directory: &Path, tools: &str) -> Command {
     let program = kvorum();
-    let programs = Path::new(program.get_program()).parent().expect("a directory").display();
+    let programs = Path::new(program.get_program())
+        .parent()
+        .expect("a directory")
+        .display();
     let mut bash = Command::new("bash");
     for (name, _) in std::env::vars().filter(|(name, _)| name.starts_with("KVORUM_")) {
         bash.env_remove(name);
     }
-    bash.env("PATH", format!("{programs}:{tools}:{}", std::env::var("PATH").unwrap_or_default()));
+    bash.env(
+        "PATH",
+        format!(
+            "{programs}:{tools}:{}",
+            std::env::var("PATH").unwrap_or_default()
+        ),
+    );
     bash.current_dir(directory).stdin(Stdio::null());
     bash
 }
@@ -133,9 +165,16 @@ pub fn shell(directory: &Path, tools: &str) -> Command {
 /// Runs all commands of a document in a [`shell`], compares their output with the document, and returns it.
 pub fn run(mut bash: Command, document: &str) -> String {
     let steps = steps(document);
-    let output = bash.args(["-c", &script(&steps)]).output().expect("bash runs");
+    let output = bash
+        .args(["-c", &script(&steps)])
+        .output()
+        .expect("bash runs");
     let text = String::from_utf8_lossy(&output.stdout);
-    assert!(output.status.success(), "a command failed ({}); the output so far:\n{text}", output.status);
+    assert!(
+        output.status.success(),
+        "a command failed ({}); the output so far:\n{text}",
+        output.status
+    );
     for (step, actual) in steps.iter().zip(text.split(END_OF_STEP)) {
         if let Some(expected) = &step.output {
             assert_eq!(
@@ -152,14 +191,18 @@ pub fn run(mut bash: Command, document: &str) -> String {
 #[tokio::test(flavor = "multi_thread")]
 async fn the_commands_in_the_readme_print_what_it_shows() {
     let _machine = share_machine().await;
-    tokio::task::spawn_blocking(|| check(README)).await.expect("the documented output");
+    tokio::task::spawn_blocking(|| check(README))
+        .await
+        .expect("the documented output");
 }
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "slow: run scripts/test --all"]
 async fn the_commands_in_the_guide_print_what_it_shows() {
     let _machine = share_machine().await;
-    tokio::task::spawn_blocking(|| check(GUIDE)).await.expect("the documented output");
+    tokio::task::spawn_blocking(|| check(GUIDE))
+        .await
+        .expect("the documented output");
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -175,7 +218,9 @@ async fn the_commands_that_change_nodes_and_shards_print_what_operations_shows()
 #[ignore = "slow: run scripts/test --all"]
 async fn the_commands_for_users_and_backups_print_what_their_documents_show() {
     let _machine = share_machine().await;
-    tokio::task::spawn_blocking(|| [SECURITY, BACKUPS].map(check)).await.expect("the documented output");
+    tokio::task::spawn_blocking(|| [SECURITY, BACKUPS].map(check))
+        .await
+        .expect("the documented output");
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -184,7 +229,9 @@ async fn the_commands_for_leases_and_etcd_print_what_their_documents_show() {
     let tools = crate::etcd::programs();
     let _machine = share_machine().await;
     let check = move || [LEASES, ETCD].map(|document| check_with_tools(document, &tools));
-    tokio::task::spawn_blocking(check).await.expect("the documented output");
+    tokio::task::spawn_blocking(check)
+        .await
+        .expect("the documented output");
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -204,7 +251,9 @@ malformed
     let mut bash = shell(cluster.dir.path(), "");
     bash.env("KVORUM_ENDPOINTS", cluster.endpoints().join(","));
     let check = move || run(bash, &[TABLES, OTHER_CASES].concat());
-    tokio::task::spawn_blocking(check).await.expect("the documented output");
+    tokio::task::spawn_blocking(check)
+        .await
+        .expect("the documented output");
 }
 
 #[test]
@@ -223,7 +272,10 @@ fn commands_and_outputs_are_found() {
             step("kvorum b\n", Some(""))
         ]
     );
-    assert_eq!(comparable("\nat 253660324020224\tx"), comparable("at  253660324884481 x\n"));
+    assert_eq!(
+        comparable("\nat 253660324020224\tx"),
+        comparable("at  253660324884481 x\n")
+    );
     assert_ne!(comparable("version 1"), comparable("version 2"));
     assert_eq!(part("a\n# B\nc\n# D\ne", ["\n# B\n", "\n# D\n"]), "c");
 }

@@ -9,10 +9,16 @@ use kvorum_test_support::{build_dir, seeded};
 use crate::support::{Cluster, share_machine};
 
 pub fn output(command: &mut Command) -> String {
-    let output = command.output().unwrap_or_else(|error| panic!("{command:?} can't be started: {error}"));
+    let output = command
+        .output()
+        .unwrap_or_else(|error| panic!("{command:?} can't be started: {error}"));
     let out = String::from_utf8_lossy(&output.stdout);
     let err = String::from_utf8_lossy(&output.stderr);
-    assert!(output.status.success(), "{command:?}: {}\n{out}{err}", output.status);
+    assert!(
+        output.status.success(),
+        "{command:?}: {}\n{out}{err}",
+        output.status
+    );
     out.into_owned()
 }
 
@@ -50,7 +56,10 @@ async fn the_rust_examples_print_the_expected_output() {
         let mut typed = rust_example("typed");
         let text = output(typed.env("KVORUM_ENDPOINTS", cluster.endpoints().join(",")));
         assert!(text.contains("ten deliveries, stock Some(10)\n"), "{text}");
-        assert!(text.contains("pear: Product { name: \"Pear\", stock: 7 }"), "{text}");
+        assert!(
+            text.contains("pear: Product { name: \"Pear\", stock: 7 }"),
+            "{text}"
+        );
         let text = output(rust_example("projection").args(cluster.endpoints()));
         for line in [
             "b\"view/ann/orders\" = b\"2\"\n",
@@ -77,17 +86,24 @@ fn the_embedded_example_finds_earlier_rows() {
     let dir = tempfile::tempdir().expect("a directory");
     let run = || output(rust_example("embedded").arg(dir.path().join("data")));
     let first = run();
-    assert!(first.contains("run 1 on ") && first.contains("  b\"embedded/run/000001\" at "), "{first}");
+    assert!(
+        first.contains("run 1 on ") && first.contains("  b\"embedded/run/000001\" at "),
+        "{first}"
+    );
     let second = run();
     assert!(second.contains("run 2 on "), "{second}");
     for row in ["000001", "000002"] {
-        assert!(second.contains(&format!("  b\"embedded/run/{row}\" at ")), "{second}");
+        assert!(
+            second.contains(&format!("  b\"embedded/run/{row}\" at ")),
+            "{second}"
+        );
     }
 }
 
 fn trips(sagas: u32) -> Command {
     let mut trip = rust_example("trip");
-    trip.args(["--sagas", &sagas.to_string(), "--fail-percent", "20"]).env_remove("TRIP_BREAK");
+    trip.args(["--sagas", &sagas.to_string(), "--fail-percent", "20"])
+        .env_remove("TRIP_BREAK");
     trip.args(["--seed", &seeded::random::<u32>().to_string()]);
     trip
 }
@@ -98,9 +114,15 @@ async fn trips_are_consistent_while_processes_are_killed() {
     // The example starts its own nodes, so wait until no other test runs a cluster.
     let _machine = share_machine().await;
     let mut trip = trips(150);
-    trip.args(["--kill", "--kvorum"]).arg(build_dir().join("kvorum"));
-    let text = tokio::task::spawn_blocking(move || output(&mut trip)).await.expect("no panic");
-    assert!(text.contains("\n150 trips in ") && text.ends_with("the audit passed\n"), "{text}");
+    trip.args(["--kill", "--kvorum"])
+        .arg(build_dir().join("kvorum"));
+    let text = tokio::task::spawn_blocking(move || output(&mut trip))
+        .await
+        .expect("no panic");
+    assert!(
+        text.contains("\n150 trips in ") && text.ends_with("the audit passed\n"),
+        "{text}"
+    );
     assert!(!text.contains(", 0 nodes"), "no node was killed: {text}");
 }
 
@@ -110,21 +132,40 @@ async fn the_trip_example_works_with_python_and_detects_injected_bugs() {
     let python = crate::python::interpreter();
     let cluster = Cluster::start(3, 8).await;
     let endpoints = cluster.endpoints().join(",");
-    let text = output(trips(60).args(["--endpoints", &endpoints, "--python"]).arg(python));
-    assert!(text.contains("\n60 trips in ") && text.ends_with("the audit passed\n"), "{text}");
+    let text = output(
+        trips(60)
+            .args(["--endpoints", &endpoints, "--python"])
+            .arg(python),
+    );
+    assert!(
+        text.contains("\n60 trips in ") && text.ends_with("the audit passed\n"),
+        "{text}"
+    );
     // Run the services with injected bugs on the same cluster. The audit must detect each bug.
-    for (bug, mismatch) in
-        [("double-pay", "payments: 2, expected 1"), ("no-cancel", "flights: 1, expected 0")]
-    {
+    for (bug, mismatch) in [
+        ("double-pay", "payments: 2, expected 1"),
+        ("no-cancel", "flights: 1, expected 0"),
+    ] {
         let mut broken = trips(120);
         // A run that fails doesn't delete its ledgers. Store them in a directory that is deleted after the
         // test.
         broken.env("TMPDIR", cluster.dir.path());
-        let broken =
-            broken.args(["--endpoints", &endpoints]).env("TRIP_BREAK", bug).output().expect("it runs");
+        let broken = broken
+            .args(["--endpoints", &endpoints])
+            .env("TRIP_BREAK", bug)
+            .output()
+            .expect("it runs");
         let text = String::from_utf8_lossy(&broken.stdout);
-        assert_eq!(broken.status.code(), Some(1), "{bug}: {text}{}", String::from_utf8_lossy(&broken.stderr));
-        assert!(text.contains("THE AUDIT FAILED") && text.contains(mismatch), "{bug}: {text}");
+        assert_eq!(
+            broken.status.code(),
+            Some(1),
+            "{bug}: {text}{}",
+            String::from_utf8_lossy(&broken.stderr)
+        );
+        assert!(
+            text.contains("THE AUDIT FAILED") && text.contains(mismatch),
+            "{bug}: {text}"
+        );
     }
 }
 
@@ -132,9 +173,12 @@ async fn the_trip_example_works_with_python_and_detects_injected_bugs() {
 /// the packages into a virtual environment in the target directory.
 pub fn python(requirements: &Path) -> PathBuf {
     let required = fs::read_to_string(requirements).expect("the requirements");
-    let dir = build_dir()
-        .join("python")
-        .join(requirements.parent().and_then(Path::file_name).expect("a directory"));
+    let dir = build_dir().join("python").join(
+        requirements
+            .parent()
+            .and_then(Path::file_name)
+            .expect("a directory"),
+    );
     fs::create_dir_all(&dir).expect("a directory");
     let lock = File::create(dir.join("lock")).expect("a lock file");
     lock.lock().expect("locked");
@@ -143,13 +187,20 @@ pub fn python(requirements: &Path) -> PathBuf {
     let python = venv.join("bin/python");
     // The scripts of a virtual environment contain its path, so it can't be moved.
     let required = format!("{}\n{required}", venv.display());
-    if fs::read_to_string(&installed_marker).is_ok_and(|installed| installed == required) && python.exists() {
+    if fs::read_to_string(&installed_marker).is_ok_and(|installed| installed == required)
+        && python.exists()
+    {
         return python;
     }
-    let result = Command::new("python3").args(["-m", "venv", "--clear", "--without-pip"]).arg(&venv).output();
+    let result = Command::new("python3")
+        .args(["-m", "venv", "--clear", "--without-pip"])
+        .arg(&venv)
+        .output();
     let error = match result {
         Ok(output) if output.status.success() => None,
-        Ok(output) => Some(String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned()),
+        Ok(output) => {
+            Some(String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned())
+        }
         Err(error) => Some(error.to_string()),
     };
     if let Some(error) = error {
@@ -161,7 +212,13 @@ pub fn python(requirements: &Path) -> PathBuf {
     let install = Command::new("python3")
         .args(["-m", "pip", "--python"])
         .arg(&python)
-        .args(["install", "--quiet", "--no-compile", "--disable-pip-version-check", "-r"])
+        .args([
+            "install",
+            "--quiet",
+            "--no-compile",
+            "--disable-pip-version-check",
+            "-r",
+        ])
         .arg(requirements)
         .output()
         .expect("pip runs");

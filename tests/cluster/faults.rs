@@ -20,14 +20,21 @@ impl Process {
         // Until all threads have stopped, they can still delete files.
         let pid = Pid::from_raw(self.pid().cast_signed()).expect("not 0");
         let events = WaitIdOptions::STOPPED | WaitIdOptions::EXITED | WaitIdOptions::NOWAIT;
-        assert!(waitid(WaitId::Pid(pid), events).expect("a child").is_some_and(|status| status.stopped()));
+        assert!(
+            waitid(WaitId::Pid(pid), events)
+                .expect("a child")
+                .is_some_and(|status| status.stopped())
+        );
         copy_directory(&self.data, target);
         self.signal(Signal::CONT);
     }
 
     /// Replaces the data directory with a copy that [`copy_data`](Self::copy_data) made. The node must be stopped.
     pub fn roll_back(&self, copy: &Path) {
-        assert!(!self.is_running(), "stop the node before you replace its data");
+        assert!(
+            !self.is_running(),
+            "stop the node before you replace its data"
+        );
         fs::remove_dir_all(&self.data).expect("the data is deleted");
         copy_directory(copy, &self.data);
     }
@@ -35,7 +42,10 @@ impl Process {
     /// Flips one bit in the rows of the largest table file, and returns the file's path. The node must be stopped, so
     /// that it has no cached copy of the rows.
     pub fn flip_bit(&self) -> PathBuf {
-        assert!(!self.is_running(), "stop the node before you damage its data");
+        assert!(
+            !self.is_running(),
+            "stop the node before you damage its data"
+        );
         let files = fs::read_dir(self.data.join("store")).expect("a store");
         let tables = files
             .map(|file| file.expect("a file").path())
@@ -114,6 +124,10 @@ pub fn copy_directory(source: &Path, target: &Path) {
 fn faketime_library() -> PathBuf {
     let debian = format!("/usr/lib/{}-linux-gnu", std::env::consts::ARCH);
     let directories = [debian.as_str(), "/usr/lib", "/usr/lib64", "/usr/local/lib"];
-    let paths = directories.map(|directory| Path::new(directory).join("faketime/libfaketimeMT.so.1"));
-    paths.into_iter().find(|path| path.exists()).expect("libfaketime is installed: run scripts/setup --test")
+    let paths =
+        directories.map(|directory| Path::new(directory).join("faketime/libfaketimeMT.so.1"));
+    paths
+        .into_iter()
+        .find(|path| path.exists())
+        .expect("libfaketime is installed: run scripts/setup --test")
 }

@@ -21,7 +21,10 @@ use crate::raw::Memory;
 use crate::support::{Cluster, Process, eventually};
 
 const MEMORY_MIB: u64 = 512;
-const ENVIRONMENT: [(&str, &str); 2] = [("KVORUM_MEMORY_MIB", "512"), ("KVORUM_SNAPSHOT_MIB_PER_S", "4096")];
+const ENVIRONMENT: [(&str, &str); 2] = [
+    ("KVORUM_MEMORY_MIB", "512"),
+    ("KVORUM_SNAPSHOT_MIB_PER_S", "4096"),
+];
 const DEFAULT_DATA_MIB: usize = 192;
 const SHARD_MIB: usize = 256;
 /// The documented size of a node's Raft log.
@@ -40,13 +43,19 @@ struct DataSet {
 
 impl DataSet {
     fn new(batches: usize, shards: &[Shard]) -> Self {
-        let starts = shards.iter().filter_map(|shard| shard.start.strip_prefix(&[keyspace::USER]));
+        let starts = shards
+            .iter()
+            .filter_map(|shard| shard.start.strip_prefix(&[keyspace::USER]));
         let mut prefixes: Vec<Vec<u8>> = starts.map(<[u8]>::to_vec).chain([Vec::new()]).collect();
         prefixes.sort();
         prefixes.dedup();
         let mut random = vec![0_u8; (1 << 20) + batches];
         seeded::fill(random.as_mut_slice());
-        Self { batches, prefixes, random: random.into() }
+        Self {
+            batches,
+            prefixes,
+            random: random.into(),
+        }
     }
 
     fn row(&self, batch: usize, row: usize) -> (Vec<u8>, Bytes) {
@@ -63,7 +72,9 @@ impl DataSet {
             let puts = rows.fold(Batch::new(), |puts, (key, value)| puts.then_put(key, value));
             client.batch(puts).await.expect("written");
         };
-        futures::stream::iter(0..self.batches).for_each_concurrent(CONCURRENT_CALLS, write).await;
+        futures::stream::iter(0..self.batches)
+            .for_each_concurrent(CONCURRENT_CALLS, write)
+            .await;
     }
 
     /// Reads one row of each batch.
@@ -72,9 +83,14 @@ impl DataSet {
         let check = |batch: usize| async move {
             let (key, value) = self.row(batch, batch % BATCH_ROWS);
             let found = client.get(key).await.expect("read");
-            assert!(found.is_some_and(|found| found.value == value), "batch {batch} is missing or wrong");
+            assert!(
+                found.is_some_and(|found| found.value == value),
+                "batch {batch} is missing or wrong"
+            );
         };
-        futures::stream::iter(0..self.batches).for_each_concurrent(CONCURRENT_CALLS, check).await;
+        futures::stream::iter(0..self.batches)
+            .for_each_concurrent(CONCURRENT_CALLS, check)
+            .await;
     }
 }
 
@@ -86,25 +102,41 @@ struct StepReport {
 impl StepReport {
     /// Prints the duration of a step, and the peak memory of each node since its start.
     fn finish(&mut self, step: &str, cluster: &Cluster) {
-        let peaks_mib: Vec<_> = cluster.nodes.iter().map(|node| Memory::of(node).peak_mib).collect();
+        let peaks_mib: Vec<_> = cluster
+            .nodes
+            .iter()
+            .map(|node| Memory::of(node).peak_mib)
+            .collect();
         let logs_mib: Vec<_> = cluster.nodes.iter().map(log_mib).collect();
         println!(
             "{step}: {:.1?}, peak memory {peaks_mib:?} MiB, logs {logs_mib:?} MiB",
             self.began.elapsed()
         );
-        *self = Self { began: Instant::now(), peak_mib: peaks_mib.into_iter().fold(self.peak_mib, u64::max) };
+        *self = Self {
+            began: Instant::now(),
+            peak_mib: peaks_mib.into_iter().fold(self.peak_mib, u64::max),
+        };
     }
 }
 
 fn log_mib(node: &Process) -> u64 {
     let files = std::fs::read_dir(node.data.join("log")).expect("a directory");
-    files.filter_map(|file| Some(file.ok()?.metadata().ok()?.len())).sum::<u64>() >> 20
+    files
+        .filter_map(|file| Some(file.ok()?.metadata().ok()?.len()))
+        .sum::<u64>()
+        >> 20
 }
 
 async fn shards_of(node: &Process) -> Vec<Shard> {
-    let status =
-        eventually("the node replies", async || node.status().await.map_err(|error| error.message)).await;
-    status.replicas.into_iter().filter_map(|replica| replica.shard).collect()
+    let status = eventually("the node replies", async || {
+        node.status().await.map_err(|error| error.message)
+    })
+    .await;
+    status
+        .replicas
+        .into_iter()
+        .filter_map(|replica| replica.shard)
+        .collect()
 }
 
 /// Destroys the third node, and waits until a new one has all replicas.
@@ -114,8 +146,14 @@ async fn replace_node(cluster: &mut Cluster) {
     // The new node becomes ready only when it has replaced the missing replicas.
     cluster.start_new_node(&ENVIRONMENT);
     eventually("the node is declared lost", async || {
-        let lost = SetNodeState { node: 3, state: NodeState::Lost.into() };
-        cluster.change(What::NodeState(lost), false).await.map_err(|error| error.message)
+        let lost = SetNodeState {
+            node: 3,
+            state: NodeState::Lost.into(),
+        };
+        cluster
+            .change(What::NodeState(lost), false)
+            .await
+            .map_err(|error| error.message)
     })
     .await;
     cluster.set_max_moves(4).await;
@@ -127,7 +165,9 @@ async fn replace_node(cluster: &mut Cluster) {
         })
         .await;
     }
-    cluster.wait_placement("the lost node is removed", |nodes| nodes.len() == 3).await;
+    cluster
+        .wait_placement("the lost node is removed", |nodes| nodes.len() == 3)
+        .await;
     cluster.wait_serving().await;
 }
 
@@ -138,30 +178,43 @@ async fn stored_rows(node: &Process, shard: u64) -> Result<(u64, u64), String> {
         .checksum(ChecksumRequest { shard: Some(shard) })
         .await
         .map_err(|status| status.to_string())?;
-    let replica = reply.into_inner().replicas.pop().ok_or("the node has no replica")?;
+    let replica = reply
+        .into_inner()
+        .replicas
+        .pop()
+        .ok_or("the node has no replica")?;
     Ok((replica.rows, replica.rows_checksum))
 }
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "slow: run scripts/test --full"]
 async fn a_large_cluster_restarts_and_rebuilds_a_node_within_its_memory() {
-    let data_mib =
-        std::env::var("KVORUM_TEST_DATA_MIB").map_or(DEFAULT_DATA_MIB, |mib| mib.parse().expect("a number"));
+    let data_mib = std::env::var("KVORUM_TEST_DATA_MIB")
+        .map_or(DEFAULT_DATA_MIB, |mib| mib.parse().expect("a number"));
     let shards = u32::try_from(data_mib.div_ceil(SHARD_MIB).max(3)).expect("a number of shards");
     let mut cluster = Cluster::start_exclusive(3, shards, &ENVIRONMENT).await;
     let data = DataSet::new(data_mib, &shards_of(&cluster.nodes[0]).await);
-    let mut report = StepReport { began: Instant::now(), peak_mib: 0 };
+    let mut report = StepReport {
+        began: Instant::now(),
+        peak_mib: 0,
+    };
 
     data.write(&cluster).await;
     eventually("the logs are purged", async || {
         let largest_mib = cluster.nodes.iter().map(log_mib).fold(0, u64::max);
-        require(largest_mib <= MAX_LOG_MIB, format!("one has {largest_mib} MiB"))
+        require(
+            largest_mib <= MAX_LOG_MIB,
+            format!("one has {largest_mib} MiB"),
+        )
     })
     .await;
     report.finish(&format!("write {data_mib} MiB"), &cluster);
 
     cluster.nodes.iter_mut().for_each(Process::kill);
-    cluster.nodes.iter_mut().for_each(|node| node.start_with(&ENVIRONMENT));
+    cluster
+        .nodes
+        .iter_mut()
+        .for_each(|node| node.start_with(&ENVIRONMENT));
     cluster.wait_serving().await;
     report.finish("kill and restart all nodes", &cluster);
 
@@ -182,5 +235,9 @@ async fn a_large_cluster_restarts_and_rebuilds_a_node_within_its_memory() {
     report.finish("verify the data", &cluster);
     // A failing test would keep the data.
     drop(cluster);
-    assert!(report.peak_mib <= MEMORY_MIB, "a node has used {} MiB", report.peak_mib);
+    assert!(
+        report.peak_mib <= MEMORY_MIB,
+        "a node has used {} MiB",
+        report.peak_mib
+    );
 }

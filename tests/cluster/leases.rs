@@ -22,14 +22,22 @@ use crate::support::{Cluster, TIMEOUT, eventually};
 const LONG: Duration = Duration::from_secs(600);
 
 async fn keys(client: &Client) -> Vec<String> {
-    let rows = client.scan(ScanOptions::all().keys_only()).collect_rows().await.expect("scanned");
-    rows.iter().map(|row| String::from_utf8_lossy(&row.key).into_owned()).collect()
+    let rows = client
+        .scan(ScanOptions::all().keys_only())
+        .collect_rows()
+        .await
+        .expect("scanned");
+    rows.iter()
+        .map(|row| String::from_utf8_lossy(&row.key).into_owned())
+        .collect()
 }
 
 pub async fn wait_for_keys(client: &Client, expected: &[&str]) {
-    eventually("the other keys have expired", async || match keys(client).await {
-        keys if keys == expected => Ok(()),
-        keys => Err(format!("{} keys are left", keys.len())),
+    eventually("the other keys have expired", async || {
+        match keys(client).await {
+            keys if keys == expected => Ok(()),
+            keys => Err(format!("{} keys are left", keys.len())),
+        }
     })
     .await;
 }
@@ -49,10 +57,17 @@ pub async fn next_transaction(client: &Client, after: Timestamp) -> Changes {
 async fn the_keys_of_a_lease_expire_in_one_transaction_after_the_lessor_has_crashed() {
     let mut cluster = Cluster::start(3, 4).await;
     let client = cluster.client().await;
-    let lease = client.leases().grant(Duration::from_secs(5)).await.expect("granted").id;
+    let lease = client
+        .leases()
+        .grant(Duration::from_secs(5))
+        .await
+        .expect("granted")
+        .id;
     let attached = ["\u{1}", "detached", "replaced", "\u{10ffff}"];
     let write = client.transact(|txn| async move {
-        attached.iter().try_for_each(|key| txn.put_with_lease(key, "1", lease))
+        attached
+            .iter()
+            .try_for_each(|key| txn.put_with_lease(key, "1", lease))
     });
     let written_at = write.await.expect("written").commit_ts;
     assert!(
@@ -64,18 +79,30 @@ async fn the_keys_of_a_lease_expire_in_one_transaction_after_the_lessor_has_cras
     );
     client.add("detached", 1).await.expect("written");
     let other = client.leases().grant(LONG).await.expect("granted").id;
-    let last_write = client.put_with_lease("replaced", "", other).await.expect("written");
+    let last_write = client
+        .put_with_lease("replaced", "", other)
+        .await
+        .expect("written");
     cluster.kill(cluster.system_leader().await);
 
     let expiry = next_transaction(&client, last_write).await.changes;
     assert_eq!(
-        expiry.iter().map(|change| (&change.key[..], change.value.is_none())).collect::<Vec<_>>(),
+        expiry
+            .iter()
+            .map(|change| (&change.key[..], change.value.is_none()))
+            .collect::<Vec<_>>(),
         [attached[0], attached[3]].map(|key| (key.as_bytes(), true))
     );
     assert_eq!(keys(&client).await, ["detached", "replaced"]);
     assert_eq!(client.leases().keep_alive(lease).await, Ok(None));
-    let error = client.put_with_lease("late", "", lease).await.expect_err("the lease has expired");
-    assert!(error.kind == ErrorKind::Invalid && error.message.contains("does not exist"), "{error}");
+    let error = client
+        .put_with_lease("late", "", lease)
+        .await
+        .expect_err("the lease has expired");
+    assert!(
+        error.kind == ErrorKind::Invalid && error.message.contains("does not exist"),
+        "{error}"
+    );
 }
 
 /// The timers of a paused lessor run out, although clients renew their leases at the next lessor.
@@ -91,7 +118,10 @@ async fn a_former_lessor_does_not_end_leases_that_its_successor_renews() {
     let mut leases = Vec::new();
     for key in ["held", "timer"] {
         leases.push(client.leases().grant(ttl).await.expect("granted").id);
-        client.put_with_lease(key, "", leases[leases.len() - 1]).await.expect("written");
+        client
+            .put_with_lease(key, "", leases[leases.len() - 1])
+            .await
+            .expect("written");
     }
     cluster.nodes[former].signal(Signal::STOP);
     let client = client.with_deadline(Duration::from_secs(1));
@@ -106,8 +136,16 @@ async fn a_former_lessor_does_not_end_leases_that_its_successor_renews() {
         let client = client.with_deadline(crate::support::TIMEOUT);
         wait_for_keys(&client, &["held"]).await;
         cluster.nodes[former].signal(Signal::CONT);
-        let short = client.leases().grant(Duration::from_secs(3)).await.expect("granted").id;
-        client.put_with_lease("timer", "", short).await.expect("written");
+        let short = client
+            .leases()
+            .grant(Duration::from_secs(3))
+            .await
+            .expect("granted")
+            .id;
+        client
+            .put_with_lease("timer", "", short)
+            .await
+            .expect("written");
         wait_for_keys(&client, &["held"]).await;
     };
     tokio::select! {
@@ -124,21 +162,38 @@ async fn a_lease_with_more_keys_than_a_transaction_can_have_is_revoked_while_key
     let lease = client.leases().grant(LONG).await.expect("granted").id;
     for part in 0..3 {
         let write = |txn: kvorum::client::Txn| async move {
-            (0..4000).try_for_each(|number| txn.put_with_lease(format!("{part}/{number}"), "", lease))
+            (0..4000)
+                .try_for_each(|number| txn.put_with_lease(format!("{part}/{number}"), "", lease))
         };
         client.transact(write).await.expect("written");
     }
-    assert_eq!(client.leases().get(lease).await.expect("read").expect("a lease").keys.len(), 12_000);
+    assert_eq!(
+        client
+            .leases()
+            .get(lease)
+            .await
+            .expect("read")
+            .expect("a lease")
+            .keys
+            .len(),
+        12_000
+    );
     let attach = async {
         for number in 0.. {
-            if let Err(error) = client.put_with_lease(format!("late/{number}"), "", lease).await {
+            if let Err(error) = client
+                .put_with_lease(format!("late/{number}"), "", lease)
+                .await
+            {
                 return assert!(error.message.contains("does not exist"), "{error}");
             }
         }
     };
     let (revoked, ()) = tokio::join!(client.leases().revoke(lease), attach);
     assert!(revoked.expect("revoked").is_some());
-    assert_eq!((keys(&client).await, client.leases().list().all().await), (Vec::new(), Ok(Vec::new())));
+    assert_eq!(
+        (keys(&client).await, client.leases().list().all().await),
+        (Vec::new(), Ok(Vec::new()))
+    );
 }
 
 test_each_storage!(
@@ -146,14 +201,22 @@ test_each_storage!(
     restored_keys_keep_their_leases_and_are_deleted_if_their_leases_are_not_restored,
 );
 
-async fn restored_keys_keep_their_leases_and_are_deleted_if_their_leases_are_not_restored(backups: Backups) {
+async fn restored_keys_keep_their_leases_and_are_deleted_if_their_leases_are_not_restored(
+    backups: Backups,
+) {
     let cluster = Cluster::start_single().await;
     let client = cluster.client().await;
     let lease = client.leases().grant(LONG).await.expect("granted").id;
     client.put("a/plain", "").await.expect("written");
-    client.put_with_lease("a/full", "", lease).await.expect("written");
+    client
+        .put_with_lease("a/full", "", lease)
+        .await
+        .expect("written");
     backups.run(on(&cluster), "create");
-    client.put_with_lease("a/incremental", "", lease).await.expect("written");
+    client
+        .put_with_lease("a/incremental", "", lease)
+        .await
+        .expect("written");
     backups.run(on(&cluster), "create --incremental");
     drop(cluster);
 
@@ -161,7 +224,13 @@ async fn restored_keys_keep_their_leases_and_are_deleted_if_their_leases_are_not
     let client = cluster.client().await;
     backups.run(on(&cluster), "restore");
     assert_eq!(
-        client.leases().get(lease).await.expect("read").expect("a lease").keys,
+        client
+            .leases()
+            .get(lease)
+            .await
+            .expect("read")
+            .expect("a lease")
+            .keys,
         ["a/full", "a/incremental"]
     );
     client.leases().revoke(lease).await.expect("revoked");
@@ -175,16 +244,25 @@ async fn restored_keys_keep_their_leases_and_are_deleted_if_their_leases_are_not
 #[ignore = "slow: run scripts/test --all"]
 async fn the_commands_grant_renew_show_and_revoke_leases() {
     let cluster = Cluster::start_single().await;
-    let attempt = |arguments: &str| command(&cluster.nodes[0], &arguments.split(' ').collect::<Vec<_>>());
+    let attempt =
+        |arguments: &str| command(&cluster.nodes[0], &arguments.split(' ').collect::<Vec<_>>());
     let run = |arguments: &str| success(Ok(attempt(arguments)));
     let id = run("lease grant 10m");
     run(&format!("put worker address --lease {id}"));
     run("put cart book --ttl 10m");
-    assert!(String::from_utf8_lossy(&attempt("export").stderr).contains("the lease of 2 of its keys"));
+    assert!(
+        String::from_utf8_lossy(&attempt("export").stderr).contains("the lease of 2 of its keys")
+    );
     run("delete cart");
     run("put session ada --ttl 3s");
-    assert_eq!(run(&format!("lease keep-alive {id} --once")), format!("lease {id} expires in 10m"));
-    assert!(run(&format!("lease show {id}")).ends_with("keys:\n  worker") && run("lease list").contains(&id));
+    assert_eq!(
+        run(&format!("lease keep-alive {id} --once")),
+        format!("lease {id} expires in 10m")
+    );
+    assert!(
+        run(&format!("lease show {id}")).ends_with("keys:\n  worker")
+            && run("lease list").contains(&id)
+    );
     assert!(run("--output json get worker").contains(&format!(r#""lease":{id}"#)));
     wait_for_keys(&cluster.client().await, &["worker"]).await;
     run(&format!("lease revoke {id}"));
@@ -228,7 +306,12 @@ impl Link for RegrantingLink {
         request: Request,
         limit: kvorum_routing::AttemptDeadline,
     ) -> BoxFuture<'static, Result<Reply, LinkError>> {
-        let Self { link, other, has_lost, .. } = self.clone();
+        let Self {
+            link,
+            other,
+            has_lost,
+            ..
+        } = self.clone();
         Box::pin(async move {
             let reply = link.call(request, limit).await?;
             if !matches!(reply, Reply::Lease(_)) || has_lost.swap(true, Ordering::Relaxed) {
@@ -254,7 +337,11 @@ async fn a_retried_revoke_does_not_end_a_new_lease_with_the_same_id() {
     let cluster = Cluster::start(1, 1).await;
     let other = cluster.client().await;
     let dialer = Arc::new(GrpcDialer::new(None, None).expect("a dialer"));
-    other.connection().lease_request(7, What::GrantTtlMs(900_000)).await.expect("granted");
+    other
+        .connection()
+        .lease_request(7, What::GrantTtlMs(900_000))
+        .await
+        .expect("granted");
     let map = other.connection().map().await.expect("a map");
     let link = RegrantingLink {
         link: dialer.link(&kvorum_routing::NodeAddress::in_map(&map, &map.nodes[0])),
@@ -262,7 +349,10 @@ async fn a_retried_revoke_does_not_end_a_new_lease_with_the_same_id() {
         other: other.clone(),
         has_lost: Arc::default(),
     };
-    let client = Client::builder().endpoints(cluster.endpoints()).deadline(TIMEOUT).dialer(Arc::new(link));
+    let client = Client::builder()
+        .endpoints(cluster.endpoints())
+        .deadline(TIMEOUT)
+        .dialer(Arc::new(link));
     assert!(
         client
             .connect()
@@ -275,7 +365,13 @@ async fn a_retried_revoke_does_not_end_a_new_lease_with_the_same_id() {
             .is_some()
     );
     assert_eq!(
-        other.leases().get(LeaseId(7)).await.expect("read").expect("the new lease").ttl,
+        other
+            .leases()
+            .get(LeaseId(7))
+            .await
+            .expect("read")
+            .expect("the new lease")
+            .ttl,
         Duration::from_secs(600)
     );
 }

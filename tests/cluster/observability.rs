@@ -30,25 +30,43 @@ impl TraceService for Collector {
         request: Request<ExportTraceServiceRequest>,
     ) -> Result<Response<ExportTraceServiceResponse>, Status> {
         let process = format!("{:?}", request.remote_addr());
-        let scopes =
-            request.into_inner().resource_spans.into_iter().flat_map(|resource| resource.scope_spans);
-        self.0.lock().extend(scopes.flat_map(|scope| scope.spans).map(|span| (span, process.clone())));
+        let scopes = request
+            .into_inner()
+            .resource_spans
+            .into_iter()
+            .flat_map(|resource| resource.scope_spans);
+        self.0.lock().extend(
+            scopes
+                .flat_map(|scope| scope.spans)
+                .map(|span| (span, process.clone())),
+        );
         Ok(Response::new(ExportTraceServiceResponse::default()))
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn one_trace_follows_a_transaction_through_client_coordinator_and_shards() {
-    let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.expect("a free port");
+    let listener = tokio::net::TcpListener::bind("127.0.0.1:0")
+        .await
+        .expect("a free port");
     let url = format!("http://{}", listener.local_addr().expect("bound"));
     let collector = Collector::default();
-    let server = tonic::transport::Server::builder().add_service(TraceServiceServer::new(collector.clone()));
+    let server =
+        tonic::transport::Server::builder().add_service(TraceServiceServer::new(collector.clone()));
     let _server = tokio_util::task::AbortOnDropHandle::new(tokio::spawn(
         server.serve_with_incoming(TcpListenerStream::new(listener)),
     ));
-    let environment = [("KVORUM_OTLP_ENDPOINT", url.as_str()), ("OTEL_BSP_SCHEDULE_DELAY", "100")];
+    let environment = [
+        ("KVORUM_OTLP_ENDPOINT", url.as_str()),
+        ("OTEL_BSP_SCHEDULE_DELAY", "100"),
+    ];
     let cluster = Cluster::start_with(3, 6, &environment).await;
-    cluster.client().await.put("untraced", "").await.expect("written");
+    cluster
+        .client()
+        .await
+        .put("untraced", "")
+        .await
+        .expect("written");
     let script = cluster.dir.path().join("script");
     let keys = ["0", "7", "d", "j", "p", "z"];
     std::fs::write(&script, keys.map(|key| format!("put {key} 1\n")).concat()).expect("written");
@@ -68,20 +86,30 @@ async fn one_trace_follows_a_transaction_through_client_coordinator_and_shards()
 
     eventually("all spans have arrived", async || {
         let spans = collector.0.lock().clone();
-        let by_id: HashMap<_, _> = spans.iter().map(|(span, _)| (&span.span_id, span)).collect();
+        let by_id: HashMap<_, _> = spans
+            .iter()
+            .map(|(span, _)| (&span.span_id, span))
+            .collect();
         let path = |span: &Span| {
             let ancestors =
                 std::iter::successors(Some(span), |span| by_id.get(&span.parent_span_id).copied());
-            ancestors.map(|span| span.name.as_str()).collect::<Vec<_>>().join(" < ")
+            ancestors
+                .map(|span| span.name.as_str())
+                .collect::<Vec<_>>()
+                .join(" < ")
         };
-        let prepares =
-            spans.iter().filter(|(span, _)| path(span) == "shard prepare < coordinator < commit < kvorum");
+        let prepares = spans
+            .iter()
+            .filter(|(span, _)| path(span) == "shard prepare < coordinator < commit < kvorum");
         let nodes: BTreeSet<_> = prepares.clone().map(|(_, process)| process).collect();
         let traces: BTreeSet<_> = spans.iter().map(|(span, _)| &span.trace_id).collect();
         if prepares.count() >= keys.len() && nodes.len() >= leaders.len() && traces.len() == 1 {
             Ok(())
         } else {
-            Err(format!("{:#?}", spans.iter().map(|(span, _)| path(span)).collect::<Vec<_>>()))
+            Err(format!(
+                "{:#?}",
+                spans.iter().map(|(span, _)| path(span)).collect::<Vec<_>>()
+            ))
         }
     })
     .await;
@@ -94,17 +122,32 @@ async fn a_slow_write_is_logged_with_its_reason() {
     eventually("a write has waited for the followers", async || {
         client.put("key", "").await.expect("written");
         let leader = cluster.leader_of(b"key").await;
-        let followers =
-            || cluster.nodes.iter().enumerate().filter(|(at, _)| *at != leader).map(|(_, node)| node);
+        let followers = || {
+            cluster
+                .nodes
+                .iter()
+                .enumerate()
+                .filter(|(at, _)| *at != leader)
+                .map(|(_, node)| node)
+        };
         followers().for_each(|node| node.signal(Signal::STOP));
         let resume = async {
             tokio::time::sleep(std::time::Duration::from_millis(400)).await;
             followers().for_each(|node| node.signal(Signal::CONT));
         };
-        tokio::join!(client.put("key", ""), resume).0.expect("written");
+        tokio::join!(client.put("key", ""), resume)
+            .0
+            .expect("written");
         let log = cluster.nodes[leader].log();
         let words = ["slow request", r#"kind="put""#, "majority of the replicas"];
-        if log.lines().any(|line| words.iter().all(|word| line.contains(word))) { Ok(()) } else { Err(log) }
+        if log
+            .lines()
+            .any(|line| words.iter().all(|word| line.contains(word)))
+        {
+            Ok(())
+        } else {
+            Err(log)
+        }
     })
     .await;
 }
@@ -117,20 +160,28 @@ async fn the_dashboard_and_the_alerts_use_existing_metrics() {
     let root = cluster.client("root").await;
     let token = cluster.token("prometheus", "1h");
     root.indexes()
-        .ensure(kvorum::client::IndexSpec::new("all", IndexKind::Count).prefix("row/").on("$.a"))
+        .ensure(
+            kvorum::client::IndexSpec::new("all", IndexKind::Count)
+                .prefix("row/")
+                .on("$.a"),
+        )
         .await
         .expect("built");
-    root.consumers().open("all", kvorum::client::SubscribeOptions::all()).await.expect("opened");
+    root.consumers()
+        .open("all", kvorum::client::SubscribeOptions::all())
+        .await
+        .expect("opened");
     root.get("key").await.expect("read");
     let files = [
         include_str!("../../examples/deploy/monitoring/alerts.yml"),
         include_str!("../../examples/deploy/monitoring/dashboard.json"),
     ];
-    let words = files
-        .iter()
-        .flat_map(|text| text.split(|letter: char| !letter.is_ascii_alphanumeric() && letter != '_'));
-    let mut used: BTreeSet<&str> =
-        words.filter(|word| word.starts_with("kvorum_") || word.starts_with("process_")).collect();
+    let words = files.iter().flat_map(|text| {
+        text.split(|letter: char| !letter.is_ascii_alphanumeric() && letter != '_')
+    });
+    let mut used: BTreeSet<&str> = words
+        .filter(|word| word.starts_with("kvorum_") || word.starts_with("process_"))
+        .collect();
     // This gauge exists only after a rebuild. The tests of damaged nodes check it.
     used.remove("kvorum_rebuild_timestamp_seconds");
     // The tests of backups check this gauge.
@@ -138,7 +189,10 @@ async fn the_dashboard_and_the_alerts_use_existing_metrics() {
     // These series exist only while workflows run. The tests of task queues check them.
     let help = include_str!("../../src/programs/server/src/http/help.rs");
     let has_help = |name: &str| {
-        help.contains(&format!("{:?}", name.trim_end_matches("_bucket").trim_end_matches("_count")))
+        help.contains(&format!(
+            "{:?}",
+            name.trim_end_matches("_bucket").trim_end_matches("_count")
+        ))
     };
     used.retain(|name| !(name.starts_with("kvorum_workflow_") && has_help(name)));
     // The tests of sinks check these.
@@ -146,14 +200,31 @@ async fn the_dashboard_and_the_alerts_use_existing_metrics() {
     assert!(used.len() > 15, "{used:?}");
     let text = eventually("the node has all metrics", async || {
         let text = cluster.https_get("/metrics", Some(&token)).await.1;
-        let names: BTreeSet<&str> = text.lines().filter_map(|line| line.split([' ', '{']).next()).collect();
+        let names: BTreeSet<&str> = text
+            .lines()
+            .filter_map(|line| line.split([' ', '{']).next())
+            .collect();
         let missing: Vec<_> = used.difference(&names).collect();
-        if missing.is_empty() { Ok(text.clone()) } else { Err(format!("{missing:?} are missing")) }
+        if missing.is_empty() {
+            Ok(text.clone())
+        } else {
+            Err(format!("{missing:?} are missing"))
+        }
     })
     .await;
-    for (name, kind) in text.lines().filter_map(|line| line.strip_prefix("# TYPE ")?.split_once(' ')) {
-        assert!(text.contains(&format!("# HELP {name} ")), "{name} has no help text");
-        assert_eq!(name.ends_with("_total"), kind == "counter", "{name} is a {kind}");
+    for (name, kind) in text
+        .lines()
+        .filter_map(|line| line.strip_prefix("# TYPE ")?.split_once(' '))
+    {
+        assert!(
+            text.contains(&format!("# HELP {name} ")),
+            "{name} has no help text"
+        );
+        assert_eq!(
+            name.ends_with("_total"),
+            kind == "counter",
+            "{name} is a {kind}"
+        );
     }
 }
 
@@ -167,5 +238,8 @@ async fn a_program_without_jemalloc_warns_that_it_can_exceed_a_memory_limit() {
     node.kill();
     node.start_with(&[("KVORUM_MEMORY_MIB", "512")]);
     node.wait_state("serving").await;
-    assert_eq!(node.log().contains("without jemalloc"), !version.contains("jemalloc"));
+    assert_eq!(
+        node.log().contains("without jemalloc"),
+        !version.contains("jemalloc")
+    );
 }

@@ -22,7 +22,12 @@ use crate::support::{Process, TIMEOUT};
 
 pub async fn channel(addr: &str) -> Channel {
     let endpoint = Endpoint::from_shared(format!("http://{addr}")).expect("an address");
-    endpoint.connect_timeout(TIMEOUT).timeout(TIMEOUT).connect().await.expect("connected")
+    endpoint
+        .connect_timeout(TIMEOUT)
+        .timeout(TIMEOUT)
+        .connect()
+        .await
+        .expect("connected")
 }
 
 /// Connects to the key-value service of a node. Requests are sent without any checks.
@@ -44,7 +49,11 @@ pub fn assert_rejected<T>(what: &str, result: Result<T, Status>, kind: ErrorKind
 pub fn assert_error(what: &str, error: &Error, kind: ErrorKind, words: &[&str]) {
     assert_eq!(error.kind, kind, "{what}: {error}");
     for word in words {
-        assert!(error.message.contains(word), "{what}: {word:?} is not in {:?}", error.message);
+        assert!(
+            error.message.contains(word),
+            "{what}: {word:?} is not in {:?}",
+            error.message
+        );
     }
 }
 
@@ -59,15 +68,30 @@ pub struct RawSession {
 impl RawSession {
     pub async fn open(addr: &str) -> Self {
         let (requests, stream) = mpsc::channel(1);
-        let replies = kv(addr).await.session(ReceiverStream::new(stream)).await.expect("a session");
-        Self { requests, replies: replies.into_inner(), next_call: 0 }
+        let replies = kv(addr)
+            .await
+            .session(ReceiverStream::new(stream))
+            .await
+            .expect("a session");
+        Self {
+            requests,
+            replies: replies.into_inner(),
+            next_call: 0,
+        }
     }
 
     /// Sends a request in a message of its own. Returns its call number.
     pub async fn send(&mut self, request: session_request::Request) -> u64 {
         self.next_call += 1;
-        let request = SessionRequest { call: self.next_call, request: Some(request) };
-        self.send_message(SessionRequests { requests: vec![request] }).await.expect("the session is open");
+        let request = SessionRequest {
+            call: self.next_call,
+            request: Some(request),
+        };
+        self.send_message(SessionRequests {
+            requests: vec![request],
+        })
+        .await
+        .expect("the session is open");
         self.next_call
     }
 
@@ -88,7 +112,11 @@ impl RawSession {
     /// Sends a request and waits for its reply. There must be no other pending request.
     pub async fn execute(&mut self, request: session_request::Request) -> Reply {
         let call = self.send(request).await;
-        let message = self.receive().await.expect("no error").expect("the session is open");
+        let message = self
+            .receive()
+            .await
+            .expect("no error")
+            .expect("the session is open");
         let [reply] = <[_; 1]>::try_from(message.replies).expect("one reply");
         assert_eq!(reply.call, call);
         reply.reply.expect("a reply of a known kind")
@@ -103,9 +131,14 @@ impl RawSession {
         words: &[&str],
     ) {
         match self.execute(request).await {
-            Reply::Error(error) => assert_error(what, &convert::error_from_proto(error), kind, words),
+            Reply::Error(error) => {
+                assert_error(what, &convert::error_from_proto(error), kind, words)
+            }
             // Omit the data that was read, which may be large.
-            other => panic!("{what}: the session returned {:?}", std::mem::discriminant(&other)),
+            other => panic!(
+                "{what}: the session returned {:?}",
+                std::mem::discriminant(&other)
+            ),
         }
     }
 }
@@ -113,7 +146,9 @@ impl RawSession {
 /// Makes a call with these bytes as the request body, which may be invalid.
 pub async fn call_with_body(addr: &str, path: &str, body: Bytes) -> Result<Bytes, Status> {
     let mut channel = channel(addr).await;
-    std::future::poll_fn(|context| channel.poll_ready(context)).await.expect("a connection");
+    std::future::poll_fn(|context| channel.poll_ready(context))
+        .await
+        .expect("a connection");
     let request = http::Request::builder()
         .method("POST")
         .uri(format!("http://{addr}{path}"))
@@ -121,7 +156,10 @@ pub async fn call_with_body(addr: &str, path: &str, body: Bytes) -> Result<Bytes
         .header("te", "trailers")
         .body(tonic::body::Body::new(axum::body::Body::from(body)))
         .expect("a request");
-    let response = channel.call(request).await.map_err(|error| Status::unknown(error.to_string()))?;
+    let response = channel
+        .call(request)
+        .await
+        .map_err(|error| Status::unknown(error.to_string()))?;
     if let Some(status) = Status::from_header_map(response.headers()) {
         return to_result(status);
     }
@@ -129,7 +167,9 @@ pub async fn call_with_body(addr: &str, path: &str, body: Bytes) -> Result<Bytes
     let mut data = Vec::new();
     loop {
         let frame = std::future::poll_fn(|context| Pin::new(&mut body).poll_frame(context)).await;
-        let Some(frame) = frame else { return Err(Status::unknown("the reply has no status")) };
+        let Some(frame) = frame else {
+            return Err(Status::unknown("the reply has no status"));
+        };
         let frame = frame?;
         if let Some(trailers) = frame.trailers_ref() {
             let status = Status::from_header_map(trailers).expect("trailers contain a status");
@@ -140,7 +180,11 @@ pub async fn call_with_body(addr: &str, path: &str, body: Bytes) -> Result<Bytes
 }
 
 fn to_result(status: Status) -> Result<Bytes, Status> {
-    if status.code() == Code::Ok { Ok(Bytes::new()) } else { Err(status) }
+    if status.code() == Code::Ok {
+        Ok(Bytes::new())
+    } else {
+        Err(status)
+    }
 }
 
 /// Adds the gRPC header to a message: a flag for "not compressed", and the length.
@@ -161,7 +205,9 @@ pub async fn exchange(addr: &str, bytes: &[u8], max_bytes: usize) -> Vec<u8> {
             && matches!(socket.read_buf(&mut response).await, Ok(read) if read > 0)
         {}
     };
-    tokio::time::timeout(TIMEOUT, read).await.expect("the node replies or closes the connection");
+    tokio::time::timeout(TIMEOUT, read)
+        .await
+        .expect("the node replies or closes the connection");
     response
 }
 
@@ -170,18 +216,34 @@ pub async fn http_get(addr: &str, path: &str) -> (u16, String) {
     let response = exchange(addr, request.as_bytes(), usize::MAX).await;
     let text = String::from_utf8(response).expect("text");
     let (head, body) = text.split_once("\r\n\r\n").expect("a head and a body");
-    let code = head.split(' ').nth(1).and_then(|code| code.parse().ok()).expect("a status code");
+    let code = head
+        .split(' ')
+        .nth(1)
+        .and_then(|code| code.parse().ok())
+        .expect("a status code");
     (code, body.to_owned())
 }
 
 /// Checks, on a new connection, that the node accepts a write, and that a read returns the written value.
 pub async fn assert_serves(node: &Process, key: &str) {
     let mut kv = kv(&node.grpc).await;
-    let put = v1::PutRequest { key: key.to_owned().into(), value: "served".into(), ..Default::default() };
+    let put = v1::PutRequest {
+        key: key.to_owned().into(),
+        value: "served".into(),
+        ..Default::default()
+    };
     kv.put(put).await.expect("put");
-    let got =
-        kv.get(v1::GetRequest { key: key.to_owned().into(), ..Default::default() }).await.expect("read");
-    assert_eq!(got.into_inner().record.expect("the key exists").value, "served");
+    let got = kv
+        .get(v1::GetRequest {
+            key: key.to_owned().into(),
+            ..Default::default()
+        })
+        .await
+        .expect("read");
+    assert_eq!(
+        got.into_inner().record.expect("the key exists").value,
+        "served"
+    );
 }
 
 /// The memory of a process in MiB: the current value, and the maximum since the last [`reset_peak`].
@@ -196,11 +258,17 @@ impl Memory {
         let path = format!("/proc/{}/status", node.pid());
         let text = fs::read_to_string(&path).expect("the process runs");
         let field = |name: &str| {
-            let line = text.lines().find(|line| line.starts_with(name)).expect("a field in /proc/PID/status");
+            let line = text
+                .lines()
+                .find(|line| line.starts_with(name))
+                .expect("a field in /proc/PID/status");
             let kib = line.split_whitespace().nth(1).expect("a number");
             kib.parse::<u64>().expect("a number") / 1024
         };
-        Self { now_mib: field("VmRSS:"), peak_mib: field("VmHWM:") }
+        Self {
+            now_mib: field("VmRSS:"),
+            peak_mib: field("VmHWM:"),
+        }
     }
 }
 

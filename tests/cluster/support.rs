@@ -47,12 +47,18 @@ static MACHINE: Semaphore = Semaphore::const_new(MAX_CLUSTERS as usize);
 
 /// Waits until fewer than [`MAX_CLUSTERS`] other tests in this process run a cluster.
 pub async fn share_machine() -> SemaphorePermit<'static> {
-    MACHINE.acquire().await.expect("the semaphore is never closed")
+    MACHINE
+        .acquire()
+        .await
+        .expect("the semaphore is never closed")
 }
 
 /// Waits until no other test in this process runs a cluster.
 pub async fn lock_machine() -> SemaphorePermit<'static> {
-    MACHINE.acquire_many(MAX_CLUSTERS).await.expect("the semaphore is never closed")
+    MACHINE
+        .acquire_many(MAX_CLUSTERS)
+        .await
+        .expect("the semaphore is never closed")
 }
 
 /// Repeats `check` until it succeeds. After [`TIMEOUT`], fails the test with the last reason.
@@ -65,7 +71,10 @@ pub async fn eventually<T>(what: &str, mut check: impl AsyncFnMut() -> Result<T,
             Ok(Err(why)) => why,
             Err(_) => format!("the last check did not return. The previous one: {why}"),
         };
-        assert!(Instant::now() < give_up_at, "timed out after {TIMEOUT:?}, waiting until {what}: {why}");
+        assert!(
+            Instant::now() < give_up_at,
+            "timed out after {TIMEOUT:?}, waiting until {what}: {why}"
+        );
         tokio::time::sleep(POLL).await;
     }
 }
@@ -78,8 +87,9 @@ pub fn reserve_address() -> (String, UdpSocket) {
 /// Returns the `kvorum` command without settings from the environment. `KVORUM_TEST_BIN` selects another build.
 pub fn kvorum() -> Command {
     let program = std::env::var_os("KVORUM_TEST_BIN");
-    let mut command =
-        isolated_command(program.unwrap_or_else(|| kvorum_test_support::build_dir().join("kvorum").into()));
+    let mut command = isolated_command(
+        program.unwrap_or_else(|| kvorum_test_support::build_dir().join("kvorum").into()),
+    );
     command.stdin(Stdio::null());
     command
 }
@@ -113,7 +123,12 @@ impl Process {
             data: dir.join(name),
             grpc,
             http,
-            reservations: vec![grpc_reservation, http_reservation, etcd_reservation, temporal_reservation],
+            reservations: vec![
+                grpc_reservation,
+                http_reservation,
+                etcd_reservation,
+                temporal_reservation,
+            ],
             etcd,
             serves_etcd: false,
             temporal,
@@ -126,8 +141,17 @@ impl Process {
 
     /// Gives a stopped node other ports. The old ports stay reserved, so nothing answers there.
     pub fn change_addresses(&mut self) {
-        assert!(self.child.is_none(), "the node at {} is still running", self.grpc);
-        for address in [&mut self.grpc, &mut self.http, &mut self.etcd, &mut self.temporal] {
+        assert!(
+            self.child.is_none(),
+            "the node at {} is still running",
+            self.grpc
+        );
+        for address in [
+            &mut self.grpc,
+            &mut self.http,
+            &mut self.etcd,
+            &mut self.temporal,
+        ] {
             let (new, reservation) = reserve_address();
             *address = new;
             self.reservations.push(reservation);
@@ -147,7 +171,11 @@ impl Process {
     /// Starts the process with `command`, which must run `kvorum`, for example in a shell. Adds the arguments
     /// of `kvorum serve`.
     pub fn start_as(&mut self, mut command: Command) {
-        assert!(self.child.is_none(), "the node at {} is already running", self.grpc);
+        assert!(
+            self.child.is_none(),
+            "the node at {} is already running",
+            self.grpc
+        );
         let options = NodeOptions {
             data: self.data.clone(),
             listen: self.grpc.clone(),
@@ -160,13 +188,16 @@ impl Process {
             (WITH_ETCD.0, &mut self.serves_etcd, &self.etcd),
             (WITH_TEMPORAL.0, &mut self.serves_temporal, &self.temporal),
         ] {
-            *is_served |= command.get_envs().any(|(name, value)| name == variable && value.is_some());
+            *is_served |= command
+                .get_envs()
+                .any(|(name, value)| name == variable && value.is_some());
             if *is_served {
                 command.env(variable, address);
             }
         }
-        self.child =
-            Some(kvorum_launcher::Process::spawn(&mut command, &self.log).expect("the program starts"));
+        self.child = Some(
+            kvorum_launcher::Process::spawn(&mut command, &self.log).expect("the program starts"),
+        );
     }
 
     /// Kills the process with SIGKILL and waits for its end. Does nothing if it isn't running.
@@ -184,7 +215,12 @@ impl Process {
     /// Waits until the process exits by itself.
     pub async fn exit(&mut self) -> ExitStatus {
         let child = self.child.as_mut().expect("the node runs");
-        let check = async || child.try_wait().expect("a status").ok_or_else(|| "it still runs".to_owned());
+        let check = async || {
+            child
+                .try_wait()
+                .expect("a status")
+                .ok_or_else(|| "it still runs".to_owned())
+        };
         let status = eventually("the process exits", check).await;
         self.child = None;
         status
@@ -197,11 +233,19 @@ impl Process {
 
     /// Returns the status once, if the process has exited by itself.
     pub fn exit_status(&mut self) -> Option<ExitStatus> {
-        self.child.as_mut()?.try_wait().expect("a status").inspect(|_| self.child = None)
+        self.child
+            .as_mut()?
+            .try_wait()
+            .expect("a status")
+            .inspect(|_| self.child = None)
     }
 
     pub fn signal(&self, signal: Signal) {
-        self.child.as_ref().expect("the node runs").signal(signal).expect("signalled");
+        self.child
+            .as_ref()
+            .expect("the node runs")
+            .signal(signal)
+            .expect("signalled");
     }
 
     pub fn pid(&self) -> u32 {
@@ -222,14 +266,22 @@ impl Process {
 
     pub async fn status(&self) -> Result<GetStatusReply> {
         let reply = self.service().await?.get_status(GetStatusRequest {}).await;
-        reply.map(tonic::Response::into_inner).map_err(|status| convert::error_from_status(&status))
+        reply
+            .map(tonic::Response::into_inner)
+            .map_err(|status| convert::error_from_status(&status))
     }
 
     /// Returns all user rows that the node stores.
     pub async fn replica_rows(&self) -> Result<BTreeMap<Bytes, Bytes>> {
         let mut service = self.service().await?;
         let mut found = BTreeMap::new();
-        for shard in self.status().await?.replicas.into_iter().filter_map(|one| one.shard) {
+        for shard in self
+            .status()
+            .await?
+            .replicas
+            .into_iter()
+            .filter_map(|one| one.shard)
+        {
             let mut request = tonic::Request::new(ReplicaScanRequest { shard: shard.id });
             request.set_timeout(TIMEOUT);
             let reply = service.replica_scan(request).await;
@@ -245,10 +297,17 @@ impl Process {
 
     /// Waits until the node is in this state: `waiting`, `not_ready` or `serving`.
     pub async fn wait_state(&self, expected: &str) {
-        eventually(&format!("the node at {} is {expected}", self.grpc), async || {
-            let status = self.status().await.map_err(|error| error.to_string())?;
-            if status.state == expected { Ok(()) } else { Err(format!("it is {}", status.state)) }
-        })
+        eventually(
+            &format!("the node at {} is {expected}", self.grpc),
+            async || {
+                let status = self.status().await.map_err(|error| error.to_string())?;
+                if status.state == expected {
+                    Ok(())
+                } else {
+                    Err(format!("it is {}", status.state))
+                }
+            },
+        )
         .await;
     }
 }
@@ -257,21 +316,34 @@ impl Drop for Process {
     fn drop(&mut self) {
         if std::thread::panicking() {
             let tail = log_tail(&self.log, TAIL_LINES);
-            eprintln!("---- the end of {} ({}):\n{tail}", self.log.display(), self.grpc);
+            eprintln!(
+                "---- the end of {} ({}):\n{tail}",
+                self.log.display(),
+                self.grpc
+            );
         }
     }
 }
 
 pub async fn service(addr: &str) -> Result<ClusterClient<Channel>> {
     let endpoint = Endpoint::from_shared(format!("http://{addr}")).expect("an address");
-    let channel = endpoint.connect_timeout(CALL_TIMEOUT).timeout(CALL_TIMEOUT).connect().await;
-    let channel =
-        channel.map_err(|error| Error::unavailable(format!("no node answers at {addr}: {error}")))?;
+    let channel = endpoint
+        .connect_timeout(CALL_TIMEOUT)
+        .timeout(CALL_TIMEOUT)
+        .connect()
+        .await;
+    let channel = channel
+        .map_err(|error| Error::unavailable(format!("no node answers at {addr}: {error}")))?;
     Ok(ClusterClient::new(channel).max_decoding_message_size(MAX_MESSAGE_BYTES))
 }
 
 pub async fn connect_client<E: Into<String>>(endpoints: impl IntoIterator<Item = E>) -> Client {
-    Client::builder().endpoints(endpoints).deadline(TIMEOUT).connect().await.expect("connected")
+    Client::builder()
+        .endpoints(endpoints)
+        .deadline(TIMEOUT)
+        .connect()
+        .await
+        .expect("connected")
 }
 
 /// The checksums of all replicas, by shard id. Each checksum has the id of the replica's node.
@@ -289,7 +361,10 @@ impl Drop for Cluster {
     fn drop(&mut self) {
         if std::thread::panicking() {
             self.dir.disable_cleanup(true);
-            eprintln!("---- data and logs are kept in {}", self.dir.path().display());
+            eprintln!(
+                "---- data and logs are kept in {}",
+                self.dir.path().display()
+            );
         }
     }
 }
@@ -317,7 +392,11 @@ impl Cluster {
         let mut node = Process::new(dir.path(), "node-1");
         node.start();
         node.wait_state("serving").await;
-        Self { nodes: vec![node], dir, _machine: machine }
+        Self {
+            nodes: vec![node],
+            dir,
+            _machine: machine,
+        }
     }
 
     async fn start_with_permit(
@@ -344,7 +423,11 @@ impl Cluster {
         machine: SemaphorePermit<'static>,
         shards: u32,
     ) -> Self {
-        let cluster = Self { nodes, dir, _machine: machine };
+        let cluster = Self {
+            nodes,
+            dir,
+            _machine: machine,
+        };
         cluster.wait_until_waiting().await;
         cluster.init(shards).await;
         cluster.wait_serving().await;
@@ -360,8 +443,17 @@ impl Cluster {
     async fn init(&self, shards: u32) {
         // With a separate call for this setting, the placement driver could move a replica in between.
         let max_moves = Some(0);
-        let request = InitRequest { nodes: self.endpoints(), shards, max_moves, ..InitRequest::default() };
-        if kvorum_launcher::bootstrap(request, TIMEOUT).await.expect("a cluster") == Bootstrap::Interrupted {
+        let request = InitRequest {
+            nodes: self.endpoints(),
+            shards,
+            max_moves,
+            ..InitRequest::default()
+        };
+        if kvorum_launcher::bootstrap(request, TIMEOUT)
+            .await
+            .expect("a cluster")
+            == Bootstrap::Interrupted
+        {
             self.set_max_moves(0).await;
         }
     }
@@ -369,11 +461,24 @@ impl Cluster {
     /// Sets how many shards may change their replicas at the same time. Most tests depend on the locations of
     /// replicas and leaders. `init` therefore sets this number to 0, and nothing moves by itself.
     pub async fn set_max_moves(&self, max_moves: u32) {
-        let settings = PlacementSettings { max_moves: Some(max_moves), ..PlacementSettings::default() };
-        let request = ChangePlacementRequest { what: Some(What::Settings(settings)), dry_run: false };
+        let settings = PlacementSettings {
+            max_moves: Some(max_moves),
+            ..PlacementSettings::default()
+        };
+        let request = ChangePlacementRequest {
+            what: Some(What::Settings(settings)),
+            dry_run: false,
+        };
         eventually("the settings are changed", async || {
-            let mut service = self.nodes[0].service().await.map_err(|error| error.to_string())?;
-            service.change_placement(request.clone()).await.map(drop).map_err(|status| status.to_string())
+            let mut service = self.nodes[0]
+                .service()
+                .await
+                .map_err(|error| error.to_string())?;
+            service
+                .change_placement(request.clone())
+                .await
+                .map(drop)
+                .map_err(|status| status.to_string())
         })
         .await;
     }
@@ -412,14 +517,20 @@ impl Cluster {
 
     /// Returns the index of the node that leads the shard with `key`.
     pub async fn leader_of(&self, key: &[u8]) -> usize {
-        self.leader_of_internal(&kvorum_types::codec::keyspace::user_key(key)).await
+        self.leader_of_internal(&kvorum_types::codec::keyspace::user_key(key))
+            .await
     }
 
     /// Like [`leader_of`](Self::leader_of), for an internal key.
     pub async fn leader_of_internal(&self, inner: &[u8]) -> usize {
         eventually("the shard of the key has a leader", async || {
             let mut reasons = Vec::new();
-            for (at, node) in self.nodes.iter().enumerate().filter(|(_, node)| node.is_running()) {
+            for (at, node) in self
+                .nodes
+                .iter()
+                .enumerate()
+                .filter(|(_, node)| node.is_running())
+            {
                 match node.status().await {
                     Ok(status) => {
                         let is_leader = status.replicas.iter().any(|replica| {
@@ -447,10 +558,9 @@ impl Cluster {
             for (at, status) in self.statuses().await.into_iter().enumerate() {
                 let replicas = status.map(|status| status.replicas).unwrap_or_default();
                 let is_system = |shard: &kvorum_protocol::v1::Shard| shard.id == 0;
-                if replicas
-                    .iter()
-                    .any(|replica| replica.role == "leader" && replica.shard.as_ref().is_some_and(is_system))
-                {
+                if replicas.iter().any(|replica| {
+                    replica.role == "leader" && replica.shard.as_ref().is_some_and(is_system)
+                }) {
                     return Ok(at);
                 }
             }
@@ -466,9 +576,14 @@ impl Cluster {
             let mut request = tonic::Request::new(ChecksumRequest { shard: None });
             request.set_timeout(TIMEOUT);
             let reply = node.service().await?.checksum(request).await;
-            let reply = reply.map_err(|status| convert::error_from_status(&status))?.into_inner();
+            let reply = reply
+                .map_err(|status| convert::error_from_status(&status))?
+                .into_inner();
             for replica in reply.replicas {
-                shards.entry(replica.shard).or_default().push((at as u64 + 1, replica));
+                shards
+                    .entry(replica.shard)
+                    .or_default()
+                    .push((at as u64 + 1, replica));
             }
         }
         Ok(shards)
@@ -480,7 +595,10 @@ impl Cluster {
         let shards = eventually("all replicas have applied the same log index", async || {
             let shards = self.checksums().await.map_err(|error| error.to_string())?;
             for (shard, replicas) in &shards {
-                let indexes: Vec<u64> = replicas.iter().map(|(_, replica)| replica.applied_index).collect();
+                let indexes: Vec<u64> = replicas
+                    .iter()
+                    .map(|(_, replica)| replica.applied_index)
+                    .collect();
                 if indexes.windows(2).any(|pair| pair[0] != pair[1]) {
                     return Err(format!("shard {shard}: applied indexes {indexes:?}"));
                 }
@@ -494,9 +612,12 @@ impl Cluster {
                 self.nodes.len().min(REPLICAS),
                 "replicas of shard {shard}: {replicas:?}"
             );
-            let content = |(_, one): &(u64, ReplicaChecksum)| (one.running, one.rows_checksum, one.rows);
+            let content =
+                |(_, one): &(u64, ReplicaChecksum)| (one.running, one.rows_checksum, one.rows);
             assert!(
-                replicas.iter().all(|one| content(one) == content(&replicas[0])),
+                replicas
+                    .iter()
+                    .all(|one| content(one) == content(&replicas[0])),
                 "the replicas of shard {shard} differ: {replicas:#?}"
             );
         }
@@ -506,6 +627,7 @@ impl Cluster {
     /// Returns all user rows that one node stores, including the rows of shards that this node doesn't lead.
     pub async fn replica_rows(&self, at: usize) -> BTreeMap<Bytes, Bytes> {
         let read = self.nodes[at].replica_rows();
-        read.await.unwrap_or_else(|error| panic!("reading the rows of node {} failed: {error}", at + 1))
+        read.await
+            .unwrap_or_else(|error| panic!("reading the rows of node {} failed: {error}", at + 1))
     }
 }

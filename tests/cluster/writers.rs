@@ -33,7 +33,10 @@ impl Writers {
                     let at = next % written.len();
                     let value = (written[at] + 1).to_string();
                     let began = Instant::now();
-                    client.put(key(writer, at), value).await.expect("no write fails");
+                    client
+                        .put(key(writer, at), value)
+                        .await
+                        .expect("no write fails");
                     slowest = slowest.max(began.elapsed());
                     written[at] += 1;
                     next += 1;
@@ -41,7 +44,10 @@ impl Writers {
                 (written, slowest)
             })
         };
-        Self { running: (0..WRITERS).map(write).collect(), stop }
+        Self {
+            running: (0..WRITERS).map(write).collect(),
+            stop,
+        }
     }
 
     /// Stops the writers, and checks that each key still has its last acknowledged value. Returns the
@@ -53,8 +59,17 @@ impl Writers {
             let (written, slowest) = running.await.expect("no write has failed");
             longest = longest.max(slowest);
             for (at, value) in written.into_iter().enumerate() {
-                let found = client.get(key(writer, at)).await.expect("read").map(|record| record.value);
-                assert_eq!(found, (value > 0).then(|| value.to_string().into()), "{}", key(writer, at));
+                let found = client
+                    .get(key(writer, at))
+                    .await
+                    .expect("read")
+                    .map(|record| record.value);
+                assert_eq!(
+                    found,
+                    (value > 0).then(|| value.to_string().into()),
+                    "{}",
+                    key(writer, at)
+                );
             }
         }
         longest

@@ -17,7 +17,10 @@ impl<T: Debug> Hashed<T> {
     pub fn new(value: T) -> Self {
         let mut hasher = DefaultHasher::new();
         format!("{value:?}").hash(&mut hasher);
-        Self { value: Arc::new(value), fingerprint: hasher.finish() }
+        Self {
+            value: Arc::new(value),
+            fingerprint: hasher.finish(),
+        }
     }
 }
 

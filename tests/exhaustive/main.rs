@@ -34,12 +34,32 @@ use steps::Step;
 use workloads::Workload;
 
 const SMALL: [Bounds; 4] = [
-    Bounds { txns: 2, has_reader: true, faults: 0 },
-    Bounds { txns: 1, has_reader: true, faults: 1 },
-    Bounds { txns: 2, has_reader: false, faults: 1 },
-    Bounds { txns: 1, has_reader: false, faults: 2 },
+    Bounds {
+        txns: 2,
+        has_reader: true,
+        faults: 0,
+    },
+    Bounds {
+        txns: 1,
+        has_reader: true,
+        faults: 1,
+    },
+    Bounds {
+        txns: 2,
+        has_reader: false,
+        faults: 1,
+    },
+    Bounds {
+        txns: 1,
+        has_reader: false,
+        faults: 2,
+    },
 ];
-const LARGE: Bounds = Bounds { txns: 2, has_reader: true, faults: 1 };
+const LARGE: Bounds = Bounds {
+    txns: 2,
+    has_reader: true,
+    faults: 1,
+};
 
 /// Limits the memory of a search. A search that reaches this number of steps fails.
 const MAX_STEPS: usize = 1_000_000_000;
@@ -61,18 +81,34 @@ const OUTSIDE_THE_PROTOCOL: [Bug; 10] = [
 
 #[derive(Debug)]
 enum Verdict {
-    Valid { states: usize },
-    Invalid { violation: String, steps: Vec<String> },
+    Valid {
+        states: usize,
+    },
+    Invalid {
+        violation: String,
+        steps: Vec<String>,
+    },
     Incomplete,
 }
 
 fn search(workload: &Workload, bounds: Bounds, bug: Option<Bug>, max_steps: usize) -> Verdict {
     let model = CommitModel::new(workload.clone(), bounds, bug);
-    let checker = model.checker().target_state_count(max_steps).spawn_bfs().join();
+    let checker = model
+        .checker()
+        .target_state_count(max_steps)
+        .spawn_bfs()
+        .join();
     if let Some(path) = checker.discovery(PROPERTY) {
-        let violation = path.last_state().violation.clone().expect("the property has failed");
-        let steps =
-            path.into_vec().into_iter().filter_map(|(state, step)| Some(describe(&state, step?))).collect();
+        let violation = path
+            .last_state()
+            .violation
+            .clone()
+            .expect("the property has failed");
+        let steps = path
+            .into_vec()
+            .into_iter()
+            .filter_map(|(state, step)| Some(describe(&state, step?)))
+            .collect();
         return Verdict::Invalid { violation, steps };
     }
 
@@ -80,7 +116,9 @@ fn search(workload: &Workload, bounds: Bounds, bug: Option<Bug>, max_steps: usiz
     if checker.state_count() >= max_steps {
         return Verdict::Incomplete;
     }
-    Verdict::Valid { states: checker.unique_state_count() }
+    Verdict::Valid {
+        states: checker.unique_state_count(),
+    }
 }
 
 fn describe(state: &State, step: Step) -> String {
@@ -89,7 +127,9 @@ fn describe(state: &State, step: Step) -> String {
             let request = &state.tasks[task].requests[request];
             format!("{step:?} of {}: {:?}", request.txn, request.action)
         }
-        Step::Crash { task } | Step::GiveUp { task } => format!("{step:?} of {}", state.tasks[task].txn),
+        Step::Crash { task } | Step::GiveUp { task } => {
+            format!("{step:?} of {}", state.tasks[task].txn)
+        }
         Step::Recover { shard, lock } => format!("{step:?}: {:?}", state.shards[shard].locks[lock]),
         _ => format!("{step:?}"),
     }
@@ -100,8 +140,12 @@ fn assert_valid(bounds: Bounds) {
         let title = format!("{}, {bounds:?}", workload.name);
         match search(&workload, bounds, None, MAX_STEPS) {
             Verdict::Valid { states } => println!("{title}: {states} states"),
-            Verdict::Invalid { violation, steps } => panic!("{title}: {violation}\n{}", steps.join("\n")),
-            Verdict::Incomplete => panic!("{title}: the search is incomplete after {MAX_STEPS} steps"),
+            Verdict::Invalid { violation, steps } => {
+                panic!("{title}: {violation}\n{}", steps.join("\n"))
+            }
+            Verdict::Incomplete => {
+                panic!("{title}: the search is incomplete after {MAX_STEPS} steps")
+            }
         }
     }
 }
@@ -125,7 +169,9 @@ fn a_search_that_reaches_its_limit_is_incomplete() {
 
 #[test]
 fn each_injected_bug_of_the_protocol_is_found() {
-    let bugs = Bug::IN_STATE_MACHINES.into_iter().filter(|bug| !OUTSIDE_THE_PROTOCOL.contains(bug));
+    let bugs = Bug::IN_STATE_MACHINES
+        .into_iter()
+        .filter(|bug| !OUTSIDE_THE_PROTOCOL.contains(bug));
     let bugs = bugs.chain(Bug::IN_MODEL);
     let missed: Vec<Bug> = bugs.filter(|bug| !is_found(*bug)).collect();
     assert!(missed.is_empty(), "not found within {SMALL:?}: {missed:?}");
@@ -134,8 +180,14 @@ fn each_injected_bug_of_the_protocol_is_found() {
 fn is_found(bug: Bug) -> bool {
     for bounds in SMALL {
         for workload in workloads::all() {
-            if let Verdict::Invalid { violation, steps } = search(&workload, bounds, Some(bug), MAX_STEPS) {
-                println!("{bug:?}: {}, {} steps: {violation}", workload.name, steps.len());
+            if let Verdict::Invalid { violation, steps } =
+                search(&workload, bounds, Some(bug), MAX_STEPS)
+            {
+                println!(
+                    "{bug:?}: {}, {} steps: {violation}",
+                    workload.name,
+                    steps.len()
+                );
                 return true;
             }
         }

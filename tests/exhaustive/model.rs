@@ -7,7 +7,9 @@ use bytes::Bytes;
 use kvorum_shard::UnfinishedTxn;
 use kvorum_two_phase_commit::{Coordinator, Recovery, TxnAction, TxnEvent};
 use kvorum_types::bugs::{self, Bug};
-use kvorum_types::{CommitWindow, Operation, Outcome, Refusal, RequestId, ShardId, Timestamp, TxnOutcome};
+use kvorum_types::{
+    CommitWindow, Operation, Outcome, Refusal, RequestId, ShardId, Timestamp, TxnOutcome,
+};
 use stateright::{Model, Property};
 
 use crate::hashed::{Hashed, Memo};
@@ -71,7 +73,11 @@ impl CommitModel {
     fn after(&self, before: &State, step: Step) -> Result<Option<State>, String> {
         let mut state = before.clone();
         match step {
-            Step::Deliver { task, request, delivery } => self.deliver(&mut state, task, request, delivery)?,
+            Step::Deliver {
+                task,
+                request,
+                delivery,
+            } => self.deliver(&mut state, task, request, delivery)?,
             Step::DeliverList { shard } => self.deliver_list(&mut state, shard)?,
             Step::LoseRequest { task, request } => self.time_out(&mut state, task, request),
             Step::Recover { shard, lock } => self.recover(&mut state, shard, lock),
@@ -82,21 +88,29 @@ impl CommitModel {
             }
             Step::GiveUp { task } => {
                 let task = state.tasks.remove(task);
-                state.add_task(&self.tasks.get(("give up", &task), || task.handle(TxnEvent::GiveUp, None)));
+                state.add_task(
+                    &self
+                        .tasks
+                        .get(("give up", &task), || task.handle(TxnEvent::GiveUp, None)),
+                );
             }
             Step::Retry { txn } => self.coordinate(&mut state, txn),
             Step::Split => self.split(&mut state),
             Step::BeginRead { key } => {
                 // Like a new timestamp, this one includes all earlier commands and no later one.
                 let at = state.clock;
-                state.set_reader(
-                    &self.readers.get(("begin", key, at), || Reader::start(self.read_keys[key].clone(), at)),
-                );
+                state.set_reader(&self.readers.get(("begin", key, at), || {
+                    Reader::start(self.read_keys[key].clone(), at)
+                }));
             }
             Step::Read => {
                 let reader = before.reader.as_ref().expect("the reader has begun");
                 let shard = &before.shards[before.shard_of(&reader.key)];
-                state.set_reader(&self.readers.get(("read", reader, shard), || reader.read(shard)));
+                state.set_reader(
+                    &self
+                        .readers
+                        .get(("read", reader, shard), || reader.read(shard)),
+                );
             }
             Step::End if self.can_continue(before) => {}
             Step::End => before.check_end(&self.workload.txns)?,
@@ -112,7 +126,9 @@ impl CommitModel {
     fn can_continue(&self, state: &State) -> bool {
         let mut steps = Vec::new();
         steps::of_cluster(state, &mut steps);
-        steps.into_iter().any(|step| !step.is_fault(state) && self.next_state(state, step).is_some())
+        steps
+            .into_iter()
+            .any(|step| !step.is_fault(state) && self.next_state(state, step).is_some())
     }
 
     fn deliver(
@@ -126,7 +142,9 @@ impl CommitModel {
         let receiver = state.shard_of(&request.to);
         let shard = state.shards[receiver].clone();
         let arguments = (request, &shard, state.clock, state.has_split());
-        let reply = self.replies.get(arguments, || self.reply(state, &shard, request));
+        let reply = self
+            .replies
+            .get(arguments, || self.reply(state, &shard, request));
         let Some(reply) = &*reply else { return Ok(()) };
         state.shards[receiver] = reply.shard.clone();
         state.clock = reply.clock;
@@ -141,15 +159,25 @@ impl CommitModel {
 
     fn deliver_list(&self, state: &mut State, receiver: usize) -> Result<(), String> {
         let requests = state.tasks.iter().flat_map(|task| &task.requests);
-        let listed: Vec<Hashed<Request>> =
-            requests.filter(|request| request.cleanup_item().is_some()).cloned().collect();
+        let listed: Vec<Hashed<Request>> = requests
+            .filter(|request| request.cleanup_item().is_some())
+            .cloned()
+            .collect();
         if listed.is_empty() {
             return Ok(());
         }
         let shard = state.shards[receiver].clone();
         let executed = self.lists.get((&listed, &shard, state.clock), || {
-            let items = listed.iter().filter_map(|request| request.cleanup_item()).collect();
-            shard.execute(listed[0].txn, state.clock.plus(1), Operation::Cleanup(items), self.workload.budget)
+            let items = listed
+                .iter()
+                .filter_map(|request| request.cleanup_item())
+                .collect();
+            shard.execute(
+                listed[0].txn,
+                state.clock.plus(1),
+                Operation::Cleanup(items),
+                self.workload.budget,
+            )
         });
         let Outcome::Cleanup(outcomes) = &executed.outcome else {
             return Err(format!("a list has the outcome {:?}", executed.outcome));
@@ -160,11 +188,16 @@ impl CommitModel {
         for (request, outcome) in listed.iter().zip(outcomes) {
             let Some(outcome) = outcome else { continue };
             let senders = state.tasks.iter().enumerate();
-            let mut places = senders
-                .filter_map(|(task, it)| Some((task, it.requests.iter().position(|it| it == request)?)));
-            let (task, position) =
-                places.next().expect("a command stays in the network until it is delivered");
-            let event = TxnEvent::Outcome { call: request.call, outcome: Outcome::Txn(outcome.clone()) };
+            let mut places = senders.filter_map(|(task, it)| {
+                Some((task, it.requests.iter().position(|it| it == request)?))
+            });
+            let (task, position) = places
+                .next()
+                .expect("a command stays in the network until it is delivered");
+            let event = TxnEvent::Outcome {
+                call: request.call,
+                outcome: Outcome::Txn(outcome.clone()),
+            };
             self.receive(state, task, &Hashed::new(event), Some(position));
         }
         state.check_deleted_records(&shard)
@@ -172,14 +205,23 @@ impl CommitModel {
 
     /// Executes a request. Returns `None` if it has to wait for a lock.
     fn reply(&self, state: &State, shard: &Hashed<Shard>, request: &Request) -> Option<Reply> {
-        let Request { txn, call, to, action } = request.clone();
+        let Request {
+            txn,
+            call,
+            to,
+            action,
+        } = request.clone();
         let mut shard = shard.clone();
         let mut clock = state.clock;
         let event = match action {
             TxnAction::Send { command, .. } => {
                 let timestamp = clock.plus(1);
-                let mut executed =
-                    shard.execute(txn, timestamp, Operation::Txn(command), self.workload.budget);
+                let mut executed = shard.execute(
+                    txn,
+                    timestamp,
+                    Operation::Txn(command),
+                    self.workload.budget,
+                );
                 shard = executed.shards.remove(0);
                 // A command stores its timestamp only in new locks and versions, and then also returns it.
                 if let Outcome::Txn(
@@ -191,44 +233,68 @@ impl CommitModel {
                 }
                 match executed.outcome {
                     Outcome::Refused(Refusal::Locked(_)) => return None,
-                    Outcome::Refused(Refusal::OutOfRange) => {
-                        TxnEvent::Moved { call, shards: state.shard_map() }
-                    }
+                    Outcome::Refused(Refusal::OutOfRange) => TxnEvent::Moved {
+                        call,
+                        shards: state.shard_map(),
+                    },
                     outcome => TxnEvent::Outcome { call, outcome },
                 }
             }
             TxnAction::QueryStatus { .. } => {
-                let status =
-                    kvorum_shard::txn_status(&shard.rows, &shard.state, &to, txn).expect("valid rows");
+                let status = kvorum_shard::txn_status(&shard.rows, &shard.state, &to, txn)
+                    .expect("valid rows");
                 TxnEvent::Status { call, status }
             }
             TxnAction::QueryLock { .. } => {
                 let window = kvorum_shard::locked_at(&shard.rows, &to, txn).expect("valid rows");
                 TxnEvent::LockStatus { call, window }
             }
-            TxnAction::Acknowledge(_) | TxnAction::Done => unreachable!("these actions are not requests"),
+            TxnAction::Acknowledge(_) | TxnAction::Done => {
+                unreachable!("these actions are not requests")
+            }
         };
-        Some(Reply { event: Hashed::new(event), shard, clock })
+        Some(Reply {
+            event: Hashed::new(event),
+            shard,
+            clock,
+        })
     }
 
-    fn receive(&self, state: &mut State, task: usize, event: &Hashed<TxnEvent>, consumed: Option<usize>) {
+    fn receive(
+        &self,
+        state: &mut State,
+        task: usize,
+        event: &Hashed<TxnEvent>,
+        consumed: Option<usize>,
+    ) {
         let task = state.tasks.remove(task);
-        let step = self
-            .tasks
-            .get(("receive", &task, event, consumed), || task.handle(TxnEvent::clone(event), consumed));
+        let step = self.tasks.get(("receive", &task, event, consumed), || {
+            task.handle(TxnEvent::clone(event), consumed)
+        });
         state.add_task(&step);
 
         if let Some(resolution) = step.resolution {
-            let reader = state.reader.clone().expect("the reader has started the resolver");
+            let reader = state
+                .reader
+                .clone()
+                .expect("the reader has started the resolver");
             let arguments = ("resolved", &reader, &task, event);
-            state.set_reader(&self.readers.get(arguments, || reader.on_resolved(task.txn, resolution)));
+            state.set_reader(
+                &self
+                    .readers
+                    .get(arguments, || reader.on_resolved(task.txn, resolution)),
+            );
         }
     }
 
     fn time_out(&self, state: &mut State, task: usize, request: usize) {
         let task = state.tasks.remove(task);
-        let event = TxnEvent::Failed { call: task.requests[request].call };
-        state.add_task(&self.tasks.get(("time out", &task, request), || task.handle(event, Some(request))));
+        let event = TxnEvent::Failed {
+            call: task.requests[request].call,
+        };
+        state.add_task(&self.tasks.get(("time out", &task, request), || {
+            task.handle(event, Some(request))
+        }));
     }
 
     fn coordinate(&self, state: &mut State, txn: usize) {
@@ -242,21 +308,31 @@ impl CommitModel {
 
     fn recover(&self, state: &mut State, shard: usize, lock: usize) {
         let shard = &state.shards[shard];
-        let step = self.tasks.get(("recover", shard, lock, state.has_split()), || {
-            let lock = &shard.locks[lock];
-            let (machine, actions) = Recovery::start(lock, &state.shard_map());
-            Task::start(lock.txn, Machine::Recovery(Box::new(machine)), actions)
-        });
+        let step = self
+            .tasks
+            .get(("recover", shard, lock, state.has_split()), || {
+                let lock = &shard.locks[lock];
+                let (machine, actions) = Recovery::start(lock, &state.shard_map());
+                Task::start(lock.txn, Machine::Recovery(Box::new(machine)), actions)
+            });
         state.add_task(&step);
     }
 
     fn resume(&self, state: &mut State, shard: usize, record: usize) {
         let shard = &state.shards[shard];
-        let step = self.tasks.get(("resume", shard, record, state.has_split()), || {
-            let UnfinishedTxn { txn, primary, commit_ts, spans } = shard.committed_records[record].clone();
-            let (machine, actions) = Recovery::resume(primary, commit_ts, spans, &state.shard_map());
-            Task::start(txn, Machine::Recovery(Box::new(machine)), actions)
-        });
+        let step = self
+            .tasks
+            .get(("resume", shard, record, state.has_split()), || {
+                let UnfinishedTxn {
+                    txn,
+                    primary,
+                    commit_ts,
+                    spans,
+                } = shard.committed_records[record].clone();
+                let (machine, actions) =
+                    Recovery::resume(primary, commit_ts, spans, &state.shard_map());
+                Task::start(txn, Machine::Recovery(Box::new(machine)), actions)
+            });
         state.add_task(&step);
     }
 
@@ -265,12 +341,23 @@ impl CommitModel {
         let position = state.shard_of(&at);
         state.clock = state.clock.plus(1);
         let halves = self.splits.get((&state.shards[position], state.clock), || {
-            let id = RequestId { seen_ts: Timestamp::ZERO, unique: 0 };
-            let split = Operation::Split { at, child: ShardId(3), by_operator: true };
-            state.shards[position].execute(id, state.clock, split, self.workload.budget).shards
+            let id = RequestId {
+                seen_ts: Timestamp::ZERO,
+                unique: 0,
+            };
+            let split = Operation::Split {
+                at,
+                child: ShardId(3),
+                by_operator: true,
+            };
+            state.shards[position]
+                .execute(id, state.clock, split, self.workload.budget)
+                .shards
         });
         assert_eq!(halves.len(), 2, "the split was refused");
-        state.shards.splice(position..=position, halves.iter().cloned());
+        state
+            .shards
+            .splice(position..=position, halves.iter().cloned());
     }
 }
 
@@ -307,11 +394,18 @@ impl Model for CommitModel {
         bugs::set(self.bug);
         let result = catch_unwind(AssertUnwindSafe(|| self.after(state, step)));
         let result = result.unwrap_or_else(|panic| Err(crate::check::panic_message(&*panic)));
-        result.unwrap_or_else(|violation| Some(State { violation: Some(violation), ..state.clone() }))
+        result.unwrap_or_else(|violation| {
+            Some(State {
+                violation: Some(violation),
+                ..state.clone()
+            })
+        })
     }
 
     /// There is only one property, because stateright would otherwise replace the shortest counterexample.
     fn properties(&self) -> Vec<Property<Self>> {
-        vec![Property::always(PROPERTY, |_, state: &State| state.violation.is_none())]
+        vec![Property::always(PROPERTY, |_, state: &State| {
+            state.violation.is_none()
+        })]
     }
 }

@@ -39,8 +39,14 @@ pub struct ReaderStep {
 
 impl Reader {
     pub fn start(key: Bytes, at: Timestamp) -> ReaderStep {
-        Self { key, at, stage: ReaderStage::Reading, resolved: ResolvedTxns::new(), results: Vec::new() }
-            .step(None)
+        Self {
+            key,
+            at,
+            stage: ReaderStage::Reading,
+            resolved: ResolvedTxns::new(),
+            results: Vec::new(),
+        }
+        .step(None)
     }
 
     pub fn read(&self, shard: &Hashed<Shard>) -> ReaderStep {
@@ -54,27 +60,48 @@ impl Reader {
             }
             ReadAttempt::Locked(locks) => {
                 let (resolver, actions) = LockResolver::start(&locks[0], self.at);
-                reader.stage = ReaderStage::Resolving { replica: shard.clone() };
-                reader.step(Some(Task::start(locks[0].txn, Machine::Resolver(resolver), actions)))
+                reader.stage = ReaderStage::Resolving {
+                    replica: shard.clone(),
+                };
+                reader.step(Some(Task::start(
+                    locks[0].txn,
+                    Machine::Resolver(resolver),
+                    actions,
+                )))
             }
         }
     }
 
     pub fn on_resolved(&self, txn: TxnId, resolution: LockResolution) -> ReaderStep {
-        let ReaderStage::Resolving { replica } = &self.stage else { panic!("the reader has found no lock") };
-        let mut reader = Self { stage: ReaderStage::Reading, ..self.clone() };
+        let ReaderStage::Resolving { replica } = &self.stage else {
+            panic!("the reader has found no lock")
+        };
+        let mut reader = Self {
+            stage: ReaderStage::Reading,
+            ..self.clone()
+        };
         reader.resolved.insert(txn, resolution.visibility);
 
         // Without a new read index, the replica may not have applied anything since the first attempt (rule R6).
         if !resolution.confirm {
-            reader.results.push(reader.attempt(replica).unlocked().expect("a key has only one write lock"));
+            reader.results.push(
+                reader
+                    .attempt(replica)
+                    .unlocked()
+                    .expect("a key has only one write lock"),
+            );
         }
         reader.step(None)
     }
 
     fn attempt(&self, shard: &Shard) -> ReadAttempt<Option<Record>> {
-        let attempt =
-            kvorum_shard::read_key(&shard.rows, shard.state.counts, &self.key, self.at, &self.resolved);
+        let attempt = kvorum_shard::read_key(
+            &shard.rows,
+            shard.state.counts,
+            &self.key,
+            self.at,
+            &self.resolved,
+        );
         match attempt.expect("valid rows") {
             ReadAttempt::Read(record) => {
                 ReadAttempt::Read(record.filter(|record| !record.expiry.has_passed(self.at)))
@@ -85,6 +112,9 @@ impl Reader {
 
     fn step(mut self, resolver: Option<TaskStep>) -> ReaderStep {
         self.results.dedup();
-        ReaderStep { reader: Hashed::new(self), resolver }
+        ReaderStep {
+            reader: Hashed::new(self),
+            resolver,
+        }
     }
 }

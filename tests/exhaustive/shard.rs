@@ -3,7 +3,8 @@
 use kvorum_rows::engine::Family;
 use kvorum_shard::{CommandBudget, CommandResult, ShardCommand, ShardState, UnfinishedTxn};
 use kvorum_types::{
-    Epoch, KeyRange, Lock, NodeId, Operation, Outcome, RequestId, ShardDescriptor, ShardId, Timestamp,
+    Epoch, KeyRange, Lock, NodeId, Operation, Outcome, RequestId, ShardDescriptor, ShardId,
+    Timestamp,
 };
 
 use crate::check::Versions;
@@ -29,23 +30,51 @@ pub struct ExecutedCommand {
 
 impl Shard {
     pub fn empty(id: u64, range: KeyRange) -> Hashed<Self> {
-        let descriptor =
-            ShardDescriptor { id: ShardId(id), range, epoch: Epoch(1), replicas: vec![NodeId(1)] };
-        Self::normalised(ShardState::new(descriptor), ReplicaRows::default(), Versions::new())
+        let descriptor = ShardDescriptor {
+            id: ShardId(id),
+            range,
+            epoch: Epoch(1),
+            replicas: vec![NodeId(1)],
+        };
+        Self::normalised(
+            ShardState::new(descriptor),
+            ReplicaRows::default(),
+            Versions::new(),
+        )
     }
 
     /// Removes the statistics and the changelog. The protocol doesn't read them, and they would make each order of
     /// independent commands a different state.
     fn normalised(state: ShardState, mut rows: ReplicaRows, versions: Versions) -> Hashed<Self> {
-        let ShardState { closed, checksum, changes, garbage, .. } = ShardState::new(state.descriptor.clone());
-        let state = ShardState { closed, checksum, changes, garbage, ..state };
+        let ShardState {
+            closed,
+            checksum,
+            changes,
+            garbage,
+            ..
+        } = ShardState::new(state.descriptor.clone());
+        let state = ShardState {
+            closed,
+            checksum,
+            changes,
+            garbage,
+            ..state
+        };
         rows.0[Family::Changelog as usize].clear();
 
         let range = &state.descriptor.range;
         let locks =
-            kvorum_shard::expired_locks(&rows, range, Timestamp::MAX, usize::MAX, |_| false).expect("locks");
-        let records = kvorum_shard::unfinished_txns(&rows, range, usize::MAX, |_| false).expect("records");
-        Hashed::new(Self { state, rows, versions, locks, committed_records: records.unfinished })
+            kvorum_shard::expired_locks(&rows, range, Timestamp::MAX, usize::MAX, |_| false)
+                .expect("locks");
+        let records =
+            kvorum_shard::unfinished_txns(&rows, range, usize::MAX, |_| false).expect("records");
+        Hashed::new(Self {
+            state,
+            rows,
+            versions,
+            locks,
+            committed_records: records.unfinished,
+        })
     }
 
     pub fn range(&self) -> &KeyRange {
@@ -59,13 +88,21 @@ impl Shard {
         operation: Operation,
         budget: CommandBudget,
     ) -> ExecutedCommand {
-        let state = ShardState { closed: timestamp.prev(), ..self.state.clone() };
+        let state = ShardState {
+            closed: timestamp.prev(),
+            ..self.state.clone()
+        };
         let mut replica = SimReplica::with_rows(state, self.rows.clone());
-        let command = ShardCommand { budget, ..ShardCommand::new(id, timestamp, operation) };
-        let evaluated =
-            replica
-                .evaluator
-                .evaluate(1, (&replica.state, &replica.rows), &[command], &|_, execute| execute());
+        let command = ShardCommand {
+            budget,
+            ..ShardCommand::new(id, timestamp, operation)
+        };
+        let evaluated = replica.evaluator.evaluate(
+            1,
+            (&replica.state, &replica.rows),
+            &[command],
+            &|_, execute| execute(),
+        );
         let mut evaluated = evaluated.expect("valid rows");
         let outcome = match evaluated.results.remove(0) {
             CommandResult::Outcome(outcome) => outcome,

@@ -36,10 +36,22 @@ impl State {
         let mut clock = Timestamp(10);
         if let Some(timestamps) = workload.expires_after {
             let expires_at = Timestamp::from_ms(1);
-            let expiry = Expiry::At { unix_ms: expires_at.unix_ms() };
-            let put = Operation::Put { key: key("c"), value: "5".into(), expiry };
-            let id = TxnId { seen_ts: Timestamp::ZERO, unique: 0 };
-            right = right.execute(id, INITIAL_TS, put, workload.budget).shards.remove(0);
+            let expiry = Expiry::At {
+                unix_ms: expires_at.unix_ms(),
+            };
+            let put = Operation::Put {
+                key: key("c"),
+                value: "5".into(),
+                expiry,
+            };
+            let id = TxnId {
+                seen_ts: Timestamp::ZERO,
+                unique: 0,
+            };
+            right = right
+                .execute(id, INITIAL_TS, put, workload.budget)
+                .shards
+                .remove(0);
             clock = Timestamp(expires_at.0 - 1 - timestamps);
         }
         Self {
@@ -54,11 +66,17 @@ impl State {
     }
 
     pub fn shard_of(&self, key: &[u8]) -> usize {
-        self.shards.iter().position(|shard| shard.range().contains(key)).expect("each key has a shard")
+        self.shards
+            .iter()
+            .position(|shard| shard.range().contains(key))
+            .expect("each key has a shard")
     }
 
     pub fn shard_map(&self) -> Vec<KeyRange> {
-        self.shards.iter().map(|shard| shard.range().clone()).collect()
+        self.shards
+            .iter()
+            .map(|shard| shard.range().clone())
+            .collect()
     }
 
     pub fn has_split(&self) -> bool {
@@ -67,13 +85,19 @@ impl State {
 
     /// Returns whether neither a coordinator nor a recovery works on the transaction.
     pub fn is_abandoned(&self, txn: TxnId) -> bool {
-        !self.tasks.iter().any(|task| task.txn == txn && task.is_completing())
+        !self
+            .tasks
+            .iter()
+            .any(|task| task.txn == txn && task.is_completing())
     }
 
     pub fn add_task(&mut self, step: &TaskStep) {
-        let has_ended = matches!(step.task.machine, Machine::Stopped) && step.task.requests.is_empty();
+        let has_ended =
+            matches!(step.task.machine, Machine::Stopped) && step.task.requests.is_empty();
         if !has_ended {
-            let position = self.tasks.partition_point(|task| task.fingerprint < step.task.fingerprint);
+            let position = self
+                .tasks
+                .partition_point(|task| task.fingerprint < step.task.fingerprint);
             self.tasks.insert(position, step.task.clone());
         }
         if let Some(acknowledgement) = step.acknowledgement
@@ -112,28 +136,49 @@ impl State {
         if let Some(task) = self.tasks.first() {
             return Err(format!("deadlock: a task of {} can't continue", task.txn));
         }
-        if let Some(pair) = self.acknowledgements.windows(2).find(|pair| pair[0].txn == pair[1].txn) {
+        if let Some(pair) = self
+            .acknowledgements
+            .windows(2)
+            .find(|pair| pair[0].txn == pair[1].txn)
+        {
             return Err(format!("a transaction has two results: {pair:?}"));
         }
 
-        let versions: Versions = self.shards.iter().flat_map(|shard| shard.versions.clone()).collect();
-        let mut history: Vec<_> = txns.iter().map(|txn| self.operation_of(txn, &versions)).collect();
-        for (key, first) in versions.iter().filter_map(|(key, all)| Some((key, all.first()?))) {
+        let versions: Versions = self
+            .shards
+            .iter()
+            .flat_map(|shard| shard.versions.clone())
+            .collect();
+        let mut history: Vec<_> = txns
+            .iter()
+            .map(|txn| self.operation_of(txn, &versions))
+            .collect();
+        for (key, first) in versions
+            .iter()
+            .filter_map(|(key, all)| Some((key, all.first()?)))
+        {
             if first.commit_ts == INITIAL_TS
                 && let Some(record) = first.clone().into_record()
             {
                 let put = TxnWrite::put(key.clone(), record.value, record.expiry);
                 history.push(OperationRecord {
                     id: Some(first.id),
-                    part: TxnPart { writes: vec![put], ..TxnPart::default() },
-                    result: Some(TxnResult::Committed { commit_ts: INITIAL_TS }),
+                    part: TxnPart {
+                        writes: vec![put],
+                        ..TxnPart::default()
+                    },
+                    result: Some(TxnResult::Committed {
+                        commit_ts: INITIAL_TS,
+                    }),
                     ..OperationRecord::new(OperationKind::Transaction, 0)
                 });
             }
         }
         if let Some(reader) = &self.reader {
-            let observe =
-                |record: &Option<_>| Observation::Key { key: reader.key.clone(), record: record.clone() };
+            let observe = |record: &Option<_>| Observation::Key {
+                key: reader.key.clone(),
+                record: record.clone(),
+            };
             let seen = reader.results.iter().map(observe).collect();
             history.push(OperationRecord {
                 at: reader.at,
@@ -146,21 +191,35 @@ impl State {
 
     fn operation_of(&self, txn: &TxnCommit, versions: &Versions) -> OperationRecord {
         let initial = |key: &Bytes| {
-            let first = versions.get(key)?.first().filter(|first| first.commit_ts == INITIAL_TS)?;
+            let first = versions
+                .get(key)?
+                .first()
+                .filter(|first| first.commit_ts == INITIAL_TS)?;
             first.clone().into_record()
         };
-        let keys =
-            txn.part.reads.iter().map(|key| Observation::Key { key: key.clone(), record: initial(key) });
+        let keys = txn.part.reads.iter().map(|key| Observation::Key {
+            key: key.clone(),
+            record: initial(key),
+        });
         let ranges = txn.part.ranges.iter().map(|range| {
             let keys = versions.keys().filter(|key| range.contains(key));
-            let rows = keys.filter_map(|key| Some((key.clone(), initial(key)?))).collect();
-            Observation::Range { range: range.clone(), rows }
+            let rows = keys
+                .filter_map(|key| Some((key.clone(), initial(key)?)))
+                .collect();
+            Observation::Range {
+                range: range.clone(),
+                rows,
+            }
         });
-        let acknowledgement =
-            self.acknowledgements.iter().find(|acknowledgement| acknowledgement.txn == txn.id);
+        let acknowledgement = self
+            .acknowledgements
+            .iter()
+            .find(|acknowledgement| acknowledgement.txn == txn.id);
         let result = acknowledgement.map(|acknowledgement| match acknowledgement.commit_ts {
             Some(commit_ts) => TxnResult::Committed { commit_ts },
-            None => TxnResult::Aborted { reason: AbortReason::RolledBack },
+            None => TxnResult::Aborted {
+                reason: AbortReason::RolledBack,
+            },
         });
         OperationRecord {
             at: txn.start_ts(),

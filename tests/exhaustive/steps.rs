@@ -65,7 +65,9 @@ impl Step {
     pub fn is_fault(self, state: &State) -> bool {
         match self {
             Self::Deliver { delivery, .. } => delivery != Delivery::Normal,
-            Self::Recover { shard, lock } => !state.is_abandoned(state.shards[shard].locks[lock].txn),
+            Self::Recover { shard, lock } => {
+                !state.is_abandoned(state.shards[shard].locks[lock].txn)
+            }
             Self::Resume { shard, record } => {
                 !state.is_abandoned(state.shards[shard].committed_records[record].txn)
             }
@@ -83,12 +85,24 @@ impl Step {
 pub fn of_cluster(state: &State, steps: &mut Vec<Step>) {
     for (task, running) in state.tasks.iter().enumerate() {
         for (request, sent) in running.requests.iter().enumerate() {
-            steps.push(Step::Deliver { task, request, delivery: Delivery::Normal });
+            steps.push(Step::Deliver {
+                task,
+                request,
+                delivery: Delivery::Normal,
+            });
             // To lose or repeat a query is the same as to delay it.
             if sent.is_command() {
                 steps.push(Step::LoseRequest { task, request });
-                steps.push(Step::Deliver { task, request, delivery: Delivery::ReplyLost });
-                steps.push(Step::Deliver { task, request, delivery: Delivery::Repeated });
+                steps.push(Step::Deliver {
+                    task,
+                    request,
+                    delivery: Delivery::ReplyLost,
+                });
+                steps.push(Step::Deliver {
+                    task,
+                    request,
+                    delivery: Delivery::Repeated,
+                });
             }
         }
         if running.is_completing() {
@@ -102,12 +116,18 @@ pub fn of_cluster(state: &State, steps: &mut Vec<Step>) {
     for (shard, stored) in state.shards.iter().enumerate() {
         steps.push(Step::DeliverList { shard });
         steps.extend((0..stored.locks.len()).map(|lock| Step::Recover { shard, lock }));
-        steps.extend((0..stored.committed_records.len()).map(|record| Step::Resume { shard, record }));
+        steps.extend(
+            (0..stored.committed_records.len()).map(|record| Step::Resume { shard, record }),
+        );
     }
     if !state.has_split() {
         steps.push(Step::Split);
     }
-    if state.reader.as_ref().is_some_and(|reader| matches!(reader.stage, ReaderStage::Reading)) {
+    if state
+        .reader
+        .as_ref()
+        .is_some_and(|reader| matches!(reader.stage, ReaderStage::Reading))
+    {
         steps.push(Step::Read);
     }
 }

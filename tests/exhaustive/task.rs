@@ -25,7 +25,9 @@ impl Machine {
             match self {
                 Self::Coordinator(machine) => machine.handle(event, actions),
                 Self::Recovery(machine) => machine.handle(event, actions),
-                Self::Resolver(machine) => resolution = resolution.or(machine.handle(event, actions)),
+                Self::Resolver(machine) => {
+                    resolution = resolution.or(machine.handle(event, actions))
+                }
                 Self::Stopped => {}
             }
         }
@@ -34,7 +36,8 @@ impl Machine {
 
     fn waits_for(&self, call: CallId) -> bool {
         let mut repeated = Vec::new();
-        self.clone().handle(TxnEvent::Failed { call }, &mut repeated);
+        self.clone()
+            .handle(TxnEvent::Failed { call }, &mut repeated);
         !repeated.is_empty()
     }
 }
@@ -56,9 +59,10 @@ impl Request {
     /// Returns the item for a list if the request is a cleanup command.
     pub fn cleanup_item(&self) -> Option<TxnListItem> {
         match &self.action {
-            TxnAction::Send { command, .. } if command.is_cleanup() => {
-                Some(TxnListItem { txn: self.txn, command: command.clone() })
-            }
+            TxnAction::Send { command, .. } if command.is_cleanup() => Some(TxnListItem {
+                txn: self.txn,
+                command: command.clone(),
+            }),
             _ => None,
         }
     }
@@ -88,11 +92,20 @@ pub struct TaskStep {
 
 impl Task {
     pub fn start(txn: TxnId, machine: Machine, actions: Vec<TxnAction>) -> TaskStep {
-        Self { txn, machine, requests: Vec::new() }.execute(actions, None)
+        Self {
+            txn,
+            machine,
+            requests: Vec::new(),
+        }
+        .execute(actions, None)
     }
 
     pub fn crash(&self) -> TaskStep {
-        Self { machine: Machine::Stopped, ..self.clone() }.execute(Vec::new(), None)
+        Self {
+            machine: Machine::Stopped,
+            ..self.clone()
+        }
+        .execute(Vec::new(), None)
     }
 
     /// Handles an event. `consumed` is the position of the request that has left the network.
@@ -119,9 +132,16 @@ impl Task {
         for action in actions {
             match action.clone() {
                 TxnAction::Send { call, to, .. }
-                | TxnAction::QueryStatus { call, primary: to, .. }
+                | TxnAction::QueryStatus {
+                    call, primary: to, ..
+                }
                 | TxnAction::QueryLock { call, key: to, .. } => {
-                    self.requests.push(Hashed::new(Request { txn: self.txn, call, to, action }));
+                    self.requests.push(Hashed::new(Request {
+                        txn: self.txn,
+                        call,
+                        to,
+                        action,
+                    }));
                 }
                 TxnAction::Acknowledge(result) => {
                     let commit_ts = match result {
@@ -129,15 +149,23 @@ impl Task {
                         TxnResult::Aborted { .. } => None,
                         other => panic!("a valid and recent transaction has the result {other:?}"),
                     };
-                    acknowledgement = Some(Acknowledgement { txn: self.txn, commit_ts });
+                    acknowledgement = Some(Acknowledgement {
+                        txn: self.txn,
+                        commit_ts,
+                    });
                 }
                 TxnAction::Done => self.machine = Machine::Stopped,
             }
         }
 
         // A query has no effect unless the state machine waits for its reply.
-        self.requests.retain(|request| request.is_command() || self.machine.waits_for(request.call));
+        self.requests
+            .retain(|request| request.is_command() || self.machine.waits_for(request.call));
         self.requests.sort_by_key(|request| request.call);
-        TaskStep { task: Hashed::new(self), acknowledgement, resolution }
+        TaskStep {
+            task: Hashed::new(self),
+            acknowledgement,
+            resolution,
+        }
     }
 }

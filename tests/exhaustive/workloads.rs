@@ -19,7 +19,11 @@ pub struct Workload {
 
 pub fn all() -> Vec<Workload> {
     // With this budget, a command releases only one lock, as if the values were huge.
-    let one_lock = CommandBudget { release_bytes: 1, range_rows: 1, ..CommandBudget::LARGEST };
+    let one_lock = CommandBudget {
+        release_bytes: 1,
+        range_rows: 1,
+        ..CommandBudget::LARGEST
+    };
     vec![
         workload("same keys", "put a, put c", "put a, put c", "b"),
         workload("write skew", "get d, put a", "get a, put d", "d"),
@@ -27,10 +31,22 @@ pub fn all() -> Vec<Workload> {
         workload("phantom", "scan c e, put a", "put d", "d"),
         workload("one shard", "put a, put b, put c", "get a, put b", "b"),
         workload("counters", "add a, get b, put c", "add a, add c", "b"),
-        Workload { budget: one_lock, ..workload("large values", "put a, put b, put c", "put b", "b") },
-        Workload { budget: one_lock, ..workload("deleted range", "delete c e, put a", "put c, put d", "d") },
-        Workload { expires_after: Some(1), ..workload("expiring read", "get c, put a, put c", "put a", "b") },
-        Workload { expires_after: Some(1), ..workload("expiring range", "scan c e, put a", "add c", "d") },
+        Workload {
+            budget: one_lock,
+            ..workload("large values", "put a, put b, put c", "put b", "b")
+        },
+        Workload {
+            budget: one_lock,
+            ..workload("deleted range", "delete c e, put a", "put c, put d", "d")
+        },
+        Workload {
+            expires_after: Some(1),
+            ..workload("expiring read", "get c, put a, put c", "put a", "b")
+        },
+        Workload {
+            expires_after: Some(1),
+            ..workload("expiring range", "scan c e, put a", "add c", "d")
+        },
         Workload {
             expires_after: Some(2),
             ..workload("expiring counter", "add a, add c", "get c, put b", "b")
@@ -44,7 +60,13 @@ pub fn key(name: &str) -> Bytes {
 
 fn workload(name: &'static str, older: &str, younger: &str, split_key: &str) -> Workload {
     let txns = vec![transaction(1, older), transaction(2, younger)];
-    Workload { name, txns, split_key: key(split_key), budget: CommandBudget::LARGEST, expires_after: None }
+    Workload {
+        name,
+        txns,
+        split_key: key(split_key),
+        budget: CommandBudget::LARGEST,
+        expires_after: None,
+    }
 }
 
 fn transaction(number: u64, steps: &str) -> TxnCommit {
@@ -53,16 +75,26 @@ fn transaction(number: u64, steps: &str) -> TxnCommit {
         match step.split(' ').collect::<Vec<_>>()[..] {
             ["get", name] => part.reads.push(key(name)),
             ["scan", start, end] => part.ranges.push(KeyRange::new(key(start), Some(key(end)))),
-            ["put", name] => {
-                part.writes.push(TxnWrite::Put { key: key(name), value: number.to_string().into() })
-            }
-            ["add", name] => {
-                part.writes.push(TxnWrite::Add { key: key(name), delta: 10, expiry: Expiry::Never })
-            }
-            ["delete", start, end] => part.deletions.push(KeyRange::new(key(start), Some(key(end)))),
+            ["put", name] => part.writes.push(TxnWrite::Put {
+                key: key(name),
+                value: number.to_string().into(),
+            }),
+            ["add", name] => part.writes.push(TxnWrite::Add {
+                key: key(name),
+                delta: 10,
+                expiry: Expiry::Never,
+            }),
+            ["delete", start, end] => part
+                .deletions
+                .push(KeyRange::new(key(start), Some(key(end)))),
             _ => panic!("unknown step {step}"),
         }
     }
-    let id = TxnId { seen_ts: Timestamp(number), unique: number.into() };
-    TxnCommit { id, part }.normalise().expect("a valid transaction")
+    let id = TxnId {
+        seen_ts: Timestamp(number),
+        unique: number.into(),
+    };
+    TxnCommit { id, part }
+        .normalise()
+        .expect("a valid transaction")
 }

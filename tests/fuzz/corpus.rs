@@ -5,9 +5,14 @@ fn no_input_of_the_corpus_makes_a_decoder_panic() {
     for (name, decode) in kvorum_fuzz::TARGETS {
         let path = format!("corpus/{name}.hex");
         let text = std::fs::read_to_string(&path).unwrap_or_else(|error| panic!("{path}: {error}"));
-        let results: Vec<bool> =
-            text.lines().map(|line| decode(&hex::decode(line).expect("hexadecimal"))).collect();
+        let results: Vec<bool> = text
+            .lines()
+            .map(|line| decode(&hex::decode(line).expect("hexadecimal")))
+            .collect();
         // After a change of a format, the corpus could consist only of inputs that are rejected at once.
-        assert!(results.contains(&true) && results.contains(&false), "{name} needs valid and invalid inputs");
+        assert!(
+            results.contains(&true) && results.contains(&false),
+            "{name} needs valid and invalid inputs"
+        );
     }
 }

@@ -43,7 +43,9 @@ pub const TARGETS: [(&str, FuzzTarget); 13] = [
 
 /// Messages of a session, and their conversion to commands.
 fn requests(data: &[u8]) -> bool {
-    let Ok(message) = v1::SessionRequests::decode(data) else { return false };
+    let Ok(message) = v1::SessionRequests::decode(data) else {
+        return false;
+    };
     let accept = |request: Request| {
         if let Request::IndexCatalogue(v1::IndexCatalogueRequest {
             what: Some(v1::index_catalogue_request::What::Create(spec)),
@@ -66,21 +68,32 @@ fn requests(data: &[u8]) -> bool {
 
 /// Replies of nodes, as the client converts them.
 fn replies(data: &[u8]) -> bool {
-    let Ok(message) = v1::SessionReplies::decode(data) else { return false };
+    let Ok(message) = v1::SessionReplies::decode(data) else {
+        return false;
+    };
     let accept = |reply: Reply| match reply {
         Reply::Error(error) => {
             let error = convert::error_from_proto(error);
-            assert_eq!(convert::error_from_status(&convert::error_to_status(&error)).kind, error.kind);
+            assert_eq!(
+                convert::error_from_status(&convert::error_to_status(&error)).kind,
+                error.kind
+            );
             true
         }
-        Reply::ScanPage(page) => page.rows.into_iter().all(|row| convert::row_from_proto(row).is_ok()),
+        Reply::ScanPage(page) => page
+            .rows
+            .into_iter()
+            .all(|row| convert::row_from_proto(row).is_ok()),
         Reply::ChangesPage(page) => {
-            page.transactions.into_iter().for_each(|changes| drop(convert::changes_from_proto(changes)));
+            page.transactions
+                .into_iter()
+                .for_each(|changes| drop(convert::changes_from_proto(changes)));
             convert::range_from_proto(page.range.unwrap_or_default()).is_ok()
         }
-        Reply::GetMany(many) => {
-            many.read_info.iter().all(|info| convert::read_info_from_proto(info).is_some())
-        }
+        Reply::GetMany(many) => many
+            .read_info
+            .iter()
+            .all(|info| convert::read_info_from_proto(info).is_some()),
         reply => convert::outcome_from_reply(reply).is_ok(),
     };
     message
@@ -108,13 +121,20 @@ fn queries(data: &[u8]) -> bool {
     let text = String::from_utf8_lossy(data);
     let [filter, order, group_by, aggregates] = lines(&text);
     let group_by = Some(group_by).filter(|fields| !fields.is_empty());
-    let Ok(query) = Query::parse(&QueryText { filter, order, group_by, aggregates, ..QueryText::default() })
-    else {
+    let Ok(query) = Query::parse(&QueryText {
+        filter,
+        order,
+        group_by,
+        aggregates,
+        ..QueryText::default()
+    }) else {
         return false;
     };
     let index = |kind, measure| index_spec(kind, &["$.a", "$.b desc"], measure);
     let plans = [index("value", ""), index("count", ""), index("sum", "$.c")].map(|spec| {
-        plan(&index_definition(spec).expect("a valid index"), &query).map(|plan| plan.explain()).is_ok()
+        plan(&index_definition(spec).expect("a valid index"), &query)
+            .map(|plan| plan.explain())
+            .is_ok()
     });
     plans.contains(&true)
 }
@@ -134,8 +154,16 @@ fn index_spec(kind: &str, on: &[&str], measure: &str) -> v1::IndexSpec {
 fn paths(data: &[u8]) -> bool {
     let text = String::from_utf8_lossy(data);
     let [field, key, value] = lines(&text);
-    let specs = [index_spec("value", &[field], ""), index_spec("sum", &["$.a"], field)];
-    let index = |spec| from_scan(&index_definition(spec)?, [(key.as_bytes(), value.as_bytes())]);
+    let specs = [
+        index_spec("value", &[field], ""),
+        index_spec("sum", &["$.a"], field),
+    ];
+    let index = |spec| {
+        from_scan(
+            &index_definition(spec)?,
+            [(key.as_bytes(), value.as_bytes())],
+        )
+    };
     specs.map(|spec| index(spec).is_ok()).contains(&true)
 }
 
@@ -145,7 +173,10 @@ fn definitions(data: &[u8]) -> bool {
     let parsed = [yaml::parse(&text), Definition::from_json(&text)];
     for definition in parsed.iter().flatten() {
         let json = definition.to_json();
-        assert!(Definition::from_json(&json).is_ok_and(|again| again.to_json() == json), "{json}");
+        assert!(
+            Definition::from_json(&json).is_ok_and(|again| again.to_json() == json),
+            "{json}"
+        );
     }
     parsed.iter().any(Result::is_ok)
 }
@@ -154,10 +185,20 @@ fn definitions(data: &[u8]) -> bool {
 fn tokens(data: &[u8]) -> bool {
     let text = String::from_utf8_lossy(data);
     let [level, scope, target] = lines(&text);
-    let grant = (|| Grant::new(level.parse()?, scope.parse()?, Bytes::copy_from_slice(target.as_bytes())))();
+    let grant = (|| {
+        Grant::new(
+            level.parse()?,
+            scope.parse()?,
+            Bytes::copy_from_slice(target.as_bytes()),
+        )
+    })();
     let granted = grant.map(|grant| Permissions::new(vec![grant])).is_ok();
     let page_token = Some(Bytes::copy_from_slice(data));
-    let query = Query::parse(&QueryText { page_token, ..QueryText::default() }).expect("a valid query");
+    let query = Query::parse(&QueryText {
+        page_token,
+        ..QueryText::default()
+    })
+    .expect("a valid query");
     let index = index_definition(index_spec("value", &["$.a"], "")).expect("a valid index");
     let name = validate::name("a user", &text).is_ok();
     [
@@ -176,8 +217,8 @@ fn backups(data: &[u8]) -> bool {
     let key = kvorum_backup_tool::EncryptionKey::parse(&"00".repeat(32)).expect("a valid key");
     let unsealed = [None, Some(&key)].map(|key| unseal(file.clone().into(), "label", key));
     let accept = |content: &[u8]| {
-        let manifest =
-            Manifest::decode(content).map(|manifest| (manifest.id(), manifest.size_bytes(), manifest.rows()));
+        let manifest = Manifest::decode(content)
+            .map(|manifest| (manifest.id(), manifest.size_bytes(), manifest.rows()));
         manifest.is_ok() | v1::BackupRows::decode(content).is_ok()
     };
     unsealed.iter().flatten().any(|content| accept(content)) | accept(data)
@@ -188,8 +229,13 @@ fn records(data: &[u8]) -> bool {
     fn decode<T: DeserializeOwned>(data: &[u8]) -> Option<T> {
         codec::decode_message(data, "a record").ok()
     }
-    let permissions =
-        |rules: AccessRules| rules.users.values().map(|user| rules.permissions(user)).collect::<Vec<_>>();
+    let permissions = |rules: AccessRules| {
+        rules
+            .users
+            .values()
+            .map(|user| rules.permissions(user))
+            .collect::<Vec<_>>()
+    };
     let rules = decode(data).map(permissions).is_some();
     [
         rules,
@@ -218,7 +264,9 @@ fn etcd(data: &[u8]) -> bool {
     let kvs = ["\0", "a", "b"].map(kv).into();
     let execute = |message: Bytes| {
         semantics::count_operations(&message).ok()?;
-        let txn = pb::TxnRequest::decode(message).ok().filter(|txn| semantics::check_txn(txn).is_ok())?;
+        let txn = pb::TxnRequest::decode(message)
+            .ok()
+            .filter(|txn| semantics::check_txn(txn).is_ok())?;
         let mut cost = semantics::TxnCost::new(1024 * 1024);
         let branch = semantics::choose(&txn, &kvs, &mut cost).ok()?;
         drop((
@@ -228,34 +276,63 @@ fn etcd(data: &[u8]) -> bool {
             branch.range_scans(&mut cost),
         ));
         let historical = vec![pb::RangeResponse::default(); branch.historical_reads().len()];
-        branch.execute(&kvs, &semantics::OmittedKeys::new(), &historical, 3, &mut cost).ok()
+        branch
+            .execute(
+                &kvs,
+                &semantics::OmittedKeys::new(),
+                &historical,
+                3,
+                &mut cost,
+            )
+            .ok()
     };
     let mut buffer = json::RequestBuffer::default();
     let method = json::method("/etcdserverpb.KV/Txn").expect("a method");
     buffer.extend(data);
-    let parsed =
-        buffer.next_object(usize::MAX).ok().flatten().and_then(|json| json.into_protobuf(&method).ok());
-    let framed = data.split_first_chunk::<5>().map(|(_header, message)| Bytes::copy_from_slice(message));
-    [parsed, framed, Some(Bytes::copy_from_slice(data))].into_iter().flatten().filter_map(execute).count() > 0
+    let parsed = buffer
+        .next_object(usize::MAX)
+        .ok()
+        .flatten()
+        .and_then(|json| json.into_protobuf(&method).ok());
+    let framed = data
+        .split_first_chunk::<5>()
+        .map(|(_header, message)| Bytes::copy_from_slice(message));
+    [parsed, framed, Some(Bytes::copy_from_slice(data))]
+        .into_iter()
+        .flatten()
+        .filter_map(execute)
+        .count()
+        > 0
 }
 
 /// Temporal's API. The first byte selects a list query, a cron expression, a schedule, a task token, or the result of a
 /// workflow task.
 fn temporal(data: &[u8]) -> bool {
     use kvorum_temporal_visibility::ListQuery;
-    use kvorum_temporal_workflow::{ExecutionKind, api, calendar, namespace::Namespace, token::WorkerToken};
-    let Some((kind, data)) = data.split_first() else { return false };
+    use kvorum_temporal_workflow::{
+        ExecutionKind, api, calendar, namespace::Namespace, token::WorkerToken,
+    };
+    let Some((kind, data)) = data.split_first() else {
+        return false;
+    };
     let text = String::from_utf8_lossy(data);
     match kind % 5 {
-        0 => ListQuery::for_kind(ExecutionKind::Workflow, &text, &Namespace::default_namespace())
-            .map(|it| it.matches(&api::workflow::WorkflowExecutionInfo::default()))
+        0 => ListQuery::for_kind(
+            ExecutionKind::Workflow,
+            &text,
+            &Namespace::default_namespace(),
+        )
+        .map(|it| it.matches(&api::workflow::WorkflowExecutionInfo::default()))
+        .is_ok(),
+        1 => calendar::check_cron(&text)
+            .map(|()| calendar::next_cron_ms(&text, 1_800_000_000_000))
             .is_ok(),
-        1 => calendar::check_cron(&text).map(|()| calendar::next_cron_ms(&text, 1_800_000_000_000)).is_ok(),
-        2 => {
-            api::schedule::ScheduleSpec::decode(data).is_ok_and(|spec| calendar::canonical_spec(spec).is_ok())
-        }
+        2 => api::schedule::ScheduleSpec::decode(data)
+            .is_ok_and(|spec| calendar::canonical_spec(spec).is_ok()),
         3 => WorkerToken::decode(data, "").is_ok(),
-        _ => Message::decode(data).is_ok_and(|result| workflow_task_result(&result).unwrap_or(false)),
+        _ => {
+            Message::decode(data).is_ok_and(|result| workflow_task_result(&result).unwrap_or(false))
+        }
     }
 }
 
@@ -271,15 +348,23 @@ fn workflow_task_result(
         ..Default::default()
     };
     let mut transition = workflow.begin(1_000, 1);
-    let token =
-        WorkerToken::decode(&transition.start(&start, None).ok()?.eager_workflow_task?.task_token, "")
-            .ok()?;
+    let token = WorkerToken::decode(
+        &transition
+            .start(&start, None)
+            .ok()?
+            .eager_workflow_task?
+            .task_token,
+        "",
+    )
+    .ok()?;
     transition.finish();
     let mut transition = workflow.begin(2_000, 2);
     let is_valid = transition.complete_task(&token, result, None).ok()?.is_ok();
     transition.finish();
     for seed in 3..8 {
-        let Some(due_ms) = workflow.due_ms() else { break };
+        let Some(due_ms) = workflow.due_ms() else {
+            break;
+        };
         let mut transition = workflow.begin(due_ms, seed);
         transition.tick();
         transition.finish();
@@ -293,16 +378,26 @@ fn schedules(data: &[u8]) -> bool {
     use kvorum_temporal_scheduler::{batch::BatchOperationRecord, schedule::ScheduleRecord};
     use kvorum_temporal_workflow::{api, namespace::Namespace};
     const NOW_MS: u64 = 1_800_000_000_000;
-    let Some((kind, data)) = data.split_first() else { return false };
+    let Some((kind, data)) = data.split_first() else {
+        return false;
+    };
     let namespace = Namespace::default_namespace();
     match kind % 3 {
         0 => {
             let [cron, time_zone] = lines(&String::from_utf8_lossy(data)).map(str::to_owned);
-            ScheduleSpec { cron, time_zone, ..ScheduleSpec::default() }.next_after(NOW_MS).is_ok()
+            ScheduleSpec {
+                cron,
+                time_zone,
+                ..ScheduleSpec::default()
+            }
+            .next_after(NOW_MS)
+            .is_ok()
         }
         1 => {
             let create = |request| ScheduleRecord::create(request, &namespace, NOW_MS).ok();
-            let Some(mut schedule) = Message::decode(data).ok().and_then(create) else { return false };
+            let Some(mut schedule) = Message::decode(data).ok().and_then(create) else {
+                return false;
+            };
             let later_ms = schedule.wake_ms().unwrap_or(NOW_MS);
             schedule.advance(later_ms);
             drop((schedule.next_effect(), schedule.describe(later_ms)));
@@ -310,9 +405,16 @@ fn schedules(data: &[u8]) -> bool {
         }
         _ => {
             let start = |request| BatchOperationRecord::start(request, &namespace, 1, NOW_MS).ok();
-            let Some(batch) = Message::decode(data).ok().and_then(start) else { return false };
+            let Some(batch) = Message::decode(data).ok().and_then(start) else {
+                return false;
+            };
             let run = api::execution("w", "").unwrap_or_default();
-            drop((batch.query(), batch.listed_page(), batch.effect(&run), batch.describe()));
+            drop((
+                batch.query(),
+                batch.listed_page(),
+                batch.effect(&run),
+                batch.describe(),
+            ));
             true
         }
     }
@@ -322,19 +424,33 @@ fn schedules(data: &[u8]) -> bool {
 /// workflow, whose payloads come from workers.
 fn console(data: &[u8]) -> bool {
     use axum::http::{HeaderMap, HeaderName, HeaderValue, Method};
-    let Some((kind, data)) = data.split_first() else { return false };
+    let Some((kind, data)) = data.split_first() else {
+        return false;
+    };
     let input = String::from_utf8_lossy(data);
     match kind % 3 {
         0 => {
-            assert_eq!(text::parse_key(&text::key_text(data)).ok().as_deref(), Some(data));
-            text::parse_key(&input).map(|key| text::payload_json(&key, 3)).is_ok()
+            assert_eq!(
+                text::parse_key(&text::key_text(data)).ok().as_deref(),
+                Some(data)
+            );
+            text::parse_key(&input)
+                .map(|key| text::payload_json(&key, 3))
+                .is_ok()
         }
         1 => {
-            let names = ["host", "origin", "sec-fetch-site", "content-type"].map(HeaderName::from_static);
+            let names =
+                ["host", "origin", "sec-fetch-site", "content-type"].map(HeaderName::from_static);
             let header = |(name, value)| Some((name, HeaderValue::from_str(value).ok()?));
-            let headers: HeaderMap = names.into_iter().zip(input.lines()).filter_map(header).collect();
+            let headers: HeaderMap = names
+                .into_iter()
+                .zip(input.lines())
+                .filter_map(header)
+                .collect();
             origin::check(&Method::POST, &headers, false, "node:7400").is_ok()
         }
-        _ => Message::decode(data).map(|event| workflow_events::event_json(&event)).is_ok(),
+        _ => Message::decode(data)
+            .map(|event| workflow_events::event_json(&event))
+            .is_ok(),
     }
 }

@@ -29,7 +29,11 @@ struct WorkspaceItems {
 
 fn parse(file: &Path) -> Option<Vec<Item>> {
     let text = fs::read_to_string(file).ok()?;
-    Some(syn::parse_file(&text).unwrap_or_else(|error| panic!("{}: {error}", file.display())).items)
+    Some(
+        syn::parse_file(&text)
+            .unwrap_or_else(|error| panic!("{}: {error}", file.display()))
+            .items,
+    )
 }
 
 /// Returns the names that a `use` declares, with their targets.
@@ -42,7 +46,11 @@ fn imports(before: &[String], tree: &UseTree) -> Vec<(String, Vec<String>)> {
         UseTree::Name(name) => vec![(name.ident.to_string(), child(before, &name.ident))],
         UseTree::Rename(name) => vec![(name.rename.to_string(), child(before, &name.ident))],
         UseTree::Glob(_) => vec![("*".to_owned(), before.to_vec())],
-        UseTree::Group(group) => group.items.iter().flat_map(|tree| imports(before, tree)).collect(),
+        UseTree::Group(group) => group
+            .items
+            .iter()
+            .flat_map(|tree| imports(before, tree))
+            .collect(),
     }
 }
 
@@ -51,7 +59,9 @@ impl WorkspaceItems {
     fn load_crate(&mut self, name: &str) {
         let manifest = std::fs::read_to_string(format!("{ROOT}/Cargo.toml")).expect("the manifest");
         let declaration = format!("\n{} = {{ path = \"", name.replace('_', "-"));
-        let Some((path, _)) = manifest.split_once(&declaration).and_then(|(_, rest)| rest.split_once('"'))
+        let Some((path, _)) = manifest
+            .split_once(&declaration)
+            .and_then(|(_, rest)| rest.split_once('"'))
         else {
             return;
         };
@@ -59,7 +69,11 @@ impl WorkspaceItems {
         let module = child(&[], name);
         let directory = Path::new(&directory);
         if !self.modules.contains_key(&module) {
-            self.load(&module, directory, parse(&directory.join("lib.rs")).expect("the root of a crate"));
+            self.load(
+                &module,
+                directory,
+                parse(&directory.join("lib.rs")).expect("the root of a crate"),
+            );
         }
     }
 
@@ -71,10 +85,15 @@ impl WorkspaceItems {
                 Item::Mod(item) if !has(&item.attrs, "cfg", "test") => {
                     let directory = directory.join(item.ident.to_string());
                     let file = || {
-                        parse(&directory.with_extension("rs")).or_else(|| parse(&directory.join("mod.rs")))
+                        parse(&directory.with_extension("rs"))
+                            .or_else(|| parse(&directory.join("mod.rs")))
                     };
                     let items = item.content.map(|(_, items)| items).or_else(file);
-                    self.load(&child(module, &item.ident), &directory, items.expect("the file of a module"));
+                    self.load(
+                        &child(module, &item.ident),
+                        &directory,
+                        items.expect("the file of a module"),
+                    );
                 }
                 Item::Use(item) => {
                     for (name, target) in imports(&[], &item.tree) {
@@ -83,8 +102,14 @@ impl WorkspaceItems {
                     }
                 }
                 Item::Impl(block) if !has(&block.attrs, "cfg", "test") => {
-                    let own = if let syn::Type::Path(own) = &*block.self_ty { Some(&own.path) } else { None };
-                    let paths = own.into_iter().chain(block.trait_.as_ref().map(|(_, path, _)| path));
+                    let own = if let syn::Type::Path(own) = &*block.self_ty {
+                        Some(&own.path)
+                    } else {
+                        None
+                    };
+                    let paths = own
+                        .into_iter()
+                        .chain(block.trait_.as_ref().map(|(_, path, _)| path));
                     // Protobuf messages, such as `v1::Error`, can have the names of exported types.
                     for path in paths.filter(|path| path.segments[0].ident != "v1") {
                         let name = path.segments.last().expect("a name").ident.to_string();
@@ -92,13 +117,20 @@ impl WorkspaceItems {
                     }
                 }
                 // The input of `named_enum!` has the syntax of an enum.
-                Item::Macro(item) => {
-                    self.load(module, directory, item.mac.parse_body::<Item>().into_iter().collect())
-                }
-                item => self.items.extend(name_of(&item).map(|(name, _)| (child(module, name), item))),
+                Item::Macro(item) => self.load(
+                    module,
+                    directory,
+                    item.mac.parse_body::<Item>().into_iter().collect(),
+                ),
+                item => self
+                    .items
+                    .extend(name_of(&item).map(|(name, _)| (child(module, name), item))),
             }
         }
-        self.modules.entry(module.to_vec()).or_default().extend(public);
+        self.modules
+            .entry(module.to_vec())
+            .or_default()
+            .extend(public);
     }
 
     /// Follows a path through all imports. Returns where it is defined.
@@ -110,7 +142,8 @@ impl WorkspaceItems {
             // In `use field::field`, the first name is a module or a crate.
             let is_qualifier = position + 1 < path.len();
             let import = self.imports.get(&inner).filter(|target| {
-                !(target[0] == *name && (target.len() == 1 || is_qualifier) || is_module && is_qualifier)
+                !(target[0] == *name && (target.len() == 1 || is_qualifier)
+                    || is_module && is_qualifier)
             });
             found = match (name.as_str(), import.cloned()) {
                 ("self", _) => found,
@@ -153,9 +186,20 @@ pub fn public_api() -> String {
     for (defined, paths) in workspace.exports() {
         let item = workspace.items.get(&defined).cloned();
         let declared = item.map_or_else(|| format!("pub use {};", defined.join("::")), declaration);
-        let blocks = defined.last().and_then(|name| workspace.impls.get(name)).into_iter().flatten();
-        let members: BTreeSet<_> = blocks.flat_map(members).map(|member| member + "\n").collect();
-        sections.insert(format!("// {}\n{declared}\n{}", paths.join(", "), String::from_iter(members)));
+        let blocks = defined
+            .last()
+            .and_then(|name| workspace.impls.get(name))
+            .into_iter()
+            .flatten();
+        let members: BTreeSet<_> = blocks
+            .flat_map(members)
+            .map(|member| member + "\n")
+            .collect();
+        sections.insert(format!(
+            "// {}\n{declared}\n{}",
+            paths.join(", "),
+            String::from_iter(members)
+        ));
     }
     Vec::from_iter(sections).join("\n")
 }

@@ -22,7 +22,11 @@ fn the_public_api_equals_its_snapshot() {
         fs::write(&path, &api).unwrap();
     }
     let snapshot = fs::read_to_string(&path).unwrap();
-    let same = api.lines().zip(snapshot.lines()).take_while(|(new, old)| new == old).count();
+    let same = api
+        .lines()
+        .zip(snapshot.lines())
+        .take_while(|(new, old)| new == old)
+        .count();
     assert!(
         api == snapshot,
         "the public API differs from line {} of its snapshot: {:?} is now {:?}. If this is intended, run \

@@ -24,7 +24,9 @@ pub type Versions = BTreeMap<Bytes, Vec<Version>>;
 pub fn check_history(history: &[OperationRecord], versions: &Versions) -> Check {
     let versions = CommittedVersions::new(versions)?;
     for (number, operation) in history.iter().enumerate() {
-        versions.check_operation(operation).map_err(|error| format!("{error} (op{number})"))?;
+        versions
+            .check_operation(operation)
+            .map_err(|error| format!("{error} (op{number})"))?;
     }
     versions.check_real_time(history)?;
     check_cycle(history, &versions)
@@ -50,38 +52,64 @@ impl<'s> CommittedVersions<'s> {
         let mut commits: BTreeMap<RequestId, (Timestamp, BTreeSet<Bytes>)> = BTreeMap::new();
         let mut owners: BTreeMap<Timestamp, RequestId> = BTreeMap::new();
         for (key, versions) in written {
-            if let Some(pair) = versions.windows(2).find(|pair| pair[0].commit_ts >= pair[1].commit_ts) {
-                return Err(format!("order: {key:?} has version {:?} after {:?}", pair[1], pair[0]));
+            if let Some(pair) = versions
+                .windows(2)
+                .find(|pair| pair[0].commit_ts >= pair[1].commit_ts)
+            {
+                return Err(format!(
+                    "order: {key:?} has version {:?} after {:?}",
+                    pair[1], pair[0]
+                ));
             }
             for version in versions {
-                let (commit_ts, keys) =
-                    commits.entry(version.id).or_insert((version.commit_ts, BTreeSet::new()));
+                let (commit_ts, keys) = commits
+                    .entry(version.id)
+                    .or_insert((version.commit_ts, BTreeSet::new()));
                 if !keys.insert(key.clone()) {
                     return Err(format!("twice: {} wrote {key:?} twice", version.id));
                 }
                 if *commit_ts != version.commit_ts {
-                    return Err(format!("atomicity: {} has two commit timestamps", version.id));
+                    return Err(format!(
+                        "atomicity: {} has two commit timestamps",
+                        version.id
+                    ));
                 }
                 if *owners.entry(version.commit_ts).or_insert(version.id) != version.id {
-                    return Err(format!("timestamp: two transactions committed at {}", version.commit_ts));
+                    return Err(format!(
+                        "timestamp: two transactions committed at {}",
+                        version.commit_ts
+                    ));
                 }
             }
         }
-        Ok(Self { versions: written, commits })
+        Ok(Self {
+            versions: written,
+            commits,
+        })
     }
 
     fn committed_at(&self, operation: &OperationRecord) -> Option<Timestamp> {
-        operation.id.and_then(|id| self.commits.get(&id)).map(|(commit_ts, _)| *commit_ts)
+        operation
+            .id
+            .and_then(|id| self.commits.get(&id))
+            .map(|(commit_ts, _)| *commit_ts)
     }
 
     /// Returns the latest version of a key at `ts`.
     fn at(&self, key: &Bytes, ts: Timestamp) -> Option<&Version> {
-        self.versions.get(key)?.iter().rev().find(|version| version.commit_ts <= ts)
+        self.versions
+            .get(key)?
+            .iter()
+            .rev()
+            .find(|version| version.commit_ts <= ts)
     }
 
     /// Returns the record that the writes up to `ts` have left, unless it has expired at `now`.
     fn record(&self, key: &Bytes, ts: Timestamp, now: Timestamp) -> Option<Record> {
-        self.at(key, ts).filter(|version| version.exists_at(now))?.clone().into_record()
+        self.at(key, ts)
+            .filter(|version| version.exists_at(now))?
+            .clone()
+            .into_record()
     }
 
     fn check_operation(&self, operation: &OperationRecord) -> Check {
@@ -103,7 +131,13 @@ impl<'s> CommittedVersions<'s> {
     }
 
     /// Checks that the reads of an operation returned the state at `ts`, without the keys that have expired at `now`.
-    fn check_reads(&self, operation: &OperationRecord, ts: Timestamp, now: Timestamp, what: &str) -> Check {
+    fn check_reads(
+        &self,
+        operation: &OperationRecord,
+        ts: Timestamp,
+        now: Timestamp,
+        what: &str,
+    ) -> Check {
         for seen in &operation.seen {
             match seen {
                 Observation::Key { key, record } => {
@@ -130,36 +164,60 @@ impl<'s> CommittedVersions<'s> {
 
     fn rows(&self, range: &KeyRange, ts: Timestamp) -> Vec<(Bytes, Record)> {
         let keys = self.versions.keys().filter(|key| range.contains(key));
-        keys.filter_map(|key| Some((key.clone(), self.at(key, ts)?.clone().into_record()?))).collect()
+        keys.filter_map(|key| Some((key.clone(), self.at(key, ts)?.clone().into_record()?)))
+            .collect()
     }
 
     /// Checks that all writes of a transaction took effect with the correct values.
     fn check_writes(&self, operation: &OperationRecord, commit_ts: Timestamp) -> Check {
-        let written = operation.id.and_then(|id| self.commits.get(&id)).map(|(_, keys)| keys.clone());
-        let mut expected: BTreeSet<Bytes> =
-            operation.part.writes.iter().map(|write| write.key().clone()).collect();
+        let written = operation
+            .id
+            .and_then(|id| self.commits.get(&id))
+            .map(|(_, keys)| keys.clone());
+        let mut expected: BTreeSet<Bytes> = operation
+            .part
+            .writes
+            .iter()
+            .map(|write| write.key().clone())
+            .collect();
         for range in &operation.part.deletions {
-            expected.extend(self.rows(range, commit_ts.prev()).into_iter().map(|(key, _)| key));
+            expected.extend(
+                self.rows(range, commit_ts.prev())
+                    .into_iter()
+                    .map(|(key, _)| key),
+            );
             if !self.rows(range, commit_ts).is_empty() {
-                return Err(format!("atomicity: {range:?} has keys after its deletion at {commit_ts}"));
+                return Err(format!(
+                    "atomicity: {range:?} has keys after its deletion at {commit_ts}"
+                ));
             }
         }
         if written.as_ref() != Some(&expected) {
-            return Err(format!("atomicity: expected writes to {expected:?}, found {written:?}"));
+            return Err(format!(
+                "atomicity: expected writes to {expected:?}, found {written:?}"
+            ));
         }
         for write in &operation.part.writes {
-            let before = self.record(write.key(), commit_ts.prev(), commit_ts).map(|record| record.value);
+            let before = self
+                .record(write.key(), commit_ts.prev(), commit_ts)
+                .map(|record| record.value);
             let expected = match write {
                 TxnWrite::Put { value, .. }
                 | TxnWrite::LeasedPut { value, .. }
                 | TxnWrite::ExpiringPut { value, .. }
                 | TxnWrite::RestoredPut { value, .. } => Some(value.clone()),
                 TxnWrite::Delete { .. } => None,
-                TxnWrite::Add { delta, .. } => Some((number(before.as_ref()) + delta).to_string().into()),
+                TxnWrite::Add { delta, .. } => {
+                    Some((number(before.as_ref()) + delta).to_string().into())
+                }
             };
-            let actual = self.at(write.key(), commit_ts).and_then(|version| version.value.clone());
+            let actual = self
+                .at(write.key(), commit_ts)
+                .and_then(|version| version.value.clone());
             if actual != expected {
-                return Err(format!("value: {write:?} on {before:?} resulted in {actual:?}"));
+                return Err(format!(
+                    "value: {write:?} on {before:?} resulted in {actual:?}"
+                ));
             }
         }
         Ok(())
@@ -167,9 +225,15 @@ impl<'s> CommittedVersions<'s> {
 
     /// Compares the reply to a single-key command with the committed versions.
     fn check_single(&self, entry: &OperationRecord, committed: Option<Timestamp>) -> Check {
-        let Some(operation) = &entry.operation else { return Ok(()) };
+        let Some(operation) = &entry.operation else {
+            return Ok(());
+        };
         let key = operation.keys()[0];
-        let before = |ts: Timestamp| self.at(key, ts.prev()).cloned().and_then(Version::into_record);
+        let before = |ts: Timestamp| {
+            self.at(key, ts.prev())
+                .cloned()
+                .and_then(Version::into_record)
+        };
         let reported = match &entry.outcome {
             None => return Ok(()),
             Some(Outcome::NotMatched { commit_ts, current }) => {
@@ -181,17 +245,28 @@ impl<'s> CommittedVersions<'s> {
                 }
                 None
             }
-            Some(Outcome::Deleted { existed: false, commit_ts }) => {
+            Some(Outcome::Deleted {
+                existed: false,
+                commit_ts,
+            }) => {
                 if before(*commit_ts).is_some() {
-                    return Err(format!("condition: {key:?} was reported as absent at {commit_ts}"));
+                    return Err(format!(
+                        "condition: {key:?} was reported as absent at {commit_ts}"
+                    ));
                 }
                 None
             }
-            Some(Outcome::Deleted { commit_ts, .. } | Outcome::Put { commit_ts, .. }) => Some(*commit_ts),
+            Some(Outcome::Deleted { commit_ts, .. } | Outcome::Put { commit_ts, .. }) => {
+                Some(*commit_ts)
+            }
             Some(Outcome::Added { commit_ts, value }) => {
-                let actual = self.at(key, *commit_ts).and_then(|version| version.value.clone());
+                let actual = self
+                    .at(key, *commit_ts)
+                    .and_then(|version| version.value.clone());
                 if number(actual.as_ref()) != *value {
-                    return Err(format!("value: the reported sum is {value}, the stored one is {actual:?}"));
+                    return Err(format!(
+                        "value: the reported sum is {value}, the stored one is {actual:?}"
+                    ));
                 }
                 Some(*commit_ts)
             }
@@ -207,11 +282,16 @@ impl<'s> CommittedVersions<'s> {
             (Operation::CompareAndSwap { expect, .. }, Some(commit_ts))
                 if before(commit_ts).is_none() != (*expect == Expect::Absent) =>
             {
-                Err(format!("condition: {operation:?} succeeded on {:?}", before(commit_ts)))
+                Err(format!(
+                    "condition: {operation:?} succeeded on {:?}",
+                    before(commit_ts)
+                ))
             }
             (Operation::Add { delta, .. }, Some(commit_ts)) => {
                 let sum = number(before(commit_ts).map(|record| record.value).as_ref()) + delta;
-                let actual = self.at(key, commit_ts).and_then(|version| version.value.clone());
+                let actual = self
+                    .at(key, commit_ts)
+                    .and_then(|version| version.value.clone());
                 if number(actual.as_ref()) == sum {
                     Ok(())
                 } else {
@@ -231,7 +311,11 @@ impl<'s> CommittedVersions<'s> {
             OperationKind::Latest => None,
             OperationKind::Single => match &operation.outcome {
                 Some(
-                    Outcome::NotMatched { commit_ts, .. } | Outcome::Deleted { existed: false, commit_ts },
+                    Outcome::NotMatched { commit_ts, .. }
+                    | Outcome::Deleted {
+                        existed: false,
+                        commit_ts,
+                    },
                 ) => Some(*commit_ts),
                 _ => self.committed_at(operation),
             },
@@ -247,7 +331,9 @@ impl<'s> CommittedVersions<'s> {
             .filter_map(|(n, operation)| Some((n, operation, self.serial_ts(operation)?)))
             .collect();
         for (n, first, first_ts) in &placed {
-            let Some(done) = first.done.filter(|_| is_definite(first)) else { continue };
+            let Some(done) = first.done.filter(|_| is_definite(first)) else {
+                continue;
+            };
             for (m, second, second_ts) in &placed {
                 if done < second.invoked && first_ts >= second_ts {
                     return Err(format!(
@@ -265,20 +351,25 @@ fn is_definite(operation: &OperationRecord) -> bool {
 }
 
 fn number(value: Option<&Bytes>) -> i64 {
-    value.map_or(0, |value| std::str::from_utf8(value).expect("a number").parse().expect("a number"))
+    value.map_or(0, |value| {
+        std::str::from_utf8(value)
+            .expect("a number")
+            .parse()
+            .expect("a number")
+    })
 }
 
 fn check_result(operation: &OperationRecord, committed: Option<Timestamp>) -> Check {
     match (&operation.result, committed) {
-        (Some(TxnResult::Committed { commit_ts }), None) => {
-            Err(format!("lost: acknowledged at {commit_ts}, but not committed"))
-        }
-        (Some(TxnResult::Committed { commit_ts }), Some(actual)) if *commit_ts != actual => {
-            Err(format!("timestamp: acknowledged at {commit_ts}, committed at {actual}"))
-        }
-        (Some(TxnResult::Aborted { reason }), Some(actual)) => {
-            Err(format!("zombie: reported as aborted ({reason:?}), but committed at {actual}"))
-        }
+        (Some(TxnResult::Committed { commit_ts }), None) => Err(format!(
+            "lost: acknowledged at {commit_ts}, but not committed"
+        )),
+        (Some(TxnResult::Committed { commit_ts }), Some(actual)) if *commit_ts != actual => Err(
+            format!("timestamp: acknowledged at {commit_ts}, committed at {actual}"),
+        ),
+        (Some(TxnResult::Aborted { reason }), Some(actual)) => Err(format!(
+            "zombie: reported as aborted ({reason:?}), but committed at {actual}"
+        )),
         (Some(TxnResult::Refused(refusal)), _) => Err(format!("refused: {refusal:?}")),
         _ => Ok(()),
     }
@@ -289,8 +380,11 @@ type VersionIndex = usize;
 
 /// Checks that the dependencies between operations and the real-time order form no cycle.
 fn check_cycle(history: &[OperationRecord], committed: &CommittedVersions<'_>) -> Check {
-    let writer: BTreeMap<RequestId, usize> =
-        history.iter().enumerate().filter_map(|(n, operation)| Some((operation.id?, n))).collect();
+    let writer: BTreeMap<RequestId, usize> = history
+        .iter()
+        .enumerate()
+        .filter_map(|(n, operation)| Some((operation.id?, n)))
+        .collect();
     let effective: Vec<bool> = history
         .iter()
         .map(|operation| {
@@ -308,7 +402,11 @@ fn check_cycle(history: &[OperationRecord], committed: &CommittedVersions<'_>) -
         if first.kind == OperationKind::Transaction && committed.committed_at(first).is_none() {
             continue;
         }
-        for (key, index) in first.seen.iter().filter_map(|seen| version_seen(seen, committed)) {
+        for (key, index) in first
+            .seen
+            .iter()
+            .filter_map(|seen| version_seen(seen, committed))
+        {
             let versions = committed.versions.get(&key).map_or(&[][..], Vec::as_slice);
             if let Some(version) = index.checked_sub(1).and_then(|at| versions.get(at)) {
                 let by = writer[&version.id];
@@ -333,13 +431,24 @@ fn check_cycle(history: &[OperationRecord], committed: &CommittedVersions<'_>) -
             }
         }
     }
-    let on_cycle: Vec<usize> = (0..history.len()).filter(|n| edges[*n] >> n & 1 == 1).collect();
+    let on_cycle: Vec<usize> = (0..history.len())
+        .filter(|n| edges[*n] >> n & 1 == 1)
+        .collect();
     if on_cycle.is_empty() {
         return Ok(());
     }
     let shown: Vec<(usize, Vec<usize>)> = on_cycle
         .iter()
-        .map(|from| (*from, on_cycle.iter().copied().filter(|to| direct[*from] >> to & 1 == 1).collect()))
+        .map(|from| {
+            (
+                *from,
+                on_cycle
+                    .iter()
+                    .copied()
+                    .filter(|to| direct[*from] >> to & 1 == 1)
+                    .collect(),
+            )
+        })
         .collect();
     Err(format!("cycle: {shown:?}"))
 }
@@ -347,12 +456,19 @@ fn check_cycle(history: &[OperationRecord], committed: &CommittedVersions<'_>) -
 /// Returns the key and the version that a read returned. Returns `None` for ranges. Also returns `None` if
 /// the read found no value and the key has been deleted at least once: the read may then have happened before
 /// the first version or after a deletion.
-fn version_seen(seen: &Observation, committed: &CommittedVersions<'_>) -> Option<(Bytes, VersionIndex)> {
-    let Observation::Key { key, record } = seen else { return None };
+fn version_seen(
+    seen: &Observation,
+    committed: &CommittedVersions<'_>,
+) -> Option<(Bytes, VersionIndex)> {
+    let Observation::Key { key, record } = seen else {
+        return None;
+    };
     let versions = committed.versions.get(key).map_or(&[][..], Vec::as_slice);
     match record {
         Some(record) => {
-            let at = versions.iter().position(|version| version.commit_ts == record.commit_ts);
+            let at = versions
+                .iter()
+                .position(|version| version.commit_ts == record.commit_ts);
             // If no committed version matches, the read returned a wrong result. Return 0 ("no version yet"),
             // which then causes a cycle or makes another check fail.
             Some((key.clone(), at.map_or(0, |at| at + 1)))

@@ -7,8 +7,8 @@ use kvorum_two_phase_commit::{
     CallId, LockResolution, LockResolver, TxnAction, TxnCommit, TxnEvent, TxnResult,
 };
 use kvorum_types::{
-    Expect, Expiry, KeyRange, Lock, Operation, Outcome, Record, Refusal, RequestId, Timestamp, TxnPart,
-    TxnWrite,
+    Expect, Expiry, KeyRange, Lock, Operation, Outcome, Record, Refusal, RequestId, Timestamp,
+    TxnPart, TxnWrite,
 };
 
 use crate::history::{Observation, OperationKind, OperationRecord};
@@ -79,7 +79,9 @@ impl Simulation {
             retries: 0,
         };
         match kind {
-            OperationKind::Transaction | OperationKind::Snapshot => self.plan_transaction(&mut client),
+            OperationKind::Transaction | OperationKind::Snapshot => {
+                self.plan_transaction(&mut client)
+            }
             OperationKind::Latest => client.to_read.push(QueryKind::Key(self.some_key())),
             OperationKind::Single => self.plan_single(&mut client),
         }
@@ -98,7 +100,11 @@ impl Simulation {
     }
 
     fn plan_transaction(&mut self, client: &mut SimClient) {
-        let count = if self.rng.percent(self.config.several_keys) { 2 + self.rng.below(2) } else { 1 };
+        let count = if self.rng.percent(self.config.several_keys) {
+            2 + self.rng.below(2)
+        } else {
+            1
+        };
         for _ in 0..count {
             let key = self.some_key();
             let known = client.part.reads.contains(&key)
@@ -106,7 +112,11 @@ impl Simulation {
             if known {
                 continue;
             }
-            let choice = if client.kind == OperationKind::Snapshot { 0 } else { self.rng.below(4) };
+            let choice = if client.kind == OperationKind::Snapshot {
+                0
+            } else {
+                self.rng.below(4)
+            };
             if choice != 1 {
                 client.part.reads.push(key.clone());
             }
@@ -121,16 +131,26 @@ impl Simulation {
         if self.rng.percent(self.config.ranges) {
             client.part.ranges.push(self.some_range());
         }
-        if self.deletes_ranges && client.kind == OperationKind::Transaction && self.rng.percent(35) {
-            let written = client.part.writes.iter().map(|write| KeyRange::single(write.key().clone()));
+        if self.deletes_ranges && client.kind == OperationKind::Transaction && self.rng.percent(35)
+        {
+            let written = client
+                .part
+                .writes
+                .iter()
+                .map(|write| KeyRange::single(write.key().clone()));
             let written = KeyRange::merge(written.collect());
             client.part.deletions = self.some_range().without(&written);
         }
         let ranges = client.part.ranges.iter();
-        let pages =
-            ranges.flat_map(|range| self.shard_ranges.iter().filter_map(|shard| range.intersect(shard)));
+        let pages = ranges.flat_map(|range| {
+            self.shard_ranges
+                .iter()
+                .filter_map(|shard| range.intersect(shard))
+        });
         client.to_read.extend(pages.map(QueryKind::Page));
-        client.to_read.extend(client.part.reads.iter().cloned().map(QueryKind::Key));
+        client
+            .to_read
+            .extend(client.part.reads.iter().cloned().map(QueryKind::Key));
     }
 
     fn plan_single(&mut self, client: &mut SimClient) {
@@ -139,7 +159,11 @@ impl Simulation {
         let value = number.to_string().into();
         let operation = match self.rng.below(6) {
             0 => Operation::Delete { key },
-            1 => Operation::Add { key, delta: number, expiry: Expiry::Never },
+            1 => Operation::Add {
+                key,
+                delta: number,
+                expiry: Expiry::Never,
+            },
             2 => Operation::CompareAndSwap {
                 key,
                 expect: Expect::Absent,
@@ -152,11 +176,18 @@ impl Simulation {
                 value: Some(value),
                 expiry: Expiry::Never,
             },
-            _ => Operation::Put { key, value, expiry: Expiry::Never },
+            _ => Operation::Put {
+                key,
+                value,
+                expiry: Expiry::Never,
+            },
         };
         let seen_ts = self.oracle.before(self.rng.pick(&[0, 0, 1, 20]));
         let entry = &mut self.history[client.operation];
-        entry.id = Some(RequestId { seen_ts, unique: client.operation as u128 + 1 });
+        entry.id = Some(RequestId {
+            seen_ts,
+            unique: client.operation as u128 + 1,
+        });
         entry.operation = Some(operation);
     }
 
@@ -164,8 +195,15 @@ impl Simulation {
         let number = self.some_number();
         match self.rng.below(8) {
             0 => TxnWrite::Delete { key },
-            1 => TxnWrite::Add { key, delta: number, expiry: Expiry::Never },
-            _ => TxnWrite::Put { key, value: number.to_string().into() },
+            1 => TxnWrite::Add {
+                key,
+                delta: number,
+                expiry: Expiry::Never,
+            },
+            _ => TxnWrite::Put {
+                key,
+                value: number.to_string().into(),
+            },
         }
     }
 }
@@ -174,7 +212,10 @@ impl SimClient {
     fn token(&mut self, pending: PendingRequest) -> ReplyTo {
         self.last_token += 1;
         self.pending.insert(self.last_token, pending);
-        ReplyTo { task: self.task, token: self.last_token }
+        ReplyTo {
+            task: self.task,
+            token: self.last_token,
+        }
     }
 
     fn request_timestamp(&mut self, sim: &mut Simulation) {
@@ -222,41 +263,64 @@ impl SimClient {
     // ---- reads ----
 
     fn read_next(&mut self, sim: &mut Simulation) {
-        let Some(kind) = self.to_read.pop() else { return self.read_all(sim) };
+        let Some(kind) = self.to_read.pop() else {
+            return self.read_all(sim);
+        };
         let at = self.at;
         let resolved = ResolvedTxns::new();
-        self.reading = Some(PendingRead { kind, at, resolved, confirm: false, resolvers: Vec::new() });
+        self.reading = Some(PendingRead {
+            kind,
+            at,
+            resolved,
+            confirm: false,
+            resolvers: Vec::new(),
+        });
         self.send_read(sim);
     }
 
     /// Sends the current read. The request contains the known outcomes of transactions whose locks the client
     /// has found.
     fn send_read(&mut self, sim: &mut Simulation) {
-        let Some(reading) = &mut self.reading else { return };
+        let Some(reading) = &mut self.reading else {
+            return;
+        };
         // After a split, a page ends at the end of its shard, and the rest is read later.
         if let QueryKind::Page(range) = &mut reading.kind
             && let Some(end) = sim.shard_ranges[sim.shard_of(&range.start)].end.clone()
             && range.end.as_ref().is_none_or(|wanted| end < *wanted)
         {
-            self.to_read.push(QueryKind::Page(KeyRange::new(end.clone(), range.end.replace(end))));
+            self.to_read.push(QueryKind::Page(KeyRange::new(
+                end.clone(),
+                range.end.replace(end),
+            )));
         }
         let path = match sim.rng.percent(sim.config.follower_reads) {
             false => ReadPath::Leader,
-            true if reading.confirm || reading.at == Timestamp::MAX || sim.rng.percent(50) => ReadPath::Index,
+            true if reading.confirm || reading.at == Timestamp::MAX || sim.rng.percent(50) => {
+                ReadPath::Index
+            }
             true => ReadPath::Closed,
         };
         let shard = sim.shard_of(reading.kind.key());
         let kind = reading.kind.clone();
         let at = reading.at;
         let resolved = reading.resolved.clone();
-        let query = ShardQuery { from: self.token(PendingRequest::Read), kind, at, resolved, path };
+        let query = ShardQuery {
+            from: self.token(PendingRequest::Read),
+            kind,
+            at,
+            resolved,
+            path,
+        };
         sim.send(SimMessage::Query { shard, query });
     }
 
     pub fn on_reply(&mut self, sim: &mut Simulation, token: u32, reply: QueryReply) {
         match (self.pending.remove(&token), reply) {
             (Some(PendingRequest::Read), QueryReply::Failed) => self.send_read(sim),
-            (Some(PendingRequest::Read | PendingRequest::Resolver(..)), QueryReply::TooOld) => self.stop(),
+            (Some(PendingRequest::Read | PendingRequest::Resolver(..)), QueryReply::TooOld) => {
+                self.stop()
+            }
             (Some(PendingRequest::Read), QueryReply::Index { query, entries }) => {
                 let shard = sim.shard_of(query.kind.key());
                 let query = ShardQuery {
@@ -277,9 +341,16 @@ impl SimClient {
             }
             (Some(PendingRequest::Read), QueryReply::Page(ReadAttempt::Read(page))) => {
                 assert!(page.next.is_none(), "all rows fit in a page");
-                if let Some(PendingRead { kind: QueryKind::Page(range), .. }) = self.reading.take() {
+                if let Some(PendingRead {
+                    kind: QueryKind::Page(range),
+                    ..
+                }) = self.reading.take()
+                {
                     sim.note(|| format!("client {} read {range:?} = {:?}", self.task, page.rows));
-                    self.entry(sim).seen.push(Observation::Range { range, rows: page.rows });
+                    self.entry(sim).seen.push(Observation::Range {
+                        range,
+                        rows: page.rows,
+                    });
                 }
                 self.read_next(sim);
             }
@@ -291,7 +362,11 @@ impl SimClient {
     }
 
     fn on_key(&mut self, sim: &mut Simulation, record: Option<Record>) {
-        if let Some(PendingRead { kind: QueryKind::Key(key), .. }) = self.reading.take() {
+        if let Some(PendingRead {
+            kind: QueryKind::Key(key),
+            ..
+        }) = self.reading.take()
+        {
             sim.note(|| format!("client {} read {key:?} = {record:?}", self.task));
             self.entry(sim).seen.push(Observation::Key { key, record });
         }
@@ -300,7 +375,9 @@ impl SimClient {
 
     /// Resolves the locks that a read has found. Also starts recoveries for some of the expired locks.
     fn on_locked(&mut self, sim: &mut Simulation, locks: &[Lock]) {
-        let Some(reading) = &mut self.reading else { return };
+        let Some(reading) = &mut self.reading else {
+            return;
+        };
         for lock in locks {
             let old = sim.oracle.before(sim.config.lock_ttl_ms) > lock.prepare_ts;
             if old && sim.rng.percent(30) {
@@ -311,10 +388,14 @@ impl SimClient {
             return self.request_timestamp(sim);
         }
         let at = reading.at;
-        let started: Vec<_> = locks.iter().map(|lock| LockResolver::start(lock, at)).collect();
+        let started: Vec<_> = locks
+            .iter()
+            .map(|lock| LockResolver::start(lock, at))
+            .collect();
         reading.resolvers.clear();
         // Ignore late replies to the resolvers of earlier attempts. The new resolvers use the same call ids.
-        self.pending.retain(|_, pending| !matches!(pending, PendingRequest::Resolver(..)));
+        self.pending
+            .retain(|_, pending| !matches!(pending, PendingRequest::Resolver(..)));
         for (index, (resolver, actions)) in started.into_iter().enumerate() {
             if let Some(reading) = &mut self.reading {
                 reading.resolvers.push(Some(resolver));
@@ -324,19 +405,29 @@ impl SimClient {
     }
 
     fn execute(&mut self, sim: &mut Simulation, index: usize, actions: Vec<TxnAction>) {
-        let Some(txn) = self.resolver_mut(index).map(|resolver| resolver.id()) else { return };
+        let Some(txn) = self.resolver_mut(index).map(|resolver| resolver.id()) else {
+            return;
+        };
         for action in actions {
             let (call, kind, at) = match action {
                 TxnAction::QueryStatus { call, primary, at } => {
                     (call, QueryKind::Status { primary, txn }, at)
                 }
-                TxnAction::QueryLock { call, key, at } => (call, QueryKind::LockOf { key, txn }, at),
+                TxnAction::QueryLock { call, key, at } => {
+                    (call, QueryKind::LockOf { key, txn }, at)
+                }
                 other => panic!("a lock resolver only sends queries, not {other:?}"),
             };
             let from = self.token(PendingRequest::Resolver(index, call));
             let at = at.unwrap_or(Timestamp::MAX);
             let shard = sim.shard_of(kind.key());
-            let query = ShardQuery { from, kind, at, resolved: ResolvedTxns::new(), path: ReadPath::Leader };
+            let query = ShardQuery {
+                from,
+                kind,
+                at,
+                resolved: ResolvedTxns::new(),
+                path: ReadPath::Leader,
+            };
             sim.send(SimMessage::Query { shard, query });
         }
     }
@@ -345,14 +436,28 @@ impl SimClient {
         self.reading.as_mut()?.resolvers.get_mut(index)?.as_mut()
     }
 
-    fn on_resolver_reply(&mut self, sim: &mut Simulation, index: usize, call: CallId, reply: QueryReply) {
-        let Some(resolver) = self.resolver_mut(index) else { return };
+    fn on_resolver_reply(
+        &mut self,
+        sim: &mut Simulation,
+        index: usize,
+        call: CallId,
+        reply: QueryReply,
+    ) {
+        let Some(resolver) = self.resolver_mut(index) else {
+            return;
+        };
         let mut actions = Vec::new();
         let resolution = match reply {
-            QueryReply::Status(status) => resolver.handle(TxnEvent::Status { call, status }, &mut actions),
-            QueryReply::LockOf(locked) => {
-                resolver.handle(TxnEvent::LockStatus { call, window: locked }, &mut actions)
+            QueryReply::Status(status) => {
+                resolver.handle(TxnEvent::Status { call, status }, &mut actions)
             }
+            QueryReply::LockOf(locked) => resolver.handle(
+                TxnEvent::LockStatus {
+                    call,
+                    window: locked,
+                },
+                &mut actions,
+            ),
             _ => {
                 let failed = resolver.handle(TxnEvent::Failed { call }, &mut actions);
                 failed.or(resolver.handle(TxnEvent::Resend, &mut actions))
@@ -365,9 +470,13 @@ impl SimClient {
     }
 
     fn on_resolution(&mut self, sim: &mut Simulation, index: usize, resolution: LockResolution) {
-        let Some(txn) = self.resolver_mut(index).map(|resolver| resolver.id()) else { return };
+        let Some(txn) = self.resolver_mut(index).map(|resolver| resolver.id()) else {
+            return;
+        };
         sim.note(|| format!("client {} resolved {txn}: {resolution:?}", self.task));
-        let Some(reading) = &mut self.reading else { return };
+        let Some(reading) = &mut self.reading else {
+            return;
+        };
         reading.resolvers[index] = None;
         reading.resolved.insert(txn, resolution.visibility);
         reading.confirm |= resolution.confirm;
@@ -387,10 +496,18 @@ impl SimClient {
     // ---- writes ----
 
     fn commit(&mut self, sim: &mut Simulation) {
-        let id = RequestId { seen_ts: self.at, unique: self.operation as u128 + 1 };
+        let id = RequestId {
+            seen_ts: self.at,
+            unique: self.operation as u128 + 1,
+        };
         let entry = self.entry(sim);
         entry.id = Some(id);
-        let commit = TxnCommit { id, part: self.part.clone() }.normalise().expect("a commit within limits");
+        let commit = TxnCommit {
+            id,
+            part: self.part.clone(),
+        }
+        .normalise()
+        .expect("a commit within limits");
         entry.part = commit.part.clone();
         let client = self.token(PendingRequest::Commit);
         sim.coordinate(commit, client);
@@ -400,9 +517,16 @@ impl SimClient {
         self.pending.clear();
         let from = self.token(PendingRequest::Single);
         let entry = self.entry(sim);
-        let (Some(id), Some(operation)) = (entry.id, entry.operation.clone()) else { return };
+        let (Some(id), Some(operation)) = (entry.id, entry.operation.clone()) else {
+            return;
+        };
         let shard = sim.shard_of(operation.keys()[0]);
-        sim.send(SimMessage::Command { shard, id, operation, from });
+        sim.send(SimMessage::Command {
+            shard,
+            id,
+            operation,
+            from,
+        });
     }
 
     pub fn on_outcome(&mut self, sim: &mut Simulation, token: u32, outcome: Outcome) {
@@ -434,9 +558,14 @@ impl SimClient {
 
     /// Handles a timeout: repeats the pending requests, or gives up.
     pub fn on_timeout(&mut self, sim: &mut Simulation, last: bool) {
-        let committing = self.pending.values().any(|pending| matches!(pending, PendingRequest::Commit));
-        let awaits_timestamp =
-            self.pending.values().any(|pending| matches!(pending, PendingRequest::Timestamp));
+        let committing = self
+            .pending
+            .values()
+            .any(|pending| matches!(pending, PendingRequest::Commit));
+        let awaits_timestamp = self
+            .pending
+            .values()
+            .any(|pending| matches!(pending, PendingRequest::Timestamp));
         if !self.is_active() {
         } else if committing {
             self.on_slow_commit(sim, last);
@@ -468,13 +597,23 @@ impl SimClient {
             0 => self.stop(),
             1..7 if self.retries == 0 => {
                 self.retries += 1;
-                let (Some(id), Some((&token, _))) = (self.entry(sim).id, self.pending.first_key_value())
+                let (Some(id), Some((&token, _))) =
+                    (self.entry(sim).id, self.pending.first_key_value())
                 else {
                     return;
                 };
                 sim.note(|| format!("client {} repeats its commit", self.task));
-                let commit = TxnCommit { id, part: self.entry(sim).part.clone() };
-                sim.coordinate(commit, ReplyTo { task: self.task, token });
+                let commit = TxnCommit {
+                    id,
+                    part: self.entry(sim).part.clone(),
+                };
+                sim.coordinate(
+                    commit,
+                    ReplyTo {
+                        task: self.task,
+                        token,
+                    },
+                );
             }
             _ => sim.give_up(self.task),
         }

@@ -229,9 +229,20 @@ impl SimConfig {
         let merge = rng.pick(&[0, 20, 60]);
         match kind {
             _ if self.no_faults => self,
-            0 => Self { split: 3, merge, ..self },
-            1 => Self { split: 15, merge, ..self },
-            2 => Self { merge, ..self.with_split_ranges() },
+            0 => Self {
+                split: 3,
+                merge,
+                ..self
+            },
+            1 => Self {
+                split: 15,
+                merge,
+                ..self
+            },
+            2 => Self {
+                merge,
+                ..self.with_split_ranges()
+            },
             3 if rng.percent(50) => Self { merge, ..self },
             _ => self,
         }
@@ -244,11 +255,24 @@ impl SimConfig {
         let budget = CommandBudget {
             read_rows: rng.pick(&[usual.read_rows, usual.read_rows, usual.read_rows, 3]),
             range_rows: rng.pick(&[usual.range_rows, usual.range_rows, 0]),
-            release_bytes: rng.pick(&[usual.release_bytes, usual.release_bytes, usual.release_bytes, 0]),
+            release_bytes: rng.pick(&[
+                usual.release_bytes,
+                usual.release_bytes,
+                usual.release_bytes,
+                0,
+            ]),
             ..usual
         };
-        let rejected_proposals = if self.no_faults { 0 } else { rng.pick(&[0, 0, 0, 10]) };
-        Self { budget, rejected_proposals, ..self }
+        let rejected_proposals = if self.no_faults {
+            0
+        } else {
+            rng.pick(&[0, 0, 0, 10])
+        };
+        Self {
+            budget,
+            rejected_proposals,
+            ..self
+        }
     }
 
     /// Splits shards while transactions read ranges, so that shards must divide the locks on these ranges.

@@ -4,7 +4,9 @@ use std::collections::BTreeSet;
 
 use kvorum_shard::{self as shard, ResolvedTxns, UnfinishedTxn};
 use kvorum_two_phase_commit::{CallId, Coordinator, Recovery, TxnAction, TxnCommit, TxnEvent};
-use kvorum_types::{KeyRange, Lock, Operation, Outcome, Refusal, Timestamp, TxnCommand, TxnId, TxnOutcome};
+use kvorum_types::{
+    KeyRange, Lock, Operation, Outcome, Refusal, Timestamp, TxnCommand, TxnId, TxnOutcome,
+};
 
 use crate::message::{QueryKind, QueryReply, ReadPath, ReplyTo, ShardQuery, SimMessage};
 use crate::simulation::{SimTask, Simulation};
@@ -42,7 +44,12 @@ impl Simulation {
         let task = self.tasks.len();
         self.note(|| format!("task {task} coordinates {txn}"));
         let (machine, actions) = Coordinator::start(commit, &shards);
-        self.start_machine(TxnMachine::Coordinator(Box::new(machine)), txn, Some(client), actions);
+        self.start_machine(
+            TxnMachine::Coordinator(Box::new(machine)),
+            txn,
+            Some(client),
+            actions,
+        );
     }
 
     /// Starts a recovery for an expired lock. At most two recoveries of a transaction run at the same time.
@@ -51,18 +58,29 @@ impl Simulation {
             let task = self.tasks.len();
             self.note(|| format!("task {task} recovers {} from {lock:?}", lock.txn));
             let (machine, actions) = Recovery::start(lock, &self.shard_ranges);
-            self.start_machine(TxnMachine::Recovery(Box::new(machine)), lock.txn, None, actions);
+            self.start_machine(
+                TxnMachine::Recovery(Box::new(machine)),
+                lock.txn,
+                None,
+                actions,
+            );
         }
     }
 
     /// Starts a recovery that completes a committed transaction. Some shards may still have the transaction's
     /// locks.
     pub fn resume(&mut self, unfinished: UnfinishedTxn) {
-        let UnfinishedTxn { txn, primary, commit_ts, spans } = unfinished;
+        let UnfinishedTxn {
+            txn,
+            primary,
+            commit_ts,
+            spans,
+        } = unfinished;
         if self.recoveries_of(txn) < 2 {
             let task = self.tasks.len();
             self.note(|| format!("task {task} resumes {txn}"));
-            let (machine, actions) = Recovery::resume(primary, commit_ts, spans, &self.shard_ranges);
+            let (machine, actions) =
+                Recovery::resume(primary, commit_ts, spans, &self.shard_ranges);
             self.start_machine(TxnMachine::Recovery(Box::new(machine)), txn, None, actions);
         }
     }
@@ -70,7 +88,9 @@ impl Simulation {
     fn recoveries_of(&self, txn: TxnId) -> usize {
         let recovers = |task: &&SimTask| match task {
             SimTask::Driver(driver) => {
-                driver.txn == txn && !driver.is_done && matches!(driver.machine, TxnMachine::Recovery(_))
+                driver.txn == txn
+                    && !driver.is_done
+                    && matches!(driver.machine, TxnMachine::Recovery(_))
             }
             _ => false,
         };
@@ -116,7 +136,8 @@ impl Simulation {
     pub fn find_recoveries(&mut self, shard: usize, before: Timestamp) {
         let leader = self.shards[shard].leader_replica();
         let range = self.shards[shard].range();
-        let expired = shard::expired_locks(leader.view(), range, before, 10, |_| false).expect("locks");
+        let expired =
+            shard::expired_locks(leader.view(), range, before, 10, |_| false).expect("locks");
         let records = shard::unfinished_txns(leader.view(), range, 10, |_| false).expect("records");
         for lock in expired {
             self.recover(&lock);
@@ -136,15 +157,27 @@ impl TxnDriver {
                     match &command {
                         TxnCommand::Decide { spans, .. } => self.locked.clone_from(spans),
                         TxnCommand::Forget { .. } => {
-                            assert!(self.locked.is_empty(), "rule R7: {:?} may be locked", self.locked)
+                            assert!(
+                                self.locked.is_empty(),
+                                "rule R7: {:?} may be locked",
+                                self.locked
+                            )
                         }
                         _ => {}
                     }
                     self.pending_calls.insert(call);
-                    let from = ReplyTo { task: self.task, token: call };
+                    let from = ReplyTo {
+                        task: self.task,
+                        token: call,
+                    };
                     let shard = sim.shard_of(&to);
                     let operation = Operation::Txn(command);
-                    sim.send(SimMessage::Command { shard, id: txn, operation, from });
+                    sim.send(SimMessage::Command {
+                        shard,
+                        id: txn,
+                        operation,
+                        from,
+                    });
                 }
                 TxnAction::QueryStatus { call, primary, at } => {
                     self.send_query(sim, call, QueryKind::Status { primary, txn }, at);
@@ -163,12 +196,27 @@ impl TxnDriver {
         }
     }
 
-    fn send_query(&mut self, sim: &mut Simulation, call: CallId, kind: QueryKind, at: Option<Timestamp>) {
+    fn send_query(
+        &mut self,
+        sim: &mut Simulation,
+        call: CallId,
+        kind: QueryKind,
+        at: Option<Timestamp>,
+    ) {
         self.pending_calls.insert(call);
-        let from = ReplyTo { task: self.task, token: call };
+        let from = ReplyTo {
+            task: self.task,
+            token: call,
+        };
         let at = at.unwrap_or(Timestamp::MAX);
         let shard = sim.shard_of(kind.key());
-        let query = ShardQuery { from, kind, at, resolved: ResolvedTxns::new(), path: ReadPath::Leader };
+        let query = ShardQuery {
+            from,
+            kind,
+            at,
+            resolved: ResolvedTxns::new(),
+            path: ReadPath::Leader,
+        };
         sim.send(SimMessage::Query { shard, query });
     }
 
@@ -190,15 +238,21 @@ impl TxnDriver {
 
     pub fn on_outcome(&mut self, sim: &mut Simulation, call: CallId, outcome: Outcome) {
         self.pending_calls.remove(&call);
-        if let Outcome::Txn(TxnOutcome::Decided { covered, .. } | TxnOutcome::LocksResolved { covered }) =
-            &outcome
+        if let Outcome::Txn(
+            TxnOutcome::Decided { covered, .. } | TxnOutcome::LocksResolved { covered },
+        ) = &outcome
         {
-            self.locked = self.locked.iter().flat_map(|span| span.without([covered])).collect();
+            self.locked = self
+                .locked
+                .iter()
+                .flat_map(|span| span.without([covered]))
+                .collect();
         }
         let event = match outcome {
-            Outcome::Refused(Refusal::OutOfRange) => {
-                TxnEvent::Moved { call, shards: sim.shard_ranges.clone() }
-            }
+            Outcome::Refused(Refusal::OutOfRange) => TxnEvent::Moved {
+                call,
+                shards: sim.shard_ranges.clone(),
+            },
             outcome => TxnEvent::Outcome { call, outcome },
         };
         self.handle(sim, event);
@@ -213,7 +267,10 @@ impl TxnDriver {
         self.pending_calls.remove(&call);
         let event = match reply {
             QueryReply::Status(status) => TxnEvent::Status { call, status },
-            QueryReply::LockOf(locked) => TxnEvent::LockStatus { call, window: locked },
+            QueryReply::LockOf(locked) => TxnEvent::LockStatus {
+                call,
+                window: locked,
+            },
             _ => TxnEvent::Failed { call },
         };
         self.handle(sim, event);

@@ -17,13 +17,24 @@ pub enum OperationKind {
 }
 
 impl OperationKind {
-    pub const ALL: [OperationKind; 4] = [Self::Transaction, Self::Snapshot, Self::Latest, Self::Single];
+    pub const ALL: [OperationKind; 4] = [
+        Self::Transaction,
+        Self::Snapshot,
+        Self::Latest,
+        Self::Single,
+    ];
 }
 
 #[derive(Clone, Debug)]
 pub enum Observation {
-    Key { key: Bytes, record: Option<Record> },
-    Range { range: KeyRange, rows: Vec<(Bytes, Record)> },
+    Key {
+        key: Bytes,
+        record: Option<Record>,
+    },
+    Range {
+        range: KeyRange,
+        rows: Vec<(Bytes, Record)>,
+    },
 }
 
 #[derive(Clone, Debug)]

@@ -98,7 +98,10 @@ fn first_failure(seeds: std::ops::Range<u64>, bug: Option<Bug>) -> (Option<(u64,
             });
         }
     });
-    (found.into_inner().expect("no thread panics"), tried.into_inner())
+    (
+        found.into_inner().expect("no thread panics"),
+        tried.into_inner(),
+    )
 }
 
 #[test]
@@ -150,7 +153,9 @@ fn every_injected_bug_is_detected() {
     std::panic::set_hook(Box::new(|_| {}));
     let mut missed = Vec::new();
     for bug in Bug::IN_STATE_MACHINES {
-        let known = DETECTING_SEEDS.iter().find(|(known, seed)| *known == bug && *seed <= SEEDS);
+        let known = DETECTING_SEEDS
+            .iter()
+            .find(|(known, seed)| *known == bug && *seed <= SEEDS);
         let detected = known
             .and_then(|(_, seed)| first_failure(*seed..seed + 1, Some(bug)).0)
             .or_else(|| first_failure(1..SEEDS + 1, Some(bug)).0);
@@ -160,7 +165,10 @@ fn every_injected_bug_is_detected() {
         }
     }
     drop(std::panic::take_hook());
-    assert!(missed.is_empty(), "not detected within {SEEDS} seeds: {missed:?}");
+    assert!(
+        missed.is_empty(),
+        "not detected within {SEEDS} seeds: {missed:?}"
+    );
 }
 
 /// Runs the seeds that `scripts/sim transactions` requests with `SIM_START`, `SIM_SEEDS` and `SIM_BUG`. If `SEED` is set,
@@ -168,13 +176,23 @@ fn every_injected_bug_is_detected() {
 #[test]
 #[ignore = "needs options: run scripts/sim transactions"]
 fn requested_by_script() {
-    let number = |name: &str| std::env::var(name).ok().map(|text| text.parse::<u64>().expect("a number"));
-    let bug = std::env::var("SIM_BUG").ok().filter(|name| !name.is_empty()).map(|name| {
-        let named = Bug::from_name(&name).filter(|bug| Bug::IN_STATE_MACHINES.contains(bug));
-        named.unwrap_or_else(|| {
-            panic!("unknown bug {name}; the bugs in state machines are {:?}", Bug::IN_STATE_MACHINES)
-        })
-    });
+    let number = |name: &str| {
+        std::env::var(name)
+            .ok()
+            .map(|text| text.parse::<u64>().expect("a number"))
+    };
+    let bug = std::env::var("SIM_BUG")
+        .ok()
+        .filter(|name| !name.is_empty())
+        .map(|name| {
+            let named = Bug::from_name(&name).filter(|bug| Bug::IN_STATE_MACHINES.contains(bug));
+            named.unwrap_or_else(|| {
+                panic!(
+                    "unknown bug {name}; the bugs in state machines are {:?}",
+                    Bug::IN_STATE_MACHINES
+                )
+            })
+        });
     if let Some(seed) = number("SEED") {
         bugs::set(bug);
         return show(seed);
@@ -184,7 +202,10 @@ fn requested_by_script() {
     let started_at = Instant::now();
     let (failure, tried) = first_failure(start..start + seeds, bug);
     let seconds = started_at.elapsed().as_secs_f64();
-    println!("{tried} seeds in {seconds:.1} s, {:.0} a second", tried as f64 / seconds);
+    println!(
+        "{tried} seeds in {seconds:.1} s, {:.0} a second",
+        tried as f64 / seconds
+    );
     if let Some((seed, error)) = failure {
         println!("seed {seed}: {error}");
         assert!(bug.is_some(), "a seed failed");
@@ -204,7 +225,10 @@ fn show(seed: u64) {
     for (key, versions) in &sim.versions {
         println!("{key:?}");
         for version in versions {
-            println!("  @{} by X{} {:?}", version.commit_ts, version.id.unique, version.value);
+            println!(
+                "  @{} by X{} {:?}",
+                version.commit_ts, version.id.unique, version.value
+            );
         }
     }
     println!("seed {seed}: {result:?}");

@@ -61,7 +61,8 @@ impl SimOracle {
 
     /// Allocates timestamps, and returns the first one. Raises the ceiling if necessary.
     pub fn allocate(&mut self, count: usize) -> Timestamp {
-        self.clock.advance_to(PhysicalMs::from_unix_ms(self.wall()), self.true_ms);
+        self.clock
+            .advance_to(PhysicalMs::from_unix_ms(self.wall()), self.true_ms);
         let now = self.clock.now(self.true_ms);
         let count = count as u64;
         loop {

@@ -26,8 +26,12 @@ impl View for ReplicaRows {
             return Box::new(std::iter::empty());
         }
         let start = std::ops::Bound::Included(range.start);
-        let end = range.end.map_or(std::ops::Bound::Unbounded, std::ops::Bound::Excluded);
-        let rows = table.range((start, end)).map(|(key, value)| Ok((key.clone(), value.clone())));
+        let end = range
+            .end
+            .map_or(std::ops::Bound::Unbounded, std::ops::Bound::Excluded);
+        let rows = table
+            .range((start, end))
+            .map(|(key, value)| Ok((key.clone(), value.clone())));
         match direction {
             Direction::Forward => Box::new(rows),
             Direction::Reverse => Box::new(rows.rev()),
@@ -68,7 +72,13 @@ impl SimReplica {
     }
 
     pub fn with_rows(state: ShardState, rows: ReplicaRows) -> Self {
-        Self { state, rows, evaluator: Evaluator::default(), applied: 0, exists: true }
+        Self {
+            state,
+            rows,
+            evaluator: Evaluator::default(),
+            applied: 0,
+            exists: true,
+        }
     }
 
     /// Lends the rows of this replica to the replica of the left neighbour, which may absorb them.
@@ -103,14 +113,20 @@ impl SimReplica {
     pub fn apply(&mut self, payload: &Bytes) -> Result<(AppliedEntry, Vec<WrittenVersion>)> {
         let mut batch = WriteBatch::new();
         let applied = machine::apply(&mut self.state, &self.rows, &mut batch, payload)?;
-        assert!(!applied.has_diverged, "rule R16: a replica has the staged values of an entry");
+        assert!(
+            !applied.has_diverged,
+            "rule R16: a replica has the staged values of an entry"
+        );
         let mut written = Vec::new();
         for entry in batch {
             match entry {
                 BatchEntry::Put(family, key, value) => {
                     if family == Family::Current {
                         let version = VersionRow::decode(value.clone())?.load(&self.rows, &key)?;
-                        written.push(WrittenVersion { key: key.clone(), version });
+                        written.push(WrittenVersion {
+                            key: key.clone(),
+                            version,
+                        });
                     }
                     self.rows.0[family as usize].insert(key, value);
                 }
@@ -150,9 +166,13 @@ impl SimReplica {
             return Ok(QueryReply::Failed);
         }
         Ok(match &query.kind {
-            QueryKind::Key(key) => {
-                QueryReply::Key(machine::read_key(view, counts, key, query.at, &query.resolved)?)
-            }
+            QueryKind::Key(key) => QueryReply::Key(machine::read_key(
+                view,
+                counts,
+                key,
+                query.at,
+                &query.resolved,
+            )?),
             QueryKind::Page(range) => {
                 let request = PageRequest {
                     range: range.clone(),
@@ -168,7 +188,9 @@ impl SimReplica {
             QueryKind::Status { primary, txn } => {
                 QueryReply::Status(machine::txn_status(view, &self.state, primary, *txn)?)
             }
-            QueryKind::LockOf { key, txn } => QueryReply::LockOf(machine::locked_at(view, key, *txn)?),
+            QueryKind::LockOf { key, txn } => {
+                QueryReply::LockOf(machine::locked_at(view, key, *txn)?)
+            }
         })
     }
 

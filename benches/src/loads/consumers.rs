@@ -36,14 +36,20 @@ enum EventStream {
 }
 
 impl EventStream {
-    async fn open(system: &System, consumer: usize, from: Option<ChangelogPosition>) -> Result<Self> {
+    async fn open(
+        system: &System,
+        consumer: usize,
+        from: Option<ChangelogPosition>,
+    ) -> Result<Self> {
         match system {
             System::Kvorum(clients, _) => {
                 let since = match from {
                     Some(ChangelogPosition::Timestamp(ts)) => Since::Timestamp(Timestamp(ts)),
                     _ => Since::Now,
                 };
-                Ok(Self::Kvorum(clients[0].subscribe(SubscribeOptions::prefix(PREFIX).since(since))?))
+                Ok(Self::Kvorum(clients[0].subscribe(
+                    SubscribeOptions::prefix(PREFIX).since(since),
+                )?))
             }
             System::Etcd(clients, _) => {
                 let mut options = etcd_client::WatchOptions::new().with_prefix();
@@ -63,7 +69,11 @@ impl EventStream {
         match self {
             Self::Kvorum(stream) => {
                 if let ChangeEvent::Changes(changes) = stream.recv().await?.event {
-                    for value in changes.changes.iter().filter_map(|change| change.value.as_ref()) {
+                    for value in changes
+                        .changes
+                        .iter()
+                        .filter_map(|change| change.value.as_ref())
+                    {
                         each(value);
                         count += 1;
                     }
@@ -105,7 +115,11 @@ pub async fn measure_live(
 ) -> Result<Measurement> {
     let began = Instant::now();
     let acknowledged_us = (0..MAX_WRITES).map(|_| AtomicU64::new(0)).collect();
-    let times = Arc::new(AckTimes { began, acknowledged_us, next: AtomicU64::new(0) });
+    let times = Arc::new(AckTimes {
+        began,
+        acknowledged_us,
+        next: AtomicU64::new(0),
+    });
     let done = Arc::new(AtomicBool::new(false));
     let mut running = JoinSet::new();
     for consumer in 0..consumers {
@@ -124,7 +138,9 @@ pub async fn measure_live(
     }
     done.store(true, Ordering::Relaxed);
     // This value tells the consumers to stop.
-    system.put(0, key(0), value(u64::MAX, &mut SmallRng::seed_from_u64(0))).await?;
+    system
+        .put(0, key(0), value(u64::MAX, &mut SmallRng::seed_from_u64(0)))
+        .await?;
     let mut measured = load::new_measurement()?;
     while let Some(latencies) = running.join_next().await {
         let latencies = latencies??;
@@ -135,7 +151,12 @@ pub async fn measure_live(
     Ok(measured)
 }
 
-async fn write_values(system: System, client: usize, times: Arc<AckTimes>, until: Instant) -> Result<()> {
+async fn write_values(
+    system: System,
+    client: usize,
+    times: Arc<AckTimes>,
+    until: Instant,
+) -> Result<()> {
     let mut random = SmallRng::seed_from_u64(client as u64);
     while Instant::now() < until {
         let number = times.next.fetch_add(1, Ordering::Relaxed);
@@ -164,7 +185,9 @@ async fn consume(
     let mut is_done = false;
     while !is_done {
         let delivery = stream.next(|value| {
-            let number = value.first_chunk().map_or(u64::MAX, |number| u64::from_be_bytes(*number));
+            let number = value
+                .first_chunk()
+                .map_or(u64::MAX, |number| u64::from_be_bytes(*number));
             is_done |= number == u64::MAX && done.load(Ordering::Relaxed);
             if let Some(acknowledged) = times.acknowledged_us.get(number as usize) {
                 let waited_us = match acknowledged.load(Ordering::Relaxed) {
@@ -203,7 +226,8 @@ pub async fn catch_up(system: &System, load: &Load, consumers: usize) -> Result<
             let mut received = 0;
             while received < BACKLOG {
                 let next = tokio::time::timeout(TIMEOUT, stream.next(|_| ())).await;
-                received += next.map_err(|_| "a consumer received nothing within the time limit")??;
+                received +=
+                    next.map_err(|_| "a consumer received nothing within the time limit")??;
             }
             Ok(received)
         });
@@ -215,7 +239,8 @@ pub async fn catch_up(system: &System, load: &Load, consumers: usize) -> Result<
     measured.took = began.elapsed();
     // The average time that one consumer needed for a value. `attempts` is the total number of values that
     // the consumers received.
-    let each_us = (measured.took.as_micros() as u64 * consumers as u64 / measured.attempts.max(1)).max(1);
+    let each_us =
+        (measured.took.as_micros() as u64 * consumers as u64 / measured.attempts.max(1)).max(1);
     measured.latencies.record_n(each_us, measured.attempts)?;
     Ok(measured)
 }

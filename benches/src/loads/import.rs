@@ -14,9 +14,15 @@ use crate::load::{self, Measurement};
 use crate::servers::Servers;
 
 /// Writes a file with one JSON object per line. `row` creates an object whose field `number` is the key.
-pub fn write_file(records: u64, row: impl Fn(u64, &mut SmallRng) -> Bytes) -> Result<NamedTempFile> {
+pub fn write_file(
+    records: u64,
+    row: impl Fn(u64, &mut SmallRng) -> Bytes,
+) -> Result<NamedTempFile> {
     let mut random = SmallRng::seed_from_u64(0);
-    let file = tempfile::Builder::new().prefix("kvorum-bench-").suffix(".ndjson").tempfile()?;
+    let file = tempfile::Builder::new()
+        .prefix("kvorum-bench-")
+        .suffix(".ndjson")
+        .tempfile()?;
     let mut out = BufWriter::with_capacity(1 << 20, file.reopen()?);
     for number in 0..records {
         out.write_all(&row(number, &mut random))?;
@@ -28,9 +34,23 @@ pub fn write_file(records: u64, row: impl Fn(u64, &mut SmallRng) -> Bytes) -> Re
 
 /// Imports a file with `records` lines. The command doesn't report the latency of each record, so the average
 /// time per record is recorded instead.
-pub async fn measure(servers: &Servers, file: &Path, prefix: &str, records: u64) -> Result<Measurement> {
+pub async fn measure(
+    servers: &Servers,
+    file: &Path,
+    prefix: &str,
+    records: u64,
+) -> Result<Measurement> {
     let began = Instant::now();
-    servers.command(&["import", "--key", "number", "--prefix", prefix, &file.to_string_lossy()]).await?;
+    servers
+        .command(&[
+            "import",
+            "--key",
+            "number",
+            "--prefix",
+            prefix,
+            &file.to_string_lossy(),
+        ])
+        .await?;
     let mut measured = load::new_measurement()?;
     measured.took = began.elapsed();
     measured.attempts = records;

@@ -36,7 +36,8 @@ fn client(system: &System) -> Result<&Client> {
 
 /// Returns the definitions of all indexes. A measurement with fewer indexes uses the first ones.
 fn specs() -> Vec<IndexSpec> {
-    let index = |name: &str, kind: IndexKind| IndexSpec::new(name, kind).prefix("bench/").on("$.team");
+    let index =
+        |name: &str, kind: IndexKind| IndexSpec::new(name, kind).prefix("bench/").on("$.team");
     vec![
         index("bench_value", IndexKind::Value).on("$.number"),
         index("bench_count", IndexKind::Count),
@@ -51,7 +52,8 @@ fn specs() -> Vec<IndexSpec> {
 pub fn row(number: u64, random: &mut SmallRng) -> Bytes {
     let team = random.random_range(0..100);
     let score = random.random_range(0..10_000);
-    let mut row = format!("{{\"number\":{number},\"team\":\"team {team}\",\"score\":{score},\"more\":\"");
+    let mut row =
+        format!("{{\"number\":{number},\"team\":\"team {team}\",\"score\":{score},\"more\":\"");
     let filled = VALUE_BYTES.saturating_sub(row.len() + 2);
     row.extend((0..filled).map(|_| char::from(random.random_range(b'a'..=b'z'))));
     row.push_str("\"}");
@@ -64,7 +66,11 @@ async fn create_and_wait(client: &Client, specs: &[IndexSpec]) -> Result<()> {
     }
     for spec in specs {
         wait_for("an index to be built", async || {
-            let record = client.indexes().status(&spec.name).await?.map(|status| status.record);
+            let record = client
+                .indexes()
+                .status(&spec.name)
+                .await?
+                .map(|status| status.record);
             Ok(record.filter(|record| record.active.is_some()))
         })
         .await?;
@@ -78,7 +84,12 @@ async fn drop_and_wait(client: &Client, specs: &[IndexSpec]) -> Result<()> {
     }
     for spec in specs {
         wait_for("an index to be deleted", async || {
-            Ok(client.indexes().status(&spec.name).await?.is_none().then_some(()))
+            Ok(client
+                .indexes()
+                .status(&spec.name)
+                .await?
+                .is_none()
+                .then_some(()))
         })
         .await?;
     }
@@ -137,7 +148,9 @@ async fn puts(
                 let from = Instant::now();
                 system.put(client, key, value).await?;
                 measured.attempts += 1;
-                measured.latencies.saturating_record(from.elapsed().as_micros() as u64);
+                measured
+                    .latencies
+                    .saturating_record(from.elapsed().as_micros() as u64);
             }
             Ok(measured)
         });
@@ -159,7 +172,9 @@ async fn puts(
 /// maximum rate, which is measured first.
 async fn own_writes(system: &System, load: &Load, length: Duration) -> Result<Measurement> {
     let free = puts(system, load.clients, None, length / 2).await?;
-    let each = free.took.mul_f64(load.clients as f64 / free.attempts.max(1) as f64 / 0.8);
+    let each = free
+        .took
+        .mul_f64(load.clients as f64 / free.attempts.max(1) as f64 / 0.8);
     let writing = {
         let system = system.clone();
         let clients = load.clients;
@@ -173,14 +188,18 @@ async fn own_writes(system: &System, load: &Load, length: Duration) -> Result<Me
         if began.elapsed() >= length {
             break;
         }
-        let written = client.put(key(number % KEYS), row((1 << 40) + number, &mut random)).await?;
+        let written = client
+            .put(key(number % KEYS), row((1 << 40) + number, &mut random))
+            .await?;
         let from = Instant::now();
         let page = client.query("bench_value").limit(1).page().await?;
         if page.watermark < written.commit_ts {
             return Err("the result of a query doesn't include the client's own write".into());
         }
         measured.attempts += 1;
-        measured.latencies.saturating_record(from.elapsed().as_micros() as u64);
+        measured
+            .latencies
+            .saturating_record(from.elapsed().as_micros() as u64);
     }
     measured.took = began.elapsed();
     writing.await??;
@@ -206,7 +225,10 @@ async fn catch_up(system: &System, load: &Load) -> Result<Measurement> {
     wait_for("the index to halt", async || {
         let status = client.indexes().status(&spec.name).await?;
         let halted = |status: &kvorum::client::IndexStatus| {
-            status.progress.iter().any(|progress| progress.phase == IndexPhase::Halted)
+            status
+                .progress
+                .iter()
+                .any(|progress| progress.phase == IndexPhase::Halted)
         };
         Ok(status.filter(halted).map(|_| ()))
     })
@@ -215,7 +237,13 @@ async fn catch_up(system: &System, load: &Load) -> Result<Measurement> {
     let end = client.timestamp().await?;
     let began = Instant::now();
     client.indexes().resume(&spec.name, HaltedRow::Skip).await?;
-    client.with_deadline(TIMEOUT).query(&spec.name).limit(1).at_least(end).page().await?;
+    client
+        .with_deadline(TIMEOUT)
+        .query(&spec.name)
+        .limit(1)
+        .at_least(end)
+        .page()
+        .await?;
     let mut measured = load::new_measurement()?;
     measured.took = began.elapsed();
     measured.attempts = BACKLOG;

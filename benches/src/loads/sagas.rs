@@ -45,7 +45,12 @@ fn start_worker(client: &Client) -> Worker {
 
 /// Measures sagas with `steps` steps. The latency is the time from the request that starts a saga to the
 /// reply that the saga has ended.
-pub async fn measure(system: &System, clients: usize, steps: u32, length: Duration) -> Result<Measurement> {
+pub async fn measure(
+    system: &System,
+    clients: usize,
+    steps: u32,
+    length: Duration,
+) -> Result<Measurement> {
     let client = client(system)?;
     let name = format!("bench-{steps}");
     // Keep the default retention. Expired sagas are deleted in the background, which would be charged to later loads.
@@ -72,10 +77,16 @@ pub async fn measure(system: &System, clients: usize, steps: u32, length: Durati
                 client.sagas().start(SagaStart::new(&name, &id)).await?;
                 let ended = client.sagas().wait(&id).await?;
                 if ended.status != SagaStatus::Completed {
-                    return Err(format!("saga {id} has the status {}, not completed", ended.status).into());
+                    return Err(format!(
+                        "saga {id} has the status {}, not completed",
+                        ended.status
+                    )
+                    .into());
                 }
                 measured.attempts += 1;
-                measured.latencies.saturating_record(from.elapsed().as_micros() as u64);
+                measured
+                    .latencies
+                    .saturating_record(from.elapsed().as_micros() as u64);
             }
             Ok(measured)
         });

@@ -56,22 +56,40 @@ impl YcsbWorkload {
         let rank = zipfian_rank(random.random());
         let number = scatter(rank);
         match (self, random.random_range(0..100_u32)) {
-            (Self::A, 0..50) | (Self::B, 0..5) => system.put(client, key(number), value(random)).await?,
-            (Self::F, 0..50) => return system.read_modify_write(client, key(number), value(random)).await,
+            (Self::A, 0..50) | (Self::B, 0..5) => {
+                system.put(client, key(number), value(random)).await?
+            }
+            (Self::F, 0..50) => {
+                return system
+                    .read_modify_write(client, key(number), value(random))
+                    .await;
+            }
             (Self::D | Self::E, 0..5) => {
                 let number = inserts.begin();
-                system.put(client, inserts.key(number), value(random)).await?;
+                system
+                    .put(client, inserts.key(number), value(random))
+                    .await?;
                 inserts.acknowledge(number);
             }
             (Self::E, _) => {
                 let rows = random.random_range(1..=MAX_SCAN_ROWS);
-                system.scan(client, key(number)..key(number + rows), rows).await?;
+                system
+                    .scan(client, key(number)..key(number + rows), rows)
+                    .await?;
             }
             (Self::D, _) => {
-                system.get(client, inserts.key(inserts.newest() - rank), Consistency::Linearizable).await?;
+                system
+                    .get(
+                        client,
+                        inserts.key(inserts.newest() - rank),
+                        Consistency::Linearizable,
+                    )
+                    .await?;
             }
             _ => {
-                system.get(client, key(number), Consistency::Linearizable).await?;
+                system
+                    .get(client, key(number), Consistency::Linearizable)
+                    .await?;
             }
         }
         Ok(1)
@@ -99,7 +117,10 @@ pub struct YcsbInserts {
 
 impl YcsbInserts {
     pub fn new(suffix: u32) -> Self {
-        Self { suffix, numbers: Mutex::new((KEYS, BTreeSet::new())) }
+        Self {
+            suffix,
+            numbers: Mutex::new((KEYS, BTreeSet::new())),
+        }
     }
 
     fn numbers(&self) -> MutexGuard<'_, (u64, BTreeSet<u64>)> {
@@ -107,7 +128,11 @@ impl YcsbInserts {
     }
 
     fn key(&self, number: u64) -> String {
-        if number < KEYS { key(number) } else { format!("{}/{:x}", key(number), self.suffix) }
+        if number < KEYS {
+            key(number)
+        } else {
+            format!("{}/{:x}", key(number), self.suffix)
+        }
     }
 
     fn begin(&self) -> u64 {
@@ -135,8 +160,14 @@ mod tests {
     #[test]
     fn ranks_have_a_zipfian_distribution() {
         // The first two of 10,000 ranks have the probabilities 9.78 % and 4.92 %.
-        assert_eq!([0.0, 0.097, 0.099, 0.146, 0.148, 1.0].map(zipfian_rank), [0, 0, 1, 1, 2, KEYS - 1]);
-        assert_eq!((0..KEYS).map(scatter).collect::<BTreeSet<_>>().len() as u64, KEYS);
+        assert_eq!(
+            [0.0, 0.097, 0.099, 0.146, 0.148, 1.0].map(zipfian_rank),
+            [0, 0, 1, 1, 2, KEYS - 1]
+        );
+        assert_eq!(
+            (0..KEYS).map(scatter).collect::<BTreeSet<_>>().len() as u64,
+            KEYS
+        );
     }
 
     #[test]

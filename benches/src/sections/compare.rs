@@ -7,7 +7,9 @@ use kvorum::client::ReadPolicy;
 
 use crate::Result;
 use crate::clients::measure;
-use crate::load::BenchOperation::{EmptyCall, Get, Increment, Put, Sagas, SharedCounter, TxnTwoShards, Ycsb};
+use crate::load::BenchOperation::{
+    EmptyCall, Get, Increment, Put, Sagas, SharedCounter, TxnTwoShards, Ycsb,
+};
 use crate::load::{self, Load};
 use crate::loads::ycsb::YcsbWorkload;
 use crate::metrics::{FAR, FAR_SHARDED, NEAR};
@@ -30,16 +32,27 @@ impl ComparedCluster {
     /// Starts a build of kvorum, and connects kvorum's own client.
     pub async fn kvorum(name: &'static str, program: &Path, setup: ServerSetup) -> Result<Self> {
         let servers = Servers::kvorum(program, setup).await?;
-        Ok(Self { name, system: System::kvorum(&servers.endpoints, ReadPolicy::Leader).await?, servers })
+        Ok(Self {
+            name,
+            system: System::kvorum(&servers.endpoints, ReadPolicy::Leader).await?,
+            servers,
+        })
     }
 
     /// Connects etcd's client to the leader.
     pub async fn etcd_api(name: &'static str, servers: Servers) -> Result<Self> {
-        Ok(Self { name, system: System::etcd(&servers.etcd_endpoints).await?, servers })
+        Ok(Self {
+            name,
+            system: System::etcd(&servers.etcd_endpoints).await?,
+            servers,
+        })
     }
 
     pub fn row(&self, load: &Load) -> BenchRow {
-        BenchRow { system: self.name, ..BenchRow::new(load, &self.system) }
+        BenchRow {
+            system: self.name,
+            ..BenchRow::new(load, &self.system)
+        }
     }
 }
 
@@ -63,12 +76,18 @@ async fn run_interleaved(
                 }
                 // The baseline has no locking reads.
                 if cluster.name == "baseline"
-                    && matches!(load.operation, Increment(Locking::Automatic | Locking::Explicit))
+                    && matches!(
+                        load.operation,
+                        Increment(Locking::Automatic | Locking::Explicit)
+                    )
                 {
                     continue;
                 }
                 let measurement = measure(&cluster.system, load, options.length());
-                results.add(cluster.row(load), with_cpu_time(&cluster.servers, measurement).await?)?;
+                results.add(
+                    cluster.row(load),
+                    with_cpu_time(&cluster.servers, measurement).await?,
+                )?;
             }
         }
     }
@@ -76,12 +95,21 @@ async fn run_interleaved(
 }
 
 /// Compares kvorum and etcd, each through its own client.
-async fn with_own_clients(options: &BenchOptions, loads: &[Load], results: &mut Results) -> Result<()> {
+async fn with_own_clients(
+    options: &BenchOptions,
+    loads: &[Load],
+    results: &mut Results,
+) -> Result<()> {
     if loads.is_empty() {
         return Ok(());
     }
     let clusters = [
-        ComparedCluster::kvorum("kvorum", &options.kvorum, ServerSetup::new(3, options.shards)).await?,
+        ComparedCluster::kvorum(
+            "kvorum",
+            &options.kvorum,
+            ServerSetup::new(3, options.shards),
+        )
+        .await?,
         ComparedCluster::etcd_api("etcd", Servers::etcd(&options.etcd, None).await?).await?,
     ];
     run_interleaved(options, &clusters, loads, results).await
@@ -89,12 +117,22 @@ async fn with_own_clients(options: &BenchOptions, loads: &[Load], results: &mut 
 
 pub async fn curve(options: &BenchOptions, results: &mut Results) -> Result<()> {
     let loads = [1, 4, 16, 64, 256, 1024].map(|clients| (Put, clients));
-    with_own_clients(options, &options.select(BenchSection::Curve, "", loads), results).await
+    with_own_clients(
+        options,
+        &options.select(BenchSection::Curve, "", loads),
+        results,
+    )
+    .await
 }
 
 pub async fn ycsb(options: &BenchOptions, results: &mut Results) -> Result<()> {
     let loads = YcsbWorkload::ALL.map(|workload| (Ycsb(workload), 64));
-    with_own_clients(options, &options.select(BenchSection::Ycsb, "", loads), results).await
+    with_own_clients(
+        options,
+        &options.select(BenchSection::Ycsb, "", loads),
+        results,
+    )
+    .await
 }
 
 pub async fn fixed_rate(options: &BenchOptions, results: &mut Results) -> Result<()> {
@@ -107,7 +145,9 @@ pub async fn fixed_rate(options: &BenchOptions, results: &mut Results) -> Result
 
 /// Compares kvorum and etcd through etcd's client.
 pub async fn etcd_api(options: &BenchOptions, results: &mut Results) -> Result<()> {
-    let loads = [64, 256].map(|clients| [(Put, clients), (Get, clients), (EmptyCall, clients)]).concat();
+    let loads = [64, 256]
+        .map(|clients| [(Put, clients), (Get, clients), (EmptyCall, clients)])
+        .concat();
     let loads = options.select(BenchSection::EtcdApi, "", loads);
     if loads.is_empty() {
         return Ok(());
@@ -135,14 +175,21 @@ pub async fn delay(options: &BenchOptions, results: &mut Results) -> Result<()> 
             continue;
         }
         let round_trip = Some(Duration::from_millis(round_trip_ms));
-        let setup = ServerSetup { round_trip, ..ServerSetup::new(3, shards) };
+        let setup = ServerSetup {
+            round_trip,
+            ..ServerSetup::new(3, shards)
+        };
         let mut clusters = Vec::new();
         for (name, servers) in [
             ("kvorum", Servers::kvorum(&options.kvorum, setup).await?),
             ("etcd", Servers::etcd(&options.etcd, round_trip).await?),
         ] {
             let system = System::etcd_round_robin(&servers.etcd_endpoints).await?;
-            clusters.push(ComparedCluster { name, system, servers });
+            clusters.push(ComparedCluster {
+                name,
+                system,
+                servers,
+            });
         }
         wait_for_placement(&clusters[0].servers).await?;
         run_interleaved(options, &clusters, &loads, results).await?;
@@ -155,7 +202,14 @@ async fn wait_for_placement(servers: &Servers) -> Result<()> {
     let client = kvorum::Client::connect(servers.endpoints.iter().cloned()).await?;
     for _ in 0..PLACEMENT_CHECKS {
         tokio::time::sleep(PLACEMENT_INTERVAL).await;
-        if client.connection().map().await?.shards.windows(2).all(|pair| pair[0].leader == pair[1].leader) {
+        if client
+            .connection()
+            .map()
+            .await?
+            .shards
+            .windows(2)
+            .all(|pair| pair[0].leader == pair[1].leader)
+        {
             return Ok(());
         }
     }
@@ -166,9 +220,16 @@ async fn wait_for_placement(servers: &Servers) -> Result<()> {
 /// Compares sagas with those of the baseline. Measures nothing without a baseline.
 pub async fn sagas(options: &BenchOptions, results: &mut Results) -> Result<()> {
     let loads = options.select(BenchSection::Sagas, "", [(Sagas(10), 64)]);
-    let Some(baseline) = options.baseline.as_ref().filter(|_| !loads.is_empty()) else { return Ok(()) };
+    let Some(baseline) = options.baseline.as_ref().filter(|_| !loads.is_empty()) else {
+        return Ok(());
+    };
     let clusters = [
-        ComparedCluster::kvorum("kvorum", &options.kvorum, ServerSetup::new(3, options.shards)).await?,
+        ComparedCluster::kvorum(
+            "kvorum",
+            &options.kvorum,
+            ServerSetup::new(3, options.shards),
+        )
+        .await?,
         ComparedCluster::kvorum("baseline", baseline, ServerSetup::new(3, options.shards)).await?,
     ];
     run_interleaved(options, &clusters, &loads, results).await
@@ -176,27 +237,40 @@ pub async fn sagas(options: &BenchOptions, results: &mut Results) -> Result<()> 
 
 /// Measures transactions that write to two of eight shards, and all add to the same counter.
 pub async fn shared_counter(options: &BenchOptions, results: &mut Results) -> Result<()> {
-    let loads = options.select(BenchSection::Operations, "", [(SharedCounter, 1), (SharedCounter, 200)]);
+    let loads = options.select(
+        BenchSection::Operations,
+        "",
+        [(SharedCounter, 1), (SharedCounter, 200)],
+    );
     if loads.is_empty() {
         return Ok(());
     }
-    let cluster = ComparedCluster::kvorum("kvorum", &options.kvorum, ServerSetup::new(3, 8)).await?;
+    let cluster =
+        ComparedCluster::kvorum("kvorum", &options.kvorum, ServerSetup::new(3, 8)).await?;
     run_interleaved(options, &[cluster], &loads, results).await
 }
 
 /// Measures transactions that read and write one key, with and without locks.
 pub async fn contended_key(options: &BenchOptions, results: &mut Results) -> Result<()> {
-    let loads =
-        [Locking::Never, Locking::Automatic, Locking::Explicit].map(|locking| (Increment(locking), 64));
+    let loads = [Locking::Never, Locking::Automatic, Locking::Explicit]
+        .map(|locking| (Increment(locking), 64));
     let loads = options.select(BenchSection::Operations, "", loads);
     if loads.is_empty() {
         return Ok(());
     }
-    let mut clusters =
-        vec![ComparedCluster::kvorum("kvorum", &options.kvorum, ServerSetup::new(3, options.shards)).await?];
+    let mut clusters = vec![
+        ComparedCluster::kvorum(
+            "kvorum",
+            &options.kvorum,
+            ServerSetup::new(3, options.shards),
+        )
+        .await?,
+    ];
     if let Some(baseline) = &options.baseline {
-        clusters
-            .push(ComparedCluster::kvorum("baseline", baseline, ServerSetup::new(3, options.shards)).await?);
+        clusters.push(
+            ComparedCluster::kvorum("baseline", baseline, ServerSetup::new(3, options.shards))
+                .await?,
+        );
     }
     run_interleaved(options, &clusters, &loads, results).await
 }

@@ -48,7 +48,13 @@ impl LeaderFault {
 }
 
 pub async fn run(options: &BenchOptions, results: &mut Results) -> Result<()> {
-    let rounds = |name| if options.selects(BenchSection::Failover, name) { options.rounds() } else { 0 };
+    let rounds = |name| {
+        if options.selects(BenchSection::Failover, name) {
+            options.rounds()
+        } else {
+            0
+        }
+    };
     let faults: [(LeaderFault, FailoverMetrics); 3] = [
         (LeaderFault::Kill, KILLED_LEADER),
         (LeaderFault::Stop, STOPPED_LEADER),
@@ -66,19 +72,33 @@ pub async fn run(options: &BenchOptions, results: &mut Results) -> Result<()> {
     }
     for round in 1..=rounds(LOCKED_KEYS_MS) {
         eprintln!("round {round} of {}: locked keys", options.rounds());
-        results.add_metric(LOCKED_KEYS_MS, locked_keys_pause(options).await?.as_secs_f64() * 1000.0);
+        results.add_metric(
+            LOCKED_KEYS_MS,
+            locked_keys_pause(options).await?.as_secs_f64() * 1000.0,
+        );
     }
     Ok(())
 }
 
 /// Returns the position of the node that leads the last shard.
 async fn kvorum_leader(servers: &Servers) -> Result<usize> {
-    let leader = *servers.leaders().await?.last().ok_or("kvorum has no shard")?;
-    Ok(servers.ids.iter().position(|id| *id == leader).ok_or("kvorum's leader is an unknown node")?)
+    let leader = *servers
+        .leaders()
+        .await?
+        .last()
+        .ok_or("kvorum has no shard")?;
+    Ok(servers
+        .ids
+        .iter()
+        .position(|id| *id == leader)
+        .ok_or("kvorum's leader is an unknown node")?)
 }
 
 async fn kvorum_pause(options: &BenchOptions, fault: LeaderFault) -> Result<Duration> {
-    let setup = ServerSetup { round_trip: fault.round_trip(), ..ServerSetup::new(3, 1) };
+    let setup = ServerSetup {
+        round_trip: fault.round_trip(),
+        ..ServerSetup::new(3, 1)
+    };
     let mut servers = Servers::kvorum(&options.kvorum, setup).await?;
     let system = System::kvorum(&servers.endpoints, ReadPolicy::Leader).await?;
     let leader = kvorum_leader(&servers).await?;
@@ -105,7 +125,9 @@ async fn longest_pause(system: System, inject: impl FnOnce() -> Result<()>) -> R
             let system = system.clone();
             let number = puts.len();
             puts.spawn(async move {
-                let result = system.put(number, key(number as u64), Bytes::from_static(b"value")).await;
+                let result = system
+                    .put(number, key(number as u64), Bytes::from_static(b"value"))
+                    .await;
                 result.map(|()| Instant::now())
             });
         }
@@ -121,10 +143,20 @@ async fn longest_pause(system: System, inject: impl FnOnce() -> Result<()>) -> R
         successes.extend(put?.ok());
     }
     successes.sort();
-    if successes.last().is_none_or(|last| last.elapsed() > OBSERVATION / 10) {
-        return Err(format!("{} accepts no puts {OBSERVATION:?} after the fault", system.name()).into());
+    if successes
+        .last()
+        .is_none_or(|last| last.elapsed() > OBSERVATION / 10)
+    {
+        return Err(format!(
+            "{} accepts no puts {OBSERVATION:?} after the fault",
+            system.name()
+        )
+        .into());
     }
-    let pauses = successes.windows(2).filter(|pair| pair[1] > injected).map(|pair| pair[1] - pair[0]);
+    let pauses = successes
+        .windows(2)
+        .filter(|pair| pair[1] > injected)
+        .map(|pair| pair[1] - pair[0]);
     Ok(pauses.max().ok_or("only one put has succeeded")?)
 }
 
@@ -160,7 +192,9 @@ async fn locked_keys_pause(options: &BenchOptions) -> Result<Duration> {
         let value = value.clone();
         puts.spawn(async move { system.put(0, key, value).await });
     }
-    let results = timeout(TIMEOUT, puts.join_all()).await.map_err(|_| "the keys are still locked")?;
+    let results = timeout(TIMEOUT, puts.join_all())
+        .await
+        .map_err(|_| "the keys are still locked")?;
     results.into_iter().collect::<Result<()>>()?;
     Ok(killed.elapsed())
 }
@@ -170,10 +204,17 @@ async fn busiest_coordinator(servers: &Servers) -> Result<usize> {
     let mut counts = Vec::new();
     for position in 0..servers.endpoints.len() {
         let text = servers.metrics_text(position).await?;
-        let series = text.lines().filter(|line| line.starts_with("kvorum_requests_total{kind=\"commit\""));
-        counts.push(series.filter_map(|line| line.rsplit_once(' ')?.1.parse::<u64>().ok()).sum::<u64>());
+        let series = text
+            .lines()
+            .filter(|line| line.starts_with("kvorum_requests_total{kind=\"commit\""));
+        counts.push(
+            series
+                .filter_map(|line| line.rsplit_once(' ')?.1.parse::<u64>().ok())
+                .sum::<u64>(),
+        );
     }
-    let busiest =
-        (0..counts.len()).filter(|position| counts[*position] > 0).max_by_key(|position| counts[*position]);
+    let busiest = (0..counts.len())
+        .filter(|position| counts[*position] > 0)
+        .max_by_key(|position| counts[*position]);
     Ok(busiest.ok_or("no node has coordinated a transaction")?)
 }

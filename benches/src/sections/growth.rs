@@ -39,19 +39,38 @@ const IDLE_TIMEOUT: Duration = Duration::from_secs(300);
 /// Imports many keys into one node of each build, and measures random gets and puts.
 pub async fn many_keys(options: &BenchOptions, results: &mut Results) -> Result<()> {
     let section = BenchSection::Growth;
-    let loads = options.select(section, "", [(BenchOperation::Get, CLIENTS), (BenchOperation::Put, CLIENTS)]);
-    if loads.is_empty() && !options.selects(section, LOG_MIB) && !options.selects(section, MEMORY_MIB) {
+    let loads = options.select(
+        section,
+        "",
+        [
+            (BenchOperation::Get, CLIENTS),
+            (BenchOperation::Put, CLIENTS),
+        ],
+    );
+    if loads.is_empty()
+        && !options.selects(section, LOG_MIB)
+        && !options.selects(section, MEMORY_MIB)
+    {
         return Ok(());
     }
     let keys = options.growth_keys();
     let file = import::write_file(keys, row)?;
-    let setup = ServerSetup { keys, ..ServerSetup::new(1, USER_SHARDS) };
+    let setup = ServerSetup {
+        keys,
+        ..ServerSetup::new(1, USER_SHARDS)
+    };
     let environment = vec![("KVORUM_MEMORY_MIB", MEMORY_LIMIT_MIB.to_string())];
-    let limited = ServerSetup { environment, ..setup.clone() };
+    let limited = ServerSetup {
+        environment,
+        ..setup.clone()
+    };
     let mut clusters =
         vec![start_and_import("kvorum", &options.kvorum, limited, file.path(), results).await?];
     sleep(PURGE_TIME).await;
-    results.add_metric(LOG_MIB, clusters[0].servers.read_directory("log")? as f64 / 1024.0 / 1024.0);
+    results.add_metric(
+        LOG_MIB,
+        clusters[0].servers.read_directory("log")? as f64 / 1024.0 / 1024.0,
+    );
     if let Some(baseline) = options.baseline.as_ref().filter(|_| !loads.is_empty()) {
         clusters.push(start_and_import("baseline", baseline, setup, file.path(), results).await?);
     }
@@ -59,20 +78,30 @@ pub async fn many_keys(options: &BenchOptions, results: &mut Results) -> Result<
     for round in 1..=options.rounds() {
         for load in &loads {
             eprintln!("round {round} of {}: {}", options.rounds(), load.name());
-            let load = Load { keys: 0..keys, ..load.clone() };
+            let load = Load {
+                keys: 0..keys,
+                ..load.clone()
+            };
             for cluster in &clusters {
                 // Otherwise, the operating system may have cached only the files of the build that was imported last.
                 cluster.servers.read_directory("store")?;
                 let measurement = async {
-                    let measured = measure(&cluster.system, &load, options.length() * LENGTH_FACTOR).await?;
+                    let measured =
+                        measure(&cluster.system, &load, options.length() * LENGTH_FACTOR).await?;
                     // The CPU time includes the compactions that the load has started.
                     wait_until_idle(&cluster.servers).await.map(|()| measured)
                 };
-                results.add(cluster.row(&load), with_cpu_time(&cluster.servers, measurement).await?)?;
+                results.add(
+                    cluster.row(&load),
+                    with_cpu_time(&cluster.servers, measurement).await?,
+                )?;
             }
         }
     }
-    results.add_metric(MEMORY_MIB, clusters[0].servers.peak_memory_kib()? as f64 / 1024.0);
+    results.add_metric(
+        MEMORY_MIB,
+        clusters[0].servers.peak_memory_kib()? as f64 / 1024.0,
+    );
     Ok(())
 }
 
@@ -125,15 +154,30 @@ pub async fn snapshots(options: &BenchOptions, results: &mut Results) -> Result<
     let shard_bytes = VERSIONS * KEYS * VALUE_BYTES as u64 / u64::from(SNAPSHOT_SHARDS);
     for round in 1..=options.rounds() {
         eprintln!("round {round} of {}: snapshots", options.rounds());
-        let ComparedCluster { system, mut servers, .. } =
-            ComparedCluster::kvorum("kvorum", &options.kvorum, ServerSetup::new(1, SNAPSHOT_SHARDS)).await?;
+        let ComparedCluster {
+            system,
+            mut servers,
+            ..
+        } = ComparedCluster::kvorum(
+            "kvorum",
+            &options.kvorum,
+            ServerSetup::new(1, SNAPSHOT_SHARDS),
+        )
+        .await?;
         servers.pause_placement().await?;
         load::write_round_robin(&system, 1024, VERSIONS * KEYS, |_, random| value(random)).await?;
         servers.add_node().await?;
-        servers.command(&["cluster", "settings", "--replicas", "2", "--max-moves", "1"]).await?;
+        servers
+            .command(&["cluster", "settings", "--replicas", "2", "--max-moves", "1"])
+            .await?;
         let ratio = wait_for("the snapshots of several shards", async || {
-            let names = ["kvorum_snapshot_read_bytes_total", "kvorum_snapshot_sent_bytes_total"];
-            let [Some(read), Some(sent)] = servers.metrics(0, names).await? else { return Ok(None) };
+            let names = [
+                "kvorum_snapshot_read_bytes_total",
+                "kvorum_snapshot_sent_bytes_total",
+            ];
+            let [Some(read), Some(sent)] = servers.metrics(0, names).await? else {
+                return Ok(None);
+            };
             Ok((sent >= 3 * shard_bytes).then_some(read as f64 / sent as f64))
         });
         results.add_metric(SNAPSHOT_RATIO, ratio.await?);

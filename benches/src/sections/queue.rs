@@ -43,9 +43,16 @@ pub async fn run(options: &BenchOptions, results: &mut Results) -> Result<()> {
 
 async fn fill(client: &Client, keys: u64, expiry: Expiry) -> Result<()> {
     for first in (0..keys).step_by(BATCH_ROWS as usize) {
-        let put =
-            |batch: Batch, number| batch.then_put_with_expiry(format!("job/{number:09}"), "job", expiry);
-        client.batch((first..keys.min(first + BATCH_ROWS)).fold(Batch::new(), put).without_results()).await?;
+        let put = |batch: Batch, number| {
+            batch.then_put_with_expiry(format!("job/{number:09}"), "job", expiry)
+        };
+        client
+            .batch(
+                (first..keys.min(first + BATCH_ROWS))
+                    .fold(Batch::new(), put)
+                    .without_results(),
+            )
+            .await?;
     }
     Ok(())
 }
@@ -61,7 +68,9 @@ async fn drain(client: &Client, workers: u64, repeated: &mut u64) -> Result<f64>
     if client.count(ScanOptions::all()).await? > 0 {
         return Err("the workers have stopped although jobs were left".into());
     }
-    *repeated += started.checked_sub(jobs).ok_or("jobs have disappeared without being started")?;
+    *repeated += started
+        .checked_sub(jobs)
+        .ok_or("jobs have disappeared without being started")?;
     Ok(rate)
 }
 
@@ -69,7 +78,11 @@ async fn drain(client: &Client, workers: u64, repeated: &mut u64) -> Result<f64>
 async fn work(client: Client) -> Result<u64> {
     let started = &AtomicU64::new(0);
     let take = |txn: Txn| async move {
-        let Some(job) = txn.scan_skip_locked(ScanOptions::all().limit_rows(1)).await?.pop() else {
+        let Some(job) = txn
+            .scan_skip_locked(ScanOptions::all().limit_rows(1))
+            .await?
+            .pop()
+        else {
             return Ok(false);
         };
         started.fetch_add(1, Ordering::Relaxed);
@@ -88,9 +101,17 @@ async fn expiry_rate(options: &BenchOptions) -> Result<f64> {
     let unix_ms = client.timestamp().await?.unix_ms() + keys / BATCH_ROWS * BATCH_TIME_MS;
     fill(&client, keys, Expiry::At { unix_ms }).await?;
     let left_ms = unix_ms.checked_sub(client.timestamp().await?.unix_ms());
-    sleep(Duration::from_millis(left_ms.ok_or("the keys have expired before all were written")?)).await;
+    sleep(Duration::from_millis(
+        left_ms.ok_or("the keys have expired before all were written")?,
+    ))
+    .await;
     let began = Instant::now();
-    while !client.scan(ScanOptions::all().reverse().limit_rows(1)).collect_rows().await?.is_empty() {
+    while !client
+        .scan(ScanOptions::all().reverse().limit_rows(1))
+        .collect_rows()
+        .await?
+        .is_empty()
+    {
         if began.elapsed() > EXPIRY_TIMEOUT {
             return Err(format!("keys are left {EXPIRY_TIMEOUT:?} after their expiry").into());
         }

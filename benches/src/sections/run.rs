@@ -64,7 +64,8 @@ pub async fn all(options: &BenchOptions, results: &mut Results) -> Result<()> {
 
 async fn on_shared_clusters(options: &BenchOptions, results: &mut Results) -> Result<()> {
     let section = BenchSection::Operations;
-    let is_selected = |operation, clients| options.selects(section, &Load::new(operation, clients).name());
+    let is_selected =
+        |operation, clients| options.selects(section, &Load::new(operation, clients).name());
     let loads = options.select(section, "", loads(!options.quick));
     let with_slow_node = is_selected(BenchOperation::GetWithSlowNode, MANY_CLIENTS);
     let with_import = is_selected(BenchOperation::Import, 1);
@@ -86,19 +87,25 @@ async fn on_shared_clusters(options: &BenchOptions, results: &mut Results) -> Re
     }
     // Make a node slow only after the loads above have been measured. The slow node may lose the leadership
     // of its shards, which would change the results of these loads.
-    let slow_rounds = if with_slow_node { options.rounds().min(SLOW_ROUNDS) } else { 0 };
+    let slow_rounds = if with_slow_node {
+        options.rounds().min(SLOW_ROUNDS)
+    } else {
+        0
+    };
     for round in 1..=slow_rounds {
         eprintln!("round {round} of {slow_rounds}: one slow node, {MANY_CLIENTS} clients");
         run.measure_slow_node().await?;
         tokio::time::sleep(RECOVERY_TIME).await;
     }
     if with_import {
-        run.measure_import(if options.quick { 50_000 } else { 1_000_000 }).await?;
+        run.measure_import(if options.quick { 50_000 } else { 1_000_000 })
+            .await?;
     }
     // The peak memory depends on the measured loads. Report it only if all loads were measured, so that it
     // can be compared between runs.
     if options.only.is_empty() && !options.targets {
-        run.results.set_peak_memory("kvorum", kvorum.peak_memory_kib()?);
+        run.results
+            .set_peak_memory("kvorum", kvorum.peak_memory_kib()?);
         run.results.set_peak_memory("etcd", etcd.peak_memory_kib()?);
     }
     Ok(())
@@ -143,9 +150,18 @@ fn loads(with_max_clients: bool) -> Vec<(BenchOperation, usize)> {
         loads.push((BenchOperation::Consume(consumers), MANY_CLIENTS));
         loads.push((BenchOperation::CatchUp(consumers), MANY_CLIENTS));
     }
-    loads.extend([0, 1, 5].map(|indexes| (BenchOperation::Indexes(IndexLoad::Puts(indexes)), MANY_CLIENTS)));
-    loads
-        .extend([1, 5].map(|indexes| (BenchOperation::Indexes(IndexLoad::OwnWrites(indexes)), MANY_CLIENTS)));
+    loads.extend([0, 1, 5].map(|indexes| {
+        (
+            BenchOperation::Indexes(IndexLoad::Puts(indexes)),
+            MANY_CLIENTS,
+        )
+    }));
+    loads.extend([1, 5].map(|indexes| {
+        (
+            BenchOperation::Indexes(IndexLoad::OwnWrites(indexes)),
+            MANY_CLIENTS,
+        )
+    }));
     loads.push((BenchOperation::Indexes(IndexLoad::CatchUp), MANY_CLIENTS));
     for steps in [1, 10] {
         loads.extend([1, MANY_CLIENTS].map(|clients| (BenchOperation::Sagas(steps), clients)));
@@ -191,16 +207,24 @@ impl<'a> Run<'a> {
     async fn measure_load(&mut self, operation: BenchOperation, clients: usize) -> Result<()> {
         let systems = match operation {
             BenchOperation::GetOneShard => {
-                vec![&self.leader, &self.balanced, &self.etcd, &self.etcd_round_robin]
+                vec![
+                    &self.leader,
+                    &self.balanced,
+                    &self.etcd,
+                    &self.etcd_round_robin,
+                ]
             }
             BenchOperation::BoundedGetOneShard => vec![&self.balanced, &self.etcd_round_robin],
             BenchOperation::Indexes(_) | BenchOperation::Sagas(_) => vec![&self.leader],
-            _ if operation.compares_with_empty_calls() => vec![&self.leader, &self.etcd, &self.empty_calls],
+            _ if operation.compares_with_empty_calls() => {
+                vec![&self.leader, &self.etcd, &self.empty_calls]
+            }
             _ => vec![&self.leader, &self.etcd],
         };
         let systems: Vec<System> = systems.into_iter().cloned().collect();
         for system in systems {
-            self.measure(&system, self.load(operation, clients), None).await?;
+            self.measure(&system, self.load(operation, clients), None)
+                .await?;
         }
         Ok(())
     }
@@ -216,14 +240,18 @@ impl<'a> Run<'a> {
         let slow = BenchOperation::GetWithSlowNode;
         for system in [&balanced, &round_robin] {
             measure(system, &self.load(healthy, MANY_CLIENTS), WARM_UP).await?;
-            self.measure(system, self.load(healthy, MANY_CLIENTS), None).await?;
+            self.measure(system, self.load(healthy, MANY_CLIENTS), None)
+                .await?;
         }
         let node = self.leaders().await?.idle_follower(&servers.ids)?;
-        let pid = servers.pid_of(node).ok_or("a node of the shard map has no process")?;
+        let pid = servers
+            .pid_of(node)
+            .ok_or("a node of the shard map has no process")?;
         let measured = async {
             measure(&balanced, &self.load(slow, MANY_CLIENTS), DETECTION_TIME).await?;
             for system in [&balanced, &round_robin] {
-                self.measure(system, self.load(slow, MANY_CLIENTS), Some(node)).await?;
+                self.measure(system, self.load(slow, MANY_CLIENTS), Some(node))
+                    .await?;
             }
             Ok(())
         };
@@ -255,7 +283,14 @@ impl<'a> Run<'a> {
         if has_leader {
             leaders.push(self.leaders().await?.hot);
         }
-        self.results.add(BenchRow::new(&load, system), RoundResult { leaders, slow, ..measured })
+        self.results.add(
+            BenchRow::new(&load, system),
+            RoundResult {
+                leaders,
+                slow,
+                ..measured
+            },
+        )
     }
 
     async fn measure_import(&mut self, records: u64) -> Result<()> {
@@ -264,7 +299,8 @@ impl<'a> Run<'a> {
         let import = import::measure(self.kvorum_servers, file.path(), "import/", records);
         let measured = with_cpu_time(self.kvorum_servers, import).await?;
         let load = self.load(BenchOperation::Import, 1);
-        self.results.add(BenchRow::new(&load, &self.leader), measured)
+        self.results
+            .add(BenchRow::new(&load, &self.leader), measured)
     }
 
     async fn leaders(&self) -> Result<Leaders> {

@@ -25,13 +25,24 @@ pub async fn run(options: &BenchOptions, results: &mut Results) -> Result<()> {
         let only = |keep: &dyn Fn(&Load) -> bool| -> Vec<Load> {
             loads.iter().filter(|load| keep(load)).cloned().collect()
         };
-        let baseline = only(&|load| targets.iter().any(|target| target.is_ratio_to("baseline", load)));
+        let baseline = only(&|load| {
+            targets
+                .iter()
+                .any(|target| target.is_ratio_to("baseline", load))
+        });
         // etcd has no shards, so its results for this shape are the reference for all shapes with three nodes.
         let etcd = only(&|load| (shape.nodes, shape.shards) == (3, 1) && load.operation != Scan);
         if !loads.is_empty() {
-            clusters.push((start("kvorum", &options.kvorum, shape, options).await?, loads));
+            clusters.push((
+                start("kvorum", &options.kvorum, shape, options).await?,
+                loads,
+            ));
         }
-        if let Some(program) = options.scale_baseline.as_ref().filter(|_| !baseline.is_empty()) {
+        if let Some(program) = options
+            .scale_baseline
+            .as_ref()
+            .filter(|_| !baseline.is_empty())
+        {
             clusters.push((start("baseline", program, shape, options).await?, baseline));
         }
         if !etcd.is_empty() {
@@ -45,11 +56,26 @@ pub async fn run(options: &BenchOptions, results: &mut Results) -> Result<()> {
         turns.extend(loads.iter().map(|load| (cluster, load)));
     }
     // The two sides of a ratio should be measured at about the same time.
-    turns.sort_by_key(|(_, load)| (load.ops_per_s.is_some(), load.operation, load.clients, load.setup));
+    turns.sort_by_key(|(_, load)| {
+        (
+            load.ops_per_s.is_some(),
+            load.operation,
+            load.clients,
+            load.setup,
+        )
+    });
     for round in 1..=options.rounds() {
         for &(cluster, load) in &turns {
-            eprintln!("round {round} of {}: {}, {}", options.rounds(), load.name(), cluster.name);
-            results.add(cluster.row(load), measure_costs(cluster, load, options).await?)?;
+            eprintln!(
+                "round {round} of {}: {}, {}",
+                options.rounds(),
+                load.name(),
+                cluster.name
+            );
+            results.add(
+                cluster.row(load),
+                measure_costs(cluster, load, options).await?,
+            )?;
         }
     }
     Ok(())
@@ -60,22 +86,43 @@ fn loads_of(Shape { nodes, shards }: Shape, options: &BenchOptions) -> Vec<Load>
     // The names of setups are needed until the program ends.
     let name: &'static str = format!("{nodes}x{shards}").leak();
     let independent: &'static str = format!("{name}, independent").leak();
-    let transaction = if shards == 1 { TxnOneShard } else { TxnTwoShards };
+    let transaction = if shards == 1 {
+        TxnOneShard
+    } else {
+        TxnTwoShards
+    };
     let mut loads = options.select(Scale, name, [(Put, 256), (transaction, 64)]);
     let at_rate = |arrivals: Arrivals| {
-        move |load: Load| Load { ops_per_s: Some(f64::from(options.rate)), arrivals, ..load }
+        move |load: Load| Load {
+            ops_per_s: Some(f64::from(options.rate)),
+            arrivals,
+            ..load
+        }
     };
     let operations = [(Put, 256), (transaction, 256)];
-    loads.extend(options.select(Scale, independent, operations).into_iter().map(at_rate(Arrivals::Poisson)));
+    loads.extend(
+        options
+            .select(Scale, independent, operations)
+            .into_iter()
+            .map(at_rate(Arrivals::Poisson)),
+    );
     if nodes == shards as usize {
         loads.extend(options.select(Scale, name, [(Put, 4096), (transaction, 1024)]));
     }
     if (nodes, shards) == (3, 1) {
         loads.extend(
-            options.select(Scale, independent, [(Get, 256)]).into_iter().map(at_rate(Arrivals::Poisson)),
+            options
+                .select(Scale, independent, [(Get, 256)])
+                .into_iter()
+                .map(at_rate(Arrivals::Poisson)),
         );
         loads.extend(options.select(Scale, name, [(Scan, 64)]));
-        loads.extend(options.select(Scale, EVEN_RATE, [(Put, 256)]).into_iter().map(at_rate(Arrivals::Even)));
+        loads.extend(
+            options
+                .select(Scale, EVEN_RATE, [(Put, 256)])
+                .into_iter()
+                .map(at_rate(Arrivals::Even)),
+        );
     }
     loads
 }
@@ -86,13 +133,18 @@ async fn start(
     shape: Shape,
     options: &BenchOptions,
 ) -> Result<ComparedCluster> {
-    let setup =
-        ServerSetup { round_trip: options.round_trip(), ..ServerSetup::new(shape.nodes, shape.shards) };
+    let setup = ServerSetup {
+        round_trip: options.round_trip(),
+        ..ServerSetup::new(shape.nodes, shape.shards)
+    };
     let cluster = ComparedCluster::kvorum(name, program, setup).await?;
     // A new cluster assigns its leaders to the nodes in turn, so it needs no time to balance them.
     cluster.servers.pause_placement().await?;
     let leaders = cluster.servers.leaders().await?;
-    eprintln!("{}x{}, {name}: the leaders are the nodes {leaders:?}", shape.nodes, shape.shards);
+    eprintln!(
+        "{}x{}, {name}: the leaders are the nodes {leaders:?}",
+        shape.nodes, shape.shards
+    );
     Ok(cluster)
 }
 
@@ -108,14 +160,19 @@ pub async fn measure_costs(
         (Arrivals::Poisson, System::Etcd(..)) => {
             System::etcd_with_connections(&servers.etcd_endpoints, connections).await?
         }
-        (Arrivals::Poisson, _) => System::kvorum_with_connections(&servers.endpoints, connections).await?,
+        (Arrivals::Poisson, _) => {
+            System::kvorum_with_connections(&servers.endpoints, connections).await?
+        }
     };
     // The warm-up opens the connections, and wakes hibernating shards.
     let warm_up = measure(&system, load, options.length() / 4).await?;
     let before = NodeCounters::read(servers).await?;
     let mut round = with_cpu_time(servers, measure(&system, load, options.length())).await?;
-    round.costs =
-        Some(NodeCounters::read(servers).await?.costs_since(&before, round.measured.latencies.len()));
+    round.costs = Some(
+        NodeCounters::read(servers)
+            .await?
+            .costs_since(&before, round.measured.latencies.len()),
+    );
     round.measured.errors += warm_up.errors;
     Ok(round)
 }
@@ -127,9 +184,16 @@ mod tests {
     #[test]
     fn the_default_shapes_have_the_loads_of_the_targets() {
         let options = crate::tests::parse(&[]).expect("valid options").options;
-        let loads: Vec<Load> = options.shapes.iter().flat_map(|shape| loads_of(*shape, &options)).collect();
+        let loads: Vec<Load> = options
+            .shapes
+            .iter()
+            .flat_map(|shape| loads_of(*shape, &options))
+            .collect();
         for target in targets::of(Scale, &options) {
-            assert!(loads.iter().any(|load| target.needs(&load.name())), "{target:?}");
+            assert!(
+                loads.iter().any(|load| target.needs(&load.name())),
+                "{target:?}"
+            );
         }
     }
 }

@@ -21,10 +21,18 @@ pub async fn run(options: &BenchOptions, results: &mut Results) -> Result<()> {
     }
     let rows = if options.quick { 50_000 } else { 1_000_000 };
     let servers = Servers::kvorum(&options.kvorum, ServerSetup::new(1, options.shards)).await?;
-    import::measure(&servers, import::write_file(rows, order)?.path(), "order/", rows).await?;
+    import::measure(
+        &servers,
+        import::write_file(rows, order)?.path(),
+        "order/",
+        rows,
+    )
+    .await?;
     for round in 1..=options.rounds() {
         eprintln!("round {round} of {}: sink", options.rounds());
-        let [sink, copy] = load_seconds(&servers, rows).await?.map(|seconds| rows as f64 / seconds);
+        let [sink, copy] = load_seconds(&servers, rows)
+            .await?
+            .map(|seconds| rows as f64 / seconds);
         results.add_metric("snapshot of a PostgreSQL sink, rows/s", sink);
         results.add_metric("psql's copy, rows/s", copy);
         results.add_metric(SINK_RATIO, sink / copy);
@@ -48,18 +56,35 @@ async fn load_seconds(servers: &Servers, rows: u64) -> Result<[f64; 2]> {
     let file = tempfile::NamedTempFile::new()?;
     let began = Instant::now();
     servers
-        .command(&["sink", "run", "orders", "--once", "--prefix", "order/", "--to", &postgres.url()])
+        .command(&[
+            "sink",
+            "run",
+            "orders",
+            "--once",
+            "--prefix",
+            "order/",
+            "--to",
+            &postgres.url(),
+        ])
         .await?;
     let sink = began.elapsed();
     servers.command(&["consumer", "drop", "orders"]).await?;
 
     let path = file.path().display();
-    postgres.sql(&format!("\\copy (SELECT * FROM orders ORDER BY key) TO '{path}'")).await?;
+    postgres
+        .sql(&format!(
+            "\\copy (SELECT * FROM orders ORDER BY key) TO '{path}'"
+        ))
+        .await?;
     file.as_file().sync_all()?;
-    postgres.sql("CREATE TABLE copied (LIKE orders INCLUDING ALL); DROP TABLE orders").await?;
+    postgres
+        .sql("CREATE TABLE copied (LIKE orders INCLUDING ALL); DROP TABLE orders")
+        .await?;
     postgres.sql("CHECKPOINT").await?;
     let began = Instant::now();
-    postgres.sql(&format!("\\copy copied FROM '{path}'")).await?;
+    postgres
+        .sql(&format!("\\copy copied FROM '{path}'"))
+        .await?;
     let copy = began.elapsed();
 
     let copied: u64 = postgres.sql("SELECT count(*) FROM copied").await?.parse()?;

@@ -34,13 +34,22 @@ const FAKETIME: [&str; 5] = [
 impl Capabilities {
     /// Determines the capabilities of this machine.
     pub fn detect() -> Self {
-        Self { namespaces: namespaces(), disks: disks(), power: super::power::available(), clocks: clocks() }
+        Self {
+            namespaces: namespaces(),
+            disks: disks(),
+            power: super::power::available(),
+            clocks: clocks(),
+        }
     }
 }
 
 fn namespaces() -> Availability {
     require_root("network namespaces")?;
-    for (program, package) in [("ip", "iproute2"), ("nft", "nftables"), ("nsenter", "util-linux")] {
+    for (program, package) in [
+        ("ip", "iproute2"),
+        ("nft", "nftables"),
+        ("nsenter", "util-linux"),
+    ] {
         require_program(program, package)?;
     }
     // Try to create a namespace and to filter packets in it. Root in a container may be unable to create
@@ -52,7 +61,10 @@ fn namespaces() -> Availability {
     let inside = format!("--net=/run/netns/{probe}");
     let filtered = run_with_input("nsenter", &[&inside, "--", "nft", "-f", "-"], &rules);
     let removed = run("ip", &["netns", "del", &probe]);
-    filtered.and(removed).map(drop).map_err(|error| format!("cannot filter packets: {error}"))
+    filtered
+        .and(removed)
+        .map(drop)
+        .map_err(|error| format!("cannot filter packets: {error}"))
 }
 
 fn disks() -> Availability {
@@ -76,22 +88,35 @@ fn clocks() -> Result<PathBuf, String> {
     let library = found.map(Path::to_path_buf).ok_or_else(|| {
         format!("libfaketime is missing: install the package libfaketime (looked for {FAKETIME:?})")
     })?;
-    super::clock::probe(&library)
-        .map_err(|error| format!("cannot change the clock with {}: {error}", library.display()))?;
+    super::clock::probe(&library).map_err(|error| {
+        format!(
+            "cannot change the clock with {}: {error}",
+            library.display()
+        )
+    })?;
     Ok(library)
 }
 
 fn require_root(what: &str) -> Availability {
-    if rustix::process::geteuid().is_root() { Ok(()) } else { Err(format!("{what} require root")) }
+    if rustix::process::geteuid().is_root() {
+        Ok(())
+    } else {
+        Err(format!("{what} require root"))
+    }
 }
 
 fn require_program(program: &str, package: &str) -> Availability {
     let path = std::env::var_os("PATH").unwrap_or_default();
     // Some users do not have `/usr/sbin` and `/sbin` in their PATH, so search them as well.
     let directories = std::env::split_paths(&path).chain(["/usr/sbin".into(), "/sbin".into()]);
-    if directories.into_iter().any(|directory| directory.join(program).exists()) {
+    if directories
+        .into_iter()
+        .any(|directory| directory.join(program).exists())
+    {
         Ok(())
     } else {
-        Err(format!("{program} is missing; install the package {package}"))
+        Err(format!(
+            "{program} is missing; install the package {package}"
+        ))
     }
 }

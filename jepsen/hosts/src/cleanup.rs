@@ -22,11 +22,18 @@ pub fn clean_up_dead_runs() -> Vec<String> {
         .lines()
         .filter_map(|line| line.split(": ").nth(1))
         .map(|name| name.split('@').next().unwrap_or(name))
-        .chain(spaces.lines().filter_map(|line| line.split_whitespace().next()));
+        .chain(
+            spaces
+                .lines()
+                .filter_map(|line| line.split_whitespace().next()),
+        );
     let mut owners: Vec<u32> = names.filter_map(owner).collect();
     owners.sort_unstable();
     owners.dedup();
-    for owner in owners.into_iter().filter(|owner| !is_running(&home, *owner)) {
+    for owner in owners
+        .into_iter()
+        .filter(|owner| !is_running(&home, *owner))
+    {
         let bridge = format!("{PREFIX}{owner}");
         remove_network(&bridge);
         removed.push(format!("network {bridge}"));
@@ -73,8 +80,12 @@ fn remove_recorded(home: &Path) -> Vec<String> {
 /// Kills a process of another harness and waits for up to a second until it has exited. A process that waits
 /// for a frozen disk may take longer to exit.
 fn kill(pid: u32) {
-    let Some(id) = i32::try_from(pid).ok().and_then(Pid::from_raw) else { return };
-    let Some(started) = ProcessIdentity::now(pid) else { return };
+    let Some(id) = i32::try_from(pid).ok().and_then(Pid::from_raw) else {
+        return;
+    };
+    let Some(started) = ProcessIdentity::now(pid) else {
+        return;
+    };
     // An error means that the process has already exited.
     let _ = kill_process(id, Signal::KILL);
     for _ in 0..100 {
@@ -88,9 +99,15 @@ fn kill(pid: u32) {
 /// Returns the process ID of the harness that created a link or namespace, based on its name.
 fn owner(name: &str) -> Option<u32> {
     let rest = name.strip_prefix(PREFIX)?;
-    let (id, node) = rest.split_at(rest.find(|letter: char| !letter.is_ascii_digit()).unwrap_or(rest.len()));
-    let is_node =
-        node.is_empty() || node == "p" || node.strip_prefix('n').is_some_and(|n| n.parse::<u32>().is_ok());
+    let (id, node) = rest.split_at(
+        rest.find(|letter: char| !letter.is_ascii_digit())
+            .unwrap_or(rest.len()),
+    );
+    let is_node = node.is_empty()
+        || node == "p"
+        || node
+            .strip_prefix('n')
+            .is_some_and(|n| n.parse::<u32>().is_ok());
     if is_node { id.parse().ok() } else { None }
 }
 
@@ -112,7 +129,9 @@ fn is_running(home: &Path, pid: u32) -> bool {
 /// bridge or a namespace may not exist.
 pub fn remove_network(bridge: &str) {
     let spaces = run("ip", &["netns", "list"]).unwrap_or_default();
-    let names = spaces.lines().filter_map(|line| line.split_whitespace().next());
+    let names = spaces
+        .lines()
+        .filter_map(|line| line.split_whitespace().next());
     for name in names.filter(|name| {
         name.strip_prefix(bridge)
             .is_some_and(|rest| !rest.starts_with(|letter: char| letter.is_ascii_digit()))
@@ -130,7 +149,10 @@ pub fn remove_network(bridge: &str) {
 /// Unmounts all file systems in a directory and removes the directory. Errors are ignored.
 pub fn remove_mounts(directory: &Path) {
     let mounted = fs::read_to_string("/proc/mounts").unwrap_or_default();
-    let points = mounted.lines().filter_map(|line| line.split_whitespace().nth(1)).map(PathBuf::from);
+    let points = mounted
+        .lines()
+        .filter_map(|line| line.split_whitespace().nth(1))
+        .map(PathBuf::from);
     for point in points.filter(|point| point.starts_with(directory)) {
         let point = point.to_string_lossy();
         let _ = run("fsfreeze", &["-u", &point]);
@@ -166,15 +188,25 @@ mod tests {
         let home = tempfile::tempdir().unwrap();
         let directory = home.path().join(pid.to_string());
         fs::create_dir(&directory).unwrap();
-        fs::write(directory.join("record"), format!("harness {pid} {at_ticks}\n{more}")).unwrap();
+        fs::write(
+            directory.join("record"),
+            format!("harness {pid} {at_ticks}\n{more}"),
+        )
+        .unwrap();
         home
     }
 
     #[test]
     fn a_harness_is_identified_by_its_id_and_start_time() {
         let own = ProcessIdentity::now(std::process::id()).unwrap();
-        assert!(is_running(home_with(own.pid, own.at_ticks, "").path(), own.pid));
-        assert!(!is_running(home_with(own.pid, own.at_ticks + 1, "").path(), own.pid));
+        assert!(is_running(
+            home_with(own.pid, own.at_ticks, "").path(),
+            own.pid
+        ));
+        assert!(!is_running(
+            home_with(own.pid, own.at_ticks + 1, "").path(),
+            own.pid
+        ));
         let empty = tempfile::tempdir().unwrap();
         assert!(!is_running(empty.path(), own.pid) && !is_running(empty.path(), 1));
     }
@@ -185,10 +217,19 @@ mod tests {
         let files = tempfile::tempdir().unwrap();
         let image = files.path().join("1.img");
         fs::write(&image, "disk").unwrap();
-        let mut node = std::process::Command::new("sleep").arg("60").spawn().unwrap();
+        let mut node = std::process::Command::new("sleep")
+            .arg("60")
+            .spawn()
+            .unwrap();
         let started = ProcessIdentity::now(node.id()).unwrap();
-        let mut other = std::process::Command::new("sleep").arg("60").spawn().unwrap();
-        let before = ProcessIdentity::now(other.id()).unwrap().at_ticks.wrapping_sub(1);
+        let mut other = std::process::Command::new("sleep")
+            .arg("60")
+            .spawn()
+            .unwrap();
+        let before = ProcessIdentity::now(other.id())
+            .unwrap()
+            .at_ticks
+            .wrapping_sub(1);
         let more = format!(
             "node {} {}\nnode {} {before}\nfile {}\n",
             node.id(),
@@ -202,7 +243,10 @@ mod tests {
         // The process ID of the dead harness has been reused.
         let dead = home_with(own.pid, own.at_ticks.wrapping_sub(1), &more);
         let removed = remove_recorded(dead.path());
-        assert!(!node.wait().unwrap().success() && !image.exists(), "{removed:?}");
+        assert!(
+            !node.wait().unwrap().success() && !image.exists(),
+            "{removed:?}"
+        );
         // A process that reused the ID of a node must survive.
         assert!(other.try_wait().unwrap().is_none());
         assert!(fs::read_dir(dead.path()).unwrap().next().is_none());

@@ -21,7 +21,11 @@ impl FakeClock {
     /// Returns an error if the file cannot be written.
     pub fn new(library: PathBuf, directory: &Path, number: usize) -> Result<Self> {
         let lag = ClockLag::new(directory, number)?;
-        let clock = Self { library, file: directory.join(format!("{number}.clock")), lag };
+        let clock = Self {
+            library,
+            file: directory.join(format!("{number}.clock")),
+            lag,
+        };
         clock.set(0)?;
         Ok(clock)
     }
@@ -36,16 +40,28 @@ impl FakeClock {
     /// Returns the environment variables that make a process use this clock.
     pub fn environment(&self) -> Vec<(String, String)> {
         let pairs = [
-            ("LD_PRELOAD", format!("{}:{}", self.lag.library.display(), self.library.display())),
-            ("CLOCK_LAG_FILE", self.lag.path.to_string_lossy().into_owned()),
-            ("FAKETIME_TIMESTAMP_FILE", self.file.to_string_lossy().into_owned()),
+            (
+                "LD_PRELOAD",
+                format!("{}:{}", self.lag.library.display(), self.library.display()),
+            ),
+            (
+                "CLOCK_LAG_FILE",
+                self.lag.path.to_string_lossy().into_owned(),
+            ),
+            (
+                "FAKETIME_TIMESTAMP_FILE",
+                self.file.to_string_lossy().into_owned(),
+            ),
             // Makes the library read the offset from the file each time that the program reads the clock.
             ("FAKETIME_NO_CACHE", "1".into()),
             ("FAKETIME_DONT_FAKE_MONOTONIC", "1".into()),
             ("DONT_FAKE_MONOTONIC", "1".into()),
             ("NO_FAKE_STAT", "1".into()),
         ];
-        pairs.into_iter().map(|(name, value)| (name.to_owned(), value)).collect()
+        pairs
+            .into_iter()
+            .map(|(name, value)| (name.to_owned(), value))
+            .collect()
     }
 
     /// Sets the clock's offset from the real time.
@@ -62,7 +78,10 @@ impl FakeClock {
 
     /// Removes the shared memory that libfaketime leaves behind when a process is killed.
     pub fn remove_shared_memory(pid: u32) {
-        for name in [format!("/dev/shm/faketime_shm_{pid}"), format!("/dev/shm/sem.faketime_sem_{pid}")] {
+        for name in [
+            format!("/dev/shm/faketime_shm_{pid}"),
+            format!("/dev/shm/sem.faketime_sem_{pid}"),
+        ] {
             let _ = fs::remove_file(name);
         }
     }
@@ -84,7 +103,9 @@ pub fn probe(library: &Path) -> Result<()> {
     let shown = show(library, &home);
     // Errors are ignored, because they only leave a temporary directory behind.
     let _ = fs::remove_dir_all(&home);
-    let now = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).map_or(0, |since| since.as_secs());
+    let now = SystemTime::now()
+        .duration_since(SystemTime::UNIX_EPOCH)
+        .map_or(0, |since| since.as_secs());
     check_shown_time(&shown?, now as i64)
 }
 
@@ -93,14 +114,26 @@ fn show(library: &Path, home: &Path) -> Result<String> {
     let clock = FakeClock::new(library.to_owned(), home, 0)?;
     // The result is correct only if both libraries work.
     clock.set(2 * PROBE_OFFSET_S * 1000)?;
-    clock.lag.shift_wall_clock(-PROBE_OFFSET_S * 1_000_000_000)?;
-    let settings = clock.environment().into_iter().map(|(name, value)| format!("{name}={value}"));
+    clock
+        .lag
+        .shift_wall_clock(-PROBE_OFFSET_S * 1_000_000_000)?;
+    let settings = clock
+        .environment()
+        .into_iter()
+        .map(|(name, value)| format!("{name}={value}"));
     let command: Vec<String> = settings.chain(["date".into(), "+%s".into()]).collect();
-    run("env", &command.iter().map(String::as_str).collect::<Vec<_>>())
+    run(
+        "env",
+        &command.iter().map(String::as_str).collect::<Vec<_>>(),
+    )
 }
 
 fn check_shown_time(shown: &str, now_s: i64) -> Result<()> {
-    let ahead_s = shown.trim().parse::<i64>().ok().map(|shown_s| shown_s - now_s);
+    let ahead_s = shown
+        .trim()
+        .parse::<i64>()
+        .ok()
+        .map(|shown_s| shown_s - now_s);
     match ahead_s {
         Some(ahead_s) if (ahead_s - PROBE_OFFSET_S).abs() <= PROBE_TOLERANCE_S => Ok(()),
         _ => Err(HarnessError::Other(format!(

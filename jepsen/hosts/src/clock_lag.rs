@@ -58,7 +58,14 @@ impl ClockLag {
                 .context(|| format!("write {}", source.display()))?;
             run(
                 "cc",
-                &["-shared", "-fPIC", "-o", &library.to_string_lossy(), &source.to_string_lossy(), "-ldl"],
+                &[
+                    "-shared",
+                    "-fPIC",
+                    "-o",
+                    &library.to_string_lossy(),
+                    &source.to_string_lossy(),
+                    "-ldl",
+                ],
             )?;
         }
 
@@ -66,7 +73,12 @@ impl ClockLag {
         let file = File::create(&path).context(|| format!("create {}", path.display()))?;
         file.set_len(PERIODS + PERIOD_BYTES * MAX_PERIODS as u64)
             .context(|| format!("extend {}", path.display()))?;
-        Ok(Self { library, path, file, periods: Mutex::default() })
+        Ok(Self {
+            library,
+            path,
+            file,
+            periods: Mutex::default(),
+        })
     }
 
     /// Sets the speed of all clocks. The true speed is 100.
@@ -80,14 +92,25 @@ impl ClockLag {
         let begin_ns = monotonic_ns() + NOTICE_NS;
         let first_lag_ns = periods.last().map_or(0, |last| last.lag_ns_at(begin_ns));
         let speed_percent = percent.into();
-        self.write(PERIODS + PERIOD_BYTES * periods.len() as u64, &[begin_ns, first_lag_ns, speed_percent])?;
-        periods.push(Period { begin_ns, first_lag_ns, speed_percent });
+        self.write(
+            PERIODS + PERIOD_BYTES * periods.len() as u64,
+            &[begin_ns, first_lag_ns, speed_percent],
+        )?;
+        periods.push(Period {
+            begin_ns,
+            first_lag_ns,
+            speed_percent,
+        });
         self.write(COUNT, &[periods.len() as i64])
     }
 
     /// Sets the wall clock to the true time, as a time server does.
     pub fn correct_wall_clock(&self) -> Result<()> {
-        let lag_ns = self.periods.lock().last().map_or(0, |last| last.lag_ns_at(monotonic_ns()));
+        let lag_ns = self
+            .periods
+            .lock()
+            .last()
+            .map_or(0, |last| last.lag_ns_at(monotonic_ns()));
         self.shift_wall_clock(lag_ns)
     }
 
@@ -96,7 +119,12 @@ impl ClockLag {
     }
 
     fn write(&self, position: u64, numbers: &[i64]) -> Result<()> {
-        let bytes: Vec<u8> = numbers.iter().flat_map(|number| number.to_ne_bytes()).collect();
-        self.file.write_all_at(&bytes, position).context(|| format!("write {}", self.path.display()))
+        let bytes: Vec<u8> = numbers
+            .iter()
+            .flat_map(|number| number.to_ne_bytes())
+            .collect();
+        self.file
+            .write_all_at(&bytes, position)
+            .context(|| format!("write {}", self.path.display()))
     }
 }

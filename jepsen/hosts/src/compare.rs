@@ -31,11 +31,14 @@ impl TestCluster {
     pub async fn compare_replicas(&self) -> ReplicaComparison {
         let until = Instant::now() + TIMEOUT;
         loop {
-            let comparison = match try_join_all((0..self.len()).map(|node| self.checksums(node))).await {
+            let comparison = match try_join_all((0..self.len()).map(|node| self.checksums(node)))
+                .await
+            {
                 Ok(nodes) => evaluate(&nodes, self.min_shards(), replicas_per_shard(self.len())),
                 Err(error) => ReplicaComparison::Incomparable(error.to_string()),
             };
-            if !matches!(comparison, ReplicaComparison::Incomparable(_)) || Instant::now() >= until {
+            if !matches!(comparison, ReplicaComparison::Incomparable(_)) || Instant::now() >= until
+            {
                 return comparison;
             }
             tokio::time::sleep(POLL_INTERVAL).await;
@@ -44,19 +47,31 @@ impl TestCluster {
 
     async fn checksums(&self, node: usize) -> Result<Vec<ReplicaChecksum>> {
         let mut client = connect(&self.address(node), TIMEOUT).await?;
-        Ok(client.checksum(ChecksumRequest { shard: None }).await?.into_inner().replicas)
+        Ok(client
+            .checksum(ChecksumRequest { shard: None })
+            .await?
+            .into_inner()
+            .replicas)
     }
 }
 
 /// `nodes` contains the checksums of each node. The replicas are equal only if there are at least `min_shards` shards,
 /// each with exactly `replicas` replicas.
-fn evaluate(nodes: &[Vec<ReplicaChecksum>], min_shards: usize, replicas: usize) -> ReplicaComparison {
+fn evaluate(
+    nodes: &[Vec<ReplicaChecksum>],
+    min_shards: usize,
+    replicas: usize,
+) -> ReplicaComparison {
     let mut shards: BTreeMap<u64, Vec<&ReplicaChecksum>> = BTreeMap::new();
     for replica in nodes.iter().flatten() {
         shards.entry(replica.shard).or_default().push(replica);
     }
-    let pairs =
-        || nodes.iter().flatten().flat_map(|one| shards[&one.shard].iter().map(move |other| (one, *other)));
+    let pairs = || {
+        nodes
+            .iter()
+            .flatten()
+            .flat_map(|one| shards[&one.shard].iter().map(move |other| (one, *other)))
+    };
     let content = |one: &ReplicaChecksum| (one.running, one.rows_checksum, one.rows);
     let table = table(nodes);
     if let Some((one, _)) =
@@ -70,9 +85,15 @@ fn evaluate(nodes: &[Vec<ReplicaChecksum>], min_shards: usize, replicas: usize) 
     let why = if let Some((one, _)) = pairs().find(|(a, b)| a.applied_index != b.applied_index) {
         format!("replicas of shard {} are behind after a minute", one.shard)
     } else if shards.len() < min_shards {
-        format!("there are checksums of {} shards; expected {min_shards}", shards.len())
+        format!(
+            "there are checksums of {} shards; expected {min_shards}",
+            shards.len()
+        )
     } else if let Some((shard, found)) = shards.iter().find(|(_, found)| found.len() != replicas) {
-        format!("there are {} checksums of shard {shard}; expected {replicas}", found.len())
+        format!(
+            "there are {} checksums of shard {shard}; expected {replicas}",
+            found.len()
+        )
     } else {
         return ReplicaComparison::Equal;
     };
@@ -83,7 +104,15 @@ fn evaluate(nodes: &[Vec<ReplicaChecksum>], min_shards: usize, replicas: usize) 
 fn table(nodes: &[Vec<ReplicaChecksum>]) -> String {
     let mut lines = BTreeMap::new();
     for (node, replicas) in (1..).zip(nodes) {
-        for ReplicaChecksum { shard, applied_index, rows, rows_checksum, running, .. } in replicas {
+        for ReplicaChecksum {
+            shard,
+            applied_index,
+            rows,
+            rows_checksum,
+            running,
+            ..
+        } in replicas
+        {
             let line = format!(
                 "shard {shard}, node {node}: index {applied_index}, {rows} rows, checksum {rows_checksum:x}, running {running:x}"
             );
@@ -100,9 +129,21 @@ mod tests {
     /// Compares the replicas of one shard. Each of them is given by its applied index and its checksum.
     fn compared(found: &[(u64, u64)], min_shards: usize, replicas: usize) -> String {
         let node = |&(applied_index, rows_checksum): &(u64, u64)| {
-            vec![ReplicaChecksum { shard: 1, applied_index, rows_checksum, ..ReplicaChecksum::default() }]
+            vec![ReplicaChecksum {
+                shard: 1,
+                applied_index,
+                rows_checksum,
+                ..ReplicaChecksum::default()
+            }]
         };
-        format!("{:?}", evaluate(&found.iter().map(node).collect::<Vec<_>>(), min_shards, replicas))
+        format!(
+            "{:?}",
+            evaluate(
+                &found.iter().map(node).collect::<Vec<_>>(),
+                min_shards,
+                replicas
+            )
+        )
     }
 
     #[test]
@@ -114,7 +155,10 @@ mod tests {
             "{differ}"
         );
         let behind = compared(&[(5, 7), (4, 8), (5, 7)], 1, 3);
-        assert!(behind.starts_with("Incomparable") && behind.contains("shard 1 are behind"), "{behind}");
+        assert!(
+            behind.starts_with("Incomparable") && behind.contains("shard 1 are behind"),
+            "{behind}"
+        );
     }
 
     #[test]

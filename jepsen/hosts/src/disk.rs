@@ -49,10 +49,20 @@ impl Disk {
     /// # Errors
     ///
     /// Returns an error if a file system cannot be created or mounted.
-    pub fn make(kind: DiskKind, directory: &Path, number: usize, manifest: &CleanupManifest) -> Result<Self> {
+    pub fn make(
+        kind: DiskKind,
+        directory: &Path,
+        number: usize,
+        manifest: &CleanupManifest,
+    ) -> Result<Self> {
         let data = directory.join(number.to_string());
         match kind {
-            DiskKind::Directory => Ok(Self { data, mount: None, image: None, power: None }),
+            DiskKind::Directory => Ok(Self {
+                data,
+                mount: None,
+                image: None,
+                power: None,
+            }),
             DiskKind::Small { mebibytes } => Self::mounted(mebibytes, directory, number, manifest),
             DiskKind::Power { mebibytes } => Self::powered(mebibytes, number),
         }
@@ -62,19 +72,46 @@ impl Disk {
         let mount = create_mount_point(number)?;
         let power = PowerDisk::mount(&mount, u64::from(mebibytes) << 20);
         let power = power.context(|| format!("mount a disk at {}", mount.display()))?;
-        Ok(Self { data: mount.join("data"), mount: Some(mount), image: None, power: Some(power) })
+        Ok(Self {
+            data: mount.join("data"),
+            mount: Some(mount),
+            image: None,
+            power: Some(power),
+        })
     }
 
-    fn mounted(mebibytes: u32, directory: &Path, number: usize, manifest: &CleanupManifest) -> Result<Self> {
+    fn mounted(
+        mebibytes: u32,
+        directory: &Path,
+        number: usize,
+        manifest: &CleanupManifest,
+    ) -> Result<Self> {
         let image = directory.join(format!("{number}.img"));
         manifest.file(&image);
         let mount = create_mount_point(number)?;
         let file = fs::File::create(&image).context(|| format!("create {}", image.display()))?;
-        file.set_len(u64::from(mebibytes) << 20).context(|| format!("resize {}", image.display()))?;
+        file.set_len(u64::from(mebibytes) << 20)
+            .context(|| format!("resize {}", image.display()))?;
         // Reserve no blocks for root, because the node may run as root and its disk must become full too.
-        run("mkfs.ext4", &["-q", "-F", "-m", "0", &image.to_string_lossy()])?;
-        run("mount", &["-o", "loop", &image.to_string_lossy(), &mount.to_string_lossy()])?;
-        Ok(Self { data: mount.join("data"), mount: Some(mount), image: Some(image), power: None })
+        run(
+            "mkfs.ext4",
+            &["-q", "-F", "-m", "0", &image.to_string_lossy()],
+        )?;
+        run(
+            "mount",
+            &[
+                "-o",
+                "loop",
+                &image.to_string_lossy(),
+                &mount.to_string_lossy(),
+            ],
+        )?;
+        Ok(Self {
+            data: mount.join("data"),
+            mount: Some(mount),
+            image: Some(image),
+            power: None,
+        })
     }
 
     pub fn data(&self) -> &Path {
@@ -103,13 +140,17 @@ impl Disk {
             }
             // `fallocate` fails if less space is free than `free_bytes` returned. The next file then fills
             // the remaining space.
-            let _ = run("fallocate", &["-l", &bytes.to_string(), &file.to_string_lossy()]);
+            let _ = run(
+                "fallocate",
+                &["-l", &bytes.to_string(), &file.to_string_lossy()],
+            );
         }
         match free_bytes(mount)? {
             0 => Ok(()),
-            bytes => {
-                Err(HarnessError::Other(format!("{} is not full: {bytes} bytes are left", mount.display())))
-            }
+            bytes => Err(HarnessError::Other(format!(
+                "{} is not full: {bytes} bytes are left",
+                mount.display()
+            ))),
         }
     }
 
@@ -142,7 +183,11 @@ impl Disk {
             power.freeze();
             return Ok(());
         }
-        run("fsfreeze", &["-f", &self.small("frozen")?.to_string_lossy()]).map(drop)
+        run(
+            "fsfreeze",
+            &["-f", &self.small("frozen")?.to_string_lossy()],
+        )
+        .map(drop)
     }
 
     /// Allows writes again. Does nothing if the disk is not frozen.
@@ -172,7 +217,8 @@ impl Disk {
     /// again.
     pub fn restore_power(&self, seed: u64) -> Result<()> {
         let disk = self.powered_disk()?;
-        disk.restore(seed).context(|| format!("mount {} again", disk.path().display()))
+        disk.restore(seed)
+            .context(|| format!("mount {} again", disk.path().display()))
     }
 
     /// Deletes everything in the data directory, but keeps the directory itself. Syncs the deletion, so that
@@ -182,11 +228,13 @@ impl Disk {
     ///
     /// Returns an error if a file cannot be deleted.
     pub fn wipe(&self) -> Result<()> {
-        delete_contents(&self.data).context(|| format!("delete the data in {}", self.data.display()))
+        delete_contents(&self.data)
+            .context(|| format!("delete the data in {}", self.data.display()))
     }
 
     fn powered_disk(&self) -> Result<&PowerDisk> {
-        let none = || HarnessError::Other(format!("cannot cut the power of {}", self.data.display()));
+        let none =
+            || HarnessError::Other(format!("cannot cut the power of {}", self.data.display()));
         self.power.as_ref().ok_or_else(none)
     }
 
@@ -207,7 +255,14 @@ impl Disk {
     /// Returns an error if the data cannot be copied.
     pub fn keep(&self, target: &Path) -> Result<()> {
         if self.mount.is_some() && self.data.exists() {
-            run("cp", &["-a", &self.data.to_string_lossy(), &target.to_string_lossy()])?;
+            run(
+                "cp",
+                &[
+                    "-a",
+                    &self.data.to_string_lossy(),
+                    &target.to_string_lossy(),
+                ],
+            )?;
         }
         Ok(())
     }
@@ -218,7 +273,9 @@ fn fillers(mount: &Path) -> impl Iterator<Item = PathBuf> {
 }
 
 fn free_bytes(mount: &Path) -> Result<u64> {
-    let space = statvfs(mount).map_err(std::io::Error::from).context(|| format!("{}", mount.display()))?;
+    let space = statvfs(mount)
+        .map_err(std::io::Error::from)
+        .context(|| format!("{}", mount.display()))?;
     Ok(space.f_bavail * space.f_frsize)
 }
 
@@ -230,7 +287,10 @@ fn release_reserved(directory: &Path) -> std::io::Result<()> {
         if found.is_dir() {
             release_reserved(&entry.path())?;
         } else if found.blocks() * 512 > found.len().next_multiple_of(BLOCK_BYTES) {
-            fs::OpenOptions::new().write(true).open(entry.path())?.set_len(found.len())?;
+            fs::OpenOptions::new()
+                .write(true)
+                .open(entry.path())?
+                .set_len(found.len())?;
         }
     }
     Ok(())
@@ -297,8 +357,13 @@ mod tests {
     fn as_root_a_small_disk_can_be_filled_completely_and_freed() {
         crate::Capabilities::detect().disks.unwrap();
         let home = tempfile::tempdir().unwrap();
-        let disk =
-            Disk::make(DiskKind::Small { mebibytes: 16 }, home.path(), 90, &CleanupManifest::none()).unwrap();
+        let disk = Disk::make(
+            DiskKind::Small { mebibytes: 16 },
+            home.path(),
+            90,
+            &CleanupManifest::none(),
+        )
+        .unwrap();
         fs::create_dir(disk.data()).unwrap();
         let file = disk.data().join("log");
         disk.fill().unwrap();
@@ -310,7 +375,13 @@ mod tests {
     #[test]
     fn plain_directories_cannot_be_filled_or_frozen() {
         let home = tempfile::tempdir().unwrap();
-        let disk = Disk::make(DiskKind::Directory, home.path(), 1, &CleanupManifest::none()).unwrap();
+        let disk = Disk::make(
+            DiskKind::Directory,
+            home.path(),
+            1,
+            &CleanupManifest::none(),
+        )
+        .unwrap();
         assert_eq!(disk.data(), home.path().join("1"));
         assert!(disk.fill().is_err() && disk.freeze().is_err() && disk.free().is_err());
     }

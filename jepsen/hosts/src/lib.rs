@@ -3,7 +3,10 @@
 //! A [`TestCluster`] observes and changes the cluster through its API. Its [`ClusterHosts`] are either [`RealHosts`] or
 //! the machines of the simulation.
 
-#![allow(missing_docs, reason = "this crate is a test tool, not a published library")]
+#![allow(
+    missing_docs,
+    reason = "this crate is a test tool, not a published library"
+)]
 
 mod capabilities;
 mod cleanup;
@@ -76,7 +79,12 @@ impl Deref for TestCluster {
 
 impl TestCluster {
     /// `hosts` has started `nodes` nodes, which wait to be bootstrapped.
-    pub fn new(hosts: Arc<AnyHosts>, nodes: usize, split_keys: Vec<String>, directory: PathBuf) -> Self {
+    pub fn new(
+        hosts: Arc<AnyHosts>,
+        nodes: usize,
+        split_keys: Vec<String>,
+        directory: PathBuf,
+    ) -> Self {
         Self {
             hosts,
             nodes,
@@ -134,7 +142,9 @@ impl TestCluster {
     ///
     /// If some nodes cannot be restarted, restarts the others and returns the first error.
     pub fn restart_all(&self) -> Result<()> {
-        let restarted: Vec<_> = (0..self.len()).map(|node| self.kill(node).and(self.restart(node))).collect();
+        let restarted: Vec<_> = (0..self.len())
+            .map(|node| self.kill(node).and(self.restart(node)))
+            .collect();
         restarted.into_iter().collect()
     }
 
@@ -158,7 +168,11 @@ impl TestCluster {
             let _ = self.terminate(node);
         }
         let until = Instant::now() + STOP_TIMEOUT;
-        let running = || (0..self.len()).filter(|node| self.is_running(*node)).collect::<Vec<_>>();
+        let running = || {
+            (0..self.len())
+                .filter(|node| self.is_running(*node))
+                .collect::<Vec<_>>()
+        };
         while Instant::now() < until && !running().is_empty() {
             tokio::time::sleep(POLL_INTERVAL / 4).await;
         }
@@ -177,7 +191,9 @@ impl TestCluster {
 
     /// Kills all nodes, calls `act`, and starts them again.
     pub fn while_all_are_down(&self, act: impl FnOnce() -> Result<()>) -> Result<()> {
-        let done = (0..self.len()).try_for_each(|node| self.kill(node)).and_then(|()| act());
+        let done = (0..self.len())
+            .try_for_each(|node| self.kill(node))
+            .and_then(|()| act());
         done.and((0..self.len()).try_for_each(|node| self.restart(node)))
     }
 
@@ -189,7 +205,9 @@ impl TestCluster {
         let cluster = Arc::clone(self);
         let done = kvorum_platform::spawn_blocking(move || act(&cluster)).await;
         done.map_err(|error| {
-            HarnessError::Other(format!("an operation on the cluster was cancelled: {error}"))
+            HarnessError::Other(format!(
+                "an operation on the cluster was cancelled: {error}"
+            ))
         })?
     }
 

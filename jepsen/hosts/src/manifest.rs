@@ -24,7 +24,13 @@ impl ProcessIdentity {
         let stat = fs::read_to_string(format!("/proc/{pid}/stat")).ok()?;
         // The file contains the program's name in parentheses. The name may contain spaces and parentheses.
         // The start time is the 20th field after it.
-        let at_ticks = stat.rsplit(')').next()?.split_whitespace().nth(19)?.parse().ok()?;
+        let at_ticks = stat
+            .rsplit(')')
+            .next()?
+            .split_whitespace()
+            .nth(19)?
+            .parse()
+            .ok()?;
         Some(Self { pid, at_ticks })
     }
 
@@ -55,7 +61,9 @@ impl CleanupManifest {
         let begun = ProcessIdentity::now(id).filter(|_| fs::create_dir_all(&directory).is_ok());
         let first = begun.map(|own| format!("harness {} {}\n", own.pid, own.at_ticks));
         let is_written = first.is_some_and(|line| fs::write(directory.join(NAME), line).is_ok());
-        Self { directory: is_written.then_some(directory) }
+        Self {
+            directory: is_written.then_some(directory),
+        }
     }
 
     /// Returns a manifest that records nothing.
@@ -77,7 +85,9 @@ impl CleanupManifest {
     }
 
     fn add(&self, line: &str) {
-        let Some(directory) = &self.directory else { return };
+        let Some(directory) = &self.directory else {
+            return;
+        };
         let file = OpenOptions::new().append(true).open(directory.join(NAME));
         // Errors are ignored, because the manifest is only needed if the harness is killed.
         let _ = file.and_then(|mut file| file.write_all(line.as_bytes()));
@@ -109,9 +119,14 @@ impl ManifestEntries {
     fn parse(text: &str) -> Self {
         let mut entries = Self::default();
         for line in text.lines() {
-            let Some((what, rest)) = line.split_once(' ') else { continue };
+            let Some((what, rest)) = line.split_once(' ') else {
+                continue;
+            };
             let started = rest.split_once(' ').and_then(|(pid, at_ticks)| {
-                Some(ProcessIdentity { pid: pid.parse().ok()?, at_ticks: at_ticks.parse().ok()? })
+                Some(ProcessIdentity {
+                    pid: pid.parse().ok()?,
+                    at_ticks: at_ticks.parse().ok()?,
+                })
             });
             match (what, started) {
                 ("harness", Some(started)) => entries.harness = Some(started),
@@ -158,7 +173,13 @@ mod tests {
     fn a_process_is_identified_by_its_start_time() {
         let own = ProcessIdentity::now(std::process::id()).unwrap();
         assert!(own.is_running());
-        assert!(!ProcessIdentity { at_ticks: own.at_ticks + 1, ..own }.is_running());
+        assert!(
+            !ProcessIdentity {
+                at_ticks: own.at_ticks + 1,
+                ..own
+            }
+            .is_running()
+        );
     }
 
     #[test]
@@ -171,7 +192,14 @@ mod tests {
         manifest.file(Path::new("/some where/1.img"));
         let entries = ManifestEntries::read(&directory).unwrap();
         let files = vec!["/some where/1.img".into()];
-        assert_eq!(entries, ManifestEntries { harness: Some(own), nodes: vec![own], files });
+        assert_eq!(
+            entries,
+            ManifestEntries {
+                harness: Some(own),
+                nodes: vec![own],
+                files
+            }
+        );
         drop(manifest);
         assert!(!directory.exists());
     }

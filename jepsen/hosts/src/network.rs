@@ -21,7 +21,10 @@ pub enum NodeNetwork {
     /// A network namespace for each node. A bridge connects all namespaces and the harness.
     Namespaces(Namespaces),
     /// Ports of the loopback device. Each node has three. Partitions are not supported.
-    Loopback { addresses: Vec<String>, ports: Ports },
+    Loopback {
+        addresses: Vec<String>,
+        ports: Ports,
+    },
 }
 
 pub struct Namespaces {
@@ -44,7 +47,9 @@ impl NodeNetwork {
         let free = |octet: &u32| !taken.contains(&format!("10.213.{octet}."));
         let octet = (0..250).map(|step| (id + step) % 250).find(free);
         let octet = octet.ok_or_else(|| {
-            HarnessError::Other("all networks from 10.213.0.0/24 to 10.213.249.0/24 are in use".into())
+            HarnessError::Other(
+                "all networks from 10.213.0.0/24 to 10.213.249.0/24 are in use".into(),
+            )
         })?;
         let namespaces = Namespaces {
             bridge: format!("{PREFIX}{id}"),
@@ -64,7 +69,9 @@ impl NodeNetwork {
     /// Returns an error if there are not enough free ports.
     pub fn loopback(nodes: usize) -> Result<Self> {
         let mut ports = Ports::default();
-        let addresses = ports.reserve_many(3 * nodes).context(|| "reserve ports".into())?;
+        let addresses = ports
+            .reserve_many(3 * nodes)
+            .context(|| "reserve ports".into())?;
         Ok(Self::Loopback { addresses, ports })
     }
 
@@ -80,8 +87,14 @@ impl NodeNetwork {
                 namespaces.nodes
             }
             Self::Loopback { addresses, ports } => {
-                let new = ports.reserve_many(addresses.len() / 3).context(|| "reserve ports".into())?;
-                addresses.iter_mut().step_by(3).zip(new).for_each(|(old, new)| *old = new);
+                let new = ports
+                    .reserve_many(addresses.len() / 3)
+                    .context(|| "reserve ports".into())?;
+                addresses
+                    .iter_mut()
+                    .step_by(3)
+                    .zip(new)
+                    .for_each(|(old, new)| *old = new);
                 addresses.len() / 3
             }
         };
@@ -91,7 +104,9 @@ impl NodeNetwork {
     /// Returns a node's gRPC address as `host:port`.
     pub fn address(&self, node: usize) -> String {
         match self {
-            Self::Namespaces(namespaces) => format!("{}:{}", namespaces.host(node), namespaces.port),
+            Self::Namespaces(namespaces) => {
+                format!("{}:{}", namespaces.host(node), namespaces.port)
+            }
             Self::Loopback { addresses, .. } => addresses[3 * node].clone(),
         }
     }
@@ -117,7 +132,11 @@ impl NodeNetwork {
     pub fn command_prefix(&self, node: usize) -> Vec<String> {
         match self {
             Self::Namespaces(namespaces) => {
-                vec!["nsenter".into(), format!("--net=/run/netns/{}", namespaces.name(node)), "--".into()]
+                vec![
+                    "nsenter".into(),
+                    format!("--net=/run/netns/{}", namespaces.name(node)),
+                    "--".into(),
+                ]
             }
             Self::Loopback { .. } => Vec::new(),
         }
@@ -134,7 +153,9 @@ impl NodeNetwork {
             return Err(HarnessError::Other("the partition is empty".into()));
         }
         let Self::Namespaces(namespaces) = self else {
-            return Err(HarnessError::Other("partitions are not supported on the loopback device".into()));
+            return Err(HarnessError::Other(
+                "partitions are not supported on the loopback device".into(),
+            ));
         };
         namespaces.partitions.insert(id, partition);
         namespaces.filter()
@@ -146,7 +167,9 @@ impl NodeNetwork {
     ///
     /// Returns an error if the packet filters cannot be set.
     pub fn heal_partition(&mut self, id: u64) -> Result<()> {
-        let Self::Namespaces(namespaces) = self else { return Ok(()) };
+        let Self::Namespaces(namespaces) = self else {
+            return Ok(());
+        };
         match namespaces.partitions.remove(&id) {
             Some(_) => namespaces.filter(),
             None => Ok(()),
@@ -182,13 +205,21 @@ impl Namespaces {
         let bridge = &self.bridge;
         let subnet = &self.subnet;
         run("ip", &["link", "add", bridge, "type", "bridge"])?;
-        run("ip", &["addr", "add", &format!("{subnet}.1/24"), "dev", bridge])?;
+        run(
+            "ip",
+            &["addr", "add", &format!("{subnet}.1/24"), "dev", bridge],
+        )?;
         run("ip", &["link", "set", bridge, "up"])?;
         for node in 0..self.nodes {
             let name = self.name(node);
             let host = format!("{}/24", self.host(node));
             run("ip", &["netns", "add", &name])?;
-            run("ip", &["link", "add", &name, "type", "veth", "peer", "name", "eth0", "netns", &name])?;
+            run(
+                "ip",
+                &[
+                    "link", "add", &name, "type", "veth", "peer", "name", "eth0", "netns", &name,
+                ],
+            )?;
             run("ip", &["link", "set", &name, "master", bridge, "up"])?;
             run("ip", &["-n", &name, "addr", "add", &host, "dev", "eth0"])?;
             run("ip", &["-n", &name, "link", "set", "lo", "up"])?;
@@ -201,8 +232,11 @@ impl Namespaces {
     fn filter(&self) -> Result<()> {
         let all: Partition = self.partitions.values().flatten().copied().collect();
         for node in 0..self.nodes {
-            let from: Vec<String> =
-                all.iter().filter(|(_, to)| *to == node).map(|(from, _)| self.host(*from)).collect();
+            let from: Vec<String> = all
+                .iter()
+                .filter(|(_, to)| *to == node)
+                .map(|(from, _)| self.host(*from))
+                .collect();
             let rules = ruleset(&from);
             let namespace = format!("--net=/run/netns/{}", self.name(node));
             run_with_input("nsenter", &[&namespace, "--", "nft", "-f", "-"], &rules)?;
@@ -237,7 +271,10 @@ mod tests {
     #[test]
     fn a_ruleset_drops_only_packets_from_the_given_hosts() {
         let rules = ruleset(&["10.213.1.11".into(), "10.213.1.12".into()]);
-        assert!(rules.contains("ip saddr { 10.213.1.11, 10.213.1.12 } drop"), "{rules}");
+        assert!(
+            rules.contains("ip saddr { 10.213.1.11, 10.213.1.12 } drop"),
+            "{rules}"
+        );
         assert!(!ruleset(&[]).contains("drop"));
     }
 
@@ -246,10 +283,22 @@ mod tests {
         let mut network = NodeNetwork::loopback(5).unwrap();
         let addresses: BTreeSet<String> = (0..5).map(|node| network.address(node)).collect();
         assert_eq!(addresses.len(), 5);
-        assert!(network.change_ports().unwrap().iter().all(|new| !addresses.contains(new)));
+        assert!(
+            network
+                .change_ports()
+                .unwrap()
+                .iter()
+                .all(|new| !addresses.contains(new))
+        );
         assert!(network.command_prefix(0).is_empty());
         assert!(network.partition(1, Partition::from([(0, 1)])).is_err());
         assert!(network.heal_partition(1).is_ok());
-        assert!(network.partition(2, Partition::new()).unwrap_err().to_string().contains("empty"));
+        assert!(
+            network
+                .partition(2, Partition::new())
+                .unwrap_err()
+                .to_string()
+                .contains("empty")
+        );
     }
 }

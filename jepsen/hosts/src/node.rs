@@ -70,7 +70,9 @@ impl NodeState {
     /// Returns whether the node exited because its disk was full. In this case, the node shuts itself down
     /// and exits with an error code. An exit because of a signal or a panic therefore has another cause.
     fn is_explained_by_full_disk(&self, status: ExitStatus, now: Instant) -> bool {
-        let was_full = self.freed_at.is_some_and(|freed_at| now < freed_at + FULL_DISK_GRACE);
+        let was_full = self
+            .freed_at
+            .is_some_and(|freed_at| now < freed_at + FULL_DISK_GRACE);
         (self.full > 0 || was_full) && status.code().is_some_and(|code| code != PANICKED)
     }
 
@@ -88,8 +90,17 @@ impl NodeHarness {
         disk: Disk,
         clock: Option<FakeClock>,
     ) -> Result<Self> {
-        let state = NodeState { process: Some(line.start()?), ..NodeState::default() };
-        Ok(Self { state: Mutex::new(state), index, line: Mutex::new(line), disk, clock })
+        let state = NodeState {
+            process: Some(line.start()?),
+            ..NodeState::default()
+        };
+        Ok(Self {
+            state: Mutex::new(state),
+            index,
+            line: Mutex::new(line),
+            disk,
+            clock,
+        })
     }
 
     /// Appends a note to the node's log.
@@ -99,12 +110,26 @@ impl NodeHarness {
 
     /// Returns the value of an option on the node's command line.
     pub(super) fn option(&self, name: &str) -> String {
-        self.line.lock().words.iter().skip_while(|word| *word != name).nth(1).cloned().unwrap_or_default()
+        self.line
+            .lock()
+            .words
+            .iter()
+            .skip_while(|word| *word != name)
+            .nth(1)
+            .cloned()
+            .unwrap_or_default()
     }
 
     /// Changes the value of an option for the next start of the node.
     pub(super) fn set_option(&self, name: &str, value: &str) {
-        if let Some(word) = self.line.lock().words.iter_mut().skip_while(|word| *word != name).nth(1) {
+        if let Some(word) = self
+            .line
+            .lock()
+            .words
+            .iter_mut()
+            .skip_while(|word| *word != name)
+            .nth(1)
+        {
             value.clone_into(word);
         }
     }
@@ -118,7 +143,9 @@ impl NodeHarness {
         self.note("the harness is killing the node");
         // Thaw the disk first, because a process that waits for a frozen disk cannot be killed.
         self.disk.thaw();
-        let Some(process) = state.process.take() else { return Ok(()) };
+        let Some(process) = state.process.take() else {
+            return Ok(());
+        };
         match process.kill() {
             Ok(status) => {
                 if status.signal() != Some(KILLED) && !state.has_stopped_as_requested(status) {
@@ -138,7 +165,12 @@ impl NodeHarness {
         let now = Instant::now();
         self.note(&format!("the node exited unexpectedly: {status}"));
         let disk_full = state.is_explained_by_full_disk(status, now);
-        state.crashes.push(Crash { node: self.index, at: now, status: status.to_string(), disk_full });
+        state.crashes.push(Crash {
+            node: self.index,
+            at: now,
+            status: status.to_string(),
+            disk_full,
+        });
     }
 
     pub(super) fn restart(&self) -> Result<()> {
@@ -222,7 +254,12 @@ impl NodeHarness {
 
     /// Waits until all threads of a paused process have stopped.
     pub(super) fn wait_suspended(&self) -> Result<()> {
-        self.state.lock().process.as_ref().ok_or_else(|| self.was_down())?.wait_stopped(SUSPEND_TIMEOUT)
+        self.state
+            .lock()
+            .process
+            .as_ref()
+            .ok_or_else(|| self.was_down())?
+            .wait_stopped(SUSPEND_TIMEOUT)
     }
 
     pub(super) fn resume(&self) -> Result<()> {
@@ -245,7 +282,9 @@ impl NodeHarness {
     pub(super) fn fill_disk(&self) -> Result<()> {
         let mut state = self.state.lock();
         let stopped = match &state.process {
-            Some(process) => process.pause().and_then(|()| process.wait_stopped(SUSPEND_TIMEOUT)),
+            Some(process) => process
+                .pause()
+                .and_then(|()| process.wait_stopped(SUSPEND_TIMEOUT)),
             None => Ok(()),
         };
         let filled = stopped.and_then(|()| self.disk.fill());
@@ -266,7 +305,11 @@ impl NodeHarness {
     pub(super) fn free_disk(&self) -> Result<()> {
         let mut state = self.state.lock();
         state.full = state.full.saturating_sub(1);
-        if state.full > 0 { Ok(()) } else { self.free_space(&mut state) }
+        if state.full > 0 {
+            Ok(())
+        } else {
+            self.free_space(&mut state)
+        }
     }
 
     /// Frees the disk. If the node exited because the disk was full, restarts the node after
@@ -285,8 +328,11 @@ impl NodeHarness {
         let mut state = self.state.lock();
         (state.down, state.paused) = (0, 0);
         self.disk.thaw();
-        let power_restored =
-            if std::mem::take(&mut state.has_no_power) { self.disk.restore_power(0) } else { Ok(()) };
+        let power_restored = if std::mem::take(&mut state.has_no_power) {
+            self.disk.restore_power(0)
+        } else {
+            Ok(())
+        };
         let freed = match std::mem::take(&mut state.full) {
             0 => Ok(()),
             _ => self.free_space(&mut state),
@@ -306,7 +352,9 @@ impl NodeHarness {
         if state.start_at.is_some_and(|start_at| start_at <= now) {
             self.start_if_due(&mut state)?;
         }
-        let Some(status) = state.process.as_mut().and_then(HostProcess::ended) else { return Ok(()) };
+        let Some(status) = state.process.as_mut().and_then(HostProcess::ended) else {
+            return Ok(());
+        };
         state.process = None;
         if state.has_stopped_as_requested(status) {
             state.start_at = Some(now);
@@ -326,7 +374,11 @@ impl NodeHarness {
     }
 
     pub(super) fn is_running(&self) -> bool {
-        self.state.lock().process.as_mut().is_some_and(|process| process.ended().is_none())
+        self.state
+            .lock()
+            .process
+            .as_mut()
+            .is_some_and(|process| process.ended().is_none())
     }
 
     /// Sends SIGTERM, and keeps the node down until [`restart`](Self::restart).
@@ -350,7 +402,9 @@ impl NodeHarness {
         self.disk.thaw();
         let mut state = self.state.lock();
         // An error means that the process has already exited.
-        let Some(status) = state.process.take().and_then(|process| process.kill().ok()) else { return };
+        let Some(status) = state.process.take().and_then(|process| process.kill().ok()) else {
+            return;
+        };
         // Ignore two signals. SIGKILL means that the node did not stop in time, which is reported separately.
         // SIGTERM means that the node had not installed its signal handler yet.
         if !status.success() && !matches!(status.signal(), Some(KILLED | TERMINATED)) {
@@ -377,7 +431,12 @@ mod tests {
         let words = ["sh", "-c", script].map(str::to_owned).to_vec();
         let manifest = std::sync::Arc::new(CleanupManifest::none());
         let disk = Disk::make(DiskKind::Directory, home, 1, &manifest).unwrap();
-        let line = CommandLine { words, environment: Vec::new(), log: home.join("1.log"), manifest };
+        let line = CommandLine {
+            words,
+            environment: Vec::new(),
+            log: home.join("1.log"),
+            manifest,
+        };
         NodeHarness::start(0, line, disk, None).unwrap()
     }
 
@@ -410,17 +469,31 @@ mod tests {
     fn a_node_that_exits_with_an_error_on_shutdown_has_crashed() {
         let home = tempfile::tempdir().unwrap();
         for (script, crashes) in [
-            ("trap 'exit 9' TERM; touch ready; while :; do sleep 0.01; done", 1),
-            ("trap 'exit 0' TERM; touch ready; while :; do sleep 0.01; done", 0),
+            (
+                "trap 'exit 9' TERM; touch ready; while :; do sleep 0.01; done",
+                1,
+            ),
+            (
+                "trap 'exit 0' TERM; touch ready; while :; do sleep 0.01; done",
+                0,
+            ),
         ] {
             let ready = home.path().join("ready");
-            let node = node(&script.replace("ready", &ready.to_string_lossy()), home.path());
+            let node = node(
+                &script.replace("ready", &ready.to_string_lossy()),
+                home.path(),
+            );
             wait(|| ready.exists());
             std::fs::remove_file(&ready).unwrap();
             node.terminate().unwrap();
             wait(|| !node.is_running());
             node.end();
-            assert_eq!(node.crashes().len(), crashes, "{script}: {:?}", node.crashes());
+            assert_eq!(
+                node.crashes().len(),
+                crashes,
+                "{script}: {:?}",
+                node.crashes()
+            );
         }
     }
 
@@ -428,7 +501,10 @@ mod tests {
     fn a_node_that_stops_as_requested_has_not_crashed_and_can_be_restarted() {
         let home = tempfile::tempdir().unwrap();
         let ready = home.path().join("ready");
-        let script = format!("trap 'exit 0' TERM; touch {}; while :; do sleep 0.01; done", ready.display());
+        let script = format!(
+            "trap 'exit 0' TERM; touch {}; while :; do sleep 0.01; done",
+            ready.display()
+        );
         let node = node(&script, home.path());
         wait(|| ready.exists());
         node.terminate().unwrap();
@@ -437,7 +513,12 @@ mod tests {
             node.restart_crashed().unwrap();
             assert!(!node.is_running() && node.crashes().is_empty());
         }
-        assert!(node.terminate().unwrap_err().to_string().contains("node 1 was down"));
+        assert!(
+            node.terminate()
+                .unwrap_err()
+                .to_string()
+                .contains("node 1 was down")
+        );
         node.restart().unwrap();
         assert!(node.is_running() && !node.state.lock().is_stopping);
     }
@@ -467,14 +548,22 @@ mod tests {
         assert!(node.is_running() && node.crashes().is_empty());
         assert_eq!(std::fs::read_dir(data).unwrap().count(), 0);
         node.kill().unwrap();
-        assert!(node.wipe().unwrap_err().to_string().contains("node 1 was down"));
+        assert!(
+            node.wipe()
+                .unwrap_err()
+                .to_string()
+                .contains("node 1 was down")
+        );
         assert_eq!(node.state.lock().down, 1);
     }
 
     #[test]
     fn a_full_disk_explains_exits_until_shortly_after_it_was_freed() {
         let now = Instant::now();
-        let mut state = NodeState { full: 1, ..NodeState::default() };
+        let mut state = NodeState {
+            full: 1,
+            ..NodeState::default()
+        };
         assert!(state.is_explained_by_full_disk(exited(3), now));
         assert!(
             !state.is_explained_by_full_disk(exited(PANICKED), now)
@@ -496,7 +585,12 @@ mod tests {
         node.pause().unwrap();
         node.resume().unwrap();
         node.kill().unwrap();
-        assert!(node.pause().unwrap_err().to_string().contains("node 1 was down"));
+        assert!(
+            node.pause()
+                .unwrap_err()
+                .to_string()
+                .contains("node 1 was down")
+        );
         assert_eq!(node.state.lock().paused, 0);
     }
 }

@@ -11,8 +11,8 @@ use std::time::{Duration, Instant};
 use kvorum_protocol::v1::change_placement_request::What;
 use kvorum_protocol::v1::cluster_client::ClusterClient;
 use kvorum_protocol::v1::{
-    ChangePlacementRequest, ChecksumRequest, GetPlacementReply, GetPlacementRequest, GetStatusReply,
-    MergeShard, MoveReplica, NodeState, SetNodeState, Shard, SplitShard,
+    ChangePlacementRequest, ChecksumRequest, GetPlacementReply, GetPlacementRequest,
+    GetStatusReply, MergeShard, MoveReplica, NodeState, SetNodeState, Shard, SplitShard,
 };
 use kvorum_tls::Connector;
 use tonic::transport::Channel;
@@ -39,7 +39,13 @@ pub struct ReplicaMove {
 
 impl fmt::Display for ReplicaMove {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(out, "shard {} from node {} to node {}", self.request.shard, self.from + 1, self.to + 1)
+        write!(
+            out,
+            "shard {} from node {} to node {}",
+            self.request.shard,
+            self.from + 1,
+            self.to + 1
+        )
     }
 }
 
@@ -67,8 +73,13 @@ impl TestCluster {
     /// Returns the IDs of all shards with a replica on a running node.
     pub async fn shard_ids(&self) -> BTreeSet<u64> {
         let statuses = self.statuses().await;
-        let replicas = statuses.iter().flatten().flat_map(|status| &status.replicas);
-        replicas.filter_map(|replica| Some(replica.shard.as_ref()?.id)).collect()
+        let replicas = statuses
+            .iter()
+            .flatten()
+            .flat_map(|status| &status.replicas);
+        replicas
+            .filter_map(|replica| Some(replica.shard.as_ref()?.id))
+            .collect()
     }
 
     /// Returns the IDs of all shards that have replicas on the same nodes as their right neighbour.
@@ -83,7 +94,8 @@ impl TestCluster {
     /// Returns an error if the cluster rejects the merge, or if no node replies.
     pub async fn merge_shard(&self, shard: u64) -> Result<()> {
         *self.requested_merges.lock() += 1;
-        self.change_anywhere(What::MergeShard(MergeShard { shard })).await
+        self.change_anywhere(What::MergeShard(MergeShard { shard }))
+            .await
     }
 
     /// Starts to split a shard, and does not wait until it is split.
@@ -92,7 +104,8 @@ impl TestCluster {
     ///
     /// Returns an error if the cluster rejects the split, or if no node replies.
     pub async fn split_shard(&self, shard: u64) -> Result<()> {
-        self.change_anywhere(What::SplitShard(SplitShard { shard, at: None })).await
+        self.change_anywhere(What::SplitShard(SplitShard { shard, at: None }))
+            .await
     }
 
     /// Starts to decommission a node. Call [`rejoin_removed`](Self::rejoin_removed) regularly afterwards.
@@ -117,7 +130,11 @@ impl TestCluster {
     ///
     /// Returns an error if the cluster rejects the request, or if no node replies.
     pub async fn mark_lost(&self, id: u64) -> Result<()> {
-        self.change_anywhere(What::NodeState(SetNodeState { node: id, state: NodeState::Lost.into() })).await
+        self.change_anywhere(What::NodeState(SetNodeState {
+            node: id,
+            state: NodeState::Lost.into(),
+        }))
+        .await
     }
 
     /// Makes a node read the rows of all its replicas.
@@ -149,9 +166,16 @@ impl TestCluster {
         if candidates.is_empty() {
             return Ok(());
         }
-        let Ok(placement) = self.placement().await else { return Ok(()) };
-        let is_member =
-            |id| placement.nodes.iter().filter_map(|placed| placed.node.as_ref()).any(|node| node.id == id);
+        let Ok(placement) = self.placement().await else {
+            return Ok(());
+        };
+        let is_member = |id| {
+            placement
+                .nodes
+                .iter()
+                .filter_map(|placed| placed.node.as_ref())
+                .any(|node| node.id == id)
+        };
         // Hold the lock, so that a node that has just joined again is not wiped a second time.
         let mut leaving = self.leaving.lock();
         for (node, id) in candidates {
@@ -183,7 +207,9 @@ impl TestCluster {
         }
         match self.placement().await {
             Ok(placement) => unfinished(&placement, self.len()),
-            Err(error) => Some(format!("no node returns the placement of the replicas: {error}")),
+            Err(error) => Some(format!(
+                "no node returns the placement of the replicas: {error}"
+            )),
         }
     }
 
@@ -224,57 +250,106 @@ impl TestCluster {
 }
 
 async fn change(address: &str, what: What) -> Result<()> {
-    let request = ChangePlacementRequest { what: Some(what), dry_run: false };
-    connect(address, REQUEST_TIMEOUT).await?.change_placement(request).await?;
+    let request = ChangePlacementRequest {
+        what: Some(what),
+        dry_run: false,
+    };
+    connect(address, REQUEST_TIMEOUT)
+        .await?
+        .change_placement(request)
+        .await?;
     Ok(())
 }
 
 async fn placement_from(address: &str) -> Result<GetPlacementReply> {
-    Ok(connect(address, REQUEST_TIMEOUT).await?.get_placement(GetPlacementRequest {}).await?.into_inner())
+    Ok(connect(address, REQUEST_TIMEOUT)
+        .await?
+        .get_placement(GetPlacementRequest {})
+        .await?
+        .into_inner())
 }
 
 /// `timeout` applies to each request.
 pub(super) async fn connect(address: &str, timeout: Duration) -> Result<ClusterClient<Channel>> {
-    let endpoint = Connector::endpoint(address)?.connect_timeout(REQUEST_TIMEOUT).timeout(timeout);
-    Ok(ClusterClient::new(Connector::default().connect(&endpoint).await?))
+    let endpoint = Connector::endpoint(address)?
+        .connect_timeout(REQUEST_TIMEOUT)
+        .timeout(timeout);
+    Ok(ClusterClient::new(
+        Connector::default().connect(&endpoint).await?,
+    ))
 }
 
 fn led_shards(statuses: &[Option<GetStatusReply>]) -> Vec<Shard> {
-    let replicas = statuses.iter().flatten().flat_map(|status| &status.replicas);
+    let replicas = statuses
+        .iter()
+        .flatten()
+        .flat_map(|status| &status.replicas);
     let led = replicas.filter(|replica| replica.role == "leader");
     led.filter_map(|replica| replica.shard.clone()).collect()
 }
 
 fn possible_merges(statuses: &[Option<GetStatusReply>]) -> Vec<u64> {
-    let replicas = statuses.iter().flatten().flat_map(|status| &status.replicas);
-    let led =
-        replicas.filter(|replica| replica.role == "leader").filter_map(|replica| replica.shard.as_ref());
-    let shards: Vec<(&Shard, BTreeSet<u64>)> =
-        led.map(|shard| (shard, shard.replicas.iter().copied().collect())).collect();
+    let replicas = statuses
+        .iter()
+        .flatten()
+        .flat_map(|status| &status.replicas);
+    let led = replicas
+        .filter(|replica| replica.role == "leader")
+        .filter_map(|replica| replica.shard.as_ref());
+    let shards: Vec<(&Shard, BTreeSet<u64>)> = led
+        .map(|shard| (shard, shard.replicas.iter().copied().collect()))
+        .collect();
     let has_neighbour = |(left, nodes): &&(&Shard, BTreeSet<u64>)| {
-        shards.iter().any(|(right, others)| left.end.as_ref() == Some(&right.start) && nodes == others)
+        shards
+            .iter()
+            .any(|(right, others)| left.end.as_ref() == Some(&right.start) && nodes == others)
     };
-    shards.iter().filter(has_neighbour).map(|(shard, _)| shard.id).collect()
+    shards
+        .iter()
+        .filter(has_neighbour)
+        .map(|(shard, _)| shard.id)
+        .collect()
 }
 
 /// Returns all possible moves. A replica can move to any node that has no replica of the same shard. The
 /// leader's replica cannot move, because the leadership would have to be transferred first.
 fn possible_moves(statuses: &[Option<GetStatusReply>]) -> Vec<ReplicaMove> {
     let id = |status: &GetStatusReply| status.node.as_ref().map_or(0, |node| node.id);
-    let replies = statuses.iter().enumerate().filter_map(|(at, status)| Some((at, status.as_ref()?)));
+    let replies = statuses
+        .iter()
+        .enumerate()
+        .filter_map(|(at, status)| Some((at, status.as_ref()?)));
     // A node that has not joined the cluster yet has the ID 0.
-    let members: Vec<(usize, u64)> =
-        replies.map(|(at, status)| (at, id(status))).filter(|(_, id)| *id != 0).collect();
+    let members: Vec<(usize, u64)> = replies
+        .map(|(at, status)| (at, id(status)))
+        .filter(|(_, id)| *id != 0)
+        .collect();
     let mut moves = Vec::new();
     for status in statuses.iter().flatten() {
-        let led = status.replicas.iter().filter(|replica| replica.role == "leader");
+        let led = status
+            .replicas
+            .iter()
+            .filter(|replica| replica.role == "leader");
         for shard in led.filter_map(|replica| replica.shard.as_ref()) {
-            let (holders, others): (Vec<_>, Vec<_>) =
-                members.iter().copied().partition(|(_, id)| shard.replicas.contains(id));
-            for (from, from_id) in holders.into_iter().filter(|(_, holder)| *holder != id(status)) {
+            let (holders, others): (Vec<_>, Vec<_>) = members
+                .iter()
+                .copied()
+                .partition(|(_, id)| shard.replicas.contains(id));
+            for (from, from_id) in holders
+                .into_iter()
+                .filter(|(_, holder)| *holder != id(status))
+            {
                 moves.extend(others.iter().map(|(to, to_id)| {
-                    let request = MoveReplica { shard: shard.id, from: from_id, to: *to_id };
-                    ReplicaMove { request, from, to: *to }
+                    let request = MoveReplica {
+                        shard: shard.id,
+                        from: from_id,
+                        to: *to_id,
+                    };
+                    ReplicaMove {
+                        request,
+                        from,
+                        to: *to,
+                    }
                 }));
             }
         }
@@ -289,16 +364,29 @@ fn possible_moves(statuses: &[Option<GetStatusReply>]) -> Vec<ReplicaMove> {
 /// replicas have been replaced.
 fn unfinished(placement: &GetPlacementReply, nodes: usize) -> Option<String> {
     if let Some(step) = placement.next.first() {
-        return Some(format!("shard {}: the next step is to {} ({})", step.shard, step.action, step.reason));
+        return Some(format!(
+            "shard {}: the next step is to {} ({})",
+            step.shard, step.action, step.reason
+        ));
     }
     if let Some(shard) = placement.moving.first() {
-        return Some(format!("a replica or the leader of shard {shard} is being moved"));
+        return Some(format!(
+            "a replica or the leader of shard {shard} is being moved"
+        ));
     }
-    if let Some(down) = placement.nodes.iter().find(|placed| placed.down_ms.is_some()) {
+    if let Some(down) = placement
+        .nodes
+        .iter()
+        .find(|placed| placed.down_ms.is_some())
+    {
         let id = down.node.as_ref().map_or(0, |node| node.id);
         return Some(format!("the node with ID {id} does not reply"));
     }
-    if placement.nodes.iter().any(|placed| placed.state() == NodeState::Decommissioning) {
+    if placement
+        .nodes
+        .iter()
+        .any(|placed| placed.state() == NodeState::Decommissioning)
+    {
         return Some("a node is being decommissioned".to_owned());
     }
     let count = placement.nodes.len();
@@ -315,12 +403,19 @@ mod tests {
     /// Shard 7 has replicas on the nodes with the IDs 1, 2 and 6.
     fn status(id: u64, role: Option<&str>) -> Option<GetStatusReply> {
         let replica = |role: &str| ReplicaStatus {
-            shard: Some(Shard { id: 7, replicas: vec![1, 2, 6], ..Shard::default() }),
+            shard: Some(Shard {
+                id: 7,
+                replicas: vec![1, 2, 6],
+                ..Shard::default()
+            }),
             role: role.to_owned(),
             ..ReplicaStatus::default()
         };
         Some(GetStatusReply {
-            node: Some(Node { id, ..Node::default() }),
+            node: Some(Node {
+                id,
+                ..Node::default()
+            }),
             replicas: role.map(replica).into_iter().collect(),
             ..GetStatusReply::default()
         })
@@ -339,31 +434,62 @@ mod tests {
         ];
         let moves = possible_moves(&statuses);
         let shown: Vec<String> = moves.iter().map(ReplicaMove::to_string).collect();
-        assert_eq!(shown, ["shard 7 from node 1 to node 4", "shard 7 from node 3 to node 4"]);
-        assert_eq!(moves[1].request, MoveReplica { shard: 7, from: 6, to: 4 });
-        assert_eq!(led_shards(&statuses).iter().map(|shard| shard.id).collect::<Vec<_>>(), [7]);
+        assert_eq!(
+            shown,
+            [
+                "shard 7 from node 1 to node 4",
+                "shard 7 from node 3 to node 4"
+            ]
+        );
+        assert_eq!(
+            moves[1].request,
+            MoveReplica {
+                shard: 7,
+                from: 6,
+                to: 4
+            }
+        );
+        assert_eq!(
+            led_shards(&statuses)
+                .iter()
+                .map(|shard| shard.id)
+                .collect::<Vec<_>>(),
+            [7]
+        );
         statuses[3] = None;
         assert_eq!(possible_moves(&statuses), []);
     }
 
     #[test]
     fn only_neighbours_with_the_same_replicas_are_merged() {
-        let led = |id, start: &'static str, end: Option<&'static str>, replicas: &[u64]| ReplicaStatus {
-            shard: Some(Shard {
-                id,
-                start: start.into(),
-                end: end.map(Into::into),
-                replicas: replicas.to_vec(),
-                ..Shard::default()
-            }),
-            role: "leader".to_owned(),
-            ..ReplicaStatus::default()
+        let led =
+            |id, start: &'static str, end: Option<&'static str>, replicas: &[u64]| ReplicaStatus {
+                shard: Some(Shard {
+                    id,
+                    start: start.into(),
+                    end: end.map(Into::into),
+                    replicas: replicas.to_vec(),
+                    ..Shard::default()
+                }),
+                role: "leader".to_owned(),
+                ..ReplicaStatus::default()
+            };
+        let status = |replicas| {
+            Some(GetStatusReply {
+                replicas,
+                ..GetStatusReply::default()
+            })
         };
-        let status = |replicas| Some(GetStatusReply { replicas, ..GetStatusReply::default() });
         let statuses = [
-            status(vec![led(1, "", Some("c"), &[1, 2, 3]), led(3, "m", Some("t"), &[1, 2, 4])]),
+            status(vec![
+                led(1, "", Some("c"), &[1, 2, 3]),
+                led(3, "m", Some("t"), &[1, 2, 4]),
+            ]),
             None,
-            status(vec![led(2, "c", Some("m"), &[3, 2, 1]), led(4, "t", None, &[1, 2, 3])]),
+            status(vec![
+                led(2, "c", Some("m"), &[3, 2, 1]),
+                led(4, "t", None, &[1, 2, 3]),
+            ]),
         ];
         assert_eq!(possible_merges(&statuses), [1]);
     }
@@ -371,21 +497,43 @@ mod tests {
     #[test]
     fn the_placement_is_unfinished_until_a_wiped_node_has_replaced_its_old_id() {
         let node = |id, down_ms| PlacedNode {
-            node: Some(Node { id, ..Node::default() }),
+            node: Some(Node {
+                id,
+                ..Node::default()
+            }),
             down_ms,
             ..PlacedNode::default()
         };
         let mut placement = GetPlacementReply {
-            nodes: vec![node(1, None), node(2, None), node(3, Some(4000)), node(4, None)],
+            nodes: vec![
+                node(1, None),
+                node(2, None),
+                node(3, Some(4000)),
+                node(4, None),
+            ],
             ..GetPlacementReply::default()
         };
-        assert_eq!(unfinished(&placement, 3).unwrap(), "the node with ID 3 does not reply");
+        assert_eq!(
+            unfinished(&placement, 3).unwrap(),
+            "the node with ID 3 does not reply"
+        );
         placement.nodes.remove(2);
         assert_eq!(unfinished(&placement, 3), None);
-        assert!(unfinished(&placement, 4).unwrap().contains("3 nodes; expected 4"));
-        let step = PlacementStep { shard: 5, action: "add a replica on node 4".into(), reason: "why".into() };
+        assert!(
+            unfinished(&placement, 4)
+                .unwrap()
+                .contains("3 nodes; expected 4")
+        );
+        let step = PlacementStep {
+            shard: 5,
+            action: "add a replica on node 4".into(),
+            reason: "why".into(),
+        };
         placement.next.push(step);
         let problem = unfinished(&placement, 3).unwrap();
-        assert_eq!(problem, "shard 5: the next step is to add a replica on node 4 (why)");
+        assert_eq!(
+            problem,
+            "shard 5: the next step is to add a replica on node 4 (why)"
+        );
     }
 }

@@ -43,9 +43,11 @@ impl CommandLine {
     pub fn start(&self) -> Result<HostProcess> {
         let mut command = isolated_command(&self.words[0]);
         command.env("KVORUM_HIBERNATE_AFTER", HIBERNATE_AFTER);
-        command.args(&self.words[1..]).envs(self.environment.iter().map(|(name, value)| (name, value)));
-        let child =
-            Process::spawn(&mut command, &self.log).context(|| format!("start {}", self.words.join(" ")))?;
+        command
+            .args(&self.words[1..])
+            .envs(self.environment.iter().map(|(name, value)| (name, value)));
+        let child = Process::spawn(&mut command, &self.log)
+            .context(|| format!("start {}", self.words.join(" ")))?;
         self.manifest.node(child.id());
         Ok(HostProcess { child })
     }
@@ -133,7 +135,9 @@ impl HostProcess {
     }
 
     fn signal(&self, signal: Signal) -> Result<()> {
-        self.child.signal(signal).context(|| format!("signal process {}", self.id()))
+        self.child
+            .signal(signal)
+            .context(|| format!("signal process {}", self.id()))
     }
 }
 
@@ -147,17 +151,28 @@ impl Drop for HostProcess {
 /// Returns whether all threads of the process have stopped. A thread that is waiting for a disk operation
 /// stops only when the operation has ended.
 fn is_stopped(pid: u32) -> bool {
-    let threads = fs::read_dir(format!("/proc/{pid}/task")).into_iter().flatten().flatten();
+    let threads = fs::read_dir(format!("/proc/{pid}/task"))
+        .into_iter()
+        .flatten()
+        .flatten();
     let states = threads.filter_map(|thread| fs::read_to_string(thread.path().join("stat")).ok());
     // The state follows the name, which is in parentheses and may contain parentheses itself.
-    let mut process_states = states.filter_map(|stat| stat.rsplit(')').next()?.trim_start().chars().next());
+    let mut process_states =
+        states.filter_map(|stat| stat.rsplit(')').next()?.trim_start().chars().next());
     process_states.all(|letter| matches!(letter, 'T' | 't' | 'Z' | 'X'))
 }
 
 /// Returns up to 20 log lines that report a panic or another abnormal exit.
 pub fn panics(log: &std::path::Path) -> Vec<String> {
-    let text = fs::read(log).map(|bytes| String::from_utf8_lossy(&bytes).into_owned()).unwrap_or_default();
-    let is_panic =
-        |line: &&str| line.contains("panicked at") || line.contains("SIGABRT") || line.contains("SIGSEGV");
-    text.lines().filter(is_panic).map(str::to_owned).take(20).collect()
+    let text = fs::read(log)
+        .map(|bytes| String::from_utf8_lossy(&bytes).into_owned())
+        .unwrap_or_default();
+    let is_panic = |line: &&str| {
+        line.contains("panicked at") || line.contains("SIGABRT") || line.contains("SIGSEGV")
+    };
+    text.lines()
+        .filter(is_panic)
+        .map(str::to_owned)
+        .take(20)
+        .collect()
 }

@@ -69,12 +69,17 @@ impl RealHosts {
         } else {
             NodeNetwork::loopback(settings.nodes)?
         };
-        let addresses: Vec<String> = (0..settings.nodes).map(|node| network.address(node)).collect();
+        let addresses: Vec<String> = (0..settings.nodes)
+            .map(|node| network.address(node))
+            .collect();
         let mut nodes = Vec::new();
         for (at, address) in addresses.iter().enumerate() {
             let disk = Disk::make(settings.disk, &data, at + 1, &manifest)?;
-            let clock =
-                settings.clocks.clone().map(|library| FakeClock::new(library, &data, at + 1)).transpose()?;
+            let clock = settings
+                .clocks
+                .clone()
+                .map(|library| FakeClock::new(library, &data, at + 1))
+                .transpose()?;
             let options = NodeOptions {
                 data: disk.data().to_owned(),
                 listen: address.clone(),
@@ -86,17 +91,33 @@ impl RealHosts {
             };
             let mut command = network.command_prefix(at);
             command.push(settings.server.to_string_lossy().into_owned());
-            command.extend(options.args().iter().map(|word| word.to_string_lossy().into_owned()));
+            command.extend(
+                options
+                    .args()
+                    .iter()
+                    .map(|word| word.to_string_lossy().into_owned()),
+            );
             command.push("--insecure".into());
             let mut environment = settings.environment.clone();
             environment.push(("KVORUM_ETCD_PROGRESS_INTERVAL".into(), "1s".into()));
             environment.extend(clock.iter().flat_map(FakeClock::environment));
             let log = logs.join(format!("{}.log", at + 1));
-            let line = CommandLine { words: command, environment, log, manifest: Arc::clone(&manifest) };
+            let line = CommandLine {
+                words: command,
+                environment,
+                log,
+                manifest: Arc::clone(&manifest),
+            };
             nodes.push(NodeHarness::start(at, line, disk, clock)?);
         }
         let network = Mutex::new(network);
-        Ok(Self { nodes, network, settings, scratch: Mutex::default(), _manifest: manifest })
+        Ok(Self {
+            nodes,
+            network,
+            settings,
+            scratch: Mutex::default(),
+            _manifest: manifest,
+        })
     }
 
     /// Sets the program and its `--max-cluster-version` for the next start of a node.
@@ -120,7 +141,10 @@ impl RealHosts {
         let mut scratch = self.scratch.lock();
         let kept = scratch.take().filter(|_| !is_new);
         let directory = kept.map_or_else(|| tempfile::tempdir_in(self.data_directory()), Ok);
-        Ok(scratch.insert(directory.context(|| "create a temporary directory".into())?).path().to_owned())
+        Ok(scratch
+            .insert(directory.context(|| "create a temporary directory".into())?)
+            .path()
+            .to_owned())
     }
 }
 
@@ -130,11 +154,15 @@ impl ClusterHosts for RealHosts {
     }
 
     fn etcd_addresses(&self) -> Vec<String> {
-        (0..self.nodes.len()).map(|node| self.network.lock().etcd_address(node)).collect()
+        (0..self.nodes.len())
+            .map(|node| self.network.lock().etcd_address(node))
+            .collect()
     }
 
     fn temporal_addresses(&self) -> Vec<String> {
-        (0..self.nodes.len()).map(|node| self.network.lock().temporal_address(node)).collect()
+        (0..self.nodes.len())
+            .map(|node| self.network.lock().temporal_address(node))
+            .collect()
     }
 
     fn kill(&self, node: usize) -> Result<()> {
@@ -223,14 +251,18 @@ impl ClusterHosts for RealHosts {
 
     fn panics(&self) -> Vec<(usize, String)> {
         let of = |(at, node): (usize, &NodeHarness)| {
-            process::panics(&node.line.lock().log).into_iter().map(move |line| (at, line)).collect::<Vec<_>>()
+            process::panics(&node.line.lock().log)
+                .into_iter()
+                .map(move |line| (at, line))
+                .collect::<Vec<_>>()
         };
         self.nodes.iter().enumerate().flat_map(of).collect()
     }
 
     fn keep_data(&self) -> Result<()> {
         for (at, node) in self.nodes.iter().enumerate() {
-            node.disk.keep(&self.data_directory().join((at + 1).to_string()))?;
+            node.disk
+                .keep(&self.data_directory().join((at + 1).to_string()))?;
         }
         Ok(())
     }
@@ -248,8 +280,12 @@ impl ClusterHosts for RealHosts {
         let data = self.nodes[node].disk.data();
         let target = self.scratch(true)?;
         self.pause(node)?;
-        let copy = |()| copy_directory(data, &target).context(|| format!("copy {}", data.display()));
-        self.nodes[node].wait_suspended().and_then(copy).and(self.resume(node))
+        let copy =
+            |()| copy_directory(data, &target).context(|| format!("copy {}", data.display()));
+        self.nodes[node]
+            .wait_suspended()
+            .and_then(copy)
+            .and(self.resume(node))
     }
 
     fn restore_copy(&self, node: usize) -> Result<()> {
@@ -264,9 +300,14 @@ impl ClusterHosts for RealHosts {
     fn damage_rows(&self, node: usize, choice: u64) -> Result<Option<RowDamage>> {
         let store = self.nodes[node].disk.data().join("store");
         let largest = largest_table(&store).context(|| format!("list {}", store.display()))?;
-        let Some((size_bytes, file)) = largest else { return Ok(None) };
+        let Some((size_bytes, file)) = largest else {
+            return Ok(None);
+        };
         // The rows are at the beginning of the file. The index and the metadata follow them.
-        let bit = TableBit { file, position: choice % (8 * size_bytes / 4).max(1) };
+        let bit = TableBit {
+            file,
+            position: choice % (8 * size_bytes / 4).max(1),
+        };
         self.nodes[node].note(&format!(
             "the harness is flipping bit {} of {}",
             bit.position,
@@ -275,7 +316,13 @@ impl ClusterHosts for RealHosts {
         bit.flip()?;
         Ok(Some(RowDamage {
             description: format!("bit {} of a table file flipped", bit.position),
-            undo: Box::new(move || if bit.file.exists() { bit.flip() } else { Ok(()) }),
+            undo: Box::new(move || {
+                if bit.file.exists() {
+                    bit.flip()
+                } else {
+                    Ok(())
+                }
+            }),
         }))
     }
 
@@ -295,7 +342,10 @@ impl ClusterHosts for RealHosts {
 
     fn run_backup(&self, command: BackupCommand) -> BoxFuture<'_, Result<()>> {
         Box::pin(async move {
-            let location = self.scratch(command == BackupCommand::CreateFull)?.to_string_lossy().into_owned();
+            let location = self
+                .scratch(command == BackupCommand::CreateFull)?
+                .to_string_lossy()
+                .into_owned();
             let server = self.settings.server.clone();
             let nodes = self.nodes[0].option("--join");
             let done = tokio::task::spawn_blocking(move || {
@@ -304,17 +354,26 @@ impl ClusterHosts for RealHosts {
                     BackupCommand::CreateIncremental => vec!["backup", "create", "--incremental"],
                     BackupCommand::Restore => vec!["backup", "restore"],
                 };
-                words.extend([location.as_str(), "--endpoints", &nodes, "--deadline", "60s"]);
+                words.extend([
+                    location.as_str(),
+                    "--endpoints",
+                    &nodes,
+                    "--deadline",
+                    "60s",
+                ]);
                 run(&server.to_string_lossy(), &words).map(drop)
             });
-            done.await.map_err(|error| HarnessError::Other(format!("a command was cancelled: {error}")))?
+            done.await
+                .map_err(|error| HarnessError::Other(format!("a command was cancelled: {error}")))?
         })
     }
 
     /// Uses a thread with its own async runtime. Dropping the runtime stops all its tasks at once.
     fn start_program(&self, program: BoxFuture<'static, ()>) -> Result<Box<dyn Send>> {
         let (kill, killed) = oneshot::channel::<()>();
-        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
+        let runtime = tokio::runtime::Builder::new_current_thread()
+            .enable_all()
+            .build();
         let runtime = runtime.context(|| "start an async runtime".into())?;
         let thread = std::thread::Builder::new().spawn(move || {
             runtime.block_on(async { drop(select(killed, program).await) });

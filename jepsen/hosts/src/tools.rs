@@ -55,7 +55,10 @@ pub trait IoContext<T> {
 
 impl<T> IoContext<T> for std::io::Result<T> {
     fn context(self, what: impl FnOnce() -> String) -> Result<T> {
-        self.map_err(|source| HarnessError::Io { what: what(), source })
+        self.map_err(|source| HarnessError::Io {
+            what: what(),
+            source,
+        })
     }
 }
 
@@ -79,7 +82,10 @@ pub fn run_with_input(program: &str, arguments: &[&str], input: &str) -> Result<
         return Ok(String::from_utf8_lossy(&output.stdout).into_owned());
     }
     let why = failure(&output);
-    Err(HarnessError::Command { command: line(program, arguments), why })
+    Err(HarnessError::Command {
+        command: line(program, arguments),
+        why,
+    })
 }
 
 /// Runs a command and returns its output, even if it fails.
@@ -109,7 +115,11 @@ fn output(program: &str, arguments: &[&str], input: &str) -> Result<Output> {
 /// Describes the exit status and the standard error output of a command.
 fn failure(output: &Output) -> String {
     let message = String::from_utf8_lossy(&output.stderr).trim().to_owned();
-    format!("{}{}{message}", output.status, if message.is_empty() { "" } else { ": " })
+    format!(
+        "{}{}{message}",
+        output.status,
+        if message.is_empty() { "" } else { ": " }
+    )
 }
 
 fn line(program: &str, arguments: &[&str]) -> String {
@@ -122,7 +132,9 @@ mod tests {
 
     #[test]
     fn command_errors_contain_the_command_status_and_output() {
-        let error = run("sh", &["-c", "echo no such luck >&2; exit 3"]).unwrap_err().to_string();
+        let error = run("sh", &["-c", "echo no such luck >&2; exit 3"])
+            .unwrap_err()
+            .to_string();
         for words in ["sh -c", "exit status: 3", "no such luck"] {
             assert!(error.contains(words), "{words:?} is not in {error:?}");
         }
@@ -131,6 +143,9 @@ mod tests {
 
     #[test]
     fn commands_receive_their_input() {
-        assert_eq!(run_with_input("cat", &[], "two\nlines\n").unwrap(), "two\nlines\n");
+        assert_eq!(
+            run_with_input("cat", &[], "two\nlines\n").unwrap(),
+            "two\nlines\n"
+        );
     }
 }

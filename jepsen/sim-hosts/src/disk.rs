@@ -83,7 +83,10 @@ pub type InodesByPath = BTreeMap<PathBuf, DiskInode>;
 pub struct DiskImage(InodesByPath);
 
 fn copy(inodes: &InodesByPath) -> InodesByPath {
-    inodes.iter().map(|(path, inode)| (path.clone(), inode.synced_copy())).collect()
+    inodes
+        .iter()
+        .map(|(path, inode)| (path.clone(), inode.synced_copy()))
+        .collect()
 }
 
 #[derive(Default)]
@@ -99,7 +102,11 @@ pub struct MachineDisk {
 impl MachineDisk {
     pub fn set_behavior(&mut self, behavior: DiskBehavior) {
         if behavior.is_full != self.behavior.is_full {
-            self.foreign_bytes = if behavior.is_full { self.free_bytes() } else { 0 };
+            self.foreign_bytes = if behavior.is_full {
+                self.free_bytes()
+            } else {
+                0
+            };
         }
         self.behavior = behavior;
     }
@@ -125,7 +132,8 @@ impl MachineDisk {
 
     pub fn get(&self, path: &Path) -> io::Result<DiskInode> {
         let root = path.parent().is_none().then_some(DiskInode::Directory);
-        root.or_else(|| self.inodes.get(path).cloned()).ok_or_else(|| io::ErrorKind::NotFound.into())
+        root.or_else(|| self.inodes.get(path).cloned())
+            .ok_or_else(|| io::ErrorKind::NotFound.into())
     }
 
     pub fn get_or_create(&mut self, path: &Path, new: DiskInode) -> io::Result<DiskInode> {
@@ -143,7 +151,11 @@ impl MachineDisk {
     }
 
     pub fn sync_dir(&mut self, directory: &Path) {
-        if let Some(last) = self.unsynced.iter().rposition(|(path, _)| path.parent() == Some(directory)) {
+        if let Some(last) = self
+            .unsynced
+            .iter()
+            .rposition(|(path, _)| path.parent() == Some(directory))
+        {
             self.unsynced.drain(..=last);
         }
     }

@@ -21,8 +21,8 @@ use crate::world;
 use kvorum_platform::reached;
 use kvorum_platform::thread::DelayCause;
 use kvorum_rows::engine::{
-    CorruptionHandler, Durability, Engine, EngineStats, Family, GcState, MemoryEngine, ReadTier, RowIter,
-    SharedEngine, StagedName, Staging, View, WriteBatch, not_cached, out_of_order,
+    CorruptionHandler, Durability, Engine, EngineStats, Family, GcState, MemoryEngine, ReadTier,
+    RowIter, SharedEngine, StagedName, Staging, View, WriteBatch, not_cached, out_of_order,
 };
 use kvorum_types::{Direction, Error, KeyRange, Result};
 
@@ -52,10 +52,15 @@ pub fn open(directory: &Path) -> io::Result<SharedEngine> {
         disk.sync_dir(directory);
         inode
     });
-    let DiskInode::Store(rows) = inode? else { return Err(io::ErrorKind::InvalidData.into()) };
+    let DiskInode::Store(rows) = inode? else {
+        return Err(io::ErrorKind::InvalidData.into());
+    };
     rows.lock().recover();
-    let engine =
-        Arc::new_cyclic(|this| SimulatedEngine { this: this.clone(), rows, ..SimulatedEngine::default() });
+    let engine = Arc::new_cyclic(|this| SimulatedEngine {
+        this: this.clone(),
+        rows,
+        ..SimulatedEngine::default()
+    });
     Ok(engine)
 }
 
@@ -76,7 +81,8 @@ impl SimulatedEngine {
     fn flush_through(&self, batch: u64, size_bytes: u64) -> Result<()> {
         self.check_writable()?;
         reached("write_back_written");
-        change_files("flush", size_bytes).map_err(|error| self.failure.get_or_init(|| error).clone())?;
+        change_files("flush", size_bytes)
+            .map_err(|error| self.failure.get_or_init(|| error).clone())?;
         let mut rows = self.rows.lock();
         rows.durable_batch = rows.durable_batch.max(batch);
         rows.size_bytes += size_bytes;
@@ -106,7 +112,10 @@ impl SimulatedEngine {
             self.rows.lock().compact(*family, filter);
         }
         let mut rows = self.rows.lock();
-        rows.size_bytes = Family::ALL.iter().map(|family| rows.range_bytes(*family, &KeyRange::all())).sum();
+        rows.size_bytes = Family::ALL
+            .iter()
+            .map(|family| rows.range_bytes(*family, &KeyRange::all()))
+            .sum();
         Ok(())
     }
 }
@@ -119,7 +128,12 @@ impl Engine for SimulatedEngine {
         rows.views.push(batch);
         let miss_percent = kvorum_platform::tunable("cache_miss_percent", SLOW_PATH_PERCENT);
         let is_cold = tier == ReadTier::Memory && rand::random_range(0..100) < miss_percent;
-        Box::new(NumberedView { engine: self, batch, is_cold, damaged_key })
+        Box::new(NumberedView {
+            engine: self,
+            batch,
+            is_cold,
+            damaged_key,
+        })
     }
 
     fn has_capacity(&self) -> bool {
@@ -128,7 +142,8 @@ impl Engine for SimulatedEngine {
 
     fn write(&self, batch: WriteBatch, durability: Durability) -> Result<()> {
         self.check_writable()?;
-        self.buffered_bytes.fetch_add(batch.size_bytes() as u64, Relaxed);
+        self.buffered_bytes
+            .fetch_add(batch.size_bytes() as u64, Relaxed);
         self.rows.lock().write(batch);
         if durability == Durability::Synced {
             self.syncs.fetch_add(1, Relaxed);
@@ -152,16 +167,27 @@ impl Engine for SimulatedEngine {
     fn stage(&self) -> Result<Box<dyn Staging>> {
         let rows = self.rows.clone();
         let last_keys = Default::default();
-        Ok(Box::new(SimulatedStaging { rows, batch: WriteBatch::new(), last_keys }))
+        Ok(Box::new(SimulatedStaging {
+            rows,
+            batch: WriteBatch::new(),
+            last_keys,
+        }))
     }
 
     fn staged(&self) -> Result<Vec<(StagedName, Option<Bytes>)>> {
-        Ok(self.rows.lock().staged.iter().map(|(name, (label, _))| (name.clone(), label.clone())).collect())
+        Ok(self
+            .rows
+            .lock()
+            .staged
+            .iter()
+            .map(|(name, (label, _))| (name.clone(), label.clone()))
+            .collect())
     }
 
     fn view_staged(&self, staged: &str) -> Result<Box<dyn View + '_>> {
         let found = self.rows.lock().staged.get(staged).cloned();
-        let (_, rows) = found.ok_or_else(|| Error::corrupt(format!("no staged rows named {staged:?}")))?;
+        let (_, rows) =
+            found.ok_or_else(|| Error::corrupt(format!("no staged rows named {staged:?}")))?;
         let scratch = MemoryEngine::new();
         scratch.write(rows, Durability::Buffered)?;
         Ok(scratch.into_view())
@@ -170,9 +196,13 @@ impl Engine for SimulatedEngine {
     fn ingest(&self, staged: &[StagedName]) -> Result<()> {
         for name in staged {
             let found = self.rows.lock().staged.get(name).cloned();
-            let (_, rows) = found.ok_or_else(|| Error::corrupt(format!("no staged rows named {name:?}")))?;
+            let (_, rows) =
+                found.ok_or_else(|| Error::corrupt(format!("no staged rows named {name:?}")))?;
             change_files("remove the label of staged rows", 0)?;
-            self.rows.lock().staged.insert(name.clone(), (None, rows.clone()));
+            self.rows
+                .lock()
+                .staged
+                .insert(name.clone(), (None, rows.clone()));
             // RocksDB ingests one family at a time.
             for family in Family::ALL {
                 let mut batch = WriteBatch::new();
@@ -184,7 +214,10 @@ impl Engine for SimulatedEngine {
                 }
             }
             change_files("remove ingested rows", 0)?;
-            self.rows.lock().staged.insert(name.clone(), (None, WriteBatch::new()));
+            self.rows
+                .lock()
+                .staged
+                .insert(name.clone(), (None, WriteBatch::new()));
             reached("install_range_ingested");
         }
         Ok(())
@@ -229,7 +262,10 @@ impl Engine for SimulatedEngine {
     }
 
     fn stats(&self) -> EngineStats {
-        EngineStats { size_bytes: self.rows.lock().size_bytes, syncs: self.syncs.load(Relaxed) }
+        EngineStats {
+            size_bytes: self.rows.lock().size_bytes,
+            syncs: self.syncs.load(Relaxed),
+        }
     }
 
     fn flush(&self) -> Result<()> {
@@ -272,8 +308,16 @@ impl View for NumberedView<'_> {
     fn scan(&self, family: Family, range: &KeyRange, direction: Direction) -> RowIter<'_> {
         let mut rest = Some(bounds(range));
         Box::new(std::iter::from_fn(move || {
-            let row = self.engine.rows.lock().next_row(family, rest.as_mut()?, direction, self.batch)?;
-            Some(self.check_readable(family, &row.0).map(|()| row).inspect_err(|_| rest = None))
+            let row =
+                self.engine
+                    .rows
+                    .lock()
+                    .next_row(family, rest.as_mut()?, direction, self.batch)?;
+            Some(
+                self.check_readable(family, &row.0)
+                    .map(|()| row)
+                    .inspect_err(|_| rest = None),
+            )
         }))
     }
 }
@@ -296,7 +340,10 @@ struct SimulatedStaging {
 impl Staging for SimulatedStaging {
     fn put(&mut self, family: Family, key: &[u8], value: &[u8]) -> Result<()> {
         let key = Bytes::copy_from_slice(key);
-        if self.last_keys[family as usize].replace(key.clone()).is_some_and(|last| last >= key) {
+        if self.last_keys[family as usize]
+            .replace(key.clone())
+            .is_some_and(|last| last >= key)
+        {
             return Err(out_of_order(family, &key));
         }
         self.batch.put(family, key, value.to_vec());
@@ -306,7 +353,10 @@ impl Staging for SimulatedStaging {
     fn finish(self: Box<Self>, label: &[u8]) -> Result<StagedName> {
         change_files("stage rows", self.batch.size_bytes() as u64)?;
         let name = format!("{:020}", rand::random::<u64>());
-        self.rows.lock().staged.insert(name.clone(), (Some(Bytes::copy_from_slice(label)), self.batch));
+        self.rows.lock().staged.insert(
+            name.clone(),
+            (Some(Bytes::copy_from_slice(label)), self.batch),
+        );
         Ok(name)
     }
 }

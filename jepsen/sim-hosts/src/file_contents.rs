@@ -57,7 +57,8 @@ impl FileContents {
         }
         let old = self.synced_length;
         let new = self.length;
-        self.length = [old, new, rand::random_range(old.min(new)..=old.max(new))][rand::random_range(0..3)];
+        self.length =
+            [old, new, rand::random_range(old.min(new)..=old.max(new))][rand::random_range(0..3)];
         self.bytes.truncate(self.length);
         self.sync();
     }
@@ -65,7 +66,9 @@ impl FileContents {
     /// Flips a bit in the first half of the file. Returns `false` if the file is empty.
     pub fn flip_bit(&mut self) -> bool {
         let offset = rand::random_range(0..=self.bytes.len() / 2);
-        let Some(byte) = self.bytes.get_mut(offset) else { return false };
+        let Some(byte) = self.bytes.get_mut(offset) else {
+            return false;
+        };
         *byte ^= 1;
         true
     }

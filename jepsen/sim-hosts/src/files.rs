@@ -17,7 +17,11 @@ fn find(path: &Path) -> io::Result<DiskInode> {
     world::with(|world| world.current().disk.get(path))
 }
 
-fn change<T>(event: &str, path: &Path, act: impl FnOnce(&mut MachineDisk) -> io::Result<T>) -> io::Result<T> {
+fn change<T>(
+    event: &str,
+    path: &Path,
+    act: impl FnOnce(&mut MachineDisk) -> io::Result<T>,
+) -> io::Result<T> {
     world::with(|world| act(world.disk_effect(event, path.as_os_str().as_encoded_bytes(), 0)?))
 }
 
@@ -25,11 +29,13 @@ impl FileSystem for SimulatedFileSystem {
     fn open(&self, path: &Path, mode: OpenMode) -> io::Result<FileHandle> {
         let inode = match mode {
             OpenMode::Read | OpenMode::Write => find(path)?,
-            OpenMode::Create | OpenMode::Truncate => {
-                change("create", path, |disk| disk.get_or_create(path, DiskInode::File(Arc::default())))?
-            }
+            OpenMode::Create | OpenMode::Truncate => change("create", path, |disk| {
+                disk.get_or_create(path, DiskInode::File(Arc::default()))
+            })?,
         };
-        let DiskInode::File(contents) = inode else { return Err(io::ErrorKind::IsADirectory.into()) };
+        let DiskInode::File(contents) = inode else {
+            return Err(io::ErrorKind::IsADirectory.into());
+        };
         if mode == OpenMode::Truncate {
             contents.lock().set_length(0);
         }
@@ -38,7 +44,8 @@ impl FileSystem for SimulatedFileSystem {
 
     fn read(&self, path: &Path) -> io::Result<Vec<u8>> {
         let mut bytes = vec![0; self.length(path)? as usize];
-        self.open(path, OpenMode::Read)?.read_exact_at(&mut bytes, 0)?;
+        self.open(path, OpenMode::Read)?
+            .read_exact_at(&mut bytes, 0)?;
         Ok(bytes)
     }
 
@@ -50,7 +57,10 @@ impl FileSystem for SimulatedFileSystem {
         find(directory)?;
         world::with(|world| {
             let paths = world.current().disk.inodes.keys();
-            Ok(paths.filter(|path| path.parent() == Some(directory)).cloned().collect())
+            Ok(paths
+                .filter(|path| path.parent() == Some(directory))
+                .cloned()
+                .collect())
         })
     }
 
@@ -59,9 +69,14 @@ impl FileSystem for SimulatedFileSystem {
     }
 
     fn create_dir_all(&self, directory: &Path) -> io::Result<()> {
-        let Some(parent) = directory.parent().filter(|_| !self.contains(directory)) else { return Ok(()) };
+        let Some(parent) = directory.parent().filter(|_| !self.contains(directory)) else {
+            return Ok(());
+        };
         self.create_dir_all(parent)?;
-        change("create", directory, |disk| disk.get_or_create(directory, DiskInode::Directory).map(drop))
+        change("create", directory, |disk| {
+            disk.get_or_create(directory, DiskInode::Directory)
+                .map(drop)
+        })
     }
 
     fn rename(&self, from: &Path, to: &Path) -> io::Result<()> {
@@ -87,18 +102,25 @@ impl FileSystem for SimulatedFileSystem {
     }
 
     fn remove_dir_all(&self, directory: &Path) -> io::Result<()> {
-        self.list(directory)?.iter().try_for_each(|path| self.remove_dir_all(path))?;
+        self.list(directory)?
+            .iter()
+            .try_for_each(|path| self.remove_dir_all(path))?;
         self.remove_file(directory)
     }
 
     fn sync_dir(&self, directory: &Path) -> io::Result<()> {
-        change("sync", directory, |disk| disk.get(directory).map(|_| disk.sync_dir(directory)))
+        change("sync", directory, |disk| {
+            disk.get(directory).map(|_| disk.sync_dir(directory))
+        })
     }
 
     fn space(&self, path: &Path) -> io::Result<FileSystemSpace> {
         find(path)?;
         let free_bytes = world::with(|world| world.current().disk.free_bytes());
-        Ok(FileSystemSpace { total_bytes: DISK_BYTES, free_bytes })
+        Ok(FileSystemSpace {
+            total_bytes: DISK_BYTES,
+            free_bytes,
+        })
     }
 }
 

@@ -28,7 +28,8 @@ impl Simulator for WorldHooks {
         world::with(|world| {
             let machine = world.current();
             let boot = Duration::from_millis(BOOT_TIME_MS.saturating_add_signed(
-                machine.wall_offset_ms + machine.wall_correction_ms - machine.stepped_ns / 1_000_000,
+                machine.wall_offset_ms + machine.wall_correction_ms
+                    - machine.stepped_ns / 1_000_000,
             ));
             SystemTime::UNIX_EPOCH
                 + (boot + machine.suspended_for + time_slice.monotonic + time_slice.elapsed())
@@ -37,7 +38,9 @@ impl Simulator for WorldHooks {
 
     fn thread_cpu_time(&self) -> Duration {
         world::with(|world| {
-            let Ok(process) = world.process() else { return Duration::ZERO };
+            let Ok(process) = world.process() else {
+                return Duration::ZERO;
+            };
             process.cpu_time += CPU_STEP;
             process.cpu_time
         })

@@ -12,7 +12,9 @@ use tokio_util::sync::CancellationToken;
 
 use crate::disk::{DiskBehavior, DiskImage, DiskInode};
 use crate::network::{LinkBehavior, ip_of};
-use crate::world::{self, ArmedCrash, CrashKind, LiveProcess, MachineMode, MachineState, TIME_SLICE};
+use crate::world::{
+    self, ArmedCrash, CrashKind, LiveProcess, MachineMode, MachineState, TIME_SLICE,
+};
 use kvorum_platform::thread::LocalJob;
 use kvorum_server::{Node, NodeConfig, needs_restart};
 
@@ -50,7 +52,11 @@ impl Machine {
     }
 
     pub fn node_config(self) -> NodeConfig {
-        NodeConfig { listen: self.addr(7400), insecure: true, ..NodeConfig::new(DATA_DIR) }
+        NodeConfig {
+            listen: self.addr(7400),
+            insecure: true,
+            ..NodeConfig::new(DATA_DIR)
+        }
     }
 
     /// Starts a process that behaves like `kvorum serve`: it restarts for a rebuild, and exits after other failures.
@@ -77,7 +83,10 @@ impl Machine {
     ) {
         let terminated = CancellationToken::new();
         self.start_process(terminated.clone(), async move {
-            terminated.run_until_cancelled(Box::pin(program())).await.unwrap_or(Ok(()))
+            terminated
+                .run_until_cancelled(Box::pin(program()))
+                .await
+                .unwrap_or(Ok(()))
         });
     }
 
@@ -110,7 +119,13 @@ impl Machine {
             let id = world.last_process;
             let main = Some(main.boxed_local());
             let state = &mut world.machines[self.0];
-            state.process = Some(LiveProcess { id, main, jobs, terminated, cpu_time: Duration::ZERO });
+            state.process = Some(LiveProcess {
+                id,
+                main,
+                jobs,
+                terminated,
+                cpu_time: Duration::ZERO,
+            });
             (state.exit, state.mode) = (None, MachineMode::Running);
         });
     }
@@ -139,14 +154,24 @@ impl Machine {
 
     /// Crashes once, when the processes of this machine have [reached](kvorum_platform::reached) a marker `hits` times.
     pub fn crash_at(self, marker: &str, hits: u64, kind: CrashKind) {
-        let crash = ArmedCrash { marker: Some(marker.to_owned()), remaining: hits.max(1), kind };
+        let crash = ArmedCrash {
+            marker: Some(marker.to_owned()),
+            remaining: hits.max(1),
+            kind,
+        };
         self.with(|state| state.crashes.push(crash));
     }
 
     /// Crashes once, before the `count`-th next packet, change of the disk, or blocking work. A crash anywhere between
     /// two such effects has the same result.
     pub fn crash_after_effects(self, count: u64, kind: CrashKind) {
-        self.with(|state| state.crashes.push(ArmedCrash { marker: None, remaining: count.max(1), kind }));
+        self.with(|state| {
+            state.crashes.push(ArmedCrash {
+                marker: None,
+                remaining: count.max(1),
+                kind,
+            })
+        });
     }
 
     /// Cancels the crashes that have not happened yet, and describes those that have happened since the last call.
@@ -240,7 +265,11 @@ impl Machine {
     fn corrupt(self, directory: &str) -> bool {
         let directory = Path::new(DATA_DIR).join(directory);
         self.with(|state| {
-            let mut inodes = state.disk.inodes.iter().filter(|(path, _)| path.starts_with(&directory));
+            let mut inodes = state
+                .disk
+                .inodes
+                .iter()
+                .filter(|(path, _)| path.starts_with(&directory));
             inodes.any(|(_, inode)| match inode {
                 DiskInode::Directory => false,
                 DiskInode::File(file) => file.lock().flip_bit(),

@@ -32,7 +32,9 @@ pub fn ip_of(machine: usize) -> IpAddr {
 
 pub fn machine_of(ip: IpAddr) -> Option<usize> {
     let IpAddr::V4(ip) = ip else { return None };
-    let [10, 0, high, low] = ip.octets() else { return None };
+    let [10, 0, high, low] = ip.octets() else {
+        return None;
+    };
     Some(usize::from(u16::from_be_bytes([high, low])))
 }
 
@@ -109,13 +111,19 @@ impl TcpNetwork {
     pub fn connect(&mut self, from: usize, to: usize, port: u16) -> usize {
         let id = self.sockets.len();
         let to = self.redirects.get(&(from, to)).copied().unwrap_or(to);
-        self.sockets.extend([from, to].map(|machine| SocketState { machine, ..SocketState::default() }));
+        self.sockets.extend([from, to].map(|machine| SocketState {
+            machine,
+            ..SocketState::default()
+        }));
         self.send(id, TcpPacket::Connect { port });
         id
     }
 
     pub fn peer_addr(&self, id: usize) -> SocketAddr {
-        SocketAddr::new(ip_of(self.sockets[id ^ 1].machine), 0x8000 | (id / 2) as u16)
+        SocketAddr::new(
+            ip_of(self.sockets[id ^ 1].machine),
+            0x8000 | (id / 2) as u16,
+        )
     }
 
     fn ends(&self, id: usize) -> (usize, usize) {
@@ -124,7 +132,11 @@ impl TcpNetwork {
 
     /// Returns the size of the largest packet that a socket may send.
     pub fn packet_bytes(&self, id: usize) -> usize {
-        if self.links.get(&self.ends(id)).is_some_and(|link| link.bytes_per_s.is_some()) {
+        if self
+            .links
+            .get(&self.ends(id))
+            .is_some_and(|link| link.bytes_per_s.is_some())
+        {
             16 * 1024
         } else {
             usize::MAX
@@ -156,7 +168,9 @@ impl TcpNetwork {
         match self.sockets[id].phase {
             SocketPhase::Closed(_) => return,
             SocketPhase::Connecting => self.sockets[id].in_flight.clear(),
-            SocketPhase::Open if self.sockets[id].received.is_empty() => self.send(id, TcpPacket::End),
+            SocketPhase::Open if self.sockets[id].received.is_empty() => {
+                self.send(id, TcpPacket::End)
+            }
             SocketPhase::Open => self.send(id, TcpPacket::Reset),
         }
         self.sockets[id].fail(ErrorKind::BrokenPipe);
@@ -192,10 +206,13 @@ impl TcpNetwork {
         self.now = now;
         for id in std::mem::take(&mut self.sending) {
             let ends = self.ends(id);
-            let is_held =
-                self.silent.contains(&ends.1) || self.links.get(&ends).is_some_and(|link| link.is_cut);
+            let is_held = self.silent.contains(&ends.1)
+                || self.links.get(&ends).is_some_and(|link| link.is_cut);
             while !is_held
-                && self.sockets[id].in_flight.front().is_some_and(|(arrival, _)| *arrival <= now)
+                && self.sockets[id]
+                    .in_flight
+                    .front()
+                    .is_some_and(|(arrival, _)| *arrival <= now)
                 && let Some((_, packet)) = self.sockets[id].in_flight.pop_front()
             {
                 self.deliver(id ^ 1, packet);
@@ -209,22 +226,26 @@ impl TcpNetwork {
     fn deliver(&mut self, id: usize, packet: TcpPacket) {
         let socket = &mut self.sockets[id];
         match (packet, socket.phase) {
-            (TcpPacket::Connect { port }, _) => match self.listeners.get_mut(&(socket.machine, port)) {
-                Some(queue) => {
-                    socket.phase = SocketPhase::Open;
-                    queue.sockets.push_back(id);
-                    wake(&mut queue.acceptor);
-                    self.send(id, TcpPacket::Accept);
+            (TcpPacket::Connect { port }, _) => {
+                match self.listeners.get_mut(&(socket.machine, port)) {
+                    Some(queue) => {
+                        socket.phase = SocketPhase::Open;
+                        queue.sockets.push_back(id);
+                        wake(&mut queue.acceptor);
+                        self.send(id, TcpPacket::Accept);
+                    }
+                    None => self.send(id, TcpPacket::Reset),
                 }
-                None => self.send(id, TcpPacket::Reset),
-            },
+            }
             (TcpPacket::Accept | TcpPacket::Data(_), SocketPhase::Closed(_)) => {
                 self.send(id, TcpPacket::Reset)
             }
             (TcpPacket::Accept, _) => socket.phase = SocketPhase::Open,
             (TcpPacket::Data(bytes), _) => socket.received.push_back(bytes),
             (TcpPacket::End, _) => socket.has_received_end = true,
-            (TcpPacket::Reset, SocketPhase::Connecting) => socket.fail(ErrorKind::ConnectionRefused),
+            (TcpPacket::Reset, SocketPhase::Connecting) => {
+                socket.fail(ErrorKind::ConnectionRefused)
+            }
             // Data that has already arrived can still be read.
             (TcpPacket::Reset, _) => {
                 socket.phase = SocketPhase::Closed(ErrorKind::ConnectionReset);

@@ -70,27 +70,43 @@ pub fn simulate<T: Send + 'static, F: Future<Output = T> + 'static>(
     record_panics();
     mad_turmoil::rand::set_rng(StdRng::seed_from_u64(options.seed));
     // A new thread takes new seeds for `rand` and for hash maps, and Tokio derives its seeds from the latter.
-    let thread = std::thread::Builder::new().stack_size(STACK_BYTES).spawn(move || {
-        let _clocks = mad_turmoil::time::SimClocksGuard::init();
-        kvorum_platform::install(&WorldHooks);
-        world::tune("disk_probe_bytes", 4096);
-        let output = Rc::new(Cell::new(None));
-        let result = output.clone();
-        Machine::add().start(move || async move {
-            result.set(Some(main().await));
-            Ok(())
+    let thread = std::thread::Builder::new()
+        .stack_size(STACK_BYTES)
+        .spawn(move || {
+            let _clocks = mad_turmoil::time::SimClocksGuard::init();
+            kvorum_platform::install(&WorldHooks);
+            world::tune("disk_probe_bytes", 4096);
+            let output = Rc::new(Cell::new(None));
+            let result = output.clone();
+            Machine::add().start(move || async move {
+                result.set(Some(main().await));
+                Ok(())
+            });
+            let elapsed = run(&options);
+            // Destructors can't use the world while the thread ends.
+            let world = std::mem::ManuallyDrop::new(WORLD.take());
+            let [reached, crashed_at] = [&world.reached, &world.crashed_at].map(|counts| {
+                counts
+                    .iter()
+                    .map(|(marker, count)| (marker.to_string(), *count))
+                    .collect()
+            });
+            let output = output.take();
+            let trace_hash = world.trace_hash;
+            let panics = PANICS.take();
+            WorldReport {
+                output,
+                elapsed,
+                trace_hash,
+                reached,
+                crashed_at,
+                panics,
+            }
         });
-        let elapsed = run(&options);
-        // Destructors can't use the world while the thread ends.
-        let world = std::mem::ManuallyDrop::new(WORLD.take());
-        let [reached, crashed_at] = [&world.reached, &world.crashed_at]
-            .map(|counts| counts.iter().map(|(marker, count)| (marker.to_string(), *count)).collect());
-        let output = output.take();
-        let trace_hash = world.trace_hash;
-        let panics = PANICS.take();
-        WorldReport { output, elapsed, trace_hash, reached, crashed_at, panics }
-    });
-    thread.expect("a thread can be started").join().expect("the simulator has panicked")
+    thread
+        .expect("a thread can be started")
+        .join()
+        .expect("the simulator has panicked")
 }
 
 /// Returns the simulated time.
@@ -114,8 +130,17 @@ fn run(options: &WorldOptions) -> Duration {
 fn run_machine(machine: usize, slot: &mut Option<ProcessRuntime>, now: Duration, tick: Duration) {
     let (id, main, mode, monotonic) = world::with(|world| {
         let state = &mut world.machines[machine];
-        let (id, main) = state.process.as_mut().map(|process| (process.id, process.main.take())).unzip();
-        (id, main.flatten(), state.mode, advance_clocks(state, now, tick))
+        let (id, main) = state
+            .process
+            .as_mut()
+            .map(|process| (process.id, process.main.take()))
+            .unzip();
+        (
+            id,
+            main.flatten(),
+            state.mode,
+            advance_clocks(state, now, tick),
+        )
     });
     if let Some(ended) = slot.take_if(|runtime| Some(runtime.time_slice.process) != id) {
         TIME_SLICE.set(ended.time_slice);
@@ -136,7 +161,10 @@ fn run_machine(machine: usize, slot: &mut Option<ProcessRuntime>, now: Duration,
     while runtime.time_slice.monotonic <= monotonic {
         runtime.time_slice.true_time = now;
         TIME_SLICE.set(runtime.time_slice);
-        runtime.host.step().expect("the main function of a process never fails");
+        runtime
+            .host
+            .step()
+            .expect("the main function of a process never fails");
         runtime.count_time(tick);
     }
 }
@@ -148,12 +176,17 @@ fn advance_clocks(state: &mut MachineState, now: Duration, tick: Duration) -> Du
     } else {
         state.gained_ns += state.gain_percent * tick.as_nanos() as i64 / 100;
         state.skew_ns += state.drift_ppm * tick.as_millis() as i64;
-        if state.wall_step_ns.is_some_and(|step_ns| (state.skew_ns - state.stepped_ns).abs() > step_ns) {
+        if state
+            .wall_step_ns
+            .is_some_and(|step_ns| (state.skew_ns - state.stepped_ns).abs() > step_ns)
+        {
             state.stepped_ns = state.skew_ns;
         }
     }
     let true_ms = (UPTIME + now - state.suspended_for).as_millis() as u64;
-    Duration::from_millis(true_ms.saturating_add_signed((state.skew_ns + state.gained_ns) / 1_000_000))
+    Duration::from_millis(
+        true_ms.saturating_add_signed((state.skew_ns + state.gained_ns) / 1_000_000),
+    )
 }
 
 struct ProcessRuntime {
@@ -165,8 +198,16 @@ struct ProcessRuntime {
 }
 
 impl ProcessRuntime {
-    fn start(machine: usize, process: u32, main: LocalBoxFuture<'static, ()>, tick: Duration) -> Self {
-        let mut host = turmoil::Builder::new().tick_duration(tick).rng_seed(rand::random()).build();
+    fn start(
+        machine: usize,
+        process: u32,
+        main: LocalBoxFuture<'static, ()>,
+        tick: Duration,
+    ) -> Self {
+        let mut host = turmoil::Builder::new()
+            .tick_duration(tick)
+            .rng_seed(rand::random())
+            .build();
         let main = Cell::new(Some(main));
         let context = Rc::new(Cell::new(None));
         let found = context.clone();
@@ -175,8 +216,18 @@ impl ProcessRuntime {
             main.take().expect("a process starts only once").map(Ok)
         });
         let (handle, instant) = context.take().expect("turmoil starts a host immediately");
-        let time_slice = TimeSlice { machine, process, instant: Some(instant), ..TimeSlice::default() };
-        Self { host, handle, time_slice, has_missed_time_slices: true }
+        let time_slice = TimeSlice {
+            machine,
+            process,
+            instant: Some(instant),
+            ..TimeSlice::default()
+        };
+        Self {
+            host,
+            handle,
+            time_slice,
+            has_missed_time_slices: true,
+        }
     }
 
     /// Advances the clock without running any task.
@@ -195,22 +246,39 @@ impl ProcessRuntime {
 }
 
 fn place() -> String {
-    format!("{:9.3} machine {}", world::elapsed().as_secs_f64(), TIME_SLICE.get().machine)
+    format!(
+        "{:9.3} machine {}",
+        world::elapsed().as_secs_f64(),
+        TIME_SLICE.get().machine
+    )
 }
 
 /// Whether the running code belongs to a process that has crashed. Its log lines and panics don't count.
 fn has_crashed() -> bool {
     TIME_SLICE.get().process != 0
-        && WORLD.with(|world| world.try_borrow_mut().is_ok_and(|mut world| world.process().is_err()))
+        && WORLD.with(|world| {
+            world
+                .try_borrow_mut()
+                .is_ok_and(|mut world| world.process().is_err())
+        })
 }
 
 fn start_logging(filter: &str) {
-    let targets: Targets = filter.parse().expect("a log filter such as `info,openraft=warn`");
+    let targets: Targets = filter
+        .parse()
+        .expect("a log filter such as `info,openraft=warn`");
     let timer: fn(&mut Writer<'_>) -> std::fmt::Result = |writer| writer.write_str(&place());
     let output = || -> Box<dyn std::io::Write> {
-        if has_crashed() { Box::new(std::io::sink()) } else { Box::new(std::io::stderr()) }
+        if has_crashed() {
+            Box::new(std::io::sink())
+        } else {
+            Box::new(std::io::stderr())
+        }
     };
-    let lines = tracing_subscriber::fmt::layer().with_ansi(false).with_timer(timer).with_writer(output);
+    let lines = tracing_subscriber::fmt::layer()
+        .with_ansi(false)
+        .with_timer(timer)
+        .with_writer(output);
     tracing_subscriber::registry()
         .with(lines)
         .with(targets)
@@ -222,7 +290,9 @@ fn record_panics() {
     let print = std::panic::take_hook();
     std::panic::set_hook(Box::new(move |panic| {
         if !has_crashed() {
-            PANICS.with_borrow_mut(|panics| panics.push(format!("{}: {panic}", place().trim_start())));
+            PANICS.with_borrow_mut(|panics| {
+                panics.push(format!("{}: {panic}", place().trim_start()))
+            });
             print(panic);
         }
     }));

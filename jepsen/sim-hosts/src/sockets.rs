@@ -16,7 +16,9 @@ use kvorum_platform::net::{SimulatedListener, SimulatedStream, TcpListener, TcpS
 const WINDOW_BYTES: usize = 256 * 1024;
 
 fn parse(address: &str) -> io::Result<SocketAddr> {
-    address.parse().map_err(|error| io::Error::new(ErrorKind::InvalidInput, error))
+    address
+        .parse()
+        .map_err(|error| io::Error::new(ErrorKind::InvalidInput, error))
 }
 
 pub fn listen(address: &str) -> io::Result<TcpListener> {
@@ -35,7 +37,11 @@ pub async fn connect(address: String) -> io::Result<TcpStream> {
     let target = parse(&address)?;
     let machine = machine_of(target.ip()).ok_or(ErrorKind::HostUnreachable)?;
     world::with(|world| world.effect("connect", address.as_bytes()))?;
-    let id = world::with(|world| world.network.connect(TIME_SLICE.get().machine, machine, target.port()));
+    let id = world::with(|world| {
+        world
+            .network
+            .connect(TIME_SLICE.get().machine, machine, target.port())
+    });
     let stream = TcpStream::Simulated(Box::new(ConnectedSocket(id)));
     let established = std::future::poll_fn(|context| {
         world::with(|world| match world.network.sockets[id].phase {
@@ -61,10 +67,17 @@ impl SimulatedListener for ListeningSocket {
 
     fn poll_accept(&self, context: &mut Context<'_>) -> Poll<(TcpStream, SocketAddr)> {
         world::with(|world| {
-            let Some(queue) = world.network.listeners.get_mut(&self.0) else { return Poll::Pending };
+            let Some(queue) = world.network.listeners.get_mut(&self.0) else {
+                return Poll::Pending;
+            };
             queue.acceptor = Some(context.waker().clone());
-            let Some(id) = queue.sockets.pop_front() else { return Poll::Pending };
-            Poll::Ready((TcpStream::Simulated(Box::new(ConnectedSocket(id))), world.network.peer_addr(id)))
+            let Some(id) = queue.sockets.pop_front() else {
+                return Poll::Pending;
+            };
+            Poll::Ready((
+                TcpStream::Simulated(Box::new(ConnectedSocket(id))),
+                world.network.peer_addr(id),
+            ))
         })
     }
 }
@@ -72,7 +85,13 @@ impl SimulatedListener for ListeningSocket {
 impl Drop for ListeningSocket {
     fn drop(&mut self) {
         world::with(|world| {
-            for id in world.network.listeners.remove(&self.0).unwrap_or_default().sockets {
+            for id in world
+                .network
+                .listeners
+                .remove(&self.0)
+                .unwrap_or_default()
+                .sockets
+            {
                 world.network.close(id);
             }
         });
@@ -115,7 +134,11 @@ impl AsyncRead for ConnectedSocket {
 }
 
 impl AsyncWrite for ConnectedSocket {
-    fn poll_write(self: Pin<&mut Self>, context: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
+    fn poll_write(
+        self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+        bytes: &[u8],
+    ) -> Poll<io::Result<usize>> {
         self.poll_write_vectored(context, &[IoSlice::new(bytes)])
     }
 
@@ -135,7 +158,11 @@ impl AsyncWrite for ConnectedSocket {
                 socket.writer = Some(context.waker().clone());
                 return Poll::Pending;
             }
-            let count = slices.iter().map(|slice| slice.len()).sum::<usize>().min(available_bytes);
+            let count = slices
+                .iter()
+                .map(|slice| slice.len())
+                .sum::<usize>()
+                .min(available_bytes);
             let mut bytes = Vec::with_capacity(count);
             for slice in slices {
                 bytes.extend_from_slice(&slice[..slice.len().min(count - bytes.len())]);
@@ -157,7 +184,9 @@ impl AsyncWrite for ConnectedSocket {
 
     fn poll_shutdown(self: Pin<&mut Self>, _: &mut Context<'_>) -> Poll<io::Result<()>> {
         Poll::Ready(world::with(|world| {
-            world.effect("shut down", &[]).map(|()| world.network.send(self.0, TcpPacket::End))
+            world
+                .effect("shut down", &[])
+                .map(|()| world.network.send(self.0, TcpPacket::End))
         }))
     }
 }

@@ -29,11 +29,18 @@ pub struct NumberedRows {
 
 pub fn bounds(range: &KeyRange) -> RowBounds {
     let end = range.end.as_ref().map(|end| end.max(&range.start).clone());
-    (Bound::Included(range.start.clone()), end.map_or(Bound::Unbounded, Bound::Excluded))
+    (
+        Bound::Included(range.start.clone()),
+        end.map_or(Bound::Unbounded, Bound::Excluded),
+    )
 }
 
 fn value_at(writes: &NumberedWrites, batch: u64) -> Option<&Bytes> {
-    writes.iter().rfind(|(number, _)| *number <= batch)?.1.as_ref()
+    writes
+        .iter()
+        .rfind(|(number, _)| *number <= batch)?
+        .1
+        .as_ref()
 }
 
 impl NumberedRows {
@@ -50,7 +57,10 @@ impl NumberedRows {
                     continue;
                 }
             };
-            self.families[family as usize].entry(key).or_default().push((self.last_batch, value));
+            self.families[family as usize]
+                .entry(key)
+                .or_default()
+                .push((self.last_batch, value));
         }
     }
 
@@ -66,9 +76,11 @@ impl NumberedRows {
         direction: Direction,
         batch: u64,
     ) -> Option<KeyValue> {
-        let rows = self.families[family as usize].range::<Bytes, _>((rest.0.as_ref(), rest.1.as_ref()));
-        let mut rows = rows
-            .filter_map(|(key, writes)| value_at(writes, batch).map(|value| (key.clone(), value.clone())));
+        let rows =
+            self.families[family as usize].range::<Bytes, _>((rest.0.as_ref(), rest.1.as_ref()));
+        let mut rows = rows.filter_map(|(key, writes)| {
+            value_at(writes, batch).map(|value| (key.clone(), value.clone()))
+        });
         let (row, bound) = match direction {
             Direction::Forward => (rows.next()?, &mut rest.0),
             Direction::Reverse => (rows.next_back()?, &mut rest.1),
@@ -79,7 +91,10 @@ impl NumberedRows {
 
     pub fn range_bytes(&self, family: Family, range: &KeyRange) -> u64 {
         let rows = self.families[family as usize].range(bounds(range));
-        rows.filter_map(|(key, writes)| Some((key.len() + value_at(writes, u64::MAX)?.len()) as u64)).sum()
+        rows.filter_map(|(key, writes)| {
+            Some((key.len() + value_at(writes, u64::MAX)?.len()) as u64)
+        })
+        .sum()
     }
 
     /// Forgets the batches that were not durable.
@@ -97,17 +112,23 @@ impl NumberedRows {
     /// Frees the writes that nobody can read any more, and deletes the durable rows that `filter` selects. As in
     /// RocksDB, these rows also disappear from open views.
     pub fn compact(&mut self, family: Family, filter: Option<GcFilter>) {
-        let oldest = self.views.iter().copied().fold(self.durable_batch, u64::min);
+        let oldest = self
+            .views
+            .iter()
+            .copied()
+            .fold(self.durable_batch, u64::min);
         self.families[family as usize].retain(|key, writes| {
-            let hidden = writes.partition_point(|(number, _)| *number <= oldest).saturating_sub(1);
+            let hidden = writes
+                .partition_point(|(number, _)| *number <= oldest)
+                .saturating_sub(1);
             if hidden > 0 {
                 writes.drain(..hidden);
             }
             match writes.as_slice() {
                 [(_, None)] => false,
-                [(number, Some(value))] if *number <= self.durable_batch => {
-                    !filter.as_ref().is_some_and(|may_delete| may_delete(key, value))
-                }
+                [(number, Some(value))] if *number <= self.durable_batch => !filter
+                    .as_ref()
+                    .is_some_and(|may_delete| may_delete(key, value)),
                 _ => true,
             }
         });
@@ -116,9 +137,12 @@ impl NumberedRows {
     /// Damages the block of a random row. Returns `false` if there is none.
     pub fn damage(&mut self) -> bool {
         let rows = self.families[Family::Current as usize].iter();
-        let keys: Vec<_> =
-            rows.filter(|(_, writes)| value_at(writes, self.durable_batch).is_some()).collect();
-        self.damaged_key = keys.get(rand::random_range(0..keys.len().max(1))).map(|(key, _)| (*key).clone());
+        let keys: Vec<_> = rows
+            .filter(|(_, writes)| value_at(writes, self.durable_batch).is_some())
+            .collect();
+        self.damaged_key = keys
+            .get(rand::random_range(0..keys.len().max(1)))
+            .map(|(key, _)| (*key).clone());
         self.damaged_key.is_some()
     }
 }

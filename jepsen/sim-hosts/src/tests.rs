@@ -19,8 +19,12 @@ const SECOND: Duration = Duration::from_secs(1);
 
 #[test]
 fn faults_have_their_effects() {
-    let options =
-        WorldOptions { seed: 1, tick: Duration::from_millis(2), time_limit: 600 * SECOND, log: None };
+    let options = WorldOptions {
+        seed: 1,
+        tick: Duration::from_millis(2),
+        time_limit: 600 * SECOND,
+        log: None,
+    };
     let report = simulate(options, || async {
         power_cuts_tear_only_unsynced_writes().await;
         nothing_is_written_after_a_crash().await;
@@ -52,11 +56,17 @@ async fn power_cuts_tear_only_unsynced_writes() {
         };
         run_on(machine, write).await.unwrap();
         machine.crash(CrashKind::PowerCut);
-        let bytes = run_on(machine, move || file_system().read(path)).await.unwrap();
+        let bytes = run_on(machine, move || file_system().read(path))
+            .await
+            .unwrap();
         assert_eq!(bytes[..700], [1; 700]);
         survivors.insert([700, 2699].map(|offset| bytes.get(offset) == Some(&2)));
     }
-    assert_eq!(survivors.len(), 4, "each end of the write survives or not, regardless of the other");
+    assert_eq!(
+        survivors.len(),
+        4,
+        "each end of the write survives or not, regardless of the other"
+    );
 }
 
 async fn nothing_is_written_after_a_crash() {
@@ -65,27 +75,45 @@ async fn nothing_is_written_after_a_crash() {
     machine.crash_at("test", 2, CrashKind::Kill);
     let write = move || {
         let engine = open();
-        [("a", Durability::Synced), ("b", Durability::Buffered), ("c", Durability::Synced)].map(
-            |(key, durability)| {
-                let mut batch = WriteBatch::new();
-                batch.put(Family::Current, key, "value");
-                let written = engine.write(batch, durability);
-                kvorum_platform::reached("test");
-                written.is_ok()
-            },
-        )
+        [
+            ("a", Durability::Synced),
+            ("b", Durability::Buffered),
+            ("c", Durability::Synced),
+        ]
+        .map(|(key, durability)| {
+            let mut batch = WriteBatch::new();
+            batch.put(Family::Current, key, "value");
+            let written = engine.write(batch, durability);
+            kvorum_platform::reached("test");
+            written.is_ok()
+        })
     };
     assert_eq!(run_on(machine, write).await, [true, true, false]);
-    let read = move || [b"a", b"b", b"c"].map(|key| open().get(Family::Current, key).unwrap().is_some());
+    let read =
+        move || [b"a", b"b", b"c"].map(|key| open().get(Family::Current, key).unwrap().is_some());
     assert_eq!(run_on(machine, read).await, [true, false, false]);
 }
 
 async fn a_full_disk_refuses_to_grow() {
     let machine = Machine::add();
-    let write = || file_system().open(Path::new("/file"), OpenMode::Create)?.write_all_at(b"a", 0);
-    for (is_full, expected) in [(true, Err(ErrorKind::StorageFull)), (false, Ok(())), (true, Ok(()))] {
-        machine.set_disk(DiskBehavior { is_full, ..DiskBehavior::default() });
-        assert_eq!(run_on(machine, write).await.map_err(|error| error.kind()), expected);
+    let write = || {
+        file_system()
+            .open(Path::new("/file"), OpenMode::Create)?
+            .write_all_at(b"a", 0)
+    };
+    for (is_full, expected) in [
+        (true, Err(ErrorKind::StorageFull)),
+        (false, Ok(())),
+        (true, Ok(())),
+    ] {
+        machine.set_disk(DiskBehavior {
+            is_full,
+            ..DiskBehavior::default()
+        });
+        assert_eq!(
+            run_on(machine, write).await.map_err(|error| error.kind()),
+            expected
+        );
     }
 }
 
@@ -94,13 +122,27 @@ async fn cut_links_hold_data() {
     let refusal = TcpStream::connect(server.addr(1)).await.err().unwrap();
     assert_eq!(refusal.kind(), ErrorKind::ConnectionRefused);
     server.start(move || async move {
-        let (stream, _) = TcpListener::bind(&server.addr(1)).await.unwrap().accept().await.unwrap();
+        let (stream, _) = TcpListener::bind(&server.addr(1))
+            .await
+            .unwrap()
+            .accept()
+            .await
+            .unwrap();
         let (mut reader, mut writer) = tokio::io::split(stream);
-        tokio::io::copy(&mut reader, &mut writer).await.map(drop).map_err(|error| error.to_string())
+        tokio::io::copy(&mut reader, &mut writer)
+            .await
+            .map(drop)
+            .map_err(|error| error.to_string())
     });
     sleep(SECOND).await;
     let mut stream = TcpStream::connect(server.addr(1)).await.unwrap();
-    server.set_link(Machine::CONTROLLER, LinkBehavior { is_cut: true, ..LinkBehavior::default() });
+    server.set_link(
+        Machine::CONTROLLER,
+        LinkBehavior {
+            is_cut: true,
+            ..LinkBehavior::default()
+        },
+    );
     stream.write_u8(7).await.unwrap();
     assert!(timeout(SECOND, stream.read_u8()).await.is_err());
     server.set_link(Machine::CONTROLLER, LinkBehavior::default());
@@ -109,7 +151,10 @@ async fn cut_links_hold_data() {
     stream.write_u8(8).await.unwrap();
     assert!(timeout(SECOND, stream.read_u8()).await.is_err());
     server.start(std::future::pending);
-    assert_eq!(stream.read_u8().await.unwrap_err().kind(), ErrorKind::ConnectionReset);
+    assert_eq!(
+        stream.read_u8().await.unwrap_err().kind(),
+        ErrorKind::ConnectionReset
+    );
 }
 
 async fn clocks_pause_and_drift() {
@@ -126,7 +171,9 @@ async fn clocks_pause_and_drift() {
         let recorded = readings.clone();
         machine.start(|| async move {
             loop {
-                recorded.borrow_mut().push((Instant::now(), kvorum_platform::unix_time()));
+                recorded
+                    .borrow_mut()
+                    .push((Instant::now(), kvorum_platform::unix_time()));
                 sleep(SECOND / 100).await;
             }
         });
@@ -139,7 +186,14 @@ async fn clocks_pause_and_drift() {
         let readings = readings.take();
         let first = readings[0];
         let last = readings[readings.len() - 1];
-        let passed = [SECOND / 100 * readings.len() as u32, last.0 - first.0, last.1 - first.1];
-        assert_eq!(passed.map(|time| time.as_secs_f64().round() as u64), expected);
+        let passed = [
+            SECOND / 100 * readings.len() as u32,
+            last.0 - first.0,
+            last.1 - first.1,
+        ];
+        assert_eq!(
+            passed.map(|time| time.as_secs_f64().round() as u64),
+            expected
+        );
     }
 }

@@ -137,16 +137,21 @@ impl SimulatedWorld {
 
     /// Returns the current process, or an error if it has crashed.
     pub fn process(&mut self) -> io::Result<&mut LiveProcess> {
-        let process =
-            self.current().process.as_mut().filter(|process| process.id == TIME_SLICE.get().process);
+        let process = self
+            .current()
+            .process
+            .as_mut()
+            .filter(|process| process.id == TIME_SLICE.get().process);
         process.ok_or_else(|| io::Error::other("the process has crashed"))
     }
 
     fn trace(&mut self, event: &str, bytes: &[u8]) {
         let time_slice = TIME_SLICE.get();
         let place = (u64::from(time_slice.process) << 40) ^ time_slice.true_time.as_millis() as u64;
-        self.trace_hash =
-            xxh3_64_with_seed(bytes, xxh3_64_with_seed(event.as_bytes(), self.trace_hash ^ place));
+        self.trace_hash = xxh3_64_with_seed(
+            bytes,
+            xxh3_64_with_seed(event.as_bytes(), self.trace_hash ^ place),
+        );
         tracing::trace!(event, size_bytes = bytes.len(), hash = self.trace_hash);
     }
 
@@ -197,8 +202,14 @@ impl SimulatedWorld {
         });
         if let Some(kind) = due {
             tracing::warn!(marker, ?kind, "crashing");
-            let how = if kind == CrashKind::Kill { "killed" } else { "lost power" };
-            self.current().past_crashes.push(format!("{how} at {}", marker.unwrap_or("a random place")));
+            let how = if kind == CrashKind::Kill {
+                "killed"
+            } else {
+                "lost power"
+            };
+            self.current()
+                .past_crashes
+                .push(format!("{how} at {}", marker.unwrap_or("a random place")));
             self.end_process(TIME_SLICE.get().machine, kind);
         }
         due.is_some()
@@ -220,8 +231,13 @@ impl SimulatedWorld {
 pub async fn disk_delay(cause: DelayCause) {
     let behavior = || with(|world| world.current().disk.behavior);
     random_delay(behavior().max_latency).await;
-    let is_stalled =
-        || if cause == DelayCause::Log { behavior().is_log_stalled } else { behavior().is_store_stalled };
+    let is_stalled = || {
+        if cause == DelayCause::Log {
+            behavior().is_log_stalled
+        } else {
+            behavior().is_store_stalled
+        }
+    };
     while is_stalled() {
         tokio::time::sleep(Duration::from_millis(20)).await;
     }

@@ -13,7 +13,10 @@
 //!
 //! [FoundationDB]: https://apple.github.io/foundationdb/testing.html
 
-#![allow(missing_docs, reason = "this crate is a test tool, not a published library")]
+#![allow(
+    missing_docs,
+    reason = "this crate is a test tool, not a published library"
+)]
 
 pub mod steps;
 pub mod summary;

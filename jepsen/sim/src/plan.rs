@@ -55,7 +55,8 @@ pub struct ExtremeSettings {
 
 impl ExtremeSettings {
     fn random(workload: WorkloadKind, rng: &mut SmallRng) -> Self {
-        let mut maybe = |percent, values: &[u64]| rng.random_ratio(percent, 100).then(|| pick(rng, values));
+        let mut maybe =
+            |percent, values: &[u64]| rng.random_ratio(percent, 100).then(|| pick(rng, values));
         Self {
             hibernate_after_ms: maybe(70, &[300, 1000]),
             log_keep_entries: maybe(50, &[2, 10, 50]),
@@ -87,7 +88,10 @@ pub fn pick<T: Copy>(rng: &mut SmallRng, values: &[T]) -> T {
 
 /// Returns all workloads but `python`, which is `append` with another client.
 pub fn workloads() -> Vec<WorkloadKind> {
-    WorkloadKind::ALL.into_iter().filter(|kind| *kind != WorkloadKind::Python).collect()
+    WorkloadKind::ALL
+        .into_iter()
+        .filter(|kind| *kind != WorkloadKind::Python)
+        .collect()
 }
 
 pub fn fault_kinds() -> Vec<Nemesis> {
@@ -107,7 +111,9 @@ impl SeedPlan {
     /// Returns an error if the request names an unknown bug or fault, or a workload that can't be simulated.
     pub fn new(request: &SeedRequest) -> Result<Self, String> {
         if request.overrides.workload == Some(WorkloadKind::Python) {
-            return Err("the workload python can't be simulated; append runs the same transactions".into());
+            return Err(
+                "the workload python can't be simulated; append runs the same transactions".into(),
+            );
         }
         let mut plan = Self::random(request, &mut SmallRng::seed_from_u64(request.seed));
         if let Some(bug) = &request.bug {
@@ -115,23 +121,39 @@ impl SeedPlan {
         }
         plan.apply(&request.overrides)?;
         let all = plan.full_schedule();
-        let kept = request.faults.clone().unwrap_or_else(|| (0..all.len()).collect());
+        let kept = request
+            .faults
+            .clone()
+            .unwrap_or_else(|| (0..all.len()).collect());
         if let Some(position) = kept.iter().find(|position| **position >= all.len()) {
             return Err(format!(
                 "there is no fault {position}: the seed has {} faults, numbered from 0",
                 all.len()
             ));
         }
-        plan.schedule = (0..).zip(all).filter(|(at, _)| kept.contains(at)).map(|(_, fault)| fault).collect();
-        plan.run.parameters.nemeses.retain(|kind| plan.schedule.iter().any(|fault| fault.nemesis == *kind));
+        plan.schedule = (0..)
+            .zip(all)
+            .filter(|(at, _)| kept.contains(at))
+            .map(|(_, fault)| fault)
+            .collect();
+        plan.run
+            .parameters
+            .nemeses
+            .retain(|kind| plan.schedule.iter().any(|fault| fault.nemesis == *kind));
         Ok(plan)
     }
 
     fn random(request: &SeedRequest, rng: &mut SmallRng) -> Self {
-        let workload = request.overrides.workload.unwrap_or(pick(rng, &workloads()));
+        let workload = request
+            .overrides
+            .workload
+            .unwrap_or(pick(rng, &workloads()));
         let mut levels = WorkloadReadLevel::ALL.to_vec();
         levels.retain(|level| level.is_linearizable() || workload.reads_outside_txns());
-        let delay = ("KVORUM_DELAY".to_owned(), pick(rng, &["primary:4500:5", "primary:300:20"]).to_owned());
+        let delay = (
+            "KVORUM_DELAY".to_owned(),
+            pick(rng, &["primary:4500:5", "primary:300:20"]).to_owned(),
+        );
         let parameters = Parameters {
             workload,
             nemeses: random_faults(request.seed, rng),
@@ -152,8 +174,12 @@ impl SeedPlan {
             upgrade_from: None,
             environment: Vec::from_iter(rng.random_ratio(1, 8).then_some(delay)),
         };
-        let capabilities =
-            Capabilities { namespaces: Ok(()), disks: Ok(()), power: Ok(()), clocks: Ok("simulated".into()) };
+        let capabilities = Capabilities {
+            namespaces: Ok(()),
+            disks: Ok(()),
+            power: Ok(()),
+            clocks: Ok("simulated".into()),
+        };
         Self {
             run: TestRun {
                 parameters,
@@ -179,7 +205,11 @@ impl SeedPlan {
             faults.extend(second.schedule());
             faults.sort_by_key(|fault| fault.begin_ms);
         }
-        faults.into_iter().flat_map(|fault| [trigger(&fault), Some(fault)]).flatten().collect()
+        faults
+            .into_iter()
+            .flat_map(|fault| [trigger(&fault), Some(fault)])
+            .flatten()
+            .collect()
     }
 
     fn apply(&mut self, overrides: &SeedOverrides) -> Result<(), String> {
@@ -195,7 +225,8 @@ impl SeedPlan {
             parameters.nemeses = vec![Nemesis::PermanentFault];
             self.adds_crashes = false;
         }
-        self.settings.changelog_retention_s = self.run.changelog_retention().map(|time| time.as_secs());
+        self.settings.changelog_retention_s =
+            self.run.changelog_retention().map(|time| time.as_secs());
         Ok(())
     }
 
@@ -227,7 +258,10 @@ impl SeedPlan {
             shards,
             deadline_ms: case.deadline_ms,
             read_level: WorkloadReadLevel::default(),
-            environment: Vec::from_iter(case.environment.map(|(name, value)| (name.into(), value.into()))),
+            environment: Vec::from_iter(
+                case.environment
+                    .map(|(name, value)| (name.into(), value.into())),
+            ),
             ..self.run.parameters.clone()
         };
         (self.settings, self.adds_crashes) = (ExtremeSettings::default(), false);
@@ -248,29 +282,45 @@ impl SeedPlan {
 
 /// Like [`nemesis::parse`], but also accepts the faults of the simulation.
 fn parse_faults(names: &str) -> Result<Vec<Nemesis>, String> {
-    let simulated = |name: &str| Nemesis::SIMULATED.into_iter().find(|kind| kind.name() == name);
-    let others: Vec<_> = names.split(',').filter(|name| simulated(name).is_none()).collect();
-    Ok(nemesis::parse(&others.join(","))?.into_iter().chain(names.split(',').filter_map(simulated)).collect())
+    let simulated = |name: &str| {
+        Nemesis::SIMULATED
+            .into_iter()
+            .find(|kind| kind.name() == name)
+    };
+    let others: Vec<_> = names
+        .split(',')
+        .filter(|name| simulated(name).is_none())
+        .collect();
+    Ok(nemesis::parse(&others.join(","))?
+        .into_iter()
+        .chain(names.split(',').filter_map(simulated))
+        .collect())
 }
 
 /// The seeds of past defects, and the faults that were added after them.
 pub const FIXED_SEEDS: &str = include_str!("../seeds.txt");
 
 fn random_faults(seed: u64, rng: &mut SmallRng) -> Vec<Nemesis> {
-    let below = FIXED_SEEDS.lines().skip_while(|line| !line.starts_with(&format!("{seed} ")));
+    let below = FIXED_SEEDS
+        .lines()
+        .skip_while(|line| !line.starts_with(&format!("{seed} ")));
     let newer: Vec<_> = below.filter_map(|line| line.strip_prefix("+ ")).collect();
     let mut kinds = fault_kinds();
     kinds.retain(|kind| !newer.contains(&kind.name()));
     kinds.shuffle(rng);
     kinds.truncate(rng.random_range(2..=6));
     // This fault has dozens of targets, so it is chosen more often.
-    kinds.extend(std::iter::repeat_n(Nemesis::CrashAtStep, pick(rng, &[0, 0, 0, 3])));
+    kinds.extend(std::iter::repeat_n(
+        Nemesis::CrashAtStep,
+        pick(rng, &[0, 0, 0, 3]),
+    ));
     kinds
 }
 
 /// If `fault` interrupts a procedure, returns a simultaneous fault that starts this procedure.
 fn trigger(fault: &PlannedFault) -> Option<PlannedFault> {
-    let (Nemesis::CrashAtStep, &FaultAction::Simulated { seed }) = (fault.nemesis, &fault.action) else {
+    let (Nemesis::CrashAtStep, &FaultAction::Simulated { seed }) = (fault.nemesis, &fault.action)
+    else {
         return None;
     };
     let nemesis = steps::procedure_of(seed).trigger?;
@@ -279,7 +329,11 @@ fn trigger(fault: &PlannedFault) -> Option<PlannedFault> {
         Nemesis::Merge => FaultAction::Merge { seed },
         _ => FaultAction::MoveReplicas { seed },
     };
-    Some(PlannedFault { nemesis, action, ..*fault })
+    Some(PlannedFault {
+        nemesis,
+        action,
+        ..*fault
+    })
 }
 
 #[cfg(test)]
@@ -289,21 +343,40 @@ mod tests {
     use super::*;
 
     fn plan(seed: u64, faults: Option<Vec<usize>>) -> Result<SeedPlan, String> {
-        SeedPlan::new(&SeedRequest { seed, faults, ..SeedRequest::default() })
+        SeedPlan::new(&SeedRequest {
+            seed,
+            faults,
+            ..SeedRequest::default()
+        })
     }
 
     #[test]
     fn a_fixed_seed_keeps_its_faults() {
-        let faults =
-            BTreeSet::from_iter(plan(400, None).unwrap().schedule.iter().map(|fault| fault.nemesis.name()));
-        assert_eq!(faults, ["kill", "partition-one-way"].into(), "list new kinds of faults in seeds.txt");
+        let faults = BTreeSet::from_iter(
+            plan(400, None)
+                .unwrap()
+                .schedule
+                .iter()
+                .map(|fault| fault.nemesis.name()),
+        );
+        assert_eq!(
+            faults,
+            ["kill", "partition-one-way"].into(),
+            "list new kinds of faults in seeds.txt"
+        );
     }
 
     #[test]
     fn the_seeds_cover_all_workloads_and_faults() {
         let plans: Vec<_> = (0..500).map(|seed| plan(seed, None).unwrap()).collect();
-        let faults = plans.iter().flat_map(|plan| &plan.schedule).map(|fault| fault.nemesis);
-        assert_eq!(BTreeSet::from_iter(faults), BTreeSet::from_iter(fault_kinds()));
+        let faults = plans
+            .iter()
+            .flat_map(|plan| &plan.schedule)
+            .map(|fault| fault.nemesis);
+        assert_eq!(
+            BTreeSet::from_iter(faults),
+            BTreeSet::from_iter(fault_kinds())
+        );
         let used = plans.iter().map(|plan| plan.run.parameters.workload);
         assert_eq!(BTreeSet::from_iter(used), BTreeSet::from_iter(workloads()));
     }
@@ -312,7 +385,10 @@ mod tests {
     fn omitting_faults_changes_neither_the_others_nor_the_settings() {
         let all = plan(1, None).unwrap();
         let one = plan(1, Some(vec![1])).unwrap();
-        assert_eq!((&one.schedule[..], one.settings), (&all.schedule[1..2], all.settings));
+        assert_eq!(
+            (&one.schedule[..], one.settings),
+            (&all.schedule[1..2], all.settings)
+        );
         assert!(plan(1, Some(vec![99])).is_err());
     }
 }

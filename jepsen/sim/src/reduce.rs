@@ -8,7 +8,10 @@
 /// Omits faults for as long as the run still fails. No single fault can be omitted from the result.
 ///
 /// Later faults are tried first, because omitting them leaves the beginning of the run unchanged.
-pub async fn reduce(mut faults: Vec<usize>, mut fails: impl AsyncFnMut(&[usize]) -> bool) -> Vec<usize> {
+pub async fn reduce(
+    mut faults: Vec<usize>,
+    mut fails: impl AsyncFnMut(&[usize]) -> bool,
+) -> Vec<usize> {
     loop {
         let count = faults.len();
         for position in (0..count).rev() {

@@ -33,14 +33,21 @@ fn zeros<'a>(names: impl Iterator<Item = &'a str>) -> BTreeMap<String, u64> {
 
 pub fn table(header: &[&str]) -> Table {
     let mut table = Table::new();
-    table.load_preset(presets::ASCII_MARKDOWN).set_header(header.to_vec());
+    table
+        .load_preset(presets::ASCII_MARKDOWN)
+        .set_header(header.to_vec());
     table
 }
 
 impl CampaignReport {
     /// Returns a report in which all workloads, faults and steps have the count 0.
     pub fn new() -> Self {
-        let steps = zeros(PROCEDURES.iter().flat_map(|procedure| procedure.steps).copied());
+        let steps = zeros(
+            PROCEDURES
+                .iter()
+                .flat_map(|procedure| procedure.steps)
+                .copied(),
+        );
         Self {
             workloads: zeros(workloads().iter().map(|kind| kind.name())),
             faults: zeros(fault_kinds().iter().map(|kind| kind.name())),
@@ -63,9 +70,10 @@ impl CampaignReport {
         for fault in summary.faults.iter().filter(|fault| fault.error.is_none()) {
             *self.faults.entry(fault.nemesis.to_string()).or_default() += 1;
         }
-        for (totals, counts) in
-            [(&mut self.reached, &summary.reached), (&mut self.crashed_at, &summary.crashed_at)]
-        {
+        for (totals, counts) in [
+            (&mut self.reached, &summary.reached),
+            (&mut self.crashed_at, &summary.crashed_at),
+        ] {
             for (step, total) in totals {
                 *total += counts.get(step).unwrap_or(&0);
             }
@@ -88,17 +96,26 @@ impl CampaignReport {
     }
 
     fn write_tables(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
-        for (header, counts) in
-            [(["Workload", "Seeds"], &self.workloads), (["Fault", "Injected"], &self.faults)]
-        {
-            let rows = counts.iter().map(|(name, count)| [name.clone(), count.to_string()]);
+        for (header, counts) in [
+            (["Workload", "Seeds"], &self.workloads),
+            (["Fault", "Injected"], &self.faults),
+        ] {
+            let rows = counts
+                .iter()
+                .map(|(name, count)| [name.clone(), count.to_string()]);
             writeln!(out, "{}\n", table(&header).add_rows(rows))?;
         }
         let mut steps = table(&["Procedure", "Step", "Reached", "Crashes"]);
         for procedure in PROCEDURES {
             for step in procedure.steps {
-                let count = |counts: &BTreeMap<String, u64>| counts.get(*step).unwrap_or(&0).to_string();
-                steps.add_row([procedure.name, *step, &count(&self.reached), &count(&self.crashed_at)]);
+                let count =
+                    |counts: &BTreeMap<String, u64>| counts.get(*step).unwrap_or(&0).to_string();
+                steps.add_row([
+                    procedure.name,
+                    *step,
+                    &count(&self.reached),
+                    &count(&self.crashed_at),
+                ]);
             }
         }
         writeln!(out, "{steps}\n")?;
@@ -107,9 +124,20 @@ impl CampaignReport {
             ("Steps never reached", &self.reached),
             ("Steps without a crash", &self.crashed_at),
         ] {
-            let names: Vec<&str> =
-                counts.iter().filter(|(_, count)| **count == 0).map(|(name, _)| &**name).collect();
-            writeln!(out, "{title}: {}", if names.is_empty() { "none".into() } else { names.join(", ") })?;
+            let names: Vec<&str> = counts
+                .iter()
+                .filter(|(_, count)| **count == 0)
+                .map(|(name, _)| &**name)
+                .collect();
+            writeln!(
+                out,
+                "{title}: {}",
+                if names.is_empty() {
+                    "none".into()
+                } else {
+                    names.join(", ")
+                }
+            )?;
         }
         Ok(())
     }
@@ -122,7 +150,11 @@ impl fmt::Display for CampaignReport {
         }
         let invalid = self.invalid_seeds.len();
         let unknown = self.unknown_seeds.len();
-        writeln!(out, "Seeds: {} valid, {invalid} invalid, {unknown} unknown", self.valid)?;
+        writeln!(
+            out,
+            "Seeds: {} valid, {invalid} invalid, {unknown} unknown",
+            self.valid
+        )?;
         write!(
             out,
             "Simulated {:.2} h in {:.0} s of CPU time ({:.1} times real time), with {} faults and {} successful operations",
@@ -143,15 +175,26 @@ mod tests {
     fn the_report_names_missed_steps_and_fails_with_one_invalid_seed() {
         let mut report = CampaignReport::new();
         assert_eq!(report.validity(), Validity::Unknown);
-        let mut summary =
-            SeedSummary { reached: [("shard_split".into(), 2)].into(), ..SeedSummary::default() };
+        let mut summary = SeedSummary {
+            reached: [("shard_split".into(), 2)].into(),
+            ..SeedSummary::default()
+        };
         report.add(1, WorkloadKind::Set, &summary);
         assert_eq!(report.validity(), Validity::Valid);
         let text = format!("{report:#}");
-        let missed = text.lines().find(|line| line.starts_with("Steps never reached")).unwrap();
-        assert!(missed.contains("shard_frozen") && !missed.contains("shard_split"), "{missed}");
+        let missed = text
+            .lines()
+            .find(|line| line.starts_with("Steps never reached"))
+            .unwrap();
+        assert!(
+            missed.contains("shard_frozen") && !missed.contains("shard_split"),
+            "{missed}"
+        );
         summary.add_anomaly("panic", String::new());
         report.add(2, WorkloadKind::Set, &summary);
-        assert_eq!((report.validity(), report.invalid_seeds), (Validity::Invalid, vec![2]));
+        assert_eq!(
+            (report.validity(), report.invalid_seeds),
+            (Validity::Invalid, vec![2])
+        );
     }
 }

@@ -40,7 +40,13 @@ pub const PROCEDURES: &[CrashProcedure] = &[
     CrashProcedure {
         name: "split",
         trigger: Some(Nemesis::Split),
-        steps: &["split_key_found", "shard_id_allocated", "split_applied", "new_shard_opened", "shard_split"],
+        steps: &[
+            "split_key_found",
+            "shard_id_allocated",
+            "split_applied",
+            "new_shard_opened",
+            "shard_split",
+        ],
     },
     CrashProcedure {
         name: "merge",
@@ -107,7 +113,11 @@ pub const PROCEDURES: &[CrashProcedure] = &[
     CrashProcedure {
         name: PROTECTION,
         trigger: None,
-        steps: &["protection_stored", "protections_read", "protection_revoked"],
+        steps: &[
+            "protection_stored",
+            "protections_read",
+            "protection_revoked",
+        ],
     },
     CrashProcedure {
         name: "write-back",

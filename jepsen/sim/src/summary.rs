@@ -48,16 +48,33 @@ pub struct SeedRequest {
 
 impl fmt::Display for SeedRequest {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let list = |faults: &Vec<usize>| faults.iter().map(usize::to_string).collect::<Vec<_>>().join(",");
+        let list = |faults: &Vec<usize>| {
+            faults
+                .iter()
+                .map(usize::to_string)
+                .collect::<Vec<_>>()
+                .join(",")
+        };
         let options = [
-            self.overrides.workload.map(|workload| format!(" --workload {workload}")),
-            self.overrides.nemesis.as_ref().map(|names| format!(" --nemesis {names}")),
+            self.overrides
+                .workload
+                .map(|workload| format!(" --workload {workload}")),
+            self.overrides
+                .nemesis
+                .as_ref()
+                .map(|names| format!(" --nemesis {names}")),
             self.overrides.liveness.then(|| " --liveness".to_owned()),
-            self.overrides.seconds.map(|seconds| format!(" --seconds {seconds}")),
+            self.overrides
+                .seconds
+                .map(|seconds| format!(" --seconds {seconds}")),
             self.overrides.rate.map(|rate| format!(" --rate {rate}")),
-            self.overrides.nodes.map(|nodes| format!(" --nodes {nodes}")),
+            self.overrides
+                .nodes
+                .map(|nodes| format!(" --nodes {nodes}")),
             self.bug.as_ref().map(|bug| format!(" --bug {bug}")),
-            self.faults.as_ref().map(|faults| format!(" --faults {}", list(faults))),
+            self.faults
+                .as_ref()
+                .map(|faults| format!(" --faults {}", list(faults))),
         ];
         write!(
             out,

@@ -26,7 +26,10 @@ struct FastPeriod {
 
 impl ClockFaults {
     pub(super) fn record_fast(&self, period: Range<Instant>, speed_percent: u32) {
-        self.fast_periods.lock().push(FastPeriod { period, speed_percent });
+        self.fast_periods.lock().push(FastPeriod {
+            period,
+            speed_percent,
+        });
     }
 
     pub(super) fn record_leap(&self) {

@@ -17,7 +17,11 @@ use crate::hosts::Result;
 /// How long the node runs before the fault ends.
 const UNAWARE_PERIOD: Duration = Duration::from_secs(1);
 
-pub(super) async fn pause_machine(node: usize, context: &FaultContext, until: Instant) -> Result<()> {
+pub(super) async fn pause_machine(
+    node: usize,
+    context: &FaultContext,
+    until: Instant,
+) -> Result<()> {
     blocking(context, move |cluster| cluster.pause(node)).await?;
     let stopped = blocking(context, move |cluster| cluster.set_clock_speed(node, 0)).await;
     sleep_until(until - UNAWARE_PERIOD).await;
@@ -35,7 +39,10 @@ pub(super) async fn change_speed(
     context: &FaultContext,
     until: Instant,
 ) -> Result<()> {
-    blocking(context, move |cluster| cluster.set_clock_speed(node, percent)).await?;
+    blocking(context, move |cluster| {
+        cluster.set_clock_speed(node, percent)
+    })
+    .await?;
     sleep_until(until).await;
     blocking(context, move |cluster| cluster.set_clock_speed(node, 100)).await?;
     blocking(context, move |cluster| cluster.correct_wall_clock(node)).await

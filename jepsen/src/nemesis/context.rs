@@ -38,7 +38,12 @@ pub struct FaultContext {
 /// Injects the faults in [`Nemesis::SIMULATED`].
 pub trait FaultSimulator: Send + Sync {
     /// Injects a fault, ends it at `until`, and returns its description. `seed` determines the details.
-    fn inject(&self, kind: Nemesis, seed: u64, until: tokio::time::Instant) -> BoxFuture<'_, Result<String>>;
+    fn inject(
+        &self,
+        kind: Nemesis,
+        seed: u64,
+        until: tokio::time::Instant,
+    ) -> BoxFuture<'_, Result<String>>;
 }
 
 const NO_LEADER: &str = "there was no leader";
@@ -103,7 +108,12 @@ impl fmt::Display for NodeList<'_> {
         let mut nodes = self.0.to_vec();
         nodes.sort_unstable();
         let names: Vec<String> = nodes.iter().map(|node| (node + 1).to_string()).collect();
-        write!(out, "{} {}", if names.len() == 1 { "node" } else { "nodes" }, names.join(", "))
+        write!(
+            out,
+            "{} {}",
+            if names.len() == 1 { "node" } else { "nodes" },
+            names.join(", ")
+        )
     }
 }
 

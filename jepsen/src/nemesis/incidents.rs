@@ -31,8 +31,9 @@ pub(super) async fn roll_back(
     let leader = find_leader(context, LeaderRole::Coordinator, until).await?;
     let mut followers = cluster.holders_of(&(context.fault_target)()).await;
     followers.retain(|node| *node != leader);
-    let node =
-        *followers.get(choice % followers.len().max(1)).ok_or_else(|| no_target("no follower replied"))?;
+    let node = *followers
+        .get(choice % followers.len().max(1))
+        .ok_or_else(|| no_target("no follower replied"))?;
     let id = cluster.id_of(node).await?;
 
     blocking(context, move |cluster| cluster.copy_data(node)).await?;
@@ -47,7 +48,10 @@ pub(super) async fn roll_back(
         cluster.restore_copy(node).and(cluster.restart(node))
     };
     blocking(context, roll_back).await?;
-    *what = format!("rolled back by at least {lost} log entries: {}", NodeList(&[node]));
+    *what = format!(
+        "rolled back by at least {lost} log entries: {}",
+        NodeList(&[node])
+    );
     recover(context, Some((node, id))).await
 }
 
@@ -69,13 +73,19 @@ pub(super) async fn flip_bit(
         let bit = stopped.and_then(|()| cluster.damage_rows(node, choice));
         cluster.restart(node).and(bit)
     };
-    let damage = blocking(context, flip).await?.ok_or_else(|| no_target("the node had no table file"))?;
+    let damage = blocking(context, flip)
+        .await?
+        .ok_or_else(|| no_target("the node had no table file"))?;
     *what = format!("{}: {}", damage.description, NodeList(&[node]));
 
     let give_up_at = Instant::now() + RECOVERY_TIMEOUT;
-    while Instant::now() < give_up_at && cluster.id_of(node).await.ok().is_none_or(|now| now == id) {
+    while Instant::now() < give_up_at && cluster.id_of(node).await.ok().is_none_or(|now| now == id)
+    {
         let is_intact = cluster.serves(node).await && cluster.read_all_rows(node).await.is_ok();
-        if is_intact && cluster.serves(node).await && cluster.id_of(node).await.is_ok_and(|now| now == id) {
+        if is_intact
+            && cluster.serves(node).await
+            && cluster.id_of(node).await.is_ok_and(|now| now == id)
+        {
             // A compaction could find the damage later, while another fault has destroyed a second replica.
             (damage.undo)()?;
             return Err(no_target("no replica needed the damaged block"));
@@ -92,8 +102,14 @@ pub(super) async fn change_addresses(
     what: &mut String,
 ) -> Result<()> {
     replicas::wait_in_place(context, until).await?;
-    blocking(context, |cluster| cluster.while_all_are_down(|| cluster.change_addresses())).await?;
-    *what = format!("all nodes restarted at new addresses: {}", context.cluster.addresses().join(", "));
+    blocking(context, |cluster| {
+        cluster.while_all_are_down(|| cluster.change_addresses())
+    })
+    .await?;
+    *what = format!(
+        "all nodes restarted at new addresses: {}",
+        context.cluster.addresses().join(", ")
+    );
     recover(context, None).await
 }
 
@@ -101,7 +117,11 @@ pub(super) async fn change_addresses(
 ///
 /// The clients wait from the incremental backup to the end of the restore. The backups therefore contain every
 /// acknowledged write, and the history must be as valid as that of a single cluster.
-pub(super) async fn restore(context: &FaultContext, until: Instant, what: &mut String) -> Result<()> {
+pub(super) async fn restore(
+    context: &FaultContext,
+    until: Instant,
+    what: &mut String,
+) -> Result<()> {
     let cluster = &context.cluster;
     replicas::wait_in_place(context, until).await?;
     cluster.run_backup(BackupCommand::CreateFull).await?;
@@ -109,12 +129,15 @@ pub(super) async fn restore(context: &FaultContext, until: Instant, what: &mut S
     let _held = cluster.hold_requests().await;
     cluster.run_backup(BackupCommand::CreateIncremental).await?;
     blocking(context, TestCluster::wipe_all).await?;
-    *what = "all data deleted, and a full and an incremental backup restored into a new cluster".into();
+    *what =
+        "all data deleted, and a full and an incremental backup restored into a new cluster".into();
     let restored = async {
         cluster.bootstrap(RECOVERY_TIMEOUT).await?;
         cluster.run_backup(BackupCommand::Restore).await
     };
-    restored.await.map_err(|error| HarnessError::NotRecovered(error.to_string()))?;
+    restored
+        .await
+        .map_err(|error| HarnessError::NotRecovered(error.to_string()))?;
     recover(context, None).await
 }
 
@@ -124,14 +147,25 @@ pub(super) async fn recover(context: &FaultContext, damaged: Option<(usize, u64)
     let give_up_at = Instant::now() + RECOVERY_TIMEOUT;
     loop {
         let problem = match damaged {
-            Some((node, old)) if context.cluster.id_of(node).await.ok().is_none_or(|id| id == old) => {
+            Some((node, old))
+                if context
+                    .cluster
+                    .id_of(node)
+                    .await
+                    .ok()
+                    .is_none_or(|id| id == old) =>
+            {
                 Some(format!("node {} has not been rebuilt", node + 1))
             }
             _ => context.cluster.placement_problem().await,
         };
-        let Some(problem) = problem else { return Ok(()) };
+        let Some(problem) = problem else {
+            return Ok(());
+        };
         if Instant::now() >= give_up_at {
-            return Err(HarnessError::NotRecovered(format!("{problem} after {RECOVERY_TIMEOUT:?}")));
+            return Err(HarnessError::NotRecovered(format!(
+                "{problem} after {RECOVERY_TIMEOUT:?}"
+            )));
         }
         sleep(POLL_INTERVAL).await;
     }

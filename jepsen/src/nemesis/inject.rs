@@ -9,7 +9,9 @@ use tokio::time::{sleep, sleep_until};
 use super::context::{FaultContext, NodeList, WAS_DOWN, blocking, find_leader};
 use super::partitions::PacketList;
 use super::schedule::{FaultAction, LeaderFault, LeaderRole, PlannedFault};
-use super::{Nemesis, Requirement, clocks, incidents, lease_gap, partitions, replicas, rolling_restart};
+use super::{
+    Nemesis, Requirement, clocks, incidents, lease_gap, partitions, replicas, rolling_restart,
+};
 use crate::hosts::{AnyHosts, HarnessError, Partition, Result};
 
 /// A fault that was injected or attempted.
@@ -59,7 +61,8 @@ pub async fn inject(
         record_clock_fault(&fault, &schedule, &context);
         if fault.nemesis.runs_alone() {
             let begins_meanwhile = |(_, next): &(u64, PlannedFault)| {
-                fault.nemesis.admits(next.nemesis) && next.begin_ms < fault.begin_ms + fault.length_ms
+                fault.nemesis.admits(next.nemesis)
+                    && next.begin_ms < fault.begin_ms + fault.length_ms
             };
             let clock_fault = faults.next_if(begins_meanwhile);
             let disturb_clocks = async {
@@ -101,12 +104,16 @@ fn record_clock_fault(fault: &PlannedFault, schedule: &[PlannedFault], context: 
 /// Returns whether a majority of the clocks can be far ahead, so that their time becomes that of the cluster.
 fn advances_most_clocks(fault: &PlannedFault, schedule: &[PlannedFault]) -> bool {
     let node_ahead = |fault: &PlannedFault| match fault.action {
-        FaultAction::ClockAtStart { node, offset_ms, .. } if offset_ms > 0 => Some(node),
+        FaultAction::ClockAtStart {
+            node, offset_ms, ..
+        } if offset_ms > 0 => Some(node),
         _ => None,
     };
     let is_second_node = |earlier: &PlannedFault| {
         (earlier.begin_ms..=earlier.begin_ms + earlier.length_ms).contains(&fault.begin_ms)
-            && node_ahead(earlier).zip(node_ahead(fault)).is_some_and(|(first, second)| first != second)
+            && node_ahead(earlier)
+                .zip(node_ahead(fault))
+                .is_some_and(|(first, second)| first != second)
     };
     fault.nemesis == Nemesis::TimeLeap || schedule.iter().any(is_second_node)
 }
@@ -130,8 +137,13 @@ async fn inject_one(id: u64, fault: &PlannedFault, context: &FaultContext) -> In
     let until = tokio::time::Instant::now() + Duration::from_millis(fault.length_ms);
     let mut what = String::new();
     let record = |edge: &str, what: &str| {
-        let written = context.recorder.record_fault(&format!("{edge}-{}", fault.nemesis), what);
-        written.map_err(|source| HarnessError::Io { what: "write the history".into(), source })
+        let written = context
+            .recorder
+            .record_fault(&format!("{edge}-{}", fault.nemesis), what);
+        written.map_err(|source| HarnessError::Io {
+            what: "write the history".into(),
+            source,
+        })
     };
     let started = record("start", "");
     let acted = act(id, fault, context, until, &mut what).await;
@@ -165,14 +177,24 @@ async fn act(
     what: &mut String,
 ) -> Result<()> {
     match &fault.action {
-        FaultAction::Kill(nodes) => disable(context, nodes.clone(), LeaderFault::Kill, id, until, what).await,
+        FaultAction::Kill(nodes) => {
+            disable(context, nodes.clone(), LeaderFault::Kill, id, until, what).await
+        }
         FaultAction::Pause(nodes) => {
             disable(context, nodes.clone(), LeaderFault::Pause, id, until, what).await
         }
         FaultAction::PowerCut { nodes, seed } => {
             let seed = *seed;
-            let restore = move |cluster: &AnyHosts, node| cluster.restore_power(node, seed ^ node as u64);
-            apply(context, nodes, ("power cut", AnyHosts::cut_power, restore), until, what).await
+            let restore =
+                move |cluster: &AnyHosts, node| cluster.restore_power(node, seed ^ node as u64);
+            apply(
+                context,
+                nodes,
+                ("power cut", AnyHosts::cut_power, restore),
+                until,
+                what,
+            )
+            .await
         }
         FaultAction::Partition(partition) => {
             *what = format!("packets dropped: {}", PacketList(partition));
@@ -189,23 +211,39 @@ async fn act(
             Ok(())
         }
         FaultAction::Clocks(offsets) => {
-            let changes: Vec<_> =
-                offsets.iter().map(|(node, ms)| format!("{} by {ms} ms", node + 1)).collect();
+            let changes: Vec<_> = offsets
+                .iter()
+                .map(|(node, ms)| format!("{} by {ms} ms", node + 1))
+                .collect();
             *what = format!("clocks changed: node {}", changes.join(", node "));
             let set = set_clocks(context, offsets.clone()).await;
             if set.is_ok() {
                 sleep_until(until).await;
             }
-            set.and(set_clocks(context, offsets.iter().map(|(node, _)| (*node, 0)).collect()).await)
+            set.and(
+                set_clocks(
+                    context,
+                    offsets.iter().map(|(node, _)| (*node, 0)).collect(),
+                )
+                .await,
+            )
         }
-        FaultAction::Strobe { nodes, offset_ms, every_ms } => {
+        FaultAction::Strobe {
+            nodes,
+            offset_ms,
+            every_ms,
+        } => {
             *what = format!(
                 "clocks changed by {offset_ms} ms and reset every {every_ms} ms: {}",
                 NodeList(nodes)
             );
             strobe(context, nodes, *offset_ms, *every_ms, until).await
         }
-        FaultAction::Slow { nodes, frozen_ms, thawed_ms } => {
+        FaultAction::Slow {
+            nodes,
+            frozen_ms,
+            thawed_ms,
+        } => {
             *what = format!(
                 "writes blocked for {frozen_ms} ms and allowed for {thawed_ms} ms in turn: {}",
                 NodeList(nodes)
@@ -213,9 +251,19 @@ async fn act(
             slow(context, nodes, (*frozen_ms, *thawed_ms), until).await
         }
         FaultAction::Fill(nodes) => {
-            apply(context, nodes, ("disks full", AnyHosts::fill_disk, AnyHosts::free_disk), until, what).await
+            apply(
+                context,
+                nodes,
+                ("disks full", AnyHosts::fill_disk, AnyHosts::free_disk),
+                until,
+                what,
+            )
+            .await
         }
-        FaultAction::PauseMachine { role, has_late_links } => {
+        FaultAction::PauseMachine {
+            role,
+            has_late_links,
+        } => {
             let node = find_leader(context, *role, until).await?;
             *what = format!("paused with all clocks: {}", NodeList(&[node]));
             let pause = clocks::pause_machine(node, context, until);
@@ -223,30 +271,57 @@ async fn act(
                 return pause.await;
             }
             what.push_str(", whose links return late");
-            let isolation = cut_off(context, id, partitions::alone(node, context.cluster.len()), until);
+            let isolation = cut_off(
+                context,
+                id,
+                partitions::alone(node, context.cluster.len()),
+                until,
+            );
             let (paused, isolated) = tokio::join!(pause, isolation);
             paused.and(isolated)
         }
-        FaultAction::ClockSpeed { role, percent, is_cut_off } => {
+        FaultAction::ClockSpeed {
+            role,
+            percent,
+            is_cut_off,
+        } => {
             let node = find_leader(context, *role, until).await?;
-            *what = format!("clocks run at {percent} % of their speed: {}", NodeList(&[node]));
+            *what = format!(
+                "clocks run at {percent} % of their speed: {}",
+                NodeList(&[node])
+            );
             let change = clocks::change_speed(node, *percent, context, until);
             if !is_cut_off {
                 return change.await;
             }
             what.push_str(", which is cut off");
-            let isolation = cut_off(context, id, partitions::alone(node, context.cluster.len()), until);
+            let isolation = cut_off(
+                context,
+                id,
+                partitions::alone(node, context.cluster.len()),
+                until,
+            );
             let (changed, isolated) = tokio::join!(change, isolation);
             changed.and(isolated)
         }
-        FaultAction::LeaseGap { choice } => lease_gap::inject(id, *choice, context, until, what).await,
-        FaultAction::MoveReplicas { seed } => replicas::move_randomly(*seed, context, until, what).await,
+        FaultAction::LeaseGap { choice } => {
+            lease_gap::inject(id, *choice, context, until, what).await
+        }
+        FaultAction::MoveReplicas { seed } => {
+            replicas::move_randomly(*seed, context, until, what).await
+        }
         FaultAction::Split { seed } => replicas::split_randomly(*seed, context, until, what).await,
         FaultAction::Merge { seed } => replicas::merge_randomly(*seed, context, until, what).await,
         FaultAction::Wipe(node) => replicas::wipe(*node, context, until, what).await,
-        FaultAction::Decommission(node) => replicas::decommission(*node, context, until, what).await,
+        FaultAction::Decommission(node) => {
+            replicas::decommission(*node, context, until, what).await
+        }
         FaultAction::RollingRestart(nodes) => rolling_restart::inject(nodes, context, what).await,
-        FaultAction::ClockAtStart { node, offset_ms, restarted } => {
+        FaultAction::ClockAtStart {
+            node,
+            offset_ms,
+            restarted,
+        } => {
             *what = format!(
                 "restarted: {}; clock of node {} wrong by {} h",
                 NodeList(restarted),
@@ -255,22 +330,33 @@ async fn act(
             );
             start_with_clock(context, (*node, *offset_ms), restarted, until).await
         }
-        FaultAction::RollBack { choice } => incidents::roll_back(*choice, context, until, what).await,
+        FaultAction::RollBack { choice } => {
+            incidents::roll_back(*choice, context, until, what).await
+        }
         FaultAction::BitFlip { node, choice } => {
             incidents::flip_bit(*node, *choice, context, until, what).await
         }
         FaultAction::NewAddresses => incidents::change_addresses(context, until, what).await,
         FaultAction::Restore => incidents::restore(context, until, what).await,
-        FaultAction::StopWhenReady { first, is_wiped, second } => {
+        FaultAction::StopWhenReady {
+            first,
+            is_wiped,
+            second,
+        } => {
             super::stop_when_ready::inject((*first, *is_wiped), *second, context, until, what).await
         }
-        FaultAction::Permanent { seed, stalls_leader } => {
-            super::permanent_fault::inject(id, *seed, *stalls_leader, context, until, what).await
-        }
+        FaultAction::Permanent {
+            seed,
+            stalls_leader,
+        } => super::permanent_fault::inject(id, *seed, *stalls_leader, context, until, what).await,
         FaultAction::Simulated { seed } => {
             let is_real = || HarnessError::Other(format!("{} needs the simulation", fault.nemesis));
-            *what =
-                context.simulator.as_ref().ok_or_else(is_real)?.inject(fault.nemesis, *seed, until).await?;
+            *what = context
+                .simulator
+                .as_ref()
+                .ok_or_else(is_real)?
+                .inject(fault.nemesis, *seed, until)
+                .await?;
             Ok(())
         }
     }
@@ -292,8 +378,10 @@ async fn disable(
         LeaderFault::Pause => ("paused", AnyHosts::pause, AnyHosts::resume),
         LeaderFault::Isolate => {
             *what = format!("isolated: {}", NodeList(&nodes));
-            let partition =
-                nodes.iter().flat_map(|node| partitions::alone(*node, context.cluster.len())).collect();
+            let partition = nodes
+                .iter()
+                .flat_map(|node| partitions::alone(*node, context.cluster.len()))
+                .collect();
             return cut_off(context, id, partition, until).await;
         }
     };
@@ -330,7 +418,10 @@ struct AffectedNodes {
 }
 
 fn split(nodes: &[usize], results: Vec<Result<()>>) -> AffectedNodes {
-    let mut affected = AffectedNodes { done: Vec::new(), failed: None };
+    let mut affected = AffectedNodes {
+        done: Vec::new(),
+        failed: None,
+    };
     for (node, result) in nodes.iter().zip(results) {
         match result {
             Ok(()) => affected.done.push(*node),
@@ -342,12 +433,20 @@ fn split(nodes: &[usize], results: Vec<Result<()>>) -> AffectedNodes {
 
 impl AffectedNodes {
     fn describe(&self, done: &str, nodes: &[usize]) -> String {
-        let others: Vec<usize> = nodes.iter().copied().filter(|node| !self.done.contains(node)).collect();
+        let others: Vec<usize> = nodes
+            .iter()
+            .copied()
+            .filter(|node| !self.done.contains(node))
+            .collect();
         match &self.failed {
             None => format!("{done}: {}", NodeList(nodes)),
             Some(_) if self.done.is_empty() => format!("{done}: none"),
             Some(error) => {
-                format!("{done}: {}; failed on {}: {error}", NodeList(&self.done), NodeList(&others))
+                format!(
+                    "{done}: {}; failed on {}: {error}",
+                    NodeList(&self.done),
+                    NodeList(&others)
+                )
             }
         }
     }
@@ -369,7 +468,10 @@ async fn cut_off(
 
 async fn set_clocks(context: &FaultContext, offsets: Vec<(usize, i64)>) -> Result<()> {
     let mut offsets = offsets.into_iter();
-    blocking(context, move |cluster| offsets.try_for_each(|(node, ms)| cluster.set_clock(node, ms))).await
+    blocking(context, move |cluster| {
+        offsets.try_for_each(|(node, ms)| cluster.set_clock(node, ms))
+    })
+    .await
 }
 
 /// Restarts nodes, one of them with a wrong clock, and corrects this clock at `until`.
@@ -384,7 +486,10 @@ async fn start_with_clock(
     let mut started = set.and(each(context, restarted, AnyHosts::restart).await);
     sleep_until(until).await;
     if !context.cluster.is_running(node) {
-        started = started.and(Err(HarnessError::Other(format!("node {}{WAS_DOWN}", node + 1))));
+        started = started.and(Err(HarnessError::Other(format!(
+            "node {}{WAS_DOWN}",
+            node + 1
+        ))));
     }
     set_clocks(context, vec![(node, 0)]).await.and(started)
 }
@@ -396,7 +501,12 @@ async fn strobe(
     every_ms: u64,
     until: tokio::time::Instant,
 ) -> Result<()> {
-    let to = |ms: i64| nodes.iter().map(move |node| (*node, ms)).collect::<Vec<_>>();
+    let to = |ms: i64| {
+        nodes
+            .iter()
+            .map(move |node| (*node, ms))
+            .collect::<Vec<_>>()
+    };
     while tokio::time::Instant::now() < until {
         for offset_ms in [offset_ms, 0] {
             let set = set_clocks(context, to(offset_ms)).await;
@@ -461,15 +571,24 @@ mod tests {
         let down = || Err(HarnessError::Other("node 3 was down".into()));
         let affected = split(&[0, 2], vec![Ok(()), down()]);
         assert_eq!(affected.done, [0]);
-        assert_eq!(affected.describe("paused", &[0, 2]), "paused: node 1; failed on node 3: node 3 was down");
+        assert_eq!(
+            affected.describe("paused", &[0, 2]),
+            "paused: node 1; failed on node 3: node 3 was down"
+        );
         let affected = split(&[2], vec![down()]);
         assert!(affected.done.is_empty() && affected.failed.is_some());
-        assert_eq!(split(&[0, 2], vec![Ok(()), Ok(())]).describe("paused", &[0, 2]), "paused: nodes 1, 3");
+        assert_eq!(
+            split(&[0, 2], vec![Ok(()), Ok(())]).describe("paused", &[0, 2]),
+            "paused: nodes 1, 3"
+        );
     }
 
     #[test]
     fn displayed_node_numbers_start_at_one() {
-        assert_eq!(PacketList(&Partition::from([(0, 1), (1, 0), (2, 0)])).to_string(), "1-2, 3→1");
+        assert_eq!(
+            PacketList(&Partition::from([(0, 1), (1, 0), (2, 0)])).to_string(),
+            "1-2, 3→1"
+        );
         assert_eq!(NodeList(&[2, 0]).to_string(), "nodes 1, 3");
         assert_eq!(NodeList(&[1]).to_string(), "node 2");
     }

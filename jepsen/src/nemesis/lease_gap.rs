@@ -41,7 +41,11 @@ pub(super) async fn inject(
     what: &mut String,
 ) -> Result<()> {
     let leader = find_leader(context, LeaderRole::Coordinator, until).await?;
-    let LeaseGapRoles { leader, restarted_follower, outside } = roles(leader, context.cluster.len(), choice);
+    let LeaseGapRoles {
+        leader,
+        restarted_follower,
+        outside,
+    } = roles(leader, context.cluster.len(), choice);
     *what = format!(
         "leader node {}: isolated from {}, then from all; node {} restarted",
         leader + 1,
@@ -74,7 +78,11 @@ fn roles(leader: usize, nodes: usize, choice: u64) -> LeaseGapRoles {
     others.rotate_left((choice % count.max(1) as u64) as usize);
     // The leader and this number of followers are the smallest possible majority.
     let inside = nodes / 2;
-    LeaseGapRoles { leader, restarted_follower: others[0], outside: others.split_off(inside) }
+    LeaseGapRoles {
+        leader,
+        restarted_follower: others[0],
+        outside: others.split_off(inside),
+    }
 }
 
 #[cfg(test)]
@@ -87,7 +95,8 @@ mod tests {
             for choice in 0..10 {
                 let roles = roles(1, nodes, choice);
                 assert!(
-                    !roles.outside.contains(&1) && !roles.outside.contains(&roles.restarted_follower),
+                    !roles.outside.contains(&1)
+                        && !roles.outside.contains(&roles.restarted_follower),
                     "{roles:?}"
                 );
                 assert!(roles.outside.len() + 1 > nodes / 2, "{roles:?}");

@@ -250,15 +250,21 @@ impl Nemesis {
             Self::TargetCoordinator => {
                 "kill, pause or isolate the leader of a shard that coordinates transactions"
             }
-            Self::LeaseGap => "isolate a leader, and restart the follower that has just replied to it",
-            Self::PauseMachine => "pause a leader and all its clocks; its links may return a second late",
+            Self::LeaseGap => {
+                "isolate a leader, and restart the follower that has just replied to it"
+            }
+            Self::PauseMachine => {
+                "pause a leader and all its clocks; its links may return a second late"
+            }
             Self::ClockSpeed => {
                 "let the clocks of a leader run at 0 to 1000 % of their speed, and maybe cut it off"
             }
             Self::PermanentFault => {
                 "break a node, a disk or links until the healthy majority has shown progress"
             }
-            Self::StalledLeader => "let the disk of a leader hang until the other nodes have shown progress",
+            Self::StalledLeader => {
+                "let the disk of a leader hang until the other nodes have shown progress"
+            }
             Self::Power => "cut the power of some or all nodes; unsynced data is lost",
             Self::MoveReplicas => "repeatedly move random replicas to other nodes",
             Self::Wipe => "kill a node and delete its data; it joins the cluster as a new node",
@@ -269,18 +275,28 @@ impl Nemesis {
             Self::BitFlip => "flip one bit in a table file",
             Self::NewAddresses => "restart all nodes at new addresses",
             Self::Restore => "delete all data, and restore backups into a new cluster",
-            Self::CrashAtStep => "crash nodes exactly at a step of a commit, split, merge or other procedure",
+            Self::CrashAtStep => {
+                "crash nodes exactly at a step of a commit, split, merge or other procedure"
+            }
             Self::CrashAnywhere => "crash nodes before a random packet or disk operation",
             Self::SlowNetwork => "delay, reorder and lose packets",
             Self::LateRequests => "hold back requests, so that they arrive after their retries",
-            Self::LostReplies => "lose replies and reset connections, so that requests are sent twice",
+            Self::LostReplies => {
+                "lose replies and reset connections, so that requests are sent twice"
+            }
             Self::ClockDrift => "let monotonic clocks and timers run too fast or too slowly",
-            Self::TimeLeap => "advance all wall clocks permanently, so that old versions are deleted",
+            Self::TimeLeap => {
+                "advance all wall clocks permanently, so that old versions are deleted"
+            }
             Self::Suspend => "suspend a machine together with its monotonic clock",
             Self::DiskErrors => "make random writes and syncs fail",
-            Self::StopWhenReady => "restart or replace a node, and kill another one as soon as all are ready",
+            Self::StopWhenReady => {
+                "restart or replace a node, and kill another one as soon as all are ready"
+            }
             Self::NarrowLinks => "limit the rate of the links to and from some nodes",
-            Self::PermutedAddresses => "let connections arrive at the wrong nodes, as with stale DNS records",
+            Self::PermutedAddresses => {
+                "let connections arrive at the wrong nodes, as with stale DNS records"
+            }
             Self::Proxy => "let a client reach only one node",
             Self::Split => "repeatedly split random shards in two",
             Self::Merge => "repeatedly merge random shards with their neighbours",
@@ -298,9 +314,11 @@ impl Nemesis {
             Self::MoveReplicas | Self::Wipe | Self::RollingRestart | Self::Split | Self::Merge => {
                 Requirement::Nothing
             }
-            Self::KillMajority | Self::RollBack | Self::BitFlip | Self::NewAddresses | Self::Restore => {
-                Requirement::Nothing
-            }
+            Self::KillMajority
+            | Self::RollBack
+            | Self::BitFlip
+            | Self::NewAddresses
+            | Self::Restore => Requirement::Nothing,
             Self::ClockJump
             | Self::ClockStrobe
             | Self::ClockAtStart
@@ -317,7 +335,10 @@ impl Nemesis {
 
     /// Returns whether the fault only changes the clocks of a running node.
     pub const fn only_changes_clocks(self) -> bool {
-        matches!(self, Self::ClockJump | Self::ClockStrobe | Self::PauseMachine | Self::ClockSpeed)
+        matches!(
+            self,
+            Self::ClockJump | Self::ClockStrobe | Self::PauseMachine | Self::ClockSpeed
+        )
     }
 
     const fn requires_progress(self) -> bool {
@@ -332,9 +353,13 @@ impl Nemesis {
     /// Returns whether the fault begins in a healthy cluster, and [admits](Self::admits) only faults of clocks. For example, a node with damaged data counts as
     /// failed until it has been rebuilt, and no store could keep its guarantees if a second node lost data, too.
     pub const fn runs_alone(self) -> bool {
-        matches!(self, Self::RollBack | Self::BitFlip | Self::NewAddresses | Self::Restore)
-            || matches!(self, Self::StopWhenReady | Self::PermutedAddresses | Self::Proxy)
-            || self.requires_progress()
+        matches!(
+            self,
+            Self::RollBack | Self::BitFlip | Self::NewAddresses | Self::Restore
+        ) || matches!(
+            self,
+            Self::StopWhenReady | Self::PermutedAddresses | Self::Proxy
+        ) || self.requires_progress()
     }
 
     pub const fn min_nodes(self) -> usize {
@@ -383,7 +408,9 @@ impl FromStr for Nemesis {
         let known = Self::ALL.map(Self::name).join(", ");
         let found = Self::ALL.into_iter().find(|one| one.name() == name);
         found.ok_or_else(|| {
-            format!("unknown nemesis {name:?}; expected one of: {known}, or a group shown by `--list`")
+            format!(
+                "unknown nemesis {name:?}; expected one of: {known}, or a group shown by `--list`"
+            )
         })
     }
 }
@@ -392,7 +419,10 @@ impl FromStr for Nemesis {
 pub const GROUPS: [(&str, &str); 6] = [
     ("none", "no faults"),
     ("partition", "all kinds of partitions"),
-    ("clock", "clock-jump, clock-strobe, clock-at-start and clock-speed"),
+    (
+        "clock",
+        "clock-jump, clock-strobe, clock-at-start and clock-speed",
+    ),
     ("disk", "disk-slow and disk-full"),
     ("target", "target-system-leader and target-coordinator"),
     ("all", "all faults that are available on this machine"),
@@ -407,7 +437,11 @@ pub const GROUPS: [(&str, &str); 6] = [
 pub fn parse(names: &str) -> Result<Vec<Nemesis>, String> {
     let mut found = Vec::new();
     let mut without = Vec::new();
-    for name in names.split(',').map(str::trim).filter(|name| !name.is_empty()) {
+    for name in names
+        .split(',')
+        .map(str::trim)
+        .filter(|name| !name.is_empty())
+    {
         match name.strip_prefix('-') {
             Some(name) => without.extend(expand(name)?),
             None => found.extend(expand(name)?),
@@ -426,10 +460,14 @@ pub fn parse(names: &str) -> Result<Vec<Nemesis>, String> {
 ///
 /// Returns the same errors as [`parse`].
 pub fn named(names: &str) -> Result<Vec<Nemesis>, String> {
-    let is_own = |name: &&str| !name.starts_with('-') && !GROUPS.iter().any(|(group, _)| group == name);
+    let is_own =
+        |name: &&str| !name.starts_with('-') && !GROUPS.iter().any(|(group, _)| group == name);
     let own: Vec<&str> = names.split(',').map(str::trim).filter(is_own).collect();
     let wanted = parse(names)?;
-    Ok(parse(&own.join(","))?.into_iter().filter(|one| wanted.contains(one)).collect())
+    Ok(parse(&own.join(","))?
+        .into_iter()
+        .filter(|one| wanted.contains(one))
+        .collect())
 }
 
 /// Returns the faults of a group, or the single fault with this name.
@@ -439,7 +477,10 @@ fn expand(name: &str) -> Result<Vec<Nemesis>, String> {
     Ok(match name {
         "none" => Vec::new(),
         "all" => Nemesis::ALL.to_vec(),
-        _ if is_group => Nemesis::ALL.into_iter().filter(|one| one.name().starts_with(&prefix)).collect(),
+        _ if is_group => Nemesis::ALL
+            .into_iter()
+            .filter(|one| one.name().starts_with(&prefix))
+            .collect(),
         _ => vec![name.parse()?],
     })
 }
@@ -454,15 +495,27 @@ mod tests {
             assert_eq!(one.name().parse(), Ok(one));
             assert_eq!(serde_json::to_value(one).unwrap(), one.name());
         }
-        assert!("earthquake".parse::<Nemesis>().unwrap_err().contains("partition-ring"));
+        assert!(
+            "earthquake"
+                .parse::<Nemesis>()
+                .unwrap_err()
+                .contains("partition-ring")
+        );
     }
 
     #[test]
     fn some_faults_require_several_nodes() {
-        let capabilities =
-            Capabilities { namespaces: Ok(()), disks: Ok(()), power: Ok(()), clocks: Ok("lib".into()) };
+        let capabilities = Capabilities {
+            namespaces: Ok(()),
+            disks: Ok(()),
+            power: Ok(()),
+            clocks: Ok("lib".into()),
+        };
         let possible = |nodes| {
-            Nemesis::ALL.into_iter().filter(|one| one.missing(&capabilities, nodes).is_none()).count()
+            Nemesis::ALL
+                .into_iter()
+                .filter(|one| one.missing(&capabilities, nodes).is_none())
+                .count()
         };
         assert_eq!([1, 2, 3, 4].map(possible), [17, 20, 31, 33]);
     }
@@ -484,7 +537,10 @@ mod tests {
         assert_eq!(parse("all, pause").unwrap(), Nemesis::ALL);
         assert_eq!(parse("disk,-disk-full").unwrap(), [Nemesis::DiskSlow]);
         assert_eq!(parse("-clock,all").unwrap().len(), Nemesis::ALL.len() - 4);
-        assert_eq!(named("all,power, kill,clock").unwrap(), [Nemesis::Kill, Nemesis::Power]);
+        assert_eq!(
+            named("all,power, kill,clock").unwrap(),
+            [Nemesis::Kill, Nemesis::Power]
+        );
         assert_eq!(named("all,-power,power").unwrap(), []);
         assert!(parse("kill,earthquake").is_err() && parse("all,-earthquake").is_err());
     }

@@ -13,7 +13,9 @@ pub fn between(one: &[usize], other: &[usize]) -> Partition {
 
 /// Drops packets from the nodes in `from` to the nodes in `to`, but not in the other direction.
 pub fn one_way(from: &[usize], to: &[usize]) -> Partition {
-    from.iter().flat_map(|from| to.iter().map(move |to| (*from, *to))).collect()
+    from.iter()
+        .flat_map(|from| to.iter().map(move |to| (*from, *to)))
+        .collect()
 }
 
 /// Isolates one node from all others. `nodes` is the total number of nodes.
@@ -54,11 +56,14 @@ pub struct PacketList<'a>(pub &'a Partition);
 
 impl fmt::Display for PacketList<'_> {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let pairs = self.0.iter().filter_map(|(from, to)| match self.0.contains(&(*to, *from)) {
-            true if from < to => Some(format!("{}-{}", from + 1, to + 1)),
-            true => None,
-            false => Some(format!("{}→{}", from + 1, to + 1)),
-        });
+        let pairs = self
+            .0
+            .iter()
+            .filter_map(|(from, to)| match self.0.contains(&(*to, *from)) {
+                true if from < to => Some(format!("{}-{}", from + 1, to + 1)),
+                true => None,
+                false => Some(format!("{}→{}", from + 1, to + 1)),
+            });
         out.write_str(&pairs.collect::<Vec<_>>().join(", "))
     }
 }
@@ -69,13 +74,19 @@ mod tests {
 
     /// Returns for each node the number of nodes that it can communicate with, including itself.
     fn reached(partition: &Partition, nodes: usize) -> Vec<usize> {
-        let both = |a: usize, b: usize| !partition.contains(&(a, b)) && !partition.contains(&(b, a));
-        (0..nodes).map(|a| (0..nodes).filter(|b| both(a, *b)).count()).collect()
+        let both =
+            |a: usize, b: usize| !partition.contains(&(a, b)) && !partition.contains(&(b, a));
+        (0..nodes)
+            .map(|a| (0..nodes).filter(|b| both(a, *b)).count())
+            .collect()
     }
 
     #[test]
     fn halves_lose_both_directions_and_one_way_partitions_one() {
-        assert_eq!(between(&[0], &[1, 2]), Partition::from([(0, 1), (0, 2), (1, 0), (2, 0)]));
+        assert_eq!(
+            between(&[0], &[1, 2]),
+            Partition::from([(0, 1), (0, 2), (1, 0), (2, 0)])
+        );
         assert_eq!(one_way(&[0], &[1, 2]), Partition::from([(0, 1), (0, 2)]));
         assert_eq!(reached(&alone(1, 3), 3), [2, 1, 2]);
     }
@@ -85,7 +96,12 @@ mod tests {
         for nodes in [4, 5, 7] {
             let order: Vec<usize> = (0..nodes).collect();
             let reached = reached(&ring(&order), nodes);
-            assert!(reached.iter().all(|count| *count > nodes / 2 && *count < nodes), "{nodes}: {reached:?}");
+            assert!(
+                reached
+                    .iter()
+                    .all(|count| *count > nodes / 2 && *count < nodes),
+                "{nodes}: {reached:?}"
+            );
         }
         assert_eq!(reached(&ring(&[0, 1, 2]), 3), [2, 3, 2]);
     }

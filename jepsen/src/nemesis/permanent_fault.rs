@@ -43,9 +43,12 @@ const KEY_MARKER: &str = "\0\0progress";
 
 /// Returns whether an event is the transaction of a round. It belongs to no workload.
 pub fn is_liveness_probe(event: &ChangeEvent) -> bool {
-    let ChangeEvent::Changes(changes) = event else { return false };
-    let is_probe =
-        |change: &Change| change.value.is_none() && String::from_utf8_lossy(&change.key).contains(KEY_MARKER);
+    let ChangeEvent::Changes(changes) = event else {
+        return false;
+    };
+    let is_probe = |change: &Change| {
+        change.value.is_none() && String::from_utf8_lossy(&change.key).contains(KEY_MARKER)
+    };
     !changes.changes.is_empty() && changes.changes.iter().all(is_probe)
 }
 
@@ -86,11 +89,13 @@ impl PermanentFault {
 
     fn is_healthy(&self, node: usize, nodes: usize) -> bool {
         match self {
-            Self::Kill(sick) | Self::Pause(sick) | Self::FullDisk(sick) | Self::SickDisk(sick, _) => {
-                node != *sick
-            }
+            Self::Kill(sick)
+            | Self::Pause(sick)
+            | Self::FullDisk(sick)
+            | Self::SickDisk(sick, _) => node != *sick,
             Self::CutLinks(cut) => {
-                let is_linked = |other| !cut.contains(&(node, other)) && !cut.contains(&(other, node));
+                let is_linked =
+                    |other| !cut.contains(&(node, other)) && !cut.contains(&(other, node));
                 (0..nodes).any(|other| other != node && is_linked(other))
             }
         }
@@ -141,7 +146,11 @@ pub(super) async fn inject(
     let mut nodes: Vec<usize> = (0..cluster.len()).collect();
     nodes.shuffle(&mut rng);
     if stalls_leader || rng.random() {
-        let role = if rng.random() { LeaderRole::System } else { LeaderRole::Coordinator };
+        let role = if rng.random() {
+            LeaderRole::System
+        } else {
+            LeaderRole::Coordinator
+        };
         let leader = find_leader(context, role, until).await?;
         nodes.sort_by_key(|node| *node != leader);
     }
@@ -152,19 +161,41 @@ pub(super) async fn inject(
     };
     *what = fault.describe();
 
-    let max_gap = if context.simulator.is_some() { MAX_GAP } else { REAL_MAX_GAP };
+    let max_gap = if context.simulator.is_some() {
+        MAX_GAP
+    } else {
+        REAL_MAX_GAP
+    };
     let mut clients = Vec::new();
     for node in (0..cluster.len()).filter(|node| fault.is_healthy(*node, cluster.len())) {
-        clients.push((node, cluster.client(node, max_gap).await.map_err(|error| no_target(&error.message))?));
+        clients.push((
+            node,
+            cluster
+                .client(node, max_gap)
+                .await
+                .map_err(|error| no_target(&error.message))?,
+        ));
     }
     let beginning = fault.clone();
     blocking(context, move |cluster| beginning.begin(id, cluster)).await?;
-    let outcomes =
-        join_all(clients.iter().map(|(node, client)| watch_progress(*node, client, max_gap))).await;
+    let outcomes = join_all(
+        clients
+            .iter()
+            .map(|(node, client)| watch_progress(*node, client, max_gap)),
+    )
+    .await;
     blocking(context, move |cluster| fault.end(id, cluster)).await?;
 
-    let longest_gap = outcomes.into_iter().collect::<Result<Vec<_>>>()?.into_iter().max().unwrap_or_default();
-    *what = format!("{what}; at most {:.1} s without progress", longest_gap.as_secs_f64());
+    let longest_gap = outcomes
+        .into_iter()
+        .collect::<Result<Vec<_>>>()?
+        .into_iter()
+        .max()
+        .unwrap_or_default();
+    *what = format!(
+        "{what}; at most {:.1} s without progress",
+        longest_gap.as_secs_f64()
+    );
     incidents::recover(context, None).await
 }
 
@@ -203,21 +234,33 @@ async fn watch_progress(node: usize, client: &Client, max_gap: Duration) -> Resu
 
 async fn round(client: &Client) -> Result<(), Error> {
     let suffix = format!("{KEY_MARKER}{:016x}", rand::random::<u64>());
-    let shards = client.connection().shared.map.router().split_by_shard(&KeyRange::all());
-    let keys: Vec<Vec<u8>> =
-        shards.iter().take(MAX_SHARDS).map(|range| [&range.start[..], suffix.as_bytes()].concat()).collect();
+    let shards = client
+        .connection()
+        .shared
+        .map
+        .router()
+        .split_by_shard(&KeyRange::all());
+    let keys: Vec<Vec<u8>> = shards
+        .iter()
+        .take(MAX_SHARDS)
+        .map(|range| [&range.start[..], suffix.as_bytes()].concat())
+        .collect();
     let write_and_read = async |key| {
         client.compare_and_swap(key, Expect::Present, None).await?;
         client.get(key).await
     };
     futures::future::try_join_all(keys.iter().map(write_and_read)).await?;
     let keys = &keys;
-    let committed = client.transact(|txn| async move { keys.iter().try_for_each(|key| txn.delete(key)) });
+    let committed =
+        client.transact(|txn| async move { keys.iter().try_for_each(|key| txn.delete(key)) });
     let commit_ts = committed.await?.commit_ts;
 
-    let ranges = keys.iter().map(|key| KeyRange::single(key.clone().into())).collect();
-    let mut stream =
-        client.subscribe(SubscribeOptions::ranges(ranges).since(Since::Timestamp(commit_ts.prev())))?;
+    let ranges = keys
+        .iter()
+        .map(|key| KeyRange::single(key.clone().into()))
+        .collect();
+    let mut stream = client
+        .subscribe(SubscribeOptions::ranges(ranges).since(Since::Timestamp(commit_ts.prev())))?;
     stream.request_progress(commit_ts);
     loop {
         if matches!(stream.recv().await?.event, ChangeEvent::Progress(ts) if ts >= commit_ts) {
@@ -240,7 +283,10 @@ mod tests {
             let mut nodes = [0, 1, 2];
             nodes.shuffle(&mut rng);
             let fault = PermanentFault::choose(&nodes, &mut rng);
-            assert!((0..3).filter(|node| fault.is_healthy(*node, 3)).count() >= 2, "{fault:?}");
+            assert!(
+                (0..3).filter(|node| fault.is_healthy(*node, 3)).count() >= 2,
+                "{fault:?}"
+            );
             if let PermanentFault::CutLinks(cut) = fault {
                 patterns.insert(cut);
             }

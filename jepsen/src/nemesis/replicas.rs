@@ -101,20 +101,32 @@ impl RandomChange {
         match self {
             Self::Move => {
                 let possible = context.cluster.possible_moves().await;
-                let Some(chosen) = possible.choose(rng) else { return Ok(None) };
+                let Some(chosen) = possible.choose(rng) else {
+                    return Ok(None);
+                };
                 context.cluster.move_replica(chosen).await?;
-                Ok(Some((chosen.request.shard, RequestedChange::Move(chosen.clone()))))
+                Ok(Some((
+                    chosen.request.shard,
+                    RequestedChange::Move(chosen.clone()),
+                )))
             }
             Self::Split => {
-                let Some(shard) = shards.choose(rng) else { return Ok(None) };
+                let Some(shard) = shards.choose(rng) else {
+                    return Ok(None);
+                };
                 context.cluster.split_shard(shard.id).await?;
                 Ok(Some((shard.id, RequestedChange::Split(shard.clone()))))
             }
             Self::Merge => {
                 let possible = context.cluster.possible_merges().await;
-                let Some(shard) = shards.iter().filter(|shard| possible.contains(&shard.id)).choose(rng)
+                let Some(shard) = shards
+                    .iter()
+                    .filter(|shard| possible.contains(&shard.id))
+                    .choose(rng)
                 else {
-                    return Box::pin(Self::Split.request(shards, rng, context)).await.map(|_| None);
+                    return Box::pin(Self::Split.request(shards, rng, context))
+                        .await
+                        .map(|_| None);
                 };
                 context.cluster.merge_shard(shard.id).await?;
                 Ok(Some((shard.id, RequestedChange::Merge(shard.clone()))))
@@ -134,15 +146,23 @@ enum RequestedChange {
 impl RequestedChange {
     /// Returns a description of the change if the shard shows that it has happened.
     fn confirm(&self, now: &Shard) -> Option<String> {
-        let ends_before =
-            |one: &Shard, other: &Shard| one.end.as_ref().is_some_and(|end| shard_contains(other, end));
+        let ends_before = |one: &Shard, other: &Shard| {
+            one.end
+                .as_ref()
+                .is_some_and(|end| shard_contains(other, end))
+        };
         match self {
             Self::Move(moved) => {
                 let MoveReplica { from, to, .. } = moved.request;
-                (now.replicas.contains(&to) && !now.replicas.contains(&from)).then(|| moved.to_string())
+                (now.replicas.contains(&to) && !now.replicas.contains(&from))
+                    .then(|| moved.to_string())
             }
-            Self::Split(old) => (now.epoch > old.epoch && ends_before(now, old)).then(|| now.id.to_string()),
-            Self::Merge(old) => (now.epoch > old.epoch && ends_before(old, now)).then(|| now.id.to_string()),
+            Self::Split(old) => {
+                (now.epoch > old.epoch && ends_before(now, old)).then(|| now.id.to_string())
+            }
+            Self::Merge(old) => {
+                (now.epoch > old.epoch && ends_before(old, now)).then(|| now.id.to_string())
+            }
         }
     }
 }
@@ -163,7 +183,10 @@ async fn repeat(
         let shards = context.cluster.led_shards().await;
         let changed_before = changed.len();
         for shard in &shards {
-            if let Some(description) = requested.get(&shard.id).and_then(|change| change.confirm(shard)) {
+            if let Some(description) = requested
+                .get(&shard.id)
+                .and_then(|change| change.confirm(shard))
+            {
                 requested.remove(&shard.id);
                 changed.push(description);
             }
@@ -177,7 +200,12 @@ async fn repeat(
             return (changed, last_error);
         }
         // Many shards are empty and can't be split, so try the next one soon.
-        sleep(if changed.len() > changed_before { change.interval() } else { INTERVAL }).await;
+        sleep(if changed.len() > changed_before {
+            change.interval()
+        } else {
+            INTERVAL
+        })
+        .await;
     }
 }
 
@@ -187,11 +215,18 @@ fn check(has_changed: bool, last_error: Option<HarnessError>, problem: &str) -> 
     if has_changed {
         return Ok(());
     }
-    Err(no_target(&last_error.map_or_else(|| problem.to_owned(), |error| error.to_string())))
+    Err(no_target(&last_error.map_or_else(
+        || problem.to_owned(),
+        |error| error.to_string(),
+    )))
 }
 
 fn list(changed: &[String]) -> String {
-    if changed.is_empty() { "none".into() } else { changed.join("; ") }
+    if changed.is_empty() {
+        "none".into()
+    } else {
+        changed.join("; ")
+    }
 }
 
 /// Waits until all nodes are ready, and no replica is missing or moving.
@@ -273,14 +308,29 @@ mod tests {
 
     #[test]
     fn splits_and_merges_count_only_if_the_range_has_changed() {
-        let shard =
-            |epoch, end: Option<&'static str>| Shard { epoch, end: end.map(Into::into), ..Shard::default() };
-        let changes =
-            [RequestedChange::Split, RequestedChange::Merge].map(|change| change(shard(5, Some("m"))));
-        let confirmed = |now: Shard| changes.each_ref().map(|change| change.confirm(&now).is_some());
+        let shard = |epoch, end: Option<&'static str>| Shard {
+            epoch,
+            end: end.map(Into::into),
+            ..Shard::default()
+        };
+        let changes = [RequestedChange::Split, RequestedChange::Merge]
+            .map(|change| change(shard(5, Some("m"))));
+        let confirmed = |now: Shard| {
+            changes
+                .each_ref()
+                .map(|change| change.confirm(&now).is_some())
+        };
         assert_eq!(confirmed(shard(6, Some("c"))), [true, false]);
         assert_eq!(confirmed(shard(6, None)), [false, true]);
-        assert_eq!(confirmed(shard(6, Some("m"))), [false, false], "only the replicas have changed");
-        assert_eq!(confirmed(shard(4, Some("c"))), [false, false], "an old leader has replied");
+        assert_eq!(
+            confirmed(shard(6, Some("m"))),
+            [false, false],
+            "only the replicas have changed"
+        );
+        assert_eq!(
+            confirmed(shard(4, Some("c"))),
+            [false, false],
+            "an old leader has replied"
+        );
     }
 }

@@ -18,7 +18,11 @@ const POLL_INTERVAL: Duration = Duration::from_millis(50);
 ///
 /// Returns an error if all nodes were down. Also returns an error if a node does not stop or start in time.
 /// In this case, the remaining nodes are not restarted.
-pub(super) async fn inject(nodes: &[usize], context: &FaultContext, what: &mut String) -> Result<()> {
+pub(super) async fn inject(
+    nodes: &[usize],
+    context: &FaultContext,
+    what: &mut String,
+) -> Result<()> {
     let mut restarted = Vec::new();
     let mut skipped = None;
     for node in nodes.iter().copied() {
@@ -39,7 +43,9 @@ pub(super) async fn inject(nodes: &[usize], context: &FaultContext, what: &mut S
 /// Waits until a terminated node has exited, starts it again, and waits until it serves requests.
 async fn start_again(node: usize, context: &FaultContext) -> Result<()> {
     let stopped = wait_stopped(node, context).await;
-    blocking(context, move |cluster| cluster.restart(node)).await.and(stopped)?;
+    blocking(context, move |cluster| cluster.restart(node))
+        .await
+        .and(stopped)?;
     context.cluster.wait_serving(node, START_TIMEOUT).await
 }
 
@@ -50,7 +56,10 @@ pub(super) async fn wait_stopped(node: usize, context: &FaultContext) -> Result<
     while context.cluster.is_running(node) {
         if Instant::now() >= give_up_at {
             // This `restart` only reverts `kill`. The earlier `terminate` still keeps the node down.
-            blocking(context, move |cluster| cluster.kill(node).and(cluster.restart(node))).await?;
+            blocking(context, move |cluster| {
+                cluster.kill(node).and(cluster.restart(node))
+            })
+            .await?;
             return Err(HarnessError::Other(format!(
                 "node {} did not stop within {STOP_TIMEOUT:?} after SIGTERM",
                 node + 1

@@ -180,7 +180,9 @@ pub fn schedule(params: &ScheduleParams) -> Vec<PlannedFault> {
             unused_kinds.clone_from(&params.kinds);
             unused_kinds.shuffle(&mut rng);
         }
-        let Some(nemesis) = unused_kinds.pop() else { break };
+        let Some(nemesis) = unused_kinds.pop() else {
+            break;
+        };
         let length_ms = match nemesis {
             Nemesis::LeaseGap => LEASE_GAP_MS,
             Nemesis::PauseMachine | Nemesis::ClockSpeed => PAUSE_MACHINE_MS,
@@ -198,8 +200,17 @@ pub fn schedule(params: &ScheduleParams) -> Vec<PlannedFault> {
         if begin_ms + length_ms > params.length_ms {
             break;
         }
-        faults.push(PlannedFault { nemesis, begin_ms, length_ms, action });
-        begin_ms += if overlaps { length_ms / 2 } else { length_ms + pause_ms };
+        faults.push(PlannedFault {
+            nemesis,
+            begin_ms,
+            length_ms,
+            action,
+        });
+        begin_ms += if overlaps {
+            length_ms / 2
+        } else {
+            length_ms + pause_ms
+        };
     }
     faults
 }
@@ -215,7 +226,11 @@ fn action(nemesis: Nemesis, params: &ScheduleParams, rng: &mut SmallRng) -> Faul
         Nemesis::KillAll => FaultAction::Kill((0..params.nodes).collect()),
         // Sometimes pause any number of nodes, even all. Without a majority, the cluster serves no requests,
         // but it must not lose or corrupt data.
-        Nemesis::Pause => FaultAction::Pause(if rng.random_ratio(1, 4) { any } else { nodes_of_minority }),
+        Nemesis::Pause => FaultAction::Pause(if rng.random_ratio(1, 4) {
+            any
+        } else {
+            nodes_of_minority
+        }),
         Nemesis::PartitionHalves => {
             FaultAction::Partition(partitions::between(&order[..minority], &order[minority..]))
         }
@@ -223,28 +238,43 @@ fn action(nemesis: Nemesis, params: &ScheduleParams, rng: &mut SmallRng) -> Faul
         Nemesis::PartitionBridge => FaultAction::Partition(partitions::bridge(&order)),
         Nemesis::PartitionOneWay => {
             let (one, other) = order.split_at(minority);
-            let (from, to) = if rng.random() { (one, other) } else { (other, one) };
+            let (from, to) = if rng.random() {
+                (one, other)
+            } else {
+                (other, one)
+            };
             FaultAction::Partition(partitions::one_way(from, to))
         }
-        Nemesis::PartitionLeader => {
-            FaultAction::TargetLeader { role: role(rng), fault: LeaderFault::Isolate }
+        Nemesis::PartitionLeader => FaultAction::TargetLeader {
+            role: role(rng),
+            fault: LeaderFault::Isolate,
+        },
+        Nemesis::ClockJump => {
+            FaultAction::Clocks(any.into_iter().map(|node| (node, jump(rng))).collect())
         }
-        Nemesis::ClockJump => FaultAction::Clocks(any.into_iter().map(|node| (node, jump(rng))).collect()),
-        Nemesis::ClockStrobe => {
-            FaultAction::Strobe { nodes: any, offset_ms: jump(rng), every_ms: rng.random_range(20..=200) }
-        }
+        Nemesis::ClockStrobe => FaultAction::Strobe {
+            nodes: any,
+            offset_ms: jump(rng),
+            every_ms: rng.random_range(20..=200),
+        },
         Nemesis::DiskSlow => FaultAction::Slow {
-            nodes: if rng.random_ratio(1, 4) { any } else { nodes_of_minority },
+            nodes: if rng.random_ratio(1, 4) {
+                any
+            } else {
+                nodes_of_minority
+            },
             frozen_ms: rng.random_range(50..=600),
             thawed_ms: rng.random_range(20..=200),
         },
         Nemesis::DiskFull => FaultAction::Fill(nodes_of_minority),
-        Nemesis::TargetSystemLeader => {
-            FaultAction::TargetLeader { role: LeaderRole::System, fault: leader_fault(params, rng) }
-        }
-        Nemesis::TargetCoordinator => {
-            FaultAction::TargetLeader { role: LeaderRole::Coordinator, fault: leader_fault(params, rng) }
-        }
+        Nemesis::TargetSystemLeader => FaultAction::TargetLeader {
+            role: LeaderRole::System,
+            fault: leader_fault(params, rng),
+        },
+        Nemesis::TargetCoordinator => FaultAction::TargetLeader {
+            role: LeaderRole::Coordinator,
+            fault: leader_fault(params, rng),
+        },
         Nemesis::PauseMachine => FaultAction::PauseMachine {
             role: role(rng),
             has_late_links: rng.random_ratio(3, 4) && params.can_isolate,
@@ -258,11 +288,17 @@ fn action(nemesis: Nemesis, params: &ScheduleParams, rng: &mut SmallRng) -> Faul
             },
             is_cut_off: rng.random() && params.can_isolate,
         },
-        Nemesis::LeaseGap => FaultAction::LeaseGap { choice: rng.random() },
+        Nemesis::LeaseGap => FaultAction::LeaseGap {
+            choice: rng.random(),
+        },
         // Usually cut the power of all nodes. If only one node lost data, it would recover the data from the
         // other nodes, and a missing sync would not be detected.
         Nemesis::Power => FaultAction::PowerCut {
-            nodes: if rng.random_ratio(2, 3) { (0..params.nodes).collect() } else { any },
+            nodes: if rng.random_ratio(2, 3) {
+                (0..params.nodes).collect()
+            } else {
+                any
+            },
             seed: rng.random(),
         },
         Nemesis::MoveReplicas => FaultAction::MoveReplicas { seed: rng.random() },
@@ -277,7 +313,10 @@ fn action(nemesis: Nemesis, params: &ScheduleParams, rng: &mut SmallRng) -> Faul
             restarted: if rng.random() { order } else { vec![order[0]] },
         },
         Nemesis::RollBack => FaultAction::RollBack { choice: order[0] },
-        Nemesis::BitFlip => FaultAction::BitFlip { node: order[0], choice: rng.random() },
+        Nemesis::BitFlip => FaultAction::BitFlip {
+            node: order[0],
+            choice: rng.random(),
+        },
         Nemesis::NewAddresses => FaultAction::NewAddresses,
         Nemesis::Restore => FaultAction::Restore,
         Nemesis::StopWhenReady => FaultAction::StopWhenReady {
@@ -285,8 +324,14 @@ fn action(nemesis: Nemesis, params: &ScheduleParams, rng: &mut SmallRng) -> Faul
             is_wiped: rng.random(),
             second: order[1 % order.len()],
         },
-        Nemesis::PermanentFault => FaultAction::Permanent { seed: rng.random(), stalls_leader: false },
-        Nemesis::StalledLeader => FaultAction::Permanent { seed: rng.random(), stalls_leader: true },
+        Nemesis::PermanentFault => FaultAction::Permanent {
+            seed: rng.random(),
+            stalls_leader: false,
+        },
+        Nemesis::StalledLeader => FaultAction::Permanent {
+            seed: rng.random(),
+            stalls_leader: true,
+        },
         Nemesis::Split => FaultAction::Split { seed: rng.random() },
         Nemesis::Merge => FaultAction::Merge { seed: rng.random() },
         Nemesis::CrashAtStep
@@ -305,12 +350,20 @@ fn action(nemesis: Nemesis, params: &ScheduleParams, rng: &mut SmallRng) -> Faul
 }
 
 fn role(rng: &mut SmallRng) -> LeaderRole {
-    if rng.random() { LeaderRole::System } else { LeaderRole::Coordinator }
+    if rng.random() {
+        LeaderRole::System
+    } else {
+        LeaderRole::Coordinator
+    }
 }
 
 fn leader_fault(params: &ScheduleParams, rng: &mut SmallRng) -> LeaderFault {
     let ways = [LeaderFault::Kill, LeaderFault::Pause, LeaderFault::Isolate];
-    let count = if params.can_isolate { ways.len() } else { ways.len() - 1 };
+    let count = if params.can_isolate {
+        ways.len()
+    } else {
+        ways.len() - 1
+    };
     ways[rng.random_range(0..count)]
 }
 
@@ -328,7 +381,13 @@ mod tests {
     use super::*;
 
     fn params(seed: u64, nodes: usize) -> ScheduleParams {
-        ScheduleParams { kinds: Nemesis::ALL.to_vec(), nodes, length_ms: 600_000, seed, can_isolate: true }
+        ScheduleParams {
+            kinds: Nemesis::ALL.to_vec(),
+            nodes,
+            length_ms: 600_000,
+            seed,
+            can_isolate: true,
+        }
     }
 
     #[test]
@@ -341,10 +400,21 @@ mod tests {
     fn all_kinds_of_faults_occur_in_order_and_end_in_time() {
         for seed in 0..50 {
             let faults = schedule(&params(seed, 3));
-            assert!(faults.windows(2).all(|pair| pair[0].begin_ms <= pair[1].begin_ms));
-            assert!(faults.iter().all(|fault| fault.begin_ms + fault.length_ms <= 600_000));
+            assert!(
+                faults
+                    .windows(2)
+                    .all(|pair| pair[0].begin_ms <= pair[1].begin_ms)
+            );
+            assert!(
+                faults
+                    .iter()
+                    .all(|fault| fault.begin_ms + fault.length_ms <= 600_000)
+            );
             for kind in Nemesis::ALL {
-                assert!(faults.iter().any(|fault| fault.nemesis == kind), "seed {seed}: no {kind}");
+                assert!(
+                    faults.iter().any(|fault| fault.nemesis == kind),
+                    "seed {seed}: no {kind}"
+                );
             }
         }
     }
@@ -353,13 +423,19 @@ mod tests {
     fn each_kind_of_kill_stops_its_number_of_nodes() {
         for seed in 0..50 {
             for fault in schedule(&params(seed, 5)) {
-                let FaultAction::Kill(nodes) = fault.action else { continue };
+                let FaultAction::Kill(nodes) = fault.action else {
+                    continue;
+                };
                 let expected = match fault.nemesis {
                     Nemesis::KillAll => 5..=5,
                     Nemesis::KillMajority => 3..=3,
                     _ => 1..=2,
                 };
-                assert!(expected.contains(&nodes.len()), "{:?}: {nodes:?}", fault.nemesis);
+                assert!(
+                    expected.contains(&nodes.len()),
+                    "{:?}: {nodes:?}",
+                    fault.nemesis
+                );
             }
         }
     }
@@ -383,7 +459,11 @@ mod tests {
     fn runs_of_nine_seconds_have_time_for_each_kind_of_fault() {
         for kind in Nemesis::ALL {
             for seed in 0..50 {
-                let short = ScheduleParams { kinds: vec![kind], length_ms: 9000, ..params(seed, 4) };
+                let short = ScheduleParams {
+                    kinds: vec![kind],
+                    length_ms: 9000,
+                    ..params(seed, 4)
+                };
                 assert!(!schedule(&short).is_empty(), "seed {seed}: no {kind}");
             }
         }
@@ -393,10 +473,19 @@ mod tests {
     fn leaders_are_not_isolated_without_namespaces() {
         let kinds = vec![Nemesis::TargetSystemLeader, Nemesis::TargetCoordinator];
         for seed in 0..50 {
-            let faults =
-                schedule(&ScheduleParams { kinds: kinds.clone(), can_isolate: false, ..params(seed, 3) });
+            let faults = schedule(&ScheduleParams {
+                kinds: kinds.clone(),
+                can_isolate: false,
+                ..params(seed, 3)
+            });
             let isolates = |fault: &PlannedFault| {
-                matches!(fault.action, FaultAction::TargetLeader { fault: LeaderFault::Isolate, .. })
+                matches!(
+                    fault.action,
+                    FaultAction::TargetLeader {
+                        fault: LeaderFault::Isolate,
+                        ..
+                    }
+                )
             };
             assert!(!faults.is_empty() && !faults.iter().any(isolates));
         }
@@ -404,6 +493,12 @@ mod tests {
 
     #[test]
     fn without_kinds_the_schedule_is_empty() {
-        assert_eq!(schedule(&ScheduleParams { kinds: Vec::new(), ..params(1, 3) }), []);
+        assert_eq!(
+            schedule(&ScheduleParams {
+                kinds: Vec::new(),
+                ..params(1, 3)
+            }),
+            []
+        );
     }
 }

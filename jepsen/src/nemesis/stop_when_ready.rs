@@ -28,12 +28,18 @@ pub(super) async fn inject(
     what: &mut String,
 ) -> Result<()> {
     let cluster = &context.cluster;
-    if (0..cluster.len()).any(|node| cluster.is_leaving(node)) || !wait_until_ready(cluster, until).await {
+    if (0..cluster.len()).any(|node| cluster.is_leaving(node))
+        || !wait_until_ready(cluster, until).await
+    {
         return Err(no_target("not all nodes were ready"));
     }
     let id = cluster.id_of(first).await?;
     let fate = if is_wiped { "replaced" } else { "restarted" };
-    *what = format!("{fate}: {}; then killed: {}", NodeList(&[first]), NodeList(&[second]));
+    *what = format!(
+        "{fate}: {}; then killed: {}",
+        NodeList(&[first]),
+        NodeList(&[second])
+    );
     stop_and_check(context, first).await?;
     if is_wiped {
         blocking(context, move |cluster| cluster.wipe(first)).await?;
@@ -70,7 +76,11 @@ async fn wait_until_ready(cluster: &TestCluster, until: Instant) -> bool {
 
 /// Kills a node, waits until the others serve all keys without it, and starts it again.
 async fn stop_and_check(context: &FaultContext, node: usize) -> Result<()> {
-    let timeout = if context.simulator.is_some() { ELECTION_TIMEOUT } else { REAL_ELECTION_TIMEOUT };
+    let timeout = if context.simulator.is_some() {
+        ELECTION_TIMEOUT
+    } else {
+        REAL_ELECTION_TIMEOUT
+    };
     blocking(context, move |cluster| cluster.kill(node)).await?;
     let killed = Instant::now();
     // Until then, a leader may not have noticed that it has lost its majority.
@@ -87,14 +97,29 @@ async fn stop_and_check(context: &FaultContext, node: usize) -> Result<()> {
         }
         sleep(POLL_INTERVAL).await;
     }
-    blocking(context, move |cluster| cluster.restart(node)).await.and(result)
+    blocking(context, move |cluster| cluster.restart(node))
+        .await
+        .and(result)
 }
 
 async fn serves_all_keys(cluster: &TestCluster) -> bool {
-    let replicas = cluster.statuses().await.into_iter().flatten().flat_map(|status| status.replicas);
-    let led: Vec<Shard> =
-        replicas.filter(|it| it.serving && it.role == "leader").filter_map(|it| it.shard).collect();
-    let is_led =
-        |key: &[u8]| led.iter().any(|it| it.start <= key && it.end.as_ref().is_none_or(|end| key < end));
-    is_led(b"") && led.iter().filter_map(|shard| shard.end.as_deref()).all(is_led)
+    let replicas = cluster
+        .statuses()
+        .await
+        .into_iter()
+        .flatten()
+        .flat_map(|status| status.replicas);
+    let led: Vec<Shard> = replicas
+        .filter(|it| it.serving && it.role == "leader")
+        .filter_map(|it| it.shard)
+        .collect();
+    let is_led = |key: &[u8]| {
+        led.iter()
+            .any(|it| it.start <= key && it.end.as_ref().is_none_or(|end| key < end))
+    };
+    is_led(b"")
+        && led
+            .iter()
+            .filter_map(|shard| shard.end.as_deref())
+            .all(is_led)
 }

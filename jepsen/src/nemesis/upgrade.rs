@@ -61,9 +61,14 @@ impl RollingUpgrade {
                 next += interval;
                 sleep_until(next).await;
                 let what = format!("node {}", node + 1);
-                context.recorder.record_fault(pass, &what).context(|| "write the history".into())?;
+                context
+                    .recorder
+                    .record_fault(pass, &what)
+                    .context(|| "write the history".into())?;
                 let replaced = self.replace(context, node, program, max_version).await;
-                replaced.map_err(|error| HarnessError::Other(format!("cannot {pass} {what}: {error}")))?;
+                replaced.map_err(|error| {
+                    HarnessError::Other(format!("cannot {pass} {what}: {error}"))
+                })?;
             }
         }
         let after = settled_version(context).await?;
@@ -83,9 +88,14 @@ impl RollingUpgrade {
     ) -> Result<()> {
         self.hosts.install(node, program, max_version);
         // An error means that a fault has stopped the node. The end of this fault starts the installed program.
-        if blocking(context, move |cluster| cluster.terminate(node)).await.is_ok() {
+        if blocking(context, move |cluster| cluster.terminate(node))
+            .await
+            .is_ok()
+        {
             let stopped = wait_stopped(node, context).await;
-            blocking(context, move |cluster| cluster.restart(node)).await.and(stopped)?;
+            blocking(context, move |cluster| cluster.restart(node))
+                .await
+                .and(stopped)?;
         }
         context.cluster.wait_serving(node, TIMEOUT).await?;
         wait_for_clients(context).await
@@ -98,11 +108,18 @@ async fn settled_version(context: &FaultContext) -> Result<u32> {
     loop {
         let problem = match context.cluster.placement().await {
             Ok(placement) => {
-                let accepted: Vec<_> = placement.nodes.iter().map(|node| node.max_cluster_version).collect();
+                let accepted: Vec<_> = placement
+                    .nodes
+                    .iter()
+                    .map(|node| node.max_cluster_version)
+                    .collect();
                 if accepted.iter().min() == Some(&Some(placement.cluster_version)) {
                     return Ok(placement.cluster_version);
                 }
-                format!("it is {}, but the nodes accept {accepted:?}", placement.cluster_version)
+                format!(
+                    "it is {}, but the nodes accept {accepted:?}",
+                    placement.cluster_version
+                )
             }
             Err(error) => error.to_string(),
         };
@@ -118,7 +135,14 @@ async fn settled_version(context: &FaultContext) -> Result<u32> {
 async fn wait_for_clients(context: &FaultContext) -> Result<()> {
     let from = context.recorder.len();
     let give_up_at = Instant::now() + TIMEOUT;
-    while context.recorder.since(from).iter().filter(|op| op.kind == OpType::Ok).count() < MIN_OPERATIONS {
+    while context
+        .recorder
+        .since(from)
+        .iter()
+        .filter(|op| op.kind == OpType::Ok)
+        .count()
+        < MIN_OPERATIONS
+    {
         if Instant::now() >= give_up_at {
             return Err(HarnessError::Other(format!(
                 "fewer than {MIN_OPERATIONS} operations succeeded within {TIMEOUT:?}"

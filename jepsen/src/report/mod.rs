@@ -3,7 +3,9 @@
 pub mod html;
 mod results;
 
-pub use results::{CrashReport, FORMAT, LatencySummary, OutcomeCounts, Parameters, RunResults, latencies};
+pub use results::{
+    CrashReport, FORMAT, LatencySummary, OutcomeCounts, Parameters, RunResults, latencies,
+};
 
 #[cfg(test)]
 pub(crate) use results::tests::sample;

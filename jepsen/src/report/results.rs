@@ -165,7 +165,12 @@ impl RunResults {
 }
 
 /// Returns the operation counts and latencies of a history, by function.
-pub fn latencies(history: &History) -> (BTreeMap<String, OutcomeCounts>, BTreeMap<String, LatencySummary>) {
+pub fn latencies(
+    history: &History,
+) -> (
+    BTreeMap<String, OutcomeCounts>,
+    BTreeMap<String, LatencySummary>,
+) {
     let mut counts: BTreeMap<String, OutcomeCounts> = BTreeMap::new();
     let mut times: BTreeMap<String, Histogram<u64>> = BTreeMap::new();
     for call in history.calls() {
@@ -194,7 +199,13 @@ pub fn latencies(history: &History) -> (BTreeMap<String, OutcomeCounts>, BTreeMa
             max_ms: ms(times.max()),
         }
     };
-    (counts, times.iter().map(|(name, times)| (name.clone(), summarize(times))).collect())
+    (
+        counts,
+        times
+            .iter()
+            .map(|(name, times)| (name.clone(), summarize(times)))
+            .collect(),
+    )
 }
 
 #[cfg(test)]
@@ -222,7 +233,14 @@ pub(crate) mod tests {
     #[test]
     fn outcomes_are_counted_and_only_successes_are_timed() {
         let (counts, latencies) = latencies(&history());
-        assert_eq!(counts["write"], OutcomeCounts { ok: 100, fail: 0, info: 1 });
+        assert_eq!(
+            counts["write"],
+            OutcomeCounts {
+                ok: 100,
+                fail: 0,
+                info: 1
+            }
+        );
         let latency = latencies["write"];
         assert!((0.045..0.055).contains(&latency.p50_ms), "{latency:?}");
         assert!((0.098..0.1).contains(&latency.max_ms), "{latency:?}");
@@ -236,7 +254,11 @@ pub(crate) mod tests {
         results.caveats.push("nothing was read at the end".into());
         results.conclude();
         assert_eq!(results.valid, Validity::Unknown);
-        results.findings.push(Anomaly { name: "crash".into(), explanation: "node 1".into(), ops: vec![] });
+        results.findings.push(Anomaly {
+            name: "crash".into(),
+            explanation: "node 1".into(),
+            ops: vec![],
+        });
         results.conclude();
         assert_eq!(results.valid, Validity::Invalid);
         let text = serde_json::to_string(&results).unwrap();
@@ -263,8 +285,12 @@ pub(crate) mod tests {
 
     /// Returns the results of a run without operations.
     pub(crate) fn sample() -> RunResults {
-        let verdict =
-            CheckResult { valid: Validity::Valid, notes: vec![], anomalies: vec![], stats: BTreeMap::new() };
+        let verdict = CheckResult {
+            valid: Validity::Valid,
+            notes: vec![],
+            anomalies: vec![],
+            stats: BTreeMap::new(),
+        };
         RunResults {
             format: FORMAT,
             valid: Validity::Valid,

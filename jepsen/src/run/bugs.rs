@@ -40,10 +40,20 @@ pub struct BugCase {
 impl BugCase {
     /// Returns the anomalies that prove the bug. If there are none, the bug was not found.
     pub fn found(&self, results: &RunResults) -> BTreeSet<String> {
-        let monitored =
-            results.findings.iter().filter(|finding| monitor::ANOMALIES.contains(&&*finding.name));
-        let names = results.verdict.anomalies.iter().chain(monitored).map(|anomaly| &anomaly.name);
-        names.filter(|name| self.shown_by.contains(&name.as_str())).cloned().collect()
+        let monitored = results
+            .findings
+            .iter()
+            .filter(|finding| monitor::ANOMALIES.contains(&&*finding.name));
+        let names = results
+            .verdict
+            .anomalies
+            .iter()
+            .chain(monitored)
+            .map(|anomaly| &anomaly.name);
+        names
+            .filter(|name| self.shown_by.contains(&name.as_str()))
+            .cloned()
+            .collect()
     }
 }
 
@@ -332,7 +342,11 @@ mod tests {
     use crate::report::sample;
 
     fn anomaly(name: &str) -> Anomaly {
-        Anomaly { name: name.to_owned(), explanation: String::new(), ops: Vec::new() }
+        Anomaly {
+            name: name.to_owned(),
+            explanation: String::new(),
+            ops: Vec::new(),
+        }
     }
 
     #[test]
@@ -358,6 +372,9 @@ mod tests {
         results.verdict.anomalies = vec![anomaly("duplicate-element")];
         assert_eq!(BUG_CASES[0].found(&results), BTreeSet::new());
         results.verdict.anomalies.push(anomaly("lost-element"));
-        assert_eq!(BUG_CASES[0].found(&results), BTreeSet::from(["lost-element".to_owned()]));
+        assert_eq!(
+            BUG_CASES[0].found(&results),
+            BTreeSet::from(["lost-element".to_owned()])
+        );
     }
 }

@@ -24,23 +24,32 @@ pub(super) fn caveats(
     }
     let mut tries: BTreeMap<Nemesis, Vec<Option<&str>>> = BTreeMap::new();
     for fault in faults {
-        tries.entry(fault.nemesis).or_default().push(fault.error.as_deref());
+        tries
+            .entry(fault.nemesis)
+            .or_default()
+            .push(fault.error.as_deref());
     }
     for (kind, errors) in tries {
         // `Some` with all errors if every attempt failed, and `None` if at least one succeeded.
         let failed: Option<Vec<&str>> = errors.iter().copied().collect();
         // A fault may have found no target: other faults had stopped the node, or there was no leader. This
         // is acceptable if the fault was requested only as part of a group, such as `all`.
-        let excused =
-            !parameters.named.contains(&kind) && failed.iter().flatten().all(|why| had_no_target(why));
+        let excused = !parameters.named.contains(&kind)
+            && failed.iter().flatten().all(|why| had_no_target(why));
         if let Some(last) = failed.as_ref().and_then(|failed| failed.last())
             && !excused
         {
-            caveats.push(format!("{kind} was attempted {} times but never injected: {last}", errors.len()));
+            caveats.push(format!(
+                "{kind} was attempted {} times but never injected: {last}",
+                errors.len()
+            ));
         }
     }
-    let named = missing.iter().filter(|(kind, _)| parameters.named.contains(kind));
-    caveats.extend(named.map(|(kind, why)| format!("{kind} was requested but is unavailable: {why}")));
+    let named = missing
+        .iter()
+        .filter(|(kind, _)| parameters.named.contains(kind));
+    caveats
+        .extend(named.map(|(kind, why)| format!("{kind} was requested but is unavailable: {why}")));
     caveats
 }
 
@@ -52,16 +61,27 @@ pub(super) fn notes(
     missing: &[(Nemesis, String)],
     faults: &[InjectedFault],
 ) -> Vec<String> {
-    let of_group = missing.iter().filter(|(kind, _)| !parameters.named.contains(kind));
-    let mut notes: Vec<String> =
-        of_group.map(|(kind, why)| format!("{kind} is unavailable: {why}")).collect();
+    let of_group = missing
+        .iter()
+        .filter(|(kind, _)| !parameters.named.contains(kind));
+    let mut notes: Vec<String> = of_group
+        .map(|(kind, why)| format!("{kind} is unavailable: {why}"))
+        .collect();
     let had_no_time = |kind: &&Nemesis| {
         !missing.iter().any(|(missing, _)| missing == *kind)
             && !faults.iter().any(|fault| fault.nemesis == **kind)
     };
-    let late: Vec<&str> = parameters.nemeses.iter().filter(had_no_time).map(|kind| kind.name()).collect();
+    let late: Vec<&str> = parameters
+        .nemeses
+        .iter()
+        .filter(had_no_time)
+        .map(|kind| kind.name())
+        .collect();
     if !late.is_empty() {
-        notes.push(format!("the run was too short for these faults: {}", late.join(", ")));
+        notes.push(format!(
+            "the run was too short for these faults: {}",
+            late.join(", ")
+        ));
     }
     notes
 }
@@ -84,7 +104,11 @@ mod tests {
     }
 
     fn parameters(nemeses: &[Nemesis], named: &[Nemesis]) -> Parameters {
-        Parameters { nemeses: nemeses.to_vec(), named: named.to_vec(), ..sample().parameters }
+        Parameters {
+            nemeses: nemeses.to_vec(),
+            named: named.to_vec(),
+            ..sample().parameters
+        }
     }
 
     #[test]
@@ -102,17 +126,35 @@ mod tests {
             ["pause was attempted 2 times but never injected: no such process"]
         );
         assert_eq!(caveats(&requested, &[], &[]).len(), 1);
-        assert_eq!(caveats(&parameters(&[], &[]), &[], &[]), Vec::<String>::new());
-        assert_eq!(notes(&requested, &[], &faults[..2]), ["the run was too short for these faults: pause"]);
+        assert_eq!(
+            caveats(&parameters(&[], &[]), &[], &[]),
+            Vec::<String>::new()
+        );
+        assert_eq!(
+            notes(&requested, &[], &faults[..2]),
+            ["the run was too short for these faults: pause"]
+        );
     }
 
     #[test]
     fn a_fault_without_a_target_is_a_caveat_only_if_requested_by_name() {
-        let faults = [fault(Nemesis::Kill, None), fault(Nemesis::LeaseGap, Some("there was no leader"))];
+        let faults = [
+            fault(Nemesis::Kill, None),
+            fault(Nemesis::LeaseGap, Some("there was no leader")),
+        ];
         let kinds = [Nemesis::Kill, Nemesis::LeaseGap];
-        assert_eq!(caveats(&parameters(&kinds, &[]), &[], &faults), Vec::<String>::new());
-        assert_eq!(caveats(&parameters(&kinds, &[Nemesis::LeaseGap]), &[], &faults).len(), 1);
-        assert!(!caveats(&parameters(&kinds, &[]), &[], &faults[1..]).is_empty(), "no fault was injected");
+        assert_eq!(
+            caveats(&parameters(&kinds, &[]), &[], &faults),
+            Vec::<String>::new()
+        );
+        assert_eq!(
+            caveats(&parameters(&kinds, &[Nemesis::LeaseGap]), &[], &faults).len(),
+            1
+        );
+        assert!(
+            !caveats(&parameters(&kinds, &[]), &[], &faults[1..]).is_empty(),
+            "no fault was injected"
+        );
     }
 
     #[test]
@@ -121,10 +163,16 @@ mod tests {
         let missing = [(Nemesis::Power, "no FUSE".to_owned())];
         let faults = [fault(Nemesis::Kill, None)];
         let named = parameters(&kinds, &[Nemesis::Power]);
-        assert_eq!(caveats(&named, &missing, &faults), ["power was requested but is unavailable: no FUSE"]);
+        assert_eq!(
+            caveats(&named, &missing, &faults),
+            ["power was requested but is unavailable: no FUSE"]
+        );
         assert_eq!(notes(&named, &missing, &faults), Vec::<String>::new());
         let grouped = parameters(&kinds, &[]);
         assert_eq!(caveats(&grouped, &missing, &faults), Vec::<String>::new());
-        assert_eq!(notes(&grouped, &missing, &faults), ["power is unavailable: no FUSE"]);
+        assert_eq!(
+            notes(&grouped, &missing, &faults),
+            ["power is unavailable: no FUSE"]
+        );
     }
 }

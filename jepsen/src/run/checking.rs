@@ -17,8 +17,8 @@ use crate::workload::WorkloadKind;
 /// Returns an error if the workload has no checker.
 pub fn check(workload: WorkloadKind, history: &History) -> Result<CheckResult> {
     let checker = check::by_name(workload.name());
-    let checker =
-        checker.ok_or_else(|| HarnessError::Other(format!("workload {workload} has no checker")))?;
+    let checker = checker
+        .ok_or_else(|| HarnessError::Other(format!("workload {workload} has no checker")))?;
     Ok(checker.check(&history.relaxed()))
 }
 
@@ -30,8 +30,10 @@ pub(super) async fn needs_more_work(workload: WorkloadKind, recorder: &Recorder)
     if recorder.len() > MAX_ENTRIES {
         return false;
     }
-    let (Some(checker), Ok(history)) = (check::by_name(workload.name()), History::new(recorder.since(0)))
-    else {
+    let (Some(checker), Ok(history)) = (
+        check::by_name(workload.name()),
+        History::new(recorder.since(0)),
+    ) else {
         return false;
     };
     kvorum_platform::spawn_blocking(move || checker.needs_more_work(&history.relaxed()))
@@ -47,11 +49,16 @@ pub(super) async fn needs_more_work(workload: WorkloadKind, recorder: &Recorder)
 /// Returns an error if the directory does not contain the results of a run.
 pub fn check_again(directory: &Path) -> Result<RunResults> {
     let path = directory.join("results.json");
-    let text = fs::read_to_string(&path)
-        .map_err(|source| HarnessError::Io { what: format!("read {}", path.display()), source })?;
+    let text = fs::read_to_string(&path).map_err(|source| HarnessError::Io {
+        what: format!("read {}", path.display()),
+        source,
+    })?;
     let results: Result<RunResults, _> = serde_json::from_str(&text);
     let mut results = results.map_err(|error| {
-        HarnessError::Other(format!("{} does not have format {FORMAT}: {error}", path.display()))
+        HarnessError::Other(format!(
+            "{} does not have format {FORMAT}: {error}",
+            path.display()
+        ))
     })?;
     let history = read(directory)?;
     results.verdict = check(results.parameters.workload, &history)?;
@@ -69,21 +76,33 @@ pub fn check_again(directory: &Path) -> Result<RunResults> {
 /// Returns an error if there is no history or it is invalid.
 pub fn read(directory: &Path) -> Result<History> {
     let path = directory.join("history.jsonl");
-    let text = fs::read(&path)
-        .map_err(|source| HarnessError::Io { what: format!("read {}", path.display()), source })?;
-    let complete_len = text.iter().rposition(|byte| *byte == b'\n').map_or(0, |end| end + 1);
+    let text = fs::read(&path).map_err(|source| HarnessError::Io {
+        what: format!("read {}", path.display()),
+        source,
+    })?;
+    let complete_len = text
+        .iter()
+        .rposition(|byte| *byte == b'\n')
+        .map_or(0, |end| end + 1);
     jsonl::read(&text[..complete_len])
         .map_err(|error| HarnessError::Other(format!("{}: {error}", path.display())))
 }
 
 /// Writes `registers.edn` for Knossos, if the workload has registers.
-pub(super) fn export_registers(directory: &Path, workload: WorkloadKind, history: &History) -> Result<()> {
+pub(super) fn export_registers(
+    directory: &Path,
+    workload: WorkloadKind,
+    history: &History,
+) -> Result<()> {
     if !matches!(workload, WorkloadKind::Register | WorkloadKind::Etcd) {
         return Ok(());
     }
     let path = directory.join("registers.edn");
     let written = fs::File::create(&path).and_then(|mut file| knossos::write(&mut file, history));
-    written.map_err(|source| HarnessError::Io { what: format!("write {}", path.display()), source })
+    written.map_err(|source| HarnessError::Io {
+        what: format!("write {}", path.display()),
+        source,
+    })
 }
 
 /// Returns the exit code for a result: 0 valid, 1 invalid, 2 unknown.
@@ -128,7 +147,11 @@ mod tests {
             r#"{"process":1,"type":"ok","f":"read","key":"r","value":7}"#,
             r#"{"process":1,"type":"invoke","f":"re"#,
         ];
-        fs::write(home.path().join("history.jsonl"), lines[..1].join("\n") + "\n").unwrap();
+        fs::write(
+            home.path().join("history.jsonl"),
+            lines[..1].join("\n") + "\n",
+        )
+        .unwrap();
         let results = check_again(home.path()).unwrap();
         assert_eq!(results.valid, Validity::Unknown, "{:?}", results.caveats);
         fs::write(home.path().join("history.jsonl"), lines.join("\n")).unwrap();
@@ -143,14 +166,19 @@ mod tests {
     async fn a_run_needs_more_work_until_its_checker_has_enough_operations() {
         for workload in check::WORKLOADS {
             assert!(
-                check::by_name(workload).unwrap().needs_more_work(&History::new(Vec::new()).unwrap()),
+                check::by_name(workload)
+                    .unwrap()
+                    .needs_more_work(&History::new(Vec::new()).unwrap()),
                 "{workload}"
             );
         }
         let recorder = Recorder::in_memory();
         for value in 0..20 {
             assert!(needs_more_work(WorkloadKind::Register, &recorder).await);
-            for (f, argument) in [(Function::Write, OpValue::Int(value)), (Function::Read, OpValue::Nil)] {
+            for (f, argument) in [
+                (Function::Write, OpValue::Int(value)),
+                (Function::Read, OpValue::Nil),
+            ] {
                 let invoke = Op::invoke(0, f, argument).with_key("k");
                 recorder.record(invoke.clone()).unwrap();
                 recorder.record(invoke.ok(OpValue::Int(value))).unwrap();
@@ -164,9 +192,16 @@ mod tests {
         let home = tempfile::tempdir().unwrap();
         let mut run = run_in(home.path());
         run.parameters.server = "/unavailable/such/program".into();
-        assert!(run.execute(&crate::run::RunProgress::hidden()).await.is_err());
+        assert!(
+            run.execute(&crate::run::RunProgress::hidden())
+                .await
+                .is_err()
+        );
         let text = fs::read_to_string(home.path().join("results.json")).unwrap();
         let results: RunResults = serde_json::from_str(&text).unwrap();
-        assert_eq!((results.valid, results.parameters), (Validity::Unknown, run.parameters));
+        assert_eq!(
+            (results.valid, results.parameters),
+            (Validity::Unknown, run.parameters)
+        );
     }
 }

@@ -26,7 +26,8 @@ const GRACE: Duration = Duration::from_secs(5);
 /// The minimum and maximum time after which a client replaces its connections. It then no longer knows which
 /// nodes are leaders, and connects to a random node. Requests therefore also reach nodes that wrongly believe
 /// that they are leaders.
-const CONNECTION_LIFETIME: (Duration, Duration) = (Duration::from_millis(500), Duration::from_secs(5));
+const CONNECTION_LIFETIME: (Duration, Duration) =
+    (Duration::from_millis(500), Duration::from_secs(5));
 /// How long a client tries to open new connections. If it does not succeed, it keeps its old connections.
 const CONNECT_TIMEOUT: Duration = Duration::from_millis(1500);
 /// The fixed part of the time limit for all final reads. [`TIMEOUT_PER_FINAL_READ`] is added for each read.
@@ -94,7 +95,9 @@ impl ClientLoad {
             corruption: Corruption::default(),
             clock_faults: Arc::default(),
         };
-        Self { inner: Arc::new(inner) }
+        Self {
+            inner: Arc::new(inner),
+        }
     }
 
     pub(super) fn clock_faults(&self) -> Arc<ClockFaults> {
@@ -124,7 +127,12 @@ impl ClientLoad {
     }
 
     /// Runs the workload for `seconds`. Each `round` has its own random requests.
-    pub(super) async fn run(&self, round: usize, seconds: u64, progress: &RunProgress) -> Result<()> {
+    pub(super) async fn run(
+        &self,
+        round: usize,
+        seconds: u64,
+        progress: &RunProgress,
+    ) -> Result<()> {
         let until = Instant::now() + Duration::from_secs(seconds);
         let mut working = JoinSet::new();
         for number in 0..self.inner.clients {
@@ -193,7 +201,14 @@ struct UnsuccessfulRead {
 }
 
 impl FinalReads {
-    fn add(&mut self, UnsuccessfulRead { tries, tried_for, why }: UnsuccessfulRead) {
+    fn add(
+        &mut self,
+        UnsuccessfulRead {
+            tries,
+            tried_for,
+            why,
+        }: UnsuccessfulRead,
+    ) {
         if tries >= MAX_FINAL_READ_ATTEMPTS || tried_for >= FAILED_AFTER {
             self.failed.push(why);
         } else {
@@ -213,12 +228,17 @@ fn joined(done: std::result::Result<Result<()>, tokio::task::JoinError>) -> Resu
     match done {
         Ok(done) => done,
         Err(error) if error.is_panic() => std::panic::resume_unwind(error.into_panic()),
-        Err(error) => Err(HarnessError::Other(format!("a client was cancelled: {error}"))),
+        Err(error) => Err(HarnessError::Other(format!(
+            "a client was cancelled: {error}"
+        ))),
     }
 }
 
 fn unwritten(source: std::io::Error) -> HarnessError {
-    HarnessError::Io { what: "write the history".into(), source }
+    HarnessError::Io {
+        what: "write the history".into(),
+        source,
+    }
 }
 
 impl LoadShared {
@@ -277,7 +297,11 @@ impl LoadClient {
             self.level = WorkloadReadLevel::LinearizableBalanced;
         }
         let began = Instant::now();
-        let mut missing = UnsuccessfulRead { tries: 0, tried_for: Duration::ZERO, why: String::new() };
+        let mut missing = UnsuccessfulRead {
+            tries: 0,
+            tried_for: Duration::ZERO,
+            why: String::new(),
+        };
         while missing.tries < MAX_FINAL_READ_ATTEMPTS && Instant::now() < until {
             missing.why = match self.execute(request).await {
                 Ok(RequestOutcome::Ok(..)) => return Ok(None),
@@ -299,7 +323,10 @@ impl LoadClient {
     /// Executes a request and records it.
     async fn execute(&mut self, request: &WorkloadRequest) -> Result<RequestOutcome> {
         let client = self.connected().await?;
-        let request = &self.inner.workload.with_last_commit(request.clone(), self.own_commit);
+        let request = &self
+            .inner
+            .workload
+            .with_last_commit(request.clone(), self.own_commit);
         let level = self.level;
         let invoke = Op {
             key: request.key.clone(),
@@ -307,17 +334,33 @@ impl LoadClient {
             node: Some(format!("n{}", self.node + 1)),
             ..Op::invoke(self.process, request.f, request.value.clone())
         };
-        let began = self.inner.recorder.record(invoke.clone()).map_err(unwritten)?;
+        let began = self
+            .inner
+            .recorder
+            .record(invoke.clone())
+            .map_err(unwritten)?;
         let invoked_at = tokio::time::Instant::now();
         let performed = self.inner.workload.perform(&client, request, level);
         let outcome = match tokio::time::timeout(self.inner.deadline + GRACE, performed).await {
             Ok(outcome) => outcome,
             Err(_) => RequestOutcome::abandoned(request, "no response long after the deadline"),
         };
-        let clock_gain = self.inner.clock_faults.gain(invoked_at..tokio::time::Instant::now());
-        let outcome = self.inner.workload.with_clock_gain(request, outcome, clock_gain);
-        let ended = self.inner.recorder.record(outcome.clone().complete(&invoke)).map_err(unwritten)?;
-        self.inner.corruption.note(request, &outcome, [began, ended]);
+        let clock_gain = self
+            .inner
+            .clock_faults
+            .gain(invoked_at..tokio::time::Instant::now());
+        let outcome = self
+            .inner
+            .workload
+            .with_clock_gain(request, outcome, clock_gain);
+        let ended = self
+            .inner
+            .recorder
+            .record(outcome.clone().complete(&invoke))
+            .map_err(unwritten)?;
+        self.inner
+            .corruption
+            .note(request, &outcome, [began, ended]);
         if let (RequestOutcome::Ok(_, Some(at)), false) = (&outcome, request.is_read_only()) {
             self.own_commit = self.own_commit.max(Some(*at));
         }
@@ -343,10 +386,13 @@ impl LoadClient {
         match (connect.await, &self.client) {
             (Ok(client), _) => {
                 self.renew_at = Instant::now()
-                    + self.connections.random_range(CONNECTION_LIFETIME.0..CONNECTION_LIFETIME.1);
+                    + self
+                        .connections
+                        .random_range(CONNECTION_LIFETIME.0..CONNECTION_LIFETIME.1);
                 (self.node, self.own_commit) = (first, None);
-                let client =
-                    client.with_deadline(self.inner.deadline).with_read_policy(self.inner.level.policy());
+                let client = client
+                    .with_deadline(self.inner.deadline)
+                    .with_read_policy(self.inner.level.policy());
                 Ok(self.client.insert(client).clone())
             }
             // Keep the old client, because it may still reach some nodes.
@@ -382,13 +428,19 @@ mod tests {
     #[test]
     fn a_read_without_enough_time_does_not_count_as_failed() {
         let mut final_reads = FinalReads::default();
-        let missing =
-            |tries, s| UnsuccessfulRead { tries, tried_for: Duration::from_secs(s), why: "no reply".into() };
+        let missing = |tries, s| UnsuccessfulRead {
+            tries,
+            tried_for: Duration::from_secs(s),
+            why: "no reply".into(),
+        };
         final_reads.add(missing(0, 0));
         final_reads.add(missing(3, 12));
         assert_eq!((final_reads.failed.len(), final_reads.out_of_time), (0, 2));
         final_reads.add(missing(MAX_FINAL_READ_ATTEMPTS, 5));
         final_reads.add(missing(7, 31));
-        assert_eq!((final_reads.failed, final_reads.out_of_time), (vec!["no reply".to_owned(); 2], 2));
+        assert_eq!(
+            (final_reads.failed, final_reads.out_of_time),
+            (vec!["no reply".to_owned(); 2], 2)
+        );
     }
 }

@@ -29,12 +29,12 @@ use kvorum_protocol::v1::change_placement_request::What;
 use crate::check::{Anomaly, CheckResult, Validity};
 use crate::history::{History, Recorder};
 use crate::hosts::{
-    AnyHosts, Capabilities, ClusterSettings, DiskKind, HarnessError, RealHosts, ReplicaComparison, Result,
-    TestCluster,
+    AnyHosts, Capabilities, ClusterSettings, DiskKind, HarnessError, RealHosts, ReplicaComparison,
+    Result, TestCluster,
 };
 use crate::nemesis::{
-    self, FaultContext, FaultSimulator, InjectedFault, Nemesis, PlannedFault, Requirement, RollingUpgrade,
-    ScheduleParams,
+    self, FaultContext, FaultSimulator, InjectedFault, Nemesis, PlannedFault, Requirement,
+    RollingUpgrade, ScheduleParams,
 };
 use crate::report::{CrashReport, FORMAT, Parameters, RunResults, latencies};
 use crate::workload::{self, SagaWorkers, Workload};
@@ -63,7 +63,8 @@ const MONITOR_INTERVAL: Duration = Duration::from_millis(50);
 /// Long enough for idle shards to hibernate.
 const PROBE_PAUSE: Duration = Duration::from_secs(1);
 
-const INTERRUPTED: &str = "the run was interrupted, so only the recorded part of its history was checked";
+const INTERRUPTED: &str =
+    "the run was interrupted, so only the recorded part of its history was checked";
 
 #[derive(Clone, Debug)]
 pub struct TestRun {
@@ -113,14 +114,20 @@ struct Observations {
 impl TestRun {
     /// Returns the requested faults that are unavailable on this machine or for this workload, each with the reason.
     pub fn missing(&self) -> Vec<(Nemesis, String)> {
-        self.parameters.nemeses.iter().filter_map(|kind| Some((*kind, self.obstacle(*kind)?))).collect()
+        self.parameters
+            .nemeses
+            .iter()
+            .filter_map(|kind| Some((*kind, self.obstacle(*kind)?)))
+            .collect()
     }
 
     /// Returns why a fault is unavailable in this run.
     fn obstacle(&self, kind: Nemesis) -> Option<String> {
         let workload = self.parameters.workload;
         if kind == Nemesis::Restore && !workload.survives_restore() {
-            return Some(format!("the workload {workload} can't continue in a restored cluster"));
+            return Some(format!(
+                "the workload {workload} can't continue in a restored cluster"
+            ));
         }
         if self.parameters.upgrade_from.is_some() && kind.runs_alone() {
             return Some("it must not overlap with the restarts of an upgrade".to_owned());
@@ -143,8 +150,11 @@ impl TestRun {
         write_results(&self.directory, &self.initial_results())?;
         progress.phase("starting nodes");
         let hosts = Arc::new(RealHosts::start(self.settings())?);
-        let upgrade =
-            |old| RollingUpgrade { hosts: Arc::clone(&hosts), old, new: self.parameters.server.clone() };
+        let upgrade = |old| RollingUpgrade {
+            hosts: Arc::clone(&hosts),
+            old,
+            new: self.parameters.server.clone(),
+        };
         let setup = RunSetup {
             upgrade: self.parameters.upgrade_from.clone().map(upgrade),
             hosts,
@@ -160,7 +170,9 @@ impl TestRun {
         if results.valid == Validity::Valid && !self.keep_data {
             let data = self.directory.join("data");
             if let Err(error) = fs::remove_dir_all(&data) {
-                results.notes.push(format!("cannot remove {}: {error}", data.display()));
+                results
+                    .notes
+                    .push(format!("cannot remove {}: {error}", data.display()));
             }
         }
         write(&self.directory, &results, &history)?;
@@ -200,8 +212,11 @@ impl TestRun {
                 caveats::caveats(&self.parameters, &missing, &output.faults),
             ]
             .concat(),
-            notes: [output.observations.notes, caveats::notes(&self.parameters, &missing, &output.faults)]
-                .concat(),
+            notes: [
+                output.observations.notes,
+                caveats::notes(&self.parameters, &missing, &output.faults),
+            ]
+            .concat(),
             counts,
             latencies,
             faults: output.faults,
@@ -219,7 +234,9 @@ impl TestRun {
             valid: Validity::Unknown,
             parameters: self.parameters.clone(),
             began_unix_ms: unix_ms(),
-            verdict: unchecked("The run was interrupted before its history was checked.".to_owned()),
+            verdict: unchecked(
+                "The run was interrupted before its history was checked.".to_owned(),
+            ),
             findings: Vec::new(),
             caveats: vec![INTERRUPTED.to_owned()],
             notes: Vec::new(),
@@ -234,7 +251,11 @@ impl TestRun {
     /// the harness only add a caveat, so that the history and all findings are still reported.
     async fn perform(&self, setup: RunSetup, progress: &RunProgress) -> Result<RunOutput> {
         let cluster = self.bootstrap(&setup).await?;
-        let recorder = Arc::new(if setup.writes_history { self.recorder()? } else { Recorder::in_memory() });
+        let recorder = Arc::new(if setup.writes_history {
+            self.recorder()?
+        } else {
+            Recorder::in_memory()
+        });
         let workload = Arc::clone(&setup.workload);
         workload.connect(
             &cluster,
@@ -246,7 +267,11 @@ impl TestRun {
         let mut subscribers = Subscribers::start(&self.parameters, &cluster, &workload, &recorder);
         let saga_workers = workload.saga_workers(&cluster, &recorder, self.parameters.seed);
         let mut observations = Observations::default();
-        let began_ts = cluster.client(0, BOOTSTRAP_TIMEOUT).await?.timestamp().await?;
+        let began_ts = cluster
+            .client(0, BOOTSTRAP_TIMEOUT)
+            .await?
+            .timestamp()
+            .await?;
         let mut monitor = ReplicaMonitor::new(cluster.shard_ids().await, began_ts.0);
         let clock_faults = load.clock_faults();
         let readiness = ReadinessMonitor::new(recorder.began(), Arc::clone(&clock_faults));
@@ -255,15 +280,21 @@ impl TestRun {
             never = monitor.watch(&cluster, setup.monitor_interval, &clock_faults) => match never {},
             never = readiness.watch(&cluster, setup.probe_pause) => match never {},
         };
-        observations.findings.extend(monitor.findings().chain(readiness.findings()));
+        observations
+            .findings
+            .extend(monitor.findings().chain(readiness.findings()));
         let faults = match ran {
             Ok(faults) => faults,
             Err(error) => {
-                observations.caveats.push(format!("the workload was interrupted: {error}"));
+                observations
+                    .caveats
+                    .push(format!("the workload was interrupted: {error}"));
                 Vec::new()
             }
         };
-        observations.findings.extend(faults.iter().filter_map(failed_recovery));
+        observations
+            .findings
+            .extend(faults.iter().filter_map(failed_recovery));
         let verified = self
             .verify_cluster(
                 &cluster,
@@ -275,9 +306,9 @@ impl TestRun {
             )
             .await;
         if let Err(error) = verified {
-            observations
-                .caveats
-                .push(format!("the cluster could not be healed, read or compared completely: {error}"));
+            observations.caveats.push(format!(
+                "the cluster could not be healed, read or compared completely: {error}"
+            ));
         }
         observations.findings.extend(load.corruption());
         observations.findings.extend(subscribers.end().await);
@@ -287,23 +318,36 @@ impl TestRun {
         let crashes = Self::finish(&cluster, &recorder, &mut observations).await;
         drop(load);
         let ops = match Arc::try_unwrap(recorder) {
-            Ok(recorder) => recorder
-                .finish()
-                .map_err(|source| HarnessError::Io { what: "write the history".into(), source })?,
+            Ok(recorder) => recorder.finish().map_err(|source| HarnessError::Io {
+                what: "write the history".into(),
+                source,
+            })?,
             Err(recorder) => {
-                observations.caveats.push("a client was still running after the end of the workload".into());
+                observations
+                    .caveats
+                    .push("a client was still running after the end of the workload".into());
                 recorder.since(0)
             }
         };
         let history = History::new(ops)
             .map_err(|error| HarnessError::Other(format!("the history is invalid: {error}")))?;
-        Ok(RunOutput { history, faults, crashes, observations })
+        Ok(RunOutput {
+            history,
+            faults,
+            crashes,
+            observations,
+        })
     }
 
     async fn bootstrap(&self, setup: &RunSetup) -> Result<Arc<TestCluster>> {
         let hosts = Arc::clone(&setup.hosts);
         let split_keys = workload::split_keys(self.parameters.shards);
-        let cluster = TestCluster::new(hosts, self.parameters.nodes, split_keys, self.directory.clone());
+        let cluster = TestCluster::new(
+            hosts,
+            self.parameters.nodes,
+            split_keys,
+            self.directory.clone(),
+        );
         cluster.bootstrap(BOOTSTRAP_TIMEOUT).await?;
         if let Some(settings) = setup.placement {
             cluster.change_anywhere(What::Settings(settings)).await?;
@@ -337,9 +381,14 @@ impl TestRun {
             context.clone(),
         );
         let work = async {
-            let (faults, done) =
-                tokio::join!(faults, self.run_clients(load, setup, &context, progress, observations));
-            observations.notes.extend(self.extend_workload(load, done?, recorder, progress).await?);
+            let (faults, done) = tokio::join!(
+                faults,
+                self.run_clients(load, setup, &context, progress, observations)
+            );
+            observations.notes.extend(
+                self.extend_workload(load, done?, recorder, progress)
+                    .await?,
+            );
             Ok(faults)
         };
         tokio::select! {
@@ -359,10 +408,16 @@ impl TestRun {
     ) -> Result<usize> {
         let seconds = self.parameters.seconds;
         let outcome = OnceLock::new();
-        let Some(upgrade) = &setup.upgrade else { return load.run(0, seconds, progress).await.map(|()| 0) };
+        let Some(upgrade) = &setup.upgrade else {
+            return load.run(0, seconds, progress).await.map(|()| 0);
+        };
         let upgrading = async {
             let upgraded = upgrade.run(context, Duration::from_secs(seconds)).await;
-            Ok::<_, HarnessError>(outcome.get_or_init(|| upgraded.map_err(|error| error.to_string())).clone())
+            Ok::<_, HarnessError>(
+                outcome
+                    .get_or_init(|| upgraded.map_err(|error| error.to_string()))
+                    .clone(),
+            )
         };
         let clients = async {
             let mut round = 0;
@@ -391,11 +446,13 @@ impl TestRun {
         progress: &RunProgress,
     ) -> Result<Option<String>> {
         let mut rounds = 0;
-        while rounds < MAX_EXTRA_ROUNDS && checking::needs_more_work(self.parameters.workload, recorder).await
+        while rounds < MAX_EXTRA_ROUNDS
+            && checking::needs_more_work(self.parameters.workload, recorder).await
         {
             rounds += 1;
             progress.phase("continuing, because too few operations have succeeded");
-            load.run(last_round + rounds, EXTRA_ROUND_S, progress).await?;
+            load.run(last_round + rounds, EXTRA_ROUND_S, progress)
+                .await?;
         }
         let extra_s = rounds as u64 * EXTRA_ROUND_S;
         Ok((rounds > 0).then(|| {
@@ -428,7 +485,9 @@ impl TestRun {
                 "all nodes serve, but {} of the final reads fail, the last one with: {why}",
                 final_reads.failed.len()
             );
-            observations.findings.push(finding("final-read-failed", text));
+            observations
+                .findings
+                .push(finding("final-read-failed", text));
         }
         if final_reads.out_of_time > 0 {
             observations.caveats.push(format!(
@@ -438,17 +497,23 @@ impl TestRun {
         }
         let behind = subscribers.finish(self.recovery_timeout).await?;
         if !behind.is_empty() {
-            let text =
-                format!("all nodes serve, but these subscribers do not catch up: {}", behind.join(", "));
-            observations.findings.push(finding("subscriber-stalled", text));
+            let text = format!(
+                "all nodes serve, but these subscribers do not catch up: {}",
+                behind.join(", ")
+            );
+            observations
+                .findings
+                .push(finding("subscriber-stalled", text));
         }
         progress.phase("comparing replicas");
         match cluster.compare_replicas().await {
             ReplicaComparison::Equal => {}
-            ReplicaComparison::Differ(table) => observations.findings.push(finding("replicas-differ", table)),
-            ReplicaComparison::Incomparable(why) => {
-                observations.findings.push(finding("replicas-not-comparable", why))
-            }
+            ReplicaComparison::Differ(table) => observations
+                .findings
+                .push(finding("replicas-differ", table)),
+            ReplicaComparison::Incomparable(why) => observations
+                .findings
+                .push(finding("replicas-not-comparable", why)),
         }
         Ok(())
     }
@@ -456,14 +521,23 @@ impl TestRun {
     /// Ends all faults and waits until the cluster has recovered. If it does not recover, reports this and
     /// restarts all nodes, so that their data can still be checked. Returns whether the cluster has recovered
     /// at the end.
-    async fn recover(&self, cluster: &Arc<TestCluster>, findings: &mut Vec<Anomaly>) -> Result<bool> {
+    async fn recover(
+        &self,
+        cluster: &Arc<TestCluster>,
+        findings: &mut Vec<Anomaly>,
+    ) -> Result<bool> {
         cluster.blocking(|cluster| cluster.heal()).await?;
-        let Err(error) = self.wait_recovered(cluster).await? else { return Ok(true) };
+        let Err(error) = self.wait_recovered(cluster).await? else {
+            return Ok(true);
+        };
         findings.push(finding("not-recovered", error.to_string()));
         cluster.blocking(TestCluster::restart_all).await?;
         let again = self.wait_recovered(cluster).await?;
         if let Err(error) = &again {
-            findings.push(finding("not-recovered", format!("after a restart of all nodes: {error}")));
+            findings.push(finding(
+                "not-recovered",
+                format!("after a restart of all nodes: {error}"),
+            ));
         }
         Ok(again.is_ok())
     }
@@ -485,67 +559,110 @@ impl TestRun {
         observations: &mut Observations,
     ) -> Vec<CrashReport> {
         if let Err(error) = cluster.restart_crashed() {
-            observations.caveats.push(format!("a node that had exited was not restarted: {error}"));
+            observations
+                .caveats
+                .push(format!("a node that had exited was not restarted: {error}"));
         }
         let late = cluster.stop().await;
         if !late.is_empty() {
             let nodes: Vec<String> = late.iter().map(|node| (node + 1).to_string()).collect();
-            let text = format!("node {} did not stop within the time limit after SIGTERM", nodes.join(", "));
-            observations.findings.push(finding("shutdown-timeout", text));
+            let text = format!(
+                "node {} did not stop within the time limit after SIGTERM",
+                nodes.join(", ")
+            );
+            observations
+                .findings
+                .push(finding("shutdown-timeout", text));
         }
         let report = |crash: crate::hosts::Crash| CrashReport {
             node: crash.node + 1,
-            at_ns: crash.at.saturating_duration_since(recorder.began()).as_nanos() as u64,
+            at_ns: crash
+                .at
+                .saturating_duration_since(recorder.began())
+                .as_nanos() as u64,
             status: crash.status,
             disk_full: crash.disk_full,
         };
         let crashes: Vec<CrashReport> = cluster.crashes().into_iter().map(report).collect();
         // A node is allowed to exit if its disk is full, so this is not a finding.
         for crash in crashes.iter().filter(|crash| !crash.disk_full) {
-            observations.findings.push(finding("node-crash", crash.to_string()));
+            observations
+                .findings
+                .push(finding("node-crash", crash.to_string()));
         }
         for (node, line) in cluster.panics() {
-            observations.findings.push(finding("panic", format!("in nodes/{}.log: {line}", node + 1)));
+            observations.findings.push(finding(
+                "panic",
+                format!("in nodes/{}.log: {line}", node + 1),
+            ));
         }
         if let Err(error) = cluster.keep_data() {
-            observations.notes.push(format!("the nodes' data was not kept: {error}"));
+            observations
+                .notes
+                .push(format!("the nodes' data was not kept: {error}"));
         }
         crashes
     }
 
     fn settings(&self) -> ClusterSettings {
         let needs = |need: Requirement| self.kinds().iter().any(|kind| kind.requirement() == need);
-        let breaks_disks = self.kinds().contains(&Nemesis::PermanentFault) && self.capabilities.disks.is_ok();
+        let breaks_disks =
+            self.kinds().contains(&Nemesis::PermanentFault) && self.capabilities.disks.is_ok();
         let mut environment = self.parameters.environment.clone();
         if let Some(time) = self.changelog_retention() {
-            environment.push(("KVORUM_CHANGELOG_RETENTION".to_owned(), format!("{}s", time.as_secs())));
+            environment.push((
+                "KVORUM_CHANGELOG_RETENTION".to_owned(),
+                format!("{}s", time.as_secs()),
+            ));
         }
         ClusterSettings {
-            server: self.parameters.upgrade_from.as_ref().unwrap_or(&self.parameters.server).clone(),
+            server: self
+                .parameters
+                .upgrade_from
+                .as_ref()
+                .unwrap_or(&self.parameters.server)
+                .clone(),
             environment,
             nodes: self.parameters.nodes,
             directory: self.directory.clone(),
             namespaces: self.capabilities.namespaces.is_ok(),
-            disk: match (needs(Requirement::Power), needs(Requirement::Disks) || breaks_disks) {
-                (true, _) => DiskKind::Power { mebibytes: DISK_MEBIBYTES },
-                (false, true) => DiskKind::Small { mebibytes: DISK_MEBIBYTES },
+            disk: match (
+                needs(Requirement::Power),
+                needs(Requirement::Disks) || breaks_disks,
+            ) {
+                (true, _) => DiskKind::Power {
+                    mebibytes: DISK_MEBIBYTES,
+                },
+                (false, true) => DiskKind::Small {
+                    mebibytes: DISK_MEBIBYTES,
+                },
                 (false, false) => DiskKind::Directory,
             },
-            clocks: if needs(Requirement::Clocks) { self.capabilities.clocks.clone().ok() } else { None },
+            clocks: if needs(Requirement::Clocks) {
+                self.capabilities.clocks.clone().ok()
+            } else {
+                None
+            },
         }
     }
 
     /// Returns a longer retention if the checker needs all changes, although the cluster's time may leap ahead.
     pub fn changelog_retention(&self) -> Option<Duration> {
-        let may_leap =
-            self.kinds().iter().any(|kind| matches!(kind, Nemesis::ClockAtStart | Nemesis::TimeLeap));
-        (may_leap && !self.parameters.workload.survives_restore()).then_some(Duration::from_hours(1000 * 24))
+        let may_leap = self
+            .kinds()
+            .iter()
+            .any(|kind| matches!(kind, Nemesis::ClockAtStart | Nemesis::TimeLeap));
+        (may_leap && !self.parameters.workload.survives_restore())
+            .then_some(Duration::from_hours(1000 * 24))
     }
 
     /// Returns the requested faults that are available.
     fn kinds(&self) -> Vec<Nemesis> {
         let nemeses = self.parameters.nemeses.iter();
-        nemeses.copied().filter(|kind| self.obstacle(*kind).is_none()).collect()
+        nemeses
+            .copied()
+            .filter(|kind| self.obstacle(*kind).is_none())
+            .collect()
     }
 
     /// Returns the faults that the parameters determine.
@@ -563,7 +680,10 @@ impl TestRun {
         let file = |name: &str| {
             let path = self.directory.join(name);
             let made = File::create(&path).map(BufWriter::new);
-            made.map_err(|source| HarnessError::Io { what: format!("create {}", path.display()), source })
+            made.map_err(|source| HarnessError::Io {
+                what: format!("create {}", path.display()),
+                source,
+            })
         };
         Ok(Recorder::new(file("history.edn")?, file("history.jsonl")?))
     }
@@ -571,7 +691,12 @@ impl TestRun {
 
 /// Returns the result for a history that could not be checked.
 fn unchecked(why: String) -> CheckResult {
-    CheckResult { valid: Validity::Unknown, notes: vec![why], anomalies: Vec::new(), stats: BTreeMap::new() }
+    CheckResult {
+        valid: Validity::Unknown,
+        notes: vec![why],
+        anomalies: Vec::new(),
+        stats: BTreeMap::new(),
+    }
 }
 
 fn failed_recovery(fault: &InjectedFault) -> Option<Anomaly> {
@@ -579,17 +704,26 @@ fn failed_recovery(fault: &InjectedFault) -> Option<Anomaly> {
         Some(problem) => (nemesis::NO_PROGRESS, problem),
         None => ("not-recovered", fault.not_recovered.as_ref()?),
     };
-    Some(finding(name, format!("{} ({}): {problem}", fault.nemesis, fault.what)))
+    Some(finding(
+        name,
+        format!("{} ({}): {problem}", fault.nemesis, fault.what),
+    ))
 }
 
 /// Returns an anomaly that was not found in the history.
 pub fn finding(name: &str, explanation: String) -> Anomaly {
-    Anomaly { name: name.to_owned(), explanation, ops: Vec::new() }
+    Anomaly {
+        name: name.to_owned(),
+        explanation,
+        ops: Vec::new(),
+    }
 }
 
 fn unix_ms() -> u64 {
     // If the clock shows a time before 1970, return 0.
-    SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).map_or(0, |since| since.as_millis() as u64)
+    SystemTime::now()
+        .duration_since(SystemTime::UNIX_EPOCH)
+        .map_or(0, |since| since.as_millis() as u64)
 }
 
 /// Returns how much time is left before `until`. Returns zero if `until` has passed.

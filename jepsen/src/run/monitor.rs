@@ -23,8 +23,13 @@ pub const CLOSED_TIMESTAMP_LOST: &str = "closed-timestamp-lost";
 pub const VOTER_WITHOUT_DATA: &str = "voter-without-data";
 const CLUSTER_TIME_AHEAD: &str = "cluster-time-ahead";
 /// All anomalies that the monitors report.
-pub const ANOMALIES: [&str; 5] =
-    [CLOSED_TIMESTAMP_LOST, VOTER_WITHOUT_DATA, CLUSTER_TIME_AHEAD, FALSE_READINESS, NO_PROGRESS];
+pub const ANOMALIES: [&str; 5] = [
+    CLOSED_TIMESTAMP_LOST,
+    VOTER_WITHOUT_DATA,
+    CLUSTER_TIME_AHEAD,
+    FALSE_READINESS,
+    NO_PROGRESS,
+];
 
 /// More than `clock-jump` adds to the clocks of a majority, and less than `clock-at-start` adds to a single clock.
 const MAX_TIME_AHEAD: Duration = Duration::from_secs(3600);
@@ -79,16 +84,20 @@ impl ReplicaMonitor {
     }
 
     pub fn findings(self) -> impl Iterator<Item = Anomaly> {
-        self.found.into_iter().map(|(name, explanation)| super::finding(name, explanation))
+        self.found
+            .into_iter()
+            .map(|(name, explanation)| super::finding(name, explanation))
     }
 
     /// `elapsed` is the real time since `began_ts`.
     fn check_time(&mut self, sample: &[Option<GetStatusReply>], elapsed: Duration) {
         let replicas = sample.iter().flatten().flat_map(|status| &status.replicas);
         let newest = Timestamp(replicas.map(|replica| replica.closed_ts).max().unwrap_or(0));
-        let passed = Duration::from_millis(newest.ms().saturating_sub(Timestamp(self.began_ts).ms()));
+        let passed =
+            Duration::from_millis(newest.ms().saturating_sub(Timestamp(self.began_ts).ms()));
         if passed > elapsed + MAX_TIME_AHEAD {
-            let text = format!("the cluster's time has advanced by {passed:.0?} within {elapsed:.0?}");
+            let text =
+                format!("the cluster's time has advanced by {passed:.0?} within {elapsed:.0?}");
             self.found.entry(CLUSTER_TIME_AHEAD).or_insert(text);
         }
     }
@@ -101,7 +110,11 @@ impl ReplicaMonitor {
         }
         let replicas = || sample.iter().flatten().flat_map(|status| &status.replicas);
         for replica in replicas().filter(|replica| replica.closed_ts < self.began_ts) {
-            let Some(shard) = replica.shard.as_ref().filter(|shard| !self.initial.contains(&shard.id)) else {
+            let Some(shard) = replica
+                .shard
+                .as_ref()
+                .filter(|shard| !self.initial.contains(&shard.id))
+            else {
                 continue;
             };
             self.found.entry(CLOSED_TIMESTAMP_LOST).or_insert(format!(
@@ -115,15 +128,22 @@ impl ReplicaMonitor {
             return;
         }
         let shards = || replicas().filter_map(|replica| replica.shard.as_ref());
-        let is_newest =
-            |shard: &&Shard| shards().all(|other| other.id != shard.id || other.epoch <= shard.epoch);
+        let is_newest = |shard: &&Shard| {
+            shards().all(|other| other.id != shard.id || other.epoch <= shard.epoch)
+        };
         let led = replicas()
             .filter(|replica| replica.role == "leader")
             .filter_map(|replica| replica.shard.as_ref());
         for shard in led.filter(is_newest) {
-            let original = self.original_voters.entry(shard.id).or_insert_with(|| shard.replicas.clone());
+            let original = self
+                .original_voters
+                .entry(shard.id)
+                .or_insert_with(|| shard.replicas.clone());
             original.retain(|node| shard.replicas.contains(node));
-            let added = shard.replicas.iter().filter(|node| !original.contains(node));
+            let added = shard
+                .replicas
+                .iter()
+                .filter(|node| !original.contains(node));
             for node in added.filter(|node| lacks_data(sample, **node, shard)) {
                 let key = (shard.id, shard.epoch, *node);
                 let samples = before.get(&key).map_or(1, |samples| samples + 1);
@@ -145,15 +165,24 @@ fn lacks_data(sample: &[Option<GetStatusReply>], id: u64, shard: &Shard) -> bool
     let is_member = |status: &&GetStatusReply| {
         !status.cluster_id.is_empty() && status.node.as_ref().is_some_and(|node| node.id == id)
     };
-    let has_key =
-        |other: &Shard| other.start <= shard.start && other.end.as_ref().is_none_or(|end| shard.start < *end);
+    let has_key = |other: &Shard| {
+        other.start <= shard.start && other.end.as_ref().is_none_or(|end| shard.start < *end)
+    };
     // A damaged node has received its data, and has lost it afterwards.
     let damage = [ProblemKind::LostState, ProblemKind::CorruptData].map(ProblemKind::name);
-    let is_intact =
-        |status: &&GetStatusReply| status.problems.iter().all(|problem| !damage.contains(&&*problem.kind));
+    let is_intact = |status: &&GetStatusReply| {
+        status
+            .problems
+            .iter()
+            .all(|problem| !damage.contains(&&*problem.kind))
+    };
     let status = sample.iter().flatten().find(is_member).filter(is_intact);
     status.is_some_and(|status| {
-        !status.replicas.iter().filter_map(|replica| replica.shard.as_ref()).any(has_key)
+        !status
+            .replicas
+            .iter()
+            .filter_map(|replica| replica.shard.as_ref())
+            .any(has_key)
     })
 }
 
@@ -167,7 +196,10 @@ mod tests {
     fn sample(shard: &Shard, closed_ts: u64, has_data: bool) -> Vec<Option<GetStatusReply>> {
         let status = |id, role: &str| GetStatusReply {
             cluster_id: "c".to_owned(),
-            node: Some(Node { id, ..Node::default() }),
+            node: Some(Node {
+                id,
+                ..Node::default()
+            }),
             replicas: Vec::from_iter((id == 1 || has_data).then(|| ReplicaStatus {
                 shard: Some(shard.clone()),
                 role: role.to_owned(),
@@ -180,7 +212,12 @@ mod tests {
     }
 
     fn shard(id: u64, epoch: u64, voters: &[u64]) -> Shard {
-        Shard { id, epoch, replicas: voters.to_vec(), ..Shard::default() }
+        Shard {
+            id,
+            epoch,
+            replicas: voters.to_vec(),
+            ..Shard::default()
+        }
     }
 
     fn found(samples: &[&Vec<Option<GetStatusReply>>]) -> Vec<String> {
@@ -211,8 +248,12 @@ mod tests {
     #[test]
     fn added_voters_must_have_their_data() {
         let before = sample(&shard(1, 1, &[1]), 0, false);
-        let [empty, complete] = [false, true].map(|has_data| sample(&shard(1, 2, &[1, 2]), 0, has_data));
-        assert_eq!(found(&[&before, &empty, &empty, &empty]), [VOTER_WITHOUT_DATA]);
+        let [empty, complete] =
+            [false, true].map(|has_data| sample(&shard(1, 2, &[1, 2]), 0, has_data));
+        assert_eq!(
+            found(&[&before, &empty, &empty, &empty]),
+            [VOTER_WITHOUT_DATA]
+        );
         assert!(found(&[&before, &empty, &empty, &complete, &empty]).is_empty());
         // A node that was down during a split is a voter of the new shard from the beginning.
         assert!(found(&[&empty, &empty, &empty]).is_empty());

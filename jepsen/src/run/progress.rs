@@ -22,12 +22,20 @@ impl RunProgress {
             bar.enable_steady_tick(Duration::from_millis(100));
             bar
         });
-        Self { name: name.to_owned(), bar, load: Mutex::new(None) }
+        Self {
+            name: name.to_owned(),
+            bar,
+            load: Mutex::new(None),
+        }
     }
 
     /// Returns a display that shows nothing.
     pub fn hidden() -> Self {
-        Self { name: String::new(), bar: Some(ProgressBar::hidden()), load: Mutex::new(None) }
+        Self {
+            name: String::new(),
+            bar: Some(ProgressBar::hidden()),
+            load: Mutex::new(None),
+        }
     }
 
     pub fn phase(&self, what: &str) {

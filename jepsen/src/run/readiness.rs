@@ -52,14 +52,22 @@ pub(super) struct ReadinessMonitor {
 
 impl ReadinessMonitor {
     pub fn new(began: Instant, clock_faults: Arc<ClockFaults>) -> Self {
-        Self { began, clock_faults, found: Mutex::default() }
+        Self {
+            began,
+            clock_faults,
+            found: Mutex::default(),
+        }
     }
 
     /// Probes the nodes until the future is dropped. Reports each node at most once. `pause` is the time to wait
     /// after all probes have succeeded. Without it, no probes are sent.
     pub async fn watch(&self, cluster: &TestCluster, pause: Option<Duration>) -> Infallible {
-        let Some(pause) = pause else { return std::future::pending().await };
-        select_all((0..cluster.len()).map(|node| Box::pin(self.watch_node(cluster, node, pause)))).await.0
+        let Some(pause) = pause else {
+            return std::future::pending().await;
+        };
+        select_all((0..cluster.len()).map(|node| Box::pin(self.watch_node(cluster, node, pause))))
+            .await
+            .0
     }
 
     pub fn findings(self) -> Vec<Anomaly> {
@@ -75,7 +83,9 @@ impl ReadinessMonitor {
                 let text = format!(
                     "node {number} was ready from {from_s:.1} s to {to_s:.1} s, but could not serve: {failures}"
                 );
-                self.found.lock().push(super::finding(FALSE_READINESS, text));
+                self.found
+                    .lock()
+                    .push(super::finding(FALSE_READINESS, text));
                 return std::future::pending().await;
             }
             sleep(STATUS_INTERVAL).await;
@@ -95,13 +105,21 @@ async fn check(
     let mut claim = ReadinessClaim::begin(&status, Instant::now())?;
     let endpoint = Connector::endpoint(&cluster.address(node)).ok()?;
     let client = KvClient::new(Connector::default().connect_lazy(&endpoint));
-    let keyed =
-        claim.keys.iter().flat_map(|key| [ServingProbe::Read(key.clone()), ServingProbe::Write(key.clone())]);
+    let keyed = claim.keys.iter().flat_map(|key| {
+        [
+            ServingProbe::Read(key.clone()),
+            ServingProbe::Write(key.clone()),
+        ]
+    });
     let probes: Vec<_> = keyed
         .chain([ServingProbe::Timestamp])
         .map(|probe| (probe, Mutex::new(Some("no reply".to_owned()))))
         .collect();
-    let served = join_all(probes.iter().map(|(probe, failure)| probe.repeat(&client, failure)));
+    let served = join_all(
+        probes
+            .iter()
+            .map(|(probe, failure)| probe.repeat(&client, failure)),
+    );
     let watched = async {
         loop {
             sleep(STATUS_INTERVAL).await;
@@ -150,15 +168,27 @@ impl ServingProbe {
     }
 
     async fn send(&self, mut client: KvClient<Channel>) -> Result<(), tonic::Status> {
-        let header = Some(v1::Header { deadline_ms: LIMIT.as_millis() as u32, ..Default::default() });
+        let header = Some(v1::Header {
+            deadline_ms: LIMIT.as_millis() as u32,
+            ..Default::default()
+        });
         match self {
-            Self::Timestamp => client.timestamp(v1::TimestampRequest { header }).await.map(drop),
+            Self::Timestamp => client
+                .timestamp(v1::TimestampRequest { header })
+                .await
+                .map(drop),
             Self::Read(key) => client
-                .get(v1::GetRequest { header, key: key.slice(1..), ..Default::default() })
+                .get(v1::GetRequest {
+                    header,
+                    key: key.slice(1..),
+                    ..Default::default()
+                })
                 .await
                 .map(drop),
             Self::Write(key) => {
-                let expect = Some(v1::Expect { expect: Some(v1::expect::Expect::Present(true)) });
+                let expect = Some(v1::Expect {
+                    expect: Some(v1::expect::Expect::Present(true)),
+                });
                 let request = v1::CompareAndSwapRequest {
                     header,
                     key: key.slice(1..),
@@ -195,7 +225,12 @@ impl ReadinessClaim {
             (key[0] == keyspace::USER && shard_contains(shard, &key)).then_some(key)
         };
         let keys = voting_shards(status).filter_map(key_in).collect();
-        status.is_ready().then_some(Self { keys, since: now, confirmed: now, limit: LIMIT })
+        status.is_ready().then_some(Self {
+            keys,
+            since: now,
+            confirmed: now,
+            limit: LIMIT,
+        })
     }
 
     /// Adds the reply to a request for the node's status. Returns `None` while the claim is undecided.
@@ -206,7 +241,8 @@ impl ReadinessClaim {
         received: Instant,
     ) -> Option<ClaimOutcome> {
         let is_repeated = status.is_some_and(|status| {
-            let has_key = |key: &Bytes| voting_shards(status).any(|shard| shard_contains(shard, key));
+            let has_key =
+                |key: &Bytes| voting_shards(status).any(|shard| shard_contains(shard, key));
             status.is_ready() && self.keys.iter().all(has_key)
         });
         if !is_repeated || received - self.confirmed > MAX_GAP {
@@ -219,8 +255,13 @@ impl ReadinessClaim {
 
 fn voting_shards(status: &GetStatusReply) -> impl Iterator<Item = &Shard> {
     let id = status.node.as_ref().map_or(0, |node| node.id);
-    let replicas = status.replicas.iter().filter(|replica| replica.role != "learner");
-    replicas.filter_map(|replica| replica.shard.as_ref()).filter(move |shard| shard.replicas.contains(&id))
+    let replicas = status
+        .replicas
+        .iter()
+        .filter(|replica| replica.role != "learner");
+    replicas
+        .filter_map(|replica| replica.shard.as_ref())
+        .filter(move |shard| shard.replicas.contains(&id))
 }
 
 #[cfg(test)]
@@ -253,7 +294,11 @@ mod tests {
         let mut claim = ReadinessClaim::begin(&usual, began).unwrap();
         let at = |ms| began + Duration::from_millis(ms);
         let observe = |ms| {
-            let (status, delay_ms) = if ms == 3000 { (odd, delay_ms) } else { (Some(&usual), 0) };
+            let (status, delay_ms) = if ms == 3000 {
+                (odd, delay_ms)
+            } else {
+                (Some(&usual), 0)
+            };
             Some((ms, claim.observe(at(ms), status, at(ms + delay_ms))?))
         };
         (100..9000).step_by(100).find_map(observe).unwrap()
@@ -261,12 +306,18 @@ mod tests {
 
     #[test]
     fn a_claim_is_false_after_more_than_five_seconds_even_if_the_shard_is_split() {
-        assert_eq!(outcome(Some(&ready(&["", "\x01m", "\x02"])), 50), (5100, ClaimOutcome::False));
+        assert_eq!(
+            outcome(Some(&ready(&["", "\x01m", "\x02"])), 50),
+            (5100, ClaimOutcome::False)
+        );
     }
 
     #[test]
     fn a_node_is_not_blamed_if_it_admits_a_problem_or_loses_the_replica() {
-        let unready = GetStatusReply { problems: vec![v1::NodeProblem::default()], ..ready(&["", "\x02"]) };
+        let unready = GetStatusReply {
+            problems: vec![v1::NodeProblem::default()],
+            ..ready(&["", "\x02"])
+        };
         assert!(ReadinessClaim::begin(&unready, Instant::now()).is_none());
         for odd in [Some(&unready), Some(&ready(&[])), None] {
             assert_eq!(outcome(odd, 0), (3000, ClaimOutcome::Interrupted));
@@ -275,7 +326,10 @@ mod tests {
 
     #[test]
     fn a_node_is_not_blamed_if_the_harness_was_starved() {
-        assert_eq!(outcome(Some(&ready(&["", "\x02"])), 4000), (3000, ClaimOutcome::Interrupted));
+        assert_eq!(
+            outcome(Some(&ready(&["", "\x02"])), 4000),
+            (3000, ClaimOutcome::Interrupted)
+        );
     }
 
     #[test]

@@ -82,7 +82,9 @@ impl Subscribers {
                 shared: Arc::clone(&shared),
                 process: recorder.new_process(),
                 node: 0,
-                rng: SmallRng::seed_from_u64(parameters.seed.wrapping_mul(1_000_003).wrapping_add(number)),
+                rng: SmallRng::seed_from_u64(
+                    parameters.seed.wrapping_mul(1_000_003).wrapping_add(number),
+                ),
                 start_at: Instant::now() + delay,
                 last: None,
                 has_started: false,
@@ -91,7 +93,12 @@ impl Subscribers {
             };
             working.spawn(subscriber.run());
         }
-        Self { shared, behind, end, working }
+        Self {
+            shared,
+            behind,
+            end,
+            working,
+        }
     }
 
     /// Waits until all subscribers have caught up. Returns the names of the subscribers that do not catch up
@@ -115,7 +122,9 @@ impl Subscribers {
                 Ok(done) => self.behind.remove(done?),
                 Err(error) if error.is_panic() => std::panic::resume_unwind(error.into_panic()),
                 Err(error) => {
-                    return Err(HarnessError::Other(format!("a subscriber was cancelled: {error}")));
+                    return Err(HarnessError::Other(format!(
+                        "a subscriber was cancelled: {error}"
+                    )));
                 }
             };
         }
@@ -135,7 +144,12 @@ impl SubscriberShared {
     async fn client(&self, mut first: usize) -> (Client, usize) {
         loop {
             if let Ok(client) = self.cluster.client(first, CONNECT_TIMEOUT).await {
-                return (client.with_deadline(self.deadline).with_read_policy(self.policy), first);
+                return (
+                    client
+                        .with_deadline(self.deadline)
+                        .with_read_policy(self.policy),
+                    first,
+                );
             }
             first = (first + 1) % self.cluster.len();
             sleep(RETRY_DELAY).await;
@@ -194,7 +208,9 @@ impl SubscriberTask {
             let addresses = self.shared.cluster.addresses();
             let (client, node) = self.shared.client(first).await;
             self.node = node;
-            let stream = self.since().and_then(|since| client.subscribe(self.options(since)));
+            let stream = self
+                .since()
+                .and_then(|since| client.subscribe(self.options(since)));
             match stream {
                 Ok(stream) => {
                     if self.consume(stream, &addresses).await? {
@@ -219,7 +235,9 @@ impl SubscriberTask {
 
     fn options(&self, since: Since) -> SubscribeOptions {
         let key = |text: &str| Bytes::copy_from_slice(text.as_bytes());
-        let range = |(from, to): &(String, Option<String>)| KeyRange::new(key(from), to.as_deref().map(key));
+        let range = |(from, to): &(String, Option<String>)| {
+            KeyRange::new(key(from), to.as_deref().map(key))
+        };
         let subscription = &self.spec.subscription;
         let mut options = SubscribeOptions::all();
         options.ranges = subscription.ranges.iter().map(range).collect();
@@ -232,8 +250,10 @@ impl SubscriberTask {
     /// must be replaced. `addresses` are the addresses that its client knows.
     async fn consume(&mut self, mut stream: ChangeStream, addresses: &[String]) -> Result<bool> {
         let resumes = self.spec.resumes;
-        let mut limit =
-            StreamLimit { until: Instant::now() + Duration::from_secs(86_400), events: usize::MAX };
+        let mut limit = StreamLimit {
+            until: Instant::now() + Duration::from_secs(86_400),
+            events: usize::MAX,
+        };
         if resumes {
             let lifetime = self.rng.random_range(STREAM_LIFETIME.0..STREAM_LIFETIME.1);
             limit = StreamLimit {
@@ -248,7 +268,9 @@ impl SubscriberTask {
             self.record(invoke.ok(OpValue::Events(recorded)))?;
             match stopped {
                 // A stream retries for ever, but can't find nodes that have all moved.
-                StopReason::Full if addresses != self.shared.cluster.addresses() => return Ok(false),
+                StopReason::Full if addresses != self.shared.cluster.addresses() => {
+                    return Ok(false);
+                }
                 StopReason::Full => {}
                 StopReason::CaughtUp => return Ok(true),
                 StopReason::Expired => return Ok(false),
@@ -282,17 +304,23 @@ impl SubscriberTask {
                     return (events, if is_over { StopReason::Expired } else { StopReason::Full });
                 }
             };
-            if delivery.as_ref().is_ok_and(|delivery| is_liveness_probe(&delivery.event)) {
+            if delivery
+                .as_ref()
+                .is_ok_and(|delivery| is_liveness_probe(&delivery.event))
+            {
                 continue;
             }
-            let recorded =
-                |delivery: Delivery| Ok((recorded_event(&*self.shared.workload, &delivery.event)?, delivery));
+            let recorded = |delivery: Delivery| {
+                Ok((
+                    recorded_event(&*self.shared.workload, &delivery.event)?,
+                    delivery,
+                ))
+            };
             let (event, delivery) = match delivery.and_then(recorded) {
                 Ok(recorded) => recorded,
                 Err(error) => return (events, StopReason::Failed(error)),
             };
-            let has_caught_up =
-                matches!(delivery.event, ChangeEvent::Progress(at) if end.is_some_and(|end| at >= end));
+            let has_caught_up = matches!(delivery.event, ChangeEvent::Progress(at) if end.is_some_and(|end| at >= end));
             self.last = Some(delivery);
             push(&mut events, event);
             limit.events -= 1;
@@ -326,13 +354,18 @@ impl SubscriberTask {
         let invoke = self.invoke();
         let began = self.record(invoke.clone())?;
         let ended = self.record(outcome.clone().complete(&invoke))?;
-        self.shared.corruption.note(&request, &outcome, [began, ended]);
+        self.shared
+            .corruption
+            .note(&request, &outcome, [began, ended]);
         Ok(())
     }
 
     fn record(&self, op: Op) -> Result<u64> {
         let recorded = self.shared.recorder.record(op);
-        recorded.map_err(|source| HarnessError::Io { what: "write the history".into(), source })
+        recorded.map_err(|source| HarnessError::Io {
+            what: "write the history".into(),
+            source,
+        })
     }
 }
 
@@ -355,9 +388,18 @@ mod tests {
     #[test]
     fn progress_is_merged_unless_it_decreases() {
         let mut events = Vec::new();
-        let changes = RecordedEvent::Changes { at: 4, changes: Vec::new() };
+        let changes = RecordedEvent::Changes {
+            at: 4,
+            changes: Vec::new(),
+        };
         let progress = |at| RecordedEvent::Progress { at };
-        for event in [progress(1), progress(3), changes.clone(), progress(5), progress(4)] {
+        for event in [
+            progress(1),
+            progress(3),
+            changes.clone(),
+            progress(5),
+            progress(4),
+        ] {
             push(&mut events, event);
         }
         assert_eq!(events, [progress(3), changes, progress(5), progress(4)]);

@@ -33,7 +33,11 @@ pub struct AppendWorkload {
 
 impl AppendWorkload {
     pub fn new(is_locking: bool) -> Self {
-        let active = if is_locking { LOCKED_LISTS } else { ACTIVE_LISTS };
+        let active = if is_locking {
+            LOCKED_LISTS
+        } else {
+            ACTIVE_LISTS
+        };
         Self {
             lists: Mutex::new(Rotation::new(active, APPENDS_PER_LIST)),
             is_locking,
@@ -54,9 +58,16 @@ fn step(lists: &mut Rotation, rng: &mut SmallRng) -> MicroOp {
 impl Workload for AppendWorkload {
     fn next(&self, rng: &mut SmallRng) -> WorkloadRequest {
         let is_short = self.is_locking && rng.random_ratio(3, 4);
-        let count = if is_short { 1 } else { rng.random_range(1..=MAX_STEPS_PER_TXN) };
+        let count = if is_short {
+            1
+        } else {
+            rng.random_range(1..=MAX_STEPS_PER_TXN)
+        };
         let mut lists = self.lists.lock();
-        WorkloadRequest::new(Function::Txn, OpValue::Txn((0..count).map(|_| step(&mut lists, rng)).collect()))
+        WorkloadRequest::new(
+            Function::Txn,
+            OpValue::Txn((0..count).map(|_| step(&mut lists, rng)).collect()),
+        )
     }
 
     fn perform<'a>(
@@ -71,7 +82,11 @@ impl Workload for AppendWorkload {
     fn final_reads(&self) -> Vec<WorkloadRequest> {
         self.has_ended.store(true, Ordering::Relaxed);
         let lists: Vec<u32> = (0..self.lists.lock().count()).collect();
-        let read = |some: &[u32]| some.iter().map(|list| MicroOp::read(list.to_string())).collect();
+        let read = |some: &[u32]| {
+            some.iter()
+                .map(|list| MicroOp::read(list.to_string()))
+                .collect()
+        };
         lists
             .chunks(MAX_STEPS_PER_TXN)
             .map(|some| WorkloadRequest::new(Function::Txn, OpValue::Txn(read(some))))
@@ -93,7 +108,10 @@ async fn perform(
     workload: &AppendWorkload,
 ) -> Result<(OpValue, Option<u64>), Error> {
     let OpValue::Txn(steps) = &request.value else {
-        return Err(Error::invalid(format!("{:?} is not a transaction", request.value)));
+        return Err(Error::invalid(format!(
+            "{:?} is not a transaction",
+            request.value
+        )));
     };
     let mut is_locking = workload.is_locking;
     let expires = |step: &MicroOp| workload.is_locking && expiring_lists::includes(step.key());
@@ -148,12 +166,20 @@ async fn read_locked(txn: &Txn, key: &str) -> Result<Option<Record>, Error> {
 
 async fn take(txn: &Txn, step: &MicroOp, locks: bool, expires: bool) -> Result<MicroOp, Error> {
     let key = stored(step.key());
-    let current = if locks { read_locked(txn, &key).await? } else { txn.get(&key).await? };
+    let current = if locks {
+        read_locked(txn, &key).await?
+    } else {
+        txn.get(&key).await?
+    };
     if let Some(list) = current.as_ref().filter(|_| expires) {
         expiring_lists::check(txn, &key, list).await?;
     }
-    let current = current.as_ref().map_or(&b""[..], |record| &record.value[..]);
-    let elements = current.split(|byte| *byte == b' ').filter(|element| !element.is_empty());
+    let current = current
+        .as_ref()
+        .map_or(&b""[..], |record| &record.value[..]);
+    let elements = current
+        .split(|byte| *byte == b' ')
+        .filter(|element| !element.is_empty());
     let mut list: Vec<i64> = elements.map(number).collect::<Result<_, _>>()?;
     match step {
         MicroOp::Append { value, .. } => {
@@ -167,8 +193,15 @@ async fn take(txn: &Txn, step: &MicroOp, locks: bool, expires: bool) -> Result<M
             Ok(step.clone())
         }
         MicroOp::Read { key, .. } => {
-            let seen = if list.is_empty() { ReadValue::Nothing } else { ReadValue::List(list) };
-            Ok(MicroOp::Read { key: key.clone(), seen })
+            let seen = if list.is_empty() {
+                ReadValue::Nothing
+            } else {
+                ReadValue::List(list)
+            };
+            Ok(MicroOp::Read {
+                key: key.clone(),
+                seen,
+            })
         }
         MicroOp::Write { .. } | MicroOp::Add { .. } | MicroOp::Delete { .. } => {
             Err(Error::invalid("lists support only appends and reads"))

@@ -23,8 +23,13 @@ pub struct BankWorkload;
 
 impl Workload for BankWorkload {
     fn opening(&self) -> Vec<WorkloadRequest> {
-        let balances = accounts().map(|account| (account, OPENING_BALANCE)).collect();
-        vec![WorkloadRequest::new(Function::Write, OpValue::Map(balances))]
+        let balances = accounts()
+            .map(|account| (account, OPENING_BALANCE))
+            .collect();
+        vec![WorkloadRequest::new(
+            Function::Write,
+            OpValue::Map(balances),
+        )]
     }
 
     fn next(&self, rng: &mut SmallRng) -> WorkloadRequest {
@@ -36,7 +41,11 @@ impl Workload for BankWorkload {
         let amount = rng.random_range(1..=MAX_AMOUNT);
         WorkloadRequest::new(
             Function::Transfer,
-            OpValue::Transfer { from: account(from), to: account(to), amount },
+            OpValue::Transfer {
+                from: account(from),
+                to: account(to),
+                amount,
+            },
         )
     }
 
@@ -53,7 +62,10 @@ impl Workload for BankWorkload {
                 _ => read(client, level).await,
             };
             match done {
-                Err(error) if error.kind == ErrorKind::Invalid && error.message == INSUFFICIENT_BALANCE => {
+                Err(error)
+                    if error.kind == ErrorKind::Invalid
+                        && error.message == INSUFFICIENT_BALANCE =>
+                {
                     RequestOutcome::Fail(INSUFFICIENT_BALANCE.into())
                 }
                 done => RequestOutcome::of(
@@ -101,7 +113,10 @@ async fn transfer(client: &Client, from: &str, to: &str, amount: i64) -> BankRes
     let to = &bucket_key(to);
     let transferred = client.transact(|txn| async move {
         let balances_of_both = txn.get_many([from, to]).await?;
-        let [payer, payee] = [balance(balances_of_both.first())?, balance(balances_of_both.get(1))?];
+        let [payer, payee] = [
+            balance(balances_of_both.first())?,
+            balance(balances_of_both.get(1))?,
+        ];
         if payer < amount {
             // An error inside the closure aborts the transaction before any write is sent.
             return Err(Error::invalid(INSUFFICIENT_BALANCE));
@@ -122,7 +137,9 @@ async fn transfer(client: &Client, from: &str, to: &str, amount: i64) -> BankRes
 fn balance(record: Option<&Option<Record>>) -> Result<i64, Error> {
     match record {
         Some(Some(record)) => number(&record.value),
-        _ => Err(Error::corrupt("an account is missing, although accounts are never deleted")),
+        _ => Err(Error::corrupt(
+            "an account is missing, although accounts are never deleted",
+        )),
     }
 }
 

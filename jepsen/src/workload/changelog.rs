@@ -9,7 +9,9 @@ use rand::RngExt;
 use rand::rngs::SmallRng;
 
 use super::outcome::{RequestResult, number};
-use super::{RequestOutcome, SubscriberSpec, Workload, WorkloadReadLevel, WorkloadRequest, bucket_key};
+use super::{
+    RequestOutcome, SubscriberSpec, Workload, WorkloadReadLevel, WorkloadRequest, bucket_key,
+};
 use crate::history::{Function, MicroOp, OpValue, SubscriptionArgs};
 
 /// The number of keys that receive writes and deletes.
@@ -92,10 +94,22 @@ impl Workload for ChangelogWorkload {
             start_percent,
             resumes,
         };
-        let ranges = PART.map(|(from, to)| (from.to_owned(), to.map(str::to_owned))).to_vec();
-        let whole = SubscriptionArgs { before_images: true, ..SubscriptionArgs::default() };
-        let part = SubscriptionArgs { before_images: true, ranges, ..SubscriptionArgs::default() };
-        let scan = SubscriptionArgs { initial_scan: true, ..SubscriptionArgs::default() };
+        let ranges = PART
+            .map(|(from, to)| (from.to_owned(), to.map(str::to_owned)))
+            .to_vec();
+        let whole = SubscriptionArgs {
+            before_images: true,
+            ..SubscriptionArgs::default()
+        };
+        let part = SubscriptionArgs {
+            before_images: true,
+            ranges,
+            ..SubscriptionArgs::default()
+        };
+        let scan = SubscriptionArgs {
+            initial_scan: true,
+            ..SubscriptionArgs::default()
+        };
         vec![
             spec("all", 0, false, whole.clone()),
             spec("resumed", 0, true, whole),
@@ -109,7 +123,11 @@ impl Workload for ChangelogWorkload {
 
 fn step(rng: &mut SmallRng, unique: i64) -> MicroOp {
     let is_number = rng.random_ratio(1, 4);
-    let (prefix, count) = if is_number { ("c", NUMBERS) } else { ("k", REGISTERS) };
+    let (prefix, count) = if is_number {
+        ("c", NUMBERS)
+    } else {
+        ("k", REGISTERS)
+    };
     let key_count = if rng.random_ratio(1, 3) { HOT } else { count };
     let key = bucket_key(&format!("{prefix}{}", rng.random_range(0..key_count)));
     match rng.random_range(0..4) {
@@ -131,7 +149,11 @@ async fn write_one(client: &Client, step: &MicroOp) -> RequestResult {
         MicroOp::Delete { key } => {
             let deleted = client.delete(key).await?;
             // Deleting a missing key changes nothing, so record an empty transaction.
-            let done = if deleted.existed { done } else { OpValue::Txn(Vec::new()) };
+            let done = if deleted.existed {
+                done
+            } else {
+                OpValue::Txn(Vec::new())
+            };
             Ok((done, Some(deleted.commit_ts.0)))
         }
         MicroOp::Append { .. } | MicroOp::Read { .. } => Err(unknown(step)),
@@ -151,17 +173,25 @@ async fn write_all(client: &Client, steps: &[MicroOp]) -> RequestResult {
         }
         Ok(())
     });
-    Ok((OpValue::Txn(steps.to_vec()), Some(committed.await?.commit_ts.0)))
+    Ok((
+        OpValue::Txn(steps.to_vec()),
+        Some(committed.await?.commit_ts.0),
+    ))
 }
 
 fn unknown(step: &MicroOp) -> Error {
-    Error::invalid(format!("operation {step:?} is not supported by this workload"))
+    Error::invalid(format!(
+        "operation {step:?} is not supported by this workload"
+    ))
 }
 
 /// Reads all rows at a new timestamp.
 async fn read(client: &Client) -> RequestResult {
     let at = client.timestamp().await?;
-    let rows = client.scan(ScanOptions::all().at(at)).collect_rows().await?;
+    let rows = client
+        .scan(ScanOptions::all().at(at))
+        .collect_rows()
+        .await?;
     let row = |row: kvorum::client::Row| Ok((text(&row.key), parse_value(&row.record.value)?));
     let rows = rows.into_iter().map(row).collect::<Result<_, Error>>()?;
     Ok((OpValue::Map(rows), Some(at.0)))
@@ -169,7 +199,11 @@ async fn read(client: &Client) -> RequestResult {
 
 /// Formats a value as it is stored. If `is_long` is true, adds padding to make the value long.
 fn format_value(value: i64, is_long: bool) -> String {
-    if is_long { format!("{value} {}", ".".repeat(PADDED_BYTES)) } else { value.to_string() }
+    if is_long {
+        format!("{value} {}", ".".repeat(PADDED_BYTES))
+    } else {
+        value.to_string()
+    }
 }
 
 /// Parses a stored value.
@@ -178,9 +212,14 @@ fn format_value(value: i64, is_long: bool) -> String {
 ///
 /// Returns a `Corrupt` error if no client wrote this value, or if its padding is incomplete.
 fn parse_value(bytes: &[u8]) -> Result<i64, Error> {
-    let end = bytes.iter().position(|byte| *byte == b' ').unwrap_or(bytes.len());
+    let end = bytes
+        .iter()
+        .position(|byte| *byte == b' ')
+        .unwrap_or(bytes.len());
     let (value, rest) = bytes.split_at(end);
-    if !rest.is_empty() && (rest.len() != PADDED_BYTES + 1 || rest[1..].iter().any(|byte| *byte != b'.')) {
+    if !rest.is_empty()
+        && (rest.len() != PADDED_BYTES + 1 || rest[1..].iter().any(|byte| *byte != b'.'))
+    {
         return Err(Error::corrupt(format!(
             "a key holds {:?} followed by {} bytes, which no client wrote",
             String::from_utf8_lossy(value),
@@ -210,7 +249,9 @@ mod tests {
         let mut sizes = HashSet::new();
         let mut keys = HashSet::new();
         for _ in 0..2_000 {
-            let OpValue::Txn(steps) = workload.next(&mut rng).value else { continue };
+            let OpValue::Txn(steps) = workload.next(&mut rng).value else {
+                continue;
+            };
             sizes.insert(steps.len());
             let of_request: HashSet<&str> = steps.iter().map(MicroOp::key).collect();
             assert_eq!(of_request.len(), steps.len());
@@ -229,12 +270,24 @@ mod tests {
     fn the_partial_subscriber_covers_several_shards_but_not_all_keys() {
         let workload = ChangelogWorkload::default();
         let subscribers = workload.subscribers();
-        let part = subscribers.iter().find(|subscriber| subscriber.name == "part").expect("there is one");
+        let part = subscribers
+            .iter()
+            .find(|subscriber| subscriber.name == "part")
+            .expect("there is one");
         let keys = (0..REGISTERS).map(|key| bucket_key(&format!("k{key}")));
-        let (within, without): (Vec<_>, Vec<_>) = keys.partition(|key| part.subscription.contains(key));
+        let (within, without): (Vec<_>, Vec<_>) =
+            keys.partition(|key| part.subscription.contains(key));
         let split_keys = super::super::split_keys(4);
-        let shard = |key: &String| split_keys.iter().filter(|split_key| *split_key <= key).count();
-        assert!(within.iter().map(shard).collect::<HashSet<_>>().len() >= 3, "{within:?}");
+        let shard = |key: &String| {
+            split_keys
+                .iter()
+                .filter(|split_key| *split_key <= key)
+                .count()
+        };
+        assert!(
+            within.iter().map(shard).collect::<HashSet<_>>().len() >= 3,
+            "{within:?}"
+        );
         assert!(without.len() > 10, "{without:?}");
     }
 

@@ -35,7 +35,11 @@ impl Workload for CounterWorkload {
         *self.requests.lock() += 1;
         let key = counter(generation * ACTIVE_COUNTERS + rng.random_range(0..ACTIVE_COUNTERS));
         if rng.random_ratio(3, 5) {
-            WorkloadRequest::with_key(key, Function::Add, OpValue::Int(rng.random_range(1..=MAX_DELTA)))
+            WorkloadRequest::with_key(
+                key,
+                Function::Add,
+                OpValue::Int(rng.random_range(1..=MAX_DELTA)),
+            )
         } else {
             WorkloadRequest::with_key(key, Function::Read, OpValue::Nil)
         }
@@ -59,7 +63,9 @@ impl Workload for CounterWorkload {
 
     fn final_reads(&self) -> Vec<WorkloadRequest> {
         let count = (self.generation() + 1) * ACTIVE_COUNTERS;
-        (0..count).map(|at| WorkloadRequest::with_key(counter(at), Function::Read, OpValue::Nil)).collect()
+        (0..count)
+            .map(|at| WorkloadRequest::with_key(counter(at), Function::Read, OpValue::Nil))
+            .collect()
     }
 
     fn hot_key(&self) -> String {
@@ -100,6 +106,10 @@ async fn read(
 ) -> Result<(OpValue, Option<u64>), Error> {
     let records = get_many(client, &halves(counter), level.read_at(client).await?).await?;
     let value = |record: Option<Record>| record.map_or(Ok(0), |record| number(&record.value));
-    let values = records.records.into_iter().map(value).collect::<Result<Vec<i64>, Error>>()?;
+    let values = records
+        .records
+        .into_iter()
+        .map(value)
+        .collect::<Result<Vec<i64>, Error>>()?;
     Ok((OpValue::Int(values.iter().sum()), Some(records.at_ts.0)))
 }

@@ -11,11 +11,15 @@ use crate::history::{RecordedChange, RecordedEvent};
 /// # Errors
 ///
 /// Returns a `Corrupt` error if the event contains a value that no client wrote.
-pub fn recorded_event(workload: &dyn Workload, event: &ChangeEvent) -> Result<RecordedEvent, Error> {
+pub fn recorded_event(
+    workload: &dyn Workload,
+    event: &ChangeEvent,
+) -> Result<RecordedEvent, Error> {
     Ok(match event {
-        ChangeEvent::Row(row) => {
-            RecordedEvent::Row { key: text(&row.key), value: workload.parse_value(&row.record.value)? }
-        }
+        ChangeEvent::Row(row) => RecordedEvent::Row {
+            key: text(&row.key),
+            value: workload.parse_value(&row.record.value)?,
+        },
         ChangeEvent::Changes(changes) => RecordedEvent::Changes {
             at: changes.commit_ts.0,
             changes: changes
@@ -35,8 +39,16 @@ fn recorded_change(workload: &dyn Workload, change: &Change) -> Result<RecordedC
         BeforeImage::Absent => Some(None),
         BeforeImage::Value(value) => Some(Some(workload.parse_value(value)?)),
     };
-    let value = change.value.as_deref().map(|value| workload.parse_value(value)).transpose()?;
-    Ok(RecordedChange { key: text(&change.key), value, before })
+    let value = change
+        .value
+        .as_deref()
+        .map(|value| workload.parse_value(value))
+        .transpose()?;
+    Ok(RecordedChange {
+        key: text(&change.key),
+        value,
+        before,
+    })
 }
 
 fn text(key: &[u8]) -> String {

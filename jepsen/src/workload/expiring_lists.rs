@@ -8,7 +8,9 @@ use kvorum::client::{Expiry, Record, Txn};
 use kvorum::types::limits::MAX_EXPIRY_UNIX_MS;
 use kvorum::{Client, Error, Result};
 
-const LIST_EXPIRY: Expiry = Expiry::At { unix_ms: MAX_EXPIRY_UNIX_MS };
+const LIST_EXPIRY: Expiry = Expiry::At {
+    unix_ms: MAX_EXPIRY_UNIX_MS,
+};
 /// Short enough that markers expire while their lists are still in use.
 const MARKER_EXPIRY: Expiry = Expiry::After { ttl_ms: 50 };
 
@@ -28,7 +30,10 @@ pub(super) fn put(txn: &Txn, key: &str, value: String) -> Result<()> {
 /// Fails with `Corrupt` if a list or its marker has the wrong expiry, or if the marker was deleted early.
 pub(super) async fn check(txn: &Txn, key: &str, list: &Record) -> Result<()> {
     if list.expiry != LIST_EXPIRY {
-        return Err(Error::corrupt(format!("the list {key} has the expiry {:?}", list.expiry)));
+        return Err(Error::corrupt(format!(
+            "the list {key} has the expiry {:?}",
+            list.expiry
+        )));
     }
     // Own writes and `get_for_update` have no commit timestamp.
     if list.version == 0 {
@@ -52,5 +57,7 @@ pub(super) async fn check_marker_deleted(client: &Client, key: &str) -> Result<(
     }
     // After a snapshot, a node can take ten seconds to find the marker. The attempts must last longer than that.
     tokio::time::sleep(std::time::Duration::from_secs(1)).await;
-    Err(Error::unavailable(format!("the marker of {key} has not been deleted")))
+    Err(Error::unavailable(format!(
+        "the marker of {key} has not been deleted"
+    )))
 }

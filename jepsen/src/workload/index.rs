@@ -9,7 +9,8 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures::future::BoxFuture;
 use kvorum::client::{
-    Freshness, IndexKind, IndexSpec, JsonValue, MissingFieldPolicy, QueryItem, Row, ScanOptions, Timestamp,
+    Freshness, IndexKind, IndexSpec, JsonValue, MissingFieldPolicy, QueryItem, Row, ScanOptions,
+    Timestamp,
 };
 use kvorum::{Client, Error};
 use kvorum_index_core::{IndexDefinition, from_scan, normalise_dump};
@@ -21,8 +22,12 @@ use serde_json::{Value as Json, json};
 use tokio::time::{Instant, sleep};
 
 use super::outcome::RequestResult;
-use super::{RequestOutcome, SubscriberSpec, Workload, WorkloadReadLevel, WorkloadRequest, bucket_key};
-use crate::check::documents::{self, BY_NAME, BY_TAG, BY_WORDS, Document, TITLE_WEIGHT, TOTAL_HITS};
+use super::{
+    RequestOutcome, SubscriberSpec, Workload, WorkloadReadLevel, WorkloadRequest, bucket_key,
+};
+use crate::check::documents::{
+    self, BY_NAME, BY_TAG, BY_WORDS, Document, TITLE_WEIGHT, TOTAL_HITS,
+};
 use crate::check::{BY_TEAM, COUNT_BY_TEAM, INDEXES, SUM_BY_TEAM, TEAMS, team};
 use crate::history::{Function, IndexContents, MicroOp, OpValue, QueryArgs, SubscriptionArgs};
 
@@ -45,7 +50,9 @@ pub struct IndexWorkload {
 
 impl Workload for IndexWorkload {
     fn opening(&self) -> Vec<WorkloadRequest> {
-        INDEXES.map(|name| WorkloadRequest::with_key(name, Function::Create, OpValue::Nil)).to_vec()
+        INDEXES
+            .map(|name| WorkloadRequest::with_key(name, Function::Create, OpValue::Nil))
+            .to_vec()
     }
 
     fn next(&self, rng: &mut SmallRng) -> WorkloadRequest {
@@ -57,11 +64,21 @@ impl Workload for IndexWorkload {
         }
     }
 
-    fn with_last_commit(&self, request: WorkloadRequest, own_commit: Option<u64>) -> WorkloadRequest {
+    fn with_last_commit(
+        &self,
+        request: WorkloadRequest,
+        own_commit: Option<u64>,
+    ) -> WorkloadRequest {
         match request.value {
             // The query must reflect the client's own last commit.
-            OpValue::Query(QueryArgs { group, at_least: Some(_) }) => WorkloadRequest {
-                value: OpValue::Query(QueryArgs { group, at_least: own_commit }),
+            OpValue::Query(QueryArgs {
+                group,
+                at_least: Some(_),
+            }) => WorkloadRequest {
+                value: OpValue::Query(QueryArgs {
+                    group,
+                    at_least: own_commit,
+                }),
                 ..request
             },
             _ => request,
@@ -99,7 +116,11 @@ impl Workload for IndexWorkload {
             ]
         };
         let whole = [WorkloadRequest::new(Function::Read, OpValue::Nil)];
-        INDEXES.into_iter().flat_map(of_index).chain(whole).collect()
+        INDEXES
+            .into_iter()
+            .flat_map(of_index)
+            .chain(whole)
+            .collect()
     }
 
     fn hot_key(&self) -> String {
@@ -123,7 +144,12 @@ impl Workload for IndexWorkload {
     /// Returns one subscriber, which shows whether writes with an unknown outcome were committed.
     fn subscribers(&self) -> Vec<SubscriberSpec> {
         let subscription = SubscriptionArgs::default();
-        vec![SubscriberSpec { name: "all", subscription, start_percent: 0, resumes: false }]
+        vec![SubscriberSpec {
+            name: "all",
+            subscription,
+            start_percent: 0,
+            resumes: false,
+        }]
     }
 }
 
@@ -160,7 +186,11 @@ fn query(rng: &mut SmallRng) -> WorkloadRequest {
     let group = rng.random_ratio(3, 4).then(|| rng.random_range(1..TEAMS));
     // Only a placeholder: `with_last_commit` replaces it with the timestamp of the client's last commit.
     let at_least = rng.random_ratio(2, 3).then_some(0);
-    WorkloadRequest::with_key(index, Function::Query, OpValue::Query(QueryArgs { group, at_least }))
+    WorkloadRequest::with_key(
+        index,
+        Function::Query,
+        OpValue::Query(QueryArgs { group, at_least }),
+    )
 }
 
 fn spec(name: &str) -> Result<IndexSpec, Error> {
@@ -171,8 +201,14 @@ fn spec(name: &str) -> Result<IndexSpec, Error> {
         COUNT_BY_TEAM => on_team(IndexKind::Count),
         SUM_BY_TEAM => on_team(IndexKind::Sum).measure("$.number"),
         BY_TAG => index(IndexKind::Value).on("$.tags[*]").covering("$.number"),
-        BY_NAME => index(IndexKind::Value).on("$.name nocase").on("$.number").filter("active = true"),
-        BY_WORDS => index(IndexKind::Text).on("$.title").on("$.body").covering("$.active"),
+        BY_NAME => index(IndexKind::Value)
+            .on("$.name nocase")
+            .on("$.number")
+            .filter("active = true"),
+        BY_WORDS => index(IndexKind::Text)
+            .on("$.title")
+            .on("$.body")
+            .covering("$.active"),
         other => return Err(Error::invalid(format!("unknown index {other:?}"))),
     })
 }
@@ -193,12 +229,15 @@ async fn create(client: &Client, name: &str) -> RequestResult {
 
 /// Queries an index, in one or several pages.
 async fn run_query(client: &Client, name: &str, args: &QueryArgs) -> RequestResult {
-    let mut query = client.query(name).limit(PAGES[rand::random_range(0..PAGES.len())]);
+    let mut query = client
+        .query(name)
+        .limit(PAGES[rand::random_range(0..PAGES.len())]);
     let (filter, _) = documents::filter(name, args.group);
     query = match (name, args.group) {
-        (BY_WORDS, group) => {
-            query.search(documents::search(group)).weight("title", TITLE_WEIGHT).filter(filter)
-        }
+        (BY_WORDS, group) => query
+            .search(documents::search(group))
+            .weight("title", TITLE_WEIGHT)
+            .filter(filter),
         (BY_TAG | BY_NAME, _) | (_, None) => query.filter(filter),
         (_, Some(team)) => query.filter(kvorum::client::field("team").eq(team)),
     };
@@ -210,13 +249,20 @@ async fn run_query(client: &Client, name: &str, args: &QueryArgs) -> RequestResu
         (Some(_), _) => query,
     };
     let page = query.all(usize::MAX).await?;
-    let mut found = page.items.iter().map(|item| found(name, item)).collect::<Result<Vec<_>, Error>>()?;
+    let mut found = page
+        .items
+        .iter()
+        .map(|item| found(name, item))
+        .collect::<Result<Vec<_>, Error>>()?;
     match name {
         BY_TAG | BY_NAME => found.sort_by_key(|(_, number)| *number),
         BY_WORDS => found.chunk_by_mut(|a, b| a.1 == b.1).for_each(<[_]>::sort),
         _ => {}
     }
-    found.extend(page.total_hits.map(|hits| (TOTAL_HITS.to_owned(), hits as i64)));
+    found.extend(
+        page.total_hits
+            .map(|hits| (TOTAL_HITS.to_owned(), hits as i64)),
+    );
     Ok((OpValue::Results(found), Some(page.watermark.0)))
 }
 
@@ -226,7 +272,10 @@ fn found(index: &str, item: &QueryItem) -> Result<(String, i64), Error> {
     let number = |field: Option<&JsonValue>| field.and_then(JsonValue::as_i64);
     let group = || number(item.field("team")).map(|team| team.to_string());
     let parts = match index {
-        BY_WORDS => (item.key.as_deref().map(text), item.score().map(documents::rounded_score)),
+        BY_WORDS => (
+            item.key.as_deref().map(text),
+            item.score().map(documents::rounded_score),
+        ),
         BY_TEAM | BY_TAG | BY_NAME => (item.key.as_deref().map(text), number(item.field("number"))),
         COUNT_BY_TEAM => (group(), number(item.json.get("count"))),
         _ => (group(), number(item.json.get("sum"))),
@@ -246,20 +295,39 @@ async fn dump(client: &Client, name: &str) -> RequestResult {
     let now = client.timestamp().await?;
     client.query(name).at_least(now).limit(1).page().await?;
     let stored = client.connection().dump_index(name).await?;
-    let rows =
-        client.scan(ScanOptions::prefix(&stored.spec.prefix).at(stored.watermark)).collect_rows().await?;
-    let definition = IndexDefinition::new(stored.id, stored.version, index_spec_from_proto(stored.spec)?)?;
-    let computed = from_scan(&definition, rows.iter().map(|row| (&row.key[..], &row.record.value[..])))
-        .map_err(|error| {
-            Error::corrupt(format!("cannot compute index {name} from the rows: {}", error.message))
-        })?;
+    let rows = client
+        .scan(ScanOptions::prefix(&stored.spec.prefix).at(stored.watermark))
+        .collect_rows()
+        .await?;
+    let definition = IndexDefinition::new(
+        stored.id,
+        stored.version,
+        index_spec_from_proto(stored.spec)?,
+    )?;
+    let computed = from_scan(
+        &definition,
+        rows.iter().map(|row| (&row.key[..], &row.record.value[..])),
+    )
+    .map_err(|error| {
+        Error::corrupt(format!(
+            "cannot compute index {name} from the rows: {}",
+            error.message
+        ))
+    })?;
     // Remove the keyspace byte from the computed keys, because the client returns the stored keys without it.
-    let computed = computed.iter().map(|(key, value)| (hex(&key[1..]), hex(value))).collect();
+    let computed = computed
+        .iter()
+        .map(|(key, value)| (hex(&key[1..]), hex(value)))
+        .collect();
     let stored_rows = normalise_dump(&definition, &stored.rows)?
         .iter()
         .map(|(key, value)| (hex(key), hex(value)))
         .collect();
-    let dump = IndexContents { rows: values(&rows)?, stored: stored_rows, computed };
+    let dump = IndexContents {
+        rows: values(&rows)?,
+        stored: stored_rows,
+        computed,
+    };
     Ok((OpValue::Dump(dump), Some(stored.watermark.0)))
 }
 
@@ -267,13 +335,18 @@ async fn dump(client: &Client, name: &str) -> RequestResult {
 async fn write_one(client: &Client, step: &MicroOp) -> RequestResult {
     let done = OpValue::Txn(vec![step.clone()]);
     match step {
-        MicroOp::Write { key, value } => {
-            Ok((done, Some(client.put(key, format_row(*value)).await?.commit_ts.0)))
-        }
+        MicroOp::Write { key, value } => Ok((
+            done,
+            Some(client.put(key, format_row(*value)).await?.commit_ts.0),
+        )),
         MicroOp::Delete { key } => {
             let deleted = client.delete(key).await?;
             // Deleting a missing row changes nothing, so record an empty transaction.
-            let done = if deleted.existed { done } else { OpValue::Txn(Vec::new()) };
+            let done = if deleted.existed {
+                done
+            } else {
+                OpValue::Txn(Vec::new())
+            };
             Ok((done, Some(deleted.commit_ts.0)))
         }
         other => Err(unknown(other)),
@@ -291,27 +364,44 @@ async fn write_all(client: &Client, steps: &[MicroOp]) -> RequestResult {
         }
         Ok(())
     });
-    Ok((OpValue::Txn(steps.to_vec()), Some(committed.await?.commit_ts.0)))
+    Ok((
+        OpValue::Txn(steps.to_vec()),
+        Some(committed.await?.commit_ts.0),
+    ))
 }
 
 fn unknown(step: &MicroOp) -> Error {
-    Error::invalid(format!("operation {step:?} is not supported by this workload"))
+    Error::invalid(format!(
+        "operation {step:?} is not supported by this workload"
+    ))
 }
 
 /// Reads all rows at a new timestamp.
 async fn read(client: &Client) -> RequestResult {
     let at = client.timestamp().await?;
-    let rows = client.scan(ScanOptions::all().at(at)).collect_rows().await?;
+    let rows = client
+        .scan(ScanOptions::all().at(at))
+        .collect_rows()
+        .await?;
     Ok((OpValue::Map(values(&rows)?), Some(at.0)))
 }
 
 fn values(rows: &[Row]) -> Result<BTreeMap<String, i64>, Error> {
-    rows.iter().map(|row| Ok((text(&row.key), parse_row(&row.record.value)?))).collect()
+    rows.iter()
+        .map(|row| Ok((text(&row.key), parse_row(&row.record.value)?)))
+        .collect()
 }
 
 /// Formats a row as it is stored.
 fn format_row(value: i64) -> String {
-    let Document { tags, name, is_active, title, body, .. } = Document::of(value);
+    let Document {
+        tags,
+        name,
+        is_active,
+        title,
+        body,
+        ..
+    } = Document::of(value);
     let mut row = json!({
         "number": value, "tags": tags, "name": name, "active": is_active, "title": title, "body": body.join(" "),
     });
@@ -329,9 +419,14 @@ fn format_row(value: i64) -> String {
 fn parse_row(bytes: &[u8]) -> Result<i64, Error> {
     let row: Option<Json> = serde_json::from_slice(bytes).ok();
     let value = row.and_then(|row| row.get("number")?.as_i64());
-    value.filter(|value| format_row(*value).as_bytes() == bytes).ok_or_else(|| {
-        Error::corrupt(format!("a key holds {:?}, which no client wrote", String::from_utf8_lossy(bytes)))
-    })
+    value
+        .filter(|value| format_row(*value).as_bytes() == bytes)
+        .ok_or_else(|| {
+            Error::corrupt(format!(
+                "a key holds {:?}, which no client wrote",
+                String::from_utf8_lossy(bytes)
+            ))
+        })
 }
 
 fn text(key: &[u8]) -> String {
@@ -339,11 +434,14 @@ fn text(key: &[u8]) -> String {
 }
 
 fn hex(bytes: &[u8]) -> String {
-    bytes.iter().fold(String::with_capacity(bytes.len() * 2), |mut digits, byte| {
-        // Writing into a string cannot fail.
-        let _ = write!(digits, "{byte:02x}");
-        digits
-    })
+    bytes.iter().fold(
+        String::with_capacity(bytes.len() * 2),
+        |mut digits, byte| {
+            // Writing into a string cannot fail.
+            let _ = write!(digits, "{byte:02x}");
+            digits
+        },
+    )
 }
 
 #[cfg(test)]
@@ -363,9 +461,14 @@ mod tests {
         let mut keys = HashSet::new();
         let mut teams = HashSet::new();
         for _ in 0..2_000 {
-            let OpValue::Txn(steps) = workload.next(&mut rng).value else { continue };
+            let OpValue::Txn(steps) = workload.next(&mut rng).value else {
+                continue;
+            };
             sizes.insert(steps.len());
-            assert_eq!(steps.iter().map(MicroOp::key).collect::<HashSet<_>>().len(), steps.len());
+            assert_eq!(
+                steps.iter().map(MicroOp::key).collect::<HashSet<_>>().len(),
+                steps.len()
+            );
             for step in &steps {
                 keys.insert(step.key().to_owned());
                 if let MicroOp::Write { value, .. } = step {
@@ -386,12 +489,24 @@ mod tests {
             WorkloadRequest::with_key(
                 BY_TEAM,
                 Function::Query,
-                OpValue::Query(QueryArgs { group: Some(1), at_least }),
+                OpValue::Query(QueryArgs {
+                    group: Some(1),
+                    at_least,
+                }),
             )
         };
-        assert_eq!(workload.with_last_commit(request(Some(0)), Some(7)), request(Some(7)));
-        assert_eq!(workload.with_last_commit(request(Some(0)), None), request(None));
-        assert_eq!(workload.with_last_commit(request(None), Some(7)), request(None));
+        assert_eq!(
+            workload.with_last_commit(request(Some(0)), Some(7)),
+            request(Some(7))
+        );
+        assert_eq!(
+            workload.with_last_commit(request(Some(0)), None),
+            request(None)
+        );
+        assert_eq!(
+            workload.with_last_commit(request(None), Some(7)),
+            request(None)
+        );
     }
 
     #[test]
@@ -399,7 +514,12 @@ mod tests {
         for value in [0, 1, TEAMS, 7 * TEAMS + 3] {
             assert_eq!(parse_row(format_row(value).as_bytes()), Ok(value));
         }
-        for bytes in [&b"7"[..], br#"{"number":7}"#, br#"{"team":2,"number":7}"#, b"{"] {
+        for bytes in [
+            &b"7"[..],
+            br#"{"number":7}"#,
+            br#"{"team":2,"number":7}"#,
+            b"{",
+        ] {
             assert!(parse_row(bytes).is_err(), "{}", text(bytes));
         }
     }

@@ -15,7 +15,9 @@ pub fn bucket_key(key: &str) -> String {
 /// Returns the split keys that distribute the buckets evenly over `shards` shards.
 pub fn split_keys(shards: u32) -> Vec<String> {
     let shards = shards.clamp(1, BUCKETS);
-    (1..shards).map(|at| format!("{:02x}", at * BUCKETS / shards)).collect()
+    (1..shards)
+        .map(|at| format!("{:02x}", at * BUCKETS / shards))
+        .collect()
 }
 
 /// The keys that are in use. After a certain number of uses, each key is replaced by a new one. This keeps
@@ -32,7 +34,12 @@ impl Rotation {
     /// Creates a rotation in which `width` keys are in use at the same time. Each key is replaced after
     /// `uses` uses.
     pub fn new(width: usize, uses: u32) -> Self {
-        Self { width, uses, active: Vec::new(), next: 0 }
+        Self {
+            width,
+            uses,
+            active: Vec::new(),
+            next: 0,
+        }
     }
 
     /// Returns the position of a random key in use. The position is valid until the next call of
@@ -76,8 +83,9 @@ impl Rotation {
 /// Returns the FNV-1a hash with additional mixing. FNV-1a alone returns similar hashes for short keys that
 /// differ in only one digit.
 fn hash(key: &str) -> u32 {
-    let hash =
-        key.bytes().fold(0x811c_9dc5_u32, |hash, byte| (hash ^ u32::from(byte)).wrapping_mul(0x0100_0193));
+    let hash = key.bytes().fold(0x811c_9dc5_u32, |hash, byte| {
+        (hash ^ u32::from(byte)).wrapping_mul(0x0100_0193)
+    });
     (hash ^ (hash >> 15)).wrapping_mul(0x2c1b_3c6d) >> 16
 }
 
@@ -100,7 +108,10 @@ mod tests {
             *count += 1;
             assert_eq!((usage, times), (number, *count));
         }
-        assert!(used.values().all(|times| *times <= 3) && used.len() >= 20, "{used:?}");
+        assert!(
+            used.values().all(|times| *times <= 3) && used.len() >= 20,
+            "{used:?}"
+        );
         assert!(
             used.keys().all(|number| *number < rotation.count())
                 && rotation.hot() + 2 >= rotation.count() - 1
@@ -114,9 +125,15 @@ mod tests {
         let mut counts = [0; 4];
         for key in 0..1000 {
             let key = bucket_key(&format!("r{key}"));
-            counts[boundaries.iter().filter(|boundary| **boundary <= key).count()] += 1;
+            counts[boundaries
+                .iter()
+                .filter(|boundary| **boundary <= key)
+                .count()] += 1;
         }
-        assert!(counts.iter().all(|count| (150..350).contains(count)), "{counts:?}");
+        assert!(
+            counts.iter().all(|count| (150..350).contains(count)),
+            "{counts:?}"
+        );
         assert!(split_keys(1).is_empty());
     }
 }

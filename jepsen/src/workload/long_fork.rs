@@ -39,11 +39,16 @@ struct ReadGroup {
 
 impl LongForkState {
     fn refill(&mut self, rng: &mut SmallRng) {
-        self.active.retain(|group| group.reads < READS_PER_GROUP || !group.unwritten.is_empty());
+        self.active
+            .retain(|group| group.reads < READS_PER_GROUP || !group.unwritten.is_empty());
         while self.active.len() < ACTIVE_GROUPS {
             let mut order: Vec<usize> = (0..KEYS_PER_GROUP).collect();
             order.shuffle(rng);
-            self.active.push(ReadGroup { number: self.groups, unwritten: order.into(), reads: 0 });
+            self.active.push(ReadGroup {
+                number: self.groups,
+                unwritten: order.into(),
+                reads: 0,
+            });
             self.groups += 1;
         }
     }
@@ -77,11 +82,20 @@ impl Workload for LongForkWorkload {
     }
 
     fn final_reads(&self) -> Vec<WorkloadRequest> {
-        (0..self.state.lock().groups).map(|group| read_all(group, &[0, 1, 2])).collect()
+        (0..self.state.lock().groups)
+            .map(|group| read_all(group, &[0, 1, 2]))
+            .collect()
     }
 
     fn hot_key(&self) -> String {
-        bucket_key(&key(self.state.lock().active.first().map_or(0, |group| group.number), 0))
+        bucket_key(&key(
+            self.state
+                .lock()
+                .active
+                .first()
+                .map_or(0, |group| group.number),
+            0,
+        ))
     }
 }
 
@@ -90,7 +104,10 @@ fn key(group: u32, member: usize) -> String {
 }
 
 fn read_all(group: u32, members: &[usize]) -> WorkloadRequest {
-    let steps = members.iter().map(|member| MicroOp::read(key(group, *member))).collect();
+    let steps = members
+        .iter()
+        .map(|member| MicroOp::read(key(group, *member)))
+        .collect();
     WorkloadRequest::new(Function::Txn, OpValue::Txn(steps))
 }
 
@@ -100,7 +117,10 @@ async fn perform(
     level: WorkloadReadLevel,
 ) -> Result<(OpValue, Option<u64>), Error> {
     let OpValue::Txn(steps) = &request.value else {
-        return Err(Error::invalid(format!("{:?} is not a transaction", request.value)));
+        return Err(Error::invalid(format!(
+            "{:?} is not a transaction",
+            request.value
+        )));
     };
     if let [MicroOp::Write { key, value }] = &steps[..] {
         let written = client.put(bucket_key(key), value.to_string()).await?;

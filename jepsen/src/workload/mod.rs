@@ -58,18 +58,28 @@ pub struct WorkloadRequest {
 
 impl WorkloadRequest {
     pub fn with_key(key: impl Into<String>, f: Function, value: OpValue) -> Self {
-        Self { f, key: Some(key.into()), value }
+        Self {
+            f,
+            key: Some(key.into()),
+            value,
+        }
     }
 
     pub fn new(f: Function, value: OpValue) -> Self {
-        Self { f, key: None, value }
+        Self {
+            f,
+            key: None,
+            value,
+        }
     }
 
     /// Returns whether the request only reads data. Such a request certainly had no effect, even if its
     /// outcome is unknown.
     pub fn is_read_only(&self) -> bool {
         match &self.value {
-            OpValue::Txn(steps) => steps.iter().all(|step| matches!(step, MicroOp::Read { .. })),
+            OpValue::Txn(steps) => steps
+                .iter()
+                .all(|step| matches!(step, MicroOp::Read { .. })),
             _ => matches!(
                 self.f,
                 Function::Read
@@ -103,7 +113,12 @@ pub trait Workload: Send + Sync {
     /// # Errors
     ///
     /// Returns an error if the workload's client cannot be installed or started.
-    fn connect(&self, cluster: &TestCluster, deadline: Duration, seed: u64) -> Result<(), HarnessError> {
+    fn connect(
+        &self,
+        cluster: &TestCluster,
+        deadline: Duration,
+        seed: u64,
+    ) -> Result<(), HarnessError> {
         let _ = (cluster, deadline, seed);
         Ok(())
     }
@@ -128,7 +143,11 @@ pub trait Workload: Send + Sync {
 
     /// Adds the timestamp of the client's last commit, `own_commit`, to a request that needs it. Returns all
     /// other requests unchanged.
-    fn with_last_commit(&self, request: WorkloadRequest, own_commit: Option<u64>) -> WorkloadRequest {
+    fn with_last_commit(
+        &self,
+        request: WorkloadRequest,
+        own_commit: Option<u64>,
+    ) -> WorkloadRequest {
         let _ = own_commit;
         request
     }
@@ -221,7 +240,10 @@ impl WorkloadKind {
     /// Returns whether the workload supports all read levels. The levels `snapshot` and `bounded` apply only
     /// to reads outside transactions, so the workload must have such reads.
     pub const fn reads_outside_txns(self) -> bool {
-        matches!(self, Self::Register | Self::Set | Self::Counter | Self::Bank | Self::LongFork)
+        matches!(
+            self,
+            Self::Register | Self::Set | Self::Counter | Self::Bank | Self::LongFork
+        )
     }
 
     /// Returns whether the workload can continue in a restored cluster. The others depend on the changelog or on
@@ -263,8 +285,12 @@ impl WorkloadKind {
     /// Returns a short description of the operations and the tested property.
     pub const fn about(self) -> &'static str {
         match self {
-            Self::Register => "read, write and compare-and-swap single keys; each key is linearizable",
-            Self::Set => "add elements to sets and scan whole sets; no element is lost or reappears",
+            Self::Register => {
+                "read, write and compare-and-swap single keys; each key is linearizable"
+            }
+            Self::Set => {
+                "add elements to sets and scan whole sets; no element is lost or reappears"
+            }
             Self::Counter => "add to counters and read them; each addition counts exactly once",
             Self::Bank => "transfer between accounts and read all of them; the total never changes",
             Self::Append => {
@@ -273,8 +299,12 @@ impl WorkloadKind {
             Self::Locking => {
                 "append to a few lists, mostly with locking reads; transactions are strictly serializable"
             }
-            Self::LongFork => "write single keys and read several at once; all readers see the same order",
-            Self::WriteSkew => "read two keys and write one of them; transactions are strictly serializable",
+            Self::LongFork => {
+                "write single keys and read several at once; all readers see the same order"
+            }
+            Self::WriteSkew => {
+                "read two keys and write one of them; transactions are strictly serializable"
+            }
             Self::Monotonic => {
                 "increment and read counters with timestamps; their order agrees with real time"
             }
@@ -356,7 +386,12 @@ mod tests {
         for kind in WorkloadKind::ALL {
             assert_eq!(kind.name().parse(), Ok(kind));
         }
-        assert!("chess".parse::<WorkloadKind>().unwrap_err().contains("long-fork"));
+        assert!(
+            "chess"
+                .parse::<WorkloadKind>()
+                .unwrap_err()
+                .contains("long-fork")
+        );
     }
 
     #[test]
@@ -365,20 +400,36 @@ mod tests {
             let draw = |seed| {
                 let workload = kind.make();
                 let mut rng = SmallRng::seed_from_u64(seed);
-                (0..500).map(|_| workload.next(&mut rng)).collect::<Vec<_>>()
+                (0..500)
+                    .map(|_| workload.next(&mut rng))
+                    .collect::<Vec<_>>()
             };
             assert_eq!(draw(1), draw(1), "{kind}");
             assert_ne!(draw(1), draw(2), "{kind}");
-            let reads = draw(1).iter().filter(|request| request.is_read_only()).count();
-            assert!((50..450).contains(&reads), "{kind}: {reads} of 500 requests are reads");
+            let reads = draw(1)
+                .iter()
+                .filter(|request| request.is_read_only())
+                .count();
+            assert!(
+                (50..450).contains(&reads),
+                "{kind}: {reads} of 500 requests are reads"
+            );
         }
     }
 
     #[test]
     fn the_final_reads_include_every_requested_key() {
         // The final reads of these workloads return all keys, but do not name them in the request.
-        let whole = [WorkloadKind::Bank, WorkloadKind::Changelog, WorkloadKind::Index, WorkloadKind::Unique];
-        for kind in WorkloadKind::ALL.into_iter().filter(|kind| !whole.contains(kind)) {
+        let whole = [
+            WorkloadKind::Bank,
+            WorkloadKind::Changelog,
+            WorkloadKind::Index,
+            WorkloadKind::Unique,
+        ];
+        for kind in WorkloadKind::ALL
+            .into_iter()
+            .filter(|kind| !whole.contains(kind))
+        {
             let workload = kind.make();
             let mut rng = SmallRng::seed_from_u64(3);
             let keys = |request: &WorkloadRequest| -> Vec<String> {
@@ -387,11 +438,17 @@ mod tests {
                     _ => request.key.iter().cloned().collect(),
                 }
             };
-            let requested: HashSet<String> = (0..500).flat_map(|_| keys(&workload.next(&mut rng))).collect();
+            let requested: HashSet<String> = (0..500)
+                .flat_map(|_| keys(&workload.next(&mut rng)))
+                .collect();
             let closing = workload.final_reads();
             assert!(closing.iter().all(WorkloadRequest::is_read_only), "{kind}");
             let read: HashSet<String> = closing.iter().flat_map(keys).collect();
-            assert!(requested.is_subset(&read), "{kind}: {:?}", requested.difference(&read));
+            assert!(
+                requested.is_subset(&read),
+                "{kind}: {:?}",
+                requested.difference(&read)
+            );
         }
     }
 }

@@ -36,7 +36,10 @@ impl RequestOutcome {
         let writes = !request.is_read_only();
         match error.kind {
             // If the store reports corrupt data, it is unknown whether the write had an effect.
-            ErrorKind::Corrupt => Self::Corrupt { why: text, may_have_effect: writes },
+            ErrorKind::Corrupt => Self::Corrupt {
+                why: text,
+                may_have_effect: writes,
+            },
             ErrorKind::Undetermined if writes => Self::Info(text),
             ErrorKind::Undetermined
             | ErrorKind::Conflict
@@ -50,7 +53,11 @@ impl RequestOutcome {
 
     /// Returns the outcome of a request that the client abandoned.
     pub fn abandoned(request: &WorkloadRequest, why: &str) -> Self {
-        if request.is_read_only() { Self::Fail(why.to_owned()) } else { Self::Info(why.to_owned()) }
+        if request.is_read_only() {
+            Self::Fail(why.to_owned())
+        } else {
+            Self::Info(why.to_owned())
+        }
     }
 
     pub fn of(request: &WorkloadRequest, result: RequestResult) -> Self {
@@ -63,9 +70,20 @@ impl RequestOutcome {
     /// Returns the history entry that completes an invocation.
     pub fn complete(self, invoke: &Op) -> Op {
         match self {
-            Self::Ok(value, timestamp) => Op { timestamp, ..invoke.ok(value) },
-            Self::Fail(why) | Self::Corrupt { why, may_have_effect: false } => invoke.fail(why),
-            Self::Info(why) | Self::Corrupt { why, may_have_effect: true } => invoke.info(why),
+            Self::Ok(value, timestamp) => Op {
+                timestamp,
+                ..invoke.ok(value)
+            },
+            Self::Fail(why)
+            | Self::Corrupt {
+                why,
+                may_have_effect: false,
+            } => invoke.fail(why),
+            Self::Info(why)
+            | Self::Corrupt {
+                why,
+                may_have_effect: true,
+            } => invoke.info(why),
         }
     }
 
@@ -73,8 +91,16 @@ impl RequestOutcome {
     pub fn kind(&self) -> OpType {
         match self {
             Self::Ok(..) => OpType::Ok,
-            Self::Fail(_) | Self::Corrupt { may_have_effect: false, .. } => OpType::Fail,
-            Self::Info(_) | Self::Corrupt { may_have_effect: true, .. } => OpType::Info,
+            Self::Fail(_)
+            | Self::Corrupt {
+                may_have_effect: false,
+                ..
+            } => OpType::Fail,
+            Self::Info(_)
+            | Self::Corrupt {
+                may_have_effect: true,
+                ..
+            } => OpType::Info,
         }
     }
 }
@@ -85,9 +111,14 @@ impl RequestOutcome {
 ///
 /// Returns a `Corrupt` error if the text is not a number, because clients write only numbers.
 pub fn number(bytes: &[u8]) -> Result<i64, Error> {
-    let parsed = std::str::from_utf8(bytes).ok().and_then(|text| text.parse().ok());
+    let parsed = std::str::from_utf8(bytes)
+        .ok()
+        .and_then(|text| text.parse().ok());
     parsed.ok_or_else(|| {
-        Error::corrupt(format!("a key holds {:?}, which no client wrote", String::from_utf8_lossy(bytes)))
+        Error::corrupt(format!(
+            "a key holds {:?}, which no client wrote",
+            String::from_utf8_lossy(bytes)
+        ))
     })
 }
 
@@ -96,7 +127,10 @@ pub fn number(bytes: &[u8]) -> Result<i64, Error> {
 /// # Errors
 ///
 /// Returns the store's error.
-pub async fn one_by_one(client: &Client, keys: &[String]) -> Result<(Vec<Option<Record>>, Timestamp), Error> {
+pub async fn one_by_one(
+    client: &Client,
+    keys: &[String],
+) -> Result<(Vec<Option<Record>>, Timestamp), Error> {
     let read = client.read_only(|txn| async move {
         let mut records = Vec::new();
         for key in keys {
@@ -122,18 +156,33 @@ mod tests {
         assert_eq!(kind(&write, Error::corrupt("bits")), OpType::Info);
         assert_eq!(kind(&write, Error::unavailable("no reply")), OpType::Fail);
         assert_eq!(kind(&read, Error::undetermined("lost")), OpType::Fail);
-        assert_eq!(RequestOutcome::abandoned(&write, "late").kind(), OpType::Info);
-        assert_eq!(RequestOutcome::abandoned(&read, "late").kind(), OpType::Fail);
+        assert_eq!(
+            RequestOutcome::abandoned(&write, "late").kind(),
+            OpType::Info
+        );
+        assert_eq!(
+            RequestOutcome::abandoned(&read, "late").kind(),
+            OpType::Fail
+        );
     }
 
     #[test]
     fn corruption_is_recorded_as_a_failure_or_an_unknown_outcome() {
         for (request, kind) in [
-            (WorkloadRequest::with_key("k", Function::Write, OpValue::Int(1)), OpType::Info),
-            (WorkloadRequest::with_key("k", Function::Read, OpValue::Nil), OpType::Fail),
+            (
+                WorkloadRequest::with_key("k", Function::Write, OpValue::Int(1)),
+                OpType::Info,
+            ),
+            (
+                WorkloadRequest::with_key("k", Function::Read, OpValue::Nil),
+                OpType::Fail,
+            ),
         ] {
             let outcome = RequestOutcome::of(&request, Err(Error::corrupt("bits")));
-            assert!(matches!(outcome, RequestOutcome::Corrupt { .. }), "{outcome:?}");
+            assert!(
+                matches!(outcome, RequestOutcome::Corrupt { .. }),
+                "{outcome:?}"
+            );
             let invoke = Op::invoke(0, request.f, request.value.clone());
             let done = outcome.complete(&invoke);
             assert_eq!(done.kind, kind);

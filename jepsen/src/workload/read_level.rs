@@ -42,8 +42,12 @@ pub enum WorkloadReadLevel {
 }
 
 impl WorkloadReadLevel {
-    pub const ALL: [Self; 4] =
-        [Self::LinearizableLeader, Self::LinearizableBalanced, Self::Snapshot, Self::Bounded];
+    pub const ALL: [Self; 4] = [
+        Self::LinearizableLeader,
+        Self::LinearizableBalanced,
+        Self::Snapshot,
+        Self::Bounded,
+    ];
 
     pub const fn name(self) -> &'static str {
         match self {
@@ -68,13 +72,19 @@ impl WorkloadReadLevel {
     }
 
     /// Returns the maximum staleness of a request. Returns `None` for writes and linearizable reads.
-    pub fn staleness_ms(self, request: &WorkloadRequest, clock_faults: &ClockFaults) -> Option<u64> {
+    pub fn staleness_ms(
+        self,
+        request: &WorkloadRequest,
+        clock_faults: &ClockFaults,
+    ) -> Option<u64> {
         let staleness_ms = match self {
             Self::LinearizableLeader | Self::LinearizableBalanced => return None,
             Self::Snapshot => SNAPSHOT_STALENESS_MS,
             Self::Bounded => {
                 let bound = Duration::from_millis(STALENESS_MS);
-                clock_faults.true_age(bound, tokio::time::Instant::now()).as_millis() as u64
+                clock_faults
+                    .true_age(bound, tokio::time::Instant::now())
+                    .as_millis() as u64
             }
         };
         request.is_read_only().then_some(staleness_ms)
@@ -89,7 +99,9 @@ impl WorkloadReadLevel {
         match self {
             Self::LinearizableLeader | Self::LinearizableBalanced => Ok(ReadAt::Latest),
             Self::Snapshot => RECENT_TIMESTAMPS.take(client).await.map(ReadAt::Snapshot),
-            Self::Bounded => Ok(ReadAt::Bounded { max_staleness_ms: STALENESS_MS }),
+            Self::Bounded => Ok(ReadAt::Bounded {
+                max_staleness_ms: STALENESS_MS,
+            }),
         }
     }
 }
@@ -105,12 +117,16 @@ impl RecentTimestamps {
         let new = client.timestamp().await?;
         let mut past = self.0.lock();
         past.push_back((began, new));
-        let is_old =
-            |(taken, _): &(Instant, Timestamp)| taken.elapsed() > Duration::from_millis(SNAPSHOT_AGE_MS);
+        let is_old = |(taken, _): &(Instant, Timestamp)| {
+            taken.elapsed() > Duration::from_millis(SNAPSHOT_AGE_MS)
+        };
         while past.len() > MAX_RECENT || past.front().is_some_and(is_old) {
             past.pop_front();
         }
-        Ok(past.iter().choose(&mut rand::rng()).map_or(new, |(_, old)| *old))
+        Ok(past
+            .iter()
+            .choose(&mut rand::rng())
+            .map_or(new, |(_, old)| *old))
     }
 }
 
@@ -119,12 +135,19 @@ impl RecentTimestamps {
 /// # Errors
 ///
 /// Returns the store's error.
-pub async fn get_many(client: &Client, keys: &[String], at: ReadAt) -> Result<GetManyResult, Error> {
+pub async fn get_many(
+    client: &Client,
+    keys: &[String],
+    at: ReadAt,
+) -> Result<GetManyResult, Error> {
     match at {
         ReadAt::Latest => client.get_many(keys).await,
         ReadAt::Snapshot(at) => client.get_many_at(keys, at).await,
         ReadAt::Bounded { max_staleness_ms } => {
-            client.bounded(Duration::from_millis(max_staleness_ms)).get_many(keys).await
+            client
+                .bounded(Duration::from_millis(max_staleness_ms))
+                .get_many(keys)
+                .await
         }
     }
 }
@@ -141,9 +164,9 @@ pub async fn scan_all(
     let mut rows = match at {
         ReadAt::Latest => client.scan(ScanOptions::all()),
         ReadAt::Snapshot(at) => client.scan(ScanOptions::all().at(at)),
-        ReadAt::Bounded { max_staleness_ms } => {
-            client.bounded(Duration::from_millis(max_staleness_ms)).scan(ScanOptions::all())
-        }
+        ReadAt::Bounded { max_staleness_ms } => client
+            .bounded(Duration::from_millis(max_staleness_ms))
+            .scan(ScanOptions::all()),
     };
     let mut found = Vec::new();
     while let Some(row) = rows.next().await {

@@ -49,7 +49,9 @@ impl Default for RegisterWorkload {
             has_expiries: false,
             expiries: HashMap::new(),
         };
-        Self { state: Mutex::new(state) }
+        Self {
+            state: Mutex::new(state),
+        }
     }
 }
 
@@ -63,7 +65,9 @@ impl RegisterWorkload {
     /// Remembers the expiry of a written value. Fails with `Corrupt` if a compare-and-swap has matched an expired one.
     fn check_expiry(&self, outcome: RequestOutcome) -> Result<RequestOutcome, Error> {
         let (old, new, commit_ts) = match outcome {
-            RequestOutcome::Ok(OpValue::Int(new), Some(commit_ts)) => (None, new, Timestamp(commit_ts)),
+            RequestOutcome::Ok(OpValue::Int(new), Some(commit_ts)) => {
+                (None, new, Timestamp(commit_ts))
+            }
             RequestOutcome::Ok(OpValue::Cas { old, new }, Some(commit_ts)) => {
                 (old, new, Timestamp(commit_ts))
             }
@@ -82,7 +86,9 @@ impl RegisterWorkload {
     /// Remembers the value of a key after a request.
     pub(super) fn note(&self, key: &str, outcome: &RequestOutcome) {
         let value = match outcome {
-            RequestOutcome::Ok(OpValue::Cas { new: value, .. } | OpValue::Int(value), _) => Some(*value),
+            RequestOutcome::Ok(OpValue::Cas { new: value, .. } | OpValue::Int(value), _) => {
+                Some(*value)
+            }
             RequestOutcome::Ok(..) => None,
             _ => return,
         };
@@ -98,7 +104,11 @@ impl RegisterState {
 
     fn value(&mut self) -> i64 {
         self.next_value += 1;
-        if self.has_expiries && self.next_value % 4 == 0 { -self.next_value } else { self.next_value }
+        if self.has_expiries && self.next_value % 4 == 0 {
+            -self.next_value
+        } else {
+            self.next_value
+        }
     }
 }
 
@@ -140,7 +150,9 @@ impl Workload for RegisterWorkload {
 
     fn final_reads(&self) -> Vec<WorkloadRequest> {
         let keys = self.state.lock().keys.count();
-        (0..keys).map(|key| WorkloadRequest::with_key(register(key), Function::Read, OpValue::Nil)).collect()
+        (0..keys)
+            .map(|key| WorkloadRequest::with_key(register(key), Function::Read, OpValue::Nil))
+            .collect()
     }
 
     fn hot_key(&self) -> String {
@@ -153,12 +165,18 @@ fn register(number: u32) -> String {
 }
 
 fn expiry_of(value: i64) -> Expiry {
-    if expires(value) { TIME_TO_LIVE } else { Expiry::Never }
+    if expires(value) {
+        TIME_TO_LIVE
+    } else {
+        Expiry::Never
+    }
 }
 
 fn check_unexpired(expiry: Expiry, at: Timestamp) -> Result<(), Error> {
     if expiry.has_passed(at) {
-        return Err(Error::corrupt(format!("a value with the expiry {expiry:?} was found at {at}")));
+        return Err(Error::corrupt(format!(
+            "a value with the expiry {expiry:?} was found at {at}"
+        )));
     }
     Ok(())
 }
@@ -175,15 +193,25 @@ async fn perform(
             if let (Some(record), Some(info)) = (&read.record, &read.read_info) {
                 check_unexpired(record.expiry, info.at_ts)?;
             }
-            let value = read.record.map(|record| number(&record.value)).transpose()?;
+            let value = read
+                .record
+                .map(|record| number(&record.value))
+                .transpose()?;
             Ok(RequestOutcome::Ok(OpValue::register(value), None))
         }
         OpValue::Int(value) => {
-            let written = client.put_with_expiry(stored, value.to_string(), expiry_of(*value)).await?;
-            Ok(RequestOutcome::Ok(OpValue::Int(*value), Some(written.commit_ts.0)))
+            let written = client
+                .put_with_expiry(stored, value.to_string(), expiry_of(*value))
+                .await?;
+            Ok(RequestOutcome::Ok(
+                OpValue::Int(*value),
+                Some(written.commit_ts.0),
+            ))
         }
         OpValue::Cas { old, new } => {
-            let expect = old.map_or(Expect::Absent, |old| Expect::Value(Bytes::from(old.to_string())));
+            let expect = old.map_or(Expect::Absent, |old| {
+                Expect::Value(Bytes::from(old.to_string()))
+            });
             match client
                 .compare_and_swap_with_expiry(stored, expect, new.to_string(), expiry_of(*new))
                 .await?
@@ -196,15 +224,18 @@ async fn perform(
                     let found = found.map_or("nothing".to_owned(), |value| value.to_string());
                     Ok(RequestOutcome::Fail(format!("the key held {found}")))
                 }
-                CasResult::Written(written) => {
-                    Ok(RequestOutcome::Ok(request.value.clone(), Some(written.commit_ts.0)))
-                }
+                CasResult::Written(written) => Ok(RequestOutcome::Ok(
+                    request.value.clone(),
+                    Some(written.commit_ts.0),
+                )),
                 CasResult::Deleted { .. } => Err(Error::new(
                     ErrorKind::Corrupt,
                     "a compare-and-swap that writes a value returned a deletion",
                 )),
             }
         }
-        other => Err(Error::invalid(format!("registers do not support {other:?}"))),
+        other => Err(Error::invalid(format!(
+            "registers do not support {other:?}"
+        ))),
     }
 }

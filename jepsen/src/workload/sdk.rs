@@ -64,10 +64,20 @@ impl SdkProgram {
         let errors = File::create(&log).context(|| format!("create {}", log.display()))?;
         let mut command = Command::new(install()?);
         command.arg(&script).args(arguments);
-        command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(errors);
-        let mut child = command.spawn().context(|| format!("start {}", script.display()))?;
-        let not_ready = || HarnessError::Other(format!("the Python program failed: see {}", log.display()));
-        let (input, output) = child.stdin.take().zip(child.stdout.take()).ok_or_else(not_ready)?;
+        command
+            .stdin(Stdio::piped())
+            .stdout(Stdio::piped())
+            .stderr(errors);
+        let mut child = command
+            .spawn()
+            .context(|| format!("start {}", script.display()))?;
+        let not_ready =
+            || HarnessError::Other(format!("the Python program failed: see {}", log.display()));
+        let (input, output) = child
+            .stdin
+            .take()
+            .zip(child.stdout.take())
+            .ok_or_else(not_ready)?;
         let program = Self {
             child,
             input: input.into(),
@@ -76,7 +86,10 @@ impl SdkProgram {
             deadline,
         };
         let mut lines = BufReader::new(output).lines();
-        lines.next().ok_or_else(not_ready)?.context(|| format!("read the output of {}", script.display()))?;
+        lines
+            .next()
+            .ok_or_else(not_ready)?
+            .context(|| format!("read the output of {}", script.display()))?;
         let pending = Arc::clone(&program.pending);
         std::thread::spawn(move || deliver(lines, &pending));
         Ok(program)
@@ -92,20 +105,27 @@ impl SdkProgram {
         let (sender, response) = oneshot::channel();
         self.pending.lock().insert(id, sender);
         let deadline_ms = self.deadline.as_millis();
-        let line =
-            json!({"id": id, "f": request.f, "key": request.key, "value": value, "deadline_ms": deadline_ms});
+        let line = json!({"id": id, "f": request.f, "key": request.key, "value": value, "deadline_ms": deadline_ms});
         let sent = self.input.lock().write_all(format!("{line}\n").as_bytes());
         if let Err(error) = sent {
-            return Err(RequestOutcome::Fail(format!("the Python program has exited: {error}")));
+            return Err(RequestOutcome::Fail(format!(
+                "the Python program has exited: {error}"
+            )));
         }
-        let corrupt = |why| RequestOutcome::Corrupt { why, may_have_effect: !request.is_read_only() };
+        let corrupt = |why| RequestOutcome::Corrupt {
+            why,
+            may_have_effect: !request.is_read_only(),
+        };
         match response.await {
             Ok(SdkOutcome::Ok(value)) => T::deserialize(&value)
                 .map_err(|error| corrupt(format!("the result {value} is invalid: {error}"))),
             Ok(SdkOutcome::Fail(why)) => Err(RequestOutcome::Fail(why)),
             Ok(SdkOutcome::Info(why)) => Err(RequestOutcome::abandoned(request, &why)),
             Ok(SdkOutcome::Unexpected(why)) => Err(corrupt(why)),
-            Err(_) => Err(RequestOutcome::abandoned(request, "the Python program has exited")),
+            Err(_) => Err(RequestOutcome::abandoned(
+                request,
+                "the Python program has exited",
+            )),
         }
     }
 }
@@ -122,7 +142,12 @@ fn deliver(lines: Lines<BufReader<ChildStdout>>, pending: &PendingRequests) {
     for line in lines.map_while(std::io::Result::ok) {
         match serde_json::from_str::<SdkResponse>(&line) {
             // The client may have abandoned the request.
-            Ok(response) => drop(pending.lock().remove(&response.id).map(|to| to.send(response.outcome))),
+            Ok(response) => drop(
+                pending
+                    .lock()
+                    .remove(&response.id)
+                    .map(|to| to.send(response.outcome)),
+            ),
             Err(error) => eprintln!("the Python program's response {line:?} is invalid: {error}"),
         }
     }
@@ -145,7 +170,14 @@ pub fn install() -> Result<PathBuf> {
     let marker = directory.join("installed");
     let python = venv.join("bin/python");
     if !(python.exists() && fs::read_to_string(&marker).is_ok_and(|installed| installed == SDK)) {
-        let pip = ["-m", "pip", "install", "--quiet", "--disable-pip-version-check", SDK];
+        let pip = [
+            "-m",
+            "pip",
+            "install",
+            "--quiet",
+            "--disable-pip-version-check",
+            SDK,
+        ];
         run_program("python3", &["-m", "venv", "--clear", &venv.to_string_lossy()])
             .and_then(|_| run_program(&python.to_string_lossy(), &pip))
             .map_err(|error| {

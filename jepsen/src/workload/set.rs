@@ -43,7 +43,11 @@ impl Workload for SetWorkload {
         // Mostly read the newest set. Sometimes read an older set, to check that it still has all its
         // elements.
         let newest = self.newest();
-        let read = if rng.random_ratio(3, 4) { newest } else { rng.random_range(0..=newest) };
+        let read = if rng.random_ratio(3, 4) {
+            newest
+        } else {
+            rng.random_range(0..=newest)
+        };
         WorkloadRequest::with_key(set(read), Function::Read, OpValue::Nil)
     }
 
@@ -80,11 +84,16 @@ fn set(number: i64) -> String {
 }
 
 fn stored(set: &str, element: i64) -> String {
-    format!("{}/{set}/{element}", PREFIXES[element.rem_euclid(PREFIXES.len() as i64) as usize])
+    format!(
+        "{}/{set}/{element}",
+        PREFIXES[element.rem_euclid(PREFIXES.len() as i64) as usize]
+    )
 }
 
 async fn add(client: &Client, set: &str, element: i64) -> Result<(OpValue, Option<u64>), Error> {
-    let written = client.put(stored(set, element), element.to_string()).await?;
+    let written = client
+        .put(stored(set, element), element.to_string())
+        .await?;
     Ok((OpValue::Int(element), Some(written.commit_ts.0)))
 }
 
@@ -98,7 +107,9 @@ async fn scan_outside_txn(
     let (rows, at) = scan_all(client, level.read_at(client).await?).await?;
     let part = format!("/{set}/");
     let found = rows.into_iter().filter(|(key, _)| key.contains(&part));
-    let mut elements = found.map(|(_, record)| number(&record.value)).collect::<Result<Vec<_>, _>>()?;
+    let mut elements = found
+        .map(|(_, record)| number(&record.value))
+        .collect::<Result<Vec<_>, _>>()?;
     elements.sort_unstable();
     Ok((OpValue::List(elements), at.map(|at| at.0)))
 }
@@ -107,7 +118,10 @@ async fn scan(client: &Client, set: &str) -> Result<(OpValue, Option<u64>), Erro
     let scanned = client.read_only(|txn| async move {
         let mut elements = Vec::new();
         for prefix in PREFIXES {
-            let rows = txn.scan(ScanOptions::prefix(format!("{prefix}/{set}/"))).collect_rows().await?;
+            let rows = txn
+                .scan(ScanOptions::prefix(format!("{prefix}/{set}/")))
+                .collect_rows()
+                .await?;
             for row in rows {
                 elements.push(number(&row.record.value)?);
             }

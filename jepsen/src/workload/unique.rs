@@ -34,14 +34,19 @@ impl UniqueWorkload {
         }
         MicroOp::write(
             key,
-            self.writes.fetch_add(1, Ordering::Relaxed) * ADDRESSES + rng.random_range(0..ADDRESSES),
+            self.writes.fetch_add(1, Ordering::Relaxed) * ADDRESSES
+                + rng.random_range(0..ADDRESSES),
         )
     }
 }
 
 impl Workload for UniqueWorkload {
     fn opening(&self) -> Vec<WorkloadRequest> {
-        vec![WorkloadRequest::with_key(INDEX, Function::Create, OpValue::Nil)]
+        vec![WorkloadRequest::with_key(
+            INDEX,
+            Function::Create,
+            OpValue::Nil,
+        )]
     }
 
     fn next(&self, rng: &mut SmallRng) -> WorkloadRequest {
@@ -55,8 +60,12 @@ impl Workload for UniqueWorkload {
         let mut steps: Vec<_> = (0..rows).map(|_| self.step(rng)).collect();
         steps.dedup_by(|a, b| a.key() == b.key());
         if steps.is_empty() || rng.random_ratio(1, 3) {
-            let number = self.writes.load(Ordering::Relaxed) * ADDRESSES + rng.random_range(0..ADDRESSES);
-            steps.insert(rng.random_range(0..=steps.len()), MicroOp::read(address(number).to_string()));
+            let number =
+                self.writes.load(Ordering::Relaxed) * ADDRESSES + rng.random_range(0..ADDRESSES);
+            steps.insert(
+                rng.random_range(0..=steps.len()),
+                MicroOp::read(address(number).to_string()),
+            );
         }
         WorkloadRequest::new(Function::Txn, OpValue::Txn(steps))
     }
@@ -74,7 +83,9 @@ impl Workload for UniqueWorkload {
                 _ => read(client).await,
             };
             match done {
-                Err(error) if error.is_duplicate() => RequestOutcome::Fail(format!("{REJECTED}: {error}")),
+                Err(error) if error.is_duplicate() => {
+                    RequestOutcome::Fail(format!("{REJECTED}: {error}"))
+                }
                 done => RequestOutcome::of(request, done),
             }
         })
@@ -99,18 +110,33 @@ impl Workload for UniqueWorkload {
 
 async fn create_or_rebuild(client: &Client) -> RequestResult {
     if client.connection().indexes().await?.is_empty() {
-        let spec =
-            IndexSpec::new(INDEX, IndexKind::Unique).on("$.addresses[*] nocase").filter("active = true");
-        client.with_deadline(std::time::Duration::from_secs(30)).indexes().ensure(spec).await?;
+        let spec = IndexSpec::new(INDEX, IndexKind::Unique)
+            .on("$.addresses[*] nocase")
+            .filter("active = true");
+        client
+            .with_deadline(std::time::Duration::from_secs(30))
+            .indexes()
+            .ensure(spec)
+            .await?;
     } else {
-        client.indexes().rebuild(INDEX, None, Activation::WhenBuilt).await?;
+        client
+            .indexes()
+            .rebuild(INDEX, None, Activation::WhenBuilt)
+            .await?;
     }
     Ok((OpValue::Nil, None))
 }
 
 fn row(number: i64) -> String {
-    let host = if number / ADDRESSES % 2 == 0 { "host" } else { "HOST" };
-    let addresses: Vec<_> = addresses(number).iter().map(|address| format!("{address}@{host}")).collect();
+    let host = if number / ADDRESSES % 2 == 0 {
+        "host"
+    } else {
+        "HOST"
+    };
+    let addresses: Vec<_> = addresses(number)
+        .iter()
+        .map(|address| format!("{address}@{host}"))
+        .collect();
     json!({ "addresses": addresses, "active": is_active(number), "number": number }).to_string()
 }
 
@@ -119,7 +145,9 @@ fn expiry(number: i64) -> Expiry {
 }
 
 fn parse_row(value: &Bytes) -> Result<i64, Error> {
-    let number = serde_json::from_slice::<Json>(value).ok().and_then(|json| json.get("number")?.as_i64());
+    let number = serde_json::from_slice::<Json>(value)
+        .ok()
+        .and_then(|json| json.get("number")?.as_i64());
     let number = number.filter(|number| *value == row(*number));
     number.ok_or_else(|| Error::corrupt(format!("a key holds {value:?}, which no client wrote")))
 }
@@ -128,7 +156,10 @@ fn parse_row(value: &Bytes) -> Result<i64, Error> {
 async fn execute(client: &Client, steps: &[MicroOp]) -> RequestResult {
     let commit_ts = match (steps, rand::random_range(0..3)) {
         ([MicroOp::Write { key, value }], 0) => {
-            client.put_with_expiry(key, row(*value), expiry(*value)).await?.commit_ts
+            client
+                .put_with_expiry(key, row(*value), expiry(*value))
+                .await?
+                .commit_ts
         }
         ([MicroOp::Write { key, value }], 1) => {
             let batch = Batch::new()
@@ -151,11 +182,15 @@ async fn execute_in(txn: Txn, steps: &[MicroOp]) -> Result<Vec<MicroOp>, Error> 
     let mut done = steps.to_vec();
     for (position, step) in steps.iter().enumerate() {
         match step {
-            MicroOp::Write { key, value } => txn.put_with_expiry(key, row(*value), expiry(*value))?,
+            MicroOp::Write { key, value } => {
+                txn.put_with_expiry(key, row(*value), expiry(*value))?
+            }
             MicroOp::Read { key, .. } => {
                 let found = txn.lookup(INDEX, format!("{key}@Host")).await?;
-                done[position] =
-                    MicroOp::read_one(key, found.map(|row| parse_row(&row.record.value)).transpose()?);
+                done[position] = MicroOp::read_one(
+                    key,
+                    found.map(|row| parse_row(&row.record.value)).transpose()?,
+                );
             }
             other => txn.delete(other.key())?,
         }
@@ -164,17 +199,35 @@ async fn execute_in(txn: Txn, steps: &[MicroOp]) -> Result<Vec<MicroOp>, Error> 
 }
 
 async fn lookup(client: &Client, address: &str) -> RequestResult {
-    let request = v1::UniqueLookup { value_json: format!("\"{address}@Host\""), ..Default::default() };
+    let request = v1::UniqueLookup {
+        value_json: format!("\"{address}@Host\""),
+        ..Default::default()
+    };
     let found = client.connection().lookup(INDEX, request).await?;
-    let number = found.record.map(|record| parse_row(&record.value)).transpose()?;
-    Ok((OpValue::Txn(vec![MicroOp::read_one(address, number)]), Some(found.at_ts)))
+    let number = found
+        .record
+        .map(|record| parse_row(&record.value))
+        .transpose()?;
+    Ok((
+        OpValue::Txn(vec![MicroOp::read_one(address, number)]),
+        Some(found.at_ts),
+    ))
 }
 
 async fn read(client: &Client) -> RequestResult {
     let at = client.timestamp().await?;
-    let rows = client.scan(ScanOptions::all().at(at)).collect_rows().await?;
-    let numbers = rows
-        .iter()
-        .map(|found| Ok((String::from_utf8_lossy(&found.key).into_owned(), parse_row(&found.record.value)?)));
-    Ok((OpValue::Map(numbers.collect::<Result<_, Error>>()?), Some(at.0)))
+    let rows = client
+        .scan(ScanOptions::all().at(at))
+        .collect_rows()
+        .await?;
+    let numbers = rows.iter().map(|found| {
+        Ok((
+            String::from_utf8_lossy(&found.key).into_owned(),
+            parse_row(&found.record.value)?,
+        ))
+    });
+    Ok((
+        OpValue::Map(numbers.collect::<Result<_, Error>>()?),
+        Some(at.0),
+    ))
 }

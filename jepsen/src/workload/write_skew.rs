@@ -73,12 +73,21 @@ fn key(pair: u32, is_second: bool) -> String {
 }
 
 fn read_both(pair: u32, second_first: bool) -> Vec<MicroOp> {
-    vec![MicroOp::read(key(pair, second_first)), MicroOp::read(key(pair, !second_first))]
+    vec![
+        MicroOp::read(key(pair, second_first)),
+        MicroOp::read(key(pair, !second_first)),
+    ]
 }
 
-async fn perform(client: &Client, request: &WorkloadRequest) -> Result<(OpValue, Option<u64>), Error> {
+async fn perform(
+    client: &Client,
+    request: &WorkloadRequest,
+) -> Result<(OpValue, Option<u64>), Error> {
     let OpValue::Txn(steps) = &request.value else {
-        return Err(Error::invalid(format!("{:?} is not a transaction", request.value)));
+        return Err(Error::invalid(format!(
+            "{:?} is not a transaction",
+            request.value
+        )));
     };
     let done = client.transact(|txn| async move {
         let mut seen = Vec::with_capacity(steps.len());

@@ -8,7 +8,14 @@ fn a_closed_pipe_does_not_change_the_exit_code() {
         let (reader, writer) = std::io::pipe().expect("a pipe");
         drop(reader);
         let mut command = Command::new(kvorum_test_support::build_dir().join("kvorum-jepsen"));
-        command.args(arguments).stderr(writer.try_clone().expect("a second handle")).stdout(writer);
-        assert_eq!(command.status().expect("the command starts").code(), Some(code), "{arguments:?}");
+        command
+            .args(arguments)
+            .stderr(writer.try_clone().expect("a second handle"))
+            .stdout(writer);
+        assert_eq!(
+            command.status().expect("the command starts").code(),
+            Some(code),
+            "{arguments:?}"
+        );
     }
 }

@@ -22,7 +22,12 @@ fn histories(workload: &str) -> Vec<(String, History)> {
         .map(|entry| entry.expect("a directory entry").path())
         .collect();
     files.sort();
-    let name = |path: &Path| path.file_stem().expect("a file's name").to_string_lossy().into_owned();
+    let name = |path: &Path| {
+        path.file_stem()
+            .expect("a file's name")
+            .to_string_lossy()
+            .into_owned()
+    };
     files.iter().map(|path| (name(path), read(path))).collect()
 }
 
@@ -39,22 +44,36 @@ fn read(path: &Path) -> History {
 /// Returns options with which a history can be valid even if it has only one successful operation of each
 /// kind. By default, most checkers require more, but these histories are small.
 fn options() -> CheckOptions {
-    CheckOptions { min_ok: 1, ..CheckOptions::default() }
+    CheckOptions {
+        min_ok: 1,
+        ..CheckOptions::default()
+    }
 }
 
 fn check_history(workload: &str, history: &History, options: CheckOptions) -> CheckResult {
-    check::with_options(workload, options).expect("a checker for each workload").check(history)
+    check::with_options(workload, options)
+        .expect("a checker for each workload")
+        .check(history)
 }
 
 #[test]
 fn accepted_histories_are_valid() {
     for workload in WORKLOADS {
-        let accepted: Vec<_> =
-            histories(workload).into_iter().filter(|(name, _)| name.starts_with("accept-")).collect();
-        assert!(!accepted.is_empty(), "{workload} has no history that must be accepted");
+        let accepted: Vec<_> = histories(workload)
+            .into_iter()
+            .filter(|(name, _)| name.starts_with("accept-"))
+            .collect();
+        assert!(
+            !accepted.is_empty(),
+            "{workload} has no history that must be accepted"
+        );
         for (name, history) in accepted {
             let verdict = check_history(workload, &history, options());
-            assert_eq!(verdict.valid, Validity::Valid, "{workload}/{name}: {verdict:#?}");
+            assert_eq!(
+                verdict.valid,
+                Validity::Valid,
+                "{workload}/{name}: {verdict:#?}"
+            );
         }
     }
 }
@@ -75,9 +94,15 @@ fn refused_histories_show_the_anomaly_of_their_name() {
             let found = verdict.anomalies.iter().find(|found| found.name == anomaly);
             let found = found.unwrap_or_else(|| panic!("{workload}/{name}: {verdict:#?}"));
             assert_eq!(verdict.valid, Validity::Invalid);
-            assert!(!found.ops.is_empty(), "{workload}/{name} contains no operations");
+            assert!(
+                !found.ops.is_empty(),
+                "{workload}/{name} contains no operations"
+            );
             for index in &found.ops {
-                assert!(history.at(*index).is_some(), "{workload}/{name}: operation {index} does not exist");
+                assert!(
+                    history.at(*index).is_some(),
+                    "{workload}/{name}: operation {index} does not exist"
+                );
             }
         }
     }
@@ -88,10 +113,16 @@ fn every_anomaly_has_a_history() {
     for workload in WORKLOADS {
         let shown: BTreeSet<String> = histories(workload)
             .into_iter()
-            .filter_map(|(name, _)| Some(name.strip_prefix("refuse-")?.split("--").next()?.to_owned()))
+            .filter_map(|(name, _)| {
+                Some(name.strip_prefix("refuse-")?.split("--").next()?.to_owned())
+            })
             .collect();
         let checker = check::by_name(workload).expect("a checker for each workload");
-        let named: BTreeSet<String> = checker.anomalies().iter().map(|name| (*name).to_owned()).collect();
+        let named: BTreeSet<String> = checker
+            .anomalies()
+            .iter()
+            .map(|name| (*name).to_owned())
+            .collect();
         assert_eq!(shown, named, "{workload}");
     }
 }
@@ -103,12 +134,20 @@ fn each_cycle_is_reported_only_as_its_own_kind() {
         .flat_map(|workload| histories(workload).into_iter().map(move |h| (workload, h)))
     {
         let (name, history) = name;
-        let anomaly = name.trim_start_matches("refuse-").split("--").next().unwrap_or_default();
+        let anomaly = name
+            .trim_start_matches("refuse-")
+            .split("--")
+            .next()
+            .unwrap_or_default();
         if !["G0", "G1c", "G-single", "G2-item"].contains(&anomaly.trim_end_matches("-realtime")) {
             continue;
         }
         let verdict = check_history(workload, &history, options());
-        let found: Vec<&str> = verdict.anomalies.iter().map(|found| found.name.as_str()).collect();
+        let found: Vec<&str> = verdict
+            .anomalies
+            .iter()
+            .map(|found| found.name.as_str())
+            .collect();
         assert_eq!(found, [anomaly], "{workload}/{name}: {verdict:#?}");
     }
 }
@@ -143,9 +182,23 @@ fn explanations_are_complete() {
 #[test]
 fn bank_options_set_the_total_and_allow_negative_balances() {
     let history = read(&directory().join("bank/refuse-negative-balance.jsonl"));
-    let credit = check_history("bank", &history, CheckOptions { allow_negative: true, ..options() });
+    let credit = check_history(
+        "bank",
+        &history,
+        CheckOptions {
+            allow_negative: true,
+            ..options()
+        },
+    );
     assert_eq!(credit.valid, Validity::Valid, "{credit:#?}");
     let history = read(&directory().join("bank/accept-without-opening.jsonl"));
-    let other = check_history("bank", &history, CheckOptions { total: Some(7), ..options() });
+    let other = check_history(
+        "bank",
+        &history,
+        CheckOptions {
+            total: Some(7),
+            ..options()
+        },
+    );
     assert_eq!(other.valid, Validity::Invalid, "{other:#?}");
 }

@@ -5,7 +5,9 @@ use std::collections::BTreeMap;
 
 use crate::support::{Shape, generate, history};
 use kvorum_jepsen::check::{self, CheckOptions, CheckResult, Validity};
-use kvorum_jepsen::history::{ClientCall, Function, History, MicroOp, Op, OpType, OpValue, ReadValue};
+use kvorum_jepsen::history::{
+    ClientCall, Function, History, MicroOp, Op, OpType, OpValue, ReadValue,
+};
 use rand::rngs::SmallRng;
 use rand::{RngExt, SeedableRng};
 
@@ -15,18 +17,31 @@ type StoreState = BTreeMap<String, Vec<i64>>;
 /// Returns whether the calls have an order that explains all responses. The order must agree with real time.
 /// Failed calls are ignored, and calls with an unknown outcome may be left out.
 fn has_order(calls: &[ClientCall<'_>]) -> bool {
-    let calls: Vec<&ClientCall<'_>> = calls.iter().filter(|call| call.outcome() != OpType::Fail).collect();
+    let calls: Vec<&ClientCall<'_>> = calls
+        .iter()
+        .filter(|call| call.outcome() != OpType::Fail)
+        .collect();
     extend_order(&calls, &mut vec![false; calls.len()], &StoreState::new())
 }
 
 fn extend_order(calls: &[&ClientCall<'_>], placed: &mut Vec<bool>, state: &StoreState) -> bool {
-    if calls.iter().zip(&*placed).all(|(call, placed)| *placed || !call.is_ok()) {
+    if calls
+        .iter()
+        .zip(&*placed)
+        .all(|(call, placed)| *placed || !call.is_ok())
+    {
         return true;
     }
-    let waiting =
-        |placed: &[bool]| -> Vec<usize> { (0..calls.len()).filter(|position| !placed[*position]).collect() };
-    let first_end =
-        waiting(placed).into_iter().map(|position| calls[position].end).min().unwrap_or(usize::MAX);
+    let waiting = |placed: &[bool]| -> Vec<usize> {
+        (0..calls.len())
+            .filter(|position| !placed[*position])
+            .collect()
+    };
+    let first_end = waiting(placed)
+        .into_iter()
+        .map(|position| calls[position].end)
+        .min()
+        .unwrap_or(usize::MAX);
     for position in waiting(placed) {
         if calls[position].start > first_end {
             continue;
@@ -60,7 +75,9 @@ fn apply(call: &ClientCall<'_>, state: &StoreState) -> Option<StoreState> {
             set.push(*value);
             set.sort_unstable();
         }
-        (Function::Write, OpValue::Int(value)) => drop(after.insert(call.key().to_owned(), vec![*value])),
+        (Function::Write, OpValue::Int(value)) => {
+            drop(after.insert(call.key().to_owned(), vec![*value]))
+        }
         (Function::Cas, OpValue::Cas { old, new }) => {
             if holds(state, call.key()) == old.iter().copied().collect::<Vec<_>>() {
                 after.insert(call.key().to_owned(), vec![*new]);
@@ -69,10 +86,14 @@ fn apply(call: &ClientCall<'_>, state: &StoreState) -> Option<StoreState> {
             }
         }
         (Function::Txn, argument) => {
-            let OpValue::Txn(steps) = call.response().unwrap_or(argument) else { panic!("{argument:?}") };
+            let OpValue::Txn(steps) = call.response().unwrap_or(argument) else {
+                panic!("{argument:?}")
+            };
             for step in steps {
                 match step {
-                    MicroOp::Append { key, value } => after.entry(key.clone()).or_default().push(*value),
+                    MicroOp::Append { key, value } => {
+                        after.entry(key.clone()).or_default().push(*value)
+                    }
                     MicroOp::Write { key, value } => drop(after.insert(key.clone(), vec![*value])),
                     MicroOp::Read { key, seen } if call.is_ok() => {
                         let expected = match seen {
@@ -94,8 +115,13 @@ fn apply(call: &ClientCall<'_>, state: &StoreState) -> Option<StoreState> {
 }
 
 fn check_history(workload: &str, history: &History) -> CheckResult {
-    let options = CheckOptions { min_ok: 0, ..CheckOptions::default() };
-    check::with_options(workload, options).expect("a checker").check(history)
+    let options = CheckOptions {
+        min_ok: 0,
+        ..CheckOptions::default()
+    };
+    check::with_options(workload, options)
+        .expect("a checker")
+        .check(history)
 }
 
 /// Checks that the checker and the simple search agree on each history. If `exact` is false, the checker may
@@ -107,9 +133,16 @@ fn compare(workload: &str, histories: impl Iterator<Item = History>, exact: bool
         let is_valid = has_order(&calls);
         let verdict = check_history(workload, &history);
         let refused = verdict.valid == Validity::Invalid;
-        let agrees = if exact { refused != is_valid } else { !(refused && is_valid) };
-        let entries: Vec<String> =
-            history.ops().iter().map(|op| format!("{:?} {} {:?}", op.kind, op.process, op.value)).collect();
+        let agrees = if exact {
+            refused != is_valid
+        } else {
+            !(refused && is_valid)
+        };
+        let entries: Vec<String> = history
+            .ops()
+            .iter()
+            .map(|op| format!("{:?} {} {:?}", op.kind, op.process, op.value))
+            .collect();
         assert!(
             agrees,
             "{workload} {number}: an order exists: {is_valid}\n{verdict:#?}\n{}",
@@ -117,7 +150,10 @@ fn compare(workload: &str, histories: impl Iterator<Item = History>, exact: bool
         );
         *verdicts.entry(refused).or_insert(0) += 1;
     }
-    assert!(verdicts.values().all(|count| *count > 100) && verdicts.len() == 2, "{workload}: {verdicts:?}");
+    assert!(
+        verdicts.values().all(|count| *count > 100) && verdicts.len() == 2,
+        "{workload}: {verdicts:?}"
+    );
 }
 
 /// Returns random operations of three clients on one register, with random responses.
@@ -149,9 +185,9 @@ fn random_registers(seed: u64) -> History {
                 call.info("lost")
             }
             1 => call.fail("refused"),
-            _ if call.f == Function::Read => {
-                call.ok(OpValue::register(rng.random_ratio(3, 4).then(|| rng.random_range(1..7))))
-            }
+            _ if call.f == Function::Read => call.ok(OpValue::register(
+                rng.random_ratio(3, 4).then(|| rng.random_range(1..7)),
+            )),
             _ => call.ok(call.value.clone()),
         });
     }
@@ -171,13 +207,19 @@ fn register_checker_agrees_with_the_search() {
 #[test]
 fn register_checker_agrees_on_generated_histories_with_a_random_response() {
     let histories = (0..5_000).map(|seed| {
-        let shape = Shape { clients: 4, info_per_mille: 150, ..Shape::new("register-one-key", seed, 10) };
+        let shape = Shape {
+            clients: 4,
+            info_per_mille: 150,
+            ..Shape::new("register-one-key", seed, 10)
+        };
         let mut rng = SmallRng::seed_from_u64(seed);
         let mut ops = generate(&shape);
-        let reads: Vec<usize> =
-            (0..ops.len()).filter(|at| ops[*at].f == Function::Read && ops[*at].kind == OpType::Ok).collect();
+        let reads: Vec<usize> = (0..ops.len())
+            .filter(|at| ops[*at].f == Function::Read && ops[*at].kind == OpType::Ok)
+            .collect();
         let position = reads[rng.random_range(0..reads.len())];
-        ops[position].value = OpValue::register(rng.random_ratio(4, 5).then(|| rng.random_range(1..11)));
+        ops[position].value =
+            OpValue::register(rng.random_ratio(4, 5).then(|| rng.random_range(1..11)));
         history(ops)
     });
     compare("register", histories, true);
@@ -188,13 +230,22 @@ fn register_checker_agrees_on_generated_histories_with_a_random_response() {
 /// violation.
 fn random_txns(workload: &'static str, seed: u64) -> History {
     let info_per_mille = if workload == "write-skew" { 250 } else { 100 };
-    let shape = Shape { clients: 3, info_per_mille, fail_per_mille: 100, ..Shape::new(workload, seed, 6) };
+    let shape = Shape {
+        clients: 3,
+        info_per_mille,
+        fail_per_mille: 100,
+        ..Shape::new(workload, seed, 6)
+    };
     let mut rng = SmallRng::seed_from_u64(seed);
     let mut ops = generate(&shape);
     for op in ops.iter_mut().filter(|op| op.kind == OpType::Ok) {
-        let OpValue::Txn(steps) = &mut op.value else { continue };
+        let OpValue::Txn(steps) = &mut op.value else {
+            continue;
+        };
         for step in steps {
-            let MicroOp::Read { seen, .. } = step else { continue };
+            let MicroOp::Read { seen, .. } = step else {
+                continue;
+            };
             if !rng.random_ratio(1, 8) {
                 continue;
             }
@@ -235,7 +286,10 @@ fn random_group(
             let reads = begun.len() == 4 || rng.random_ratio(1, 2);
             let written = (!reads).then_some(begun.len() as i64 + 1);
             begun.extend(written);
-            let call = Op { process: processes[client], ..invoke(written) };
+            let call = Op {
+                process: processes[client],
+                ..invoke(written)
+            };
             ops.push(call.clone());
             open[client] = Some((call, reads));
             continue;
@@ -248,7 +302,10 @@ fn random_group(
             1 => call.fail("refused"),
             _ if reads => {
                 let lacks = rng.random_range(0..4);
-                let seen = begun.iter().copied().filter(|_| rng.random_range(0..4) >= lacks);
+                let seen = begun
+                    .iter()
+                    .copied()
+                    .filter(|_| rng.random_range(0..4) >= lacks);
                 complete(&call, Some(seen.collect()))
             }
             _ => complete(&call, None),
@@ -266,7 +323,11 @@ fn set_checker_agrees_with_the_search() {
     };
     let complete =
         |call: &Op, seen: Option<Vec<i64>>| call.ok(seen.map_or(call.value.clone(), OpValue::List));
-    compare("set", (0..30_000).map(|seed| random_group(seed, invoke, complete)), true);
+    compare(
+        "set",
+        (0..30_000).map(|seed| random_group(seed, invoke, complete)),
+        true,
+    );
 }
 
 #[test]
@@ -280,16 +341,27 @@ fn long_fork_checker_agrees_with_the_search() {
         Op::invoke(0, Function::Txn, OpValue::Txn(steps))
     };
     let complete = |call: &Op, seen: Option<Vec<i64>>| {
-        let Some(seen) = seen else { return call.ok(call.value.clone()) };
-        let read = |value: i64| MicroOp::read_one(key(value), seen.contains(&value).then_some(value));
+        let Some(seen) = seen else {
+            return call.ok(call.value.clone());
+        };
+        let read =
+            |value: i64| MicroOp::read_one(key(value), seen.contains(&value).then_some(value));
         call.ok(OpValue::Txn((1..=4).map(read).collect()))
     };
-    compare("long-fork", (0..30_000).map(|seed| random_group(seed, invoke, complete)), true);
+    compare(
+        "long-fork",
+        (0..30_000).map(|seed| random_group(seed, invoke, complete)),
+        true,
+    );
 }
 
 #[test]
 fn append_checker_agrees_with_the_search() {
-    compare("append", (0..20_000).map(|seed| random_txns("append", seed)), true);
+    compare(
+        "append",
+        (0..20_000).map(|seed| random_txns("append", seed)),
+        true,
+    );
 }
 
 /// Returns whether the checker can find out the order of all versions. A successful transaction has read each
@@ -297,8 +369,13 @@ fn append_checker_agrees_with_the_search() {
 /// one write of each key has an unknown outcome.
 fn has_known_versions(history: &History) -> bool {
     let mut unknown: BTreeMap<String, u32> = BTreeMap::new();
-    for call in history.calls().filter(|call| call.outcome() == OpType::Info) {
-        let OpValue::Txn(steps) = call.argument() else { continue };
+    for call in history
+        .calls()
+        .filter(|call| call.outcome() == OpType::Info)
+    {
+        let OpValue::Txn(steps) = call.argument() else {
+            continue;
+        };
         for step in steps {
             if let MicroOp::Write { key, .. } = step {
                 *unknown.entry(key.clone()).or_default() += 1;
@@ -310,11 +387,17 @@ fn has_known_versions(history: &History) -> bool {
 
 #[test]
 fn write_skew_checker_agrees_with_the_search_if_versions_are_known() {
-    let histories = (0..30_000).map(|seed| random_txns("write-skew", seed)).filter(has_known_versions);
+    let histories = (0..30_000)
+        .map(|seed| random_txns("write-skew", seed))
+        .filter(has_known_versions);
     compare("write-skew", histories, true);
 }
 
 #[test]
 fn write_skew_checker_reports_only_histories_without_an_order() {
-    compare("write-skew", (30_000..40_000).map(|seed| random_txns("write-skew", seed)), false);
+    compare(
+        "write-skew",
+        (30_000..40_000).map(|seed| random_txns("write-skew", seed)),
+        false,
+    );
 }

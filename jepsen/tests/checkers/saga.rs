@@ -41,17 +41,25 @@ type Mutation = (&'static str, fn(&mut Vec<Op>) -> Option<()>);
 
 const MUTATIONS: [Mutation; 11] = [
     ("lost-start", |ops| {
-        let last = ops.iter_mut().rev().find(|op| matches!(op.value, OpValue::Saga(SagaValue::Read(_))))?;
+        let last = ops
+            .iter_mut()
+            .rev()
+            .find(|op| matches!(op.value, OpValue::Saga(SagaValue::Read(_))))?;
         last.value = OpValue::Nil;
         Some(())
     }),
     ("aborted-start", |ops| {
-        let start = ops.iter_mut().find(|op| op.f == Function::Start && op.kind == OpType::Ok)?;
+        let start = ops
+            .iter_mut()
+            .find(|op| op.f == Function::Start && op.kind == OpType::Ok)?;
         start.kind = OpType::Fail;
         Some(())
     }),
     ("torn-start", |ops| {
-        let key = rows(ops).keys().find(|key| key.starts_with("row/"))?.clone();
+        let key = rows(ops)
+            .keys()
+            .find(|key| key.starts_with("row/"))?
+            .clone();
         rows(ops).remove(&key).map(drop)
     }),
     ("wrong-list", |ops| {
@@ -62,18 +70,25 @@ const MUTATIONS: [Mutation; 11] = [
         list.pop_first().map(drop)
     }),
     ("duplicate-effect", |ops| {
-        let count = rows(ops).iter_mut().find(|(key, _)| key.starts_with("count/"))?;
+        let count = rows(ops)
+            .iter_mut()
+            .find(|(key, _)| key.starts_with("count/"))?;
         *count.1 += 1;
         Some(())
     }),
     ("leftover-effect", |ops| {
-        let count = rows(ops).values_mut().find(|count| **count == 1 + COMPENSATED)?;
+        let count = rows(ops)
+            .values_mut()
+            .find(|count| **count == 1 + COMPENSATED)?;
         *count = 1;
         Some(())
     }),
     ("missing-effect", |ops| {
         let read = ends(ops).find(|read| read.status == "completed")?;
-        let step = read.lines.iter().rposition(|line| line.event() == "completed")?;
+        let step = read
+            .lines
+            .iter()
+            .rposition(|line| line.event() == "completed")?;
         read.lines.remove(step);
         Some(())
     }),
@@ -87,7 +102,10 @@ const MUTATIONS: [Mutation; 11] = [
     }),
     ("out-of-order", |ops| {
         let read = ends(ops).find(|read| read.status == "completed")?;
-        let last = read.lines.iter().rposition(|line| line.event() == "dispatched")?;
+        let last = read
+            .lines
+            .iter()
+            .rposition(|line| line.event() == "dispatched")?;
         let line = read.lines.remove(last);
         read.lines.insert(1, line);
         Some(())
@@ -123,7 +141,11 @@ fn every_mutation_is_found() {
             let mut ops = good.clone();
             mutate(&mut ops).expect("an operation that can be mutated");
             let verdict = check_ops(ops);
-            let names: Vec<&str> = verdict.anomalies.iter().map(|found| found.name.as_str()).collect();
+            let names: Vec<&str> = verdict
+                .anomalies
+                .iter()
+                .map(|found| found.name.as_str())
+                .collect();
             assert!(names.contains(&name), "{name}, seed {seed}: {verdict:#?}");
         }
     }
@@ -134,16 +156,26 @@ fn accepted_results_of_outdated_attempts_are_found() {
     let mut found = 0;
     for seed in 0..10 {
         let mut ops = generate(seed, 60);
-        let Some(refused) =
-            ops.iter_mut().rev().find(|op| op.f == Function::Report && op.kind == OpType::Fail)
+        let Some(refused) = ops
+            .iter_mut()
+            .rev()
+            .find(|op| op.f == Function::Report && op.kind == OpType::Fail)
         else {
             continue;
         };
         refused.kind = OpType::Ok;
-        refused.value = OpValue::Saga(SagaValue::Reported { already: false, recorded: String::new() });
+        refused.value = OpValue::Saga(SagaValue::Reported {
+            already: false,
+            recorded: String::new(),
+        });
         let verdict = check_ops(ops);
         let shown = ["stale-completion", "conflicting-completion"];
-        found += usize::from(verdict.anomalies.iter().any(|found| shown.contains(&found.name.as_str())));
+        found += usize::from(
+            verdict
+                .anomalies
+                .iter()
+                .any(|found| shown.contains(&found.name.as_str())),
+        );
     }
     // The checker cannot find every late result. If the task was not dispatched again, its result looks as if
     // it had arrived in time.
@@ -175,5 +207,8 @@ fn both_file_formats_are_supported_and_large_histories_are_checked() {
     let entries = large.len();
     let began = std::time::Instant::now();
     assert_eq!(check_ops(large).valid, Validity::Valid);
-    println!("{entries} entries in {:.2} s", began.elapsed().as_secs_f64());
+    println!(
+        "{entries} entries in {:.2} s",
+        began.elapsed().as_secs_f64()
+    );
 }

@@ -49,14 +49,20 @@ fn register(read_at_ms: u64, seen: i64) -> History {
             );
         }
     }
-    let read = Op::invoke(2, Function::Read, OpValue::Nil).with_key("k").with_staleness_ms(1_500);
+    let read = Op::invoke(2, Function::Read, OpValue::Nil)
+        .with_key("k")
+        .with_staleness_ms(1_500);
     script.call(read_at_ms, read_at_ms + 10, read, OpValue::Int(seen));
     script.history()
 }
 
 fn is_refused(history: &History) -> bool {
     let verdict = check(WorkloadKind::Register, history).expect("a checker");
-    verdict.valid == Validity::Invalid && verdict.anomalies.iter().any(|one| one.name == "nonlinearizable")
+    verdict.valid == Validity::Invalid
+        && verdict
+            .anomalies
+            .iter()
+            .any(|one| one.name == "nonlinearizable")
 }
 
 #[test]
@@ -75,7 +81,11 @@ fn a_stale_read_must_respect_its_bound() {
         (29_000, 3, true),
     ] {
         let history = register(read_at_ms, seen);
-        assert_eq!(is_refused(&history), refused, "a read at {read_at_ms} ms that sees {seen}");
+        assert_eq!(
+            is_refused(&history),
+            refused,
+            "a read at {read_at_ms} ms that sees {seen}"
+        );
     }
 }
 
@@ -94,13 +104,27 @@ fn only_stale_reads_are_moved() {
     let relaxed = history.relaxed();
     assert_eq!(relaxed.ops().len(), history.ops().len());
     let without = |history: &History| -> Vec<u64> {
-        history.ops().iter().filter(|op| op.staleness_ms.is_none()).map(|op| op.index).collect()
+        history
+            .ops()
+            .iter()
+            .filter(|op| op.staleness_ms.is_none())
+            .map(|op| op.index)
+            .collect()
     };
     assert_eq!(without(&relaxed), without(&history));
     for op in history.ops() {
-        assert_eq!(relaxed.at(op.index).map(|found| &found.value), Some(&op.value));
+        assert_eq!(
+            relaxed.at(op.index).map(|found| &found.value),
+            Some(&op.value)
+        );
     }
-    let moved = relaxed.calls().find(|call| call.invoke.staleness_ms.is_some()).expect("a stale read");
-    let before = history.calls().find(|call| call.invoke.staleness_ms.is_some()).expect("a stale read");
+    let moved = relaxed
+        .calls()
+        .find(|call| call.invoke.staleness_ms.is_some())
+        .expect("a stale read");
+    let before = history
+        .calls()
+        .find(|call| call.invoke.staleness_ms.is_some())
+        .expect("a stale read");
     assert!(moved.start < before.start && moved.end == before.end);
 }

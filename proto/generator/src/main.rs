@@ -36,11 +36,23 @@ fn run() -> Result<()> {
     let mode = match &arguments[..] {
         [] => Mode::Update,
         [option] if option == "--check" => Mode::Check,
-        _ => return Err(format!("unknown arguments {arguments:?}: the only option is --check").into()),
+        _ => {
+            return Err(
+                format!("unknown arguments {arguments:?}: the only option is --check").into(),
+            );
+        }
     };
-    synchronize(Path::new("src/client/protocol/generated"), native::generate, mode)?;
+    synchronize(
+        Path::new("src/client/protocol/generated"),
+        native::generate,
+        mode,
+    )?;
     synchronize(Path::new("src/compat/etcd/generated"), etcd::generate, mode)?;
-    synchronize(Path::new("src/compat/temporal/messages/generated"), temporal::generate, mode)
+    synchronize(
+        Path::new("src/compat/temporal/messages/generated"),
+        temporal::generate,
+        mode,
+    )
 }
 
 /// Compares `directory` with the files that `generate` writes, and updates it if the mode allows this.
@@ -57,7 +69,11 @@ fn synchronize(directory: &Path, generate: fn(&Path) -> Result<()>, mode: Mode) 
         }
         let path = directory.join(name);
         if mode == Mode::Check {
-            return Err(format!("{} doesn't match the .proto files: run scripts/fix", path.display()).into());
+            return Err(format!(
+                "{} doesn't match the .proto files: run scripts/fix",
+                path.display()
+            )
+            .into());
         }
         let result = match generated.get(name) {
             Some(contents) => fs::write(&path, contents),
@@ -72,8 +88,8 @@ fn synchronize(directory: &Path, generate: fn(&Path) -> Result<()>, mode: Mode) 
 /// Returns the contents of the files in a directory, by name.
 fn read_files(directory: &Path) -> Result<BTreeMap<OsString, Vec<u8>>> {
     let mut files = BTreeMap::new();
-    for entry in
-        fs::read_dir(directory).map_err(|error| format!("can't read {}: {error}", directory.display()))?
+    for entry in fs::read_dir(directory)
+        .map_err(|error| format!("can't read {}: {error}", directory.display()))?
     {
         let entry = entry?;
         files.insert(entry.file_name(), fs::read(entry.path())?);

@@ -30,10 +30,18 @@ pub fn generate(out: &Path) -> Result<()> {
     config.boxed(".kvorum.v1.SessionRequest.request.saga");
     // `Debug` must not print passwords and tokens.
     config.skip_debug(
-        ["LoginRequest", "LoginReply", "CreateUser", "ChangeAccessRequest"]
-            .map(|name| format!(".kvorum.v1.{name}")),
+        [
+            "LoginRequest",
+            "LoginReply",
+            "CreateUser",
+            "ChangeAccessRequest",
+        ]
+        .map(|name| format!(".kvorum.v1.{name}")),
     );
-    config.out_dir(out).service_generator(Box::new(ServiceStubs)).compile_fds(descriptors)?;
+    config
+        .out_dir(out)
+        .service_generator(Box::new(ServiceStubs))
+        .compile_fds(descriptors)?;
     Ok(())
 }
 

@@ -32,39 +32,61 @@ pub fn generate(out: &Path) -> Result<()> {
     fs::write(out.join("event_types.rs"), event_types(&descriptors)?)?;
 
     let mut config = prost_build::Config::new();
-    for oneof in
-        ["temporal.api.history.v1.HistoryEvent.attributes", "temporal.api.command.v1.Command.attributes"]
-    {
+    for oneof in [
+        "temporal.api.history.v1.HistoryEvent.attributes",
+        "temporal.api.command.v1.Command.attributes",
+    ] {
         config.type_attribute(oneof, "#[derive(::derive_more::From)]");
     }
-    config.enable_type_names().include_file("modules.rs").out_dir(out).compile_fds(descriptors)?;
+    config
+        .enable_type_names()
+        .include_file("modules.rs")
+        .out_dir(out)
+        .compile_fds(descriptors)?;
     Ok(())
 }
 
 /// Returns the directory of the `.proto` files in the crate `temporalio-protos`.
 fn proto_directory() -> Result<PathBuf> {
     let arguments = ["metadata", "--locked", "--format-version=1"];
-    let output = Command::new("cargo").args(arguments).stderr(Stdio::inherit()).output()?;
+    let output = Command::new("cargo")
+        .args(arguments)
+        .stderr(Stdio::inherit())
+        .output()?;
     if !output.status.success() {
         return Err("`cargo metadata` has failed".into());
     }
     let metadata: Value = serde_json::from_slice(&output.stdout)?;
-    let packages = metadata["packages"].as_array().ok_or("`cargo metadata` lists no packages")?;
-    let package = packages.iter().find(|package| package["name"] == "temporalio-protos");
+    let packages = metadata["packages"]
+        .as_array()
+        .ok_or("`cargo metadata` lists no packages")?;
+    let package = packages
+        .iter()
+        .find(|package| package["name"] == "temporalio-protos");
     let manifest = package.and_then(|package| package["manifest_path"].as_str());
-    Ok(Path::new(manifest.ok_or("temporalio-protos is not a dependency")?).with_file_name("protos"))
+    Ok(
+        Path::new(manifest.ok_or("temporalio-protos is not a dependency")?)
+            .with_file_name("protos"),
+    )
 }
 
 /// Returns a method that maps the attributes of an event to its type: `XEventAttributes` to `EventType::X`.
 fn event_types(descriptors: &FileDescriptorSet) -> Result<String> {
     let mut messages = descriptors.file.iter().flat_map(|file| &file.message_type);
-    let event = messages.find(|message| message.name() == "HistoryEvent").ok_or("HistoryEvent is missing")?;
+    let event = messages
+        .find(|message| message.name() == "HistoryEvent")
+        .ok_or("HistoryEvent is missing")?;
 
     let mut arms = String::new();
     for field in &event.field {
-        let message_name = field.type_name().trim_start_matches(".temporal.api.history.v1.");
+        let message_name = field
+            .type_name()
+            .trim_start_matches(".temporal.api.history.v1.");
         if let Some(event_type) = message_name.strip_suffix("EventAttributes") {
-            writeln!(arms, "            Self::{message_name}(_) => EventType::{event_type},")?;
+            writeln!(
+                arms,
+                "            Self::{message_name}(_) => EventType::{event_type},"
+            )?;
         }
     }
     Ok(format!(

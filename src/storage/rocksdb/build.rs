@@ -16,23 +16,32 @@ use std::path::{Path, PathBuf};
 const HEADER: &str = "rocksdb/c.h";
 
 /// Functions that the bindings require but older libraries lack.
-const NEWER: [&str; 3] =
-    ["rocksdb_flush_cfs", "rocksdb_write_buffer_manager_destroy", "rocksdb_writebatch_create_with_params"];
+const NEWER: [&str; 3] = [
+    "rocksdb_flush_cfs",
+    "rocksdb_write_buffer_manager_destroy",
+    "rocksdb_writebatch_create_with_params",
+];
 
 fn main() -> Result<(), Box<dyn Error>> {
     println!("cargo::rerun-if-changed=shim.cc");
     println!("cargo::rustc-check-cfg=cfg(system_rocksdb)");
-    for name in ["ROCKSDB_LIB_DIR", "ROCKSDB_COMPILE", "ROCKSDB_SYSTEM_INCLUDE_DIR", "KVORUM_RELEASE_ROCKSDB"]
-    {
+    for name in [
+        "ROCKSDB_LIB_DIR",
+        "ROCKSDB_COMPILE",
+        "ROCKSDB_SYSTEM_INCLUDE_DIR",
+        "KVORUM_RELEASE_ROCKSDB",
+    ] {
         println!("cargo::rerun-if-env-changed={name}");
     }
     if env::var_os("KVORUM_RELEASE_ROCKSDB").is_some() {
         return Ok(());
     }
     // This condition must be the same as in the build script of librocksdb-sys.
-    let compiles =
-        env::var("ROCKSDB_COMPILE").is_ok_and(|value| value == "1" || value.to_lowercase() == "true");
-    let Some(library_dir) = env::var_os("ROCKSDB_LIB_DIR").filter(|_| !compiles) else { return Ok(()) };
+    let compiles = env::var("ROCKSDB_COMPILE")
+        .is_ok_and(|value| value == "1" || value.to_lowercase() == "true");
+    let Some(library_dir) = env::var_os("ROCKSDB_LIB_DIR").filter(|_| !compiles) else {
+        return Ok(());
+    };
     println!("cargo::rustc-cfg=system_rocksdb");
     if env::var("PROFILE").is_ok_and(|profile| profile == "release") {
         println!(
@@ -41,11 +50,19 @@ fn main() -> Result<(), Box<dyn Error>> {
         );
     }
     let include = include_dir(Path::new(&library_dir))?;
-    println!("cargo::rustc-env=KVORUM_SYSTEM_ROCKSDB_MAJOR={}", major_version(&include)?);
+    println!(
+        "cargo::rustc-env=KVORUM_SYSTEM_ROCKSDB_MAJOR={}",
+        major_version(&include)?
+    );
     let declared = fs::read_to_string(include.join(HEADER))?;
     let mut shim = cc::Build::new();
-    shim.cpp(true).std("c++17").file("shim.cc").include(&include);
-    let missing = NEWER.iter().filter(|name| !declared.contains(&format!("{name}(")));
+    shim.cpp(true)
+        .std("c++17")
+        .file("shim.cc")
+        .include(&include);
+    let missing = NEWER
+        .iter()
+        .filter(|name| !declared.contains(&format!("{name}(")));
     for name in missing {
         shim.define(&format!("NEEDS_{}", name.to_uppercase()), None);
     }
@@ -59,8 +76,13 @@ fn major_version(include: &Path) -> Result<u32, Box<dyn Error>> {
     let header = include.join("rocksdb/version.h");
     println!("cargo::rerun-if-changed={}", header.display());
     let text = fs::read_to_string(header)?;
-    let major = text.lines().find_map(|line| line.strip_prefix("#define ROCKSDB_MAJOR"));
-    Ok(major.ok_or("rocksdb/version.h doesn't define ROCKSDB_MAJOR")?.trim().parse()?)
+    let major = text
+        .lines()
+        .find_map(|line| line.strip_prefix("#define ROCKSDB_MAJOR"));
+    Ok(major
+        .ok_or("rocksdb/version.h doesn't define ROCKSDB_MAJOR")?
+        .trim()
+        .parse()?)
 }
 
 /// Finds the headers that belong to the library in `library_dir`, such as `PREFIX/lib` or `PREFIX/lib/TARGET`. The shim
@@ -71,7 +93,9 @@ fn include_dir(library_dir: &Path) -> Result<PathBuf, String> {
     // would not compile.
     let candidates: Vec<PathBuf> = match env::var_os("ROCKSDB_SYSTEM_INCLUDE_DIR") {
         Some(dir) => vec![dir.into()],
-        None => ["../include", "../../include"].map(|relative| library_dir.join(relative)).into(),
+        None => ["../include", "../../include"]
+            .map(|relative| library_dir.join(relative))
+            .into(),
     };
     candidates.iter().find(|dir| dir.join(HEADER).exists()).cloned().ok_or_else(|| {
         format!(

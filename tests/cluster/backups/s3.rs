@@ -33,7 +33,10 @@ fn program() -> PathBuf {
             "minio-server",
             "--prefix",
         ];
-        let installed = Command::new("micromamba").args(arguments).arg(&dir).output();
+        let installed = Command::new("micromamba")
+            .args(arguments)
+            .arg(&dir)
+            .output();
         assert!(
             program.exists(),
             "this test needs an S3 server: put `minio` on the PATH, or `micromamba`, which installs it from \
@@ -53,12 +56,17 @@ pub struct S3Server {
 impl S3Server {
     pub async fn start(has_versions: bool) -> Self {
         let (address, port) = reserve_address();
-        let mut server =
-            Self { process: None, address, dir: tempfile::tempdir().expect("a directory"), _port: port };
+        let mut server = Self {
+            process: None,
+            address,
+            dir: tempfile::tempdir().expect("a directory"),
+            _port: port,
+        };
         server.restart().await;
         server.call("PUT", "bucket", None);
         if has_versions {
-            let setting = b"<VersioningConfiguration><Status>Enabled</Status></VersioningConfiguration>";
+            let setting =
+                b"<VersioningConfiguration><Status>Enabled</Status></VersioningConfiguration>";
             server.call("PUT", "bucket?versioning=", Some(setting));
         }
         server
@@ -71,9 +79,18 @@ impl S3Server {
     pub async fn restart(&mut self) {
         let mut command = Command::new(tokio::task::block_in_place(program));
         command
-            .args(["server", "data", "--certs-dir", "certs", "--address", &self.address])
+            .args([
+                "server",
+                "data",
+                "--certs-dir",
+                "certs",
+                "--address",
+                &self.address,
+            ])
             .current_dir(&self.dir);
-        command.env("MINIO_ROOT_USER", USER).env("MINIO_ROOT_PASSWORD", SECRET);
+        command
+            .env("MINIO_ROOT_USER", USER)
+            .env("MINIO_ROOT_PASSWORD", SECRET);
         command
             .env("MINIO_BROWSER", "off")
             .env("MINIO_UPDATE", "off")
@@ -119,10 +136,17 @@ impl S3Server {
             "-X",
             method,
         ]);
-        curl.args(["--user", &format!("{USER}:{SECRET}"), "-H", "x-amz-content-sha256: UNSIGNED-PAYLOAD"]);
+        curl.args([
+            "--user",
+            &format!("{USER}:{SECRET}"),
+            "-H",
+            "x-amz-content-sha256: UNSIGNED-PAYLOAD",
+        ]);
         if let Some(body) = body {
             curl.arg("--upload-file").arg(body);
         }
-        curl.arg(format!("http://{}/{path}", self.address)).output().expect("curl is installed")
+        curl.arg(format!("http://{}/{path}", self.address))
+            .output()
+            .expect("curl is installed")
     }
 }

@@ -48,13 +48,24 @@ pub struct Backups {
 
 impl Backups {
     pub fn new() -> Self {
-        let backups = Self { dir: tempfile::tempdir().expect("a directory"), s3: None };
-        success(kvorum().args(["backup", "create-key"]).arg(backups.key_file()).output());
+        let backups = Self {
+            dir: tempfile::tempdir().expect("a directory"),
+            s3: None,
+        };
+        success(
+            kvorum()
+                .args(["backup", "create-key"])
+                .arg(backups.key_file())
+                .output(),
+        );
         backups
     }
 
     pub async fn in_s3(has_versions: bool) -> Self {
-        Self { s3: Some(S3Server::start(has_versions).await), ..Self::new() }
+        Self {
+            s3: Some(S3Server::start(has_versions).await),
+            ..Self::new()
+        }
     }
 
     pub fn key_file(&self) -> PathBuf {
@@ -66,13 +77,22 @@ impl Backups {
     }
 
     fn environment(&self) -> Vec<(&'static str, String)> {
-        let location =
-            self.s3.as_ref().map_or(self.directory().display().to_string(), |_| "s3://bucket/backups".into());
+        let location = self
+            .s3
+            .as_ref()
+            .map_or(self.directory().display().to_string(), |_| {
+                "s3://bucket/backups".into()
+            });
         let own = [
             ("KVORUM_BACKUP_LOCATION", location),
-            ("KVORUM_BACKUP_KEY_FILE", self.key_file().display().to_string()),
+            (
+                "KVORUM_BACKUP_KEY_FILE",
+                self.key_file().display().to_string(),
+            ),
         ];
-        own.into_iter().chain(self.s3.iter().flat_map(S3Server::environment)).collect()
+        own.into_iter()
+            .chain(self.s3.iter().flat_map(S3Server::environment))
+            .collect()
     }
 
     /// Runs a runbook, or one of its sections, with this location.
@@ -80,13 +100,20 @@ impl Backups {
         let environment = self.environment();
         let endpoints = endpoints.join(",");
         let mut variables = vec![("KVORUM_ENDPOINTS", &*endpoints), ("KVORUM_DEADLINE", "2m")];
-        variables.extend(environment.iter().map(|(name, value)| (*name, value.as_str())));
+        variables.extend(
+            environment
+                .iter()
+                .map(|(name, value)| (*name, value.as_str())),
+        );
         crate::incidents::runbook::run_in(self.dir.path(), page, &variables).await
     }
 
     /// Turns `command` into `kvorum backup` with these arguments, which are separated by spaces.
     pub fn command(&self, mut command: Command, arguments: &str) -> Command {
-        command.envs(self.environment()).args(["--output", "json", "backup"]).args(arguments.split(' '));
+        command
+            .envs(self.environment())
+            .args(["--output", "json", "backup"])
+            .args(arguments.split(' '));
         command
     }
 
@@ -97,7 +124,10 @@ impl Backups {
 
     /// Runs a command that must fail with this exit code, and returns its output.
     pub fn fail(&self, command: Command, arguments: &str, code: i32) -> String {
-        let output = self.command(command, arguments).output().expect("the program starts");
+        let output = self
+            .command(command, arguments)
+            .output()
+            .expect("the program starts");
         assert_eq!(output.status.code(), Some(code), "{output:?}");
         String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned()
     }
@@ -131,9 +161,11 @@ impl Backups {
     pub fn write(&self, file: &str, content: Option<&[u8]>) {
         let path = self.directory().join(file);
         match (&self.s3, content) {
-            (Some(s3), _) => {
-                drop(s3.call(content.map_or("DELETE", |_| "PUT"), &format!("bucket/backups/{file}"), content))
-            }
+            (Some(s3), _) => drop(s3.call(
+                content.map_or("DELETE", |_| "PUT"),
+                &format!("bucket/backups/{file}"),
+                content,
+            )),
             (None, None) => fs::remove_file(path).expect("deleted"),
             (None, Some(content)) => {
                 fs::create_dir_all(path.parent().expect("a parent")).expect("created");
@@ -145,9 +177,22 @@ impl Backups {
 
 /// Returns the relative paths of the files of all backups in a directory.
 fn files_in(directory: &Path) -> Vec<String> {
-    let list = |path: PathBuf| fs::read_dir(path).into_iter().flatten().flatten().map(|entry| entry.path());
+    let list = |path: PathBuf| {
+        fs::read_dir(path)
+            .into_iter()
+            .flatten()
+            .flatten()
+            .map(|entry| entry.path())
+    };
     let files = list(directory.into()).flat_map(list);
-    files.map(|file| file.strip_prefix(directory).expect("inside").display().to_string()).collect()
+    files
+        .map(|file| {
+            file.strip_prefix(directory)
+                .expect("inside")
+                .display()
+                .to_string()
+        })
+        .collect()
 }
 
 /// A command that was stopped with SIGSTOP. Dropping it kills the command.
@@ -157,7 +202,10 @@ impl StalledCommand {
     /// Runs a command in short steps until `has_begun` returns true. So a slow check can't miss the moment.
     pub async fn start(command: Command, has_begun: impl AsyncFn() -> bool) -> Self {
         let mut command = tokio::process::Command::from(command);
-        command.stdout(Stdio::piped()).stderr(Stdio::piped()).kill_on_drop(true);
+        command
+            .stdout(Stdio::piped())
+            .stderr(Stdio::piped())
+            .kill_on_drop(true);
         let mut stalled = Self(command.spawn().expect("the program starts"));
         loop {
             stalled.signal(Signal::STOP);

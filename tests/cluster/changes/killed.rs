@@ -8,7 +8,8 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use kvorum::client::{
-    BeforeImage, Change, ChangeEvent, Changes, Cursor, ScanOptions, Since, SubscribeOptions, Timestamp,
+    BeforeImage, Change, ChangeEvent, Changes, Cursor, ScanOptions, Since, SubscribeOptions,
+    Timestamp,
 };
 use kvorum_test_support::seeded;
 use serde_json::Value;
@@ -35,10 +36,14 @@ struct ConsumerOutput {
 impl ConsumerOutput {
     fn parse_line(&mut self, line: &str) {
         // The last line of a killed process may be incomplete. The next run receives this event again.
-        let Ok(event) = serde_json::from_str::<Value>(line) else { return };
+        let Ok(event) = serde_json::from_str::<Value>(line) else {
+            return;
+        };
         match event["event"].as_str() {
             Some("changes") => self.received.push(changes(&event)),
-            Some("progress") => self.progress = Timestamp(event["ts"].as_u64().expect("a timestamp")),
+            Some("progress") => {
+                self.progress = Timestamp(event["ts"].as_u64().expect("a timestamp"))
+            }
             other => panic!("unexpected event {other:?}"),
         }
         self.cursor = Some(event["cursor"].as_str().expect("a cursor").to_owned());
@@ -60,7 +65,12 @@ fn changes(event: &Value) -> Changes {
     };
     Changes {
         commit_ts: Timestamp(event["commit_ts"].as_u64().expect("a timestamp")),
-        changes: event["changes"].as_array().expect("changes").iter().map(change).collect(),
+        changes: event["changes"]
+            .as_array()
+            .expect("changes")
+            .iter()
+            .map(change)
+            .collect(),
     }
 }
 
@@ -72,14 +82,31 @@ async fn consume(
     start_ts: Timestamp,
     end: Result<Duration, Timestamp>,
 ) {
-    let since = output.cursor.clone().unwrap_or_else(|| start_ts.to_string());
+    let since = output
+        .cursor
+        .clone()
+        .unwrap_or_else(|| start_ts.to_string());
     let mut command = tokio::process::Command::from(kvorum());
-    command.arg("--endpoints").arg(cluster.endpoints().join(","));
-    command.args(["--output", "json", "watch", "--before-images", "--progress", "--since", &since]);
+    command
+        .arg("--endpoints")
+        .arg(cluster.endpoints().join(","));
+    command.args([
+        "--output",
+        "json",
+        "watch",
+        "--before-images",
+        "--progress",
+        "--since",
+        &since,
+    ]);
     if let Err(until) = end {
         command.args(["--until", &until.to_string()]);
     }
-    let mut child = command.stdout(Stdio::piped()).kill_on_drop(true).spawn().expect("starts");
+    let mut child = command
+        .stdout(Stdio::piped())
+        .kill_on_drop(true)
+        .spawn()
+        .expect("starts");
     let mut lines = BufReader::new(child.stdout.take().expect("piped")).lines();
     let reading = async {
         while let Some(line) = lines.next_line().await.expect("reads") {
@@ -115,7 +142,9 @@ async fn a_repeatedly_killed_consumer_receives_everything_once_and_in_order() {
         let time = Duration::from_millis(seeded::random_range(60..500));
         consume(&cluster, &mut output, start_ts, Ok(time)).await;
         if kill % CONSUMER_KILLS_PER_NODE_KILL == 0 {
-            let leader = cluster.leader_of(&super::key(seeded::random_range(0..60))).await;
+            let leader = cluster
+                .leader_of(&super::key(seeded::random_range(0..60)))
+                .await;
             cluster.kill(leader);
             node_kills += 1;
             tokio::time::sleep(Duration::from_millis(300)).await;
@@ -123,10 +152,15 @@ async fn a_repeatedly_killed_consumer_receives_everything_once_and_in_order() {
         }
     }
     // On a busy machine, the writers need more time.
-    eventually(&format!("{MIN_COMMITS} transactions are committed"), async || {
-        let committed = writers.log.committed.lock().len();
-        (committed >= MIN_COMMITS).then_some(()).ok_or_else(|| format!("only {committed} are"))
-    })
+    eventually(
+        &format!("{MIN_COMMITS} transactions are committed"),
+        async || {
+            let committed = writers.log.committed.lock().len();
+            (committed >= MIN_COMMITS)
+                .then_some(())
+                .ok_or_else(|| format!("only {committed} are"))
+        },
+    )
     .await;
     let log = writers.stop().await;
     cluster.wait_serving().await;
@@ -142,9 +176,19 @@ async fn a_repeatedly_killed_consumer_receives_everything_once_and_in_order() {
     );
     log.check(&output.received);
     let replayed = replay(BTreeMap::new(), &output.received);
-    let rows = client.scan(ScanOptions::all().at(end)).collect_rows().await.expect("reads");
-    let rows: BTreeMap<Bytes, Bytes> = rows.into_iter().map(|row| (row.key, row.record.value)).collect();
-    assert_eq!(replayed, rows, "replaying the changes must result in the stored data");
+    let rows = client
+        .scan(ScanOptions::all().at(end))
+        .collect_rows()
+        .await
+        .expect("reads");
+    let rows: BTreeMap<Bytes, Bytes> = rows
+        .into_iter()
+        .map(|row| (row.key, row.record.value))
+        .collect();
+    assert_eq!(
+        replayed, rows,
+        "replaying the changes must result in the stored data"
+    );
     Cursor::from_str(&output.cursor.expect("a cursor")).expect("a valid cursor");
 }
 
@@ -157,12 +201,17 @@ async fn a_scan_continues_with_changes_without_gaps_or_duplicates() {
     tokio::time::sleep(Duration::from_secs(1)).await;
     // Subscribe to all keys, and then to some keys. The second subscription receives only parts of the
     // transactions.
-    let part = SubscribeOptions::prefix("0").and_prefix("m").and_prefix("7/2").before_images();
+    let part = SubscribeOptions::prefix("0")
+        .and_prefix("m")
+        .and_prefix("7/2")
+        .before_images();
     let whole = SubscribeOptions::all().before_images();
     for options in [whole, part] {
         let mut rows = BTreeMap::new();
         let mut received = Vec::new();
-        let mut stream = client.subscribe(options.clone().since(Since::Scan)).expect("subscribed");
+        let mut stream = client
+            .subscribe(options.clone().since(Since::Scan))
+            .expect("subscribed");
         // Three times, receive 20 events, and then subscribe again from the last cursor. This also interrupts
         // the scan of all keys.
         for resume in 0..3 {
@@ -199,8 +248,11 @@ async fn a_scan_continues_with_changes_without_gaps_or_duplicates() {
         received.retain(|changes| changes.commit_ts <= until);
         let replayed = replay(rows, &received);
         let mut expected = BTreeMap::new();
-        let ranges =
-            if options.ranges.is_empty() { vec![kvorum::types::KeyRange::all()] } else { options.ranges };
+        let ranges = if options.ranges.is_empty() {
+            vec![kvorum::types::KeyRange::all()]
+        } else {
+            options.ranges
+        };
         for range in ranges {
             let scan = ScanOptions::within(range).at(until);
             let rows = client.scan(scan).collect_rows().await.expect("reads");

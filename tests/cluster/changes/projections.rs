@@ -11,8 +11,8 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use kvorum::client::{
-    BeforeImage, ChangeEvent, Projection, ProjectionHandle, Row, ScanOptions, Since, SubscribeOptions,
-    Timestamp, Txn, clear_prefix,
+    BeforeImage, ChangeEvent, Projection, ProjectionHandle, Row, ScanOptions, Since,
+    SubscribeOptions, Timestamp, Txn, clear_prefix,
 };
 use kvorum::{Client, ErrorKind, Result};
 use kvorum_test_support::seeded;
@@ -42,7 +42,10 @@ struct Letters {
 impl Projection for Letters {
     fn subscription(&self) -> SubscribeOptions {
         let keys = kvorum::types::KeyRange::new("", Some(KEYS_END.into()));
-        SubscribeOptions::all().and_range(keys).since(self.since.clone()).before_images()
+        SubscribeOptions::all()
+            .and_range(keys)
+            .since(self.since.clone())
+            .before_images()
     }
 
     async fn apply(&self, event: &ChangeEvent, txn: &Txn) -> Result<()> {
@@ -74,7 +77,10 @@ type GroupCounts = (i64, i64);
 /// test also fails if a program reads an outdated row.
 async fn count(txn: &Txn, key: &[u8], before: Option<&Bytes>, after: Option<&Bytes>) -> Result<()> {
     let row = [b"{view/", &key[..1]].concat();
-    let (mut keys, mut sum) = txn.get(&row).await?.map_or((0, 0), |record| counts(&record.value));
+    let (mut keys, mut sum) = txn
+        .get(&row)
+        .await?
+        .map_or((0, 0), |record| counts(&record.value));
     keys += i64::from(after.is_some()) - i64::from(before.is_some());
     sum += after.map_or(0, number) - before.map_or(0, number);
     txn.add("{view/received", 1)?;
@@ -84,24 +90,38 @@ async fn count(txn: &Txn, key: &[u8], before: Option<&Bytes>, after: Option<&Byt
 fn counts(value: &[u8]) -> GroupCounts {
     let text = std::str::from_utf8(value).expect("text");
     let (keys, sum) = text.split_once(' ').expect("two numbers");
-    (keys.parse().expect("a number"), sum.parse().expect("a number"))
+    (
+        keys.parse().expect("a number"),
+        sum.parse().expect("a number"),
+    )
 }
 
 fn number(value: &Bytes) -> i64 {
     let text = std::str::from_utf8(value).expect("text");
-    text.split(' ').next().expect("a number").parse().expect("a number")
+    text.split(' ')
+        .next()
+        .expect("a number")
+        .parse()
+        .expect("a number")
 }
 
 async fn view(client: &Client) -> BTreeMap<Bytes, GroupCounts> {
-    let rows = client.scan(ScanOptions::prefix("{view/").at(client.timestamp().await.expect("a timestamp")));
+    let rows = client
+        .scan(ScanOptions::prefix("{view/").at(client.timestamp().await.expect("a timestamp")));
     let rows = rows.collect_rows().await.expect("reads");
     let rows = rows.into_iter().filter(|row| row.key != "{view/received");
-    rows.map(|row| (row.key.slice(6..), counts(&row.record.value))).filter(|row| row.1 != (0, 0)).collect()
+    rows.map(|row| (row.key.slice(6..), counts(&row.record.value)))
+        .filter(|row| row.1 != (0, 0))
+        .collect()
 }
 
 /// Computes the expected read model from the rows at a timestamp.
 async fn expected(client: &Client, at: Timestamp) -> BTreeMap<Bytes, GroupCounts> {
-    let rows = client.scan(ScanOptions::range("", KEYS_END).at(at)).collect_rows().await.expect("reads");
+    let rows = client
+        .scan(ScanOptions::range("", KEYS_END).at(at))
+        .collect_rows()
+        .await
+        .expect("reads");
     let mut expected = BTreeMap::new();
     for row in rows {
         let counts: &mut GroupCounts = expected.entry(row.key.slice(..1)).or_default();
@@ -112,13 +132,26 @@ async fn expected(client: &Client, at: Timestamp) -> BTreeMap<Bytes, GroupCounts
 
 async fn start(client: &Client, since: Since) -> ProjectionHandle {
     loop {
-        let project = client.projection("letters", Letters { since: since.clone() });
+        let project = client.projection(
+            "letters",
+            Letters {
+                since: since.clone(),
+            },
+        );
         // Use few events in each transaction. There are then many transactions, and a stop often interrupts
         // one.
-        match project.checkpoint("{checkpoint").batch_events(20).start().await {
+        match project
+            .checkpoint("{checkpoint")
+            .batch_events(20)
+            .start()
+            .await
+        {
             Ok(running) => return running,
             Err(error) => assert!(
-                matches!(error.kind, ErrorKind::Unavailable | ErrorKind::Undetermined | ErrorKind::Conflict),
+                matches!(
+                    error.kind,
+                    ErrorKind::Unavailable | ErrorKind::Undetermined | ErrorKind::Conflict
+                ),
                 "{error}"
             ),
         }
@@ -149,7 +182,9 @@ async fn kill_leaders(cluster: &mut Cluster, kills: usize, condition: impl Fn() 
     let mut killed = 0;
     while killed < kills && condition() {
         tokio::time::sleep(Duration::from_secs(2)).await;
-        let leader = cluster.leader_of(&super::key(seeded::random_range(0..60))).await;
+        let leader = cluster
+            .leader_of(&super::key(seeded::random_range(0..60)))
+            .await;
         cluster.kill(leader);
         killed += 1;
         tokio::time::sleep(Duration::from_millis(500)).await;
@@ -170,20 +205,34 @@ async fn a_repeatedly_stopped_projection_applies_each_change_once() {
     let mut programs = JoinSet::new();
     for _ in 0..2 {
         // Each program has its own client.
-        programs.spawn(program(cluster.client().await, Since::Scan, Arc::clone(&stops)));
+        programs.spawn(program(
+            cluster.client().await,
+            Since::Scan,
+            Arc::clone(&stops),
+        ));
     }
-    let killed = kill_leaders(&mut cluster, NODE_KILLS, || stops.load(Ordering::Relaxed) < 2 * STOPS).await;
+    let killed = kill_leaders(&mut cluster, NODE_KILLS, || {
+        stops.load(Ordering::Relaxed) < 2 * STOPS
+    })
+    .await;
     let superseded: usize = programs.join_all().await.into_iter().sum();
     // When `wait_for` returns for the timestamp of a write, the read model must contain this write.
     let running = start(&client, Since::Scan).await;
-    let written = client.put("0/own", "1000000007 own").await.expect("writes").commit_ts;
+    let written = client
+        .put("0/own", "1000000007 own")
+        .await
+        .expect("writes")
+        .commit_ts;
     assert!(running.wait_for(written, TIMEOUT).await.expect("reached") >= written);
     assert!(view(&client).await[&b"0"[..]].1 >= 1_000_000_007);
     let log = writers.stop().await;
     let end = client.timestamp().await.expect("a timestamp");
     assert!(running.wait_for(end, TIMEOUT).await.expect("reached") >= end);
     let status = running.status();
-    assert!(status.watermark >= end && status.ended.is_none(), "{status:?}");
+    assert!(
+        status.watermark >= end && status.ended.is_none(),
+        "{status:?}"
+    );
     assert!(running.lag().await.expect("read").expect("a known lag") < TIMEOUT);
     assert_eq!(view(&client).await, expected(&client, end).await);
     println!(
@@ -194,11 +243,16 @@ async fn a_repeatedly_stopped_projection_applies_each_change_once() {
         status.events,
         status.commits
     );
-    assert!(superseded > 0, "neither program took the projection over from the other");
+    assert!(
+        superseded > 0,
+        "neither program took the projection over from the other"
+    );
     // Build the read model again from the beginning while writes continue. It must also be correct.
     running.stop().await;
     let writers = Writers::start(&client, 2);
-    let project = client.projection("letters", Letters { since: Since::Scan }).checkpoint("{checkpoint");
+    let project = client
+        .projection("letters", Letters { since: Since::Scan })
+        .checkpoint("{checkpoint");
     let running = project.restart().start().await.expect("starts");
     tokio::time::sleep(Duration::from_secs(1)).await;
     writers.stop().await;
@@ -231,7 +285,12 @@ async fn a_projection_without_a_scan_applies_each_change_once() {
         .get("{view/received")
         .await
         .expect("get")
-        .map_or(0, |record| std::str::from_utf8(&record.value).expect("text").parse().expect("a number"));
+        .map_or(0, |record| {
+            std::str::from_utf8(&record.value)
+                .expect("text")
+                .parse()
+                .expect("a number")
+        });
     let mut existing = std::collections::BTreeSet::new();
     let mut written = 0_usize;
     for (key, value) in log.committed.lock().values().flatten() {
@@ -252,18 +311,31 @@ async fn the_killed_sqlite_example_matches_the_store() {
     let file = cluster.dir.path().join("view.sqlite");
     let command = |more: &[&str]| {
         let mut command = tokio::process::Command::from(rust_example("sqlite_view"));
-        command.arg(&file).args(more).args(cluster.endpoints()).stdin(Stdio::null()).kill_on_drop(true);
+        command
+            .arg(&file)
+            .args(more)
+            .args(cluster.endpoints())
+            .stdin(Stdio::null())
+            .kill_on_drop(true);
         command
     };
     for _ in 0..EXAMPLE_KILLS {
         let mut child = command(&[]).stdout(Stdio::null()).spawn().expect("starts");
         tokio::time::sleep(Duration::from_millis(seeded::random_range(100..1500))).await;
-        assert_eq!(child.try_wait().expect("a status"), None, "the example runs until it is killed");
+        assert_eq!(
+            child.try_wait().expect("a status"),
+            None,
+            "the example runs until it is killed"
+        );
         child.kill().await.expect("killed");
     }
     // The example runs until a timestamp that is 8 seconds in the future, so it also receives writes that are
     // made in the meantime. Leaders are killed while it runs.
-    let until = client.timestamp().await.expect("a timestamp").plus(8000 << Timestamp::LOGICAL_BITS);
+    let until = client
+        .timestamp()
+        .await
+        .expect("a timestamp")
+        .plus(8000 << Timestamp::LOGICAL_BITS);
     let received = command(&["--until", &until.to_string()]).output();
     let endpoints = cluster.endpoints();
     let received = tokio::spawn(received);
@@ -279,10 +351,15 @@ async fn the_killed_sqlite_example_matches_the_store() {
     let stored = stored(&client).await;
     assert_eq!(rows(&file), stored);
     assert!(out.contains(&format!("{} rows, ", stored.len())), "{out}");
-    println!("{} rows after {EXAMPLE_KILLS} kills of the example and {nodes} of leaders", stored.len());
+    println!(
+        "{} rows after {EXAMPLE_KILLS} kills of the example and {nodes} of leaders",
+        stored.len()
+    );
     // Empty the table and start again with a scan. The result must be the same.
     let database = Connection::open(&file).expect("opens");
-    database.execute_batch("DELETE FROM rows; DELETE FROM position;").expect("emptied");
+    database
+        .execute_batch("DELETE FROM rows; DELETE FROM position;")
+        .expect("emptied");
     drop(database);
     assert!(update().contains("starting with a scan"));
     assert_eq!(rows(&file), stored);
@@ -299,13 +376,21 @@ async fn read_models_start_over_after_truncation() {
     let began = client.timestamp().await.expect("a timestamp");
     running.wait_for(began, TIMEOUT).await.expect("reached");
     running.stop().await;
-    assert!(run_once(&file, &cluster.endpoints()).0.contains("starting with a scan"));
+    assert!(
+        run_once(&file, &cluster.endpoints())
+            .0
+            .contains("starting with a scan")
+    );
     assert_eq!(rows(&file), stored(&client).await);
     let applied_ts = client.timestamp().await.expect("a timestamp");
     let writers = Writers::start(&client, 4);
     eventually("changes are truncated", async || {
         let all = kvorum::types::KeyRange::all();
-        match client.connection().count_changes_after(&[all], applied_ts).await {
+        match client
+            .connection()
+            .count_changes_after(&[all], applied_ts)
+            .await
+        {
             Err(error) if error.oldest.is_some() => Ok(()),
             other => Err(format!("{other:?}")),
         }
@@ -314,24 +399,42 @@ async fn read_models_start_over_after_truncation() {
     writers.stop().await;
     for _ in 0..2 {
         let error = start(&client, Since::Scan).await.ended().await;
-        assert_eq!((error.kind, error.oldest.is_some()), (ErrorKind::TooOld, true), "{error}");
-        assert_eq!(view(&client).await[&super::key(1)[..1]], (1, 1), "the read model is unchanged");
+        assert_eq!(
+            (error.kind, error.oldest.is_some()),
+            (ErrorKind::TooOld, true),
+            "{error}"
+        );
+        assert_eq!(
+            view(&client).await[&super::key(1)[..1]],
+            (1, 1),
+            "the read model is unchanged"
+        );
     }
-    let project = client.projection("letters", Letters { since: Since::Scan }).checkpoint("{checkpoint");
+    let project = client
+        .projection("letters", Letters { since: Since::Scan })
+        .checkpoint("{checkpoint");
     let running = project.restart().start().await.expect("starts");
     let end = client.timestamp().await.expect("a timestamp");
     running.wait_for(end, TIMEOUT).await.expect("reached");
     running.stop().await;
     assert_eq!(view(&client).await, expected(&client, end).await);
     let (out, err) = run_once(&file, &cluster.endpoints());
-    assert!(err.contains("starting over with a scan") && out.contains("starting with a scan"), "{out}{err}");
+    assert!(
+        err.contains("starting over with a scan") && out.contains("starting with a scan"),
+        "{out}{err}"
+    );
     assert_eq!(rows(&file), stored(&client).await);
 }
 
 /// Runs the example until it is up to date. Returns its output and its errors.
 fn run_once(file: &Path, endpoints: &[String]) -> (String, String) {
     let mut command = rust_example("sqlite_view");
-    let output = command.arg(file).arg("--once").args(endpoints).output().expect("runs");
+    let output = command
+        .arg(file)
+        .arg("--once")
+        .args(endpoints)
+        .output()
+        .expect("runs");
     let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
     let out = text(&output.stdout);
     let err = text(&output.stderr);
@@ -341,8 +444,17 @@ fn run_once(file: &Path, endpoints: &[String]) -> (String, String) {
 
 /// Returns the expected contents of the example's table. There must be no writers.
 async fn stored(client: &Client) -> SqliteRows {
-    let stored = client.scan(ScanOptions::all()).collect_rows().await.expect("reads");
-    let row = |row: Row| (row.key.to_vec(), (row.record.value.to_vec(), row.record.commit_ts.0));
+    let stored = client
+        .scan(ScanOptions::all())
+        .collect_rows()
+        .await
+        .expect("reads");
+    let row = |row: Row| {
+        (
+            row.key.to_vec(),
+            (row.record.value.to_vec(), row.record.commit_ts.0),
+        )
+    };
     stored.into_iter().map(row).collect()
 }
 
@@ -351,8 +463,16 @@ type SqliteRows = BTreeMap<Vec<u8>, (Vec<u8>, u64)>;
 
 fn rows(file: &Path) -> SqliteRows {
     let database = Connection::open(file).expect("opens");
-    let mut rows = database.prepare("SELECT key, value, commit_ts FROM rows").expect("prepared");
-    let rows =
-        rows.query_map([], |row| Ok((row.get(0)?, (row.get(1)?, row.get::<_, i64>(2)?.cast_unsigned()))));
-    rows.expect("reads").collect::<rusqlite::Result<_>>().expect("reads")
+    let mut rows = database
+        .prepare("SELECT key, value, commit_ts FROM rows")
+        .expect("prepared");
+    let rows = rows.query_map([], |row| {
+        Ok((
+            row.get(0)?,
+            (row.get(1)?, row.get::<_, i64>(2)?.cast_unsigned()),
+        ))
+    });
+    rows.expect("reads")
+        .collect::<rusqlite::Result<_>>()
+        .expect("reads")
 }

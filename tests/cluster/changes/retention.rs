@@ -25,7 +25,10 @@ async fn write_for(client: &kvorum::Client, time: Duration) -> u64 {
             let mut count = 0_u64;
             while Instant::now() < until {
                 let value = Bytes::from(vec![b'v'; VALUE_BYTES]);
-                client.put(super::key(writer * 3 + count % 3), value).await.expect("writes");
+                client
+                    .put(super::key(writer * 3 + count % 3), value)
+                    .await
+                    .expect("writes");
                 count += 1;
             }
             count
@@ -58,15 +61,34 @@ async fn slow_consumers_do_not_delay_truncation() {
     client.put(super::key(0), "first").await.expect("writes");
     // One consumer stops after its first event, and another one is slow.
     let options = SubscribeOptions::all().since(Since::Oldest);
-    let stopped = client.consumers().open("stopped", options.clone()).await.expect("opens");
-    let first = stopped.subscribe().expect("subscribed").recv().await.expect("an event");
-    stopped.acknowledge(&first.cursor()).await.expect("acknowledged");
-    let slow = client.consumers().open("slow", options.clone()).await.expect("opens");
+    let stopped = client
+        .consumers()
+        .open("stopped", options.clone())
+        .await
+        .expect("opens");
+    let first = stopped
+        .subscribe()
+        .expect("subscribed")
+        .recv()
+        .await
+        .expect("an event");
+    stopped
+        .acknowledge(&first.cursor())
+        .await
+        .expect("acknowledged");
+    let slow = client
+        .consumers()
+        .open("slow", options.clone())
+        .await
+        .expect("opens");
     let slow_task = tokio::spawn(async move {
         let mut stream = slow.subscribe().expect("subscribed");
         loop {
             match stream.recv().await {
-                Ok(delivery) => slow.acknowledge(&delivery.cursor()).await.expect("acknowledged"),
+                Ok(delivery) => slow
+                    .acknowledge(&delivery.cursor())
+                    .await
+                    .expect("acknowledged"),
                 Err(error) => return error,
             }
             tokio::time::sleep(Duration::from_millis(10)).await;
@@ -74,23 +96,45 @@ async fn slow_consumers_do_not_delay_truncation() {
     });
     let written = write_for(&client, Duration::from_secs(15)).await;
     let available_count = eventually("the available changes are counted", async || {
-        count_available(&client).await.map_err(|error| error.to_string())
+        count_available(&client)
+            .await
+            .map_err(|error| error.to_string())
     });
     let available_count = available_count.await as u64;
     println!("{available_count} of {written} changes are available");
     // Changes are kept for only a little more than four seconds, and the writes took 15 seconds. Less than
     // half of the changes must therefore be available.
-    assert!(available_count < written / 2, "changes are kept for the slow consumers");
+    assert!(
+        available_count < written / 2,
+        "changes are kept for the slow consumers"
+    );
     let error = slow_task.await.expect("no panic");
-    assert_eq!((error.kind, error.oldest.is_some()), (ErrorKind::TooOld, true), "{error}");
-    let stopped_again = client.consumers().open("stopped", options.clone()).await.expect("opens");
-    let error =
-        stopped_again.subscribe().expect("subscribed").recv().await.expect_err("the changes are truncated");
+    assert_eq!(
+        (error.kind, error.oldest.is_some()),
+        (ErrorKind::TooOld, true),
+        "{error}"
+    );
+    let stopped_again = client
+        .consumers()
+        .open("stopped", options.clone())
+        .await
+        .expect("opens");
+    let error = stopped_again
+        .subscribe()
+        .expect("subscribed")
+        .recv()
+        .await
+        .expect_err("the changes are truncated");
     let oldest = error.oldest.expect("the oldest available timestamp");
     assert_eq!(error.kind, ErrorKind::TooOld, "{error}");
     assert!(oldest > Timestamp::ZERO);
     eventually("both consumers are listed as truncated", async || {
-        let consumers = client.consumers().list().all().await.map_err(|error| error.to_string())?;
+        let consumers = client
+            .consumers()
+            .list()
+            .all()
+            .await
+            .map_err(|error| error.to_string())?;
         if consumers.iter().all(|consumer| consumer.truncated) {
             Ok(())
         } else {
@@ -99,18 +143,36 @@ async fn slow_consumers_do_not_delay_truncation() {
     })
     .await;
     // The documented recovery: a scan, and then the changes after it.
-    let consumer = client.consumers().reset("stopped", options.since(Since::Scan)).await.expect("opens");
+    let consumer = client
+        .consumers()
+        .reset("stopped", options.since(Since::Scan))
+        .await
+        .expect("opens");
     let mut stream = consumer.subscribe().expect("subscribed");
     let until = client.timestamp().await.expect("a timestamp");
     let rows = read_until(&mut stream, until).await;
-    let found = rows.iter().filter(|delivery| matches!(delivery.event, ChangeEvent::Row(_))).count();
-    let stored = client.scan(ScanOptions::all().at(until)).collect_rows().await.expect("reads").len();
+    let found = rows
+        .iter()
+        .filter(|delivery| matches!(delivery.event, ChangeEvent::Row(_)))
+        .count();
+    let stored = client
+        .scan(ScanOptions::all().at(until))
+        .collect_rows()
+        .await
+        .expect("reads")
+        .len();
     assert_eq!(found, stored);
-    consumer.acknowledge(&rows.last().expect("progress").cursor()).await.expect("acknowledged");
+    consumer
+        .acknowledge(&rows.last().expect("progress").cursor())
+        .await
+        .expect("acknowledged");
     let written = client.put("after", "all").await.expect("writes");
     loop {
         if let ChangeEvent::Changes(changes) = stream.recv().await.expect("an event").event {
-            assert_eq!((changes.commit_ts, &changes.changes[0].key[..]), (written.commit_ts, &b"after"[..]));
+            assert_eq!(
+                (changes.commit_ts, &changes.changes[0].key[..]),
+                (written.commit_ts, &b"after"[..])
+            );
             break;
         }
     }
@@ -120,11 +182,21 @@ async fn slow_consumers_do_not_delay_truncation() {
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "slow: run scripts/test --all"]
 async fn a_changelog_is_truncated_by_size() {
-    let cluster =
-        Cluster::start_with(3, 1, &[("KVORUM_CHANGELOG_MIB", "1"), ("KVORUM_CHANGELOG_RETENTION", "20s")])
-            .await;
+    let cluster = Cluster::start_with(
+        3,
+        1,
+        &[
+            ("KVORUM_CHANGELOG_MIB", "1"),
+            ("KVORUM_CHANGELOG_RETENTION", "20s"),
+        ],
+    )
+    .await;
     let client = cluster.client().await;
-    let first_ts = client.put(super::key(0), "first").await.expect("writes").commit_ts;
+    let first_ts = client
+        .put(super::key(0), "first")
+        .await
+        .expect("writes")
+        .commit_ts;
     write_for(&client, Duration::from_secs(6)).await;
     eventually("the changelog is truncated", async || {
         // The retention time has not passed yet, so the changelog was truncated because of its size.
@@ -139,12 +211,15 @@ async fn a_changelog_is_truncated_by_size() {
     })
     .await;
     let max_changes = 1024 * 1024 / VALUE_BYTES;
-    eventually("the changelog is within its size limit", async || match count_available(&client).await {
-        Ok(kept) if kept <= max_changes => Ok(()),
-        Err(error) => Err(error.to_string()),
-        Ok(kept) => {
-            Err(format!("{kept} changes of {VALUE_BYTES} bytes are kept, over the limit of {max_changes}"))
-        }
-    })
+    eventually(
+        "the changelog is within its size limit",
+        async || match count_available(&client).await {
+            Ok(kept) if kept <= max_changes => Ok(()),
+            Err(error) => Err(error.to_string()),
+            Ok(kept) => Err(format!(
+                "{kept} changes of {VALUE_BYTES} bytes are kept, over the limit of {max_changes}"
+            )),
+        },
+    )
     .await;
 }

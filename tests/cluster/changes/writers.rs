@@ -84,7 +84,9 @@ fn random_writes(number: u64) -> Writes {
     while writes.len() < count {
         let is_delete = !writes.is_empty() && seeded::random_range(0..3) == 0;
         let value = (!is_delete).then(|| Bytes::from(format!("{number} {}", writes.len())));
-        writes.entry(key(seeded::random_range(0..KEYS))).or_insert(value);
+        writes
+            .entry(key(seeded::random_range(0..KEYS)))
+            .or_insert(value);
     }
     writes
 }
@@ -121,10 +123,16 @@ impl TxnLog {
             let commit_ts = changes.commit_ts;
             assert!(commit_ts > last, "{commit_ts} was received after {last}");
             last = commit_ts;
-            let writes: Writes =
-                changes.changes.iter().map(|change| (change.key.clone(), change.value.clone())).collect();
+            let writes: Writes = changes
+                .changes
+                .iter()
+                .map(|change| (change.key.clone(), change.value.clone()))
+                .collect();
             match committed.remove(&commit_ts) {
-                Some(written) => assert_eq!(writes, written, "the writes of the transaction at {commit_ts}"),
+                Some(written) => assert_eq!(
+                    writes, written,
+                    "the writes of the transaction at {commit_ts}"
+                ),
                 // The transaction was not acknowledged, so it must be one of those with an unknown outcome.
                 None => {
                     let number = number(&writes);
@@ -136,15 +144,26 @@ impl TxnLog {
                 }
             }
         }
-        assert!(committed.is_empty(), "never received: {:?}", committed.first_key_value());
+        assert!(
+            committed.is_empty(),
+            "never received: {:?}",
+            committed.first_key_value()
+        );
     }
 }
 
 /// Returns the number of a transaction, which is in all of its values.
 fn number(writes: &Writes) -> u64 {
-    let value = writes.values().flatten().next().expect("at least one value");
+    let value = writes
+        .values()
+        .flatten()
+        .next()
+        .expect("at least one value");
     let text = std::str::from_utf8(value).expect("text");
-    text.split(' ').next().and_then(|number| number.parse().ok()).expect("a number")
+    text.split(' ')
+        .next()
+        .and_then(|number| number.parse().ok())
+        .expect("a number")
 }
 
 /// Applies changes to `rows` and returns the result. Checks that each before-image equals the value that the
@@ -161,10 +180,17 @@ pub fn replay(mut rows: BTreeMap<Bytes, Bytes>, received: &[Changes]) -> BTreeMa
                 BeforeImage::Value(value) => Some(value.clone()),
                 BeforeImage::Absent => None,
                 other => {
-                    panic!("unexpected before-image {other:?} of {:?} at {}", change.key, changes.commit_ts)
+                    panic!(
+                        "unexpected before-image {other:?} of {:?} at {}",
+                        change.key, changes.commit_ts
+                    )
                 }
             };
-            assert_eq!(before, current, "the before-image of {:?} at {}", change.key, changes.commit_ts);
+            assert_eq!(
+                before, current,
+                "the before-image of {:?} at {}",
+                change.key, changes.commit_ts
+            );
         }
     }
     rows

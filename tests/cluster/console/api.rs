@@ -12,12 +12,18 @@ struct Api(reqwest::Client, String);
 
 impl Api {
     fn of(cluster: &Cluster) -> Self {
-        Self(http_client(rustls::RootCertStore::empty()), format!("http://{}", cluster.nodes[0].http))
+        Self(
+            http_client(rustls::RootCertStore::empty()),
+            format!("http://{}", cluster.nodes[0].http),
+        )
     }
 
     async fn send(request: reqwest::RequestBuilder) -> (u16, Value) {
         let reply = request.send().await.expect("a reply");
-        (reply.status().as_u16(), reply.text().await.expect("a body").parse().expect("JSON"))
+        (
+            reply.status().as_u16(),
+            reply.text().await.expect("a body").parse().expect("JSON"),
+        )
     }
 
     async fn try_get(&self, path: &str) -> (u16, Value) {
@@ -60,31 +66,56 @@ async fn other_websites_cannot_use_a_node_without_tls() {
     let api = Api::of(&cluster);
     let write = async |headers: &[(&str, &str)]| {
         let body = json!({ "key": "a", "value": "b", "expected_commit_ts": 0 });
-        let request = api.0.post(format!("{}/api/v1/key", api.1)).body(body.to_string());
-        Api::send(headers.iter().fold(request, |request, (name, value)| request.header(*name, *value)))
-            .await
+        let request = api
             .0
+            .post(format!("{}/api/v1/key", api.1))
+            .body(body.to_string());
+        Api::send(headers.iter().fold(request, |request, (name, value)| {
+            request.header(*name, *value)
+        }))
+        .await
+        .0
     };
     let json = ("content-type", "application/json");
     let foreign = ("origin", "http://evil.example");
     assert_eq!(write(&[("content-type", "text/plain")]).await, 400);
     assert_eq!(write(&[json, foreign]).await, 403);
-    assert_eq!(write(&[json, foreign, ("host", "evil.example")]).await, 403, "DNS rebinding");
+    assert_eq!(
+        write(&[json, foreign, ("host", "evil.example")]).await,
+        403,
+        "DNS rebinding"
+    );
     assert_eq!(cluster.client().await.get("a").await.expect("read"), None);
-    assert_eq!([write(&[json, ("origin", &api.1)]).await, write(&[json]).await], [200, 409]);
+    assert_eq!(
+        [
+            write(&[json, ("origin", &api.1)]).await,
+            write(&[json]).await
+        ],
+        [200, 409]
+    );
 
     let page = api.0.get(&api.1).send().await.expect("a reply");
-    let policy = page.headers()["content-security-policy"].to_str().expect("text");
+    let policy = page.headers()["content-security-policy"]
+        .to_str()
+        .expect("text");
     assert!(
         policy.contains("default-src 'none'")
             && policy.contains("frame-ancestors 'none'")
             && !policy.contains("unsafe")
     );
-    let again = api.0.get(&api.1).header("if-none-match", &page.headers()["etag"]).send().await;
+    let again = api
+        .0
+        .get(&api.1)
+        .header("if-none-match", &page.headers()["etag"])
+        .send()
+        .await;
     assert_eq!(again.expect("a reply").status(), 304);
-    for (path, status) in
-        [("keys?prefx=a", 400), ("keys?limit=201", 400), ("key?key=%5C", 400), ("nothing", 404)]
-    {
+    for (path, status) in [
+        ("keys?prefx=a", 400),
+        ("keys?limit=201", 400),
+        ("key?key=%5C", 400),
+        ("nothing", 404),
+    ] {
         assert_eq!(api.try_get(path).await.0, status, "{path}");
     }
 }
@@ -95,23 +126,56 @@ async fn pages_contain_each_key_change_and_saga_exactly_once() {
     let api = Api::of(&cluster);
     let client = cluster.client().await;
     let before = client.timestamp().await.expect("a timestamp");
-    let keys: [&[u8]; 9] = [b"a", b"a/1", b"a/2", b"a/3/x", b"a0", b"m/1", b"m/2", b"z\\", b"\xff/\xff"];
+    let keys: [&[u8]; 9] = [
+        b"a",
+        b"a/1",
+        b"a/2",
+        b"a/3/x",
+        b"a0",
+        b"m/1",
+        b"m/2",
+        b"z\\",
+        b"\xff/\xff",
+    ];
     for key in keys {
         // Two of these values exceed the size of a scan.
         client.put(key, vec![b'x'; 40_000]).await.expect("written");
     }
-    let texts = ["a", "a/1", "a/2", "a/3/x", "a0", "m/1", "m/2", r"z\\", r"\xff/\xff"];
+    let texts = [
+        "a",
+        "a/1",
+        "a/2",
+        "a/3/x",
+        "a0",
+        "m/1",
+        "m/2",
+        r"z\\",
+        r"\xff/\xff",
+    ];
     for limit in [1, 2, 50] {
         let list = async |query| {
-            api.all(&format!("keys?limit={limit}&{query}"), ("entries", "key"), ("next", "from")).await
+            api.all(
+                &format!("keys?limit={limit}&{query}"),
+                ("entries", "key"),
+                ("next", "from"),
+            )
+            .await
         };
         assert_eq!(list("prefix=").await, texts);
-        assert_eq!(list("delimiter=/").await, ["a", "a/", "a0", "m/", r"z\\", r"\xff/"]);
+        assert_eq!(
+            list("delimiter=/").await,
+            ["a", "a/", "a0", "m/", r"z\\", r"\xff/"]
+        );
         assert_eq!(list("delimiter=/&prefix=a/").await, ["a/1", "a/2", "a/3/"]);
     }
-    assert_eq!(api.get(&format!("keys?at_ts={before}")).await["entries"], json!([]));
+    assert_eq!(
+        api.get(&format!("keys?at_ts={before}")).await["entries"],
+        json!([])
+    );
 
-    let large = (0..450).fold(Batch::new(), |batch, number| batch.then_put(format!("n/{number}"), ""));
+    let large = (0..450).fold(Batch::new(), |batch, number| {
+        batch.then_put(format!("n/{number}"), "")
+    });
     client.batch(large).await.expect("written");
     let mut changes = 0;
     let mut after_ts = json!(before.0);
@@ -122,12 +186,31 @@ async fn pages_contain_each_key_change_and_saga_exactly_once() {
         after_ts = page["next_ts"].clone();
     }
     assert_eq!(changes, keys.len() as u64 + 450);
-    assert_eq!(api.get(&format!("changes?after_ts={after_ts}&wait_ms=500")).await["changes"], json!([]));
+    assert_eq!(
+        api.get(&format!("changes?after_ts={after_ts}&wait_ms=500"))
+            .await["changes"],
+        json!([])
+    );
 
     let tuple = |name: &str| kvorum::tuple::pack((name, 1));
-    client.batch(Batch::new().then_put(tuple("t"), "").then_put(tuple("t\0"), "")).await.expect("written");
-    let page = api.get(&format!("changes?after_ts={after_ts}&wait_ms=30000&prefix=(%22t%22)")).await;
-    assert_eq!(page["changes"].as_array().map(Vec::len), Some(1), "a tuple selects whole elements: {page}");
+    client
+        .batch(
+            Batch::new()
+                .then_put(tuple("t"), "")
+                .then_put(tuple("t\0"), ""),
+        )
+        .await
+        .expect("written");
+    let page = api
+        .get(&format!(
+            "changes?after_ts={after_ts}&wait_ms=30000&prefix=(%22t%22)"
+        ))
+        .await;
+    assert_eq!(
+        page["changes"].as_array().map(Vec::len),
+        Some(1),
+        "a tuple selects whole elements: {page}"
+    );
 
     client
         .sagas()
@@ -135,14 +218,37 @@ async fn pages_contain_each_key_change_and_saga_exactly_once() {
         .await
         .expect("defined");
     let ids: BTreeSet<String> = (0..25).map(|number| format!("saga:{number}")).collect();
-    futures::future::try_join_all(ids.iter().map(|id| client.sagas().start(SagaStart::new("wait", id))))
-        .await
-        .expect("started");
-    let mut listed = api.all("sagas?limit=4", ("sagas", "id"), ("next_page", "page")).await;
+    futures::future::try_join_all(
+        ids.iter()
+            .map(|id| client.sagas().start(SagaStart::new("wait", id))),
+    )
+    .await
+    .expect("started");
+    let mut listed = api
+        .all("sagas?limit=4", ("sagas", "id"), ("next_page", "page"))
+        .await;
     listed.sort();
     assert_eq!(listed, Vec::from_iter(ids));
-    assert_eq!(api.all("sagas?search=:2&limit=4", ("sagas", "id"), ("next_page", "page")).await.len(), 6);
+    assert_eq!(
+        api.all(
+            "sagas?search=:2&limit=4",
+            ("sagas", "id"),
+            ("next_page", "page")
+        )
+        .await
+        .len(),
+        6
+    );
     // The console checks this condition again, so test the node's filter separately.
     let filter = SagaFilter::all().id_contains(":2");
-    assert_eq!(client.sagas().list(filter).all().await.expect("listed").len(), 6);
+    assert_eq!(
+        client
+            .sagas()
+            .list(filter)
+            .all()
+            .await
+            .expect("listed")
+            .len(),
+        6
+    );
 }

@@ -30,7 +30,10 @@ async fn start_cluster(shards: u32) -> Cluster {
     let cluster = Cluster::bootstrap(nodes.into(), dir, machine, shards).await;
     let dialer = GrpcDialer::new(None, None).expect("no files are needed");
     workflows::start_subscription(
-        &dialer.connect(&cluster.nodes[0].temporal, TIMEOUT).await.expect("connected"),
+        &dialer
+            .connect(&cluster.nodes[0].temporal, TIMEOUT)
+            .await
+            .expect("connected"),
     )
     .await;
     cluster
@@ -46,11 +49,21 @@ fn run_scenario(name: &str, nodes: Vec<Value>, kvorum: &Command) {
         drop(lock);
         let mut node = Command::new("node");
         node.arg(format!("src/programs/console/web/e2e/{name}.js"));
-        node.envs(kvorum.get_envs().filter_map(|(name, value)| Some((name, value?))));
-        node.env("KVORUM_BIN", kvorum.get_program()).env("CONSOLE_PASSWORD", PASSWORD);
-        let status =
-            node.env("CONSOLE_NODES", Value::from(nodes).to_string()).status().expect("Node.js starts");
-        assert!(status.success(), "the scenario {name} has failed: see its output");
+        node.envs(
+            kvorum
+                .get_envs()
+                .filter_map(|(name, value)| Some((name, value?))),
+        );
+        node.env("KVORUM_BIN", kvorum.get_program())
+            .env("CONSOLE_PASSWORD", PASSWORD);
+        let status = node
+            .env("CONSOLE_NODES", Value::from(nodes).to_string())
+            .status()
+            .expect("Node.js starts");
+        assert!(
+            status.success(),
+            "the scenario {name} has failed: see its output"
+        );
     });
 }
 
@@ -63,7 +76,9 @@ async fn browse(name: &str, cluster: &Cluster) {
     run_scenario(
         name,
         nodes,
-        kvorum().env("KVORUM_ENDPOINTS", cluster.endpoints().join(",")).env("KVORUM_DEADLINE", "2m"),
+        kvorum()
+            .env("KVORUM_ENDPOINTS", cluster.endpoints().join(","))
+            .env("KVORUM_DEADLINE", "2m"),
     );
 }
 
@@ -87,9 +102,14 @@ async fn users_log_in_and_see_only_what_their_roles_allow() {
     let node = json!({ "url": format!("https://{}/", cluster.nodes[0].http) });
     run_scenario("login", vec![node], &cluster.command("root"));
     let entries = cluster.audit_entries();
-    let put =
-        entries.iter().find(|entry| entry["action"] == "console.put").expect("the write is in the audit log");
-    assert!(put["user"] == "writer" && put["target"] == "order/2" && put["from"].is_string(), "{put}");
+    let put = entries
+        .iter()
+        .find(|entry| entry["action"] == "console.put")
+        .expect("the write is in the audit log");
+    assert!(
+        put["user"] == "writer" && put["target"] == "order/2" && put["from"].is_string(),
+        "{put}"
+    );
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -5,7 +5,9 @@ use kvorum_temporal_workflow::api::command::command::Attributes;
 use kvorum_temporal_workflow::api::command::{
     Command, ScheduleActivityTaskCommandAttributes, StartTimerCommandAttributes,
 };
-use kvorum_temporal_workflow::api::common::{ActivityType, Payload, Payloads, RetryPolicy, WorkflowType};
+use kvorum_temporal_workflow::api::common::{
+    ActivityType, Payload, Payloads, RetryPolicy, WorkflowType,
+};
 use kvorum_temporal_workflow::api::enums::CommandType;
 use kvorum_temporal_workflow::api::failure::Failure;
 use kvorum_temporal_workflow::api::failure::failure::FailureInfo;
@@ -25,7 +27,11 @@ macro_rules! request {
     };
 }
 
-async fn call<R: Message + Default>(channel: &AuthenticatedChannel, name: &str, request: impl Message) -> R {
+async fn call<R: Message + Default>(
+    channel: &AuthenticatedChannel,
+    name: &str,
+    request: impl Message,
+) -> R {
     let path = format!("/temporal.api.workflowservice.v1.WorkflowService/{name}");
     let reply = eventually(name, async || {
         let mut grpc = tonic::client::Grpc::new(channel.clone());
@@ -40,7 +46,13 @@ async fn call<R: Message + Default>(channel: &AuthenticatedChannel, name: &str, 
 
 fn payloads(json: &str) -> Option<Payloads> {
     let metadata = [("encoding".to_owned(), b"json/plain".to_vec())].into();
-    Some(Payloads { payloads: vec![Payload { metadata, data: json.into(), ..Payload::default() }] })
+    Some(Payloads {
+        payloads: vec![Payload {
+            metadata,
+            data: json.into(),
+            ..Payload::default()
+        }],
+    })
 }
 
 fn activity(name: &str) -> Command {
@@ -50,19 +62,26 @@ fn activity(name: &str) -> Command {
         task_queue: normal_queue(name),
         input: payloads(r#"{"customer":"customer/042"}"#),
         start_to_close_timeout: duration(HOUR_MS),
-        retry_policy: Some(RetryPolicy { initial_interval: duration(HOUR_MS), ..RetryPolicy::default() }),
+        retry_policy: Some(RetryPolicy {
+            initial_interval: duration(HOUR_MS),
+            ..RetryPolicy::default()
+        }),
         ..Default::default()
     };
     Command {
         command_type: CommandType::ScheduleActivityTask.into(),
-        attributes: Some(Attributes::ScheduleActivityTaskCommandAttributes(attributes)),
+        attributes: Some(Attributes::ScheduleActivityTaskCommandAttributes(
+            attributes,
+        )),
         ..Command::default()
     }
 }
 
 fn timer(name: &str) -> Command {
-    let attributes =
-        StartTimerCommandAttributes { timer_id: name.into(), start_to_fire_timeout: duration(HOUR_MS) };
+    let attributes = StartTimerCommandAttributes {
+        timer_id: name.into(),
+        start_to_fire_timeout: duration(HOUR_MS),
+    };
     Command {
         command_type: CommandType::StartTimer.into(),
         attributes: Some(Attributes::StartTimerCommandAttributes(attributes)),
@@ -71,9 +90,10 @@ fn timer(name: &str) -> Command {
 }
 
 async fn take_activity(channel: &AuthenticatedChannel, name: &str) -> Vec<u8> {
-    let poll =
-        request!(PollActivityTaskQueueRequest, task_queue: normal_queue(name), identity: "worker-1".into());
-    call::<service::PollActivityTaskQueueResponse>(channel, "PollActivityTaskQueue", poll).await.task_token
+    let poll = request!(PollActivityTaskQueueRequest, task_queue: normal_queue(name), identity: "worker-1".into());
+    call::<service::PollActivityTaskQueueResponse>(channel, "PollActivityTaskQueue", poll)
+        .await
+        .task_token
 }
 
 /// Starts the workflow `subscription-42`. One of its activities completes, the other fails and waits for a retry, and
@@ -90,19 +110,27 @@ pub async fn start_subscription(channel: &AuthenticatedChannel) {
     );
     call::<()>(channel, "StartWorkflowExecution", start).await;
     let poll = request!(PollWorkflowTaskQueueRequest, task_queue: normal_queue("shop"));
-    let task: service::PollWorkflowTaskQueueResponse = call(channel, "PollWorkflowTaskQueue", poll).await;
-    let commands = vec![activity("send-welcome"), activity("charge-card"), timer("renewal")];
-    let complete =
-        request!(RespondWorkflowTaskCompletedRequest, task_token: task.task_token, commands: commands);
+    let task: service::PollWorkflowTaskQueueResponse =
+        call(channel, "PollWorkflowTaskQueue", poll).await;
+    let commands = vec![
+        activity("send-welcome"),
+        activity("charge-card"),
+        timer("renewal"),
+    ];
+    let complete = request!(RespondWorkflowTaskCompletedRequest, task_token: task.task_token, commands: commands);
     call::<()>(channel, "RespondWorkflowTaskCompleted", complete).await;
 
     let token = take_activity(channel, "send-welcome").await;
-    let complete =
-        request!(RespondActivityTaskCompletedRequest, task_token: token, result: payloads(r#""sent""#));
+    let complete = request!(RespondActivityTaskCompletedRequest, task_token: token, result: payloads(r#""sent""#));
     call::<()>(channel, "RespondActivityTaskCompleted", complete).await;
     let failure_info = Some(FailureInfo::ApplicationFailureInfo(Default::default()));
-    let failure = Failure { message: "the card has expired".into(), failure_info, ..Failure::default() };
+    let failure = Failure {
+        message: "the card has expired".into(),
+        failure_info,
+        ..Failure::default()
+    };
     let token = take_activity(channel, "charge-card").await;
-    let fail = request!(RespondActivityTaskFailedRequest, task_token: token, failure: Some(failure));
+    let fail =
+        request!(RespondActivityTaskFailedRequest, task_token: token, failure: Some(failure));
     call::<()>(channel, "RespondActivityTaskFailed", fail).await;
 }

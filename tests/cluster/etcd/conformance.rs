@@ -54,7 +54,9 @@ struct CaseRun {
 pub fn method(name: &str) -> MethodDescriptor {
     static POOL: LazyLock<DescriptorPool> =
         LazyLock::new(|| DescriptorPool::decode(DESCRIPTORS).expect("descriptors"));
-    let found = POOL.services().find_map(|service| service.methods().find(|method| method.name() == name));
+    let found = POOL
+        .services()
+        .find_map(|service| service.methods().find(|method| method.name() == name));
     found.unwrap_or_else(|| panic!("unknown method {name}"))
 }
 
@@ -63,7 +65,9 @@ fn yaml(text: &str) -> Value {
 }
 
 fn expand(text: &str) -> String {
-    text.strip_prefix('*').map_or(text.to_owned(), |length| "x".repeat(length.parse().expect("a length")))
+    text.strip_prefix('*').map_or(text.to_owned(), |length| {
+        "x".repeat(length.parse().expect("a length"))
+    })
 }
 
 fn to_json(message: &DynamicMessage) -> Value {
@@ -83,9 +87,16 @@ fn to_json(message: &DynamicMessage) -> Value {
         }
     }
     let descriptor = message.descriptor();
-    let fields = descriptor.fields().filter(|field| !field.supports_presence() || message.has_field(field));
+    let fields = descriptor
+        .fields()
+        .filter(|field| !field.supports_presence() || message.has_field(field));
     fields
-        .map(|field| (field.name().to_owned(), convert(&message.get_field(&field), &field.kind())))
+        .map(|field| {
+            (
+                field.name().to_owned(),
+                convert(&message.get_field(&field), &field.kind()),
+            )
+        })
         .collect()
 }
 
@@ -103,12 +114,19 @@ pub async fn open(
     let mut request = tonic::Request::new(receiver);
     // etcdctl sends this metadata.
     for (name, value) in [("client-api-version", "3.5"), ("hasleader", "true")] {
-        request.metadata_mut().insert(name, value.parse().expect("ASCII"));
+        request
+            .metadata_mut()
+            .insert(name, value.parse().expect("ASCII"));
     }
     let mut grpc = tonic::client::Grpc::new(channel);
     grpc.ready().await.expect("a connection");
     let path = format!("/{}/{}", method.parent_service().full_name(), method.name());
-    Ok((requests, grpc.streaming(request, path.parse().expect("a path"), RawCodec).await?.into_inner()))
+    Ok((
+        requests,
+        grpc.streaming(request, path.parse().expect("a path"), RawCodec)
+            .await?
+            .into_inner(),
+    ))
 }
 
 async fn receive(
@@ -121,7 +139,11 @@ async fn receive(
 
 impl CaseRun {
     fn number(&self, text: &str) -> i64 {
-        let (name, offset) = text.split_at(text.find(['+', '-']).filter(|at| *at > 0).unwrap_or(text.len()));
+        let (name, offset) = text.split_at(
+            text.find(['+', '-'])
+                .filter(|at| *at > 0)
+                .unwrap_or(text.len()),
+        );
         let base = self.numbers.get(name).copied().or(name.parse().ok());
         base.unwrap_or_else(|| panic!("{name} is not defined")) + offset.parse().unwrap_or(0)
     }
@@ -129,7 +151,9 @@ impl CaseRun {
     fn message(&self, descriptor: MessageDescriptor, fields: &Value) -> DynamicMessage {
         let mut message = DynamicMessage::new(descriptor.clone());
         for (name, value) in fields.as_object().expect("an object") {
-            let field = descriptor.get_field_by_name(name).unwrap_or_else(|| panic!("unknown field {name}"));
+            let field = descriptor
+                .get_field_by_name(name)
+                .unwrap_or_else(|| panic!("unknown field {name}"));
             message.set_field(&field, self.field(&field.kind(), value));
         }
         message
@@ -141,12 +165,15 @@ impl CaseRun {
             (_, Value::Array(list)) => {
                 Field::List(list.iter().map(|value| self.field(kind, value)).collect())
             }
-            (_, value) if value["times"].is_u64() => Field::List(vec![
-                self.field(kind, &value["of"]);
-                value["times"].as_u64().unwrap_or(0)
-                    as usize
-            ]),
-            (Kind::Message(descriptor), fields) => Field::Message(self.message(descriptor.clone(), fields)),
+            (_, value) if value["times"].is_u64() => {
+                Field::List(vec![
+                    self.field(kind, &value["of"]);
+                    value["times"].as_u64().unwrap_or(0) as usize
+                ])
+            }
+            (Kind::Message(descriptor), fields) => {
+                Field::Message(self.message(descriptor.clone(), fields))
+            }
             (Kind::Enum(names), Value::String(name)) => {
                 Field::EnumNumber(names.get_value_by_name(name).expect("a name").number())
             }
@@ -154,7 +181,9 @@ impl CaseRun {
             (Kind::String, Value::String(text)) => Field::String(text.clone()),
             (Kind::Bool, Value::Bool(flag)) => Field::Bool(*flag),
             (Kind::Int64, Value::String(text)) => Field::I64(self.number(text)),
-            (Kind::Int64, Value::Number(number)) => Field::I64(number.as_i64().expect("an integer")),
+            (Kind::Int64, Value::Number(number)) => {
+                Field::I64(number.as_i64().expect("an integer"))
+            }
             _ => panic!("{value} is not a {kind:?}"),
         }
     }
@@ -163,8 +192,12 @@ impl CaseRun {
         match (expected, actual) {
             // Numbers must be defined before other fields use them, and the header defines most of them.
             (Value::Object(fields), Value::Object(_)) => {
-                let (header, rest): (Vec<_>, Vec<_>) = fields.iter().partition(|(name, _)| *name == "header");
-                header.into_iter().chain(rest).all(|(name, value)| self.matches(value, &actual[name]))
+                let (header, rest): (Vec<_>, Vec<_>) =
+                    fields.iter().partition(|(name, _)| *name == "header");
+                header
+                    .into_iter()
+                    .chain(rest)
+                    .all(|(name, value)| self.matches(value, &actual[name]))
             }
             (Value::Array(a), Value::Array(b)) => {
                 a.len() == b.len() && a.iter().zip(b).all(|(a, b)| self.matches(a, b))
@@ -189,7 +222,11 @@ impl CaseRun {
         receive(method, responses).await
     }
 
-    async fn execute(&mut self, name: &str, request: &str) -> Result<Option<DynamicMessage>, Status> {
+    async fn execute(
+        &mut self,
+        name: &str,
+        request: &str,
+    ) -> Result<Option<DynamicMessage>, Status> {
         match name {
             "Next" => return self.next().await.map(Some),
             "Event" => loop {
@@ -197,13 +234,25 @@ impl CaseRun {
                     return Ok(Some(event));
                 }
                 let response = self.next().await?;
-                let events = response.get_field_by_name("events").expect("a response of Watch");
+                let events = response
+                    .get_field_by_name("events")
+                    .expect("a response of Watch");
                 self.events.extend(
-                    events.as_list().expect("a list").iter().filter_map(|event| event.as_message().cloned()),
+                    events
+                        .as_list()
+                        .expect("a list")
+                        .iter()
+                        .filter_map(|event| event.as_message().cloned()),
                 );
             },
             "Finish" => {
-                return self.started.take().expect("a started call").await.expect("no panic").map(Some);
+                return self
+                    .started
+                    .take()
+                    .expect("a started call")
+                    .await
+                    .expect("no panic")
+                    .map(Some);
             }
             "Abandon" => {
                 assert!(
@@ -215,7 +264,10 @@ impl CaseRun {
             _ => {}
         }
         let method = method(name.trim_start_matches("Start "));
-        let request: Bytes = self.message(method.input(), &yaml(request)).encode_to_vec().into();
+        let request: Bytes = self
+            .message(method.input(), &yaml(request))
+            .encode_to_vec()
+            .into();
         if method.is_server_streaming() {
             match &self.stream {
                 Some((open, requests, _)) if *open.name() == *name => {
@@ -223,14 +275,17 @@ impl CaseRun {
                 }
                 _ => {
                     self.stream = Some(
-                        open(self.channel.clone(), &method, request).await.map(|(a, b)| (method, a, b))?,
+                        open(self.channel.clone(), &method, request)
+                            .await
+                            .map(|(a, b)| (method, a, b))?,
                     )
                 }
             }
             return self.next().await.map(Some);
         }
         let channel = self.channel.clone();
-        let call = async move { receive(&method, &mut open(channel, &method, request).await?.1).await };
+        let call =
+            async move { receive(&method, &mut open(channel, &method, request).await?.1).await };
         if name.starts_with("Start ") {
             self.started = Some(AbortOnDropHandle::new(tokio::spawn(call)));
             return Ok(None);
@@ -247,28 +302,51 @@ impl CaseRun {
         let (holds, actual) = match &result {
             Ok(response) => {
                 let response = response.as_ref().map_or(json!({}), to_json);
-                (expected.starts_with('{') && self.matches(&yaml(expected), &response), response.to_string())
+                (
+                    expected.starts_with('{') && self.matches(&yaml(expected), &response),
+                    response.to_string(),
+                )
             }
             Err(status) => {
                 let (code, text) = expected.split_once(' ').unwrap_or_default();
                 let has_text = text
                     .strip_suffix('*')
-                    .map_or(status.message() == text, |start| status.message().starts_with(start));
+                    .map_or(status.message() == text, |start| {
+                        status.message().starts_with(start)
+                    });
                 (
-                    has_text && code.replace('_', "") == format!("{:?}", status.code()).to_uppercase(),
+                    has_text
+                        && code.replace('_', "") == format!("{:?}", status.code()).to_uppercase(),
                     status.to_string(),
                 )
             }
         };
-        if holds { Ok(result.ok().flatten()) } else { Err(actual.chars().take(1000).collect()) }
+        if holds {
+            Ok(result.ok().flatten())
+        } else {
+            Err(actual.chars().take(1000).collect())
+        }
     }
 }
 
 /// Runs a case up to its first unexpected result.
-pub async fn run_case(channel: Channel, case: &str, is_kvorum: bool) -> Result<StepResponses, String> {
-    let mut run =
-        CaseRun { channel, numbers: HashMap::new(), stream: None, events: VecDeque::new(), started: None };
-    let mut lines = case.lines().filter(|line| !line.is_empty()).enumerate().peekable();
+pub async fn run_case(
+    channel: Channel,
+    case: &str,
+    is_kvorum: bool,
+) -> Result<StepResponses, String> {
+    let mut run = CaseRun {
+        channel,
+        numbers: HashMap::new(),
+        stream: None,
+        events: VecDeque::new(),
+        started: None,
+    };
+    let mut lines = case
+        .lines()
+        .filter(|line| !line.is_empty())
+        .enumerate()
+        .peekable();
     let title = lines.next().expect("a title").1;
     let mut responses = StepResponses::new();
     while let Some((number, line)) = lines.next() {
@@ -283,11 +361,12 @@ pub async fn run_case(channel: Channel, case: &str, is_kvorum: bool) -> Result<S
             expected = if is_kvorum { own } else { expected };
         }
         match run.step(call, expected).await {
-            Ok(response) => {
-                responses.extend(response.map(|one| (format!("{title}, line {number}: {call}"), one)))
-            }
+            Ok(response) => responses
+                .extend(response.map(|one| (format!("{title}, line {number}: {call}"), one))),
             Err(actual) => {
-                return Err(format!("{title}\n  {call}\n  expected {expected}\n  actual   {actual}"));
+                return Err(format!(
+                    "{title}\n  {call}\n  expected {expected}\n  actual   {actual}"
+                ));
             }
         }
     }
@@ -298,13 +377,20 @@ pub async fn run_case(channel: Channel, case: &str, is_kvorum: bool) -> Result<S
 pub async fn run_cases(addresses: &[&str], is_kvorum: bool) -> StepResponses {
     let mut responses = StepResponses::new();
     let mut problems = Vec::new();
-    for (case, address) in CASES.split("\ncase: ").skip(1).zip(addresses.iter().cycle()) {
+    for (case, address) in CASES
+        .split("\ncase: ")
+        .skip(1)
+        .zip(addresses.iter().cycle())
+    {
         let mut client = connect(address).await;
         for lease in client.leases().await.expect("listed").leases() {
             // This fails if the lease has just expired.
             let _ = client.lease_revoke(lease.id()).await;
         }
-        client.delete("", Some(etcd_client::DeleteOptions::new().with_all_keys())).await.expect("deleted");
+        client
+            .delete("", Some(etcd_client::DeleteOptions::new().with_all_keys()))
+            .await
+            .expect("deleted");
         match run_case(plain_channel(address), case, is_kvorum).await {
             Ok(more) => responses.extend(more),
             Err(problem) => problems.push(problem),
@@ -317,7 +403,15 @@ pub async fn run_cases(addresses: &[&str], is_kvorum: bool) -> StepResponses {
 #[tokio::test(flavor = "multi_thread")]
 async fn kvorum_behaves_as_the_table_says() {
     let cluster = super::start(3, &[]).await;
-    run_cases(&cluster.nodes.iter().map(|node| node.etcd.as_str()).collect::<Vec<_>>(), true).await;
+    run_cases(
+        &cluster
+            .nodes
+            .iter()
+            .map(|node| node.etcd.as_str())
+            .collect::<Vec<_>>(),
+        true,
+    )
+    .await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -329,8 +423,16 @@ async fn with_a_prefix_kvorum_behaves_the_same_and_leaves_other_keys_alone() {
         client.put(key, "native").await.expect("written");
     }
     run_cases(&[&cluster.nodes[0].etcd], true).await;
-    connect(&cluster.nodes[0].etcd).await.put("shared", "value", None).await.expect("written");
-    let rows = client.scan(kvorum::client::ScanOptions::all()).collect_rows().await.expect("scanned");
+    connect(&cluster.nodes[0].etcd)
+        .await
+        .put("shared", "value", None)
+        .await
+        .expect("written");
+    let rows = client
+        .scan(kvorum::client::ScanOptions::all())
+        .collect_rows()
+        .await
+        .expect("scanned");
     assert_eq!(
         rows.iter().map(|row| &row.key[..]).collect::<Vec<_>>(),
         [&b"a"[..], b"etcd/", b"etcd/shared", b"etcd0"]

@@ -3,8 +3,8 @@
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use etcd_client::{
-    Compare, CompareOp, DeleteOptions, EventType, GetOptions, PutOptions, Txn, TxnOp, TxnOpResponse,
-    WatchOptions,
+    Compare, CompareOp, DeleteOptions, EventType, GetOptions, PutOptions, Txn, TxnOp,
+    TxnOpResponse, WatchOptions,
 };
 use futures::future::join_all;
 use kvorum::client::{ChangeEvent, IndexKind, IndexSpec, Since, SubscribeOptions};
@@ -16,9 +16,11 @@ use crate::support::{Cluster, TIMEOUT, eventually};
 async fn fill(cluster: &Cluster, keys: usize) {
     let client = cluster.client().await;
     for first in (0..keys).step_by(2000) {
-        let key = |number: usize| format!("{}/{number:07}", if number < keys / 2 { "l" } else { "m" });
+        let key =
+            |number: usize| format!("{}/{number:07}", if number < keys / 2 { "l" } else { "m" });
         let put = client.transact(async |txn| {
-            (first..keys.min(first + 2000)).try_for_each(|number| txn.put(key(number), r#"{"n":1}"#))
+            (first..keys.min(first + 2000))
+                .try_for_each(|number| txn.put(key(number), r#"{"n":1}"#))
         });
         put.await.expect("written");
     }
@@ -42,8 +44,9 @@ async fn under_writers<T>(address: &str, work: impl Future<Output = T>) -> T {
         async move {
             while !is_done.load(Ordering::Relaxed) {
                 // On a slow machine, a put can time out while it waits for a deletion.
-                if let Err(error) =
-                    client.put(key, r#"{"n":2}"#, Some(PutOptions::new().with_lease(lease))).await
+                if let Err(error) = client
+                    .put(key, r#"{"n":2}"#, Some(PutOptions::new().with_lease(lease)))
+                    .await
                 {
                     assert!(error.to_string().contains("timed out"), "{error}");
                 }
@@ -62,22 +65,36 @@ async fn under_writers<T>(address: &str, work: impl Future<Output = T>) -> T {
 async fn delete_and_check(cluster: &Cluster, keys: usize) {
     let mut client = connect(&cluster.nodes[0].etcd).await;
     let native = cluster.client().await;
-    let options = WatchOptions::new().with_range("n").with_filters([etcd_client::WatchFilterType::NoPut]);
+    let options = WatchOptions::new()
+        .with_range("n")
+        .with_filters([etcd_client::WatchFilterType::NoPut]);
     let mut watches = client.watch_client().max_decoding_message_size(usize::MAX);
-    let live = watches.watch("l", Some(options.clone().with_prev_key())).await.expect("watching");
+    let live = watches
+        .watch("l", Some(options.clone().with_prev_key()))
+        .await
+        .expect("watching");
     let mut streams = vec![(live, true)];
     assert!(next_response(&mut streams[0].0).await.created());
-    let deleted =
-        under_writers(&cluster.nodes[0].etcd, client.delete("l", Some(delete_all()))).await.expect("deleted");
+    let deleted = under_writers(
+        &cluster.nodes[0].etcd,
+        client.delete("l", Some(delete_all())),
+    )
+    .await
+    .expect("deleted");
     let at = revision(deleted.header());
     let count = deleted.deleted();
     assert!((keys..=keys + 4).contains(&(count as usize)), "{count}");
     for (at, expected) in [(at - 1, count), (at, 0)] {
-        let found = client.get("l", Some(all().with_count_only().with_revision(at))).await.expect("counted");
+        let found = client
+            .get("l", Some(all().with_count_only().with_revision(at)))
+            .await
+            .expect("counted");
         assert_eq!(found.count(), expected);
     }
 
-    let late = watches.watch("l", Some(options.with_start_revision(at).with_fragment())).await;
+    let late = watches
+        .watch("l", Some(options.with_start_revision(at).with_fragment()))
+        .await;
     streams.push((late.expect("watching"), false));
     for (mut stream, is_one_response) in streams {
         let mut seen: Vec<Vec<u8>> = Vec::new();
@@ -87,7 +104,11 @@ async fn delete_and_check(cluster: &Cluster, keys: usize) {
             for event in response.events() {
                 let kv = event.kv().expect("a key");
                 assert_eq!(
-                    (event.event_type(), kv.mod_revision(), event.prev_kv().is_some()),
+                    (
+                        event.event_type(),
+                        kv.mod_revision(),
+                        event.prev_kv().is_some()
+                    ),
                     (EventType::Delete, at, is_one_response)
                 );
                 seen.push(kv.key().to_vec());
@@ -98,15 +119,21 @@ async fn delete_and_check(cluster: &Cluster, keys: usize) {
     }
 
     let before = kvorum::types::Timestamp(at as u64 - 1);
-    let mut changes =
-        native.subscribe(SubscribeOptions::all().since(Since::Timestamp(before))).expect("valid");
+    let mut changes = native
+        .subscribe(SubscribeOptions::all().since(Since::Timestamp(before)))
+        .expect("valid");
     let first = loop {
-        let delivery = tokio::time::timeout(TIMEOUT, changes.recv()).await.expect("in time");
+        let delivery = tokio::time::timeout(TIMEOUT, changes.recv())
+            .await
+            .expect("in time");
         if let ChangeEvent::Changes(first) = delivery.expect("an event").event {
             break first;
         }
     };
-    assert_eq!((first.commit_ts.prev(), first.changes.len()), (before, count as usize));
+    assert_eq!(
+        (first.commit_ts.prev(), first.changes.len()),
+        (before, count as usize)
+    );
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -117,13 +144,25 @@ async fn a_range_with_more_keys_than_a_transaction_is_deleted_at_one_revision() 
     let client = cluster.client().await.with_deadline(TIMEOUT);
     client
         .indexes()
-        .ensure(IndexSpec::new("n", IndexKind::Value).prefix("l/0").on("$.n"))
+        .ensure(
+            IndexSpec::new("n", IndexKind::Value)
+                .prefix("l/0")
+                .on("$.n"),
+        )
         .await
         .expect("built");
     delete_and_check(&cluster, 20_200).await;
     eventually("the index is empty", async || {
-        let page = client.query("n").page().await.map_err(|error| error.to_string())?;
-        if page.items.is_empty() { Ok(()) } else { Err("it has rows".to_owned()) }
+        let page = client
+            .query("n")
+            .page()
+            .await
+            .map_err(|error| error.to_string())?;
+        if page.items.is_empty() {
+            Ok(())
+        } else {
+            Err("it has rows".to_owned())
+        }
     })
     .await;
 }
@@ -134,8 +173,16 @@ async fn deleting_200_000_keys_stays_within_the_memory_limit() {
     let cluster = start(1, &[("KVORUM_MEMORY_MIB", "512")]).await;
     fill(&cluster, 200_000).await;
     // The keys of the whole range would exceed the budget of a transaction.
-    let first = Txn::new().and_then([TxnOp::put("z", "", None), TxnOp::get("l", Some(all().with_limit(1)))]);
-    let responses = connect(&cluster.nodes[0].etcd).await.txn(first).await.expect("read").op_responses();
+    let first = Txn::new().and_then([
+        TxnOp::put("z", "", None),
+        TxnOp::get("l", Some(all().with_limit(1))),
+    ]);
+    let responses = connect(&cluster.nodes[0].etcd)
+        .await
+        .txn(first)
+        .await
+        .expect("read")
+        .op_responses();
     assert!(
         matches!(&responses[1], TxnOpResponse::Get(found) if found.count() == 200_000 && found.kvs().len() == 1)
     );
@@ -155,16 +202,25 @@ async fn deletions_and_comparisons_of_ranges_make_progress_under_writers() {
             fill(&cluster, keys).await;
             let exist = Compare::version("l", CompareOp::Greater, 0).with_range("n");
             let get = TxnOp::get("l", Some(all().with_limit(2)));
-            let txn =
-                Txn::new().when([exist]).and_then([get.clone(), TxnOp::delete("l", Some(delete_all())), get]);
+            let txn = Txn::new().when([exist]).and_then([
+                get.clone(),
+                TxnOp::delete("l", Some(delete_all())),
+                get,
+            ]);
             let responses = client.txn(txn).await.expect("committed").op_responses();
-            let [TxnOpResponse::Get(before), TxnOpResponse::Delete(deleted), TxnOpResponse::Get(after)] =
-                &responses[..]
+            let [
+                TxnOpResponse::Get(before),
+                TxnOpResponse::Delete(deleted),
+                TxnOpResponse::Get(after),
+            ] = &responses[..]
             else {
                 panic!("{responses:?}")
             };
             assert!(before.count() >= keys as i64 && before.more());
-            assert_eq!((before.kvs().len(), deleted.deleted(), after.count()), (2, before.count(), 0));
+            assert_eq!(
+                (before.kvs().len(), deleted.deleted(), after.count()),
+                (2, before.count(), 0)
+            );
         }
     };
     under_writers(&cluster.nodes[0].etcd, rounds).await;
@@ -179,17 +235,29 @@ async fn a_crash_deletes_all_keys_or_none() {
     for (failpoint, expected) in [("commit-primary", 8000), ("resolve-locks:4", 0)] {
         cluster.kill(0);
         cluster.nodes[0].start_with(&[("KVORUM_FAILPOINT", failpoint)]);
-        let result = connect(&cluster.nodes[0].etcd).await.delete("l", Some(delete_all())).await;
+        let result = connect(&cluster.nodes[0].etcd)
+            .await
+            .delete("l", Some(delete_all()))
+            .await;
         assert!(result.is_err() || expected == 0);
         cluster.nodes[0].exit().await;
         cluster.restart(0);
         let mut client = connect(&cluster.nodes[0].etcd).await;
         // Count before and after the recovery, for which the writes wait.
         for _ in 0..2 {
-            let found = client.get("l", Some(all().with_count_only())).await.expect("counted");
+            let found = client
+                .get("l", Some(all().with_count_only()))
+                .await
+                .expect("counted");
             assert_eq!(found.count(), expected, "{failpoint}");
             for key in ["l/", "l/z", "m/z"] {
-                cluster.client().await.with_deadline(TIMEOUT).delete(key).await.expect("not locked");
+                cluster
+                    .client()
+                    .await
+                    .with_deadline(TIMEOUT)
+                    .delete(key)
+                    .await
+                    .expect("not locked");
             }
         }
     }
@@ -199,24 +267,54 @@ async fn a_crash_deletes_all_keys_or_none() {
 async fn a_unique_value_is_rejected_until_its_range_is_deleted_or_its_lease_expires() {
     let cluster = start(1, &[]).await;
     let spec = IndexSpec::new("by_n", IndexKind::Unique).on("$.n");
-    cluster.client().await.with_deadline(TIMEOUT).indexes().ensure(spec).await.expect("built");
+    cluster
+        .client()
+        .await
+        .with_deadline(TIMEOUT)
+        .indexes()
+        .ensure(spec)
+        .await
+        .expect("built");
     let mut client = connect(&cluster.nodes[0].etcd).await;
     let value = r#"{"n":1}"#;
     client.put("l/1", value, None).await.expect("written");
     let txn = Txn::new().and_then([TxnOp::put("a", "", None), TxnOp::put("z", value, None)]);
-    for result in [client.put("z", value, None).await.map(drop), client.txn(txn).await.map(drop)] {
+    for result in [
+        client.put("z", value, None).await.map(drop),
+        client.txn(txn).await.map(drop),
+    ] {
         let error = result.expect_err("a duplicate").to_string();
-        assert!(error.contains("unique index by_n") && error.contains("l/1"), "{error}");
+        assert!(
+            error.contains("unique index by_n") && error.contains("l/1"),
+            "{error}"
+        );
     }
-    client.delete("l", Some(delete_all())).await.expect("deleted");
+    client
+        .delete("l", Some(delete_all()))
+        .await
+        .expect("deleted");
     eventually("a short lease has the value", async || {
-        let options = PutOptions::new().with_lease(client.lease_grant(2, None).await.expect("granted").id());
-        client.put("y", value, Some(options)).await.map_err(|error| error.to_string())
+        let options =
+            PutOptions::new().with_lease(client.lease_grant(2, None).await.expect("granted").id());
+        client
+            .put("y", value, Some(options))
+            .await
+            .map_err(|error| error.to_string())
     })
     .await;
     eventually("the value is free", async || {
-        client.put("z", value, None).await.map_err(|error| error.to_string())
+        client
+            .put("z", value, None)
+            .await
+            .map_err(|error| error.to_string())
     })
     .await;
-    assert_eq!(client.get("", Some(GetOptions::new().with_all_keys())).await.expect("read").count(), 1);
+    assert_eq!(
+        client
+            .get("", Some(GetOptions::new().with_all_keys()))
+            .await
+            .expect("read")
+            .count(),
+        1
+    );
 }

@@ -22,18 +22,25 @@ type OpenStreams = Vec<(&'static str, UnboundedSender<Bytes>, Streaming<Bytes>)>
 
 #[track_caller]
 fn assert_no_leader(name: &str, status: &Status) {
-    assert_eq!((status.code(), status.message()), (Code::Unavailable, NO_LEADER), "{name}");
+    assert_eq!(
+        (status.code(), status.message()),
+        (Code::Unavailable, NO_LEADER),
+        "{name}"
+    );
 }
 
 /// Opens an idle stream of each method whose streams don't end by themselves.
 async fn open_streams(channel: &Channel) -> OpenStreams {
     let elect = "an election\nLeaseGrant {TTL: 600, ID: 1} => {}\nCampaign {lease: 1} => {}";
-    run_case(channel.clone(), elect, false).await.expect("elected");
+    run_case(channel.clone(), elect, false)
+        .await
+        .expect("elected");
     let mut streams = Vec::new();
     // The request of `Watch` has an empty `create_request`.
     for (name, request) in [("Watch", "\x0a\0"), ("LeaseKeepAlive", ""), ("Observe", "")] {
-        let (requests, mut responses) =
-            open(channel.clone(), &method(name), request.into()).await.expect(name);
+        let (requests, mut responses) = open(channel.clone(), &method(name), request.into())
+            .await
+            .expect(name);
         responses.message().await.expect(name).expect("a response");
         streams.push((name, requests, responses));
     }
@@ -44,23 +51,52 @@ async fn open_streams(channel: &Channel) -> OpenStreams {
 /// otherwise succeed or be invalid, so this error doesn't come from waiting for the cluster.
 async fn assert_refuses(channel: &Channel, streams: OpenStreams, unimplemented: &[&str]) {
     for (name, _requests, mut responses) in streams {
-        assert_no_leader(name, &timeout(TIMEOUT, responses.message()).await.expect(name).expect_err(name));
+        assert_no_leader(
+            name,
+            &timeout(TIMEOUT, responses.message())
+                .await
+                .expect(name)
+                .expect_err(name),
+        );
     }
-    let names = METHODS.iter().filter_map(|method| method.grpc_path.rsplit('/').next());
+    let names = METHODS
+        .iter()
+        .filter_map(|method| method.grpc_path.rsplit('/').next());
     for name in names.filter(|name| !unimplemented.contains(name)) {
-        assert_no_leader(name, &open(channel.clone(), &method(name), Bytes::new()).await.expect_err(name));
+        assert_no_leader(
+            name,
+            &open(channel.clone(), &method(name), Bytes::new())
+                .await
+                .expect_err(name),
+        );
     }
     let mut check = tonic::Request::new(HealthCheckRequest::default());
-    check.metadata_mut().insert("hasleader", "true".parse().expect("ASCII"));
-    assert_no_leader("Check", &HealthClient::new(channel.clone()).check(check).await.expect_err("refused"));
+    check
+        .metadata_mut()
+        .insert("hasleader", "true".parse().expect("ASCII"));
+    assert_no_leader(
+        "Check",
+        &HealthClient::new(channel.clone())
+            .check(check)
+            .await
+            .expect_err("refused"),
+    );
 }
 
 async fn assert_refuses_json_only_on_request(address: &str) {
     let http = http_client(rustls::RootCertStore::empty());
-    for (requires_leader, code, text) in [("true", 503, NO_LEADER), ("false", 400, "key is not provided")] {
-        let request = http.post(format!("http://{address}/v3/kv/range")).body("{}");
-        let response =
-            request.header("grpc-metadata-hasleader", requires_leader).send().await.expect("a response");
+    for (requires_leader, code, text) in [
+        ("true", 503, NO_LEADER),
+        ("false", 400, "key is not provided"),
+    ] {
+        let request = http
+            .post(format!("http://{address}/v3/kv/range"))
+            .body("{}");
+        let response = request
+            .header("grpc-metadata-hasleader", requires_leader)
+            .send()
+            .await
+            .expect("a response");
         assert_eq!(response.status(), code);
         assert!(response.text().await.expect("a body").contains(text));
     }
@@ -69,14 +105,37 @@ async fn assert_refuses_json_only_on_request(address: &str) {
 /// Waits until both methods of the health service report `expected`.
 async fn wait_for_health(channel: &Channel, expected: ServingStatus) {
     let mut client = HealthClient::new(channel.clone());
-    let other = client.check(HealthCheckRequest { service: "etcdserverpb.KV".into() }).await;
+    let other = client
+        .check(HealthCheckRequest {
+            service: "etcdserverpb.KV".into(),
+        })
+        .await;
     assert_eq!(other.expect_err("unknown").code(), Code::NotFound);
     eventually("the health is as expected", async || {
-        let checked = client.check(HealthCheckRequest::default()).await.expect("checked").into_inner();
-        let mut watch = client.watch(HealthCheckRequest::default()).await.expect("watching").into_inner();
-        let found =
-            [checked.status(), watch.message().await.expect("no error").expect("a response").status()];
-        if found == [expected; 2] { Ok(()) } else { Err(format!("{found:?}")) }
+        let checked = client
+            .check(HealthCheckRequest::default())
+            .await
+            .expect("checked")
+            .into_inner();
+        let mut watch = client
+            .watch(HealthCheckRequest::default())
+            .await
+            .expect("watching")
+            .into_inner();
+        let found = [
+            checked.status(),
+            watch
+                .message()
+                .await
+                .expect("no error")
+                .expect("a response")
+                .status(),
+        ];
+        if found == [expected; 2] {
+            Ok(())
+        } else {
+            Err(format!("{found:?}"))
+        }
     })
     .await;
 }
@@ -88,7 +147,11 @@ async fn etcd_without_a_majority_refuses_the_callers_that_require_a_leader() {
     let channel = plain_channel(&etcd.address);
     let streams = open_streams(&channel).await;
     // The second member never starts.
-    connect(&etcd.address).await.member_add(["http://127.0.0.1:1"], None).await.expect("added");
+    connect(&etcd.address)
+        .await
+        .member_add(["http://127.0.0.1:1"], None)
+        .await
+        .expect("added");
     assert_refuses(&channel, streams, &["RangeStream"]).await;
     assert_refuses_json_only_on_request(&etcd.address).await;
     wait_for_health(&channel, ServingStatus::Serving).await;
@@ -119,8 +182,22 @@ async fn a_former_leader_or_follower_refuses_these_callers_until_the_majority_re
         wait_for_health(&channel, ServingStatus::Serving).await;
         // This stream doesn't require a leader, so it is still open.
         keeper.keep_alive().await.expect("sent");
-        assert_eq!(renewals.message().await.expect("no error").expect("a response").ttl(), 600);
-        run_case(channel, "the leader is back\nLeaseRevoke {ID: 1} => {}", true).await.expect("revoked");
+        assert_eq!(
+            renewals
+                .message()
+                .await
+                .expect("no error")
+                .expect("a response")
+                .ttl(),
+            600
+        );
+        run_case(
+            channel,
+            "the leader is back\nLeaseRevoke {ID: 1} => {}",
+            true,
+        )
+        .await
+        .expect("revoked");
     }
 }
 
@@ -137,7 +214,9 @@ async fn a_node_without_a_majority_reports_this_before_it_checks_credentials() {
     wait_for_health(&anonymous, ServingStatus::NotServing).await;
 
     // A node that stops ends the streams of the health service, instead of waiting for them and then aborting them.
-    let watch = HealthClient::new(anonymous.clone()).watch(HealthCheckRequest::default()).await;
+    let watch = HealthClient::new(anonymous.clone())
+        .watch(HealthCheckRequest::default())
+        .await;
     let mut watch = watch.expect("watching").into_inner();
     cluster.nodes[0].signal(rustix::process::Signal::TERM);
     while watch.message().await.expect("no error").is_some() {}

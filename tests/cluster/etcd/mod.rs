@@ -22,7 +22,8 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 
 use etcd_client::{
-    Client as EtcdClient, Event, GetOptions, KeyValue, Txn, TxnOp, WatchOptions, WatchResponse, WatchStream,
+    Client as EtcdClient, Event, GetOptions, KeyValue, Txn, TxnOp, WatchOptions, WatchResponse,
+    WatchStream,
 };
 use tempfile::TempDir;
 use tonic::transport::{Channel, Endpoint};
@@ -33,7 +34,9 @@ const DIRECTORY: &str = "tests/cluster/etcd";
 
 /// Returns a Python interpreter that has the packages in `requirements.txt`.
 fn python() -> PathBuf {
-    tokio::task::block_in_place(|| crate::examples::python(&Path::new(DIRECTORY).join("requirements.txt")))
+    tokio::task::block_in_place(|| {
+        crate::examples::python(&Path::new(DIRECTORY).join("requirements.txt"))
+    })
 }
 
 /// Returns the directory with `etcd` and `etcdctl`. The package's own commands would run them in a child process, which
@@ -73,7 +76,11 @@ impl RealEtcd {
         let url = format!("http://{address}");
         let peer = format!("http://{peer}");
         let mut command = program("etcd");
-        command.arg("--data-dir").arg(dir.path().join("data")).args(options).stderr(Stdio::null());
+        command
+            .arg("--data-dir")
+            .arg(dir.path().join("data"))
+            .args(options)
+            .stderr(Stdio::null());
         command.args([
             "--listen-client-urls",
             &url,
@@ -82,7 +89,12 @@ impl RealEtcd {
             "--listen-peer-urls",
             &peer,
         ]);
-        let mut etcd = Self { address, process: None, command, _resources: (dir, [client, member]) };
+        let mut etcd = Self {
+            address,
+            process: None,
+            command,
+            _resources: (dir, [client, member]),
+        };
         etcd.restart().await;
         etcd
     }
@@ -90,8 +102,14 @@ impl RealEtcd {
     /// Creates the user `root`, without which etcd doesn't enable authentication.
     async fn add_root(&self) {
         let mut client = connect(&self.address).await;
-        client.user_add("root", crate::security::PASSWORD, None).await.expect("added");
-        client.user_grant_role("root", "root").await.expect("granted");
+        client
+            .user_add("root", crate::security::PASSWORD, None)
+            .await
+            .expect("added");
+        client
+            .user_grant_role("root", "root")
+            .await
+            .expect("granted");
     }
 
     async fn restart(&mut self) {
@@ -102,14 +120,22 @@ impl RealEtcd {
 }
 
 fn plain_channel(address: &str) -> Channel {
-    Endpoint::from_shared(format!("http://{address}")).expect("an address").connect_lazy()
+    Endpoint::from_shared(format!("http://{address}"))
+        .expect("an address")
+        .connect_lazy()
 }
 
 /// Connects to one node, and waits until it serves keys and leases.
 pub async fn connect(address: &str) -> EtcdClient {
     eventually("the etcd API is ready", async || {
-        let mut client = EtcdClient::connect([address], None).await.map_err(|error| error.to_string())?;
-        client.get("ready", None).await.and(client.leases().await).map_err(|error| error.to_string())?;
+        let mut client = EtcdClient::connect([address], None)
+            .await
+            .map_err(|error| error.to_string())?;
+        client
+            .get("ready", None)
+            .await
+            .and(client.leases().await)
+            .map_err(|error| error.to_string())?;
         Ok(client)
     })
     .await
@@ -130,7 +156,9 @@ pub fn revision(header: Option<&etcd_client::ResponseHeader>) -> i64 {
 }
 
 pub async fn next_response(stream: &mut WatchStream) -> WatchResponse {
-    let response = tokio::time::timeout(TIMEOUT, stream.message()).await.expect("a response in time");
+    let response = tokio::time::timeout(TIMEOUT, stream.message())
+        .await
+        .expect("a response in time");
     response.expect("no error").expect("the stream is open")
 }
 
@@ -147,20 +175,45 @@ async fn next_events(stream: &mut WatchStream, count: usize) -> Vec<Event> {
 
 /// Returns all keys with their values, and with their leases, revisions and versions.
 pub async fn contents(client: &mut EtcdClient) -> Vec<(Vec<u8>, Vec<u8>, [i64; 4])> {
-    let all = client.get("", Some(GetOptions::new().with_all_keys())).await.expect("read");
-    let numbers = |kv: &KeyValue| [kv.lease(), kv.create_revision(), kv.mod_revision(), kv.version()];
-    all.kvs().iter().map(|kv| (kv.key().to_vec(), kv.value().to_vec(), numbers(kv))).collect()
+    let all = client
+        .get("", Some(GetOptions::new().with_all_keys()))
+        .await
+        .expect("read");
+    let numbers = |kv: &KeyValue| {
+        [
+            kv.lease(),
+            kv.create_revision(),
+            kv.mod_revision(),
+            kv.version(),
+        ]
+    };
+    all.kvs()
+        .iter()
+        .map(|kv| (kv.key().to_vec(), kv.value().to_vec(), numbers(kv)))
+        .collect()
 }
 
 /// Checks that a key can't be read at a revision, or watched from there.
 pub async fn assert_compacted(client: &mut EtcdClient, key: &str, revision: i64) {
     let at = GetOptions::new().with_revision(revision);
-    for options in [at.clone(), at.clone().with_prefix(), at.with_prefix().with_count_only()] {
-        let txn = client.txn(Txn::new().and_then([TxnOp::get(key, Some(options.clone()))])).await;
-        for error in
-            [txn.expect_err("compacted"), client.get(key, Some(options)).await.expect_err("compacted")]
-        {
-            assert!(error.to_string().contains("required revision has been compacted"), "{error}");
+    for options in [
+        at.clone(),
+        at.clone().with_prefix(),
+        at.with_prefix().with_count_only(),
+    ] {
+        let txn = client
+            .txn(Txn::new().and_then([TxnOp::get(key, Some(options.clone()))]))
+            .await;
+        for error in [
+            txn.expect_err("compacted"),
+            client.get(key, Some(options)).await.expect_err("compacted"),
+        ] {
+            assert!(
+                error
+                    .to_string()
+                    .contains("required revision has been compacted"),
+                "{error}"
+            );
         }
     }
     // A watcher of only this key, from directly after its revision, continues if the key still has this revision.
@@ -169,6 +222,9 @@ pub async fn assert_compacted(client: &mut EtcdClient, key: &str, revision: i64)
         let mut watch = client.watch(key, Some(options)).await.expect("opened");
         assert!(next_response(&mut watch).await.created());
         let response = next_response(&mut watch).await;
-        assert!(response.canceled() && response.compact_revision() > revision, "{response:?}");
+        assert!(
+            response.canceled() && response.compact_revision() > revision,
+            "{response:?}"
+        );
     }
 }

@@ -26,7 +26,10 @@ Authenticate {name: bob, password: correct horse} => {}
 
 /// Returns the paths of the fields that only `own` has. A field that our protos lack is named by its number.
 fn extra_fields(path: &str, own: &DynamicMessage, other: &DynamicMessage) -> Vec<String> {
-    let mut paths: Vec<_> = own.unknown_fields().map(|field| format!("{path}.{}", field.number())).collect();
+    let mut paths: Vec<_> = own
+        .unknown_fields()
+        .map(|field| format!("{path}.{}", field.number()))
+        .collect();
     for (field, value) in own.fields() {
         let path = format!("{path}.{}", field.name());
         if !other.has_field(&field) {
@@ -42,17 +45,29 @@ fn extra_fields(path: &str, own: &DynamicMessage, other: &DynamicMessage) -> Vec
 }
 
 fn messages(value: &Value) -> impl Iterator<Item = &DynamicMessage> {
-    value.as_list().unwrap_or(std::slice::from_ref(value)).iter().filter_map(Value::as_message)
+    value
+        .as_list()
+        .unwrap_or(std::slice::from_ref(value))
+        .iter()
+        .filter_map(Value::as_message)
 }
 
 /// Checks that the guide lists exactly the fields that only `server` sends. `own` has its responses.
 fn assert_documented(server: &str, own: &StepResponses, other: &StepResponses) {
     let mut found = BTreeMap::new();
     for (step, own) in own {
-        let Some(other) = other.get(step) else { continue };
-        found.extend(extra_fields(own.descriptor().name(), own, other).into_iter().map(|path| (path, step)));
+        let Some(other) = other.get(step) else {
+            continue;
+        };
+        found.extend(
+            extra_fields(own.descriptor().name(), own, other)
+                .into_iter()
+                .map(|path| (path, step)),
+        );
     }
-    let rows = DOCUMENT.lines().filter(|line| line.contains(&format!("| only {server} |")));
+    let rows = DOCUMENT
+        .lines()
+        .filter(|line| line.contains(&format!("| only {server} |")));
     let listed: BTreeSet<&str> = rows.filter_map(|row| row.split('`').nth(1)).collect();
     assert!(
         found.keys().map(String::as_str).eq(listed.iter().copied()),
@@ -62,17 +77,24 @@ fn assert_documented(server: &str, own: &StepResponses, other: &StepResponses) {
 
 /// Checks that each method has succeeded on both servers in some step, unless one of them doesn't implement it.
 async fn assert_complete(addresses: [&str; 2], etcd: &StepResponses, kvorum: &StepResponses) {
-    for name in METHODS.iter().filter_map(|method| method.grpc_path.rsplit('/').next()) {
+    for name in METHODS
+        .iter()
+        .filter_map(|method| method.grpc_path.rsplit('/').next())
+    {
         let method = method(name);
-        let mut is_covered =
-            kvorum.keys().any(|step| step.contains(&format!(": {name} {{")) && etcd.contains_key(step));
+        let mut is_covered = kvorum
+            .keys()
+            .any(|step| step.contains(&format!(": {name} {{")) && etcd.contains_key(step));
         for address in addresses {
             is_covered = is_covered
                 || open(plain_channel(address), &method, Bytes::new())
                     .await
                     .is_err_and(|status| status.code() == Code::Unimplemented);
         }
-        assert!(is_covered, "both servers implement {name}: add a successful call to conformance.txt");
+        assert!(
+            is_covered,
+            "both servers implement {name}: add a successful call to conformance.txt"
+        );
     }
 }
 
@@ -90,7 +112,11 @@ async fn etcd_behaves_as_the_table_says_and_sends_the_same_fields_as_kvorum() {
     of_kvorum.extend(run_cases(&addresses[..1], true).await);
     let mut of_etcd = run_cases(&addresses[1..], false).await;
     etcd.add_root().await;
-    of_etcd.extend(run_case(plain_channel(&etcd.address), LOGIN, false).await.expect("logged in"));
+    of_etcd.extend(
+        run_case(plain_channel(&etcd.address), LOGIN, false)
+            .await
+            .expect("logged in"),
+    );
 
     // In this step, the table expects a put from etcd, and a deletion from kvorum.
     of_etcd.retain(|step, _| !(step.starts_with("the barrier") && step.ends_with("Event {}")));

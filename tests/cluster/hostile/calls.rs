@@ -52,7 +52,9 @@ impl Call {
     /// Returns whether this is a call of Temporal's API that has no handler.
     pub fn is_unimplemented(&self) -> bool {
         self.port == Port::Temporal
-            && kvorum_temporal_server::METHODS.iter().all(|method| method.path != self.path)
+            && kvorum_temporal_server::METHODS
+                .iter()
+                .all(|method| method.path != self.path)
     }
 }
 
@@ -60,14 +62,20 @@ impl Call {
 pub static CALLS: LazyLock<BTreeMap<String, Call>> = LazyLock::new(|| {
     let mut calls = BTreeMap::new();
     for call in [kvorum_calls(), etcd_calls(), temporal_calls(), http_calls()].concat() {
-        assert!(!calls.contains_key(&call.name), "two calls have the name {}", call.name);
+        assert!(
+            !calls.contains_key(&call.name),
+            "two calls have the name {}",
+            call.name
+        );
         calls.insert(call.name.clone(), call);
     }
     calls
 });
 
 pub fn call(name: &str) -> &'static Call {
-    CALLS.get(name).unwrap_or_else(|| panic!("there is no call {name}"))
+    CALLS
+        .get(name)
+        .unwrap_or_else(|| panic!("there is no call {name}"))
 }
 
 fn grpc_calls(port: Port, prefix: &str, descriptors: &[u8]) -> Vec<Call> {
@@ -88,18 +96,29 @@ fn grpc_calls(port: Port, prefix: &str, descriptors: &[u8]) -> Vec<Call> {
 fn kvorum_calls() -> Vec<Call> {
     let health = tonic_health::pb::FILE_DESCRIPTOR_SET;
     let reflection = tonic_reflection::pb::v1::FILE_DESCRIPTOR_SET;
-    [kvorum_protocol::DESCRIPTORS, health, reflection].map(|set| grpc_calls(Port::Kvorum, "", set)).concat()
+    [kvorum_protocol::DESCRIPTORS, health, reflection]
+        .map(|set| grpc_calls(Port::Kvorum, "", set))
+        .concat()
 }
 
 fn etcd_calls() -> Vec<Call> {
     let mut calls = grpc_calls(Port::Etcd, "etcd:", kvorum_etcd::pb::DESCRIPTORS);
     for method in kvorum_etcd::METHODS {
-        let grpc = calls.iter().find(|call| call.path == method.grpc_path).expect("a descriptor").clone();
+        let grpc = calls
+            .iter()
+            .find(|call| call.path == method.grpc_path)
+            .expect("a descriptor")
+            .clone();
         // Further paths are aliases.
         if let Some(path) = method.json_paths.first() {
             let name = grpc.name.replace("etcd:", "json:");
             let path = format!("/v3{path}");
-            calls.push(Call { name, path, encoding: Encoding::Json, ..grpc });
+            calls.push(Call {
+                name,
+                path,
+                encoding: Encoding::Json,
+                ..grpc
+            });
         }
     }
     calls.extend(
@@ -110,27 +129,49 @@ fn etcd_calls() -> Vec<Call> {
 }
 
 fn temporal_calls() -> Vec<Call> {
-    let mut calls = grpc_calls(Port::Temporal, "temporal:", kvorum_temporal_server::api::DESCRIPTORS);
+    let mut calls = grpc_calls(
+        Port::Temporal,
+        "temporal:",
+        kvorum_temporal_server::api::DESCRIPTORS,
+    );
     for call in &mut calls {
         call.name = call.name.replace(":WorkflowService/", ":");
     }
     for method in kvorum_temporal_server::METHODS {
-        assert!(calls.iter().any(|call| call.path == method.path), "{} has no descriptor", method.path);
+        assert!(
+            calls.iter().any(|call| call.path == method.path),
+            "{} has no descriptor",
+            method.path
+        );
     }
     calls
 }
 
 fn http_calls() -> Vec<Call> {
-    let endpoints = kvorum_console::endpoint_rules().into_iter().map(|(endpoint, _)| {
-        let (verb, path) = endpoint.split_once(' ').expect("a method and a path");
-        http_call(Port::Http, verb, path)
-    });
+    let endpoints = kvorum_console::endpoint_rules()
+        .into_iter()
+        .map(|(endpoint, _)| {
+            let (verb, path) = endpoint.split_once(' ').expect("a method and a path");
+            http_call(Port::Http, verb, path)
+        });
     // All other static files have the same handler as `/`.
     let pages = kvorum_server::http::paths().into_iter().chain(["/"]);
-    endpoints.chain(pages.map(|path| http_call(Port::Http, "GET", path))).collect()
+    endpoints
+        .chain(pages.map(|path| http_call(Port::Http, "GET", path)))
+        .collect()
 }
 
 fn http_call(port: Port, prefix: &str, path: &str) -> Call {
-    let encoding = if prefix == "POST" { Encoding::Json } else { Encoding::Query };
-    Call { name: format!("{prefix}:{path}"), port, encoding, path: path.to_owned(), method: None }
+    let encoding = if prefix == "POST" {
+        Encoding::Json
+    } else {
+        Encoding::Query
+    };
+    Call {
+        name: format!("{prefix}:{path}"),
+        port,
+        encoding,
+        path: path.to_owned(),
+        method: None,
+    }
 }

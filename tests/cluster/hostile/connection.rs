@@ -30,10 +30,14 @@ impl HostileRequest {
     pub fn from_template(call: &'static Call, template: &str, scope: &Scope) -> Self {
         let message = match &call.method {
             None => scope.text(template),
-            Some(method) if call.encoding == Encoding::Grpc => scope.message(&method.input(), template),
+            Some(method) if call.encoding == Encoding::Grpc => {
+                scope.message(&method.input(), template)
+            }
             Some(method) => {
-                let message =
-                    DynamicMessage::decode(method.input(), &scope.message(&method.input(), template)[..]);
+                let message = DynamicMessage::decode(
+                    method.input(),
+                    &scope.message(&method.input(), template)[..],
+                );
                 serde_json::to_vec(&message.expect("a valid message")).expect("JSON")
             }
         };
@@ -43,22 +47,38 @@ impl HostileRequest {
     /// Creates a request with one message.
     pub fn from_parts(call: &'static Call, mut parts: Vec<Bytes>) -> Self {
         if call.encoding == Encoding::Grpc {
-            let length = u32::try_from(parts.iter().map(Bytes::len).sum::<usize>()).expect("a short message");
+            let length = u32::try_from(parts.iter().map(Bytes::len).sum::<usize>())
+                .expect("a short message");
             parts.insert(0, [&[0], &length.to_be_bytes()[..]].concat().into());
         }
         parts.retain(|part| !part.is_empty());
-        Self { call, parts, stays_open: false }
+        Self {
+            call,
+            parts,
+            stays_open: false,
+        }
     }
 
     /// Sends the message `count` times in one stream.
     pub fn repeated(self, count: usize) -> Self {
-        if count == 1 { self } else { Self { parts: vec![self.parts.concat().repeat(count).into()], ..self } }
+        if count == 1 {
+            self
+        } else {
+            Self {
+                parts: vec![self.parts.concat().repeat(count).into()],
+                ..self
+            }
+        }
     }
 
     /// Keeps the stream of requests open, if the call has one.
     pub fn left_open(self) -> Self {
         Self {
-            stays_open: self.call.method.as_ref().is_some_and(|method| method.is_client_streaming()),
+            stays_open: self
+                .call
+                .method
+                .as_ref()
+                .is_some_and(|method| method.is_client_streaming()),
             ..self
         }
     }
@@ -94,7 +114,10 @@ impl Failure {
         let code = status.code();
         let error = convert::error_from_status(status);
         // etcd's errors have fixed texts, and the details in the metadata.
-        let details = status.metadata().get(convert::ERROR_METADATA).and_then(|value| value.to_str().ok());
+        let details = status
+            .metadata()
+            .get(convert::ERROR_METADATA)
+            .and_then(|value| value.to_str().ok());
         let message = format!("{} ({})", status.message(), details.unwrap_or_default());
         if error.overloaded && error.retry_after_ms == 0 {
             return Self::Broken(format!("an overload error has no retry hint: {message}"));
@@ -111,12 +134,23 @@ impl Failure {
     }
 
     fn from_transport(error: impl std::fmt::Debug) -> Self {
-        Self::Broken(format!("the connection has failed: {error:?}").chars().take(300).collect())
+        Self::Broken(
+            format!("the connection has failed: {error:?}")
+                .chars()
+                .take(300)
+                .collect(),
+        )
     }
 
     /// Returns whether the node has refused the request only for now.
     pub fn is_temporary(&self) -> bool {
-        matches!(self, Self::Refused { code: Code::Unavailable | Code::ResourceExhausted, .. })
+        matches!(
+            self,
+            Self::Refused {
+                code: Code::Unavailable | Code::ResourceExhausted,
+                ..
+            }
+        )
     }
 
     pub fn contains(&self, text: &str) -> bool {
@@ -140,12 +174,17 @@ impl Connection {
     pub async fn send(&self, request: &HostileRequest) -> Result<Reply, Failure> {
         let (head, body) = match self {
             Self::Http2(channel) => send_http2(channel.clone(), request).await?,
-            Self::Http1 { client, address, token } => {
-                send_http1(client, &format!("https://{address}"), token, request).await?
-            }
+            Self::Http1 {
+                client,
+                address,
+                token,
+            } => send_http1(client, &format!("https://{address}"), token, request).await?,
         }
         .into_parts();
-        let mut reply = Reply { body, expects_status: request.call.encoding == Encoding::Grpc };
+        let mut reply = Reply {
+            body,
+            expects_status: request.call.encoding == Encoding::Grpc,
+        };
         match Status::from_header_map(&head.headers) {
             Some(status) if status.code() != Code::Ok => return Err(Failure::from_status(&status)),
             Some(_) => reply.expects_status = false,
@@ -163,7 +202,10 @@ impl Connection {
             500 => Code::Internal,
             _ => Code::InvalidArgument,
         };
-        Err(Failure::new(code, &format!("{}: {}", head.status, String::from_utf8_lossy(&text))))
+        Err(Failure::new(
+            code,
+            &format!("{}: {}", head.status, String::from_utf8_lossy(&text)),
+        ))
     }
 }
 
@@ -176,11 +218,23 @@ async fn send_http2(mut channel: Channel, request: &HostileRequest) -> Result<Re
         Encoding::Query => ("GET", "text/plain", Vec::new()),
     };
     let parts = stream::iter(parts).chain(stream::pending().take(request.stays_open.into()));
-    let body = tonic::body::Body::new(axum::body::Body::from_stream(parts.map(Ok::<_, Infallible>)));
-    let builder = http::Request::builder().method(verb).uri(request.path_and_query());
-    let request = builder.header("content-type", content_type).header("te", "trailers").body(body);
-    std::future::poll_fn(|context| channel.poll_ready(context)).await.map_err(Failure::from_transport)?;
-    channel.call(request.expect("a request")).await.map_err(Failure::from_transport)
+    let body = tonic::body::Body::new(axum::body::Body::from_stream(
+        parts.map(Ok::<_, Infallible>),
+    ));
+    let builder = http::Request::builder()
+        .method(verb)
+        .uri(request.path_and_query());
+    let request = builder
+        .header("content-type", content_type)
+        .header("te", "trailers")
+        .body(body);
+    std::future::poll_fn(|context| channel.poll_ready(context))
+        .await
+        .map_err(Failure::from_transport)?;
+    channel
+        .call(request.expect("a request"))
+        .await
+        .map_err(Failure::from_transport)
 }
 
 async fn send_http1(
@@ -192,14 +246,27 @@ async fn send_http1(
     let url = format!("{origin}{}", request.path_and_query());
     let builder = match request.call.encoding {
         Encoding::Query => client.get(url),
-        _ => client.post(url).header("content-type", "application/json").body(request.parts[0].clone()),
+        _ => client
+            .post(url)
+            .header("content-type", "application/json")
+            .body(request.parts[0].clone()),
     };
-    match builder.bearer_auth(token).header("connection", "close").send().await {
-        Ok(response) => Ok(http::Response::<reqwest::Body>::from(response).map(tonic::body::Body::new)),
+    match builder
+        .bearer_auth(token)
+        .header("connection", "close")
+        .send()
+        .await
+    {
+        Ok(response) => {
+            Ok(http::Response::<reqwest::Body>::from(response).map(tonic::body::Body::new))
+        }
         // To refuse a request without reading it, an HTTP/1 server must close the connection. The client may notice this
         // before it reads the reply.
         Err(error) if request.size_bytes() > SOCKET_BUFFER_BYTES && !error.is_connect() => {
-            Err(Failure::new(Code::Unavailable, "the node has closed the connection during the request"))
+            Err(Failure::new(
+                Code::Unavailable,
+                "the node has closed the connection during the request",
+            ))
         }
         Err(error) => Err(Failure::from_transport(error)),
     }
@@ -214,8 +281,14 @@ pub struct Reply {
 impl Reply {
     /// Returns the next bytes, or `None` after a successful end.
     pub async fn next(&mut self) -> Result<Option<Bytes>, Failure> {
-        let frame = match std::future::poll_fn(|context| Pin::new(&mut self.body).poll_frame(context)).await {
-            None if self.expects_status => return Err(Failure::Broken("the reply has no status".into())),
+        let frame = match std::future::poll_fn(|context| {
+            Pin::new(&mut self.body).poll_frame(context)
+        })
+        .await
+        {
+            None if self.expects_status => {
+                return Err(Failure::Broken("the reply has no status".into()));
+            }
             None => return Ok(None),
             Some(frame) => frame.map_err(Failure::from_transport)?,
         };
@@ -223,7 +296,9 @@ impl Reply {
             // In a stream of etcd's JSON API, an error is a line of its own.
             Ok(data) if data.starts_with(br#"{"error":"#) && data.ends_with(b"}\n") => {
                 let line: serde_json::Value = serde_json::from_slice(&data).unwrap_or_default();
-                let code = line["error"]["code"].as_i64().map_or(Code::Internal, |code| (code as i32).into());
+                let code = line["error"]["code"]
+                    .as_i64()
+                    .map_or(Code::Internal, |code| (code as i32).into());
                 return Err(Failure::new(code, &line.to_string()));
             }
             Ok(data) => return Ok(Some(data)),
@@ -262,11 +337,18 @@ pub fn messages(mut data: &[u8]) -> Vec<&[u8]> {
 /// Returns the first error among the replies of a session.
 pub fn session_failure(data: &[u8]) -> Option<Failure> {
     use kvorum_protocol::v1::{SessionReplies, session_reply};
-    let decode = |message| <SessionReplies as prost::Message>::decode(message).expect("replies").replies;
-    messages(data).into_iter().flat_map(decode).find_map(|reply| match reply.reply {
-        Some(session_reply::Reply::Error(error)) => {
-            Some(Failure::from_status(&convert::error_to_status(&convert::error_from_proto(error))))
-        }
-        _ => None,
-    })
+    let decode = |message| {
+        <SessionReplies as prost::Message>::decode(message)
+            .expect("replies")
+            .replies
+    };
+    messages(data)
+        .into_iter()
+        .flat_map(decode)
+        .find_map(|reply| match reply.reply {
+            Some(session_reply::Reply::Error(error)) => Some(Failure::from_status(
+                &convert::error_to_status(&convert::error_from_proto(error)),
+            )),
+            _ => None,
+        })
 }

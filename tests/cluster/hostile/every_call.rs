@@ -30,7 +30,10 @@ fn etcd_cases() -> Vec<Case> {
 }
 
 fn json_cases() -> Vec<Case> {
-    etcd_cases().into_iter().filter_map(Case::over_json).collect()
+    etcd_cases()
+        .into_iter()
+        .filter_map(Case::over_json)
+        .collect()
 }
 
 fn temporal_cases() -> Vec<Case> {
@@ -57,30 +60,60 @@ fn every_call_has_a_case() {
         nexus_cases,
         console_cases,
     ];
-    let attacks: Vec<Case> = tests.iter().flat_map(|cases| cases()).filter(|case| case.is_attack).collect();
+    let attacks: Vec<Case> = tests
+        .iter()
+        .flat_map(|cases| cases())
+        .filter(|case| case.is_attack)
+        .collect();
     let mut missing: Vec<String> = CALLS
         .values()
-        .filter(|call| !call.is_unimplemented() && attacks.iter().all(|case| case.call.name != call.name))
+        .filter(|call| {
+            !call.is_unimplemented() && attacks.iter().all(|case| case.call.name != call.name)
+        })
         .map(|call| call.name.clone())
         .collect();
 
     // Each kind of request in a session is a call of its own.
-    let pool = call("Kv/Session").method.as_ref().expect("a method").parent_pool().clone();
-    let request = pool.get_message_by_name("kvorum.v1.SessionRequest").expect("the message exists");
-    for kind in request.fields().filter(|field| field.containing_oneof().is_some()) {
-        let has_kind = |case: &Case| case.template.contains(&format!("{{call:# {}{{", kind.name()));
-        if !attacks.iter().any(|case| case.call.name == "Kv/Session" && has_kind(case)) {
+    let pool = call("Kv/Session")
+        .method
+        .as_ref()
+        .expect("a method")
+        .parent_pool()
+        .clone();
+    let request = pool
+        .get_message_by_name("kvorum.v1.SessionRequest")
+        .expect("the message exists");
+    for kind in request
+        .fields()
+        .filter(|field| field.containing_oneof().is_some())
+    {
+        let has_kind = |case: &Case| {
+            case.template
+                .contains(&format!("{{call:# {}{{", kind.name()))
+        };
+        if !attacks
+            .iter()
+            .any(|case| case.call.name == "Kv/Session" && has_kind(case))
+        {
             missing.push(format!("{} in Kv/Session", kind.name()));
         }
     }
-    assert!(missing.is_empty(), "add an attack on these calls to tests/cluster/hostile/cases: {missing:#?}");
+    assert!(
+        missing.is_empty(),
+        "add an attack on these calls to tests/cluster/hostile/cases: {missing:#?}"
+    );
 }
 
 async fn run(cases: Vec<Case>) -> Attacker {
     let mut attacker = Attacker::start(1).await;
     let place = keyspace::saga_row("fat", keyspace::SAGA_OPEN, &[]);
-    let variables = [("saga_place", &place[..]), ("user_keys", &keyspace::user_key(b""))];
-    attacker.variables.extend(variables.map(|(name, value)| (name.to_owned(), value.to_vec())));
+    let variables = [
+        ("saga_place", &place[..]),
+        ("user_keys", &keyspace::user_key(b"")),
+    ];
+    attacker
+        .variables
+        .extend(variables.map(|(name, value)| (name.to_owned(), value.to_vec())));
     attacker.run_with_shapes(cases).await;
     attacker
 }
@@ -121,13 +154,29 @@ async fn temporal() {
     let mut target = run(temporal_cases()).await.target;
     // The calls without a handler need no case, if the node really refuses them.
     for call in CALLS.values().filter(|call| call.is_unimplemented()) {
-        let request = HostileRequest::from_parts(call, vec![vec![0; call.max_request_bytes()].into()]);
-        match target.connect(Port::Temporal, ATTACKER, None).await.send(&request).await.map(drop) {
-            Err(Failure::Refused { code: Code::Unimplemented, .. }) => {}
+        let request =
+            HostileRequest::from_parts(call, vec![vec![0; call.max_request_bytes()].into()]);
+        match target
+            .connect(Port::Temporal, ATTACKER, None)
+            .await
+            .send(&request)
+            .await
+            .map(drop)
+        {
+            Err(Failure::Refused {
+                code: Code::Unimplemented,
+                ..
+            }) => {}
             // Temporal refuses the older kinds of versioning in the same way.
-            Err(Failure::Refused { code: Code::PermissionDenied, message })
-                if message.starts_with("Worker versioning by version sets or rules is disabled") => {}
-            other => target.report(&call.name, &format!("the call has no case, but returns {other:?}")),
+            Err(Failure::Refused {
+                code: Code::PermissionDenied,
+                message,
+            }) if message.starts_with("Worker versioning by version sets or rules is disabled") => {
+            }
+            other => target.report(
+                &call.name,
+                &format!("the call has no case, but returns {other:?}"),
+            ),
         }
     }
     target.finish().await;

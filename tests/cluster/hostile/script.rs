@@ -71,8 +71,14 @@ impl Case {
     fn parse(line: &str) -> Self {
         let (head, template) = line.split_once('|').unwrap_or((line, ""));
         let mut options = head.trim().split(", ");
-        let (verb, name) = options.next().and_then(|first| first.split_once(' ')).expect("a verb and a call");
-        assert!(verb == "attack" || verb == "prepare", "unknown verb in {line}");
+        let (verb, name) = options
+            .next()
+            .and_then(|first| first.split_once(' '))
+            .expect("a verb and a call");
+        assert!(
+            verb == "attack" || verb == "prepare",
+            "unknown verb in {line}"
+        );
         let mut case = Self {
             is_attack: verb == "attack",
             call: call(name),
@@ -102,17 +108,26 @@ impl Case {
     /// Turns an attack on etcd's gRPC API into the same attack on its JSON API, if that has the call.
     pub fn over_json(self) -> Option<Self> {
         match self.call.name.strip_prefix("etcd:") {
-            Some(name) if self.is_attack => Some(Self { call: CALLS.get(&format!("json:{name}"))?, ..self }),
+            Some(name) if self.is_attack => Some(Self {
+                call: CALLS.get(&format!("json:{name}"))?,
+                ..self
+            }),
             _ => Some(self),
         }
     }
 
     fn description(&self) -> String {
-        format!("{} | {}", self.call.name, self.template.chars().take(70).collect::<String>())
+        format!(
+            "{} | {}",
+            self.call.name,
+            self.template.chars().take(70).collect::<String>()
+        )
     }
 
     fn allows(&self, failure: &Failure) -> bool {
-        self.error.as_ref().is_some_and(|(text, _)| failure.contains(text))
+        self.error
+            .as_ref()
+            .is_some_and(|(text, _)| failure.contains(text))
     }
 }
 
@@ -147,7 +162,12 @@ pub struct Attacker {
 impl Attacker {
     pub async fn start(nodes: usize) -> Self {
         let target = Target::start(nodes).await;
-        Self { target, variables: Variables::new(), shapes: Shapes::default(), attacked: BTreeSet::new() }
+        Self {
+            target,
+            variables: Variables::new(),
+            shapes: Shapes::default(),
+            attacked: BTreeSet::new(),
+        }
     }
 
     /// Runs the lines of a script, without shapes.
@@ -169,7 +189,11 @@ impl Attacker {
     async fn run_case(&mut self, case: &Case) {
         let began = Instant::now();
         let what = case.description();
-        let summary = if case.is_attack { self.attack(case).await } else { self.prepare(case).await };
+        let summary = if case.is_attack {
+            self.attack(case).await
+        } else {
+            self.prepare(case).await
+        };
         let used_mib = self.target.check(&what);
         self.print_costs(began, used_mib, &format!("{what}: {summary}"));
     }
@@ -184,9 +208,13 @@ impl Attacker {
     fn requests(&self, case: &Case, first: usize, count: usize) -> Vec<HostileRequest> {
         let build = |number| {
             let scope = Scope::new(&self.variables, number);
-            let request =
-                HostileRequest::from_template(case.call, &case.template, &scope).repeated(case.messages);
-            if case.waits { request.left_open() } else { request }
+            let request = HostileRequest::from_template(case.call, &case.template, &scope)
+                .repeated(case.messages);
+            if case.waits {
+                request.left_open()
+            } else {
+                request
+            }
         };
         if case.template.contains('@') {
             (first..first + count).map(build).collect()
@@ -199,9 +227,14 @@ impl Attacker {
         let connection = self.target.connect(case.call.port, &case.user, None).await;
         let count = case.copies.unwrap_or(1);
         let size_bytes = self.requests(case, 1, 1)[0].size_bytes();
-        let send = async |number| send_alone(&connection, case, &self.requests(case, number, 1)[0]).await;
+        let send =
+            async |number| send_alone(&connection, case, &self.requests(case, number, 1)[0]).await;
         let at_once = (8 * MIB / size_bytes.max(1)).clamp(1, 32);
-        let results: Vec<_> = stream::iter(1..=count).map(send).buffer_unordered(at_once).collect().await;
+        let results: Vec<_> = stream::iter(1..=count)
+            .map(send)
+            .buffer_unordered(at_once)
+            .collect()
+            .await;
         for result in results {
             self.check_result(case, result);
         }
@@ -211,47 +244,72 @@ impl Attacker {
     async fn attack(&mut self, case: &Case) -> String {
         let what = case.description();
         let request = self.requests(case, 1, 1).remove(0);
-        let result =
-            send_alone(&self.target.connect(case.call.port, &case.user, None).await, case, &request).await;
+        let result = send_alone(
+            &self.target.connect(case.call.port, &case.user, None).await,
+            case,
+            &request,
+        )
+        .await;
         let single = result.as_ref().map(Vec::len).map_err(Failure::clone);
         self.check_result(case, result);
         let copies = case.copies.unwrap_or_else(|| {
             let for_replies = REPLIES_BYTES / single.clone().unwrap_or_default().max(1);
             // The HTTP port accepts only a few connections.
-            let max_copies = if case.call.port == Port::Http { MAX_COPIES / 2 } else { MAX_COPIES };
-            let wanted = if for_replies > 4 * MAX_COPIES { FEW_COPIES } else { for_replies.min(max_copies) };
-            wanted.min(REQUESTS_BYTES / request.size_bytes().max(1)).max(2)
+            let max_copies = if case.call.port == Port::Http {
+                MAX_COPIES / 2
+            } else {
+                MAX_COPIES
+            };
+            let wanted = if for_replies > 4 * MAX_COPIES {
+                FEW_COPIES
+            } else {
+                for_replies.min(max_copies)
+            };
+            wanted
+                .min(REQUESTS_BYTES / request.size_bytes().max(1))
+                .max(2)
         });
-        let flood = self.target.flood(&case.user, self.requests(case, 2, copies)).await;
-        let outcomes =
-            if case.waits { self.target.cancel(&what, flood) } else { self.target.drain(&what, flood).await };
+        let flood = self
+            .target
+            .flood(&case.user, self.requests(case, 2, copies))
+            .await;
+        let outcomes = if case.waits {
+            self.target.cancel(&what, flood)
+        } else {
+            self.target.drain(&what, flood).await
+        };
         format!("alone {single:?}, {copies} at once {outcomes:?}")
     }
 
     /// Checks the result of a single request against the options of its case.
     fn check_result(&mut self, case: &Case, result: Result<Vec<u8>, Failure>) {
         match (result, &case.error, &case.keep) {
-            (Ok(_), Some((text, true)), _) => {
-                self.target.report(&case.description(), &format!("the request should fail with {text:?}"))
-            }
+            (Ok(_), Some((text, true)), _) => self.target.report(
+                &case.description(),
+                &format!("the request should fail with {text:?}"),
+            ),
             (Ok(reply), _, Some((name, path))) => {
                 let value = reply_field(case.call, &reply, path);
                 if value.is_empty() {
-                    self.target.report(&case.description(), &format!("the reply has no {path}"));
+                    self.target
+                        .report(&case.description(), &format!("the reply has no {path}"));
                 }
                 self.variables.insert(name.clone(), value);
             }
-            (Err(failure), ..) if !case.allows(&failure) => {
-                self.target.report(&case.description(), &format!("{failure:?}"))
-            }
+            (Err(failure), ..) if !case.allows(&failure) => self
+                .target
+                .report(&case.description(), &format!("{failure:?}")),
             _ => {}
         }
     }
 
     async fn send_shapes(&mut self, case: &Case) {
-        let Some(method) = &case.call.method else { return };
-        let base =
-            Scope::new(&self.variables, 0).without_repetitions().message(&method.input(), &case.template);
+        let Some(method) = &case.call.method else {
+            return;
+        };
+        let base = Scope::new(&self.variables, 0)
+            .without_repetitions()
+            .message(&method.input(), &case.template);
         let began = Instant::now();
         let shapes = self.shapes.of(case.call, &Bytes::from(base));
         let mut used_mib = 0;
@@ -260,14 +318,19 @@ impl Attacker {
             let connection = self.target.connect(case.call.port, &case.user, None).await;
             let what = format!("{} | {}", case.call.name, shape.description);
             for result in
-                join_all((0..shape.copies).map(|_| exchange(&connection, case, &shape.request, 1))).await
+                join_all((0..shape.copies).map(|_| exchange(&connection, case, &shape.request, 1)))
+                    .await
             {
                 self.target.outcome(&what, result.map(drop));
             }
             used_mib = used_mib.max(self.target.check(&what));
         }
         if !shapes.is_empty() {
-            self.print_costs(began, used_mib, &format!("{}: {} shapes", case.call.name, shapes.len()));
+            self.print_costs(
+                began,
+                used_mib,
+                &format!("{}: {} shapes", case.call.name, shapes.len()),
+            );
         }
     }
 }
@@ -280,7 +343,13 @@ async fn exchange(
     max_bytes: usize,
 ) -> Result<Vec<u8>, Failure> {
     let mut data = Vec::new();
-    let read = async { connection.send(request).await?.read(&mut data, max_bytes).await };
+    let read = async {
+        connection
+            .send(request)
+            .await?
+            .read(&mut data, max_bytes)
+            .await
+    };
     let may_wait = case.waits && !case.error.as_ref().is_some_and(|(_, must_fail)| *must_fail);
     match timeout(if may_wait { WAIT } else { TIMEOUT }, read).await {
         Ok(result) => result?,
@@ -319,17 +388,21 @@ async fn send_alone(
 /// with the first element.
 fn reply_field(call: &Call, reply: &[u8], path: &str) -> Vec<u8> {
     let output = call.method.as_ref().expect("a gRPC call").output();
-    let message = DynamicMessage::decode(output, messages(reply).first().copied().unwrap_or_default());
+    let message =
+        DynamicMessage::decode(output, messages(reply).first().copied().unwrap_or_default());
     let mut value = Value::Message(message.expect("a valid reply"));
     for name in path.split('.') {
-        let message = value.as_message().filter(|message| message.has_field_by_name(name));
-        value =
-            match message.and_then(|message| message.get_field_by_name(name)).map(|field| field.into_owned())
-            {
-                Some(Value::List(mut elements)) => elements.remove(0),
-                Some(field) => field,
-                None => return Vec::new(),
-            };
+        let message = value
+            .as_message()
+            .filter(|message| message.has_field_by_name(name));
+        value = match message
+            .and_then(|message| message.get_field_by_name(name))
+            .map(|field| field.into_owned())
+        {
+            Some(Value::List(mut elements)) => elements.remove(0),
+            Some(field) => field,
+            None => return Vec::new(),
+        };
     }
     match value {
         Value::Bytes(bytes) => bytes.into(),

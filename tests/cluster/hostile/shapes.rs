@@ -40,15 +40,25 @@ pub struct Shapes {
 impl Shapes {
     /// Returns the shapes of a call. `base` is a valid request in protobuf's encoding.
     pub fn of(&mut self, call: &'static Call, base: &Bytes) -> Vec<Shape> {
-        let Some(method) = &call.method else { return Vec::new() };
+        let Some(method) = &call.method else {
+            return Vec::new();
+        };
         let mut paths = Vec::new();
         let mut shapes = Vec::new();
         self.find_paths(&method.input(), &mut Vec::new(), &mut paths);
         for path in paths {
-            let name = path.iter().map(FieldDescriptor::name).collect::<Vec<_>>().join(".");
+            let name = path
+                .iter()
+                .map(FieldDescriptor::name)
+                .collect::<Vec<_>>()
+                .join(".");
             let mut add = |what: String, path: &[FieldDescriptor], content, copies| {
                 let request = HostileRequest::from_parts(call, wrap(call, base, path, content));
-                shapes.push(Shape { description: format!("{name} with {what}"), request, copies });
+                shapes.push(Shape {
+                    description: format!("{name} with {what}"),
+                    request,
+                    copies,
+                });
             };
             let (field, parents) = path.split_last().expect("a field");
             let available_bytes = call.max_request_bytes() - MARGIN_BYTES - base.len();
@@ -60,7 +70,10 @@ impl Shapes {
                     1,
                 );
             }
-            for (fraction, copies) in LIST_SIZES.into_iter().filter(|_| field.is_list() || field.is_map()) {
+            for (fraction, copies) in LIST_SIZES
+                .into_iter()
+                .filter(|_| field.is_list() || field.is_map())
+            {
                 let size_bytes = available_bytes / fraction;
                 add(
                     format!("{size_bytes} bytes of elements"),
@@ -69,12 +82,21 @@ impl Shapes {
                     copies,
                 );
             }
-            if let Some(start) =
-                path.iter().position(|one| field.kind() == Kind::Message(one.parent_message().clone()))
+            if let Some(start) = path
+                .iter()
+                .position(|one| field.kind() == Kind::Message(one.parent_message().clone()))
             {
                 for depth in DEPTHS {
-                    let nested = path[..start].iter().chain(path[start..].iter().cycle()).take(depth);
-                    add(format!("{depth} levels"), &nested.cloned().collect::<Vec<_>>(), Vec::new(), 1);
+                    let nested = path[..start]
+                        .iter()
+                        .chain(path[start..].iter().cycle())
+                        .take(depth);
+                    add(
+                        format!("{depth} levels"),
+                        &nested.cloned().collect::<Vec<_>>(),
+                        Vec::new(),
+                        1,
+                    );
                 }
             }
         }
@@ -90,7 +112,10 @@ impl Shapes {
     ) {
         for field in message.fields() {
             let parent = path.last().map_or("", FieldDescriptor::name);
-            if !self.filled.insert((parent.to_owned(), field.full_name().to_owned())) {
+            if !self
+                .filled
+                .insert((parent.to_owned(), field.full_name().to_owned()))
+            {
                 continue;
             }
             path.push(field.clone());
@@ -114,17 +139,33 @@ impl Shapes {
     }
 
     /// Returns a field with a long value. Its characters grow sixfold if an error message quotes them.
-    fn long_value(&mut self, call: &Call, field: &FieldDescriptor, size_bytes: usize) -> Vec<Bytes> {
+    fn long_value(
+        &mut self,
+        call: &Call,
+        field: &FieldDescriptor,
+        size_bytes: usize,
+    ) -> Vec<Bytes> {
         if call.encoding == Encoding::Grpc {
-            return vec![field_header(field, size_bytes).into(), self.filler(b"\x7f", size_bytes)];
+            return vec![
+                field_header(field, size_bytes).into(),
+                self.filler(b"\x7f", size_bytes),
+            ];
         }
         // In base64, four characters stand for three bytes. The decoded request must not be too large either.
         let value = match field.kind() {
             Kind::Bytes => self.filler(b"f39/", size_bytes * 2 / 3),
             _ => self.filler(b"\x7f", size_bytes / 2),
         };
-        let (open, close) = if field.is_list() { ("[\"", "\"]") } else { ("\"", "\"") };
-        vec![format!("\"{}\":{open}", field.name()).into(), value, close.into()]
+        let (open, close) = if field.is_list() {
+            ("[\"", "\"]")
+        } else {
+            ("\"", "\"")
+        };
+        vec![
+            format!("\"{}\":{open}", field.name()).into(),
+            value,
+            close.into(),
+        ]
     }
 
     /// Returns a list with as many empty elements as fit.
@@ -142,7 +183,11 @@ impl Shapes {
             Encoding::Grpc => vec![self.filler(&field_header(field, 0), size_bytes)],
             _ => {
                 let elements = self.filler(format!(",{element}").as_bytes(), size_bytes);
-                vec![format!("\"{}\":[{element}", field.name()).into(), elements, "]".into()]
+                vec![
+                    format!("\"{}\":[{element}", field.name()).into(),
+                    elements,
+                    "]".into(),
+                ]
             }
         }
     }
@@ -162,9 +207,22 @@ fn wrap(call: &Call, base: &Bytes, path: &[FieldDescriptor], content: Vec<Bytes>
         // Decoders merge the fields that follow into the base.
         return [vec![base.clone(), headers.concat().into()], content].concat();
     }
-    let brackets = |field: &FieldDescriptor| if field.is_list() { ("[{", "}]") } else { ("{", "}") };
-    let open: String =
-        path.iter().map(|field| format!("\"{}\":{}", field.name(), brackets(field).0)).collect();
+    let brackets = |field: &FieldDescriptor| {
+        if field.is_list() {
+            ("[{", "}]")
+        } else {
+            ("{", "}")
+        }
+    };
+    let open: String = path
+        .iter()
+        .map(|field| format!("\"{}\":{}", field.name(), brackets(field).0))
+        .collect();
     let close: String = path.iter().rev().map(|field| brackets(field).1).collect();
-    [vec![format!("{{{open}").into()], content, vec![format!("{close}}}").into()]].concat()
+    [
+        vec![format!("{{{open}").into()],
+        content,
+        vec![format!("{close}}}").into()],
+    ]
+    .concat()
 }

@@ -44,7 +44,13 @@ const BYSTANDER: &str = "bystander";
 fn memory_mib(pid: u32, field: &str) -> Option<u64> {
     let text = std::fs::read_to_string(format!("/proc/{pid}/status")).ok()?;
     let line = text.lines().find(|line| line.starts_with(field))?;
-    Some(line.split_whitespace().nth(1)?.parse::<u64>().ok()?.div_ceil(1024))
+    Some(
+        line.split_whitespace()
+            .nth(1)?
+            .parse::<u64>()
+            .ok()?
+            .div_ceil(1024),
+    )
 }
 
 /// What the bystander has seen during a case.
@@ -91,7 +97,10 @@ impl Target {
         let pids = self.pids();
         self.background.spawn(async move {
             loop {
-                for pid in pids.iter().filter(|pid| memory_mib(**pid, "VmRSS:") > Some(FATAL_MIB)) {
+                for pid in pids
+                    .iter()
+                    .filter(|pid| memory_mib(**pid, "VmRSS:") > Some(FATAL_MIB))
+                {
                     // This fails if the process has just ended.
                     let _ = kill_process(Pid::from_raw(*pid as i32).expect("not 0"), Signal::KILL);
                 }
@@ -101,12 +110,21 @@ impl Target {
         let mut clients = Vec::new();
         for node in 0..self.cluster.nodes.len() {
             let client = eventually("the node accepts puts", async || {
-                let mut client = KvClient::new(self.channel(node, Port::Kvorum, BYSTANDER, None).await?);
-                client.put(bystander_put(0)).await.map(|_| client).map_err(|status| status.to_string())
+                let mut client =
+                    KvClient::new(self.channel(node, Port::Kvorum, BYSTANDER, None).await?);
+                client
+                    .put(bystander_put(0))
+                    .await
+                    .map(|_| client)
+                    .map_err(|status| status.to_string())
             });
             clients.push(client.await);
         }
-        self.background.spawn(put_forever(clients, self.puts.clone(), self.put_results.clone()));
+        self.background.spawn(put_forever(
+            clients,
+            self.puts.clone(),
+            self.put_results.clone(),
+        ));
     }
 
     /// Kills all nodes, and starts them again.
@@ -141,7 +159,11 @@ impl Target {
             Port::Temporal => &node.temporal,
             Port::Http => &node.http,
         };
-        let files = if user == ANONYMOUS { certificates.only_ca() } else { certificates.files(user) };
+        let files = if user == ANONYMOUS {
+            certificates.only_ca()
+        } else {
+            certificates.files(user)
+        };
         let endpoint = Connector::endpoint(address).expect("an address");
         // By default, the client closes its own connection if many frames arrive for calls that it has cancelled.
         let endpoint = endpoint
@@ -165,14 +187,23 @@ impl Target {
         let ca = CertificateDer::from_pem_file(self.cluster.certificates.path("ca.crt"));
         roots.add(ca.expect("a certificate")).expect("a CA");
         let address = self.cluster.nodes[0].http.clone();
-        Connection::Http1 { client: http_client(roots), address, token: self.token.clone() }
+        Connection::Http1 {
+            client: http_client(roots),
+            address,
+            token: self.token.clone(),
+        }
     }
 
     /// Sends all requests at once, and reads only the first bytes of each reply. Returns when the node has done all the
     /// work that it is willing to do for now.
     pub async fn flood(&self, user: &str, requests: Vec<HostileRequest>) -> Flood {
-        let connection = self.connect(requests[0].call.port, user, Some(SMALL_WINDOW_BYTES)).await;
-        let mut flood = Flood { calls: JoinSet::new(), answered: Arc::default() };
+        let connection = self
+            .connect(requests[0].call.port, user, Some(SMALL_WINDOW_BYTES))
+            .await;
+        let mut flood = Flood {
+            calls: JoinSet::new(),
+            answered: Arc::default(),
+        };
         for request in requests {
             let connection = connection.clone();
             let answered = flood.answered.clone();
@@ -193,7 +224,11 @@ impl Target {
     /// Waits until the bystander has made some puts during which no reply has arrived and no node has grown.
     pub async fn settle(&self, flood: &Flood) {
         let progress = || {
-            let used_mib: u64 = self.pids().into_iter().filter_map(|pid| memory_mib(pid, "VmRSS:")).sum();
+            let used_mib: u64 = self
+                .pids()
+                .into_iter()
+                .filter_map(|pid| memory_mib(pid, "VmRSS:"))
+                .sum();
             (flood.answered.load(Ordering::Relaxed), used_mib)
         };
         loop {
@@ -210,7 +245,10 @@ impl Target {
     pub async fn wait_for_puts(&self, count: u64) {
         let mut puts = self.puts.subscribe();
         let wanted = *puts.borrow() + count;
-        if timeout(TIMEOUT, puts.wait_for(|puts| *puts >= wanted)).await.is_err() {
+        if timeout(TIMEOUT, puts.wait_for(|puts| *puts >= wanted))
+            .await
+            .is_err()
+        {
             self.abort("the bystander's puts don't finish");
         }
     }
@@ -221,9 +259,14 @@ impl Target {
         let mut outcomes = BTreeMap::new();
         loop {
             let Ok(answer) = timeout(TIMEOUT, flood.calls.join_next()).await else {
-                self.abort(&format!("{what}: {} requests have no reply", flood.calls.len()))
+                self.abort(&format!(
+                    "{what}: {} requests have no reply",
+                    flood.calls.len()
+                ))
             };
-            let Some(answer) = answer else { return outcomes };
+            let Some(answer) = answer else {
+                return outcomes;
+            };
             let outcome = self.outcome(what, answer.expect("no panic").map(drop));
             *outcomes.entry(outcome).or_default() += 1;
         }
@@ -253,7 +296,11 @@ impl Target {
 
     /// Records a problem. The test continues, so that one run finds all problems.
     pub fn report(&mut self, what: &str, problem: &str) {
-        if self.problems.last().is_none_or(|last| !last.starts_with(what)) {
+        if self
+            .problems
+            .last()
+            .is_none_or(|last| !last.starts_with(what))
+        {
             println!("PROBLEM {what}: {problem}");
             self.problems.push(format!("{what}: {problem}"));
         }
@@ -271,21 +318,37 @@ impl Target {
     /// Checks the memory of the nodes, and the puts of the bystander. Returns the largest current memory in MiB.
     pub fn check(&mut self, what: &str) -> u64 {
         let measure = |field| {
-            let values: Option<Vec<u64>> =
-                self.pids().into_iter().map(|pid| memory_mib(pid, field)).collect();
-            let ended =
-                || self.abort(&format!("{what}: a node has crashed, or has exceeded {FATAL_MIB} MiB"));
-            values.unwrap_or_else(ended).into_iter().max().expect("a node")
+            let values: Option<Vec<u64>> = self
+                .pids()
+                .into_iter()
+                .map(|pid| memory_mib(pid, field))
+                .collect();
+            let ended = || {
+                self.abort(&format!(
+                    "{what}: a node has crashed, or has exceeded {FATAL_MIB} MiB"
+                ))
+            };
+            values
+                .unwrap_or_else(ended)
+                .into_iter()
+                .max()
+                .expect("a node")
         };
         let peak_mib = measure("VmHWM:");
         let used_mib = measure("VmRSS:");
         if peak_mib > self.peak_mib.max(LIMIT_MIB) {
-            self.report(&format!("the memory after {what}"), &format!("a node has used {peak_mib} MiB"));
+            self.report(
+                &format!("the memory after {what}"),
+                &format!("a node has used {peak_mib} MiB"),
+            );
         }
         self.peak_mib = self.peak_mib.max(peak_mib);
         let failed_puts = std::mem::take(&mut self.put_results.lock().errors);
         if let Some(error) = failed_puts.first() {
-            let problem = format!("{} puts have failed, the first with: {error}", failed_puts.len());
+            let problem = format!(
+                "{} puts have failed, the first with: {error}",
+                failed_puts.len()
+            );
             self.report(&format!("the bystander during {what}"), &problem);
         }
         used_mib
@@ -295,7 +358,11 @@ impl Target {
     pub async fn finish(mut self) {
         self.wait_for_puts(10).await;
         self.check("the end of the test");
-        println!("peak memory: {} MiB; puts of the bystander: {}", self.peak_mib, *self.puts.borrow());
+        println!(
+            "peak memory: {} MiB; puts of the bystander: {}",
+            self.peak_mib,
+            *self.puts.borrow()
+        );
         assert!(self.problems.is_empty(), "{}", self.problems.join("\n"));
     }
 }
@@ -307,7 +374,10 @@ pub struct Flood {
 }
 
 fn bystander_put(number: usize) -> PutRequest {
-    let header = Some(Header { deadline_ms: 60_000, ..Header::default() });
+    let header = Some(Header {
+        deadline_ms: 60_000,
+        ..Header::default()
+    });
     PutRequest {
         header,
         key: format!("bystander/{}", number % 100).into(),
@@ -328,7 +398,9 @@ async fn put_forever(
         let result = clients[number % nodes].put(bystander_put(number)).await;
         {
             let mut results = put_results.lock();
-            results.errors.extend(result.err().map(|status| status.message().to_owned()));
+            results
+                .errors
+                .extend(result.err().map(|status| status.message().to_owned()));
             results.max_latency = results.max_latency.max(began.elapsed());
         }
         puts.send_modify(|puts| *puts += 1);

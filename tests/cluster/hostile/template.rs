@@ -35,12 +35,20 @@ pub struct Scope<'a> {
 
 impl<'a> Scope<'a> {
     pub fn new(variables: &'a Variables, request: usize) -> Self {
-        Self { variables, request, repetitions: String::new(), max_repetitions: usize::MAX }
+        Self {
+            variables,
+            request,
+            repetitions: String::new(),
+            max_repetitions: usize::MAX,
+        }
     }
 
     /// Makes the request as small as possible.
     pub fn without_repetitions(self) -> Self {
-        Self { max_repetitions: 1, ..self }
+        Self {
+            max_repetitions: 1,
+            ..self
+        }
     }
 
     /// Returns the protobuf encoding of a message.
@@ -51,7 +59,8 @@ impl<'a> Scope<'a> {
             let (head, tail) = rest.split_at(rest.find([':', '{']).expect("a field with a value"));
             let (name, count) = head.split_once('*').unwrap_or((head, "1"));
             let field = descriptor.get_field_by_name(name);
-            let field = field.unwrap_or_else(|| panic!("{} has no field {name:?}", descriptor.full_name()));
+            let field =
+                field.unwrap_or_else(|| panic!("{} has no field {name:?}", descriptor.full_name()));
             let (value, tail) = split_value(tail);
             encoded.extend_from_slice(&if head.contains('*') {
                 self.repeat(count, value, &|scope| scope.field(&field, value))
@@ -75,8 +84,12 @@ impl<'a> Scope<'a> {
                 ("$", tail) => self.variable(tail),
                 (_, tail) => {
                     let (repeated, tail) = tail.split_once('>').expect("the end of a repetition");
-                    let (count, repeated) = repeated.split_once('*').expect("a number of repetitions");
-                    (self.repeat(count, repeated, &|scope| scope.text(repeated)), tail)
+                    let (count, repeated) =
+                        repeated.split_once('*').expect("a number of repetitions");
+                    (
+                        self.repeat(count, repeated, &|scope| scope.text(repeated)),
+                        tail,
+                    )
                 }
             };
             text.extend_from_slice(&part);
@@ -89,10 +102,16 @@ impl<'a> Scope<'a> {
     /// Returns the value of the variable whose name begins `text`, and the rest of `text`. A dollar sign without a name
     /// stands for itself.
     fn variable<'t>(&self, text: &'t str) -> (Vec<u8>, &'t str) {
-        let end = text.find(|next: char| !next.is_ascii_lowercase() && next != '_').unwrap_or(text.len());
+        let end = text
+            .find(|next: char| !next.is_ascii_lowercase() && next != '_')
+            .unwrap_or(text.len());
         let value = match &text[..end] {
             "" => b"$".to_vec(),
-            name => self.variables.get(name).unwrap_or_else(|| panic!("${name} is not set")).clone(),
+            name => self
+                .variables
+                .get(name)
+                .unwrap_or_else(|| panic!("${name} is not set"))
+                .clone(),
         };
         (value, &text[end..])
     }
@@ -105,14 +124,21 @@ impl<'a> Scope<'a> {
         let mut all = Vec::new();
         for number in 1..=count {
             let repetitions = format!("{}{number:05}", self.repetitions);
-            all.extend_from_slice(&build(&Self { repetitions, ..self.clone() }));
+            all.extend_from_slice(&build(&Self {
+                repetitions,
+                ..self.clone()
+            }));
         }
         all
     }
 
     fn field(&self, field: &FieldDescriptor, template: &str) -> Vec<u8> {
         let text = || String::from_utf8(self.text(template)).expect("text");
-        let number = || text().parse::<i128>().unwrap_or_else(|_| panic!("{template:?} is not a number"));
+        let number = || {
+            text()
+                .parse::<i128>()
+                .unwrap_or_else(|_| panic!("{template:?} is not a number"))
+        };
         let varint = match field.kind() {
             Kind::Message(message) => return delimited(field, &self.message(&message, template)),
             Kind::String | Kind::Bytes => return delimited(field, &self.text(template)),
@@ -125,8 +151,12 @@ impl<'a> Scope<'a> {
                 return [&key(field, WireType::ThirtyTwoBit)[..], &value].concat();
             }
             Kind::Enum(values) => {
-                let value = values.values().find(|value| value.name().ends_with(template));
-                value.unwrap_or_else(|| panic!("{} has no value {template}", values.name())).number() as u64
+                let value = values
+                    .values()
+                    .find(|value| value.name().ends_with(template));
+                value
+                    .unwrap_or_else(|| panic!("{} has no value {template}", values.name()))
+                    .number() as u64
             }
             Kind::Bool => u64::from(template == "true"),
             Kind::Sint64 => (number() << 1 ^ number() >> 127) as u64,
@@ -163,7 +193,10 @@ fn quantity(text: &str) -> usize {
         (_, Some(digits)) => (digits, super::MIB),
         _ => (text, 1),
     };
-    factor * digits.parse::<usize>().unwrap_or_else(|_| panic!("{text:?} is not a number"))
+    factor
+        * digits
+            .parse::<usize>()
+            .unwrap_or_else(|_| panic!("{text:?} is not a number"))
 }
 
 fn key(field: &FieldDescriptor, wire_type: WireType) -> Vec<u8> {
@@ -186,18 +219,36 @@ fn delimited(field: &FieldDescriptor, content: &[u8]) -> Vec<u8> {
 #[test]
 fn a_template_is_encoded_as_protobuf() {
     use kvorum_protocol::v1::{AddStep, BatchRequest, PutStep, Step, step};
-    let descriptor = super::calls::call("Kv/Batch").method.as_ref().expect("a method").input();
+    let descriptor = super::calls::call("Kv/Batch")
+        .method
+        .as_ref()
+        .expect("a method")
+        .input();
     let variables = Variables::from([("name".to_owned(), b"n".to_vec())]);
     let template = "then*2{put{key:big/# value:'<3*ab> @'}} then{add{key:$name delta:-2}}";
     let encoded = Scope::new(&variables, 7).message(&descriptor, template);
     let put = |key: &'static str| {
-        step::Step::Put(PutStep { key: key.into(), value: "ababab 00007".into(), expiry: None })
+        step::Step::Put(PutStep {
+            key: key.into(),
+            value: "ababab 00007".into(),
+            expiry: None,
+        })
     };
     let steps = [
         put("big/00001"),
         put("big/00002"),
-        step::Step::Add(AddStep { key: "n".into(), delta: -2, expiry: None }),
+        step::Step::Add(AddStep {
+            key: "n".into(),
+            delta: -2,
+            expiry: None,
+        }),
     ];
     let then = steps.map(|step| Step { step: Some(step) }).into();
-    assert_eq!(prost::Message::decode(&encoded[..]), Ok(BatchRequest { then, ..Default::default() }));
+    assert_eq!(
+        prost::Message::decode(&encoded[..]),
+        Ok(BatchRequest {
+            then,
+            ..Default::default()
+        })
+    );
 }

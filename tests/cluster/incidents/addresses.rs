@@ -8,18 +8,35 @@ use crate::support::{Cluster, connect_client, eventually};
 /// Waits until every node knows the addresses of all nodes, and increments a counter to `count`.
 pub async fn assert_formed(cluster: &Cluster, count: i64) {
     for node in &cluster.nodes {
-        eventually(&format!("the node at {} knows all addresses", node.grpc), async || {
-            let mut service = node.service().await.map_err(|error| error.to_string())?;
-            let map = service
-                .get_map(kvorum_protocol::v1::GetMapRequest {})
-                .await
-                .map_err(|error| error.to_string())?;
-            let known: Vec<String> = map.into_inner().nodes.into_iter().map(|node| node.grpc_addr).collect();
-            require(known == cluster.endpoints(), format!("it knows {known:?}"))
-        })
+        eventually(
+            &format!("the node at {} knows all addresses", node.grpc),
+            async || {
+                let mut service = node.service().await.map_err(|error| error.to_string())?;
+                let map = service
+                    .get_map(kvorum_protocol::v1::GetMapRequest {})
+                    .await
+                    .map_err(|error| error.to_string())?;
+                let known: Vec<String> = map
+                    .into_inner()
+                    .nodes
+                    .into_iter()
+                    .map(|node| node.grpc_addr)
+                    .collect();
+                require(known == cluster.endpoints(), format!("it knows {known:?}"))
+            },
+        )
         .await;
     }
-    assert_eq!(cluster.client().await.add("count", 1).await.expect("added").value, count);
+    assert_eq!(
+        cluster
+            .client()
+            .await
+            .add("count", 1)
+            .await
+            .expect("added")
+            .value,
+        count
+    );
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -39,15 +56,24 @@ async fn all_nodes_move() {
     let nodes = cluster.endpoints().join(",");
     std::fs::write(&config, "join = [\"127.0.0.1:1\"]\n").expect("written");
     let config = config.to_str().expect("UTF-8");
-    runbook::run(&cluster, "new-addresses#Set the new addresses", &[("CONFIG", config), ("NODES", &nodes)])
-        .await;
+    runbook::run(
+        &cluster,
+        "new-addresses#Set the new addresses",
+        &[("CONFIG", config), ("NODES", &nodes)],
+    )
+    .await;
     for node in &mut cluster.nodes {
         node.kill();
         node.join.clear();
         node.start_with(&[("KVORUM_CONFIG", config)]);
     }
     assert_formed(&cluster, 2).await;
-    runbook::run(&cluster, "new-addresses#Check the result", &[("NODES", &nodes)]).await;
+    runbook::run(
+        &cluster,
+        "new-addresses#Check the result",
+        &[("NODES", &nodes)],
+    )
+    .await;
 
     cluster.restart_at_new_addresses();
     assert_formed(&cluster, 3).await;
@@ -70,7 +96,14 @@ async fn nodes_swap_their_addresses() {
         node.start();
     }
     assert_formed(&cluster, 2).await;
-    assert_eq!(client.add("count", 1).await.expect("the old client still works").value, 3);
+    assert_eq!(
+        client
+            .add("count", 1)
+            .await
+            .expect("the old client still works")
+            .value,
+        3
+    );
     wait_until_healthy(&cluster.nodes).await;
 }
 
@@ -87,5 +120,12 @@ async fn two_moved_nodes_find_each_other_through_the_third() {
     assert_formed(&cluster, 2).await;
     cluster.kill(0);
     let client = connect_client([&cluster.nodes[1].grpc]).await;
-    assert_eq!(client.add("count", 1).await.expect("the moved nodes are a majority").value, 3);
+    assert_eq!(
+        client
+            .add("count", 1)
+            .await
+            .expect("the moved nodes are a majority")
+            .value,
+        3
+    );
 }

@@ -40,10 +40,22 @@ enum Descriptor {
     Socket,
 }
 
-const CALLS: [Call; 7] =
-    [Call::Read, Call::Write, Call::Sync, Call::Open, Call::Resize, Call::Rename, Call::Unlink];
-const DESCRIPTORS: [Descriptor; 5] =
-    [Descriptor::Log, Descriptor::Store, Descriptor::OtherData, Descriptor::Output, Descriptor::Socket];
+const CALLS: [Call; 7] = [
+    Call::Read,
+    Call::Write,
+    Call::Sync,
+    Call::Open,
+    Call::Resize,
+    Call::Rename,
+    Call::Unlink,
+];
+const DESCRIPTORS: [Descriptor; 5] = [
+    Descriptor::Log,
+    Descriptor::Store,
+    Descriptor::OtherData,
+    Descriptor::Output,
+    Descriptor::Socket,
+];
 /// The size of each of the two tables in `struct control`.
 const TABLE_BYTES: u64 = (CALLS.len() * DESCRIPTORS.len() * size_of::<u32>()) as u64;
 
@@ -52,7 +64,9 @@ struct CallKind(Call, Descriptor);
 
 impl CallKind {
     fn all() -> impl Iterator<Item = Self> {
-        CALLS.into_iter().flat_map(|call| DESCRIPTORS.map(|descriptor| Self(call, descriptor)))
+        CALLS
+            .into_iter()
+            .flat_map(|call| DESCRIPTORS.map(|descriptor| Self(call, descriptor)))
     }
 
     fn offset(self) -> u64 {
@@ -86,10 +100,14 @@ impl SickCluster {
         let library = source.with_extension("so");
         fs::write(&source, include_str!("blocking_calls.c")).expect("written");
         let mut compiler = Command::new("cc");
-        compiler.args(["-shared", "-fPIC", "-O1", "-U_FORTIFY_SOURCE", "-o"]).args([&library, &source]);
+        compiler
+            .args(["-shared", "-fPIC", "-O1", "-U_FORTIFY_SOURCE", "-o"])
+            .args([&library, &source]);
         assert!(compiler.status().expect("cc runs").success());
 
-        let mut nodes: Vec<_> = (1..=3).map(|id| Process::new(dir.path(), &format!("node-{id}"))).collect();
+        let mut nodes: Vec<_> = (1..=3)
+            .map(|id| Process::new(dir.path(), &format!("node-{id}")))
+            .collect();
         let join: Vec<_> = nodes.iter().map(|node| node.grpc.clone()).collect();
         let mut controls = Vec::new();
         for (at, node) in nodes.iter_mut().enumerate() {
@@ -102,7 +120,11 @@ impl SickCluster {
         }
         let cluster = Cluster::bootstrap(nodes, dir, machine, 1).await;
         let client = cluster.client().await.with_deadline(Duration::from_secs(3));
-        Self { cluster, client, controls }
+        Self {
+            cluster,
+            client,
+            controls,
+        }
     }
 
     /// Restarts all nodes, so that they must read their rows from files.
@@ -115,17 +137,26 @@ impl SickCluster {
     }
 
     fn set_delay(&self, node: usize, kind: CallKind, delay_ms: u32) {
-        self.controls[node].write_all_at(&delay_ms.to_ne_bytes(), kind.offset()).expect("written");
+        self.controls[node]
+            .write_all_at(&delay_ms.to_ne_bytes(), kind.offset())
+            .expect("written");
     }
 
     fn count(&self, node: usize, kind: CallKind) -> u32 {
         let mut count = [0; size_of::<u32>()];
-        self.controls[node].read_exact_at(&mut count, TABLE_BYTES + kind.offset()).expect("read");
+        self.controls[node]
+            .read_exact_at(&mut count, TABLE_BYTES + kind.offset())
+            .expect("read");
         u32::from_ne_bytes(count)
     }
 
     async fn put(&self, key: &str, value: &[u8]) {
-        let put = async || self.client.put(key, value.to_vec()).await.map_err(|error| error.message);
+        let put = async || {
+            self.client
+                .put(key, value.to_vec())
+                .await
+                .map_err(|error| error.message)
+        };
         eventually("a put succeeds", put).await;
     }
 
@@ -140,8 +171,9 @@ impl SickCluster {
 
     /// Makes a node log a slow request, even if it is a follower. A sick node may never reply.
     async fn read_from(&self, node: usize) {
-        let builder =
-            Client::builder().endpoints(self.cluster.endpoints()).prefer_node(NodeId(node as u64 + 1));
+        let builder = Client::builder()
+            .endpoints(self.cluster.endpoints())
+            .prefer_node(NodeId(node as u64 + 1));
         let read = async { builder.connect().await?.get("large").await };
         let _ = timeout(Duration::from_secs(1), read).await;
     }
@@ -170,10 +202,18 @@ impl SickCluster {
         self.use_files().await;
         let before: Vec<u32> = CallKind::all().map(|kind| self.count(0, kind)).collect();
         self.use_files().await;
-        let made = CallKind::all().zip(before).filter(|(kind, before)| self.count(0, *kind) > *before);
+        let made = CallKind::all()
+            .zip(before)
+            .filter(|(kind, before)| self.count(0, *kind) > *before);
         let mut kinds: Vec<CallKind> = made.map(|(kind, _)| kind).collect();
-        for essential in [CallKind(Call::Sync, Descriptor::Log), CallKind(Call::Read, Descriptor::Store)] {
-            assert!(kinds.contains(&essential), "the library doesn't see {essential:?}, only {kinds:?}");
+        for essential in [
+            CallKind(Call::Sync, Descriptor::Log),
+            CallKind(Call::Read, Descriptor::Store),
+        ] {
+            assert!(
+                kinds.contains(&essential),
+                "the library doesn't see {essential:?}, only {kinds:?}"
+            );
         }
         if !kinds.contains(&CallKind(Call::Write, Descriptor::Output)) {
             kinds.push(CallKind(Call::Write, Descriptor::Output));
@@ -206,12 +246,26 @@ async fn a_leader_whose_reads_hang_is_replaced_and_named_by_doctor() {
     for key in &cold_keys {
         sick.put(key, &[1; 1500]).await;
     }
-    assert_eq!(command(&sick.cluster.nodes[0], &["cluster", "compact"]).await.0, 0);
+    assert_eq!(
+        command(&sick.cluster.nodes[0], &["cluster", "compact"])
+            .await
+            .0,
+        0
+    );
     sick.clear_caches().await;
     let client = sick.cluster.client().await;
-    let grant = async || client.leases().grant(Duration::from_secs(10)).await.map_err(|error| error.message);
+    let grant = async || {
+        client
+            .leases()
+            .grant(Duration::from_secs(10))
+            .await
+            .map_err(|error| error.message)
+    };
     let lease = eventually("a lease is granted", grant).await.id;
-    client.put_with_lease("leased", "", lease).await.expect("written");
+    client
+        .put_with_lease("leased", "", lease)
+        .await
+        .expect("written");
     let leader = sick.cluster.leader_of(KEY.as_bytes()).await;
     let healthy = &sick.cluster.nodes[(leader + 1) % 3];
     let kind = CallKind(Call::Read, Descriptor::Store);
@@ -224,7 +278,10 @@ async fn a_leader_whose_reads_hang_is_replaced_and_named_by_doctor() {
         sick.check_progress().await;
         wait_for_problem(&sick.cluster.nodes[leader], ProblemKind::SlowDisk).await;
         let (code, text) = command(healthy, &["doctor"]).await;
-        assert!(code == 1 && text.contains("a read from the store"), "{code}: {text}");
+        assert!(
+            code == 1 && text.contains("a read from the store"),
+            "{code}: {text}"
+        );
         let (code, text) = command(healthy, &["cluster", "drain", &(leader + 1).to_string()]).await;
         assert_eq!(code, 0, "{text}");
         assert!(client.get("leased").await.expect("read").is_some());

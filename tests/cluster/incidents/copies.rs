@@ -12,8 +12,9 @@ async fn copied_cluster() -> (Cluster, Vec<Process>) {
     let mut cluster = Cluster::start(3, 1).await;
     assert_formed(&cluster, 1).await;
     cluster.assert_equal_replicas().await;
-    let mut copies: Vec<_> =
-        (1..=3).map(|id| Process::new(cluster.dir.path(), &format!("copy-{id}"))).collect();
+    let mut copies: Vec<_> = (1..=3)
+        .map(|id| Process::new(cluster.dir.path(), &format!("copy-{id}")))
+        .collect();
     let join: Vec<String> = copies.iter().map(|copy| copy.grpc.clone()).collect();
     for (node, copy) in cluster.nodes.iter_mut().zip(&mut copies) {
         node.kill();
@@ -24,7 +25,10 @@ async fn copied_cluster() -> (Cluster, Vec<Process>) {
 }
 
 async fn assert_refused(copy: &mut Process, reason: &str) {
-    assert_eq!(copy.exit().await.code(), Some(ErrorKind::Denied.exit_code().into()));
+    assert_eq!(
+        copy.exit().await.code(),
+        Some(ErrorKind::Denied.exit_code().into())
+    );
     assert!(copy.log().contains(reason), "{}", copy.log());
 }
 
@@ -39,7 +43,11 @@ async fn copies_of_running_nodes_are_refused() {
     for (node, copy) in cluster.nodes.iter().zip(&mut copies) {
         copy.start();
         assert_refused(copy, "with a copy of its data directory").await;
-        assert!(wait_for_problem(node, ProblemKind::DuplicateNode).await.contains(&copy.grpc));
+        assert!(
+            wait_for_problem(node, ProblemKind::DuplicateNode)
+                .await
+                .contains(&copy.grpc)
+        );
     }
     assert_formed(&cluster, 2).await;
 
@@ -51,7 +59,12 @@ async fn copies_of_running_nodes_are_refused() {
     assert_formed(&cluster, 3).await;
 
     let mut separate = Process::new(cluster.dir.path(), "separate");
-    runbook::run(&cluster, "duplicate-node", &[("COPY", "copy-1"), ("NEW_DATA", "separate")]).await;
+    runbook::run(
+        &cluster,
+        "duplicate-node",
+        &[("COPY", "copy-1"), ("NEW_DATA", "separate")],
+    )
+    .await;
     separate.start();
     let client = connect_client([&separate.grpc]).await;
     assert_eq!(client.add("count", 100).await.expect("added").value, 101);
@@ -81,14 +94,26 @@ async fn copies_of_stopped_nodes_never_reach_the_originals() {
     cluster.restart(0);
     copies[1..].iter_mut().for_each(Process::start);
     let client = connect_client([&copies[1].grpc]).await;
-    assert_eq!(client.add("count", 100).await.expect("two copies are a majority").value, 101);
+    assert_eq!(
+        client
+            .add("count", 100)
+            .await
+            .expect("two copies are a majority")
+            .value,
+        101
+    );
     wait_for_problem(&cluster.nodes[0], ProblemKind::NoQuorum).await;
 
     (1..3).for_each(|at| cluster.restart(at));
     assert_formed(&cluster, 2).await;
     assert_eq!(client.add("count", 100).await.expect("added").value, 201);
     let known = client.connection().map().await.expect("a map").nodes;
-    assert!(known.iter().all(|node| !cluster.endpoints().contains(&node.grpc_addr)), "{known:?}");
+    assert!(
+        known
+            .iter()
+            .all(|node| !cluster.endpoints().contains(&node.grpc_addr)),
+        "{known:?}"
+    );
     drop(copies);
     wait_until_healthy(&cluster.nodes).await;
     cluster.assert_equal_replicas().await;

@@ -14,8 +14,14 @@ use crate::support::{Cluster, Process, eventually};
 /// Writes 20 values of 1,000 random characters.
 async fn write_keys(client: &Client, prefix: &str) {
     for number in 0..20 {
-        let value: Vec<u8> = seeded::bytes(1000).iter().map(|byte| b'a' + byte % 26).collect();
-        client.put(format!("{prefix}/{number:02}"), value).await.expect("written");
+        let value: Vec<u8> = seeded::bytes(1000)
+            .iter()
+            .map(|byte| b'a' + byte % 26)
+            .collect();
+        client
+            .put(format!("{prefix}/{number:02}"), value)
+            .await
+            .expect("written");
     }
 }
 
@@ -34,7 +40,10 @@ async fn assert_rebuilt(cluster: &Cluster, at: usize, rows: usize) {
     let node = &cluster.nodes[at];
     eventually("the node has a new id", async || {
         let status = node.status().await.map_err(|error| error.to_string())?;
-        require(status.node.as_ref().is_some_and(|node| node.id > 3), format!("{:?}", status.problems))
+        require(
+            status.node.as_ref().is_some_and(|node| node.id > 3),
+            format!("{:?}", status.problems),
+        )
     })
     .await;
     wait_until_healthy(&cluster.nodes).await;
@@ -46,7 +55,10 @@ async fn assert_rebuilt(cluster: &Cluster, at: usize, rows: usize) {
 async fn wait_for_fix(node: &Process, expected: &str) {
     eventually("doctor says what the rebuild waits for", async || {
         let (_, text) = command(node, &["doctor"]).await;
-        require(text.contains("can't be rebuilt yet") && text.contains(expected), text)
+        require(
+            text.contains("can't be rebuilt yet") && text.contains(expected),
+            text,
+        )
     })
     .await;
 }
@@ -69,9 +81,20 @@ async fn a_rolled_back_node_does_not_vote_and_is_rebuilt() {
     cluster.restart(victim);
     cluster.restart(behind);
     let message = wait_for_problem(&cluster.nodes[victim], ProblemKind::LostState).await;
-    assert!(message.contains("node 2 has lost data") && message.contains("node 3 has seen"), "{message}");
-    let (code, text) = command(&cluster.nodes[behind], &["--deadline", "4s", "get", "key/00"]).await;
-    assert_eq!(code, i32::from(ErrorKind::Unavailable.exit_code()), "{text}");
+    assert!(
+        message.contains("node 2 has lost data") && message.contains("node 3 has seen"),
+        "{message}"
+    );
+    let (code, text) = command(
+        &cluster.nodes[behind],
+        &["--deadline", "4s", "get", "key/00"],
+    )
+    .await;
+    assert_eq!(
+        code,
+        i32::from(ErrorKind::Unavailable.exit_code()),
+        "{text}"
+    );
 
     cluster.restart(current);
     wait_for_fix(&cluster.nodes[victim], "changes of replicas are paused").await;
@@ -97,7 +120,9 @@ async fn a_follower_from_a_disk_snapshot_is_rebuilt_without_an_operator() {
     write_keys(&client, "later").await;
     assert_rebuilt(&cluster, victim, 40).await;
     let rebuilt = r#"kvorum_rebuild_timestamp_seconds{kind="lost_state"}"#;
-    super::metric(&cluster.nodes[victim], rebuilt).await.expect("the alert still fires");
+    super::metric(&cluster.nodes[victim], rebuilt)
+        .await
+        .expect("the alert still fires");
 }
 
 /// Returns a cluster that has lost the keys in `lost/`, and the index of the stopped node that still has them.
@@ -148,10 +173,13 @@ async fn a_removed_node_keeps_the_only_copy_of_writes_whether_or_not_it_knows_of
             require(code == 0, text)
         })
         .await;
-        let (code, text) = command(&cluster.nodes[2], &["cluster", "settings", "--max-moves=8"]).await;
+        let (code, text) =
+            command(&cluster.nodes[2], &["cluster", "settings", "--max-moves=8"]).await;
         assert_eq!(code, 0, "{text}");
         cluster.add_node_with(&[]).await;
-        cluster.wait_placement("the node is removed", |nodes| nodes.len() == 3).await;
+        cluster
+            .wait_placement("the node is removed", |nodes| nodes.len() == 3)
+            .await;
 
         cluster.nodes[forked].start_with(&[("KVORUM_REJOIN", "true")]);
         let node = &cluster.nodes[forked];
@@ -160,8 +188,15 @@ async fn a_removed_node_keeps_the_only_copy_of_writes_whether_or_not_it_knows_of
         })
         .await;
         let (_, advice) = super::http_get(node, "/readyz").await.expect("a reply");
-        assert!(advice.contains(kind.name()) && advice.contains("save its rows"), "{advice}");
-        assert!(!advice.contains("delete") && !node.log().contains("delete "), "{advice} {}", node.log());
+        assert!(
+            advice.contains(kind.name()) && advice.contains("save its rows"),
+            "{advice}"
+        );
+        assert!(
+            !advice.contains("delete") && !node.log().contains("delete "),
+            "{advice} {}",
+            node.log()
+        );
         assert!(cluster.terminate(forked).await.success());
         let data = cluster.nodes[forked].data.to_string_lossy().into_owned();
         runbook::run(&cluster, "forked#Save the lost writes", &[("DATA", &*data)]).await;
@@ -178,9 +213,17 @@ async fn a_replica_stops_instead_of_undoing_acknowledged_writes() {
     cluster.restart(forked);
     let message = wait_for_problem(&cluster.nodes[forked], ProblemKind::Forked).await;
     assert!(message.contains("has committed entry"), "{message}");
-    assert!(cluster.nodes[forked].log().contains("the data of this node is damaged"));
+    assert!(
+        cluster.nodes[forked]
+            .log()
+            .contains("the data of this node is damaged")
+    );
     for _ in 0..100 {
-        assert_eq!(client.get("lost/00").await.expect("read"), None, "all reads agree");
+        assert_eq!(
+            client.get("lost/00").await.expect("read"),
+            None,
+            "all reads agree"
+        );
     }
     assert!(cluster.terminate(forked).await.success());
     let data = cluster.nodes[forked].data.to_string_lossy().into_owned();
@@ -199,8 +242,11 @@ async fn a_replica_stops_instead_of_undoing_acknowledged_writes() {
 async fn a_replica_that_was_replaced_while_its_node_was_down_keeps_the_only_copy_of_writes() {
     let (mut cluster, forked) = with_fork().await;
     eventually("the cluster replaces nodes that are down", async || {
-        let (code, text) =
-            command(&cluster.nodes[2], &["cluster", "settings", "--max-moves=8", "--grace=5s"]).await;
+        let (code, text) = command(
+            &cluster.nodes[2],
+            &["cluster", "settings", "--max-moves=8", "--grace=5s"],
+        )
+        .await;
         require(code == 0, text)
     })
     .await;
@@ -224,7 +270,12 @@ async fn assert_lost_writes_are_saved(cluster: &Cluster) {
     let mut salvage = Process::new(cluster.dir.path(), "salvage");
     salvage.start();
     salvage.wait_state("serving").await;
-    let rows = runbook::run(cluster, "forked#Find the lost writes", &[("SCRATCH", &salvage.grpc)]).await;
+    let rows = runbook::run(
+        cluster,
+        "forked#Find the lost writes",
+        &[("SCRATCH", &salvage.grpc)],
+    )
+    .await;
     assert!(rows.contains("lost/19"), "{rows}");
 }
 
@@ -240,7 +291,10 @@ async fn a_rolled_back_node_at_a_new_address_stops_its_replicas() {
     cluster.restart(2);
     wait_for_problem(&cluster.nodes[2], ProblemKind::LostState).await;
     wait_for_fix(&cluster.nodes[2], "with an empty data directory").await;
-    assert_eq!(cluster.nodes[2].status().await.expect("a status").replicas[0].role, "stopped");
+    assert_eq!(
+        cluster.nodes[2].status().await.expect("a status").replicas[0].role,
+        "stopped"
+    );
 }
 
 /// Starts a cluster with 100 rows, and stops its first node.
@@ -253,8 +307,13 @@ async fn with_table_file(nodes: usize) -> Cluster {
     cluster.assert_equal_replicas().await;
     assert!(cluster.terminate(0).await.success());
     // Otherwise, a compaction at the next start could find the damage before a read does.
-    let store = RocksEngine::open(&cluster.nodes[0].data.join("store"), &RocksOptions::default());
-    store.and_then(|store| store.compact_all()).expect("the store is compacted");
+    let store = RocksEngine::open(
+        &cluster.nodes[0].data.join("store"),
+        &RocksOptions::default(),
+    );
+    store
+        .and_then(|store| store.compact_all())
+        .expect("the store is compacted");
     cluster
 }
 
@@ -262,8 +321,14 @@ async fn with_table_file(nodes: usize) -> Cluster {
 async fn a_failed_compaction_is_reported() {
     let cluster = with_table_file(1).await;
     cluster.nodes[0].flip_bit();
-    let store = RocksEngine::open(&cluster.nodes[0].data.join("store"), &RocksOptions::default());
-    let error = store.expect("the store opens").compact_all().expect_err("the file is damaged");
+    let store = RocksEngine::open(
+        &cluster.nodes[0].data.join("store"),
+        &RocksOptions::default(),
+    );
+    let error = store
+        .expect("the store opens")
+        .compact_all()
+        .expect_err("the file is damaged");
     assert!(error.message.contains("a compaction has failed"), "{error}");
 }
 
@@ -280,15 +345,28 @@ async fn a_flipped_bit_fails_no_scan_and_the_node_is_rebuilt() {
     };
     eventually("a scan meets the damage", async || {
         scan().await;
-        require(cluster.nodes[0].log().contains("the data of this node is damaged"), "it has not")
+        require(
+            cluster.nodes[0]
+                .log()
+                .contains("the data of this node is damaged"),
+            "it has not",
+        )
     })
     .await;
     for _ in 0..12 {
         scan().await;
     }
     let message = wait_for_problem(&cluster.nodes[0], ProblemKind::CorruptData).await;
-    assert!(message.starts_with("node 1 has a damaged file") && message.contains(&*name), "{message}");
-    runbook::run(&cluster, "corrupt-data#Let the cluster rebuild the node", &[]).await;
+    assert!(
+        message.starts_with("node 1 has a damaged file") && message.contains(&*name),
+        "{message}"
+    );
+    runbook::run(
+        &cluster,
+        "corrupt-data#Let the cluster rebuild the node",
+        &[],
+    )
+    .await;
     assert_rebuilt(&cluster, 0, 100).await;
 }
 
@@ -299,18 +377,36 @@ async fn a_node_that_cannot_open_its_store_is_rebuilt_only_when_no_shard_needs_i
     cluster.restart(0);
     cluster.set_max_moves(2).await;
     wait_until_healthy(&cluster.nodes).await;
-    assert_eq!(command(&cluster.nodes[0], &["cluster", "drain", "2"]).await.0, 0);
+    assert_eq!(
+        command(&cluster.nodes[0], &["cluster", "drain", "2"])
+            .await
+            .0,
+        0
+    );
     assert!(cluster.terminate(0).await.success());
     std::fs::remove_file(cluster.nodes[0].flip_bit()).expect("the table is deleted");
     let data = cluster.nodes[0].data.to_string_lossy().into_owned();
-    let found = runbook::run(&cluster, "corrupt-data#If the node doesn't start", &[("DATA", &data)]).await;
+    let found = runbook::run(
+        &cluster,
+        "corrupt-data#If the node doesn't start",
+        &[("DATA", &data)],
+    )
+    .await;
     assert!(found.contains("corrupt_data"), "{found}");
     cluster.restart(0);
-    assert_eq!(cluster.nodes[0].exit().await.code(), Some(ErrorKind::Corrupt.exit_code().into()));
+    assert_eq!(
+        cluster.nodes[0].exit().await.code(),
+        Some(ErrorKind::Corrupt.exit_code().into())
+    );
     assert!(cluster.nodes[0].log().contains("node 2 is draining"));
     assert!(cluster.nodes[0].data.join("log").exists());
 
-    assert_eq!(command(&cluster.nodes[1], &["cluster", "activate", "2"]).await.0, 0);
+    assert_eq!(
+        command(&cluster.nodes[1], &["cluster", "activate", "2"])
+            .await
+            .0,
+        0
+    );
     cluster.restart(0);
     assert_rebuilt(&cluster, 0, 100).await;
 }
@@ -323,7 +419,10 @@ async fn a_single_node_names_itself_and_keeps_its_damaged_data() {
     let node = &cluster.nodes[0];
     eventually("a scan fails", async || {
         let (code, text) = command(node, &["scan"]).await;
-        require(code == 8 && text.contains(&format!("node 1 at {} has a damaged file", node.grpc)), text)
+        require(
+            code == 8 && text.contains(&format!("node 1 at {} has a damaged file", node.grpc)),
+            text,
+        )
     })
     .await;
     wait_for_problem(node, ProblemKind::CorruptData).await;

@@ -40,8 +40,16 @@ enum FileDamage {
 
 use FileDamage::*;
 
-const DAMAGES: [FileDamage; 8] =
-    [Missing, Empty, Truncated, FlippedBit, FlippedLastBit, OlderCopy, Unreadable, ReadOnly];
+const DAMAGES: [FileDamage; 8] = [
+    Missing,
+    Empty,
+    Truncated,
+    FlippedBit,
+    FlippedLastBit,
+    OlderCopy,
+    Unreadable,
+    ReadOnly,
+];
 
 /// What the first node was doing when it stopped.
 #[derive(Clone, Copy, PartialEq, Debug)]
@@ -90,10 +98,17 @@ fn kinds_in(root: &Path) -> BTreeMap<String, PathBuf> {
     paths.sort();
     let mut kinds = BTreeMap::from([(".".to_owned(), PathBuf::new())]);
     let size = |path: &Path| fs::metadata(root.join(path)).expect("a file").len();
-    for path in paths.iter().map(|path| path.strip_prefix(root).expect("inside")) {
-        let kind = path.to_string_lossy().replace(|it: char| it.is_ascii_digit(), "");
+    for path in paths
+        .iter()
+        .map(|path| path.strip_prefix(root).expect("inside"))
+    {
+        let kind = path
+            .to_string_lossy()
+            .replace(|it: char| it.is_ascii_digit(), "");
         if kind == "log/.log" || kind == "store/.sst" {
-            let largest = kinds.entry(format!("largest {kind}")).or_insert(path.to_owned());
+            let largest = kinds
+                .entry(format!("largest {kind}"))
+                .or_insert(path.to_owned());
             if size(path) > size(largest) {
                 *largest = path.to_owned();
             }
@@ -105,7 +120,12 @@ fn kinds_in(root: &Path) -> BTreeMap<String, PathBuf> {
 
 fn replace(path: &Path, with: Option<&Path>) {
     if path.exists() {
-        if path.is_dir() { fs::remove_dir_all(path) } else { fs::remove_file(path) }.expect("deleted");
+        if path.is_dir() {
+            fs::remove_dir_all(path)
+        } else {
+            fs::remove_file(path)
+        }
+        .expect("deleted");
     }
     match with {
         Some(source) if source.is_dir() => copy_directory(source, path),
@@ -126,9 +146,9 @@ fn inflict(damage: FileDamage, path: &Path, older: Option<&Path>) -> bool {
         (Unreadable, _) => set_mode(path, 0),
         (ReadOnly, _) => set_mode(path, 0o555),
         (OlderCopy, _) if older.is_some() => replace(path, older),
-        (Empty, _) if path.is_dir() => {
-            fs::remove_dir_all(path).and_then(|()| fs::create_dir(path)).expect("emptied")
-        }
+        (Empty, _) if path.is_dir() => fs::remove_dir_all(path)
+            .and_then(|()| fs::create_dir(path))
+            .expect("emptied"),
         (Empty, _) if !bytes.is_empty() => fs::write(path, "").expect("written"),
         (Truncated, Some(last)) => fs::write(path, &bytes[..last / 2]).expect("written"),
         (FlippedBit | FlippedLastBit, Some(last)) => {
@@ -147,7 +167,10 @@ fn unprivileged() -> Command {
     }
     let mut command = Command::new("setpriv");
     command
-        .args(["--inh-caps=-all", "--bounding-set=-dac_override,-dac_read_search"])
+        .args([
+            "--inh-caps=-all",
+            "--bounding-set=-dac_override,-dac_read_search",
+        ])
         .arg(kvorum().get_program());
     command
 }
@@ -162,11 +185,16 @@ async fn start(node: &mut Process, is_alone: bool, activity: Activity) -> StartO
     node.start_as(program);
     let outcome = eventually("the node serves or refuses", async || {
         if let Some(status) = node.exit_status() {
-            return Ok(StartOutcome::Refused(status.code(), node.log().split_off(log_bytes)));
+            return Ok(StartOutcome::Refused(
+                status.code(),
+                node.log().split_off(log_bytes),
+            ));
         }
         let status = node.status().await.map_err(|error| error.to_string())?;
-        if let Some(problem) =
-            status.problems.iter().find(|problem| is_alone && problem.kind == "corrupt_data")
+        if let Some(problem) = status
+            .problems
+            .iter()
+            .find(|problem| is_alone && problem.kind == "corrupt_data")
         {
             return Ok(StartOutcome::Refused(
                 Some(ErrorKind::Corrupt.exit_code().into()),
@@ -175,19 +203,34 @@ async fn start(node: &mut Process, is_alone: bool, activity: Activity) -> StartO
         }
         require(status.is_ready(), format!("{:?}", status.problems))?;
         if activity == Activity::Restoring {
-            let is_reported = status.problems.iter().any(|problem| problem.kind == "restore_unfinished");
-            require(is_reported, "the node doesn't report the unfinished restore")?;
+            let is_reported = status
+                .problems
+                .iter()
+                .any(|problem| problem.kind == "restore_unfinished");
+            require(
+                is_reported,
+                "the node doesn't report the unfinished restore",
+            )?;
         }
         if is_alone {
-            let rows = connect_client([&node.grpc]).await.scan(ScanOptions::prefix("")).collect_rows().await;
+            let rows = connect_client([&node.grpc])
+                .await
+                .scan(ScanOptions::prefix(""))
+                .collect_rows()
+                .await;
             let rows = rows.map_err(|error| error.to_string())?.into_iter();
-            return Ok(StartOutcome::Served(rows.map(|row| (row.key, row.record.value)).collect()));
+            return Ok(StartOutcome::Served(
+                rows.map(|row| (row.key, row.record.value)).collect(),
+            ));
         }
         // This reads the node's own rows, and compares them with those of the others.
         let (code, text) = command(node, &["checksum", "--wait", "2s"]).await;
         assert!(!text.contains("DIFFER"), "{text}");
         require(code == 0, text)?;
-        node.replica_rows().await.map(StartOutcome::Served).map_err(|error| error.to_string())
+        node.replica_rows()
+            .await
+            .map(StartOutcome::Served)
+            .map_err(|error| error.to_string())
     })
     .await;
     node.kill();
@@ -197,7 +240,8 @@ async fn start(node: &mut Process, is_alone: bool, activity: Activity) -> StartO
 impl Fixture {
     async fn create(count: usize, activity: Activity, permit: SemaphorePermit<'static>) -> Self {
         let dir = tempfile::tempdir().expect("a directory");
-        let mut nodes = Vec::from_iter((1..=count).map(|id| Process::new(dir.path(), &format!("node-{id}"))));
+        let mut nodes =
+            Vec::from_iter((1..=count).map(|id| Process::new(dir.path(), &format!("node-{id}"))));
         let join = Vec::from_iter(nodes.iter().map(|node| node.grpc.clone()));
         for node in &mut nodes {
             node.join.clone_from(&join);
@@ -243,9 +287,10 @@ impl Fixture {
                 node.kill();
                 replace(&node.data.join("log"), None);
                 node.start_with(&[("KVORUM_FAILPOINT", marker)]);
-                let status =
-                    eventually("the node crashes", async || node.exit_status().ok_or_else(|| node.log()))
-                        .await;
+                let status = eventually("the node crashes", async || {
+                    node.exit_status().ok_or_else(|| node.log())
+                })
+                .await;
                 assert_eq!(status.code(), None, "{}", node.log());
             }
             Activity::Restoring => {
@@ -256,7 +301,11 @@ impl Fixture {
                     ..BackupRow::default()
                 };
                 let now = client.timestamp().await.expect("a timestamp");
-                client.connection().write_for_restore(&[record], now, None).await.expect("written");
+                client
+                    .connection()
+                    .write_for_restore(&[record], now, None)
+                    .await
+                    .expect("written");
             }
             Activity::Upgrading => {
                 self.cluster.terminate(0).await;
@@ -273,7 +322,10 @@ impl Fixture {
     async fn fill_a_segment(&self) {
         let client = self.cluster.client().await;
         for _ in 0..17 {
-            client.put("filler", vec![0; 1 << 20]).await.expect("written");
+            client
+                .put("filler", vec![0; 1 << 20])
+                .await
+                .expect("written");
         }
         client.delete("filler").await.expect("deleted");
     }
@@ -303,7 +355,9 @@ impl Fixture {
     async fn try_case(&mut self, kind: &str, damage: FileDamage) -> Result<&'static str, String> {
         let intact = self.path("intact-0");
         let older = self.path("older");
-        let Some(name) = kinds_in(&intact).remove(kind) else { return Err("there is no such file".into()) };
+        let Some(name) = kinds_in(&intact).remove(kind) else {
+            return Err("there is no such file".into());
+        };
         let path = self.cluster.nodes[0].data.join(&name);
         let older = kinds_in(&older).get(kind).map(|it| older.join(it));
         for at in 0..self.cluster.nodes.len() {
@@ -316,19 +370,36 @@ impl Fixture {
             return Ok("not applicable");
         }
         self.cluster.nodes[1..].iter_mut().for_each(Process::start);
-        let refusals = [self.refusal().await, self.refusal().await, self.refusal().await];
+        let refusals = [
+            self.refusal().await,
+            self.refusal().await,
+            self.refusal().await,
+        ];
         if is_access {
             // The node may have renamed the file or folder.
-            let repaired =
-                Command::new("chmod").args(["-R", "u+rwX"]).arg(&self.cluster.nodes[0].data).status();
+            let repaired = Command::new("chmod")
+                .args(["-R", "u+rwX"])
+                .arg(&self.cluster.nodes[0].data)
+                .status();
             assert!(repaired.expect("chmod runs").success());
         }
-        let Some((code, message)) = refusals.into_iter().collect::<Result<Vec<_>, _>>()?.pop().flatten()
+        let Some((code, message)) = refusals
+            .into_iter()
+            .collect::<Result<Vec<_>, _>>()?
+            .pop()
+            .flatten()
         else {
             return Ok("served");
         };
-        let expected = if is_access { ErrorKind::Unavailable } else { ErrorKind::Corrupt };
-        require(code == Some(expected.exit_code().into()), format!("exit code {code:?}: {message}"))?;
+        let expected = if is_access {
+            ErrorKind::Unavailable
+        } else {
+            ErrorKind::Corrupt
+        };
+        require(
+            code == Some(expected.exit_code().into()),
+            format!("exit code {code:?}: {message}"),
+        )?;
         let outcome = if is_access {
             require(message.contains("Let the user of the node"), message).map(|()| "refused")?
         } else {
@@ -337,7 +408,9 @@ impl Fixture {
         if !is_access && outcome != "repaired" {
             replace(&path, Some(&intact.join(name)));
         }
-        self.refusal().await?.map_or(Ok(outcome), |(_, message)| Err(format!("after the repair: {message}")))
+        self.refusal().await?.map_or(Ok(outcome), |(_, message)| {
+            Err(format!("after the repair: {message}"))
+        })
     }
 
     async fn follow_advice(&self, kind: &str) -> Result<&'static str, String> {
@@ -345,33 +418,61 @@ impl Fixture {
         let data = node.data.to_string_lossy();
         let (code, advice) = command(node, &["doctor", "--data", &data]).await;
         require(code == 1, format!("doctor: {advice}"))?;
-        if let Some((repair, _)) = advice.split_once("fix: run `").and_then(|(_, rest)| rest.split_once('`'))
+        if let Some((repair, _)) = advice
+            .split_once("fix: run `")
+            .and_then(|(_, rest)| rest.split_once('`'))
         {
             return require(
-                Command::new("sh").args(["-c", repair]).status().expect("a shell").success(),
+                Command::new("sh")
+                    .args(["-c", repair])
+                    .status()
+                    .expect("a shell")
+                    .success(),
                 repair,
             )
             .map(|()| "repaired");
         }
-        require(self.cluster.nodes.len() == 1, format!("the node was not rebuilt: {advice}"))?;
+        require(
+            self.cluster.nodes.len() == 1,
+            format!("the node was not rebuilt: {advice}"),
+        )?;
         if !advice.contains("cluster recover") {
-            return require(kind.contains("store") && advice.contains("backup restore"), advice)
-                .map(|()| "refused");
+            return require(
+                kind.contains("store") && advice.contains("backup restore"),
+                advice,
+            )
+            .map(|()| "refused");
         }
         let mut saved = Process::new(self.cluster.dir.path(), "saved");
         replace(&saved.data, None);
         let into = saved.data.to_string_lossy();
         let (code, plan) = command(
             node,
-            &["cluster", "recover", "--data", &data, "--into", &into, "--yes", "--allow-missing"],
+            &[
+                "cluster",
+                "recover",
+                "--data",
+                &data,
+                "--into",
+                &into,
+                "--yes",
+                "--allow-missing",
+            ],
         )
         .await;
         require(code == 0, &plan)?;
         let StartOutcome::Served(rows) = start(&mut saved, true, Activity::Serving).await else {
             return Err(saved.log());
         };
-        let flushed = rows.keys().filter(|key| key.starts_with(b"flushed")).count();
-        require(rows.iter().all(|(key, value)| self.rows.get(key) == Some(value)), "wrong rows were saved")?;
+        let flushed = rows
+            .keys()
+            .filter(|key| key.starts_with(b"flushed"))
+            .count();
+        require(
+            rows.iter()
+                .all(|(key, value)| self.rows.get(key) == Some(value)),
+            "wrong rows were saved",
+        )?;
         require(
             flushed >= if kind.contains("store") { 80 } else { 160 },
             format!("{flushed} rows were saved: {plan}"),
@@ -393,13 +494,20 @@ fn is_most_dangerous(kind: &str, damage: FileDamage) -> bool {
 }
 
 /// Divides the selected cases among several clusters, which mostly wait.
-async fn try_cases(nodes: usize, clusters: usize, activity: Activity, selects: fn(&str, FileDamage) -> bool) {
+async fn try_cases(
+    nodes: usize,
+    clusters: usize,
+    activity: Activity,
+    selects: fn(&str, FileDamage) -> bool,
+) {
     let mut permit = share_machine().await;
-    let created =
-        (0..clusters).map(|_| Fixture::create(nodes, activity, permit.split(0).expect("an empty permit")));
+    let created = (0..clusters)
+        .map(|_| Fixture::create(nodes, activity, permit.split(0).expect("an empty permit")));
     let fixtures = futures::future::join_all(created).await;
     let kinds = kinds_in(&fixtures[0].path("intact-0"));
-    let cases = kinds.keys().flat_map(|kind| DAMAGES.map(|damage| (kind, damage)));
+    let cases = kinds
+        .keys()
+        .flat_map(|kind| DAMAGES.map(|damage| (kind, damage)));
     let cases = parking_lot::Mutex::new(cases.filter(|(kind, damage)| selects(kind, *damage)));
     let next = || cases.lock().next();
     let workers = fixtures.into_iter().map(async |mut fixture| {
@@ -412,7 +520,10 @@ async fn try_cases(nodes: usize, clusters: usize, activity: Activity, selects: f
         results
     });
     let results = futures::future::join_all(workers).await.concat();
-    assert!(!results.is_empty() && !results.contains(&false), "some cases have failed: see the output");
+    assert!(
+        !results.is_empty() && !results.contains(&false),
+        "some cases have failed: see the output"
+    );
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -436,9 +547,12 @@ async fn every_damage_of_every_file_on_one_of_three_nodes() {
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "slow: run scripts/test --all"]
 async fn a_copy_that_has_lost_a_staged_table_is_not_installed() {
-    try_cases(3, 1, Activity::Rebuilding("snapshot_staged"), |kind, damage| {
-        kind.ends_with("/current.sst") && damage == Missing
-    })
+    try_cases(
+        3,
+        1,
+        Activity::Rebuilding("snapshot_staged"),
+        |kind, damage| kind.ends_with("/current.sst") && damage == Missing,
+    )
     .await;
 }
 

@@ -33,16 +33,27 @@ impl SmallDisk {
     }
 
     fn mount_with(mkfs_options: &str) -> Self {
-        assert!(rustix::process::geteuid().is_root(), "loop devices need root");
+        assert!(
+            rustix::process::geteuid().is_root(),
+            "loop devices need root"
+        );
         let dir = tempfile::tempdir().expect("a directory");
         let script = format!(
             "truncate -s {DISK_MIB}M image && mkfs.ext4 -qF -m 0 -b 4096 -J size=4 {mkfs_options} image && \
              mkdir disk && mount -o loop image disk"
         );
         assert!(
-            Command::new("sh").args(["-c", &script]).current_dir(&dir).status().expect("it runs").success()
+            Command::new("sh")
+                .args(["-c", &script])
+                .current_dir(&dir)
+                .status()
+                .expect("it runs")
+                .success()
         );
-        Self { mount: dir.path().join("disk"), _dir: dir }
+        Self {
+            mount: dir.path().join("disk"),
+            _dir: dir,
+        }
     }
 
     fn free_bytes(&self) -> u64 {
@@ -53,8 +64,13 @@ impl SmallDisk {
     /// Checks that the node has applied and deleted most of its log. Until then, the free space changes by itself.
     fn check_short_log(&self) -> Result<(), String> {
         let files = std::fs::read_dir(self.mount.join("data/log")).expect("a directory");
-        let log_bytes: u64 = files.filter_map(|file| Some(file.ok()?.metadata().ok()?.len())).sum();
-        require(log_bytes < 6 << 20, format!("the log has {log_bytes} bytes"))
+        let log_bytes: u64 = files
+            .filter_map(|file| Some(file.ok()?.metadata().ok()?.len()))
+            .sum();
+        require(
+            log_bytes < 6 << 20,
+            format!("the log has {log_bytes} bytes"),
+        )
     }
 
     /// Fills the disk as another program would.
@@ -71,8 +87,9 @@ impl SmallDisk {
     async fn cluster(&self, count: usize) -> Cluster {
         let machine = share_machine().await;
         let dir = tempfile::tempdir().expect("a directory");
-        let mut nodes: Vec<_> =
-            (1..=count).map(|id| Process::new(dir.path(), &format!("node-{id}"))).collect();
+        let mut nodes: Vec<_> = (1..=count)
+            .map(|id| Process::new(dir.path(), &format!("node-{id}")))
+            .collect();
         nodes[count - 1].data = self.mount.join("data");
         let join: Vec<_> = nodes.iter().map(|node| node.grpc.clone()).collect();
         for node in &mut nodes {
@@ -86,19 +103,33 @@ impl SmallDisk {
 impl Drop for SmallDisk {
     fn drop(&mut self) {
         // `drop` can't return an error.
-        let _ = Command::new("umount").arg("--lazy").arg(&self.mount).status();
+        let _ = Command::new("umount")
+            .arg("--lazy")
+            .arg(&self.mount)
+            .status();
     }
 }
 
 /// Writes a mebibyte of values that can't be compressed.
 async fn write_mib(client: &Client, number: u64, value_bytes: usize) -> kvorum::Result<()> {
     let mut random = vec![0_u8; 1 << 20];
-    std::io::Read::read_exact(&mut std::fs::File::open("/dev/urandom").expect("a device"), &mut random)
-        .expect("read");
+    std::io::Read::read_exact(
+        &mut std::fs::File::open("/dev/urandom").expect("a device"),
+        &mut random,
+    )
+    .expect("read");
     let put = |batch: Batch, (at, value): (usize, &[u8])| {
         batch.then_put(format!("old/{number:03}/{at}"), value.to_vec())
     };
-    client.batch(random.chunks(value_bytes).enumerate().fold(Batch::new(), put)).await.map(drop)
+    client
+        .batch(
+            random
+                .chunks(value_bytes)
+                .enumerate()
+                .fold(Batch::new(), put),
+        )
+        .await
+        .map(drop)
 }
 
 /// Waits until all nodes have applied the earlier writes. If a follower misses more writes than its disk has room for,
@@ -109,10 +140,18 @@ async fn catch_up(cluster: &Cluster) {
         let mut applied = Vec::new();
         for status in cluster.statuses().await {
             let replicas = status.map_err(|error| error.to_string())?.replicas;
-            applied.push(replicas.iter().map(|replica| replica.applied_index).sum::<u64>());
+            applied.push(
+                replicas
+                    .iter()
+                    .map(|replica| replica.applied_index)
+                    .sum::<u64>(),
+            );
         }
         target = target.or(applied.iter().copied().max());
-        require(applied.iter().copied().min() >= target, format!("they have applied {applied:?}"))
+        require(
+            applied.iter().copied().min() >= target,
+            format!("they have applied {applied:?}"),
+        )
     })
     .await;
 }
@@ -159,18 +198,29 @@ async fn fill_and_delete(nodes: usize, value_bytes: usize) {
             if number % 4 == 0 {
                 catch_up(&cluster).await;
             }
-            write_mib(&client, number, value_bytes).await.expect("written");
+            write_mib(&client, number, value_bytes)
+                .await
+                .expect("written");
         }
-        eventually("the follower has shrunk its log", async || disk.check_short_log()).await;
+        eventually("the follower has shrunk its log", async || {
+            disk.check_short_log()
+        })
+        .await;
     }
     catch_up(&cluster).await;
     // However slowly the node compacts, it now can't get enough space without deletions. Its reserve counts as
     // free space, and still exists if the disk has never been full.
-    let reserve_mib = disk.mount.join("data/reserve").metadata().map_or(0, |file| file.len() >> 20);
+    let reserve_mib = disk
+        .mount
+        .join("data/reserve")
+        .metadata()
+        .map_or(0, |file| file.len() >> 20);
     disk.fill(24 - reserve_mib);
     wait_for_problem(small, ProblemKind::DiskFull).await;
     let status = small.status().await.expect("a status");
-    assert!(status.disk_free_bytes.expect("measured") < status.disk_total_bytes.expect("measured") / 4);
+    assert!(
+        status.disk_free_bytes.expect("measured") < status.disk_total_bytes.expect("measured") / 4
+    );
 
     runbook::run(&cluster, "disk-full#Delete keys", &[("PREFIX", "old/")]).await;
     wait_until_healthy(&cluster.nodes).await;
@@ -178,12 +228,25 @@ async fn fill_and_delete(nodes: usize, value_bytes: usize) {
         if number % 4 == 0 {
             catch_up(&cluster).await;
         }
-        eventually("the space of the deleted keys can be used again", async || {
-            write_mib(&client, number, 64 * 1024).await.map_err(|error| error.message)
-        })
+        eventually(
+            "the space of the deleted keys can be used again",
+            async || {
+                write_mib(&client, number, 64 * 1024)
+                    .await
+                    .map_err(|error| error.message)
+            },
+        )
         .await;
     }
-    assert_eq!(client.get("kept").await.expect("read").expect("exists").value, "1");
+    assert_eq!(
+        client
+            .get("kept")
+            .await
+            .expect("read")
+            .expect("exists")
+            .value,
+        "1"
+    );
     cluster.assert_equal_replicas().await;
 }
 
@@ -209,13 +272,19 @@ async fn as_root_a_node_starts_on_a_disk_that_another_program_has_filled() {
     let first = client.put("kept", "1").await.expect("written").commit_ts;
     // The log is too large to be copied at the start, but shrinking it doesn't free enough space.
     for number in 0..12 {
-        write_mib(&client, number, 64 * 1024).await.expect("written");
+        write_mib(&client, number, 64 * 1024)
+            .await
+            .expect("written");
     }
     cluster.kill(0);
     disk.fill(0);
     let report = kvorum_server::check_directory(&cluster.nodes[0].data).expect("checked");
     assert_eq!(
-        report.problems.iter().map(|problem| problem.kind).collect::<Vec<_>>(),
+        report
+            .problems
+            .iter()
+            .map(|problem| problem.kind)
+            .collect::<Vec<_>>(),
         [ProblemKind::DiskFull]
     );
 
@@ -231,10 +300,21 @@ async fn as_root_a_node_starts_on_a_disk_that_another_program_has_filled() {
     let data = cluster.nodes[0].data.to_str().expect("UTF-8");
     runbook::run(&cluster, "disk-full#Free or add space", &[("DATA", data)]).await;
     client.put("new", "1").await.expect("written");
-    assert!(client.get_at("kept", first).await.expect("the history was not worth discarding").is_some());
+    assert!(
+        client
+            .get_at("kept", first)
+            .await
+            .expect("the history was not worth discarding")
+            .is_some()
+    );
     eventually("the reserve is back", async || {
         require(
-            disk.mount.join("data/reserve").metadata().expect("a file").len() >= 16 << 20,
+            disk.mount
+                .join("data/reserve")
+                .metadata()
+                .expect("a file")
+                .len()
+                >= 16 << 20,
             "it is too small",
         )
     })
@@ -249,11 +329,21 @@ async fn as_root_a_reserve_needs_no_fallocate_and_a_node_without_any_space_exits
     // Without extents, ext4 can't allocate space in advance.
     let disk = SmallDisk::mount_with("-O ^extent,^64bit");
     let mut cluster = disk.cluster(1).await;
-    cluster.client().await.put("kept", "1").await.expect("written");
+    cluster
+        .client()
+        .await
+        .put("kept", "1")
+        .await
+        .expect("written");
     let reserve = disk.mount.join("data/reserve");
     let moved = disk.mount.join("moved");
     eventually("the reserve occupies space", async || {
-        require(reserve.metadata().is_ok_and(|file| file.blocks() * 512 >= 16 << 20), "it is too small")
+        require(
+            reserve
+                .metadata()
+                .is_ok_and(|file| file.blocks() * 512 >= 16 << 20),
+            "it is too small",
+        )
     })
     .await;
     cluster.kill(0);
@@ -268,7 +358,15 @@ async fn as_root_a_reserve_needs_no_fallocate_and_a_node_without_any_space_exits
     std::fs::rename(&moved, &reserve).expect("moved");
     cluster.restart(0);
     wait_for_problem(&cluster.nodes[0], ProblemKind::DiskFull).await;
-    assert!(cluster.client().await.get("kept").await.expect("read").is_some());
+    assert!(
+        cluster
+            .client()
+            .await
+            .get("kept")
+            .await
+            .expect("read")
+            .is_some()
+    );
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -282,7 +380,9 @@ async fn writes_continue_without_a_full_node_and_the_lost_redundancy_is_reported
     assert!(message.contains("node 3"), "{message}");
     let client = cluster.client().await;
     for number in 0..8 {
-        write_mib(&client, number, 64 * 1024).await.expect("a majority has space");
+        write_mib(&client, number, 64 * 1024)
+            .await
+            .expect("a majority has space");
     }
 
     cluster.kill(2);
@@ -297,13 +397,20 @@ async fn a_full_majority_stops_writes_on_all_apis_but_nothing_else() {
     let mut cluster = Cluster::start_with(3, 2, &[WITH_ETCD, WITH_TEMPORAL]).await;
     let client = cluster.client().await;
     let lease = eventually("a lease is granted", async || {
-        client.leases().grant(Duration::from_secs(8)).await.map_err(|error| error.message)
+        client
+            .leases()
+            .grant(Duration::from_secs(8))
+            .await
+            .map_err(|error| error.message)
     })
     .await
     .id;
     let holder = client.clone();
     let holder = tokio::spawn(async move { holder.leases().hold(lease).await });
-    client.put_with_lease("leased", "1", lease).await.expect("written");
+    client
+        .put_with_lease("leased", "1", lease)
+        .await
+        .expect("written");
     for key in ["a", "e", "z"] {
         client.put(key, "1").await.expect("written");
     }
@@ -326,14 +433,30 @@ async fn a_full_majority_stops_writes_on_all_apis_but_nothing_else() {
     let refusals = [
         client.put("a", "2").await.map(drop),
         client.add("z", 1).await.map(drop),
-        client.batch(Batch::new().then_delete("a").then_put("b", "2")).await.map(drop),
-        client.transact(async |txn| txn.delete("a").and(txn.put("z", "2"))).await.map(drop),
-        client.leases().grant(Duration::from_secs(60)).await.map(drop),
-        client.sagas().start(SagaStart::new("nap", "nap")).await.map(drop),
+        client
+            .batch(Batch::new().then_delete("a").then_put("b", "2"))
+            .await
+            .map(drop),
+        client
+            .transact(async |txn| txn.delete("a").and(txn.put("z", "2")))
+            .await
+            .map(drop),
+        client
+            .leases()
+            .grant(Duration::from_secs(60))
+            .await
+            .map(drop),
+        client
+            .sagas()
+            .start(SagaStart::new("nap", "nap"))
+            .await
+            .map(drop),
     ];
     for (at, refusal) in refusals.into_iter().enumerate() {
         assert!(
-            refusal.as_ref().is_err_and(|error| error.disk_full && error.message.contains("of node")),
+            refusal
+                .as_ref()
+                .is_err_and(|error| error.disk_full && error.message.contains("of node")),
             "{at}: {refusal:?}"
         );
     }
@@ -342,20 +465,49 @@ async fn a_full_majority_stops_writes_on_all_apis_but_nothing_else() {
         status.code() == tonic::Code::ResourceExhausted && status.message().contains("is full"),
         "{status}"
     );
-    let mut etcd = etcd_client::Client::connect([&cluster.nodes[0].etcd], None).await.expect("connected");
-    let error = etcd.put("e", "2", None).await.expect_err("refused").to_string();
-    assert!(error.contains("etcdserver: mvcc: database space exceeded"), "{error}");
-    let alarms =
-        etcd.alarm(etcd_client::AlarmAction::Get, etcd_client::AlarmType::None, None).await.expect("listed");
+    let mut etcd = etcd_client::Client::connect([&cluster.nodes[0].etcd], None)
+        .await
+        .expect("connected");
+    let error = etcd
+        .put("e", "2", None)
+        .await
+        .expect_err("refused")
+        .to_string();
+    assert!(
+        error.contains("etcdserver: mvcc: database space exceeded"),
+        "{error}"
+    );
+    let alarms = etcd
+        .alarm(
+            etcd_client::AlarmAction::Get,
+            etcd_client::AlarmType::None,
+            None,
+        )
+        .await
+        .expect("listed");
     assert_eq!(alarms.alarms()[0].alarm(), etcd_client::AlarmType::Nospace);
 
-    assert_eq!(client.get("a").await.expect("read").expect("exists").value, "1");
+    assert_eq!(
+        client.get("a").await.expect("read").expect("exists").value,
+        "1"
+    );
     assert_eq!(etcd.delete("e", None).await.expect("deleted").deleted(), 1);
-    client.transact(async |txn| txn.delete("a").and(txn.delete("z"))).await.expect("deleted");
-    assert_eq!(command(&cluster.nodes[0], &["cluster", "split", "1", "--at", "c"]).await.0, 0);
+    client
+        .transact(async |txn| txn.delete("a").and(txn.delete("z")))
+        .await
+        .expect("deleted");
+    assert_eq!(
+        command(&cluster.nodes[0], &["cluster", "split", "1", "--at", "c"])
+            .await
+            .0,
+        0
+    );
     holder.abort();
     eventually("the lease expires", async || {
-        require(client.get("leased").await.expect("read").is_none(), "its key exists")
+        require(
+            client.get("leased").await.expect("read").is_none(),
+            "its key exists",
+        )
     })
     .await;
 
@@ -369,7 +521,11 @@ async fn a_full_majority_stops_writes_on_all_apis_but_nothing_else() {
     cluster.restart(2);
     wait_until_healthy(&cluster.nodes).await;
     temporal.try_start("during").await.expect("started");
-    client.sagas().start(SagaStart::new("nap", "nap")).await.expect("started");
+    client
+        .sagas()
+        .start(SagaStart::new("nap", "nap"))
+        .await
+        .expect("started");
 }
 
 /// Freezes the file system of a follower until it reports `kind`, and returns the status code of `/livez` at that time.
@@ -382,11 +538,18 @@ async fn freeze_until(kind: ProblemKind) -> u16 {
     // The file system thaws when the pipe is closed, even if the test fails.
     let script = "fsfreeze --freeze . && echo && read -r _; fsfreeze --unfreeze .";
     let mut shell = Command::new("sh");
-    shell.args(["-c", script]).current_dir(&disk.mount).stdin(Stdio::piped()).stdout(Stdio::piped());
+    shell
+        .args(["-c", script])
+        .current_dir(&disk.mount)
+        .stdin(Stdio::piped())
+        .stdout(Stdio::piped());
     let mut freezer = shell.spawn().expect("it runs");
     std::io::Read::read_exact(freezer.stdout.as_mut().expect("a pipe"), &mut [0])
         .expect("the disk is frozen");
-    client.put("key", "value").await.expect("the other nodes have a majority");
+    client
+        .put("key", "value")
+        .await
+        .expect("the other nodes have a majority");
     wait_for_problem(node, kind).await;
     let (code, _) = super::http_get(node, "/livez").await.expect("a reply");
     assert!(freezer.wait().expect("it ends").success());
@@ -416,7 +579,10 @@ async fn write_rows(client: &Client, thousands: usize, random_bytes: usize) {
             batch.then_put(format!("old/{thousand:03}/{number}"), value)
         });
         eventually("there is space", async || {
-            client.batch(batch.clone()).await.map_err(|error| error.message)
+            client
+                .batch(batch.clone())
+                .await
+                .map_err(|error| error.message)
         })
         .await;
     }
@@ -435,12 +601,18 @@ async fn slow_as_root_one_deletion_is_paced_by_the_space_that_it_needs() {
         let mut etcd = crate::etcd::connect(&cluster.nodes[0].etcd).await;
         eventually("the range is deleted", async || {
             let options = etcd_client::DeleteOptions::new().with_prefix();
-            etcd.delete("old/", Some(options)).await.map_err(|error| error.to_string())
+            etcd.delete("old/", Some(options))
+                .await
+                .map_err(|error| error.to_string())
         })
         .await;
         eventually("all tombstones are written", async || {
             assert!(!cluster.nodes[0].has_exited(), "the node has exited");
-            client.with_deadline(Duration::from_secs(1)).put("old/z", "").await.map_err(|error| error.message)
+            client
+                .with_deadline(Duration::from_secs(1))
+                .put("old/z", "")
+                .await
+                .map_err(|error| error.message)
         })
         .await;
         assert_eq!(cluster.replica_rows(0).await.len(), 1);
@@ -455,18 +627,31 @@ async fn slow_as_root_a_damaged_node_gives_up_its_replica_only_if_it_can_get_it_
         let mut cluster = disk.cluster(3).await;
         write_rows(&cluster.client().await, thousands, random_bytes).await;
         catch_up(&cluster).await;
-        assert_eq!(command(&cluster.nodes[0], &["cluster", "compact"]).await.0, 0);
+        assert_eq!(
+            command(&cluster.nodes[0], &["cluster", "compact"]).await.0,
+            0
+        );
         cluster.set_max_moves(2).await;
         cluster.terminate(2).await;
         cluster.nodes[2].flip_bit();
         cluster.restart(2);
         eventually("the node is rebuilt, or says why not", async || {
             let (code, _) = command(&cluster.nodes[0], &["checksum"]).await;
-            let status = cluster.nodes[2].status().await.map_err(|error| error.message)?;
+            let status = cluster.nodes[2]
+                .status()
+                .await
+                .map_err(|error| error.message)?;
             let is_new = status.node.is_some_and(|node| node.id > 3);
             let problems = format!("{:?}", status.problems);
             assert!(fits || !is_new);
-            require(if fits { is_new && code == 0 } else { problems.contains("Enlarge its disk") }, problems)
+            require(
+                if fits {
+                    is_new && code == 0
+                } else {
+                    problems.contains("Enlarge its disk")
+                },
+                problems,
+            )
         })
         .await;
     }

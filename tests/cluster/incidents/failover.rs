@@ -14,9 +14,18 @@ async fn a_cluster_with_the_longest_election_timeout_replaces_a_killed_leader() 
 
     let data = cluster.dir.path().join("unused");
     for timeout in ["999ms", "11s"] {
-        let arguments = ["serve", "--data", data.to_str().expect("UTF-8"), "--election-timeout", timeout];
+        let arguments = [
+            "serve",
+            "--data",
+            data.to_str().expect("UTF-8"),
+            "--election-timeout",
+            timeout,
+        ];
         let (code, text) = command(&cluster.nodes[leader], &arguments).await;
-        assert!(code == 2 && text.contains(&format!("--election-timeout is {timeout}")), "{code}: {text}");
+        assert!(
+            code == 2 && text.contains(&format!("--election-timeout is {timeout}")),
+            "{code}: {text}"
+        );
         assert!(!data.exists());
     }
 }

@@ -25,47 +25,93 @@ async fn a_wiped_founder_gets_no_writes() {
     wipe_and_start_without_join(&mut cluster.nodes[0]);
     let founder = &cluster.nodes[0];
     assert!(
-        wait_for_problem(founder, ProblemKind::ForeignCluster).await.contains(&old.connection().cluster_id())
+        wait_for_problem(founder, ProblemKind::ForeignCluster)
+            .await
+            .contains(&old.connection().cluster_id())
     );
 
     for client in [&old, &cluster.client().await] {
         for _ in 0..10 {
             client.add("count", 1).await.expect("added");
-            assert_eq!(client.get("key").await.expect("read").expect("the key exists").value, "ours");
+            assert_eq!(
+                client
+                    .get("key")
+                    .await
+                    .expect("read")
+                    .expect("the key exists")
+                    .value,
+                "ours"
+            );
         }
     }
     let all = endpoints.join(",");
     let (code, text) = command(founder, &["--endpoints", &all, "status"]).await;
-    assert!(code == 1 && text.contains("another cluster"), "{code}: {text}");
+    assert!(
+        code == 1 && text.contains("another cluster"),
+        "{code}: {text}"
+    );
     let (code, text) = command(founder, &["--deadline", "1s", "put", "key", "lost"]).await;
     assert_eq!(code, 3, "{text}");
     // A client that neither asks for the map nor names its cluster.
-    let put = PutRequest { key: "key".into(), value: "lost".into(), ..PutRequest::default() };
-    let refusal =
-        KvClient::new(crate::raw::channel(&founder.grpc).await).put(put).await.expect_err("refused");
+    let put = PutRequest {
+        key: "key".into(),
+        value: "lost".into(),
+        ..PutRequest::default()
+    };
+    let refusal = KvClient::new(crate::raw::channel(&founder.grpc).await)
+        .put(put)
+        .await
+        .expect_err("refused");
     assert!(refusal.message().contains("refuses requests"), "{refusal}");
 
     cluster.kill(0);
     let config = cluster.dir.path().join("kvorum.toml");
     std::fs::write(&config, "").expect("written");
     let config = config.to_str().expect("UTF-8");
-    runbook::run(&cluster, "foreign-cluster", &[("DATA", "node-1"), ("CONFIG", config), ("NODES", &all)])
-        .await;
+    runbook::run(
+        &cluster,
+        "foreign-cluster",
+        &[("DATA", "node-1"), ("CONFIG", config), ("NODES", &all)],
+    )
+    .await;
     cluster.nodes[0].start_with(&[("KVORUM_CONFIG", config)]);
     eventually("the node has joined the old cluster", async || {
-        let status = cluster.nodes[0].status().await.map_err(|error| error.to_string())?;
-        let is_foreign = status.problems.iter().any(|problem| problem.kind == "foreign_cluster");
-        require(status.cluster_id == old.connection().cluster_id() && !is_foreign, format!("{status:?}"))
+        let status = cluster.nodes[0]
+            .status()
+            .await
+            .map_err(|error| error.to_string())?;
+        let is_foreign = status
+            .problems
+            .iter()
+            .any(|problem| problem.kind == "foreign_cluster");
+        require(
+            status.cluster_id == old.connection().cluster_id() && !is_foreign,
+            format!("{status:?}"),
+        )
     })
     .await;
-    assert_eq!(cluster.client().await.add("count", 1).await.expect("added").value, 21);
+    assert_eq!(
+        cluster
+            .client()
+            .await
+            .add("count", 1)
+            .await
+            .expect("added")
+            .value,
+        21
+    );
 }
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "slow: run scripts/test --all"]
 async fn members_restart_although_their_only_join_address_has_a_new_cluster() {
     let mut cluster = Cluster::start(3, 1).await;
-    cluster.client().await.put("key", "ours").await.expect("written");
+    cluster
+        .client()
+        .await
+        .put("key", "ours")
+        .await
+        .expect("written");
     cluster.nodes.iter_mut().for_each(Process::kill);
     wipe_and_start_without_join(&mut cluster.nodes[0]);
     cluster.wait_serving().await;
@@ -79,7 +125,17 @@ async fn members_restart_although_their_only_join_address_has_a_new_cluster() {
         .await;
     }
     wait_for_problem(&cluster.nodes[0], ProblemKind::ForeignCluster).await;
-    assert_eq!(cluster.client().await.get("key").await.expect("read").expect("the key exists").value, "ours");
+    assert_eq!(
+        cluster
+            .client()
+            .await
+            .get("key")
+            .await
+            .expect("read")
+            .expect("the key exists")
+            .value,
+        "ours"
+    );
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -89,25 +145,47 @@ async fn a_client_never_switches_to_the_cluster_that_has_replaced_its_own() {
     old.put("key", "old").await.expect("written");
     wipe_and_start_without_join(&mut cluster.nodes[0]);
     cluster.wait_serving().await;
-    assert_eq!(old.get("key").await.expect_err("another cluster").kind, ErrorKind::Denied);
-    assert_eq!(old.put("key", "new").await.expect_err("another cluster").kind, ErrorKind::Denied);
+    assert_eq!(
+        old.get("key").await.expect_err("another cluster").kind,
+        ErrorKind::Denied
+    );
+    assert_eq!(
+        old.put("key", "new")
+            .await
+            .expect_err("another cluster")
+            .kind,
+        ErrorKind::Denied
+    );
     assert_eq!(cluster.client().await.get("key").await.expect("read"), None);
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn commands_follow_the_majority_of_their_endpoints_or_refuse() {
     let cluster = Cluster::start(2, 1).await;
-    cluster.client().await.put("key", "ours").await.expect("written");
+    cluster
+        .client()
+        .await
+        .put("key", "ours")
+        .await
+        .expect("written");
     let mut other = Process::new(cluster.dir.path(), "other");
     other.start();
     other.wait_state("serving").await;
     let endpoints = [vec![other.grpc.clone()], cluster.endpoints()].concat();
     let all = endpoints.join(",");
     let two = endpoints[..2].join(",");
-    for (arguments, expected) in [(["get", "key"], "ours"), (["cluster", "nodes"], &endpoints[2])] {
-        let (code, text) = command(&other, &[&["--endpoints", &all], &arguments[..]].concat()).await;
+    for (arguments, expected) in [
+        (["get", "key"], "ours"),
+        (["cluster", "nodes"], &endpoints[2]),
+    ] {
+        let (code, text) =
+            command(&other, &[&["--endpoints", &all], &arguments[..]].concat()).await;
         assert!(code == 0 && text.contains(expected), "{code}: {text}");
-        let (code, text) = command(&other, &[&["--endpoints", &two], &arguments[..]].concat()).await;
-        assert!(code == 7 && text.contains("different clusters"), "{code}: {text}");
+        let (code, text) =
+            command(&other, &[&["--endpoints", &two], &arguments[..]].concat()).await;
+        assert!(
+            code == 7 && text.contains("different clusters"),
+            "{code}: {text}"
+        );
     }
 }

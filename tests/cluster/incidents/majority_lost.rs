@@ -20,20 +20,36 @@ fn data(node: &Process) -> &str {
 
 fn files(path: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
     match std::fs::read_dir(path) {
-        Ok(entries) => entries.flat_map(|entry| files(&entry.expect("an entry").path())).collect(),
+        Ok(entries) => entries
+            .flat_map(|entry| files(&entry.expect("an entry").path()))
+            .collect(),
         Err(_) => [(path.to_owned(), std::fs::read(path).expect("read"))].into(),
     }
 }
 
 async fn rows(client: &Client) -> Vec<(bytes::Bytes, Record)> {
-    let rows = client.scan(ScanOptions::all()).collect_rows().await.expect("scanned");
+    let rows = client
+        .scan(ScanOptions::all())
+        .collect_rows()
+        .await
+        .expect("scanned");
     rows.into_iter().map(|row| (row.key, row.record)).collect()
 }
 
 /// Runs a command, and checks its exit code and a part of its output.
 async fn expect(node: &Process, line: &str, code: i32, part: &str) {
-    let result = command(node, &line.split(' ').chain(["--deadline", "2m"]).collect::<Vec<_>>()).await;
-    assert!(result.0 == code && result.1.contains(part), "{line}: {result:?}");
+    let result = command(
+        node,
+        &line
+            .split(' ')
+            .chain(["--deadline", "2m"])
+            .collect::<Vec<_>>(),
+    )
+    .await;
+    assert!(
+        result.0 == code && result.1.contains(part),
+        "{line}: {result:?}"
+    );
 }
 
 async fn serve(node: &mut Process) -> Client {
@@ -48,18 +64,41 @@ async fn the_last_of_three_nodes_becomes_a_cluster_that_the_others_cannot_distur
     let mut cluster = Cluster::start(3, 2).await;
     let client = cluster.client().await;
     let survivor = &cluster.nodes[0];
-    expect(survivor, "index create teams --prefix user/ --kind count --on $.team --wait", 0, "").await;
-    let lease = client.leases().grant(Duration::from_secs(600)).await.expect("granted").id;
-    client.put_with_lease("leased", "1", lease).await.expect("written");
+    expect(
+        survivor,
+        "index create teams --prefix user/ --kind count --on $.team --wait",
+        0,
+        "",
+    )
+    .await;
+    let lease = client
+        .leases()
+        .grant(Duration::from_secs(600))
+        .await
+        .expect("granted")
+        .id;
+    client
+        .put_with_lease("leased", "1", lease)
+        .await
+        .expect("written");
     client.put("deleted", "1").await.expect("written");
-    expect(survivor, "watch --consumer billing --ack printed --since scan --limit 1", 0, "").await;
+    expect(
+        survivor,
+        "watch --consumer billing --ack printed --since scan --limit 1",
+        0,
+        "",
+    )
+    .await;
     for change in ["split 1 --at c", "split 2 --at x", "merge 1"] {
         expect(survivor, &format!("cluster {change}"), 0, "").await;
     }
     // From now on, each acknowledged write is in the survivor's log.
     cluster.terminate(2).await;
     for key in ["a", "d", "user/1", "z", "z"] {
-        client.put(key, format!(r#"{{"team": "blue"{}}}"#, " ".repeat(3000))).await.expect("written");
+        client
+            .put(key, format!(r#"{{"team": "blue"{}}}"#, " ".repeat(3000)))
+            .await
+            .expect("written");
     }
     client.delete("deleted").await.expect("deleted");
     let expected = rows(&client).await;
@@ -69,19 +108,40 @@ async fn the_last_of_three_nodes_becomes_a_cluster_that_the_others_cannot_distur
     let old = data(&cluster.nodes[0]).to_owned();
     let new = format!("{}-new", data(&cluster.nodes[0]));
     let recover = format!("cluster recover --data {old} --into {new}");
-    expect(&cluster.nodes[0], &format!("{recover} --yes"), 3, "a node is running").await;
+    expect(
+        &cluster.nodes[0],
+        &format!("{recover} --yes"),
+        3,
+        "a node is running",
+    )
+    .await;
     cluster.kill(0);
 
     let unchanged = files(old.as_ref());
     expect(&cluster.nodes[0], &recover, 2, "add --yes").await;
-    expect(&cluster.nodes[0], &format!("{recover} --yes --dry-run"), 0, "1 of 3").await;
+    expect(
+        &cluster.nodes[0],
+        &format!("{recover} --yes --dry-run"),
+        0,
+        "1 of 3",
+    )
+    .await;
     assert!(!Path::new(&new).exists());
     for section in ["Save the data", "Recover"] {
         let variables = [("DATA", &*old), ("NEW_DATA", &*new), ("LOCATION", "backup")];
         runbook::run(&cluster, &format!("majority-lost#{section}"), &variables).await;
     }
-    expect(&cluster.nodes[0], &format!("{recover} --yes"), 2, "is not empty").await;
-    assert!(files(old.as_ref()) == unchanged, "the survivor's directory has changed");
+    expect(
+        &cluster.nodes[0],
+        &format!("{recover} --yes"),
+        2,
+        "is not empty",
+    )
+    .await;
+    assert!(
+        files(old.as_ref()) == unchanged,
+        "the survivor's directory has changed"
+    );
 
     cluster.nodes[0].data = new.into();
     cluster.nodes[0].join.clear();
@@ -91,9 +151,24 @@ async fn the_last_of_three_nodes_becomes_a_cluster_that_the_others_cannot_distur
     assert_eq!(rows(&recovered).await, expected);
     check_history_is_gone(&cluster.nodes[0], &recovered, before).await;
     check_backup(&cluster, &expected).await;
-    recovered.leases().revoke(lease).await.expect("revoked").expect("the lease exists");
+    recovered
+        .leases()
+        .revoke(lease)
+        .await
+        .expect("revoked")
+        .expect("the lease exists");
     assert_eq!(recovered.get("leased").await.expect("read"), None);
-    assert_eq!(recovered.connection().map().await.expect("a map").nodes.len(), 1, "an old node has joined");
+    assert_eq!(
+        recovered
+            .connection()
+            .map()
+            .await
+            .expect("a map")
+            .nodes
+            .len(),
+        1,
+        "an old node has joined"
+    );
     add_two_nodes(&mut cluster).await;
 }
 
@@ -103,31 +178,71 @@ async fn a_unique_index_refuses_duplicates_right_after_a_recovery() {
     let mut cluster = Cluster::start(1, 2).await;
     let create = "index create names --prefix user/ --kind unique --on $.name --wait";
     expect(&cluster.nodes[0], create, 0, "").await;
-    cluster.client().await.put("user/1", r#"{"name": "ann"}"#).await.expect("written");
+    cluster
+        .client()
+        .await
+        .put("user/1", r#"{"name": "ann"}"#)
+        .await
+        .expect("written");
     cluster.terminate(0).await;
     let node = &mut cluster.nodes[0];
     let new = format!("{}-new", data(node));
-    expect(node, &format!("cluster recover --data {} --into {new} --yes", data(node)), 0, "").await;
+    expect(
+        node,
+        &format!("cluster recover --data {} --into {new} --yes", data(node)),
+        0,
+        "",
+    )
+    .await;
     node.data = new.into();
     node.join.clear();
 
     let client = serve(node).await;
     eventually("the index is rebuilt", async || {
-        let error = client.put("user/2", r#"{"name": "ann"}"#).await.expect_err("a duplicate");
+        let error = client
+            .put("user/2", r#"{"name": "ann"}"#)
+            .await
+            .expect_err("a duplicate");
         require(error.is_duplicate(), error.to_string())
     })
     .await;
-    client.put("user/2", r#"{"name": "bob"}"#).await.expect("written");
+    client
+        .put("user/2", r#"{"name": "bob"}"#)
+        .await
+        .expect("written");
 }
 
 async fn check_history_is_gone(node: &Process, client: &Client, before: Timestamp) {
     assert!(client.put("a", "new").await.expect("written").commit_ts > before);
-    assert_eq!(client.get_at("z", before).await.expect_err("too old").kind, ErrorKind::TooOld);
-    expect(node, &format!("watch --since {before} --limit 1"), 6, "too_old").await;
-    expect(node, "watch --consumer billing --ack printed --limit 1", 6, "too_old").await;
-    let mut etcd = etcd_client::Client::connect([&node.etcd], None).await.expect("connected");
+    assert_eq!(
+        client.get_at("z", before).await.expect_err("too old").kind,
+        ErrorKind::TooOld
+    );
+    expect(
+        node,
+        &format!("watch --since {before} --limit 1"),
+        6,
+        "too_old",
+    )
+    .await;
+    expect(
+        node,
+        "watch --consumer billing --ack printed --limit 1",
+        6,
+        "too_old",
+    )
+    .await;
+    let mut etcd = etcd_client::Client::connect([&node.etcd], None)
+        .await
+        .expect("connected");
     let old = etcd_client::GetOptions::new().with_revision(before.0.cast_signed());
-    assert!(etcd.get("z", Some(old)).await.expect_err("compacted").to_string().contains("compacted"));
+    assert!(
+        etcd.get("z", Some(old))
+            .await
+            .expect_err("compacted")
+            .to_string()
+            .contains("compacted")
+    );
     eventually("the index is rebuilt", async || {
         let (_, text) = command(node, &["query", "teams"]).await;
         require(text.contains("blue"), text)
@@ -138,9 +253,22 @@ async fn check_history_is_gone(node: &Process, client: &Client, before: Timestam
 async fn check_backup(cluster: &Cluster, expected: &[(bytes::Bytes, Record)]) {
     let mut node = Process::new(cluster.dir.path(), "restored");
     let client = serve(&mut node).await;
-    expect(&node, &format!("backup restore {}/backup", cluster.dir.path().display()), 0, "").await;
-    let content = |(key, record): &(bytes::Bytes, Record)| (key.clone(), record.value.clone(), record.lease);
-    assert!(rows(&client).await.iter().map(content).eq(expected.iter().map(content)));
+    expect(
+        &node,
+        &format!("backup restore {}/backup", cluster.dir.path().display()),
+        0,
+        "",
+    )
+    .await;
+    let content =
+        |(key, record): &(bytes::Bytes, Record)| (key.clone(), record.value.clone(), record.lease);
+    assert!(
+        rows(&client)
+            .await
+            .iter()
+            .map(content)
+            .eq(expected.iter().map(content))
+    );
 }
 
 async fn add_two_nodes(cluster: &mut Cluster) {
@@ -171,14 +299,25 @@ async fn two_of_five_nodes_contribute_their_newest_replicas() {
     cluster.nodes.iter_mut().for_each(Process::kill);
 
     let mut new = Process::new(cluster.dir.path(), "new");
-    let one = format!("cluster recover --yes --into {} --data {}", data(&new), data(&cluster.nodes[1]));
+    let one = format!(
+        "cluster recover --yes --into {} --data {}",
+        data(&new),
+        data(&cluster.nodes[1])
+    );
     expect(&new, &one, 2, "--allow-missing").await;
     let both = format!("{one} --data {}", data(&cluster.nodes[3]));
-    let crashed =
-        kvorum().args(both.split(' ')).env("KVORUM_FAILPOINT", "recovery_copied").output().expect("it runs");
+    let crashed = kvorum()
+        .args(both.split(' '))
+        .env("KVORUM_FAILPOINT", "recovery_copied")
+        .output()
+        .expect("it runs");
     assert_eq!(crashed.status.code(), None, "{crashed:?}");
     new.start();
-    assert_eq!(new.exit().await.code(), Some(8), "an unfinished recovery must not be served");
+    assert_eq!(
+        new.exit().await.code(),
+        Some(8),
+        "an unfinished recovery must not be served"
+    );
     expect(&new, &both, 0, "2 of 3").await;
     assert_eq!(rows(&serve(&mut new).await).await, expected);
 
@@ -196,27 +335,49 @@ async fn two_of_five_nodes_contribute_their_newest_replicas() {
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "slow: run scripts/test --all"]
 async fn open_transactions_are_completed_or_rolled_back() {
-    for (failpoint, keys, is_committed) in
-        [("decide", 1, true), ("resolve-locks", 1, true), ("commit-primary", 100, false)]
-    {
+    for (failpoint, keys, is_committed) in [
+        ("decide", 1, true),
+        ("resolve-locks", 1, true),
+        ("commit-primary", 100, false),
+    ] {
         let mut cluster = Cluster::start_with(1, 2, &[("KVORUM_FAILPOINT", failpoint)]).await;
         let client = cluster.client().await;
         let commit = async {
             // The node crashes before or after its reply.
             let _ = client
                 .transact(async |txn| {
-                    (0..keys)
-                        .try_for_each(|at| txn.put(format!("a{at}"), "1").and(txn.put(format!("z{at}"), "1")))
+                    (0..keys).try_for_each(|at| {
+                        txn.put(format!("a{at}"), "1")
+                            .and(txn.put(format!("z{at}"), "1"))
+                    })
                 })
                 .await;
             std::future::pending().await
         };
         tokio::select! { () = commit => {}, _ = cluster.nodes[0].exit() => {} }
         let mut new = Process::new(cluster.dir.path(), "new");
-        let line = format!("cluster recover --yes --data {} --into {}", data(&cluster.nodes[0]), data(&new));
-        expect(&new, &line, 0, if is_committed { "1 to complete" } else { "1 to roll back" }).await;
+        let line = format!(
+            "cluster recover --yes --data {} --into {}",
+            data(&cluster.nodes[0]),
+            data(&new)
+        );
+        expect(
+            &new,
+            &line,
+            0,
+            if is_committed {
+                "1 to complete"
+            } else {
+                "1 to roll back"
+            },
+        )
+        .await;
         let client = serve(&mut new).await;
-        assert_eq!(rows(&client).await.len(), if is_committed { 2 } else { 0 }, "{failpoint}");
+        assert_eq!(
+            rows(&client).await.len(),
+            if is_committed { 2 } else { 0 },
+            "{failpoint}"
+        );
         client.put("z0", "2").await.expect("not locked");
     }
 }
@@ -227,28 +388,45 @@ async fn the_check_of_a_directory_finds_damaged_and_missing_parts() {
     let client = cluster.client().await;
     for at in 0..200 {
         client
-            .put(format!("key{at}"), format!("{:?}", seeded::random::<[u64; 16]>()))
+            .put(
+                format!("key{at}"),
+                format!("{:?}", seeded::random::<[u64; 16]>()),
+            )
             .await
             .expect("written");
     }
-    assert_eq!(check_directory(&cluster.nodes[0].data).expect_err("it runs").kind, ErrorKind::Unavailable);
+    assert_eq!(
+        check_directory(&cluster.nodes[0].data)
+            .expect_err("it runs")
+            .kind,
+        ErrorKind::Unavailable
+    );
     cluster.terminate(0).await;
     let node = &cluster.nodes[0];
     let intact = cluster.dir.path().join("intact");
     let report = check_directory(&node.data).expect("checked");
-    assert!(report.problems.is_empty() && report.summary.replicas[0].applied_index > 200, "{report:?}");
+    assert!(
+        report.problems.is_empty() && report.summary.replicas[0].applied_index > 200,
+        "{report:?}"
+    );
     node.copy_data(&intact);
     let flip_in_log = || {
-        let (path, mut bytes) = files(&node.data.join("log")).pop_first().expect("a segment");
+        let (path, mut bytes) = files(&node.data.join("log"))
+            .pop_first()
+            .expect("a segment");
         bytes[1000] ^= 1;
         std::fs::write(path, bytes).expect("written");
     };
-    let remove =
-        |part: &str| std::fs::rename(node.data.join(part), cluster.dir.path().join(part)).expect("moved");
-    let faults: [&dyn Fn(); 5] =
-        [&|| drop(node.flip_bit()), &flip_in_log, &|| remove("log"), &|| remove("store"), &|| {
-            remove("node.json")
-        }];
+    let remove = |part: &str| {
+        std::fs::rename(node.data.join(part), cluster.dir.path().join(part)).expect("moved")
+    };
+    let faults: [&dyn Fn(); 5] = [
+        &|| drop(node.flip_bit()),
+        &flip_in_log,
+        &|| remove("log"),
+        &|| remove("store"),
+        &|| remove("node.json"),
+    ];
     for (at, fault) in faults.iter().enumerate() {
         node.roll_back(&intact);
         fault();

@@ -3,10 +3,13 @@
 use std::time::Duration;
 
 use etcd_client::{
-    Compare, CompareOp, DeleteOptions, GetOptions, LockOptions, PutOptions, Txn, TxnOp, WatchOptions,
+    Compare, CompareOp, DeleteOptions, GetOptions, LockOptions, PutOptions, Txn, TxnOp,
+    WatchOptions,
 };
 use kvorum::ErrorKind;
-use kvorum::client::{ChangeEvent, IndexKind, IndexSpec, ScanOptions, Since, SubscribeOptions, Timestamp};
+use kvorum::client::{
+    ChangeEvent, IndexKind, IndexSpec, ScanOptions, Since, SubscribeOptions, Timestamp,
+};
 use kvorum_health::ProblemKind;
 use kvorum_protocol::v1;
 
@@ -41,7 +44,9 @@ async fn start_beside(cluster: &Cluster, start: impl FnOnce(&mut Process)) -> Pr
 
 fn on_node(node: &Process) -> std::process::Command {
     let mut command = kvorum();
-    command.env("KVORUM_ENDPOINTS", &node.grpc).env("KVORUM_DEADLINE", "2m");
+    command
+        .env("KVORUM_ENDPOINTS", &node.grpc)
+        .env("KVORUM_DEADLINE", "2m");
     command
 }
 
@@ -53,16 +58,45 @@ async fn assert_too_old(node: &Process, at: Timestamp) {
         for (what, error) in [
             ("get", client.get_at(key, at).await.err()),
             ("get many", client.get_many_at([key], at).await.err()),
-            ("scan", client.scan(ScanOptions::prefix(key).at(at)).collect_rows().await.err()),
-            ("subscribe", client.subscribe(since.clone()).expect("valid").recv().await.err()),
+            (
+                "scan",
+                client
+                    .scan(ScanOptions::prefix(key).at(at))
+                    .collect_rows()
+                    .await
+                    .err(),
+            ),
+            (
+                "subscribe",
+                client
+                    .subscribe(since.clone())
+                    .expect("valid")
+                    .recv()
+                    .await
+                    .err(),
+            ),
         ] {
-            assert_eq!(error.map(|error| error.kind), Some(ErrorKind::TooOld), "{what} {key}");
+            assert_eq!(
+                error.map(|error| error.kind),
+                Some(ErrorKind::TooOld),
+                "{what} {key}"
+            );
         }
-        client.consumers().reset("old", since).await.expect("opened");
+        client
+            .consumers()
+            .reset("old", since)
+            .await
+            .expect("opened");
         assert!(client.consumers().list().all().await.expect("listed")[0].truncated);
-        let writes = vec![v1::Write { write: Some(v1::write::Write::Delete(key.into())) }];
-        let commit =
-            v1::CommitRequest { start_ts: at.0, read_keys: vec![key.into()], writes, ..Default::default() };
+        let writes = vec![v1::Write {
+            write: Some(v1::write::Write::Delete(key.into())),
+        }];
+        let commit = v1::CommitRequest {
+            start_ts: at.0,
+            read_keys: vec![key.into()],
+            writes,
+            ..Default::default()
+        };
         raw::assert_rejected(
             "commit",
             raw::kv(&node.grpc).await.commit(commit).await,
@@ -94,11 +128,20 @@ async fn the_timestamps_of_the_lost_cluster_are_too_old(backups: Backups) {
     client.put("0", "saved").await.expect("written");
     backups.run(on_node(&old), "create");
     let lost = client.put("z", "lost").await.expect("written").commit_ts;
-    let cursor =
-        client.subscribe(SubscribeOptions::all()).expect("valid").recv().await.expect("an event").cursor();
+    let cursor = client
+        .subscribe(SubscribeOptions::all())
+        .expect("valid")
+        .recv()
+        .await
+        .expect("an event")
+        .cursor();
     drop(old);
     let resumed = WatchOptions::new().with_start_revision(lost.0.cast_signed() + 1);
-    let mut early = connect(&new.nodes[0].etcd).await.watch("z", Some(resumed)).await.expect("opened");
+    let mut early = connect(&new.nodes[0].etcd)
+        .await
+        .watch("z", Some(resumed))
+        .await
+        .expect("opened");
     assert!(next_response(&mut early).await.created());
 
     backups.runbook(&new.endpoints(), "restore").await;
@@ -106,25 +149,40 @@ async fn the_timestamps_of_the_lost_cluster_are_too_old(backups: Backups) {
     assert_too_old(&new.nodes[0], lost).await;
     let client = new.client().await;
     let resumed = client.subscribe(SubscribeOptions::all().since(Since::Cursor(cursor)));
-    assert_eq!(resumed.err().map(|error| error.kind), Some(ErrorKind::TooOld));
+    assert_eq!(
+        resumed.err().map(|error| error.kind),
+        Some(ErrorKind::TooOld)
+    );
     new.split(&client, 2, Some("y")).await;
     new.kill(0);
     new.restart(0);
     wait_until_healthy(&new.nodes).await;
     assert_too_old(&new.nodes[0], lost).await;
-    assert_eq!(rows(&client, ScanOptions::all()).await, [("0".into(), "saved".into())]);
+    assert_eq!(
+        rows(&client, ScanOptions::all()).await,
+        [("0".into(), "saved".into())]
+    );
 }
 
 async fn a_restore_moves_the_time_past_that_of_the_backup(backups: Backups) {
     let mut new = Cluster::start_with(3, 1, &[WITH_ETCD]).await;
     let old = start_beside(&new, |node| node.start_with_clock(2 * 86_400)).await;
-    let token = connect_client([&old.grpc]).await.put("0", "").await.expect("written").commit_ts;
+    let token = connect_client([&old.grpc])
+        .await
+        .put("0", "")
+        .await
+        .expect("written")
+        .commit_ts;
     backups.run(on_node(&old), "create");
     drop(old);
 
     let client = new.client().await;
     client.put("in use", "").await.expect("written");
-    assert!(backups.fail(on(&new), "restore --prefix 0", 2).contains("ahead of the cluster's time"));
+    assert!(
+        backups
+            .fail(on(&new), "restore --prefix 0", 2)
+            .contains("ahead of the cluster's time")
+    );
     client.delete("in use").await.expect("deleted");
     assert!(backups.run(on(&new), "restore")["advanced_ms"].as_u64() > Some(86_400_000));
     assert_too_old(&new.nodes[0], token).await;
@@ -135,10 +193,17 @@ async fn a_restore_moves_the_time_past_that_of_the_backup(backups: Backups) {
     assert!(next > token);
     new.restart(leader);
     eventually("the time keeps running", async || {
-        require(client.timestamp().await.expect("a timestamp").ms() > next.ms() + 100, "it stands still")
+        require(
+            client.timestamp().await.expect("a timestamp").ms() > next.ms() + 100,
+            "it stands still",
+        )
     })
     .await;
-    wait_for_problem(&new.nodes[new.system_leader().await], ProblemKind::ClusterTime).await;
+    wait_for_problem(
+        &new.nodes[new.system_leader().await],
+        ProblemKind::ClusterTime,
+    )
+    .await;
 }
 
 async fn keys_keep_their_revisions_and_a_lock_keeps_its_holder(backups: Backups) {
@@ -149,13 +214,20 @@ async fn keys_keep_their_revisions_and_a_lock_keeps_its_holder(backups: Backups)
     let lock = |lease| Some(LockOptions::new().with_lease(lease));
     let held = client.lock("lock", lock(holder)).await.expect("locked");
     client
-        .put(format!("lock/{waiter:x}"), "", Some(PutOptions::new().with_lease(waiter)))
+        .put(
+            format!("lock/{waiter:x}"),
+            "",
+            Some(PutOptions::new().with_lease(waiter)),
+        )
         .await
         .expect("written");
     // The orders of the names, of the creations and of the last changes all differ.
     for (keys, arguments) in [("z b a y b", "create"), ("c a 0 c", "create --incremental")] {
         for key in keys.split(' ') {
-            client.put(key, key.repeat(10_000), None).await.expect("written");
+            client
+                .put(key, key.repeat(10_000), None)
+                .await
+                .expect("written");
         }
         backups.run(on(&cluster), arguments);
     }
@@ -168,16 +240,33 @@ async fn keys_keep_their_revisions_and_a_lock_keeps_its_holder(backups: Backups)
     assert!(contents(&mut client).await == expected);
     let (key, _, [_, created, changed, version]) = expected[1].clone();
     let unchanged = Compare::mod_revision(&*key, CompareOp::Equal, changed);
-    let update = Txn::new().when([unchanged]).and_then([TxnOp::put(key, "", None)]);
+    let update = Txn::new()
+        .when([unchanged])
+        .and_then([TxnOp::put(key, "", None)]);
     for succeeds in [true, false] {
-        assert_eq!(client.txn(update.clone()).await.expect("executed").succeeded(), succeeds);
+        assert_eq!(
+            client
+                .txn(update.clone())
+                .await
+                .expect("executed")
+                .succeeded(),
+            succeeds
+        );
     }
     let after = contents(&mut client).await[1].2;
-    assert!(after[1] == created && after[2] > changed && after[3] == version + 1, "{after:?}");
+    assert!(
+        after[1] == created && after[2] > changed && after[3] == version + 1,
+        "{after:?}"
+    );
 
     let mut other = client.clone();
     let mut waiting = Box::pin(other.lock("lock", lock(waiter)));
-    assert!(tokio::time::timeout(Duration::from_secs(1), &mut waiting).await.is_err(), "both hold the lock");
+    assert!(
+        tokio::time::timeout(Duration::from_secs(1), &mut waiting)
+            .await
+            .is_err(),
+        "both hold the lock"
+    );
     client.unlock(held.key()).await.expect("unlocked");
     waiting.await.expect("locked");
     wait_until_healthy(&cluster.nodes).await;
@@ -191,10 +280,15 @@ async fn a_restored_prefix_cancels_only_its_own_watchers(backups: Backups) {
     }
     let saved = contents(&mut client).await;
     backups.run(on(&cluster), "create");
-    let deleted = client.delete("a/", Some(DeleteOptions::new().with_prefix())).await.expect("deleted");
+    let deleted = client
+        .delete("a/", Some(DeleteOptions::new().with_prefix()))
+        .await
+        .expect("deleted");
     let mut inside = client.watch("a/1", None).await.expect("opened");
     let mut outside = client.watch("b", None).await.expect("opened");
-    assert!(next_response(&mut inside).await.created() && next_response(&mut outside).await.created());
+    assert!(
+        next_response(&mut inside).await.created() && next_response(&mut outside).await.created()
+    );
 
     backups.run(on(&cluster), "restore --prefix a/");
     assert_eq!(contents(&mut client).await, saved);
@@ -202,7 +296,14 @@ async fn a_restored_prefix_cancels_only_its_own_watchers(backups: Backups) {
     assert!(next_response(&mut inside).await.compact_revision() > 0);
     assert_eq!(next_response(&mut outside).await.events().len(), 1);
     let earlier = GetOptions::new().with_revision(etcd::revision(deleted.header()));
-    assert_eq!(client.get("a/1", Some(earlier)).await.expect("read").count(), 0);
+    assert_eq!(
+        client
+            .get("a/1", Some(earlier))
+            .await
+            .expect("read")
+            .count(),
+        0
+    );
 
     backups.run(on(&cluster), "create --incremental");
     let expected = contents(&mut client).await;
@@ -225,7 +326,10 @@ async fn an_unfinished_restore_is_reported_and_lets_no_lease_expire(backups: Bac
     let stalled = stall_restore(&backups, &cluster, "restore").await;
     let ttl = Duration::from_secs(3);
     let lease = client.leases().grant(ttl).await.expect("granted").id;
-    client.put_with_lease("leased", "", lease).await.expect("written");
+    client
+        .put_with_lease("leased", "", lease)
+        .await
+        .expect("written");
     let during = client.timestamp().await.expect("a timestamp");
     tokio::join!(
         wait_for_problem(&cluster.nodes[0], ProblemKind::RestoreUnfinished),
@@ -233,26 +337,56 @@ async fn an_unfinished_restore_is_reported_and_lets_no_lease_expire(backups: Bac
     );
     assert!(client.get("leased").await.expect("read").is_some());
 
-    backups.runbook(&cluster.endpoints(), "restore-unfinished#Finish the restore").await;
+    backups
+        .runbook(
+            &cluster.endpoints(),
+            "restore-unfinished#Finish the restore",
+        )
+        .await;
     let newer = client.put("159", "newer").await.expect("written").commit_ts;
-    client.connection().discard_history_through(during).await.expect("a delayed request is ignored");
-    client.get_at("159", newer).await.expect("the history still exists");
+    client
+        .connection()
+        .discard_history_through(during)
+        .await
+        .expect("a delayed request is ignored");
+    client
+        .get_at("159", newer)
+        .await
+        .expect("the history still exists");
     let (code, output) = stalled.resume().await;
-    assert!(code != 0 && output.contains("another command has continued"), "{output}");
-    assert_eq!(client.get("159").await.expect("read").expect("a value").value, "newer");
+    assert!(
+        code != 0 && output.contains("another command has continued"),
+        "{output}"
+    );
+    assert_eq!(
+        client
+            .get("159")
+            .await
+            .expect("read")
+            .expect("a value")
+            .value,
+        "newer"
+    );
     wait_until_healthy(&cluster.nodes).await;
     eventually("the lease has expired", async || {
-        require(client.get("leased").await.expect("read").is_none(), "it exists")
+        require(
+            client.get("leased").await.expect("read").is_none(),
+            "it exists",
+        )
     })
     .await;
-    let mut changes =
-        client.subscribe(SubscribeOptions::prefix("leased").since(Since::Oldest)).expect("valid");
+    let mut changes = client
+        .subscribe(SubscribeOptions::prefix("leased").since(Since::Oldest))
+        .expect("valid");
     let expired = loop {
         if let ChangeEvent::Changes(deletion) = changes.recv().await.expect("an event").event {
             break deletion.commit_ts;
         }
     };
-    let too_old = client.get_at("leased", during).await.expect_err("discarded");
+    let too_old = client
+        .get_at("leased", during)
+        .await
+        .expect_err("discarded");
     let restored = too_old.oldest.expect("the start of the history");
     assert!(
         u128::from(expired.ms() - restored.ms()) >= ttl.as_millis(),
@@ -271,7 +405,11 @@ async fn an_abandoned_restore_leaves_nothing_behind(backups: Backups) {
         .expect("defined");
     client
         .indexes()
-        .create(IndexSpec::new("i", IndexKind::Value).prefix("json/").on("$.a"))
+        .create(
+            IndexSpec::new("i", IndexKind::Value)
+                .prefix("json/")
+                .on("$.a"),
+        )
         .await
         .expect("created");
     wait_for_problem(&cluster.nodes[0], ProblemKind::RestoreUnfinished).await;
@@ -282,8 +420,17 @@ async fn an_abandoned_restore_leaves_nothing_behind(backups: Backups) {
             .fail(on(&cluster), "create --allow-unfinished", unavailable)
             .contains("a restore is unfinished")
     );
-    assert!(backups.fail(on(&cluster), "abandon-restore", 2).contains("add --yes"));
-    backups.runbook(&cluster.endpoints(), "restore-unfinished#Abandon the restore").await;
+    assert!(
+        backups
+            .fail(on(&cluster), "abandon-restore", 2)
+            .contains("add --yes")
+    );
+    backups
+        .runbook(
+            &cluster.endpoints(),
+            "restore-unfinished#Abandon the restore",
+        )
+        .await;
     assert!(stalled.resume().await.1.contains("abandoned this restore"));
     assert!(rows(&client, ScanOptions::all()).await.is_empty());
     wait_until_healthy(&cluster.nodes).await;
@@ -291,15 +438,32 @@ async fn an_abandoned_restore_leaves_nothing_behind(backups: Backups) {
     client.put("other", "").await.expect("written");
     drop(stall_restore(&backups, &cluster, "restore --prefix 0").await);
     wait_for_problem(&cluster.nodes[0], ProblemKind::RestoreUnfinished).await;
-    assert!(backups.fail(on(&cluster), "restore --prefix 099", 2).contains("is unfinished"));
-    assert!(backups.fail(on(&cluster), "abandon-restore --yes", 2).contains("has the prefix"));
-    assert!(later.fail(on(&cluster), "create", unavailable).contains("--allow-unfinished"));
+    assert!(
+        backups
+            .fail(on(&cluster), "restore --prefix 099", 2)
+            .contains("is unfinished")
+    );
+    assert!(
+        backups
+            .fail(on(&cluster), "abandon-restore --yes", 2)
+            .contains("has the prefix")
+    );
+    assert!(
+        later
+            .fail(on(&cluster), "create", unavailable)
+            .contains("--allow-unfinished")
+    );
     later.run(on(&cluster), "create --allow-unfinished");
     let partial = Backups::new();
     partial.run(on(&cluster), "create --allow-unfinished");
     // This older timestamp would be ignored if that backup had counted.
-    let old = Timestamp::from_ms(client.timestamp().await.expect("a timestamp").ms() - 60 * 3_600_000);
-    client.connection().record_backup(old).await.expect("recorded");
+    let old =
+        Timestamp::from_ms(client.timestamp().await.expect("a timestamp").ms() - 60 * 3_600_000);
+    client
+        .connection()
+        .record_backup(old)
+        .await
+        .expect("recorded");
     wait_for_backup_age(&cluster, Some(2)).await;
     later.fail(on(&cluster), "create --incremental", unavailable);
     backups.run(on(&cluster), "abandon-restore --prefix 0 --yes");
@@ -310,9 +474,19 @@ async fn an_abandoned_restore_leaves_nothing_behind(backups: Backups) {
     client.delete("other").await.expect("deleted");
     assert_eq!(backups.run(on(&cluster), "restore")["writes"], 160);
     wait_for_backup_age(&cluster, None).await;
-    assert!(backups.fail(on(&cluster), "abandon-restore --yes", 2).contains("no restore is unfinished"));
-    assert_eq!(partial.run(on(&cluster), "restore --prefix other")["may_lack_keys"], true);
+    assert!(
+        backups
+            .fail(on(&cluster), "abandon-restore --yes", 2)
+            .contains("no restore is unfinished")
+    );
+    assert_eq!(
+        partial.run(on(&cluster), "restore --prefix other")["may_lack_keys"],
+        true
+    );
     client.delete("other").await.expect("deleted");
-    assert_eq!(later.run(on(&cluster), "restore --prefix other")["may_lack_keys"], false);
+    assert_eq!(
+        later.run(on(&cluster), "restore --prefix other")["may_lack_keys"],
+        false
+    );
     wait_until_healthy(&cluster.nodes).await;
 }

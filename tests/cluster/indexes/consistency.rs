@@ -24,7 +24,8 @@ const KILL_EVERY: Duration = Duration::from_secs(4);
 /// Returns a row with a name, a mail address, a team and a score. Some rows have no team or no score, so that
 /// some indexes don't contain them.
 fn row(number: u64) -> Bytes {
-    let mut row = json!({ "name": format!("name {}", number % 97), "mail": format!("{number}@example.org") });
+    let mut row =
+        json!({ "name": format!("name {}", number % 97), "mail": format!("{number}@example.org") });
     if !number.is_multiple_of(11) {
         row["team"] = format!("team {}", number % 17).into();
     }
@@ -45,7 +46,8 @@ async fn write(client: Client, committed: Arc<AtomicU64>, stop: Arc<AtomicBool>)
     while !stop.load(Ordering::Relaxed) {
         let changes: Vec<(String, Option<Bytes>)> = (0..seeded::random_range(1..=4))
             .map(|_| {
-                let value = (seeded::random_range(0..5) > 0).then(|| row(seeded::random_range(0..100_000)));
+                let value =
+                    (seeded::random_range(0..5) > 0).then(|| row(seeded::random_range(0..100_000)));
                 (key(seeded::random_range(0..KEYS)), value)
             })
             .collect();
@@ -66,7 +68,10 @@ async fn write(client: Client, committed: Arc<AtomicU64>, stop: Arc<AtomicBool>)
                 committed.fetch_add(1, Ordering::Relaxed);
             }
             Err(error) => assert!(
-                matches!(error.kind, ErrorKind::Conflict | ErrorKind::Unavailable | ErrorKind::Undetermined),
+                matches!(
+                    error.kind,
+                    ErrorKind::Conflict | ErrorKind::Unavailable | ErrorKind::Undetermined
+                ),
                 "{error}"
             ),
         }
@@ -108,7 +113,14 @@ async fn write_and_kill(target: u64) {
     while committed.load(Ordering::Relaxed) < target || (checks == 0 && began.elapsed() < TIMEOUT) {
         tokio::time::sleep(KILL_EVERY).await;
         // Kill the leader of the shard that contains the indexes.
-        let id = client.indexes().list().all().await.expect("listed").first().map_or(0, |record| record.id);
+        let id = client
+            .indexes()
+            .list()
+            .all()
+            .await
+            .expect("listed")
+            .first()
+            .map_or(0, |record| record.id);
         let index_start = kvorum_types::codec::keyspace::index_version_range(id, 1).start;
         let leader = cluster.leader_of_internal(&index_start).await;
         cluster.kill(leader);
@@ -118,8 +130,12 @@ async fn write_and_kill(target: u64) {
         cluster.wait_serving().await;
         // Also compare one index with a scan while transactions continue.
         let spec = &one_of_each_kind()[kills % 6];
-        let is_active =
-            client.indexes().status(&spec.name).await.expect("read").and_then(|status| status.record.active);
+        let is_active = client
+            .indexes()
+            .status(&spec.name)
+            .await
+            .expect("read")
+            .and_then(|status| status.record.active);
         if is_active.is_some() {
             check_equal(&client, &spec.name).await;
             checks += 1;
@@ -131,7 +147,13 @@ async fn write_and_kill(target: u64) {
     let end = client.timestamp().await.expect("a timestamp");
     for spec in one_of_each_kind() {
         wait_ready(&client, &spec.name).await;
-        let page = client.query(&spec.name).limit(1).at_least(end).page().await.expect("queried");
+        let page = client
+            .query(&spec.name)
+            .limit(1)
+            .at_least(end)
+            .page()
+            .await
+            .expect("queried");
         assert!(page.watermark >= end);
         let (watermark, rows) = check_equal(&client, &spec.name).await;
         println!("{}: {rows} rows at {watermark} match a scan", spec.name);
@@ -146,8 +168,9 @@ async fn write_and_kill(target: u64) {
     assert!(kills > 0 && checks > 0);
     // Repeat the comparison for each node, with a client that reads from this node.
     for node in 1..=3 {
-        let builder =
-            Client::builder().endpoints(cluster.endpoints()).prefer_node(kvorum::types::NodeId(node));
+        let builder = Client::builder()
+            .endpoints(cluster.endpoints())
+            .prefer_node(kvorum::types::NodeId(node));
         let client = builder.connect().await.expect("connected");
         for spec in one_of_each_kind() {
             check_equal(&client, &spec.name).await;

@@ -10,8 +10,13 @@ use crate::support::{Cluster, TIMEOUT, eventually};
 async fn start() -> Result<(Cluster, Client)> {
     let cluster = Cluster::start(1, 4).await;
     let client = cluster.client().await.with_deadline(TIMEOUT);
-    let spec = IndexSpec::new("mails", IndexKind::Unique).prefix("u/").on("$.mails[*]:string nocase");
-    client.indexes().ensure(spec.on_error(RowErrorPolicy::Halt)).await?;
+    let spec = IndexSpec::new("mails", IndexKind::Unique)
+        .prefix("u/")
+        .on("$.mails[*]:string nocase");
+    client
+        .indexes()
+        .ensure(spec.on_error(RowErrorPolicy::Halt))
+        .await?;
     Ok((cluster, client))
 }
 
@@ -20,11 +25,17 @@ fn row(mail: &str) -> String {
 }
 
 fn key(found: Option<Row>) -> String {
-    found.map_or("none".into(), |row| String::from_utf8_lossy(&row.key).into_owned())
+    found.map_or("none".into(), |row| {
+        String::from_utf8_lossy(&row.key).into_owned()
+    })
 }
 
 /// Returns whether a transaction conflicts if `change` runs between its lookup and its commit.
-async fn conflicts<T>(client: &Client, mail: &str, change: impl Future<Output = Result<T>>) -> Result<bool> {
+async fn conflicts<T>(
+    client: &Client,
+    mail: &str,
+    change: impl Future<Output = Result<T>>,
+) -> Result<bool> {
     let mut change = Some(change);
     let attempt = |txn: Txn| {
         let change = change.take().expect("one attempt");
@@ -47,10 +58,17 @@ async fn a_lookup_is_current_even_if_the_index_has_halted() -> Result<()> {
     client.put("u/0", "not JSON").await?;
     assert!(client.query("mails").page().await?.halted.is_some());
     client.put("u/1", row("Ada")).await?;
-    assert_eq!(reader.lookup("mails", "ADA").await?.map(|row| row.record), client.get("u/1").await?);
+    assert_eq!(
+        reader.lookup("mails", "ADA").await?.map(|row| row.record),
+        client.get("u/1").await?
+    );
     client.put("u/1", row("bob")).await?;
     assert_eq!(
-        [reader.lookup("mails", "ada").await?, reader.lookup("mails", "bob").await?].map(key),
+        [
+            reader.lookup("mails", "ada").await?,
+            reader.lookup("mails", "bob").await?
+        ]
+        .map(key),
         ["none", "u/1"]
     );
     client.delete("u/1").await?;
@@ -63,7 +81,10 @@ async fn a_lookup_is_current_even_if_the_index_has_halted() -> Result<()> {
         (json!("x".repeat(70_000)), "65536"),
     ] {
         let error = reader.lookup("mails", value).await.expect_err(part);
-        assert!(error.kind == ErrorKind::Invalid && error.message.contains(part), "{error}");
+        assert!(
+            error.kind == ErrorKind::Invalid && error.message.contains(part),
+            "{error}"
+        );
     }
     Ok(())
 }
@@ -71,24 +92,59 @@ async fn a_lookup_is_current_even_if_the_index_has_halted() -> Result<()> {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_transaction_conflicts_if_the_result_of_its_lookup_changes() -> Result<()> {
     let (_cluster, client) = start().await?;
-    assert!(!conflicts(&client, "ada", client.put("u/9", row("eve"))).await?, "another value");
-    assert!(conflicts(&client, "ada", client.put("u/1", row("ada"))).await?, "the first owner");
-    assert!(!conflicts(&client, "ada", client.delete("u/9")).await?, "another row");
-    assert!(conflicts(&client, "ada", client.put("u/1", row("bob"))).await?, "the owner loses the value");
-    assert!(conflicts(&client, "ada", client.put("u/1", row("ada"))).await?, "the owner takes it back");
-    assert!(conflicts(&client, "ada", client.delete("u/1")).await?, "a deletion");
-    assert!(conflicts(&client, "ada", client.put("u/2", row("ada"))).await?, "a new owner");
+    assert!(
+        !conflicts(&client, "ada", client.put("u/9", row("eve"))).await?,
+        "another value"
+    );
+    assert!(
+        conflicts(&client, "ada", client.put("u/1", row("ada"))).await?,
+        "the first owner"
+    );
+    assert!(
+        !conflicts(&client, "ada", client.delete("u/9")).await?,
+        "another row"
+    );
+    assert!(
+        conflicts(&client, "ada", client.put("u/1", row("bob"))).await?,
+        "the owner loses the value"
+    );
+    assert!(
+        conflicts(&client, "ada", client.put("u/1", row("ada"))).await?,
+        "the owner takes it back"
+    );
+    assert!(
+        conflicts(&client, "ada", client.delete("u/1")).await?,
+        "a deletion"
+    );
+    assert!(
+        conflicts(&client, "ada", client.put("u/2", row("ada"))).await?,
+        "a new owner"
+    );
     let after_rebuild = async {
-        client.indexes().rebuild("mails", None, Activation::WhenBuilt).await?;
+        client
+            .indexes()
+            .rebuild("mails", None, Activation::WhenBuilt)
+            .await?;
         wait_ready(&client, "mails").await;
         eventually("the old version is deleted", async || {
-            let record = client.connection().require_index("mails").await.map_err(|error| error.message)?;
-            record.deleting_versions.is_empty().then_some(()).ok_or(format!("{record:?}"))
+            let record = client
+                .connection()
+                .require_index("mails")
+                .await
+                .map_err(|error| error.message)?;
+            record
+                .deleting_versions
+                .is_empty()
+                .then_some(())
+                .ok_or(format!("{record:?}"))
         })
         .await;
         client.put("u/3", row("cyd")).await
     };
-    assert!(conflicts(&client, "cyd", after_rebuild).await?, "a write that the old version doesn't check");
+    assert!(
+        conflicts(&client, "cyd", after_rebuild).await?,
+        "a write that the old version doesn't check"
+    );
     assert_eq!(key(client.lookup("mails", "cyd").await?), "u/3");
     Ok(())
 }
@@ -114,7 +170,11 @@ async fn a_lookup_sees_the_writes_of_its_transaction() -> Result<()> {
             ("u/2", None, "none"),
         ] {
             mail.map_or_else(|| txn.delete(written), |mail| txn.put(written, row(mail)))?;
-            assert_eq!(key(txn.lookup("mails", "ada").await?), expected, "after {written} = {mail:?}");
+            assert_eq!(
+                key(txn.lookup("mails", "ada").await?),
+                expected,
+                "after {written} = {mail:?}"
+            );
         }
         Ok(())
     };

@@ -17,7 +17,9 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use kvorum::Client;
-use kvorum::client::{IndexKind, IndexSpec, IndexStatus, MissingFieldPolicy, Row, ScanOptions, Timestamp};
+use kvorum::client::{
+    IndexKind, IndexSpec, IndexStatus, MissingFieldPolicy, Row, ScanOptions, Timestamp,
+};
 use kvorum_index_core::{IndexDefinition, RowErrorPolicy, from_scan, normalise_dump};
 use kvorum_protocol::convert::index_spec_from_proto;
 
@@ -25,10 +27,17 @@ use crate::support::eventually;
 
 /// Returns an index of each kind over the same rows, which have a team, a name, and in some cases a score.
 fn one_of_each_kind() -> Vec<IndexSpec> {
-    let index = |kind: IndexKind| IndexSpec::new(format!("{}_index", kind.name()), kind).on("$.team");
+    let index =
+        |kind: IndexKind| IndexSpec::new(format!("{}_index", kind.name()), kind).on("$.team");
     vec![
-        index(IndexKind::Value).on("$.score desc").on("$.name").covering("$.mail"),
-        index(IndexKind::Unique).on("$.name").on("key").missing(MissingFieldPolicy::Null),
+        index(IndexKind::Value)
+            .on("$.score desc")
+            .on("$.name")
+            .covering("$.mail"),
+        index(IndexKind::Unique)
+            .on("$.name")
+            .on("key")
+            .missing(MissingFieldPolicy::Null),
         index(IndexKind::Count),
         index(IndexKind::Sum).on("$.name").measure("$.score"),
         index(IndexKind::Min).measure("$.score"),
@@ -44,8 +53,12 @@ async fn create(client: &Client, specs: Vec<IndexSpec>) {
 
 async fn wait_ready(client: &Client, name: &str) -> IndexStatus {
     eventually(&format!("index {name} is ready"), async || {
-        let status =
-            client.indexes().status(name).await.map_err(|error| error.to_string())?.ok_or("there is none")?;
+        let status = client
+            .indexes()
+            .status(name)
+            .await
+            .map_err(|error| error.to_string())?
+            .ok_or("there is none")?;
         let record = &status.record;
         if record.active.is_some() && record.building.is_none() {
             Ok(status)
@@ -69,9 +82,16 @@ async fn check_equal(client: &Client, name: &str) -> (Timestamp, usize) {
     let definition = IndexDefinition::new(stored.id, stored.version, spec).expect("a definition");
     stored.rows = normalise_dump(&definition, &stored.rows).expect("consistent segments");
     let computed = from_scan(&definition, rows.iter().map(key_and_value)).expect("computed");
-    let computed: BTreeMap<Bytes, Bytes> =
-        computed.into_iter().map(|(key, value)| (key.slice(1..), value)).collect();
-    assert_eq!(stored.rows.len(), computed.len(), "rows of {name} at {}", stored.watermark);
+    let computed: BTreeMap<Bytes, Bytes> = computed
+        .into_iter()
+        .map(|(key, value)| (key.slice(1..), value))
+        .collect();
+    assert_eq!(
+        stored.rows.len(),
+        computed.len(),
+        "rows of {name} at {}",
+        stored.watermark
+    );
     for (stored, computed) in stored.rows.iter().zip(&computed) {
         assert_eq!(stored, computed, "a row of {name}");
     }

@@ -25,18 +25,29 @@ async fn write(client: &Client, rows: usize) {
     let transactions = (0..rows).step_by(ROWS_PER_TXN).map(|first| {
         client.transact(move |txn| async move {
             for key in (first..first + ROWS_PER_TXN).map(|n| format!("row/{n:05}")) {
-                let noise: String = (0..32).map(|_| seeded::random::<u128>().to_string()).collect();
+                let noise: String = (0..32)
+                    .map(|_| seeded::random::<u128>().to_string())
+                    .collect();
                 match seeded::random_range(0..200) {
                     ..20 => txn.delete(&key)?,
-                    score => txn.put(&key, json!({ "score": score, "noise": noise }).to_string())?,
+                    score => {
+                        txn.put(&key, json!({ "score": score, "noise": noise }).to_string())?
+                    }
                 }
             }
             Ok(())
         })
     });
-    for error in futures::future::join_all(transactions).await.into_iter().filter_map(|result| result.err()) {
+    for error in futures::future::join_all(transactions)
+        .await
+        .into_iter()
+        .filter_map(|result| result.err())
+    {
         assert!(
-            matches!(error.kind, ErrorKind::Conflict | ErrorKind::Unavailable | ErrorKind::Undetermined),
+            matches!(
+                error.kind,
+                ErrorKind::Conflict | ErrorKind::Unavailable | ErrorKind::Undetermined
+            ),
             "{error}"
         );
     }
@@ -45,14 +56,27 @@ async fn write(client: &Client, rows: usize) {
 /// Reads the whole index in pages, and compares it with the rows at its watermark.
 async fn compare(client: &Client, is_reversed: bool) -> Result<()> {
     let now = client.timestamp().await?;
-    let query =
-        client.query(INDEX).order_by("score", if is_reversed { SortOrder::Desc } else { SortOrder::Asc });
+    let query = client.query(INDEX).order_by(
+        "score",
+        if is_reversed {
+            SortOrder::Desc
+        } else {
+            SortOrder::Asc
+        },
+    );
     let page = query.limit(70).at_least(now).all(usize::MAX).await?;
     assert!(page.watermark >= now);
     let mut by_score = BTreeMap::<_, Vec<_>>::new();
-    for row in client.scan(ScanOptions::prefix("row/").at(page.watermark)).collect_rows().await? {
+    for row in client
+        .scan(ScanOptions::prefix("row/").at(page.watermark))
+        .collect_rows()
+        .await?
+    {
         let value: Value = serde_json::from_slice(&row.record.value).expect("JSON");
-        by_score.entry(value["score"].as_u64()).or_default().push(row.key);
+        by_score
+            .entry(value["score"].as_u64())
+            .or_default()
+            .push(row.key);
     }
     let mut expected = Vec::new();
     for (score, keys) in by_score {
@@ -64,17 +88,24 @@ async fn compare(client: &Client, is_reversed: bool) -> Result<()> {
     if is_reversed {
         expected.reverse();
     }
-    let found =
-        page.items.iter().map(|item| (item.json["fields"]["score"].as_u64(), item.key.clone(), item.count()));
+    let found = page.items.iter().map(|item| {
+        (
+            item.json["fields"]["score"].as_u64(),
+            item.key.clone(),
+            item.count(),
+        )
+    });
     assert_eq!(found.collect::<Vec<_>>(), expected, "at {}", page.watermark);
     Ok(())
 }
 
 async fn compare_both_directions(client: &Client) {
     for is_reversed in [false, true] {
-        eventually("the index answers", async || match compare(client, is_reversed).await {
-            Err(error) if error.kind != ErrorKind::Unavailable => panic!("{error}"),
-            result => result.map_err(|error| error.to_string()),
+        eventually("the index answers", async || {
+            match compare(client, is_reversed).await {
+                Err(error) if error.kind != ErrorKind::Unavailable => panic!("{error}"),
+                result => result.map_err(|error| error.to_string()),
+            }
         })
         .await;
     }
@@ -104,9 +135,19 @@ async fn start(kind: &str, covering: Vec<String>, rows: usize) -> (Cluster, Clie
     write(&client, rows).await;
     let name = INDEX.into();
     let on = vec!["$.score".into()];
-    let spec =
-        IndexSpec { name, prefix: "row/".into(), kind: kind.into(), on, covering, ..Default::default() };
-    client.connection().create_index(spec).await.expect("created");
+    let spec = IndexSpec {
+        name,
+        prefix: "row/".into(),
+        kind: kind.into(),
+        on,
+        covering,
+        ..Default::default()
+    };
+    client
+        .connection()
+        .create_index(spec)
+        .await
+        .expect("created");
     wait_ready(&client, INDEX).await;
     (cluster, client)
 }
@@ -117,7 +158,11 @@ pub(super) async fn index_shards(cluster: &Cluster, min: usize) -> Vec<PlacedSha
         let mut shards = cluster.placement().await?.shards;
         shards.retain(|shard| keyspace::index_range().contains(&shard.start));
         let is_ready = shards.len() >= min && shards.iter().all(|shard| shard.leader != 0);
-        if is_ready { Ok(shards) } else { Err(format!("{shards:?}")) }
+        if is_ready {
+            Ok(shards)
+        } else {
+            Err(format!("{shards:?}"))
+        }
     })
     .await
 }
@@ -134,9 +179,19 @@ async fn spread(cluster: &Cluster) -> usize {
             [_, _] => &shards[2],
             _ => &shards[3],
         };
-        let from = *complete.iter().find(|node| **node != next.leader).expect("a follower");
-        let request = What::MoveReplica(MoveReplica { shard: next.id, from, to: 4 });
-        Err(format!("{next:?}: {:?}", cluster.change(request, false).await))
+        let from = *complete
+            .iter()
+            .find(|node| **node != next.leader)
+            .expect("a follower");
+        let request = What::MoveReplica(MoveReplica {
+            shard: next.id,
+            from,
+            to: 4,
+        });
+        Err(format!(
+            "{next:?}: {:?}",
+            cluster.change(request, false).await
+        ))
     })
     .await
 }
@@ -144,7 +199,10 @@ async fn spread(cluster: &Cluster) -> usize {
 async fn wait_for_helper(cluster: &Cluster) {
     eventually("another node helps the projector", async || {
         for node in cluster.nodes.iter().filter(|node| node.is_running()) {
-            if metric(node, "kvorum_index_helper_rows_total").await.is_ok_and(|rows| rows > 0.0) {
+            if metric(node, "kvorum_index_helper_rows_total")
+                .await
+                .is_ok_and(|rows| rows > 0.0)
+            {
                 return Ok(());
             }
         }
@@ -163,7 +221,9 @@ async fn split_move_kill_and_merge(kind: &str) {
         }
         let complete = spread(&cluster).await;
         for node in 1..=3 {
-            let builder = Client::builder().endpoints(cluster.endpoints()).prefer_node(NodeId(node));
+            let builder = Client::builder()
+                .endpoints(cluster.endpoints())
+                .prefer_node(NodeId(node));
             compare_both_directions(&builder.connect().await.expect("connected")).await;
         }
         // Without this node, the projector and all queries need a shard on another node.
@@ -175,10 +235,16 @@ async fn split_move_kill_and_merge(kind: &str) {
         cluster.merge(&client, first).await;
     };
     Box::pin(under_load(&client, Box::pin(changes))).await;
-    client.connection().drop_index(INDEX).await.expect("dropped");
-    eventually("the rows are deleted", async || match client.connection().indexes().await {
-        Ok(indexes) if indexes.is_empty() => Ok(()),
-        other => Err(format!("{other:?}")),
+    client
+        .connection()
+        .drop_index(INDEX)
+        .await
+        .expect("dropped");
+    eventually("the rows are deleted", async || {
+        match client.connection().indexes().await {
+            Ok(indexes) if indexes.is_empty() => Ok(()),
+            other => Err(format!("{other:?}")),
+        }
     })
     .await;
 }
@@ -205,10 +271,16 @@ async fn a_large_index_is_split_automatically() {
         cluster.restart(node);
         cluster.wait_serving().await;
     }
-    let small =
-        PlacementSettings { max_shard_bytes: Some(1 << 20), max_moves: Some(2), ..Default::default() };
+    let small = PlacementSettings {
+        max_shard_bytes: Some(1 << 20),
+        max_moves: Some(2),
+        ..Default::default()
+    };
     let changes = eventually("the status lists three shards", async || {
-        cluster.change(What::Settings(small), false).await.map_err(|error| error.to_string())?;
+        cluster
+            .change(What::Settings(small), false)
+            .await
+            .map_err(|error| error.to_string())?;
         match client.connection().index(INDEX).await {
             Ok(Some(status)) if status.progress[0].shards.len() >= 3 => Ok(()),
             other => Err(format!("{other:?}")),

@@ -32,18 +32,39 @@ const SCHEMA: &str = "
 type BothFilters = (&'static str, &'static str);
 const ALL: BothFilters = ("", "1");
 const LIVE: BothFilters = ("gone = null", "doc ->> 'gone' IS NULL");
-const LARGE: BothFilters = ("$.n > 2 or not gone = null", "doc ->> 'n' > 2 OR doc ->> 'gone' IS NOT NULL");
+const LARGE: BothFilters = (
+    "$.n > 2 or not gone = null",
+    "doc ->> 'n' > 2 OR doc ->> 'gone' IS NOT NULL",
+);
 
 /// The name, the kind, the fields in `on`, the covering fields, and the filter. The measure is always `n`.
-struct TestIndex(&'static str, IndexKind, &'static [&'static str], &'static [&'static str], BothFilters);
+struct TestIndex(
+    &'static str,
+    IndexKind,
+    &'static [&'static str],
+    &'static [&'static str],
+    BothFilters,
+);
 
 const INDEXES: [TestIndex; 9] = [
     TestIndex("mails", IndexKind::Unique, &["mail"], &["a"], LIVE),
     TestIndex("codes", IndexKind::Unique, &["codes"], &[], LIVE),
     TestIndex("tags", IndexKind::Value, &["tags", "n"], &["name"], ALL),
     TestIndex("counts", IndexKind::Count, &["tags", "a"], &[], LIVE),
-    TestIndex("plain", IndexKind::Value, &["a", "n"], &["tags", "codes"], ALL),
-    TestIndex("inner", IndexKind::Value, &["a", "tags", "name"], &[], LARGE),
+    TestIndex(
+        "plain",
+        IndexKind::Value,
+        &["a", "n"],
+        &["tags", "codes"],
+        ALL,
+    ),
+    TestIndex(
+        "inner",
+        IndexKind::Value,
+        &["a", "tags", "name"],
+        &[],
+        LARGE,
+    ),
     TestIndex("names", IndexKind::Value, &["name", "a"], &["n"], LARGE),
     TestIndex("sums", IndexKind::Sum, &["name", "tags"], &[], ALL),
     TestIndex("least", IndexKind::Min, &["tags"], &["a"], LIVE),
@@ -58,7 +79,11 @@ fn ignores_case(name: &str) -> bool {
 }
 
 fn order(name: &str) -> SortOrder {
-    if matches!(name, "n" | "codes") { SortOrder::Desc } else { SortOrder::Asc }
+    if matches!(name, "n" | "codes") {
+        SortOrder::Desc
+    } else {
+        SortOrder::Asc
+    }
 }
 
 fn spec(TestIndex(name, kind, on, covering, (filter, _)): &TestIndex) -> IndexSpec {
@@ -70,7 +95,10 @@ fn spec(TestIndex(name, kind, on, covering, (filter, _)): &TestIndex) -> IndexSp
         )
     };
     let mut spec = IndexSpec::new(*name, *kind).filter(*filter);
-    spec.on = on.iter().map(|name| format!("{} {}", source(name), order(name))).collect();
+    spec.on = on
+        .iter()
+        .map(|name| format!("{} {}", source(name), order(name)))
+        .collect();
     spec.covering = covering.iter().map(source).collect();
     spec.measure = kind.has_measure().then(|| "$.n".into());
     spec
@@ -78,8 +106,16 @@ fn spec(TestIndex(name, kind, on, covering, (filter, _)): &TestIndex) -> IndexSp
 
 /// Returns the SQL for a field, or for an element of a list.
 fn column(name: &str) -> String {
-    let value = if is_list(name) { "value".into() } else { format!("(doc ->> '{name}')") };
-    if ignores_case(name) { format!("({value} COLLATE NOCASE)") } else { value }
+    let value = if is_list(name) {
+        "value".into()
+    } else {
+        format!("(doc ->> '{name}')")
+    };
+    if ignores_case(name) {
+        format!("({value} COLLATE NOCASE)")
+    } else {
+        value
+    }
 }
 
 fn literal(value: &Value) -> String {
@@ -102,17 +138,31 @@ enum Sql {
 
 impl Sql {
     fn not(self) -> Self {
-        if let Self::Not(inner) = self { *inner } else { Self::Not(Box::new(self)) }
+        if let Self::Not(inner) = self {
+            *inner
+        } else {
+            Self::Not(Box::new(self))
+        }
     }
 
     fn and(self, other: Self) -> Self {
-        let parts = |sql| if let Self::And(parts) = sql { parts } else { vec![sql] };
+        let parts = |sql| {
+            if let Self::And(parts) = sql {
+                parts
+            } else {
+                vec![sql]
+            }
+        };
         Self::And([self, other].into_iter().flat_map(parts).collect())
     }
 
     fn text(&self) -> String {
         let parts = match self {
-            Self::Condition(SqlCondition { text, list: Some(list), .. }) => return any_element(list, text),
+            Self::Condition(SqlCondition {
+                text,
+                list: Some(list),
+                ..
+            }) => return any_element(list, text),
             Self::Condition(condition) => return condition.text.clone(),
             Self::Not(inner) => return format!("(NOT {})", inner.text()),
             Self::And(parts) => parts,
@@ -122,13 +172,21 @@ impl Sql {
         let mut texts = Vec::new();
         for part in parts {
             match part {
-                Self::Condition(SqlCondition { text, is_comparison: true, list: Some(list) }) => {
+                Self::Condition(SqlCondition {
+                    text,
+                    is_comparison: true,
+                    list: Some(list),
+                }) => {
                     ranges.entry(list).or_default().push(text);
                 }
                 other => texts.push(other.text()),
             }
         }
-        texts.extend(ranges.iter().map(|(list, bounds)| any_element(list, &bounds.join(" AND "))));
+        texts.extend(
+            ranges
+                .iter()
+                .map(|(list, bounds)| any_element(list, &bounds.join(" AND "))),
+        );
         format!("({})", texts.join(" AND "))
     }
 }
@@ -150,16 +208,27 @@ impl Comparison {
     fn value(&mut self, name: &str) -> Value {
         match name {
             "n" => self.rng.random_range(-2..8).into(),
-            "mail" | "codes" => format!("{}{}", self.pick(&["m", "M"]), self.rng.random_range(0..150)).into(),
+            "mail" | "codes" => format!(
+                "{}{}",
+                self.pick(&["m", "M"]),
+                self.rng.random_range(0..150)
+            )
+            .into(),
             _ if name != "name" && self.rng.random_ratio(1, 3) => {
                 self.pick(&[json!(-1), json!(2), json!(2.5), json!(10)])
             }
-            _ => self.pick(&["", "a", "A", "ab", "aB", "B", "_", "2", "é"]).into(),
+            _ => self
+                .pick(&["", "a", "A", "ab", "aB", "B", "_", "2", "é"])
+                .into(),
         }
     }
 
     fn value_or_null(&mut self, name: &str) -> Value {
-        if self.rng.random_ratio(1, 10) { Value::Null } else { self.value(name) }
+        if self.rng.random_ratio(1, 10) {
+            Value::Null
+        } else {
+            self.value(name)
+        }
     }
 
     fn row(&mut self) -> String {
@@ -182,7 +251,8 @@ impl Comparison {
         let key = format!("{:02}", self.rng.random_range(0..60));
         let row = self.row();
         let txn = self.sqlite.transaction().expect("begun");
-        txn.execute("DELETE FROM docs WHERE k = ?", [&key]).expect("deleted");
+        txn.execute("DELETE FROM docs WHERE k = ?", [&key])
+            .expect("deleted");
         if self.rng.random_ratio(1, 8) {
             self.client.delete(&key).await.expect("deleted");
             return txn.commit().expect("committed");
@@ -193,7 +263,10 @@ impl Comparison {
         ) {
             (Ok(_), Ok(_)) => txn.commit().expect("committed"),
             (Err(theirs), Err(ours)) if ours.is_duplicate() => {
-                assert_eq!(theirs.sqlite_error_code(), Some(ErrorCode::ConstraintViolation));
+                assert_eq!(
+                    theirs.sqlite_error_code(),
+                    Some(ErrorCode::ConstraintViolation)
+                );
                 self.duplicates += 1;
             }
             different => panic!("{key} = {row}: {different:?}"),
@@ -211,28 +284,50 @@ impl Comparison {
                 (value.clone(), format!("{column} IS {}", literal(&value)))
             }
             "in" => {
-                let values: Vec<_> = (0..self.rng.random_range(0..6)).map(|_| self.value(name)).collect();
+                let values: Vec<_> = (0..self.rng.random_range(0..6))
+                    .map(|_| self.value(name))
+                    .collect();
                 (
                     json!(values),
-                    format!("{column} IN ({})", values.iter().map(literal).collect::<Vec<_>>().join(",")),
+                    format!(
+                        "{column} IN ({})",
+                        values.iter().map(literal).collect::<Vec<_>>().join(",")
+                    ),
                 )
             }
             "prefix" => {
                 let prefix = self.pick(&["", "a", "A", "M1"]);
-                (prefix.into(), format!("{is_text} AND substr({column}, 1, {}) = '{prefix}'", prefix.len()))
+                (
+                    prefix.into(),
+                    format!(
+                        "{is_text} AND substr({column}, 1, {}) = '{prefix}'",
+                        prefix.len()
+                    ),
+                )
             }
             _ => {
                 let value = self.value(name);
                 (
                     value.clone(),
-                    format!("{is_text} = {} AND {column} {operator} {}", value.is_string(), literal(&value)),
+                    format!(
+                        "{is_text} = {} AND {column} {operator} {}",
+                        value.is_string(),
+                        literal(&value)
+                    ),
                 )
             }
         };
         let parameter = value.to_string().parse().expect("JSON");
         let is_comparison = !matches!(operator, "=" | "in");
-        let condition = SqlCondition { text: format!("coalesce({sql}, 0)"), is_comparison, list: None };
-        (Filter::bind(format!("{name} {operator} ?"), [parameter]), condition)
+        let condition = SqlCondition {
+            text: format!("coalesce({sql}, 0)"),
+            is_comparison,
+            list: None,
+        };
+        (
+            Filter::bind(format!("{name} {operator} ?"), [parameter]),
+            condition,
+        )
     }
 
     fn filter(&mut self, index: &TestIndex, depth: u32) -> (Filter, Sql) {
@@ -255,7 +350,10 @@ impl Comparison {
         let (mut filter, sql) = self.filter(index, 3);
         let mut sql = sql.text();
         // SQL can only express the order of rows by a list if one element is selected.
-        let list = index.2.iter().find(|name| is_list(name) && aggregate(index).is_none());
+        let list = index
+            .2
+            .iter()
+            .find(|name| is_list(name) && aggregate(index).is_none());
         let is_ordered = list.is_none() || self.rng.random();
         if let Some(name) = list.filter(|_| is_ordered) {
             let value = self.value_or_null(name);
@@ -270,10 +368,20 @@ impl Comparison {
 
     async fn compare(&mut self, index: &TestIndex, filter: Filter, sql: &str, is_ordered: bool) {
         let now = self.client.timestamp().await.expect("a timestamp");
-        let mut query =
-            self.client.query(index.0).filter(filter.clone()).at_least(now).limit(self.pick(&[3, 20, 500]));
+        let mut query = self
+            .client
+            .query(index.0)
+            .filter(filter.clone())
+            .at_least(now)
+            .limit(self.pick(&[3, 20, 500]));
         let is_reversed: bool = self.rng.random();
-        let direction = |name: &str| if is_reversed { order(name).reversed() } else { order(name) };
+        let direction = |name: &str| {
+            if is_reversed {
+                order(name).reversed()
+            } else {
+                order(name)
+            }
+        };
         for name in index.2 {
             query = query.order_by(name, direction(name));
         }
@@ -281,35 +389,59 @@ impl Comparison {
             query = query.group_by(index.2.iter().copied());
         }
         let page = match query.all(usize::MAX).await {
-            Err(error) if aggregate(index).is_some() && error.message.contains("several elements") => return,
+            Err(error)
+                if aggregate(index).is_some() && error.message.contains("several elements") =>
+            {
+                return;
+            }
             Err(error) if error.message.contains("the same element") => return,
             Err(error) if index.4 != ALL && error.message.contains("may match others") => return,
             result => result.unwrap_or_else(|error| panic!("{} {filter:?}: {error}", index.0)),
         };
         let sql = select(index, sql, direction);
         let mut statement = self.sqlite.prepare(&sql).expect(&sql);
-        let rows = statement.query_map([], |row| Ok((row.get(0)?, row.get(1)?))).expect("executed");
+        let rows = statement
+            .query_map([], |row| Ok((row.get(0)?, row.get(1)?)))
+            .expect("executed");
         let mut expected: Vec<(String, i64)> = rows.collect::<Result<_, _>>().expect("read");
         let found: Vec<String> = page.items.iter().map(|item| show(index, item)).collect();
         // Results with the same rank can be in any order.
         expected.sort_by_cached_key(|(row, rank)| {
-            (is_ordered.then_some(*rank), found.iter().position(|one| one == row))
+            (
+                is_ordered.then_some(*rank),
+                found.iter().position(|one| one == row),
+            )
         });
         let expected: Vec<String> = expected.into_iter().map(|(row, _)| row).collect();
-        assert_eq!((&found, page.dead_letters), (&expected, 0), "{} {filter:?}\n{sql}", index.0);
+        assert_eq!(
+            (&found, page.dead_letters),
+            (&expected, 0),
+            "{} {filter:?}\n{sql}",
+            index.0
+        );
         self.results += found.len();
     }
 
     async fn query_with_a_long_list(&mut self) {
         let mails: Vec<String> = (0..1_000).map(|n| format!("M{}", 2 * n)).collect();
-        let filter = Filter::bind("mail in ?", [JsonValue::Array(mails.iter().map(Into::into).collect())]);
-        self.compare(&INDEXES[0], filter, &format!("{} IN ('{}')", column("mail"), mails.join("','")), true)
-            .await;
+        let filter = Filter::bind(
+            "mail in ?",
+            [JsonValue::Array(mails.iter().map(Into::into).collect())],
+        );
+        self.compare(
+            &INDEXES[0],
+            filter,
+            &format!("{} IN ('{}')", column("mail"), mails.join("','")),
+            true,
+        )
+        .await;
     }
 }
 
 fn any_element(list: &str, condition: &str) -> String {
-    format!("EXISTS (SELECT 1 FROM (SELECT 1) LEFT JOIN json_each(doc, '$.{list}') WHERE {condition})")
+    format!(
+        "EXISTS (SELECT 1 FROM (SELECT 1) LEFT JOIN json_each(doc, '$.{list}') WHERE {condition})"
+    )
 }
 
 fn aggregate(index: &TestIndex) -> Option<&'static str> {
@@ -324,22 +456,43 @@ fn aggregate(index: &TestIndex) -> Option<&'static str> {
 /// Returns a statement for the results in the form of [`show`], each with its rank in the order.
 fn select(index: &TestIndex, filter: &str, direction: impl Fn(&str) -> SortOrder) -> String {
     let TestIndex(_, kind, on, covering, (_, partial)) = index;
-    let ordered = on.iter().filter(|name| aggregate(index).is_some() || !is_list(name));
-    let order: Vec<_> =
-        ordered.map(|name| format!("{} {}", column(name), direction(name))).chain(["NULL".into()]).collect();
+    let ordered = on
+        .iter()
+        .filter(|name| aggregate(index).is_some() || !is_list(name));
+    let order: Vec<_> = ordered
+        .map(|name| format!("{} {}", column(name), direction(name)))
+        .chain(["NULL".into()])
+        .collect();
     let rank = format!("rank() OVER (ORDER BY {})", order.join(","));
     let filter = format!("({partial}) AND {filter}");
     let Some(aggregate) = aggregate(index) else {
         let value = |name: &&str| {
-            format!("json(coalesce(doc -> '{name}', '{}'))", if is_list(name) { "[]" } else { "null" })
+            format!(
+                "json(coalesce(doc -> '{name}', '{}'))",
+                if is_list(name) { "[]" } else { "null" }
+            )
         };
-        let fields = on.iter().chain(*covering).map(value).collect::<Vec<_>>().join(",");
+        let fields = on
+            .iter()
+            .chain(*covering)
+            .map(value)
+            .collect::<Vec<_>>()
+            .join(",");
         return format!("SELECT json_array(k, {fields}), {rank} FROM docs WHERE {filter}");
     };
-    let value =
-        |name: &&str| if ignores_case(name) { format!("lower({})", column(name)) } else { column(name) };
+    let value = |name: &&str| {
+        if ignores_case(name) {
+            format!("lower({})", column(name))
+        } else {
+            column(name)
+        }
+    };
     let fields = on.iter().map(value).collect::<Vec<_>>().join(",");
-    let measured = if kind.has_measure() { "AND doc ->> 'n' IS NOT NULL" } else { "" };
+    let measured = if kind.has_measure() {
+        "AND doc ->> 'n' IS NOT NULL"
+    } else {
+        ""
+    };
     format!(
         "SELECT json_array({aggregate}, {fields}), {rank} FROM tagged WHERE {filter} {measured} GROUP BY {fields}"
     )
@@ -351,18 +504,39 @@ fn show(index: &TestIndex, item: &QueryItem) -> String {
         Some(key) => str::from_utf8(key).expect("UTF-8").into(),
         None => item.json[index.1.name()].clone(),
     };
-    let fields = index.2.iter().chain(index.3).filter_map(|name| item.field(name).cloned());
+    let fields = index
+        .2
+        .iter()
+        .chain(index.3)
+        .filter_map(|name| item.field(name).cloned());
     JsonValue::Array([first].into_iter().chain(fields).collect()).to_string()
 }
 
 /// Splits the first shard of an index until it ends between two of its entries or groups.
 async fn split(cluster: &Cluster, client: &Client, index: &TestIndex) {
     let id = wait_ready(client, index.0).await.record.id;
-    let rows = index_prefix(id, 1, if index.1.has_entries() { INDEX_ENTRY } else { INDEX_GROUP }).freeze();
+    let rows = index_prefix(
+        id,
+        1,
+        if index.1.has_entries() {
+            INDEX_ENTRY
+        } else {
+            INDEX_GROUP
+        },
+    )
+    .freeze();
     let mut shards = index_shards(cluster, 1).await;
-    while !shards.iter().any(|shard| shard.start > rows && shard.start.starts_with(&rows)) {
-        let first = shards.iter().filter(|shard| shard.start <= rows).max_by_key(|shard| &shard.start);
-        cluster.split(client, first.expect("a shard").id, None).await;
+    while !shards
+        .iter()
+        .any(|shard| shard.start > rows && shard.start.starts_with(&rows))
+    {
+        let first = shards
+            .iter()
+            .filter(|shard| shard.start <= rows)
+            .max_by_key(|shard| &shard.start);
+        cluster
+            .split(client, first.expect("a shard").id, None)
+            .await;
         shards = index_shards(cluster, shards.len() + 1).await;
     }
 }
@@ -401,7 +575,10 @@ async fn run(seed: u64, nodes: usize, split_indexes: &[TestIndex], queries: usiz
                 }
             }
             both.query_with_a_long_list().await;
-            println!("{} results and {} duplicates are equal", both.results, both.duplicates);
+            println!(
+                "{} results and {} duplicates are equal",
+                both.results, both.duplicates
+            );
         };
         tokio::join!(Box::pin(splitting), Box::pin(comparing));
     }

@@ -16,7 +16,11 @@ use crate::support::{Cluster, WITH_TEMPORAL, eventually};
 pub fn interpreter() -> PathBuf {
     let package = Path::new("src/programs/python");
     let python = examples::python(&package.join("tests/requirements.txt"));
-    output(Command::new(&python).arg(package.join("tools/link.py")).arg(build_dir()));
+    output(
+        Command::new(&python)
+            .arg(package.join("tools/link.py"))
+            .arg(build_dir()),
+    );
     python
 }
 
@@ -24,7 +28,9 @@ pub fn interpreter() -> PathBuf {
 fn script(python: &Path, path: &str, cluster: &Cluster) -> Command {
     let mut command = Command::new(python);
     command.arg(path).env("PYTHONPATH", "examples/python");
-    command.env("KVORUM_ENDPOINTS", cluster.endpoints().join(",")).env("KVORUM_DEADLINE", "60s");
+    command
+        .env("KVORUM_ENDPOINTS", cluster.endpoints().join(","))
+        .env("KVORUM_DEADLINE", "60s");
     command.env("TEMPORAL_ADDRESS", &cluster.nodes[0].temporal);
     command
 }
@@ -32,7 +38,12 @@ fn script(python: &Path, path: &str, cluster: &Cluster) -> Command {
 #[test]
 #[ignore = "needs Python packages: run scripts/test --all"]
 fn the_package_passes_its_tests() {
-    output(Command::new(interpreter()).args(["-m", "pytest", "--quiet", "src/programs/python/tests"]));
+    output(Command::new(interpreter()).args([
+        "-m",
+        "pytest",
+        "--quiet",
+        "src/programs/python/tests",
+    ]));
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -43,7 +54,12 @@ async fn clients_survive_forks_and_report_denied_access() {
     cluster.run("role create reader");
     cluster.run("role grant reader read keys row/");
     cluster.run("user create ada --role reader --password-stdin");
-    pytest.envs(cluster.command("root").get_envs().filter_map(|(name, value)| Some((name, value?))));
+    pytest.envs(
+        cluster
+            .command("root")
+            .get_envs()
+            .filter_map(|(name, value)| Some((name, value?))),
+    );
     output(pytest.args([
         "-m",
         "pytest",
@@ -58,7 +74,13 @@ async fn clients_survive_forks_and_report_denied_access() {
 #[ignore = "slow: run scripts/test --full"]
 fn mypy_accepts_the_package_and_the_examples() {
     let mut mypy = Command::new(interpreter());
-    mypy.args(["-m", "mypy", "--strict", "src/programs/python/kvorum", "examples/python"]);
+    mypy.args([
+        "-m",
+        "mypy",
+        "--strict",
+        "src/programs/python/kvorum",
+        "examples/python",
+    ]);
     output(mypy.arg("--cache-dir").arg(build_dir().join("python/mypy")));
 }
 
@@ -70,7 +92,10 @@ async fn the_examples_print_what_their_readme_shows() {
     let cluster = Cluster::start_with(3, 3, &[WITH_TEMPORAL]).await;
     for path in ["examples/python/quickstart.py", "examples/python/shop.py"] {
         let printed = output(&mut script(&python, path, &cluster));
-        assert!(readme.contains(&format!("$ python {path}\n{printed}```")), "{path} printed:\n{printed}");
+        assert!(
+            readme.contains(&format!("$ python {path}\n{printed}```")),
+            "{path} printed:\n{printed}"
+        );
     }
 }
 
@@ -80,9 +105,15 @@ async fn the_shop_stays_correct_while_nodes_are_killed() {
     let python = interpreter();
     let mut cluster = Cluster::start_with(3, 3, &[WITH_TEMPORAL]).await;
     let log = cluster.dir.path().join("shop.out");
-    let mut command =
-        tokio::process::Command::from(script(&python, "tests/cluster/python/shop_load.py", &cluster));
-    command.stdin(Stdio::piped()).stdout(File::create(&log).expect("a file")).kill_on_drop(true);
+    let mut command = tokio::process::Command::from(script(
+        &python,
+        "tests/cluster/python/shop_load.py",
+        &cluster,
+    ));
+    command
+        .stdin(Stdio::piped())
+        .stdout(File::create(&log).expect("a file"))
+        .kill_on_drop(true);
     let mut shop = command.spawn().expect("the shop starts");
     let printed = || fs::read_to_string(&log).expect("the output");
     let rounds = || printed().lines().filter(|line| *line == "round").count();
@@ -102,7 +133,11 @@ async fn the_shop_stays_correct_while_nodes_are_killed() {
     }
     drop(shop.stdin.take());
     let status = shop.wait().await.expect("the shop ends");
-    assert!(status.success() && printed().contains("the audit passed\n"), "{status}: {}", printed());
+    assert!(
+        status.success() && printed().contains("the audit passed\n"),
+        "{status}: {}",
+        printed()
+    );
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -110,5 +145,9 @@ async fn the_shop_stays_correct_while_nodes_are_killed() {
 async fn the_web_shop_works_under_a_forking_server() {
     let python = interpreter();
     let cluster = Cluster::start(1, 2).await;
-    output(&mut script(&python, "tests/cluster/python/web_shop_visit.py", &cluster));
+    output(&mut script(
+        &python,
+        "tests/cluster/python/web_shop_visit.py",
+        &cluster,
+    ));
 }

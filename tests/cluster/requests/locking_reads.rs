@@ -17,12 +17,18 @@ const KEYS: [&str; 3] = ["0/key", "f/key", "x/key"];
 
 async fn start(nodes: usize) -> (Cluster, Client) {
     let cluster = Cluster::start(nodes, 8).await;
-    let client = cluster.client().await.with_deadline(Duration::from_secs(120));
+    let client = cluster
+        .client()
+        .await
+        .with_deadline(Duration::from_secs(120));
     (cluster, client)
 }
 
 async fn increment(txn: &Txn, key: &str) -> kvorum::Result<i64> {
-    let count = txn.get_for_update(key).await?.map_or(Ok(0), |record| record.counter())?;
+    let count = txn
+        .get_for_update(key)
+        .await?
+        .map_or(Ok(0), |record| record.counter())?;
     txn.put(key, (count + 1).to_string())?;
     Ok(count)
 }
@@ -44,7 +50,10 @@ async fn detect_stall<T>(client: &Client, work: impl Future<Output = T>) -> (T, 
         result = &mut work => result,
         () = probe => unreachable!("the probe never ends"),
     };
-    (result, longest.max(answered.elapsed()) > Duration::from_millis(limits::LOCK_TTL_MS / 2))
+    (
+        result,
+        longest.max(answered.elapsed()) > Duration::from_millis(limits::LOCK_TTL_MS / 2),
+    )
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -60,12 +69,21 @@ async fn a_stock_is_sold_exactly_although_commits_fail_after_handing_on_their_va
         });
         match sale.await {
             Ok(sale) => return Some(sale.value),
-            Err(error) if error.message == "sold out" => assert_eq!(client.counter("taken").await, Ok(STOCK)),
-            Err(error) => assert!(buyer % 10 == 0 && error.kind == ErrorKind::Invalid, "{error}"),
+            Err(error) if error.message == "sold out" => {
+                assert_eq!(client.counter("taken").await, Ok(STOCK))
+            }
+            Err(error) => assert!(
+                buyer % 10 == 0 && error.kind == ErrorKind::Invalid,
+                "{error}"
+            ),
         }
         None
     };
-    let mut sold: Vec<_> = join_all((0..STOCK + 30).map(&buy)).await.into_iter().flatten().collect();
+    let mut sold: Vec<_> = join_all((0..STOCK + 30).map(&buy))
+        .await
+        .into_iter()
+        .flatten()
+        .collect();
     sold.sort_unstable();
     assert_eq!(sold, (0..STOCK).collect::<Vec<_>>());
 }
@@ -82,7 +100,9 @@ async fn a_deadlock_across_shards_aborts_exactly_one_transaction() {
                 all_locked.wait().await;
             }
             // Even a closure that ignores the deadlock must run again.
-            Ok(increment(&txn, KEYS[(first + 1) % KEYS.len()]).await.is_ok())
+            Ok(increment(&txn, KEYS[(first + 1) % KEYS.len()])
+                .await
+                .is_ok())
         });
         let done = done.await.expect("committed");
         assert!(done.value);
@@ -110,7 +130,10 @@ async fn transactions_switch_to_locks_after_repeated_conflicts() {
         done.await.expect("committed").attempts
     };
     let (attempts, has_stalled) = detect_stall(&client, join_all((0..64).map(&run))).await;
-    assert!(has_stalled || attempts.iter().all(|attempts| *attempts <= 6), "{attempts:?}");
+    assert!(
+        has_stalled || attempts.iter().all(|attempts| *attempts <= 6),
+        "{attempts:?}"
+    );
     assert_eq!(client.counter("hot").await, Ok(64));
 }
 
@@ -120,13 +143,22 @@ async fn a_key_that_changed_before_it_was_locked_restarts_the_closure() {
     let done = client.transact(async |txn| {
         let before = txn.counter("a").await?;
         if before == 0 {
-            client.transact(async |other| other.add("a", 1).and_then(|()| other.add("b", 1))).await?;
+            client
+                .transact(async |other| other.add("a", 1).and_then(|()| other.add("b", 1)))
+                .await?;
         }
-        assert_eq!(increment(&txn, "b").await?, before, "the reads are consistent");
+        assert_eq!(
+            increment(&txn, "b").await?,
+            before,
+            "the reads are consistent"
+        );
         Ok(())
     });
     assert_eq!(done.await.expect("committed").attempts, 2);
-    let error = client.read_only(async |txn| txn.get_for_update("a").await).await.expect_err("read-only");
+    let error = client
+        .read_only(async |txn| txn.get_for_update("a").await)
+        .await
+        .expect_err("read-only");
     assert_eq!(error.kind, ErrorKind::Invalid, "{error}");
 }
 
@@ -138,7 +170,10 @@ async fn transactions_that_lock_all_keys_with_one_call_never_conflict() {
         keys.rotate_left(number % 4);
         let done = client.transact(async |txn| {
             for (key, record) in keys.iter().zip(txn.get_many_for_update(&keys).await?) {
-                txn.put(key, (record.map_or(Ok(0), |record| record.counter())? + 1).to_string())?;
+                txn.put(
+                    key,
+                    (record.map_or(Ok(0), |record| record.counter())? + 1).to_string(),
+                )?;
             }
             Ok(())
         });
@@ -154,21 +189,31 @@ async fn transactions_that_lock_all_keys_with_one_call_never_conflict() {
 #[tokio::test(flavor = "multi_thread")]
 async fn one_call_locks_more_values_than_fit_into_a_reply_and_no_more_keys_than_the_limit() {
     let (_cluster, client) = start(1).await;
-    let keys: Vec<String> = (0..=limits::MAX_TXN_LOCKS).map(|number| format!("f/{number:03}")).collect();
+    let keys: Vec<String> = (0..=limits::MAX_TXN_LOCKS)
+        .map(|number| format!("f/{number:03}"))
+        .collect();
     for (key, byte) in keys[..4].iter().zip(0..) {
         client.put(key, vec![byte; 700_000]).await.expect("written");
     }
     let done = client.transact(async |txn| {
         txn.put(&keys[1], "own")?;
-        txn.get_many_for_update(keys[..limits::MAX_TXN_LOCKS].iter().rev()).await
+        txn.get_many_for_update(keys[..limits::MAX_TXN_LOCKS].iter().rev())
+            .await
     });
     let records = done.await.expect("committed").value;
-    let firsts: Vec<_> = records.iter().rev().take(5).map(|it| it.as_ref().map(|it| it.value[0])).collect();
+    let firsts: Vec<_> = records
+        .iter()
+        .rev()
+        .take(5)
+        .map(|it| it.as_ref().map(|it| it.value[0]))
+        .collect();
     assert_eq!(firsts, [Some(0), Some(b'o'), Some(2), Some(3), None]);
 
     for keys in [&keys[..], &[]] {
-        let error =
-            client.transact(async |txn| txn.get_many_for_update(keys).await).await.expect_err("refused");
+        let error = client
+            .transact(async |txn| txn.get_many_for_update(keys).await)
+            .await
+            .expect_err("refused");
         assert_eq!(error.kind, ErrorKind::Invalid, "{error}");
     }
 }
@@ -178,7 +223,9 @@ async fn a_lock_delays_neither_readers_nor_the_changelog_and_expires_without_ren
     let (_cluster, client) = start(1).await;
     let since = Since::Timestamp(client.timestamp().await.expect("a timestamp"));
     let dead = HeldLocks::new(client.connection().clone());
-    dead.acquire(&["key".into()], LockedReadOptions::default()).await.expect("locked");
+    dead.acquire(&["key".into()], LockedReadOptions::default())
+        .await
+        .expect("locked");
     let done = client.transact(async |txn| {
         increment(&txn, "key").await?;
         assert_eq!(client.counter("key").await?, 0);
@@ -194,9 +241,20 @@ async fn a_lock_delays_neither_readers_nor_the_changelog_and_expires_without_ren
 async fn a_lease_ends_although_its_key_is_locked() {
     for shards in [1, 8] {
         let cluster = Cluster::start(1, shards).await;
-        let client = cluster.client().await.with_deadline(Duration::from_secs(120));
-        let lease = client.leases().grant(Duration::from_secs(600)).await.expect("granted").id;
-        client.put_with_lease("leader", "a", lease).await.expect("written");
+        let client = cluster
+            .client()
+            .await
+            .with_deadline(Duration::from_secs(120));
+        let lease = client
+            .leases()
+            .grant(Duration::from_secs(600))
+            .await
+            .expect("granted")
+            .id;
+        client
+            .put_with_lease("leader", "a", lease)
+            .await
+            .expect("written");
         let done = client.transact(async |txn| {
             let leads = txn.get_for_update("leader").await?.is_some();
             if leads {
@@ -215,11 +273,17 @@ async fn a_living_client_keeps_its_lock() {
     let done = client.transact(async |txn| {
         increment(&txn, "key").await?;
         let competing = client.transaction().deadline(Duration::from_secs(5));
-        Ok(competing.run(async |other| increment(&other, "key").await).await.is_err())
+        Ok(competing
+            .run(async |other| increment(&other, "key").await)
+            .await
+            .is_err())
     });
     let (done, has_stalled) = detect_stall(&client, done).await;
     let done = done.expect("committed");
-    assert!(done.value && (done.attempts == 1 || has_stalled), "{done:?}");
+    assert!(
+        done.value && (done.attempts == 1 || has_stalled),
+        "{done:?}"
+    );
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -228,11 +292,16 @@ async fn only_commits_that_cannot_lock_overtake_a_lock() {
     let holder = HeldLocks::new(client.connection().clone());
     holder.keep_alive();
     let once = client.transaction().max_attempts(1);
-    for (options, more_keys, overtakes) in
-        [(once.clone(), 0, false), (once.clone(), 300, true), (once.optimistic(), 0, true)]
-    {
+    for (options, more_keys, overtakes) in [
+        (once.clone(), 0, false),
+        (once.clone(), 300, true),
+        (once.optimistic(), 0, true),
+    ] {
         let commit = async {
-            holder.acquire(&[KEYS[1].into()], LockedReadOptions::default()).await.expect("locked");
+            holder
+                .acquire(&[KEYS[1].into()], LockedReadOptions::default())
+                .await
+                .expect("locked");
             options
                 .run(async |txn| {
                     (0..more_keys).try_for_each(|n: u32| txn.put(format!("more/{n}"), ""))?;
@@ -249,9 +318,13 @@ async fn only_commits_that_cannot_lock_overtake_a_lock() {
 async fn eight_workers_hold_jobs_at_the_same_time_and_take_each_job_once() -> kvorum::Result<()> {
     const WORKERS: usize = 8;
     let (_cluster, client) = start(1).await;
-    let jobs: Vec<_> =
-        KEYS.iter().flat_map(|key| (10..42).map(move |number| format!("{key}/{number}"))).collect();
-    client.transact(async |txn| jobs.iter().try_for_each(|job| txn.put(job, ""))).await?;
+    let jobs: Vec<_> = KEYS
+        .iter()
+        .flat_map(|key| (10..42).map(move |number| format!("{key}/{number}")))
+        .collect();
+    client
+        .transact(async |txn| jobs.iter().try_for_each(|job| txn.put(job, "")))
+        .await?;
     let all_have_a_job = Barrier::new(WORKERS);
     let work = async |_: usize| {
         let has_met = AtomicBool::new(false);
@@ -261,11 +334,15 @@ async fn eight_workers_hold_jobs_at_the_same_time_and_take_each_job_once() -> kv
         for range in [ScanOptions::range("0", "g"), ScanOptions::prefix("x")] {
             loop {
                 let take = client.transact(async |txn| {
-                    let job = txn.scan_skip_locked(range.clone().limit_rows(1)).await?.pop();
+                    let job = txn
+                        .scan_skip_locked(range.clone().limit_rows(1))
+                        .await?
+                        .pop();
                     if !has_met.swap(true, Ordering::Relaxed) {
                         all_have_a_job.wait().await;
                     }
-                    job.map(|job| txn.delete(&job.key).map(|()| job.key)).transpose()
+                    job.map(|job| txn.delete(&job.key).map(|()| job.key))
+                        .transpose()
                 });
                 let done = take.await.expect("committed");
                 retries += done.attempts - 1;
@@ -276,7 +353,10 @@ async fn eight_workers_hold_jobs_at_the_same_time_and_take_each_job_once() -> kv
         (taken, retries)
     };
     let (results, has_stalled) = detect_stall(&client, join_all((0..WORKERS).map(&work))).await;
-    assert!(has_stalled || results.iter().all(|(_, retries)| *retries == 0), "{results:?}");
+    assert!(
+        has_stalled || results.iter().all(|(_, retries)| *retries == 0),
+        "{results:?}"
+    );
     let mut taken: Vec<_> = results.into_iter().flat_map(|(taken, _)| taken).collect();
     taken.sort_unstable();
     assert_eq!(taken, jobs);
@@ -288,8 +368,12 @@ async fn a_job_whose_lock_was_lost_is_committed_once() -> kvorum::Result<()> {
     let (cluster, client) = start(1).await;
     client.put("job", "").await?;
     let take = async |txn: Txn| {
-        let jobs = txn.scan_skip_locked(ScanOptions::prefix("job").limit_rows(1)).await?;
-        jobs.iter().try_for_each(|job| txn.delete(&job.key)).map(|()| jobs.len())
+        let jobs = txn
+            .scan_skip_locked(ScanOptions::prefix("job").limit_rows(1))
+            .await?;
+        jobs.iter()
+            .try_for_each(|job| txn.delete(&job.key))
+            .map(|()| jobs.len())
     };
     let cluster = tokio::sync::Mutex::new(cluster);
     let slow = client.transact(async |txn| {
@@ -307,21 +391,36 @@ async fn a_job_whose_lock_was_lost_is_committed_once() -> kvorum::Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_locking_scan_sees_own_writes_in_both_directions_and_checks_its_limit() -> kvorum::Result<()> {
+async fn a_locking_scan_sees_own_writes_in_both_directions_and_checks_its_limit()
+-> kvorum::Result<()> {
     let (_cluster, client) = start(1).await;
-    client.transact(async |txn| KEYS.iter().try_for_each(|key| txn.put(key, "old"))).await?;
+    client
+        .transact(async |txn| KEYS.iter().try_for_each(|key| txn.put(key, "old")))
+        .await?;
     let scan = client.transact(async |txn| {
         txn.get("fixes the start timestamp").await?;
         txn.put(KEYS[0], "new")?;
         txn.delete(KEYS[1])?;
-        for (options, expected) in
-            [(ScanOptions::all(), ["new", "old"]), (ScanOptions::all().reverse(), ["old", "new"])]
-        {
+        for (options, expected) in [
+            (ScanOptions::all(), ["new", "old"]),
+            (ScanOptions::all().reverse(), ["old", "new"]),
+        ] {
             let rows = txn.scan_skip_locked(options.limit_rows(2)).await?;
-            assert_eq!(rows.into_iter().map(|row| row.record.value).collect::<Vec<_>>(), expected);
+            assert_eq!(
+                rows.into_iter()
+                    .map(|row| row.record.value)
+                    .collect::<Vec<_>>(),
+                expected
+            );
         }
         for options in [ScanOptions::all(), ScanOptions::all().limit_rows(254)] {
-            assert!(txn.scan_skip_locked(options).await.expect_err("too many locks").message.contains("256"));
+            assert!(
+                txn.scan_skip_locked(options)
+                    .await
+                    .expect_err("too many locks")
+                    .message
+                    .contains("256")
+            );
         }
         Ok(())
     });

@@ -30,7 +30,13 @@ async fn count(client: &Client, n: u64) -> kvorum::Result<CommitResult<()>> {
 }
 
 async fn read_counter(client: &Client, key: &str) -> i64 {
-    client.get(key).await.expect("read").expect("the counter exists").counter().expect("a counter")
+    client
+        .get(key)
+        .await
+        .expect("read")
+        .expect("the counter exists")
+        .counter()
+        .expect("a counter")
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -53,14 +59,20 @@ async fn transactions_that_add_to_one_counter_never_conflict() {
         clients.spawn(async move {
             for n in 0..PER_CLIENT {
                 let done = count(&client, number * 1000 + n).await.expect("committed");
-                assert_eq!(done.attempts, 1, "transaction {n} of client {number} conflicted");
+                assert_eq!(
+                    done.attempts, 1,
+                    "transaction {n} of client {number} conflicted"
+                );
             }
         });
     }
     while let Some(done) = clients.join_next().await {
         done.expect("no panic");
     }
-    assert_eq!(read_counter(&client, "counter").await, (ALONE + CLIENTS * PER_CLIENT) as i64);
+    assert_eq!(
+        read_counter(&client, "counter").await,
+        (ALONE + CLIENTS * PER_CLIENT) as i64
+    );
     cluster.assert_equal_replicas().await;
 }
 
@@ -85,7 +97,9 @@ async fn transactions_that_write_the_same_keys_all_commit() {
                         if adds {
                             SHARED_COUNTERS.iter().try_for_each(|key| txn.add(key, 1))
                         } else {
-                            SHARED_KEYS.iter().try_for_each(|key| txn.put(key, value.clone()))
+                            SHARED_KEYS
+                                .iter()
+                                .try_for_each(|key| txn.put(key, value.clone()))
                         }
                     });
                     done.await.expect("committed");
@@ -97,10 +111,16 @@ async fn transactions_that_write_the_same_keys_all_commit() {
         }
     }
     let values = client.get_many(SHARED_KEYS).await.expect("read").records;
-    let values: Vec<_> = values.into_iter().map(|record| record.expect("the key exists").value).collect();
+    let values: Vec<_> = values
+        .into_iter()
+        .map(|record| record.expect("the key exists").value)
+        .collect();
     assert_eq!(values[0], values[1], "the last transaction wrote both keys");
     for key in SHARED_COUNTERS {
-        assert_eq!(read_counter(&client, key).await, (CLIENTS * PER_CLIENT) as i64);
+        assert_eq!(
+            read_counter(&client, key).await,
+            (CLIENTS * PER_CLIENT) as i64
+        );
     }
     cluster.assert_equal_replicas().await;
 }

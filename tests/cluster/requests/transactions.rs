@@ -28,21 +28,37 @@ const SPREAD_KEYS: [&str; 3] = ["1", "f", "x"];
 /// Returns the key of an account. The first byte distributes the accounts over the shards.
 fn account(n: u64) -> String {
     const FIRST: &[u8] = b"0123456789abcdefghijklmnopqrstuvwxyz";
-    format!("{}/account/{n:03}", FIRST[(n as usize * 7) % FIRST.len()] as char)
+    format!(
+        "{}/account/{n:03}",
+        FIRST[(n as usize * 7) % FIRST.len()] as char
+    )
 }
 
 fn number(record: Option<&Record>) -> i64 {
-    record.map_or(0, |record| String::from_utf8_lossy(&record.value).parse().expect("a number"))
+    record.map_or(0, |record| {
+        String::from_utf8_lossy(&record.value)
+            .parse()
+            .expect("a number")
+    })
 }
 
 async fn open_accounts(client: &Client) {
     for n in 0..ACCOUNTS {
-        client.put(account(n), INITIAL_BALANCE.to_string()).await.expect("written");
+        client
+            .put(account(n), INITIAL_BALANCE.to_string())
+            .await
+            .expect("written");
     }
 }
 
 /// Transfers an amount between two accounts and records the transfer under its own key, in one transaction.
-async fn transfer(client: &Client, id: u64, from: u64, to: u64, amount: i64) -> kvorum::Result<Timestamp> {
+async fn transfer(
+    client: &Client,
+    id: u64,
+    from: u64,
+    to: u64,
+    amount: i64,
+) -> kvorum::Result<Timestamp> {
     let done = client
         .transact(|txn| async move {
             let source = account(from);
@@ -66,7 +82,12 @@ struct TransferOutcomes {
     rejected: AtomicU64,
 }
 
-async fn transfer_until(client: Client, worker: u64, stop: Arc<AtomicBool>, outcomes: Arc<TransferOutcomes>) {
+async fn transfer_until(
+    client: Client,
+    worker: u64,
+    stop: Arc<AtomicBool>,
+    outcomes: Arc<TransferOutcomes>,
+) {
     let mut count = 0;
     while !stop.load(Ordering::Relaxed) {
         let id = worker * 1_000_000 + count;
@@ -93,7 +114,12 @@ async fn total(client: &Client) -> kvorum::Result<i64> {
     let sum = client
         .read_only(|txn| async move {
             let keys: Vec<String> = (0..ACCOUNTS).map(account).collect();
-            Ok(txn.get_many(&keys).await?.iter().map(|record| number(record.as_ref())).sum::<i64>())
+            Ok(txn
+                .get_many(&keys)
+                .await?
+                .iter()
+                .map(|record| number(record.as_ref()))
+                .sum::<i64>())
         })
         .await?;
     Ok(sum.value)
@@ -105,8 +131,12 @@ async fn check_balances(client: &Client, outcomes: &TransferOutcomes) {
     let (accounts, entries) = client
         .read_only(|txn| async move {
             let keys: Vec<String> = (0..ACCOUNTS).map(account).collect();
-            let accounts: Vec<i64> =
-                txn.get_many(&keys).await?.iter().map(|one| number(one.as_ref())).collect();
+            let accounts: Vec<i64> = txn
+                .get_many(&keys)
+                .await?
+                .iter()
+                .map(|one| number(one.as_ref()))
+                .collect();
             let mut entries = HashMap::new();
             let mut rows = txn.scan(ScanOptions::all());
             while let Some(row) = rows.next().await {
@@ -123,18 +153,35 @@ async fn check_balances(client: &Client, outcomes: &TransferOutcomes) {
         .expect("read")
         .value;
     for id in outcomes.acknowledged.lock().iter() {
-        assert!(entries.contains_key(id), "transfer {id} was acknowledged but is missing");
+        assert!(
+            entries.contains_key(id),
+            "transfer {id} was acknowledged but is missing"
+        );
     }
-    let known: Vec<u64> =
-        outcomes.acknowledged.lock().iter().chain(outcomes.undetermined.lock().iter()).copied().collect();
-    assert!(entries.keys().all(|id| known.contains(id)), "a rejected transfer was recorded");
+    let known: Vec<u64> = outcomes
+        .acknowledged
+        .lock()
+        .iter()
+        .chain(outcomes.undetermined.lock().iter())
+        .copied()
+        .collect();
+    assert!(
+        entries.keys().all(|id| known.contains(id)),
+        "a rejected transfer was recorded"
+    );
     let mut expected = vec![INITIAL_BALANCE; ACCOUNTS as usize];
     for entry in entries.values() {
-        let parts: Vec<i64> = entry.split(' ').map(|part| part.parse().expect("a number")).collect();
+        let parts: Vec<i64> = entry
+            .split(' ')
+            .map(|part| part.parse().expect("a number"))
+            .collect();
         expected[parts[0] as usize] -= parts[2];
         expected[parts[1] as usize] += parts[2];
     }
-    assert_eq!(accounts, expected, "the balances differ from the recorded transfers");
+    assert_eq!(
+        accounts, expected,
+        "the balances differ from the recorded transfers"
+    );
 }
 
 async fn wait_for_no_locks(cluster: &Cluster) -> Duration {
@@ -160,8 +207,10 @@ async fn locks_on(node: &Process) -> Result<u64, String> {
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "slow: run scripts/test --full"]
 async fn totals_are_correct_while_coordinators_are_killed() {
-    let seconds =
-        std::env::var("KVORUM_TEST_BANK_SECONDS").ok().and_then(|text| text.parse().ok()).unwrap_or(20);
+    let seconds = std::env::var("KVORUM_TEST_BANK_SECONDS")
+        .ok()
+        .and_then(|text| text.parse().ok())
+        .unwrap_or(20);
     run_transfers(3, seconds).await;
 }
 
@@ -184,7 +233,12 @@ async fn run_transfers(nodes: usize, seconds: u64) {
     let mut workers = JoinSet::new();
     let long_deadline = client.with_deadline(Duration::from_secs(10));
     for worker in 0..TRANSFER_WORKERS {
-        workers.spawn(transfer_until(long_deadline.clone(), worker as u64, stop.clone(), outcomes.clone()));
+        workers.spawn(transfer_until(
+            long_deadline.clone(),
+            worker as u64,
+            stop.clone(),
+            outcomes.clone(),
+        ));
     }
     let reads = Arc::new(AtomicU64::new(0));
     let watched = client.clone();
@@ -192,8 +246,14 @@ async fn run_transfers(nodes: usize, seconds: u64) {
     let watch_reads = reads.clone();
     let watcher = tokio::spawn(async move {
         while !watch_stop.load(Ordering::Relaxed) {
-            let sum = total(&watched).await.expect("a read-only transaction has no conflicts");
-            assert_eq!(sum, INITIAL_BALANCE * ACCOUNTS as i64, "the total of a snapshot is wrong");
+            let sum = total(&watched)
+                .await
+                .expect("a read-only transaction has no conflicts");
+            assert_eq!(
+                sum,
+                INITIAL_BALANCE * ACCOUNTS as i64,
+                "the total of a snapshot is wrong"
+            );
             watch_reads.fetch_add(1, Ordering::Relaxed);
         }
     });
@@ -202,7 +262,9 @@ async fn run_transfers(nodes: usize, seconds: u64) {
     while Instant::now() < until {
         // Kill the leader of a shard with accounts. This leader coordinates the transactions whose primary
         // key is in the shard.
-        let victim = cluster.leader_of(account(kills % ACCOUNTS).as_bytes()).await;
+        let victim = cluster
+            .leader_of(account(kills % ACCOUNTS).as_bytes())
+            .await;
         cluster.kill(victim);
         kills += 1;
         tokio::time::sleep(Duration::from_secs(2)).await;
@@ -211,12 +273,17 @@ async fn run_transfers(nodes: usize, seconds: u64) {
         tokio::time::sleep(Duration::from_secs(3)).await;
     }
     // On a busy machine, the clients need more time. The watcher ends early only if it has failed.
-    eventually("there are enough transfers and snapshots for this test", async || {
-        let transfers = outcomes.acknowledged.lock().len();
-        let snapshots = reads.load(Ordering::Relaxed);
-        let is_done = (transfers > 100 && snapshots > 10) || watcher.is_finished();
-        is_done.then_some(()).ok_or_else(|| format!("{transfers} transfers, {snapshots} snapshots"))
-    })
+    eventually(
+        "there are enough transfers and snapshots for this test",
+        async || {
+            let transfers = outcomes.acknowledged.lock().len();
+            let snapshots = reads.load(Ordering::Relaxed);
+            let is_done = (transfers > 100 && snapshots > 10) || watcher.is_finished();
+            is_done
+                .then_some(())
+                .ok_or_else(|| format!("{transfers} transfers, {snapshots} snapshots"))
+        },
+    )
     .await;
     stop.store(true, Ordering::Relaxed);
     while let Some(worker) = workers.join_next().await {
@@ -252,16 +319,23 @@ const STEPS: [&str; 9] = [
 
 /// The failpoints of a transaction that adds to a counter. A single command in the counter's shard commits
 /// this transaction, after the other shards have been prepared.
-const STEPS_WITH_COUNTER: [&str; 5] =
-    ["prepare:2", "commit-primary:1", "acknowledge:1", "resolve-locks:1", "forget:1"];
+const STEPS_WITH_COUNTER: [&str; 5] = [
+    "prepare:2",
+    "commit-primary:1",
+    "acknowledge:1",
+    "resolve-locks:1",
+    "forget:1",
+];
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "slow: run scripts/test --full"]
 async fn a_coordinator_crash_at_any_step_leaves_one_outcome() {
     let mut cluster = Cluster::start(3, SHARDS).await;
     let client = cluster.client().await;
-    let steps =
-        STEPS.map(|step| (step, false)).into_iter().chain(STEPS_WITH_COUNTER.map(|step| (step, true)));
+    let steps = STEPS
+        .map(|step| (step, false))
+        .into_iter()
+        .chain(STEPS_WITH_COUNTER.map(|step| (step, true)));
     for (round, (step, adds)) in steps.enumerate() {
         let before = format!("before {round}");
         let after = format!("after {round}");
@@ -288,8 +362,14 @@ async fn a_coordinator_crash_at_any_step_leaves_one_outcome() {
         // Other transactions can complete the interrupted one while the node is still down.
         let since = Instant::now();
         let read = client.get_many(SPREAD_KEYS).await.expect("read").records;
-        let values: Vec<_> = read.into_iter().map(|record| record.expect("the key exists").value).collect();
-        assert!(values.iter().all(|value| *value == values[0]), "{step}: the shards differ: {values:?}");
+        let values: Vec<_> = read
+            .into_iter()
+            .map(|record| record.expect("the key exists").value)
+            .collect();
+        assert!(
+            values.iter().all(|value| *value == values[0]),
+            "{step}: the shards differ: {values:?}"
+        );
         match &outcome {
             Ok(_) => assert_eq!(values[0], after, "{step}: it was acknowledged"),
             Err(error) if error.kind == ErrorKind::Undetermined => {}
@@ -302,7 +382,10 @@ async fn a_coordinator_crash_at_any_step_leaves_one_outcome() {
             }
         }
         for key in SPREAD_KEYS {
-            client.put(key, "next").await.expect("written despite the crashed coordinator's locks");
+            client
+                .put(key, "next")
+                .await
+                .expect("written despite the crashed coordinator's locks");
         }
         println!(
             "{step}: {}, its keys could be written after {:?}",
@@ -317,7 +400,11 @@ async fn a_coordinator_crash_at_any_step_leaves_one_outcome() {
 }
 
 /// Writes the same value to all [`SPREAD_KEYS`]. If `adds` is true, also adds to a counter.
-async fn write_spread_keys(client: &Client, value: &str, adds: bool) -> kvorum::Result<CommitResult<()>> {
+async fn write_spread_keys(
+    client: &Client,
+    value: &str,
+    adds: bool,
+) -> kvorum::Result<CommitResult<()>> {
     let short = client.with_deadline(Duration::from_secs(8));
     short
         .transact(|txn| async move {
@@ -325,7 +412,9 @@ async fn write_spread_keys(client: &Client, value: &str, adds: bool) -> kvorum::
             if adds {
                 txn.add("f/counter", 1)?;
             }
-            SPREAD_KEYS.iter().try_for_each(|key| txn.put(key, value.to_owned()))
+            SPREAD_KEYS
+                .iter()
+                .try_for_each(|key| txn.put(key, value.to_owned()))
         })
         .await
 }
@@ -368,7 +457,10 @@ async fn killing_a_client_after_its_commit_has_no_effect() {
     let cluster = Cluster::start(3, SHARDS).await;
     let client = cluster.client().await;
     for round in 0..10_u64 {
-        let script: String = SPREAD_KEYS.iter().map(|key| format!("put {key} v{round}\n")).collect();
+        let script: String = SPREAD_KEYS
+            .iter()
+            .map(|key| format!("put {key} v{round}\n"))
+            .collect();
         let file = cluster.dir.path().join("script");
         std::fs::write(&file, script).expect("written");
         let mut child = kvorum()
@@ -382,13 +474,19 @@ async fn killing_a_client_after_its_commit_has_no_effect() {
         child.kill().expect("killed");
         child.wait().expect("ended");
         let read = client.get_many(SPREAD_KEYS).await.expect("read").records;
-        let values: Vec<_> = read.into_iter().map(|record| record.map(|record| record.value)).collect();
+        let values: Vec<_> = read
+            .into_iter()
+            .map(|record| record.map(|record| record.value))
+            .collect();
         assert!(
             values.iter().all(|value| *value == values[0]),
             "round {round}: the shards differ: {values:?}"
         );
         for key in SPREAD_KEYS {
-            client.put(key, "next").await.expect("written despite the killed client's locks");
+            client
+                .put(key, "next")
+                .await
+                .expect("written despite the killed client's locks");
         }
     }
     wait_for_no_locks(&cluster).await;
@@ -424,9 +522,18 @@ async fn all_writers_of_a_contended_key_succeed() {
         max_attempts = max_attempts.max(worker.expect("no panic"));
     }
     let count = number(client.get("hot").await.expect("read").as_ref());
-    assert_eq!(count, (CLIENTS * EACH) as i64, "an increment was lost or applied twice");
-    println!("{CLIENTS} writers incremented one key {EACH} times each, with at most {max_attempts} attempts");
-    assert!(max_attempts <= 200, "a writer needed {max_attempts} attempts");
+    assert_eq!(
+        count,
+        (CLIENTS * EACH) as i64,
+        "an increment was lost or applied twice"
+    );
+    println!(
+        "{CLIENTS} writers incremented one key {EACH} times each, with at most {max_attempts} attempts"
+    );
+    assert!(
+        max_attempts <= 200,
+        "a writer needed {max_attempts} attempts"
+    );
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -439,24 +546,45 @@ async fn repeated_snapshot_reads_are_equal() {
     let outcomes = Arc::new(TransferOutcomes::default());
     let mut workers = JoinSet::new();
     for worker in 0..8 {
-        workers.spawn(transfer_until(client.clone(), worker, stop.clone(), outcomes.clone()));
+        workers.spawn(transfer_until(
+            client.clone(),
+            worker,
+            stop.clone(),
+            outcomes.clone(),
+        ));
     }
     for _ in 0..20 {
         let snapshot = client.snapshot(client.timestamp().await.expect("a timestamp"));
         let mut first: Option<BTreeMap<String, bytes::Bytes>> = None;
         for _ in 0..3 {
-            let rows = snapshot.scan(ScanOptions::all()).collect_rows().await.expect("scanned");
+            let rows = snapshot
+                .scan(ScanOptions::all())
+                .collect_rows()
+                .await
+                .expect("scanned");
             let rows: BTreeMap<String, bytes::Bytes> = rows
                 .into_iter()
-                .map(|row| (String::from_utf8_lossy(&row.key).into_owned(), row.record.value))
+                .map(|row| {
+                    (
+                        String::from_utf8_lossy(&row.key).into_owned(),
+                        row.record.value,
+                    )
+                })
                 .filter(|(key, _)| key.contains("/account/"))
                 .collect();
             let sum: i64 = rows
                 .values()
-                .map(|value| String::from_utf8_lossy(value).parse::<i64>().expect("a number"))
+                .map(|value| {
+                    String::from_utf8_lossy(value)
+                        .parse::<i64>()
+                        .expect("a number")
+                })
                 .sum();
             assert_eq!(sum, INITIAL_BALANCE * ACCOUNTS as i64);
-            assert!(first.as_ref().is_none_or(|first| *first == rows), "the snapshot has changed");
+            assert!(
+                first.as_ref().is_none_or(|first| *first == rows),
+                "the snapshot has changed"
+            );
             first = Some(rows);
         }
     }
@@ -482,21 +610,52 @@ async fn an_invalid_commit_locks_nothing() {
             expiry: None,
         })),
     };
-    let good = v1::CommitRequest { start_ts: now, writes: vec![put("1"), put("x")], ..Default::default() };
+    let good = v1::CommitRequest {
+        start_ts: now,
+        writes: vec![put("1"), put("x")],
+        ..Default::default()
+    };
     let cases = [
         (
             "a start timestamp in the future",
-            v1::CommitRequest { start_ts: now + (1 << 40), ..good.clone() },
+            v1::CommitRequest {
+                start_ts: now + (1 << 40),
+                ..good.clone()
+            },
             ErrorKind::Invalid,
         ),
-        ("no start timestamp", v1::CommitRequest { start_ts: 0, ..good.clone() }, ErrorKind::Invalid),
-        ("no writes", v1::CommitRequest { writes: Vec::new(), ..good.clone() }, ErrorKind::Invalid),
+        (
+            "no start timestamp",
+            v1::CommitRequest {
+                start_ts: 0,
+                ..good.clone()
+            },
+            ErrorKind::Invalid,
+        ),
+        (
+            "no writes",
+            v1::CommitRequest {
+                writes: Vec::new(),
+                ..good.clone()
+            },
+            ErrorKind::Invalid,
+        ),
         (
             "a duplicate key",
-            v1::CommitRequest { writes: vec![put("1"), put("1")], ..good.clone() },
+            v1::CommitRequest {
+                writes: vec![put("1"), put("1")],
+                ..good.clone()
+            },
             ErrorKind::Invalid,
         ),
-        ("an empty key", v1::CommitRequest { writes: vec![put("")], ..good.clone() }, ErrorKind::Invalid),
+        (
+            "an empty key",
+            v1::CommitRequest {
+                writes: vec![put("")],
+                ..good.clone()
+            },
+            ErrorKind::Invalid,
+        ),
         (
             "too many keys",
             v1::CommitRequest {
@@ -507,17 +666,33 @@ async fn an_invalid_commit_locks_nothing() {
         ),
         (
             "an expired transaction",
-            v1::CommitRequest { start_ts: now - ((3600 * 1000) << 12), ..good.clone() },
+            v1::CommitRequest {
+                start_ts: now - ((3600 * 1000) << 12),
+                ..good.clone()
+            },
             ErrorKind::Undetermined,
         ),
     ];
-    let mut kv = KvClient::connect(format!("http://{}", cluster.nodes[0].grpc)).await.expect("connected");
+    let mut kv = KvClient::connect(format!("http://{}", cluster.nodes[0].grpc))
+        .await
+        .expect("connected");
     for (what, request, kind) in cases {
-        let error =
-            kv.commit(request).await.map_err(|status| convert::error_from_status(&status)).expect_err(what);
+        let error = kv
+            .commit(request)
+            .await
+            .map_err(|status| convert::error_from_status(&status))
+            .expect_err(what);
         assert_eq!(error.kind, kind, "{what}: {error}");
     }
-    assert_eq!(client.get("1").await.expect("read").expect("the key exists").value, "kept");
+    assert_eq!(
+        client
+            .get("1")
+            .await
+            .expect("read")
+            .expect("the key exists")
+            .value,
+        "kept"
+    );
     for node in &cluster.nodes {
         assert_eq!(locks_on(node).await, Ok(0));
     }
@@ -525,6 +700,14 @@ async fn an_invalid_commit_locks_nothing() {
         ("in the future", now + (1 << 40), ErrorKind::Invalid),
         ("before the start of the cluster", 1, ErrorKind::TooOld),
     ] {
-        assert_eq!(client.snapshot(Timestamp(at)).get("1").await.expect_err(what).kind, kind);
+        assert_eq!(
+            client
+                .snapshot(Timestamp(at))
+                .get("1")
+                .await
+                .expect_err(what)
+                .kind,
+            kind
+        );
     }
 }

@@ -26,7 +26,11 @@ use crate::support::eventually;
 type Log = Arc<Mutex<Vec<String>>>;
 
 fn log_call(log: &Log, task: &Task) {
-    let kind = if task.info().kind == TaskKind::Action { "" } else { "undo " };
+    let kind = if task.info().kind == TaskKind::Action {
+        ""
+    } else {
+        "undo "
+    };
     log.lock().push(format!("{kind}{}", task.step()));
 }
 
@@ -50,7 +54,11 @@ fn recording_worker(client: &Client, queue: &str, log: &Log) -> SagaWorker {
             async { Ok("".into()) }
         }
     };
-    client.sagas().worker(queue).activity("do", handler(log.clone())).activity("undo", handler(log.clone()))
+    client
+        .sagas()
+        .worker(queue)
+        .activity("do", handler(log.clone()))
+        .activity("undo", handler(log.clone()))
 }
 
 fn spawn(worker: SagaWorker) -> Worker {
@@ -85,7 +93,14 @@ fn trip_worker(client: &Client, log: &Log) -> Worker {
         .txn("count", move |task, txn| {
             log_call(&count_log, &task);
             async move {
-                txn.add("count", if task.info().kind == TaskKind::Action { 1 } else { -1 })?;
+                txn.add(
+                    "count",
+                    if task.info().kind == TaskKind::Action {
+                        1
+                    } else {
+                        -1
+                    },
+                )?;
                 Ok("counted".into())
             }
         });
@@ -98,22 +113,42 @@ async fn define(client: &Client) {
     let trip = Saga::define("trip", 1)
         .step(activity("flight"))
         .parallel([activity("hotel"), activity("car")])
-        .step(Step::txn("tally").handler("count").compensate_with_txn("count"))
+        .step(
+            Step::txn("tally")
+                .handler("count")
+                .compensate_with_txn("count"),
+        )
         .step(Step::activity("payment").handler("do").pivot())
         .step(Step::activity("mail").handler("do"));
-    client.sagas().define(&trip.check().expect("a definition")).await.expect("defined");
+    client
+        .sagas()
+        .define(&trip.check().expect("a definition"))
+        .await
+        .expect("defined");
 }
 
 /// Waits until `step` is the saga's only active step.
 async fn wait_at(client: &Client, id: &str, step: &str) {
     eventually(&format!("{id} is at {step}"), async || {
-        let saga = client.sagas().get(id).await.map_err(|error| error.to_string())?;
-        if saga.active_steps == [step] { Ok(()) } else { Err(format!("{:?}", saga.active_steps)) }
+        let saga = client
+            .sagas()
+            .get(id)
+            .await
+            .map_err(|error| error.to_string())?;
+        if saga.active_steps == [step] {
+            Ok(())
+        } else {
+            Err(format!("{:?}", saga.active_steps))
+        }
     })
     .await;
 }
 
 async fn run(client: &Client, id: &str, input: &str) -> SagaView {
-    client.sagas().start(SagaStart::new("trip", id).input(input.to_owned())).await.expect("started");
+    client
+        .sagas()
+        .start(SagaStart::new("trip", id).input(input.to_owned()))
+        .await
+        .expect("started");
     client.sagas().wait(id).await.expect("waited")
 }

@@ -19,18 +19,33 @@ const SAGAS: usize = 300;
 const KILLS: usize = 4;
 
 async fn define(client: &Client) {
-    let retry = RetryPolicy { initial_ms: 20, max_ms: 200, ..RetryPolicy::default() };
-    let timeouts = Timeouts { start_to_close_ms: 5_000, ..Timeouts::default() };
+    let retry = RetryPolicy {
+        initial_ms: 20,
+        max_ms: 200,
+        ..RetryPolicy::default()
+    };
+    let timeouts = Timeouts {
+        start_to_close_ms: 5_000,
+        ..Timeouts::default()
+    };
     let with = |step: Step| step.retry(retry.clone()).timeouts(timeouts.clone());
     let saga = Saga::define("move", 1)
-        .step(with(Step::activity("ask").handler("flaky").compensate_with("flaky")))
+        .step(with(
+            Step::activity("ask")
+                .handler("flaky")
+                .compensate_with("flaky"),
+        ))
         .parallel([
             with(Step::txn("take").compensate_with_txn("take")),
             with(Step::txn("note").compensate_with_txn("note")),
         ])
         .step(with(Step::activity("decide").pivot()))
         .step(with(Step::txn("give")));
-    client.sagas().define(&saga.check().expect("a definition")).await.expect("defined");
+    client
+        .sagas()
+        .define(&saga.check().expect("a definition"))
+        .await
+        .expect("defined");
 }
 
 fn worker(client: &Client) -> super::Worker {
@@ -50,7 +65,11 @@ fn worker(client: &Client) -> super::Worker {
         })
         .activity("decide", |task| async move {
             let is_rejected = task.saga_id().ends_with('7');
-            if is_rejected { Err(Failure::refused("no")) } else { Ok(Bytes::new()) }
+            if is_rejected {
+                Err(Failure::refused("no"))
+            } else {
+                Ok(Bytes::new())
+            }
         })
         .txn("take", move |task, txn| async move {
             txn.add(format!("one/{}/take", task.saga_id()), delta(&task, 1))?;
@@ -74,17 +93,33 @@ fn worker(client: &Client) -> super::Worker {
 async fn wait_for_end(client: &Client, id: &str) -> SagaView {
     for _ in 0..60 {
         let short_client = client.with_deadline(Duration::from_secs(2));
-        let Ok(saga) = short_client.sagas().wait(id).await else { continue };
+        let Ok(saga) = short_client.sagas().wait(id).await else {
+            continue;
+        };
         if saga.status.is_closed() {
             return saga;
         }
-        if saga.reason.contains("unknown whether the pivot decide took effect") {
-            let resolution = if id.ends_with('7') { StepResolution::NotDone } else { StepResolution::Done };
-            client.sagas().resolve(id, "decide", resolution).await.expect("resolved");
+        if saga
+            .reason
+            .contains("unknown whether the pivot decide took effect")
+        {
+            let resolution = if id.ends_with('7') {
+                StepResolution::NotDone
+            } else {
+                StepResolution::Done
+            };
+            client
+                .sagas()
+                .resolve(id, "decide", resolution)
+                .await
+                .expect("resolved");
         }
     }
     let history = client.connection().saga_history(id, 0).await;
-    panic!("{id} has not ended: {:#?} {history:#?}", client.sagas().get(id).await);
+    panic!(
+        "{id} has not ended: {:#?} {history:#?}",
+        client.sagas().get(id).await
+    );
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -99,16 +134,23 @@ async fn all_sagas_end_once_while_nodes_are_killed() {
     let count = started.clone();
     let starter = tokio::spawn(async move {
         for n in 0..SAGAS {
-            starting.sagas().start(SagaStart::new("move", format!("m-{n}"))).await.expect("started");
+            starting
+                .sagas()
+                .start(SagaStart::new("move", format!("m-{n}")))
+                .await
+                .expect("started");
             count.fetch_add(1, Ordering::Relaxed);
         }
     });
     for kill in 1..=KILLS {
-        while !starter.is_finished() && started.load(Ordering::Relaxed) < (kill * SAGAS / (KILLS + 1)) as u64
+        while !starter.is_finished()
+            && started.load(Ordering::Relaxed) < (kill * SAGAS / (KILLS + 1)) as u64
         {
             tokio::time::sleep(Duration::from_millis(10)).await;
         }
-        let owner = cluster.leader_of_internal(&saga_row(&format!("m-{kill}"), 1, &[])).await;
+        let owner = cluster
+            .leader_of_internal(&saga_row(&format!("m-{kill}"), 1, &[]))
+            .await;
         cluster.kill(owner);
         tokio::time::sleep(Duration::from_millis(500)).await;
         cluster.restart(owner);
@@ -118,20 +160,35 @@ async fn all_sagas_end_once_while_nodes_are_killed() {
     for n in 0..SAGAS {
         let id = format!("m-{n}");
         let saga = wait_for_end(&client, &id).await;
-        let expected = if id.ends_with('7') { "compensated" } else { "completed" };
+        let expected = if id.ends_with('7') {
+            "compensated"
+        } else {
+            "completed"
+        };
         assert_eq!(saga.status.name(), expected, "{saga:?}");
     }
     let open = client.sagas().list(SagaFilter::all().open()).all().await;
     assert_eq!(open.expect("listed"), []);
-    let rows = client.scan(ScanOptions::prefix("one/")).collect_rows().await.expect("scanned");
+    let rows = client
+        .scan(ScanOptions::prefix("one/"))
+        .collect_rows()
+        .await
+        .expect("scanned");
     let count = rows.len();
     for row in rows {
         let key = String::from_utf8_lossy(&row.key).into_owned();
-        let (id, step) = key.trim_start_matches("one/").split_once('/').expect("a saga and a step");
+        let (id, step) = key
+            .trim_start_matches("one/")
+            .split_once('/')
+            .expect("a saga and a step");
         let is_undone = id.ends_with('7');
         match step {
             // The step adds a byte to the value, and its compensation adds another one.
-            "note" => assert_eq!(row.record.value.len(), if is_undone { 2 } else { 1 }, "{key}"),
+            "note" => assert_eq!(
+                row.record.value.len(),
+                if is_undone { 2 } else { 1 },
+                "{key}"
+            ),
             "take" => assert_eq!(row.record.value, if is_undone { "0" } else { "1" }, "{key}"),
             _ => assert!(row.record.value == "1" && !is_undone, "{key}"),
         }

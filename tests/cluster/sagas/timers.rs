@@ -21,7 +21,8 @@ const WINDOWS: usize = 5;
 const WRITERS: usize = 64;
 
 fn timers() -> usize {
-    std::env::var("KVORUM_TEST_SAGA_TIMERS").map_or(TIMERS, |count| count.parse().expect("a number"))
+    std::env::var("KVORUM_TEST_SAGA_TIMERS")
+        .map_or(TIMERS, |count| count.parse().expect("a number"))
 }
 
 async fn start_many(client: &Client, name: &str, count: usize) {
@@ -36,7 +37,13 @@ async fn start_many(client: &Client, name: &str, count: usize) {
 async fn write(client: Client, writer: usize, stop: CancellationToken) -> u64 {
     let mut written = 0;
     while !stop.is_cancelled() {
-        client.put(format!("load/{writer}/{}", written % 1_000), vec![b'x'; 256]).await.expect("written");
+        client
+            .put(
+                format!("load/{writer}/{}", written % 1_000),
+                vec![b'x'; 256],
+            )
+            .await
+            .expect("written");
         written += 1;
     }
     written
@@ -47,7 +54,11 @@ async fn write(client: Client, writer: usize, stop: CancellationToken) -> u64 {
 async fn timer_delays_ms(client: &Client, name: &str, count: usize, slept_ms: u64) -> (u64, u64) {
     let mut delays = Vec::new();
     for n in 0..count {
-        let saga = client.sagas().wait(&format!("{name}-{n}")).await.expect("waited");
+        let saga = client
+            .sagas()
+            .wait(&format!("{name}-{n}"))
+            .await
+            .expect("waited");
         assert_eq!(saga.status, SagaStatus::Completed);
         delays.push(saga.closed_unix_ms.expect("ended") - saga.created_unix_ms - slept_ms);
     }
@@ -60,8 +71,12 @@ async fn reads(cluster: &Cluster) -> u64 {
     let mut sum = 0;
     for node in cluster.nodes.iter().filter(|node| node.is_running()) {
         let (_, body) = raw::http_get(&node.http, "/metrics").await;
-        let lines = body.lines().filter(|line| line.starts_with("kvorum_internal_reads_total"));
-        sum += lines.filter_map(|line| line.split_whitespace().last()?.parse::<u64>().ok()).sum::<u64>();
+        let lines = body
+            .lines()
+            .filter(|line| line.starts_with("kvorum_internal_reads_total"));
+        sum += lines
+            .filter_map(|line| line.split_whitespace().last()?.parse::<u64>().ok())
+            .sum::<u64>();
     }
     sum
 }
@@ -75,11 +90,19 @@ async fn waiting_sagas_cost_no_reads_and_wake_in_time() {
     let soon = Saga::define("soon", 1).step(Step::sleep_ms("sleep", 15_000));
     let busy = Saga::define("busy", 1).step(Step::sleep_ms("sleep", 5_000));
     for saga in [month, soon, busy] {
-        client.sagas().define(&saga.check().expect("a definition")).await.expect("defined");
+        client
+            .sagas()
+            .define(&saga.check().expect("a definition"))
+            .await
+            .expect("defined");
     }
     let began = Instant::now();
     start_many(&client, "month", timers()).await;
-    println!("{} waiting sagas started in {:?}", timers(), began.elapsed());
+    println!(
+        "{} waiting sagas started in {:?}",
+        timers(),
+        began.elapsed()
+    );
     // On a busy machine, a shard may get a new leader, which then reads its next timers. Repeat the
     // measurement until there are no reads.
     let mut counts = Vec::new();
@@ -92,7 +115,11 @@ async fn waiting_sagas_cost_no_reads_and_wake_in_time() {
             break;
         }
     }
-    assert!(counts.contains(&0), "reads while {} sagas wait: {counts:?}", timers());
+    assert!(
+        counts.contains(&0),
+        "reads while {} sagas wait: {counts:?}",
+        timers()
+    );
 
     // Start sagas whose timers fire soon, and restart all nodes while they wait.
     start_many(&client, "soon", 100).await;
@@ -104,11 +131,14 @@ async fn waiting_sagas_cost_no_reads_and_wake_in_time() {
     }
     cluster.wait_serving().await;
     let (median, maximum) = timer_delays_ms(&client, "soon", 100, 15_000).await;
-    println!("after a restart of all nodes: median delay of timers {median} ms, maximum {maximum} ms");
+    println!(
+        "after a restart of all nodes: median delay of timers {median} ms, maximum {maximum} ms"
+    );
     // Other timers fire while the cluster is fully loaded.
     let stop = CancellationToken::new();
-    let load: Vec<_> =
-        (0..WRITERS).map(|writer| tokio::spawn(write(client.clone(), writer, stop.clone()))).collect();
+    let load: Vec<_> = (0..WRITERS)
+        .map(|writer| tokio::spawn(write(client.clone(), writer, stop.clone())))
+        .collect();
     start_many(&client, "busy", 1_000).await;
     let (median, maximum) = timer_delays_ms(&client, "busy", 1_000, 5_000).await;
     stop.cancel();
@@ -122,8 +152,14 @@ async fn waiting_sagas_cost_no_reads_and_wake_in_time() {
     let ids: HashSet<String> = listed.iter().map(|saga| saga.id.clone()).collect();
     // For each saga that is missing from the list, print its status. A completed saga means that its timer
     // fired too early.
-    for id in (0..timers()).map(|n| format!("month-{n}")).filter(|id| !ids.contains(id)) {
-        println!("not listed: {id}, which is {:?}", client.sagas().get(&id).await.map(|saga| saga.status));
+    for id in (0..timers())
+        .map(|n| format!("month-{n}"))
+        .filter(|id| !ids.contains(id))
+    {
+        println!(
+            "not listed: {id}, which is {:?}",
+            client.sagas().get(&id).await.map(|saga| saga.status)
+        );
     }
     assert_eq!((listed.len(), ids.len()), (timers(), timers()));
 }

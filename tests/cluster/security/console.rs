@@ -24,7 +24,10 @@ const USERS: [(&str, &str); 5] = [
         "reader",
         "read keys order/, read index orders, read consumer billing, read saga trip, read namespace default",
     ),
-    ("operator", "write keys order/, admin saga trip, write namespace default"),
+    (
+        "operator",
+        "write keys order/, admin saga trip, write namespace default",
+    ),
 ];
 
 /// What a user with the wrong role receives.
@@ -35,67 +38,181 @@ enum Outcome {
 }
 
 /// The method and path of a request, its query or body, the user who may make it, and the wrong users.
-type Call = (&'static str, String, &'static str, Vec<(&'static str, Outcome)>);
+type Call = (
+    &'static str,
+    String,
+    &'static str,
+    Vec<(&'static str, Outcome)>,
+);
 
 fn calls() -> Vec<Call> {
     use Outcome::{Omits, Refused};
-    let refused = |users: &[&'static str]| users.iter().map(|user| (*user, Refused)).collect::<Vec<_>>();
+    let refused = |users: &[&'static str]| {
+        users
+            .iter()
+            .map(|user| (*user, Refused))
+            .collect::<Vec<_>>()
+    };
     let list = |text| vec![("monitor", Refused), ("other", Omits(text))];
     let write = json!({ "key": "order/2", "value": "{}", "expected_commit_ts": 0 });
     let resume = json!({ "id": "trip-1", "action": "resume" });
     let cancel = json!({ "namespace": "default", "id": "subscription-42", "action": "cancel" });
     vec![
-        ("GET session", String::new(), "reader", vec![("other", Omits("order/"))]),
-        ("GET overview", String::new(), "monitor", refused(&["other", "reader"])),
-        ("GET shards", String::new(), "monitor", refused(&["other", "reader"])),
+        (
+            "GET session",
+            String::new(),
+            "reader",
+            vec![("other", Omits("order/"))],
+        ),
+        (
+            "GET overview",
+            String::new(),
+            "monitor",
+            refused(&["other", "reader"]),
+        ),
+        (
+            "GET shards",
+            String::new(),
+            "monitor",
+            refused(&["other", "reader"]),
+        ),
         (
             "GET problems",
             String::new(),
             "reader",
             vec![("monitor", Omits("paused")), ("other", Omits("paused"))],
         ),
-        ("GET keys", "prefix=order/".into(), "reader", refused(&["other", "monitor"])),
-        ("GET key", "key=order/1".into(), "reader", refused(&["other", "monitor"])),
-        ("POST key", write.to_string(), "operator", refused(&["other", "monitor", "reader"])),
-        ("GET changes", "prefix=order/&wait_ms=500".into(), "reader", refused(&["other", "monitor"])),
+        (
+            "GET keys",
+            "prefix=order/".into(),
+            "reader",
+            refused(&["other", "monitor"]),
+        ),
+        (
+            "GET key",
+            "key=order/1".into(),
+            "reader",
+            refused(&["other", "monitor"]),
+        ),
+        (
+            "POST key",
+            write.to_string(),
+            "operator",
+            refused(&["other", "monitor", "reader"]),
+        ),
+        (
+            "GET changes",
+            "prefix=order/&wait_ms=500".into(),
+            "reader",
+            refused(&["other", "monitor"]),
+        ),
         ("GET consumers", String::new(), "reader", list("billing")),
         ("GET indexes", String::new(), "reader", list("orders")),
-        ("GET indexes", String::new(), "reader", vec![("analyst", Omits("orders"))]),
-        ("GET query", "index=orders".into(), "reader", refused(&["other", "monitor"])),
+        (
+            "GET indexes",
+            String::new(),
+            "reader",
+            vec![("analyst", Omits("orders"))],
+        ),
+        (
+            "GET query",
+            "index=orders".into(),
+            "reader",
+            refused(&["other", "monitor"]),
+        ),
         ("GET sagas", String::new(), "reader", list("trip-1")),
-        ("GET sagas", "attribute=to=Rome".into(), "reader", list("trip-1")),
-        ("GET sagas", "name=trip".into(), "reader", refused(&["other", "monitor"])),
-        ("GET saga", "id=trip-1".into(), "reader", refused(&["other", "monitor"])),
-        ("GET workflows", "namespace=default".into(), "reader", refused(&["other", "monitor"])),
+        (
+            "GET sagas",
+            "attribute=to=Rome".into(),
+            "reader",
+            list("trip-1"),
+        ),
+        (
+            "GET sagas",
+            "name=trip".into(),
+            "reader",
+            refused(&["other", "monitor"]),
+        ),
+        (
+            "GET saga",
+            "id=trip-1".into(),
+            "reader",
+            refused(&["other", "monitor"]),
+        ),
+        (
+            "GET workflows",
+            "namespace=default".into(),
+            "reader",
+            refused(&["other", "monitor"]),
+        ),
         (
             "GET workflow",
             "namespace=default&id=subscription-42".into(),
             "reader",
             refused(&["other", "monitor"]),
         ),
-        ("POST workflow", cancel.to_string(), "operator", refused(&["other", "monitor", "reader"])),
-        ("POST saga", resume.to_string(), "operator", refused(&["other", "monitor", "reader"])),
+        (
+            "POST workflow",
+            cancel.to_string(),
+            "operator",
+            refused(&["other", "monitor", "reader"]),
+        ),
+        (
+            "POST saga",
+            resume.to_string(),
+            "operator",
+            refused(&["other", "monitor", "reader"]),
+        ),
     ]
 }
 
 async fn prepare(cluster: &SecureCluster) {
     let root = cluster.client("root").await;
     root.put("order/1", "{}").await.expect("written");
-    root.indexes().ensure(requests::orders_index("orders")).await.expect("built");
-    root.consumers().open("billing", SubscribeOptions::prefix("order/")).await.expect("opened");
-    root.sagas().define_json(requests::TRIP).await.expect("defined");
-    root.sagas().start(SagaStart::new("trip", "trip-1").attribute("to", "Rome")).await.expect("started");
-    root.sagas().pause("trip-1", "a test").await.expect("paused");
-    let dialer = GrpcDialer::new(Some(cluster.certificates.files("root")), None).expect("valid files");
-    start_subscription(&dialer.connect(&cluster.nodes[0].temporal, TIMEOUT).await.expect("connected")).await;
+    root.indexes()
+        .ensure(requests::orders_index("orders"))
+        .await
+        .expect("built");
+    root.consumers()
+        .open("billing", SubscribeOptions::prefix("order/"))
+        .await
+        .expect("opened");
+    root.sagas()
+        .define_json(requests::TRIP)
+        .await
+        .expect("defined");
+    root.sagas()
+        .start(SagaStart::new("trip", "trip-1").attribute("to", "Rome"))
+        .await
+        .expect("started");
+    root.sagas()
+        .pause("trip-1", "a test")
+        .await
+        .expect("paused");
+    let dialer =
+        GrpcDialer::new(Some(cluster.certificates.files("root")), None).expect("valid files");
+    start_subscription(
+        &dialer
+            .connect(&cluster.nodes[0].temporal, TIMEOUT)
+            .await
+            .expect("connected"),
+    )
+    .await;
 }
 
-async fn send(cluster: &SecureCluster, endpoint: &str, input: &str, token: Option<&str>) -> (u16, String) {
+async fn send(
+    cluster: &SecureCluster,
+    endpoint: &str,
+    input: &str,
+    token: Option<&str>,
+) -> (u16, String) {
     let (path, body) = match endpoint.split_once(' ').expect("a method and a path") {
         ("GET", path) => (format!("/api/v1/{path}?{input}"), None),
         (_, path) => (format!("/api/v1/{path}"), Some(input.to_owned())),
     };
-    cluster.https(&cluster.nodes[0].http, &path, token, body).await
+    cluster
+        .https(&cluster.nodes[0].http, &path, token, body)
+        .await
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -104,7 +221,13 @@ async fn every_endpoint_needs_credentials_and_the_right_role() {
     let cluster = SecureCluster::start_with(1, 1, &[WITH_TEMPORAL]).await;
     prepare(&cluster).await;
     let log_in = async |user: &str, password: &str| {
-        send(&cluster, "POST login", &json!({ "user": user, "password": password }).to_string(), None).await
+        send(
+            &cluster,
+            "POST login",
+            &json!({ "user": user, "password": password }).to_string(),
+            None,
+        )
+        .await
     };
     let mut tokens = BTreeMap::new();
     for (user, grants) in USERS {
@@ -112,13 +235,23 @@ async fn every_endpoint_needs_credentials_and_the_right_role() {
         let reply: Value = log_in(user, PASSWORD).await.1.parse().expect("JSON");
         tokens.insert(user, reply["token"].as_str().expect("a token").to_owned());
     }
-    assert_eq!([log_in("reader", "wrong password").await.0, log_in("root", PASSWORD).await.0], [403, 403]);
+    assert_eq!(
+        [
+            log_in("reader", "wrong password").await.0,
+            log_in("root", PASSWORD).await.0
+        ],
+        [403, 403]
+    );
 
     let mut untested = kvorum_console::endpoint_rules();
     for (endpoint, input, right, wrong) in calls() {
         untested.retain(|(name, _)| name.replace("/api/v1/", "") != endpoint);
         for token in [None, Some("forged")] {
-            assert_eq!(send(&cluster, endpoint, &input, token).await.0, 401, "{endpoint}");
+            assert_eq!(
+                send(&cluster, endpoint, &input, token).await.0,
+                401,
+                "{endpoint}"
+            );
         }
         let mut omitted = Vec::new();
         for (user, outcome) in wrong {
@@ -138,7 +271,10 @@ async fn every_endpoint_needs_credentials_and_the_right_role() {
             "{endpoint}: {status} {reply}"
         );
     }
-    assert_eq!(untested, [("POST /api/v1/login".to_owned(), CallRoute::LOGIN)]);
+    assert_eq!(
+        untested,
+        [("POST /api/v1/login".to_owned(), CallRoute::LOGIN)]
+    );
 
     // The login page must be available without credentials.
     for path in kvorum_console::asset_paths() {
@@ -146,7 +282,12 @@ async fn every_endpoint_needs_credentials_and_the_right_role() {
     }
     // A user who may change nothing only causes denials, whose rate in the audit log is limited.
     let invalid = json!({ "namespace": "", "id": "", "action": "unknown" }).to_string();
-    assert_eq!(send(&cluster, "POST workflow", &invalid, Some(&tokens["reader"])).await.0, 403);
+    assert_eq!(
+        send(&cluster, "POST workflow", &invalid, Some(&tokens["reader"]))
+            .await
+            .0,
+        403
+    );
 
     for (user, outcome) in [("other", "denied"), ("operator", "ok")] {
         let is_logged = |entry: &Value| {

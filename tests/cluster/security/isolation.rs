@@ -11,7 +11,8 @@ use super::{SecureCluster, assert_denied};
 async fn two_teams() -> (SecureCluster, kvorum::Client, kvorum::Client) {
     let cluster = SecureCluster::start(1, 4).await;
     for team in ["shop", "bank"] {
-        let named = ["index", "consumer", "saga", "queue"].map(|scope| format!("admin {scope} {team}*"));
+        let named =
+            ["index", "consumer", "saga", "queue"].map(|scope| format!("admin {scope} {team}*"));
         cluster.create_user(team, &format!("write keys {team}/, {}", named.join(", ")));
     }
     let shop = cluster.client("shop").await;
@@ -22,33 +23,65 @@ async fn two_teams() -> (SecureCluster, kvorum::Client, kvorum::Client) {
 #[tokio::test(flavor = "multi_thread")]
 async fn reads_changes_and_indexes_do_not_reveal_foreign_keys() {
     let (cluster, shop, bank) = two_teams().await;
-    let written = bank.put("bank/ada", r#"{"coins":5}"#).await.expect("allowed");
+    let written = bank
+        .put("bank/ada", r#"{"coins":5}"#)
+        .await
+        .expect("allowed");
     let index = |name: &str, prefix: &'static str| {
-        IndexSpec::new(name, IndexKind::Value).prefix(prefix).on("$.coins")
+        IndexSpec::new(name, IndexKind::Value)
+            .prefix(prefix)
+            .on("$.coins")
     };
-    bank.indexes().ensure(index("bank_coins", "bank/")).await.expect("allowed");
-    let page =
-        bank.query("bank_coins").at_least(written.commit_ts).with_rows().page().await.expect("allowed");
+    bank.indexes()
+        .ensure(index("bank_coins", "bank/"))
+        .await
+        .expect("allowed");
+    let page = bank
+        .query("bank_coins")
+        .at_least(written.commit_ts)
+        .with_rows()
+        .page()
+        .await
+        .expect("allowed");
     assert_eq!(page.items.len(), 1);
-    bank.consumers().open("bank", SubscribeOptions::prefix("bank/")).await.expect("allowed");
+    bank.consumers()
+        .open("bank", SubscribeOptions::prefix("bank/"))
+        .await
+        .expect("allowed");
 
-    assert_denied(shop.scan(ScanOptions::all()).collect_rows().await, "all keys");
     assert_denied(
-        shop.scan(ScanOptions::range("bank/", "shop/z").reverse()).collect_rows().await,
+        shop.scan(ScanOptions::all()).collect_rows().await,
+        "all keys",
+    );
+    assert_denied(
+        shop.scan(ScanOptions::range("bank/", "shop/z").reverse())
+            .collect_rows()
+            .await,
         "all keys from",
     );
     assert_denied(shop.get_many(["shop/1", "bank/ada"]).await, "bank/ada");
-    let both =
-        shop.transact(async |txn| txn.put("shop/1", "1").and_then(|()| txn.put("bank/ada", "0"))).await;
+    let both = shop
+        .transact(async |txn| {
+            txn.put("shop/1", "1")
+                .and_then(|()| txn.put("bank/ada", "0"))
+        })
+        .await;
     assert_denied(both, "bank/ada");
     let deletion = v1::CommitRequest {
         start_ts: written.commit_ts.0,
-        writes: vec![v1::Write { write: Some(v1::write::Write::Delete("shop/1".into())) }],
-        delete_ranges: vec![v1::KeyRange { start: "bank/".into(), end: Some("bank0".into()) }],
+        writes: vec![v1::Write {
+            write: Some(v1::write::Write::Delete("shop/1".into())),
+        }],
+        delete_ranges: vec![v1::KeyRange {
+            start: "bank/".into(),
+            end: Some("bank0".into()),
+        }],
         ..Default::default()
     };
     assert_denied(
-        shop.connection().forward(v1::session_request::Request::Commit(deletion), None).await,
+        shop.connection()
+            .forward(v1::session_request::Request::Commit(deletion), None)
+            .await,
         "all keys from",
     );
     assert_eq!(
@@ -56,19 +89,45 @@ async fn reads_changes_and_indexes_do_not_reveal_foreign_keys() {
         Ok(Vec::new()),
         "nothing was written"
     );
-    let mut all =
-        shop.subscribe(SubscribeOptions::all().since(kvorum::client::Since::Scan)).expect("valid options");
+    let mut all = shop
+        .subscribe(SubscribeOptions::all().since(kvorum::client::Since::Scan))
+        .expect("valid options");
     assert_denied(all.recv().await, "all keys");
-    assert_denied(shop.consumers().open("shop", SubscribeOptions::prefix("bank/")).await, "bank/");
-    assert!(
-        shop.consumers().list().all().await.expect("allowed").is_empty()
-            && shop.indexes().list().all().await.expect("allowed").is_empty()
+    assert_denied(
+        shop.consumers()
+            .open("shop", SubscribeOptions::prefix("bank/"))
+            .await,
+        "bank/",
     );
-    assert_denied(shop.indexes().create(index("shop_coins", "bank/")).await, "bank/");
+    assert!(
+        shop.consumers()
+            .list()
+            .all()
+            .await
+            .expect("allowed")
+            .is_empty()
+            && shop
+                .indexes()
+                .list()
+                .all()
+                .await
+                .expect("allowed")
+                .is_empty()
+    );
+    assert_denied(
+        shop.indexes().create(index("shop_coins", "bank/")).await,
+        "bank/",
+    );
     assert_denied(shop.query("bank_coins").page().await, "bank_coins");
 
     // The name of this index matches the grant of the shop, but its keys don't.
-    cluster.client("root").await.indexes().ensure(index("shop_all", "")).await.expect("allowed");
+    cluster
+        .client("root")
+        .await
+        .indexes()
+        .ensure(index("shop_all", ""))
+        .await
+        .expect("allowed");
     assert_denied(shop.query("shop_all").page().await, "all keys");
     assert_denied(shop.connection().dump_index("shop_all").await, "all keys");
 }
@@ -80,24 +139,49 @@ async fn sagas_of_other_teams_can_neither_be_seen_nor_influenced() {
     let definition = |name: &str, step: &str| {
         format!(r#"{{"name":"{name}","version":1,"steps":[{{"name":"pay",{step}}}]}}"#)
     };
-    bank.sagas().define_json(&definition("bank", r#""txn":"pay""#)).await.expect("allowed");
-    shop.sagas().define_json(&definition("shop", r#""activity":"pay""#)).await.expect("allowed");
-    bank.sagas().start(SagaStart::new("bank", "transfer-1").input("secret")).await.expect("allowed");
+    bank.sagas()
+        .define_json(&definition("bank", r#""txn":"pay""#))
+        .await
+        .expect("allowed");
+    shop.sagas()
+        .define_json(&definition("shop", r#""activity":"pay""#))
+        .await
+        .expect("allowed");
+    bank.sagas()
+        .start(SagaStart::new("bank", "transfer-1").input("secret"))
+        .await
+        .expect("allowed");
 
     assert_denied(shop.sagas().get("transfer-1").await, "transfer-1");
     assert_denied(shop.sagas().cancel("transfer-1", "").await, "transfer-1");
     assert_denied(shop.sagas().poll_tasks("bank", "worker", 1).await, "queue");
-    assert_denied(shop.sagas().complete_task("1.0.action.transfer-1", "").await, "transfer-1");
-    assert_denied(shop.sagas().list(SagaFilter::default()).all().await, "filtered by name");
     assert_denied(
-        shop.transact(async |txn| txn.start_saga(SagaStart::new("bank", "transfer-2"))).await,
+        shop.sagas()
+            .complete_task("1.0.action.transfer-1", "")
+            .await,
+        "transfer-1",
+    );
+    assert_denied(
+        shop.sagas().list(SagaFilter::default()).all().await,
+        "filtered by name",
+    );
+    assert_denied(
+        shop.transact(async |txn| txn.start_saga(SagaStart::new("bank", "transfer-2")))
+            .await,
         "bank",
     );
     assert_denied(
-        shop.sagas().define_json(&definition("shop2", r#""txn":"pay","queue":"bank""#)).await,
+        shop.sagas()
+            .define_json(&definition("shop2", r#""txn":"pay","queue":"bank""#))
+            .await,
         "queue",
     );
-    assert_denied(shop.sagas().define_json(&definition("shop3", r#""child":{"saga":"bank"}"#)).await, "bank");
+    assert_denied(
+        shop.sagas()
+            .define_json(&definition("shop3", r#""child":{"saga":"bank"}"#))
+            .await,
+        "bank",
+    );
     let names: Vec<_> = shop
         .sagas()
         .definitions(None)
@@ -109,13 +193,19 @@ async fn sagas_of_other_teams_can_neither_be_seen_nor_influenced() {
         .collect();
     assert_eq!(names, ["shop"]);
 
-    let worker = bank
-        .sagas()
-        .worker("bank")
-        .txn("pay", |_, txn| async move { Ok(txn.add("bank/paid", 1).map(|()| "".into())?) });
+    let worker = bank.sagas().worker("bank").txn("pay", |_, txn| async move {
+        Ok(txn.add("bank/paid", 1).map(|()| "".into())?)
+    });
     let stop = CancellationToken::new();
     let running = tokio::spawn(worker.run(stop.clone()));
-    assert_eq!(bank.sagas().wait("transfer-1").await.expect("allowed").status, SagaStatus::Completed);
+    assert_eq!(
+        bank.sagas()
+            .wait("transfer-1")
+            .await
+            .expect("allowed")
+            .status,
+        SagaStatus::Completed
+    );
     stop.cancel();
     running.await.expect("no panic").expect("stopped");
 }
@@ -129,34 +219,94 @@ async fn users_see_and_change_only_their_own_leases() {
     let ada = cluster.client("ada").await;
     let bob = cluster.client("bob").await;
     let root = cluster.client("root").await;
-    let lease = ada.leases().grant(std::time::Duration::from_secs(600)).await.expect("granted").id;
+    let lease = ada
+        .leases()
+        .grant(std::time::Duration::from_secs(600))
+        .await
+        .expect("granted")
+        .id;
     assert_denied(bob.leases().keep_alive(lease).await, "another user");
     assert_denied(bob.leases().revoke(lease).await, "another user");
     assert_denied(bob.leases().get(lease).await, "another user");
-    assert_denied(ada.put_with_lease("bob/key", "", lease).await, "no write permission");
+    assert_denied(
+        ada.put_with_lease("bob/key", "", lease).await,
+        "no write permission",
+    );
     assert_eq!(bob.leases().list().all().await.expect("listed"), []);
     for key in ["ada/key", "secret"] {
         root.put_with_lease(key, "", lease).await.expect("written");
     }
-    assert_eq!(ada.leases().get(lease).await.expect("read").expect("a lease").keys, ["ada/key"]);
-    assert_eq!(root.leases().list().all().await.expect("listed")[0].owner.as_deref(), Some("ada"));
+    assert_eq!(
+        ada.leases()
+            .get(lease)
+            .await
+            .expect("read")
+            .expect("a lease")
+            .keys,
+        ["ada/key"]
+    );
+    assert_eq!(
+        root.leases().list().all().await.expect("listed")[0]
+            .owner
+            .as_deref(),
+        Some("ada")
+    );
     assert_denied(ada.leases().revoke(lease).await, "may not delete");
-    assert_eq!(root.leases().get(lease).await.expect("read").expect("a lease").keys, ["ada/key", "secret"]);
+    assert_eq!(
+        root.leases()
+            .get(lease)
+            .await
+            .expect("read")
+            .expect("a lease")
+            .keys,
+        ["ada/key", "secret"]
+    );
     root.put("secret", "").await.expect("detached");
     assert!(ada.leases().revoke(lease).await.expect("revoked").is_some());
 
     // Only an administrator can create a lease that all users may use, as an import does.
     let grant = kvorum_protocol::v1::lease_request::What::GrantTtlMs(600_000);
-    ada.connection().lease_request_as("*", 1, grant).await.expect("granted");
-    root.connection().lease_request_as("*", 2, grant).await.expect("granted");
+    ada.connection()
+        .lease_request_as("*", 1, grant)
+        .await
+        .expect("granted");
+    root.connection()
+        .lease_request_as("*", 2, grant)
+        .await
+        .expect("granted");
     assert_denied(bob.leases().keep_alive(LeaseId(1)).await, "another user");
-    assert!(bob.leases().keep_alive(LeaseId(2)).await.expect("renewed").is_some());
-    root.put_with_lease("ada/key", "", LeaseId(2)).await.expect("written");
+    assert!(
+        bob.leases()
+            .keep_alive(LeaseId(2))
+            .await
+            .expect("renewed")
+            .is_some()
+    );
+    root.put_with_lease("ada/key", "", LeaseId(2))
+        .await
+        .expect("written");
     assert_eq!(bob.leases().list().all().await.expect("listed"), []);
-    assert!(bob.leases().get(LeaseId(2)).await.expect("read").expect("a lease").keys.is_empty());
+    assert!(
+        bob.leases()
+            .get(LeaseId(2))
+            .await
+            .expect("read")
+            .expect("a lease")
+            .keys
+            .is_empty()
+    );
     assert_denied(bob.leases().revoke(LeaseId(2)).await, "may not delete");
-    assert!(ada.leases().revoke(LeaseId(2)).await.expect("revoked").is_some());
-    root.connection().lease_request(3, grant).await.expect("granted");
+    assert!(
+        ada.leases()
+            .revoke(LeaseId(2))
+            .await
+            .expect("revoked")
+            .is_some()
+    );
+    root.connection()
+        .lease_request(3, grant)
+        .await
+        .expect("granted");
     assert_denied(bob.leases().keep_alive(LeaseId(3)).await, "another user");
 }
 
@@ -167,14 +317,37 @@ async fn a_duplicate_names_only_keys_that_the_user_may_read() {
     let spec = IndexSpec::new("mail", IndexKind::Unique).on("$.mail");
     cluster.create_user("analyst", "read keys bank/, admin index mail");
     assert_denied(
-        cluster.client("analyst").await.indexes().create(spec.clone().prefix("bank/")).await,
+        cluster
+            .client("analyst")
+            .await
+            .indexes()
+            .create(spec.clone().prefix("bank/"))
+            .await,
         "bank/",
     );
-    cluster.client("root").await.indexes().ensure(spec).await.expect("allowed");
-    bank.put("bank/secret", r#"{"mail":"ada"}"#).await.expect("allowed");
+    cluster
+        .client("root")
+        .await
+        .indexes()
+        .ensure(spec)
+        .await
+        .expect("allowed");
+    bank.put("bank/secret", r#"{"mail":"ada"}"#)
+        .await
+        .expect("allowed");
     for (client, key, may_read) in [(&bank, "bank/2", true), (&shop, "shop/2", false)] {
-        let error = client.put(key, r#"{"mail":"ada"}"#).await.expect_err("a duplicate");
-        assert!(error.is_duplicate() && error.message.contains(r#"mail = "ada""#), "{error}");
-        assert_eq!(format!("{error:#?}").contains("secret"), may_read, "{error:#?}");
+        let error = client
+            .put(key, r#"{"mail":"ada"}"#)
+            .await
+            .expect_err("a duplicate");
+        assert!(
+            error.is_duplicate() && error.message.contains(r#"mail = "ada""#),
+            "{error}"
+        );
+        assert_eq!(
+            format!("{error:#?}").contains("secret"),
+            may_read,
+            "{error:#?}"
+        );
     }
 }

@@ -43,7 +43,14 @@ impl Certificates {
 
     /// Runs `kvorum cert` with arguments that are separated by spaces.
     pub fn issue(&self, arguments: &str) {
-        success(kvorum().arg("cert").args(arguments.split(' ')).arg("--dir").arg(&self.0).output());
+        success(
+            kvorum()
+                .arg("cert")
+                .args(arguments.split(' '))
+                .arg("--dir")
+                .arg(&self.0)
+                .output(),
+        );
     }
 
     pub fn path(&self, file: &str) -> PathBuf {
@@ -71,16 +78,26 @@ impl Certificates {
 /// Checks that a command has succeeded, and returns its output.
 pub fn success(output: std::io::Result<Output>) -> String {
     let output = output.expect("the program starts");
-    let [stdout, stderr] = [&output.stdout, &output.stderr].map(|bytes| String::from_utf8_lossy(bytes));
-    assert!(output.status.success(), "{}: {stdout}{stderr}", output.status);
+    let [stdout, stderr] =
+        [&output.stdout, &output.stderr].map(|bytes| String::from_utf8_lossy(bytes));
+    assert!(
+        output.status.success(),
+        "{}: {stdout}{stderr}",
+        output.status
+    );
     stdout.trim_end().to_owned()
 }
 
 /// Checks that a call was denied, with an error message that contains `reason`.
 #[track_caller]
 pub fn assert_denied<T>(result: Result<T, Error>, reason: &str) {
-    let Err(error) = result else { panic!("the call was allowed, but should fail with: {reason}") };
-    assert!(error.kind == ErrorKind::Denied && error.message.contains(reason), "{error:?}");
+    let Err(error) = result else {
+        panic!("the call was allowed, but should fail with: {reason}")
+    };
+    assert!(
+        error.kind == ErrorKind::Denied && error.message.contains(reason),
+        "{error:?}"
+    );
 }
 
 /// Waits until a call is denied. Nodes need up to a second to learn about changes.
@@ -110,8 +127,15 @@ impl SecureCluster {
         let _machine = share_machine().await;
         let dir = tempfile::tempdir().expect("a directory");
         let certificates = Certificates::create(dir.path().join("certs"));
-        let nodes = (1..=nodes).map(|id| Process::new(dir.path(), &format!("node-{id}"))).collect();
-        let mut cluster = Self { nodes, certificates, dir, _machine };
+        let nodes = (1..=nodes)
+            .map(|id| Process::new(dir.path(), &format!("node-{id}")))
+            .collect();
+        let mut cluster = Self {
+            nodes,
+            certificates,
+            dir,
+            _machine,
+        };
         let endpoints = cluster.endpoints();
         for node in &mut cluster.nodes {
             node.join.clone_from(&endpoints);
@@ -120,10 +144,17 @@ impl SecureCluster {
             node.start_as(command);
         }
         eventually("the cluster is bootstrapped", async || {
-            let output =
-                cluster.command("root").args(["cluster", "init", "--shards", &shards.to_string()]).output();
-            let error = String::from_utf8_lossy(&output.expect("the program starts").stderr).into_owned();
-            if error.is_empty() || error.contains("already belongs") { Ok(()) } else { Err(error) }
+            let output = cluster
+                .command("root")
+                .args(["cluster", "init", "--shards", &shards.to_string()])
+                .output();
+            let error =
+                String::from_utf8_lossy(&output.expect("the program starts").stderr).into_owned();
+            if error.is_empty() || error.contains("already belongs") {
+                Ok(())
+            } else {
+                Err(error)
+            }
         })
         .await;
         cluster
@@ -136,7 +167,9 @@ impl SecureCluster {
     /// Returns the `kvorum` command for this cluster, with the certificate `name`.
     pub fn command(&self, name: &str) -> Command {
         let mut command = self.certificates.command(name);
-        command.env("KVORUM_ENDPOINTS", self.endpoints().join(",")).env("KVORUM_DEADLINE", "2m");
+        command
+            .env("KVORUM_ENDPOINTS", self.endpoints().join(","))
+            .env("KVORUM_DEADLINE", "2m");
         command
     }
 
@@ -160,24 +193,38 @@ impl SecureCluster {
         for grant in grants.split(", ").filter(|grant| !grant.is_empty()) {
             self.run(&format!("role grant {name} {grant}"));
         }
-        self.run(&format!("user create {name} --role {name} --password-stdin"));
+        self.run(&format!(
+            "user create {name} --role {name} --password-stdin"
+        ));
         self.certificates.issue(&format!("create-client {name}"));
     }
 
     pub fn builder(&self) -> ClientBuilder {
-        Client::builder().endpoints(self.endpoints()).deadline(TIMEOUT).tls(self.certificates.only_ca())
+        Client::builder()
+            .endpoints(self.endpoints())
+            .deadline(TIMEOUT)
+            .tls(self.certificates.only_ca())
     }
 
     /// Connects with the certificate `name`.
     pub async fn client(&self, name: &str) -> Client {
-        self.builder().tls(self.certificates.files(name)).connect().await.expect("connected")
+        self.builder()
+            .tls(self.certificates.files(name))
+            .connect()
+            .await
+            .expect("connected")
     }
 
     /// Connects to one node, with the certificate `name` or without credentials.
     pub async fn channel(&self, node: usize, name: Option<&str>) -> AuthenticatedChannel {
-        let files = name.map_or(self.certificates.only_ca(), |name| self.certificates.files(name));
+        let files = name.map_or(self.certificates.only_ca(), |name| {
+            self.certificates.files(name)
+        });
         let dialer = GrpcDialer::new(Some(files), None).expect("valid files");
-        dialer.connect(&self.nodes[node].grpc, TIMEOUT).await.expect("connected")
+        dialer
+            .connect(&self.nodes[node].grpc, TIMEOUT)
+            .await
+            .expect("connected")
     }
 
     /// Returns a token for a user with [`PASSWORD`].
@@ -206,9 +253,16 @@ impl SecureCluster {
         let client = self.https_client();
         let url = format!("https://{address}{path}");
         let request = body.map_or(client.get(&url), |body| {
-            client.post(&url).header("content-type", "application/json").body(body)
+            client
+                .post(&url)
+                .header("content-type", "application/json")
+                .body(body)
         });
-        let reply = token.into_iter().fold(request, |request, token| request.bearer_auth(token)).send().await;
+        let reply = token
+            .into_iter()
+            .fold(request, |request, token| request.bearer_auth(token))
+            .send()
+            .await;
         let reply = reply.expect("a reply");
         (reply.status().as_u16(), reply.text().await.expect("a body"))
     }
@@ -216,7 +270,10 @@ impl SecureCluster {
     fn https_client(&self) -> reqwest::Client {
         let mut roots = rustls::RootCertStore::empty();
         roots
-            .add(CertificateDer::from_pem_file(self.certificates.path("ca.crt")).expect("a certificate"))
+            .add(
+                CertificateDer::from_pem_file(self.certificates.path("ca.crt"))
+                    .expect("a certificate"),
+            )
             .expect("a CA");
         http_client(roots)
     }
@@ -235,7 +292,11 @@ impl SecureCluster {
     pub async fn audit_entry(&self, is_match: impl Fn(&Value) -> bool) -> Value {
         crate::support::eventually("the audit log has the entry", async || {
             let entries = self.audit_entries();
-            entries.iter().find(|entry| is_match(entry)).cloned().ok_or_else(|| format!("{entries:?}"))
+            entries
+                .iter()
+                .find(|entry| is_match(entry))
+                .cloned()
+                .ok_or_else(|| format!("{entries:?}"))
         })
         .await
     }
@@ -244,8 +305,15 @@ impl SecureCluster {
 pub fn http_client(roots: rustls::RootCertStore) -> reqwest::Client {
     let tls = rustls::ClientConfig::builder_with_provider(kvorum_tls::provider())
         .with_safe_default_protocol_versions();
-    let tls = tls.expect("versions").with_root_certificates(roots).with_no_client_auth();
-    reqwest::Client::builder().no_proxy().tls_backend_preconfigured(tls).build().expect("a client")
+    let tls = tls
+        .expect("versions")
+        .with_root_certificates(roots)
+        .with_no_client_auth();
+    reqwest::Client::builder()
+        .no_proxy()
+        .tls_backend_preconfigured(tls)
+        .build()
+        .expect("a client")
 }
 
 fn json_lines(path: &Path) -> Vec<Value> {
@@ -257,5 +325,8 @@ fn json_lines(path: &Path) -> Vec<Value> {
 }
 
 fn password(user: &str, password: &str) -> Credentials {
-    Credentials::Password { user: user.into(), password: password.into() }
+    Credentials::Password {
+        user: user.into(),
+        password: password.into(),
+    }
 }

@@ -26,12 +26,24 @@ async fn without_a_quorum_only_the_status_uses_the_last_known_permissions() {
             cluster.nodes[0].start_as(cluster.certificates.command("node"));
         }
         eventually("the status shows the lost quorum", async || {
-            let output = cluster.command("monitor").arg("status").output().expect("it runs");
-            require(String::from_utf8_lossy(&output.stdout).contains("no_quorum"), format!("{output:?}"))
+            let output = cluster
+                .command("monitor")
+                .arg("status")
+                .output()
+                .expect("it runs");
+            require(
+                String::from_utf8_lossy(&output.stdout).contains("no_quorum"),
+                format!("{output:?}"),
+            )
         })
         .await;
         let get = async |path, token: &str| cluster.https_get(path, Some(token)).await;
-        assert!(get("/metrics", &monitor).await.1.contains(r#"kvorum_problems{kind="no_quorum"} 1"#));
+        assert!(
+            get("/metrics", &monitor)
+                .await
+                .1
+                .contains(r#"kvorum_problems{kind="no_quorum"} 1"#)
+        );
         let calls = [
             ("/status", &monitor, 200),
             ("/api/v1/session", &monitor, 200),
@@ -40,8 +52,12 @@ async fn without_a_quorum_only_the_status_uses_the_last_known_permissions() {
             ("/metrics", &former, 503),
             ("/metrics", &format!("{monitor}x"), 503),
         ];
-        let replies = futures::future::join_all(calls.map(|(path, token, _)| get(path, token))).await;
-        assert_eq!(Vec::from_iter(replies.iter().map(|(code, _)| *code)), calls.map(|(_, _, code)| code));
+        let replies =
+            futures::future::join_all(calls.map(|(path, token, _)| get(path, token))).await;
+        assert_eq!(
+            Vec::from_iter(replies.iter().map(|(code, _)| *code)),
+            calls.map(|(_, _, code)| code)
+        );
     }
 }
 
@@ -53,19 +69,28 @@ async fn a_reload_refuses_the_certificates_that_a_start_would_refuse() {
     let other = Certificates::create(cluster.dir.path().join("other"));
     let install = |from: &Certificates, name: &str| {
         for ending in ["crt", "key"] {
-            fs::copy(from.path(&format!("{name}.{ending}")), ours.path(&format!("node.{ending}")))
-                .expect("copied");
+            fs::copy(
+                from.path(&format!("{name}.{ending}")),
+                ours.path(&format!("node.{ending}")),
+            )
+            .expect("copied");
         }
     };
     let replacements: [(&dyn Fn(), &str); 3] = [
-        (&|| ours.issue("create-node elsewhere --overwrite"), "could not connect to"),
+        (
+            &|| ours.issue("create-node elsewhere --overwrite"),
+            "could not connect to",
+        ),
         (&|| install(ours, "root"), "not the name of a node"),
         (&|| install(&other, "node"), "other nodes would reject it"),
     ];
     for (replace, reason) in replacements {
         replace();
         cluster.nodes[0].signal(Signal::HUP);
-        eventually("the node warns", async || require(cluster.run("status").contains(reason), reason)).await;
+        eventually("the node warns", async || {
+            require(cluster.run("status").contains(reason), reason)
+        })
+        .await;
         cluster.run("put key value");
         assert_eq!(cluster.https_get("/metrics", None).await.0, 401);
     }
@@ -73,8 +98,15 @@ async fn a_reload_refuses_the_certificates_that_a_start_would_refuse() {
     fs::copy(other.path("ca.crt"), ours.path("ca.crt")).expect("copied");
     for address in [&cluster.nodes[0].grpc, &cluster.nodes[0].http] {
         eventually("the port uses the new certificate", async || {
-            let reply = cluster.https_client().get(format!("https://{address}/metrics")).send().await;
-            require(!reply.as_ref().is_err_and(reqwest::Error::is_connect), format!("{reply:?}"))
+            let reply = cluster
+                .https_client()
+                .get(format!("https://{address}/metrics"))
+                .send()
+                .await;
+            require(
+                !reply.as_ref().is_err_and(reqwest::Error::is_connect),
+                format!("{reply:?}"),
+            )
         })
         .await;
     }

@@ -18,26 +18,46 @@ async fn flood(cluster: &SecureCluster, user: &str, count: u64, value_bytes: usi
             value: vec![0; value_bytes].into(),
             expiry: None,
         };
-        v1::SessionRequest { call, request: Some(v1::session_request::Request::Put(put)) }
+        v1::SessionRequest {
+            call,
+            request: Some(v1::session_request::Request::Put(put)),
+        }
     };
-    let message = v1::SessionRequests { requests: (0..count).map(put).collect() };
+    let message = v1::SessionRequests {
+        requests: (0..count).map(put).collect(),
+    };
     let mut kv = KvClient::new(cluster.channel(0, Some(user)).await);
-    let mut session = kv.session(tokio_stream::once(message)).await.expect("a session").into_inner();
+    let mut session = kv
+        .session(tokio_stream::once(message))
+        .await
+        .expect("a session")
+        .into_inner();
     let mut errors = Vec::new();
     while let Some(message) = session.message().await.expect("no error") {
-        errors.extend(message.replies.into_iter().filter_map(|reply| match reply.reply {
-            Some(Reply::Error(error)) => Some(convert::error_from_proto(error)),
-            _ => None,
-        }));
+        errors.extend(
+            message
+                .replies
+                .into_iter()
+                .filter_map(|reply| match reply.reply {
+                    Some(Reply::Error(error)) => Some(convert::error_from_proto(error)),
+                    _ => None,
+                }),
+        );
     }
     errors
 }
 
 #[track_caller]
 fn assert_rejections(errors: &[Error], reason: &str) {
-    assert!(!errors.is_empty(), "nothing was rejected because of: {reason}");
+    assert!(
+        !errors.is_empty(),
+        "nothing was rejected because of: {reason}"
+    );
     for error in errors {
-        assert!(error.overloaded && error.retry_after_ms > 0 && error.message.contains(reason), "{error:#?}");
+        assert!(
+            error.overloaded && error.retry_after_ms > 0 && error.message.contains(reason),
+            "{error:#?}"
+        );
     }
 }
 
@@ -45,13 +65,20 @@ fn assert_rejections(errors: &[Error], reason: &str) {
 #[ignore = "slow: run scripts/test --all"]
 async fn quotas_limit_only_their_user() {
     let cluster = SecureCluster::start(1, 1).await;
-    for (user, quota) in [("connections", "2"), ("requests-per-s", "20"), ("memory-mib", "1")] {
+    for (user, quota) in [
+        ("connections", "2"),
+        ("requests-per-s", "20"),
+        ("memory-mib", "1"),
+    ] {
         cluster.create_user(user, "write keys key/");
         cluster.run(&format!("user set-quota {user} --{user} {quota}"));
     }
     cluster.create_user("unlimited", "write keys key/");
     assert_eq!(flood(&cluster, "unlimited", 500, 4096).await, []);
-    assert_rejections(&flood(&cluster, "requests-per-s", 500, 1).await, "20 requests per second");
+    assert_rejections(
+        &flood(&cluster, "requests-per-s", 500, 1).await,
+        "20 requests per second",
+    );
     assert_rejections(&flood(&cluster, "memory-mib", 500, 4096).await, "1 MiB");
 
     let connect = async || {
@@ -73,7 +100,10 @@ async fn quotas_limit_only_their_user() {
     let client = cluster.client("requests-per-s").await;
     let added = join_all((0..50).map(|_| client.add("key/count", 1))).await;
     assert_eq!(
-        added.into_iter().map(|added| added.expect("the client waits and retries").value).max(),
+        added
+            .into_iter()
+            .map(|added| added.expect("the client waits and retries").value)
+            .max(),
         Some(50)
     );
 }
@@ -84,11 +114,18 @@ async fn an_overloaded_node_rejects_writes_without_executing_them() {
     let errors = flood(&cluster, "root", 500, 1).await;
     assert_rejections(&errors, "50 writes in progress");
     let client = cluster.client("root").await;
-    let rows = client.scan(kvorum::client::ScanOptions::all()).collect_rows().await.expect("scanned");
+    let rows = client
+        .scan(kvorum::client::ScanOptions::all())
+        .collect_rows()
+        .await
+        .expect("scanned");
     assert_eq!(rows.len() + errors.len(), 500);
     let added = join_all((0..500).map(|_| client.add("count", 1))).await;
     assert_eq!(
-        added.into_iter().map(|added| added.expect("the client waits and retries").value).max(),
+        added
+            .into_iter()
+            .map(|added| added.expect("the client waits and retries").value)
+            .max(),
         Some(500)
     );
 }

@@ -32,12 +32,20 @@ pub struct Call {
 }
 
 fn call(name: &'static str, grants: &'static str, request: impl Message) -> Call {
-    Call { name, grants, request: request.encode_to_vec().into(), error: None }
+    Call {
+        name,
+        grants,
+        request: request.encode_to_vec().into(),
+        error: None,
+    }
 }
 
 impl Call {
     fn fails_with(self, error: &'static str) -> Self {
-        Self { error: Some(error), ..self }
+        Self {
+            error: Some(error),
+            ..self
+        }
     }
 }
 
@@ -50,7 +58,9 @@ macro_rules! message {
 }
 
 pub fn orders_index(name: &str) -> IndexSpec {
-    IndexSpec::new(name, IndexKind::Value).prefix("order/").on("$.item")
+    IndexSpec::new(name, IndexKind::Value)
+        .prefix("order/")
+        .on("$.item")
 }
 
 pub fn schedule() -> SagaSchedule {
@@ -58,7 +68,10 @@ pub fn schedule() -> SagaSchedule {
 }
 
 fn orders() -> KeyRange {
-    KeyRange { start: "order/".into(), end: Some("order0".into()) }
+    KeyRange {
+        start: "order/".into(),
+        end: Some("order0".into()),
+    }
 }
 
 fn swap() -> CompareAndSwapRequest {
@@ -76,26 +89,54 @@ fn commit(start_ts: u64) -> CommitRequest {
 /// Returns all gRPC calls except `Login`, in an order in which they can be executed. `now` is a recent timestamp, and
 /// `task` the token of a running saga task.
 pub fn calls(now: u64, task: &str) -> Vec<Call> {
-    [key_calls(now), lease_calls(), changelog_calls(), index_calls(), saga_calls(task), cluster_calls()]
-        .into_iter()
-        .flatten()
-        .collect()
+    [
+        key_calls(now),
+        lease_calls(),
+        changelog_calls(),
+        index_calls(),
+        saga_calls(task),
+        cluster_calls(),
+    ]
+    .into_iter()
+    .flatten()
+    .collect()
 }
 
 fn key_calls(now: u64) -> Vec<Call> {
-    let session = SessionRequest { call: 1, request: Some(Request::Empty(EmptyRequest::default())) };
+    let session = SessionRequest {
+        call: 1,
+        request: Some(Request::Empty(EmptyRequest::default())),
+    };
     vec![
-        call("Kv/Put", WRITE, message!(PutRequest, key: "order/1", value: "{}")),
+        call(
+            "Kv/Put",
+            WRITE,
+            message!(PutRequest, key: "order/1", value: "{}"),
+        ),
         call("Kv/Get", READ, message!(GetRequest, key: "order/1")),
-        call("Kv/GetMany", READ, message!(GetManyRequest, keys: [Bytes::from("order/1")])),
+        call(
+            "Kv/GetMany",
+            READ,
+            message!(GetManyRequest, keys: [Bytes::from("order/1")]),
+        ),
         call("Kv/Delete", WRITE, message!(DeleteRequest, key: "order/2")),
         call("Kv/CompareAndSwap", WRITE, swap()),
-        call("Kv/Add", WRITE, message!(AddRequest, key: "order/count", delta: 1)),
+        call(
+            "Kv/Add",
+            WRITE,
+            message!(AddRequest, key: "order/count", delta: 1),
+        ),
         call("Kv/Batch", WRITE, batch()),
         call("Kv/Timestamp", ANY_GRANT, ()),
         call("Kv/Commit", WRITE, commit(now)),
         call("Kv/Scan", READ, message!(ScanRequest, prefix: "order/")),
-        call("Kv/Session", ANY_GRANT, SessionRequests { requests: vec![session] }),
+        call(
+            "Kv/Session",
+            ANY_GRANT,
+            SessionRequests {
+                requests: vec![session],
+            },
+        ),
     ]
 }
 
@@ -104,13 +145,21 @@ fn lease_calls() -> Vec<Call> {
     let unknown = || message!(LeaseRef, id: 404_u64);
     let put = message!(LeasedPut, key: "order/1", lease: 404_u64);
     vec![
-        call("Leases/Grant", WRITE, message!(GrantLeaseRequest, ttl_ms: 1000_u64)),
+        call(
+            "Leases/Grant",
+            WRITE,
+            message!(GrantLeaseRequest, ttl_ms: 1000_u64),
+        ),
         call("Leases/KeepAlive", WRITE, unknown()).fails_with("does not exist"),
         call("Leases/Revoke", WRITE, unknown()).fails_with("does not exist"),
         call("Leases/GetLease", READ, unknown()).fails_with("does not exist"),
         call("Leases/ListLeases", READ, ()),
-        call("Leases/PutWithLease", WRITE, message!(PutWithLeaseRequest, put: put))
-            .fails_with("does not exist"),
+        call(
+            "Leases/PutWithLease",
+            WRITE,
+            message!(PutWithLeaseRequest, put: put),
+        )
+        .fails_with("does not exist"),
     ]
 }
 
@@ -127,8 +176,12 @@ fn changelog_calls() -> Vec<Call> {
             CONSUMER,
             message!(OpenConsumerRequest, open: message!(OpenConsumer, name: "billing", ranges: [orders()])),
         ),
-        call("Changelog/Acknowledge", CONSUMER, message!(AcknowledgeRequest, acknowledge: acknowledge))
-            .fails_with("cursor"),
+        call(
+            "Changelog/Acknowledge",
+            CONSUMER,
+            message!(AcknowledgeRequest, acknowledge: acknowledge),
+        )
+        .fails_with("cursor"),
         call("Changelog/ListConsumers", CONSUMER, ()),
         call(
             "Changelog/DropConsumer",
@@ -147,22 +200,58 @@ fn index_calls() -> Vec<Call> {
             message!(CreateIndexRequest, spec: kvorum_protocol::v1::IndexSpec::from(orders_index("orders2"))),
         ),
         call("Index/ListIndexes", READ_INDEX, ()),
-        call("Index/GetIndex", READ_INDEX, message!(GetIndexRequest, name: "orders")),
-        call("Index/Query", READ_INDEX, message!(QueryRequest, name: "orders", query: IndexQuery::default())),
+        call(
+            "Index/GetIndex",
+            READ_INDEX,
+            message!(GetIndexRequest, name: "orders"),
+        ),
+        call(
+            "Index/Query",
+            READ_INDEX,
+            message!(QueryRequest, name: "orders", query: IndexQuery::default()),
+        ),
         call(
             "Index/Lookup",
             READ_INDEX,
             message!(LookupRequest, name: "orders", lookup: UniqueLookup::default()),
         )
         .fails_with("not unique"),
-        call("Index/ListDeadLetters", READ_INDEX, message!(ListDeadLettersRequest, name: "orders")),
-        call("Index/ReplayDeadLetters", ADMIN_INDEX, message!(ReplayDeadLettersRequest, name: "orders")),
-        call("Index/ResumeIndex", ADMIN_INDEX, message!(ResumeIndexRequest, name: "orders")),
-        call("Index/SwapIndex", ADMIN_INDEX, message!(SwapIndexRequest, name: "orders"))
-            .fails_with("start a rebuild first"),
-        call("Index/RebuildIndex", ADMIN_INDEX, message!(RebuildIndexRequest, rebuild: rebuild)),
-        call("Index/CancelIndexBuild", ADMIN_INDEX, message!(CancelIndexBuildRequest, name: "orders")),
-        call("Index/DropIndex", ADMIN_INDEX, message!(DropIndexRequest, name: "orders2")),
+        call(
+            "Index/ListDeadLetters",
+            READ_INDEX,
+            message!(ListDeadLettersRequest, name: "orders"),
+        ),
+        call(
+            "Index/ReplayDeadLetters",
+            ADMIN_INDEX,
+            message!(ReplayDeadLettersRequest, name: "orders"),
+        ),
+        call(
+            "Index/ResumeIndex",
+            ADMIN_INDEX,
+            message!(ResumeIndexRequest, name: "orders"),
+        ),
+        call(
+            "Index/SwapIndex",
+            ADMIN_INDEX,
+            message!(SwapIndexRequest, name: "orders"),
+        )
+        .fails_with("start a rebuild first"),
+        call(
+            "Index/RebuildIndex",
+            ADMIN_INDEX,
+            message!(RebuildIndexRequest, rebuild: rebuild),
+        ),
+        call(
+            "Index/CancelIndexBuild",
+            ADMIN_INDEX,
+            message!(CancelIndexBuildRequest, name: "orders"),
+        ),
+        call(
+            "Index/DropIndex",
+            ADMIN_INDEX,
+            message!(DropIndexRequest, name: "orders2"),
+        ),
     ]
 }
 
@@ -172,8 +261,16 @@ fn saga_calls(task: &str) -> Vec<Call> {
     let admin = "admin saga trip";
     let control = message!(SagaControl, id: "trip-2", action: "terminate");
     vec![
-        call("Saga/Define", "admin saga trip, admin queue trip", message!(DefineSagaRequest, json: TRIP)),
-        call("Saga/ListDefinitions", read, message!(ListSagaDefinitionsRequest, name: "trip")),
+        call(
+            "Saga/Define",
+            "admin saga trip, admin queue trip",
+            message!(DefineSagaRequest, json: TRIP),
+        ),
+        call(
+            "Saga/ListDefinitions",
+            read,
+            message!(ListSagaDefinitionsRequest, name: "trip"),
+        ),
         call(
             "Saga/SetQueue",
             "admin queue trip",
@@ -186,8 +283,16 @@ fn saga_calls(task: &str) -> Vec<Call> {
             message!(StartSagaRequest, start: kvorum_protocol::v1::SagaStart::from(SagaStart::new("trip", "trip-2"))),
         ),
         call("Saga/Get", read, message!(GetSagaRequest, id: "trip-2")),
-        call("Saga/History", read, message!(SagaHistoryRequest, id: "trip-2")),
-        call("Saga/List", read, message!(ListSagasRequest, filter: message!(SagaFilter, name: "trip"))),
+        call(
+            "Saga/History",
+            read,
+            message!(SagaHistoryRequest, id: "trip-2"),
+        ),
+        call(
+            "Saga/List",
+            read,
+            message!(ListSagasRequest, filter: message!(SagaFilter, name: "trip")),
+        ),
         call(
             "Saga/Signal",
             write,
@@ -199,26 +304,49 @@ fn saga_calls(task: &str) -> Vec<Call> {
             "write queue trip",
             message!(PollSagaTasksRequest, queue: "trip", worker: "w", max: 1_u32),
         ),
-        call("Saga/Control", admin, message!(ControlSagaRequest, control: control)),
+        call(
+            "Saga/Control",
+            admin,
+            message!(ControlSagaRequest, control: control),
+        ),
         call("Saga/Wait", read, message!(WaitSagaRequest, id: "trip-2")),
-        call("Saga/HeartbeatTask", write, message!(HeartbeatSagaTaskRequest, token: task)),
-        call("Saga/CompleteTask", write, message!(CompleteSagaTaskRequest, token: task)),
-        call("Saga/FailTask", write, message!(FailSagaTaskRequest, token: task)),
-        call("Saga/PutSchedule", admin, message!(PutSagaScheduleRequest, schedule: schedule())),
+        call(
+            "Saga/HeartbeatTask",
+            write,
+            message!(HeartbeatSagaTaskRequest, token: task),
+        ),
+        call(
+            "Saga/CompleteTask",
+            write,
+            message!(CompleteSagaTaskRequest, token: task),
+        ),
+        call(
+            "Saga/FailTask",
+            write,
+            message!(FailSagaTaskRequest, token: task),
+        ),
+        call(
+            "Saga/PutSchedule",
+            admin,
+            message!(PutSagaScheduleRequest, schedule: schedule()),
+        ),
         call("Saga/ListSchedules", read, ()),
         call(
             "Saga/TriggerSchedule",
             admin,
             message!(TriggerSagaScheduleRequest, trigger: message!(SagaTrigger, name: "yearly")),
         ),
-        call("Saga/DropSchedule", admin, message!(NamedSagaScheduleRequest, name: "yearly")),
+        call(
+            "Saga/DropSchedule",
+            admin,
+            message!(NamedSagaScheduleRequest, name: "yearly"),
+        ),
     ]
 }
 
 fn cluster_calls() -> Vec<Call> {
     let rebalance = change_placement_request::What::Rebalance(Rebalance {});
-    let create_role =
-        message!(ChangeAccessRequest, name: "new", what: change_access_request::What::CreateRole(true));
+    let create_role = message!(ChangeAccessRequest, name: "new", what: change_access_request::What::CreateRole(true));
     vec![
         call("Cluster/Init", "admin cluster", ()).fails_with("already belongs"),
         call("Cluster/GetMap", ANY_GRANT, ()),
@@ -265,7 +393,8 @@ pub fn session_requests(now: u64, index: u64) -> Vec<(&'static str, &'static str
     let keys = message!(ScanRequest, prefix: "order/none", keys_only: true, limit_rows: 1_u64);
     let locking_scan = message!(ScanPageRequest, scan: keys, lock_owner: vec![7_u8; 16]);
     let scan = message!(ScanPageRequest, scan: message!(ScanRequest, prefix: "order/"));
-    let consumer = consumer_request::What::Open(message!(OpenConsumer, name: "billing", ranges: [orders()]));
+    let consumer =
+        consumer_request::What::Open(message!(OpenConsumer, name: "billing", ranges: [orders()]));
     let query = index_version_request::What::Query(IndexQuery::default());
     let on_index = |what: index_version_request::What| {
         Request::IndexVersion(message!(IndexVersionRequest, id: index, version: 1_u32, what: what))
@@ -273,7 +402,8 @@ pub fn session_requests(now: u64, index: u64) -> Vec<(&'static str, &'static str
     let swap_index = index_catalogue_request::What::Swap(
         message!(IndexVersionRef, name: "orders", id: index, version: 1_u32),
     );
-    let header = message!(Header, request_id: RequestId { seen_ts: now, unique: vec![1; 16].into() });
+    let header =
+        message!(Header, request_id: RequestId { seen_ts: now, unique: vec![1; 16].into() });
     let restore = backup_request::What::Write(RestoreWrite {
         guard: None,
         rows: vec![message!(BackupRow, key: "\x01order/2")],
@@ -281,13 +411,20 @@ pub fn session_requests(now: u64, index: u64) -> Vec<(&'static str, &'static str
     let get_saga = saga_request::What::Get(message!(SagaGet, id: "trip-1"));
     let place = keyspace::saga_row("trip-1", keyspace::SAGA_OPEN, &[]);
     let backup = backup_request::What::Read(message!(BackupRead, start: "\x01", end: "\x02"));
-    let divide = backup_request::What::Divide(KeyRange { start: "\x01".into(), end: Some("\x02".into()) });
+    let divide = backup_request::What::Divide(KeyRange {
+        start: "\x01".into(),
+        end: Some("\x02".into()),
+    });
     let protection = |action: protection_request::Action, owner: &str| {
         let request = message!(ProtectionRequest, action: action, owner: owner);
         Request::Backup(message!(BackupRequest, what: backup_request::What::Protection(request)))
     };
     vec![
-        ("put", WRITE, Request::Put(message!(PutRequest, key: "order/1", value: "{}"))),
+        (
+            "put",
+            WRITE,
+            Request::Put(message!(PutRequest, key: "order/1", value: "{}")),
+        ),
         (
             "lock",
             WRITE,
@@ -295,23 +432,49 @@ pub fn session_requests(now: u64, index: u64) -> Vec<(&'static str, &'static str
                 message!(LockRequest, keys: [Bytes::from("order/1")], owner: vec![7_u8; 16], action: lock_request::Action::Release),
             ),
         ),
-        ("get", READ, Request::Get(message!(GetRequest, key: "order/1"))),
-        ("get_many", READ, Request::GetMany(message!(GetManyRequest, keys: [Bytes::from("order/1")]))),
-        ("delete", WRITE, Request::Delete(message!(DeleteRequest, key: "order/2"))),
+        (
+            "get",
+            READ,
+            Request::Get(message!(GetRequest, key: "order/1")),
+        ),
+        (
+            "get_many",
+            READ,
+            Request::GetMany(message!(GetManyRequest, keys: [Bytes::from("order/1")])),
+        ),
+        (
+            "delete",
+            WRITE,
+            Request::Delete(message!(DeleteRequest, key: "order/2")),
+        ),
         ("compare_and_swap", WRITE, Request::CompareAndSwap(swap())),
-        ("add", WRITE, Request::Add(message!(AddRequest, key: "order/count", delta: 1))),
+        (
+            "add",
+            WRITE,
+            Request::Add(message!(AddRequest, key: "order/count", delta: 1)),
+        ),
         ("batch", WRITE, Request::Batch(batch())),
         ("scan_page", WRITE, Request::ScanPage(locking_scan)),
         ("scan_page", READ, Request::ScanPage(scan)),
-        ("timestamp", ANY_GRANT, Request::Timestamp(TimestampRequest::default())),
+        (
+            "timestamp",
+            ANY_GRANT,
+            Request::Timestamp(TimestampRequest::default()),
+        ),
         ("empty", ANY_GRANT, Request::Empty(EmptyRequest::default())),
         ("commit", WRITE, Request::Commit(commit(now))),
         (
             "changes_page",
             READ,
-            Request::ChangesPage(message!(ChangesPageRequest, range: orders(), after_ts: now, up_to_ts: now)),
+            Request::ChangesPage(
+                message!(ChangesPageRequest, range: orders(), after_ts: now, up_to_ts: now),
+            ),
         ),
-        ("consumer", CONSUMER, Request::Consumer(message!(ConsumerRequest, what: consumer))),
+        (
+            "consumer",
+            CONSUMER,
+            Request::Consumer(message!(ConsumerRequest, what: consumer)),
+        ),
         (
             "index_catalogue",
             READ_INDEX,
@@ -330,9 +493,15 @@ pub fn session_requests(now: u64, index: u64) -> Vec<(&'static str, &'static str
         (
             "saga",
             "read saga trip",
-            Request::Saga(Box::new(message!(SagaRequest, place: place, what: get_saga))),
+            Request::Saga(Box::new(
+                message!(SagaRequest, place: place, what: get_saga),
+            )),
         ),
-        ("index_version", ADMIN_INDEX, on_index(index_version_request::What::Replay(true))),
+        (
+            "index_version",
+            ADMIN_INDEX,
+            on_index(index_version_request::What::Replay(true)),
+        ),
         (
             "index_version",
             ADMIN_INDEX,
@@ -343,13 +512,23 @@ pub fn session_requests(now: u64, index: u64) -> Vec<(&'static str, &'static str
             ADMIN_INDEX,
             Request::IndexCatalogue(message!(IndexCatalogueRequest, what: swap_index)),
         ),
-        ("feature", "admin cluster", Request::Feature(message!(FeatureRequest, feature: "workflow"))),
+        (
+            "feature",
+            "admin cluster",
+            Request::Feature(message!(FeatureRequest, feature: "workflow")),
+        ),
         (
             "lease",
             WRITE,
-            Request::Lease(message!(LeaseRequest, id: 404_u64, what: lease_request::What::KeepAlive(true))),
+            Request::Lease(
+                message!(LeaseRequest, id: 404_u64, what: lease_request::What::KeepAlive(true)),
+            ),
         ),
-        ("backup", "admin cluster", Request::Backup(message!(BackupRequest, header: header, what: restore))),
+        (
+            "backup",
+            "admin cluster",
+            Request::Backup(message!(BackupRequest, header: header, what: restore)),
+        ),
         (
             "backup",
             "admin cluster",
@@ -362,11 +541,35 @@ pub fn session_requests(now: u64, index: u64) -> Vec<(&'static str, &'static str
                 message!(BackupRequest, what: backup_request::What::DiscardHistoryAt("\x03".into())),
             ),
         ),
-        ("backup", "read backup", Request::Backup(message!(BackupRequest, what: backup))),
-        ("backup", "read backup", Request::Backup(message!(BackupRequest, what: divide))),
-        ("backup", "read cluster", protection(protection_request::Action::Unspecified, "")),
-        ("backup", "read backup", protection(protection_request::Action::Release, "schedule/1")),
-        ("backup", "write consumer mail", protection(protection_request::Action::Protect, "sink/mail")),
-        ("backup", "admin cluster", protection(protection_request::Action::Release, "index/1")),
+        (
+            "backup",
+            "read backup",
+            Request::Backup(message!(BackupRequest, what: backup)),
+        ),
+        (
+            "backup",
+            "read backup",
+            Request::Backup(message!(BackupRequest, what: divide)),
+        ),
+        (
+            "backup",
+            "read cluster",
+            protection(protection_request::Action::Unspecified, ""),
+        ),
+        (
+            "backup",
+            "read backup",
+            protection(protection_request::Action::Release, "schedule/1"),
+        ),
+        (
+            "backup",
+            "write consumer mail",
+            protection(protection_request::Action::Protect, "sink/mail"),
+        ),
+        (
+            "backup",
+            "admin cluster",
+            protection(protection_request::Action::Release, "index/1"),
+        ),
     ]
 }

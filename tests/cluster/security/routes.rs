@@ -21,11 +21,19 @@ use super::{PASSWORD, SecureCluster};
 const OTHER_OBJECTS: &str =
     "admin keys order0, admin index order, admin consumer bill, admin saga tri, admin queue tri";
 /// Calls that return lists. They omit other objects, so a role for other objects may make these calls.
-const LISTS: [&str; 4] =
-    ["Changelog/ListConsumers", "Index/ListIndexes", "Saga/ListQueues", "Saga/ListSchedules"];
+const LISTS: [&str; 4] = [
+    "Changelog/ListConsumers",
+    "Index/ListIndexes",
+    "Saga/ListQueues",
+    "Saga/ListSchedules",
+];
 
 /// In this test, these calls only read the index, and find nothing to do. The other test sends their session requests.
-const WITHOUT_EFFECT: [&str; 3] = ["Index/ResumeIndex", "Index/SwapIndex", "Index/ReplayDeadLetters"];
+const WITHOUT_EFFECT: [&str; 3] = [
+    "Index/ResumeIndex",
+    "Index/SwapIndex",
+    "Index/ReplayDeadLetters",
+];
 
 /// Passes messages through unchanged.
 pub struct RawCodec;
@@ -68,17 +76,28 @@ impl Decoder for RawCodec {
 async fn send(channel: &AuthenticatedChannel, path: &str, request: Bytes) -> Result<Bytes, Status> {
     let mut grpc = tonic::client::Grpc::new(channel.clone());
     grpc.ready().await.expect("a connection");
-    let reply =
-        grpc.server_streaming(tonic::Request::new(request), path.parse().expect("a path"), RawCodec).await?;
+    let reply = grpc
+        .server_streaming(
+            tonic::Request::new(request),
+            path.parse().expect("a path"),
+            RawCodec,
+        )
+        .await?;
     Ok(reply.into_inner().message().await?.unwrap_or_default())
 }
 
 /// Returns the paths of all methods, by service and method name.
 fn methods() -> BTreeMap<String, String> {
-    let sets =
-        [DESCRIPTORS, tonic_health::pb::FILE_DESCRIPTOR_SET, tonic_reflection::pb::v1::FILE_DESCRIPTOR_SET];
+    let sets = [
+        DESCRIPTORS,
+        tonic_health::pb::FILE_DESCRIPTOR_SET,
+        tonic_reflection::pb::v1::FILE_DESCRIPTOR_SET,
+    ];
     let mut methods = BTreeMap::new();
-    for file in sets.into_iter().flat_map(|set| FileDescriptorSet::decode(set).expect("descriptors").file) {
+    for file in sets
+        .into_iter()
+        .flat_map(|set| FileDescriptorSet::decode(set).expect("descriptors").file)
+    {
         for service in &file.service {
             for method in &service.method {
                 let name = format!("{}/{}", service.name(), method.name());
@@ -90,11 +109,18 @@ fn methods() -> BTreeMap<String, String> {
 }
 
 fn session_request_kinds() -> BTreeSet<String> {
-    let files = FileDescriptorSet::decode(DESCRIPTORS).expect("descriptors").file;
-    let message =
-        files.iter().flat_map(|file| &file.message_type).find(|message| message.name() == "SessionRequest");
+    let files = FileDescriptorSet::decode(DESCRIPTORS)
+        .expect("descriptors")
+        .file;
+    let message = files
+        .iter()
+        .flat_map(|file| &file.message_type)
+        .find(|message| message.name() == "SessionRequest");
     let fields = message.expect("the message exists").field.iter();
-    fields.filter(|field| field.oneof_index.is_some()).map(|field| field.name().to_owned()).collect()
+    fields
+        .filter(|field| field.oneof_index.is_some())
+        .map(|field| field.name().to_owned())
+        .collect()
 }
 
 /// Creates a user for each set of grants, and connects as this user.
@@ -115,7 +141,10 @@ impl Users<'_> {
                 self.cluster.create_user(&name, grants);
             }
             let last_node = self.cluster.nodes.len() - 1;
-            self.channels.insert(grants.to_owned(), self.cluster.channel(last_node, Some(&name)).await);
+            self.channels.insert(
+                grants.to_owned(),
+                self.cluster.channel(last_node, Some(&name)).await,
+            );
         }
         self.channels[grants].clone()
     }
@@ -143,18 +172,43 @@ fn wrong_roles(name: &str, grants: &str) -> Vec<String> {
 
 fn is_refusal(status: &Status) -> bool {
     let reasons = ["permission", "only nodes"];
-    status.code() == Code::PermissionDenied && reasons.iter().any(|reason| status.message().contains(reason))
+    status.code() == Code::PermissionDenied
+        && reasons
+            .iter()
+            .any(|reason| status.message().contains(reason))
 }
 
 /// Creates the objects to which the requests refer. Returns a timestamp, the id of the index, and a task token.
 async fn prepare(cluster: &SecureCluster) -> (u64, u64, String) {
     let root = cluster.client("root").await;
-    let index = root.indexes().ensure(requests::orders_index("orders")).await.expect("built");
-    root.sagas().define_json(requests::TRIP).await.expect("defined");
-    root.connection().put_saga_schedule(requests::schedule()).await.expect("stored");
-    root.sagas().start(SagaStart::new("trip", "trip-1")).await.expect("started");
-    let task = root.sagas().poll_tasks("trip", "test", 1).await.expect("polled").remove(0);
-    (root.timestamp().await.expect("a timestamp").0, index.id, task.token)
+    let index = root
+        .indexes()
+        .ensure(requests::orders_index("orders"))
+        .await
+        .expect("built");
+    root.sagas()
+        .define_json(requests::TRIP)
+        .await
+        .expect("defined");
+    root.connection()
+        .put_saga_schedule(requests::schedule())
+        .await
+        .expect("stored");
+    root.sagas()
+        .start(SagaStart::new("trip", "trip-1"))
+        .await
+        .expect("started");
+    let task = root
+        .sagas()
+        .poll_tasks("trip", "test", 1)
+        .await
+        .expect("polled")
+        .remove(0);
+    (
+        root.timestamp().await.expect("a timestamp").0,
+        index.id,
+        task.token,
+    )
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -162,9 +216,16 @@ async fn prepare(cluster: &SecureCluster) -> (u64, u64, String) {
 async fn every_grpc_method_needs_credentials_and_the_right_role() {
     // With several nodes, many calls are executed by another node than the one that receives them.
     let cluster = SecureCluster::start(3, 2).await;
-    let mut users = Users { cluster: &cluster, channels: BTreeMap::new() };
+    let mut users = Users {
+        cluster: &cluster,
+        channels: BTreeMap::new(),
+    };
     for call in requests::calls(0, "") {
-        for grants in wrong_roles(call.name, call.grants).iter().map(String::as_str).chain([call.grants]) {
+        for grants in wrong_roles(call.name, call.grants)
+            .iter()
+            .map(String::as_str)
+            .chain([call.grants])
+        {
             users.with(grants).await;
         }
     }
@@ -173,7 +234,9 @@ async fn every_grpc_method_needs_credentials_and_the_right_role() {
     let anonymous = cluster.channel(2, None).await;
     let mut problems = Vec::new();
     for call in requests::calls(now, &task) {
-        let path = methods.remove(call.name).unwrap_or_else(|| panic!("there is no method {}", call.name));
+        let path = methods
+            .remove(call.name)
+            .unwrap_or_else(|| panic!("there is no method {}", call.name));
         match send(&anonymous, &path, call.request.clone()).await {
             Err(status) if status.code() == Code::Unauthenticated => {}
             other => problems.push(format!("{path} without credentials: {other:?}")),
@@ -184,9 +247,13 @@ async fn every_grpc_method_needs_credentials_and_the_right_role() {
                 other => problems.push(format!("{path} with the grants {grants:?}: {other:?}")),
             }
         }
-        match (send(&users.with(call.grants).await, &path, call.request).await, call.error) {
+        match (
+            send(&users.with(call.grants).await, &path, call.request).await,
+            call.error,
+        ) {
             (Ok(_), None) => {}
-            (Err(status), Some(error)) if !is_refusal(&status) && status.message().contains(error) => {}
+            (Err(status), Some(error))
+                if !is_refusal(&status) && status.message().contains(error) => {}
             (other, _) => problems.push(format!(
                 "{path} with the right grants: {:?}",
                 other.map_err(|status| status.message().to_owned())
@@ -199,10 +266,16 @@ async fn every_grpc_method_needs_credentials_and_the_right_role() {
     let login = methods.remove("Access/Login").expect("the method exists");
     cluster.create_user("without-grants", "");
     cluster.create_user("with-grants", ANY_GRANT);
-    for (user, password, is_allowed) in
-        [("", "", false), ("without-grants", PASSWORD, false), ("with-grants", PASSWORD, true)]
-    {
-        let request = v1::LoginRequest { user: user.into(), password: password.into(), ..Default::default() };
+    for (user, password, is_allowed) in [
+        ("", "", false),
+        ("without-grants", PASSWORD, false),
+        ("with-grants", PASSWORD, true),
+    ] {
+        let request = v1::LoginRequest {
+            user: user.into(),
+            password: password.into(),
+            ..Default::default()
+        };
         let reply = send(&anonymous, &login, request.encode_to_vec().into()).await;
         assert_eq!(
             reply.err().map(|status| status.code()),
@@ -210,7 +283,11 @@ async fn every_grpc_method_needs_credentials_and_the_right_role() {
             "{user}"
         );
     }
-    assert!(methods.is_empty(), "add requests for these methods to requests.rs: {:?}", methods.keys());
+    assert!(
+        methods.is_empty(),
+        "add requests for these methods to requests.rs: {:?}",
+        methods.keys()
+    );
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -218,37 +295,66 @@ async fn every_grpc_method_needs_credentials_and_the_right_role() {
 async fn every_session_request_and_every_http_path_needs_the_right_role() {
     let cluster = SecureCluster::start(1, 1).await;
     let (now, index, _) = prepare(&cluster).await;
-    let mut users = Users { cluster: &cluster, channels: BTreeMap::new() };
+    let mut users = Users {
+        cluster: &cluster,
+        channels: BTreeMap::new(),
+    };
     let requests = requests::session_requests(now, index);
     assert_eq!(
-        requests.iter().map(|(name, ..)| (*name).to_owned()).collect::<BTreeSet<_>>(),
+        requests
+            .iter()
+            .map(|(name, ..)| (*name).to_owned())
+            .collect::<BTreeSet<_>>(),
         session_request_kinds()
     );
     for (name, grants, mut request) in requests {
         let mut execute = async |grants: &str, request| {
             let message = v1::SessionRequests {
-                requests: vec![v1::SessionRequest { call: 1, request: Some(request) }],
+                requests: vec![v1::SessionRequest {
+                    call: 1,
+                    request: Some(request),
+                }],
             };
-            let reply =
-                send(&users.with(grants).await, "/kvorum.v1.Kv/Session", message.encode_to_vec().into())
-                    .await?;
-            match v1::SessionReplies::decode(reply).expect("replies").replies.remove(0).reply {
-                Some(Reply::Error(error)) => Err(convert::error_to_status(&convert::error_from_proto(error))),
+            let reply = send(
+                &users.with(grants).await,
+                "/kvorum.v1.Kv/Session",
+                message.encode_to_vec().into(),
+            )
+            .await?;
+            match v1::SessionReplies::decode(reply)
+                .expect("replies")
+                .replies
+                .remove(0)
+                .reply
+            {
+                Some(Reply::Error(error)) => {
+                    Err(convert::error_to_status(&convert::error_from_proto(error)))
+                }
                 _ => Ok(()),
             }
         };
         match execute(grants, request.clone()).await {
             // Only nodes can encode a call for a workflow engine. This one is rejected after it was authorized.
-            Err(status) if name == "feature" => assert!(status.message().contains("keyspace"), "{status}"),
-            result => result.unwrap_or_else(|status| panic!("{name} with the right role: {status}")),
+            Err(status) if name == "feature" => {
+                assert!(status.message().contains("keyspace"), "{status}")
+            }
+            result => {
+                result.unwrap_or_else(|status| panic!("{name} with the right role: {status}"))
+            }
         }
         // Only nodes may act for other users.
         if let v1::session_request::Request::Put(put) = &mut request {
-            put.header = Some(v1::Header { on_behalf_of: "root".into(), ..v1::Header::default() });
+            put.header = Some(v1::Header {
+                on_behalf_of: "root".into(),
+                ..v1::Header::default()
+            });
         }
         for wrong in wrong_roles(name, grants) {
             let result = execute(&wrong, request.clone()).await;
-            assert!(result.as_ref().is_err_and(is_refusal), "{name} with the grants {wrong:?}: {result:?}");
+            assert!(
+                result.as_ref().is_err_and(is_refusal),
+                "{name} with the grants {wrong:?}: {result:?}"
+            );
         }
     }
 

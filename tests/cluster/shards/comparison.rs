@@ -25,16 +25,31 @@ async fn a_replica_with_wrong_data_is_replaced() {
     delete_row(&store, keyspace::user_key(b"a"));
     cluster.restart(damaged);
 
-    eventually("the placement driver reports the wrong replica", async || {
-        let events = cluster.placement().await?.events;
-        let reason = format!("the replica on node {} differs from the other replicas", damaged + 1);
-        let is_reported =
-            events.iter().any(|event| event.step.as_ref().is_some_and(|step| step.reason == reason));
-        is_reported.then_some(()).ok_or_else(|| format!("{events:?}"))
-    })
+    eventually(
+        "the placement driver reports the wrong replica",
+        async || {
+            let events = cluster.placement().await?.events;
+            let reason = format!(
+                "the replica on node {} differs from the other replicas",
+                damaged + 1
+            );
+            let is_reported = events.iter().any(|event| {
+                event
+                    .step
+                    .as_ref()
+                    .is_some_and(|step| step.reason == reason)
+            });
+            is_reported
+                .then_some(())
+                .ok_or_else(|| format!("{events:?}"))
+        },
+    )
     .await;
     eventually("all replicas are equal again", async || {
-        let shards = cluster.checksums().await.map_err(|error| error.to_string())?;
+        let shards = cluster
+            .checksums()
+            .await
+            .map_err(|error| error.to_string())?;
         let is_equal = shards.values().all(|replicas| {
             let content = |at: usize| (replicas[at].1.rows_checksum, replicas[at].1.rows);
             replicas.len() == 3 && (1..3).all(|at| content(at) == content(0))
@@ -57,23 +72,35 @@ async fn replicas_that_differ_without_a_majority_are_reported() {
     cluster.assert_equal_replicas().await;
     for (damaged, key) in [(1, b"a"), (2, b"b")] {
         assert!(cluster.terminate(damaged).await.success());
-        delete_row(&cluster.nodes[damaged].data.join("store"), keyspace::user_key(key));
+        delete_row(
+            &cluster.nodes[damaged].data.join("store"),
+            keyspace::user_key(key),
+        );
     }
     cluster.restart(1);
     cluster.restart(2);
 
     eventually("the leader reports the difference", async || {
         let leader = &cluster.nodes[cluster.system_leader().await];
-        let problems = leader.status().await.map_err(|error| error.to_string())?.problems;
-        let is_reported = problems.iter().any(|problem| problem.kind == "replicas_differ");
-        is_reported.then_some(()).ok_or_else(|| format!("{problems:?}"))
+        let problems = leader
+            .status()
+            .await
+            .map_err(|error| error.to_string())?
+            .problems;
+        let is_reported = problems
+            .iter()
+            .any(|problem| problem.kind == "replicas_differ");
+        is_reported
+            .then_some(())
+            .ok_or_else(|| format!("{problems:?}"))
     })
     .await;
 }
 
 /// Deletes the newest version of a key from the store of a node that isn't running.
 fn delete_row(store: &std::path::Path, key: Bytes) {
-    let engine = RocksEngine::open(store, &RocksOptions::default()).expect("no other process uses it");
+    let engine =
+        RocksEngine::open(store, &RocksOptions::default()).expect("no other process uses it");
     assert!(engine.get(Family::Current, &key).expect("read").is_some());
     let mut batch = WriteBatch::new();
     batch.delete(Family::Current, key);

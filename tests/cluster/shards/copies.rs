@@ -26,38 +26,69 @@ async fn move_halfway() -> HalfwayMove {
     let client = cluster.client().await;
     let value = seeded::bytes(VALUE_BYTES);
     for number in 0..VALUES {
-        client.put(format!("key/{number}"), value.clone()).await.expect("written");
+        client
+            .put(format!("key/{number}"), value.clone())
+            .await
+            .expect("written");
     }
     // The progress counts only the rows in table files.
     let (code, text) = command(&cluster.nodes[0], &["cluster", "compact"]).await;
     assert_eq!(code, 0, "{text}");
     cluster.add_node_with(&[]).await;
-    let shard = cluster.placement().await.expect("the placement").shards.remove(0);
-    let from = *shard.voters.iter().find(|id| **id != shard.leader).expect("a follower");
+    let shard = cluster
+        .placement()
+        .await
+        .expect("the placement")
+        .shards
+        .remove(0);
+    let from = *shard
+        .voters
+        .iter()
+        .find(|id| **id != shard.leader)
+        .expect("a follower");
     let shard = shard.id.to_string();
     let sender = cluster.leader_of(b"key").await;
     let (code, text) = command(
         &cluster.nodes[0],
-        &["cluster", "move", &shard, "--from", &from.to_string(), "--to", "4", "--no-wait"],
+        &[
+            "cluster",
+            "move",
+            &shard,
+            "--from",
+            &from.to_string(),
+            "--to",
+            "4",
+            "--no-wait",
+        ],
     )
     .await;
     assert_eq!(code, 0, "{text}");
     eventually("the remaining time is shown", async || {
         let (_, text) = command(&cluster.nodes[0], &["cluster", "shards"]).await;
-        require(text.contains("copy to node 4: sending") && text.contains(" left"), text)
+        require(
+            text.contains("copy to node 4: sending") && text.contains(" left"),
+            text,
+        )
     })
     .await;
     eventually("half of the rows are sent", async || {
         require(sent_ratio(&cluster.nodes[sender]).await? >= 0.5, "fewer")
     })
     .await;
-    HalfwayMove { cluster, sender, from }
+    HalfwayMove {
+        cluster,
+        sender,
+        from,
+    }
 }
 
 async fn wait_until_moved(cluster: &Cluster, from: u64) {
     eventually("the new replica has replaced the old one", async || {
         let shard = cluster.placement().await?.shards.remove(0);
-        require(shard.voters.contains(&4) && !shard.voters.contains(&from), format!("{shard:?}"))
+        require(
+            shard.voters.contains(&4) && !shard.voters.contains(&from),
+            format!("{shard:?}"),
+        )
     })
     .await;
 }
@@ -65,28 +96,48 @@ async fn wait_until_moved(cluster: &Cluster, from: u64) {
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "slow: run scripts/test --full"]
 async fn a_copy_that_is_interrupted_halfway_sends_at_most_a_tenth_again() {
-    let HalfwayMove { mut cluster, sender, from } = move_halfway().await;
+    let HalfwayMove {
+        mut cluster,
+        sender,
+        from,
+    } = move_halfway().await;
     let client = cluster.client().await;
     cluster.kill(3);
     for number in 0..VALUES {
-        client.put(format!("key/{number}"), "changed").await.expect("written");
+        client
+            .put(format!("key/{number}"), "changed")
+            .await
+            .expect("written");
     }
     cluster.restart(3);
     wait_until_moved(&cluster, from).await;
-    let ratio = sent_ratio(&cluster.nodes[sender]).await.expect("the metric");
-    assert!((1.0..=1.1).contains(&ratio), "the rows were sent {ratio} times");
+    let ratio = sent_ratio(&cluster.nodes[sender])
+        .await
+        .expect("the metric");
+    assert!(
+        (1.0..=1.1).contains(&ratio),
+        "the rows were sent {ratio} times"
+    );
 }
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "slow: run scripts/test --full"]
 async fn another_sender_reuses_the_staged_files_although_all_ranges_have_changed() {
-    let HalfwayMove { mut cluster, sender, from } = move_halfway().await;
+    let HalfwayMove {
+        mut cluster,
+        sender,
+        from,
+    } = move_halfway().await;
     let client = cluster.client().await;
     let keys: Vec<String> = (0..VALUES).map(|number| format!("key/{number}+")).collect();
-    let written =
-        client.transact(async |txn| keys.iter().try_for_each(|key| txn.put(key.clone(), vec![7; 2100])));
+    let written = client.transact(async |txn| {
+        keys.iter()
+            .try_for_each(|key| txn.put(key.clone(), vec![7; 2100]))
+    });
     written.await.expect("written");
-    let mut ratio = sent_ratio(&cluster.nodes[sender]).await.expect("the metric");
+    let mut ratio = sent_ratio(&cluster.nodes[sender])
+        .await
+        .expect("the metric");
     cluster.kill(sender);
     cluster.restart(sender);
     wait_until_moved(&cluster, from).await;
@@ -106,7 +157,10 @@ async fn a_follower_whose_log_is_gone_receives_at_most_a_tenth_of_the_shard() {
     let client = cluster.client().await;
     let value = seeded::bytes(VALUE_BYTES);
     for number in 0..VALUES {
-        client.put(format!("key/{number}"), value.clone()).await.expect("written");
+        client
+            .put(format!("key/{number}"), value.clone())
+            .await
+            .expect("written");
     }
     cluster.assert_equal_replicas().await;
     let leader = cluster.leader_of(b"key").await;
@@ -115,8 +169,11 @@ async fn a_follower_whose_log_is_gone_receives_at_most_a_tenth_of_the_shard() {
     cluster.nodes[follower].terminate().await;
     client.put("key/50", value).await.expect("written");
     for at in others {
-        let (code, text) =
-            command(&cluster.nodes[at], &["cluster", "compact", "--node", &(at + 1).to_string()]).await;
+        let (code, text) = command(
+            &cluster.nodes[at],
+            &["cluster", "compact", "--node", &(at + 1).to_string()],
+        )
+        .await;
         assert_eq!(code, 0, "{text}");
     }
     cluster.restart(follower);

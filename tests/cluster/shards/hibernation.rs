@@ -35,24 +35,54 @@ async fn requests_wake_hibernating_shards_even_if_their_leader_was_killed_or_pau
     let client = cluster.client().await;
     client.put("key", "1").await.expect("written");
     wait_for_hibernation(&cluster).await;
-    assert_eq!(client.get("key").await.expect("read").expect("the key exists").value, "1");
+    assert_eq!(
+        client
+            .get("key")
+            .await
+            .expect("read")
+            .expect("the key exists")
+            .value,
+        "1"
+    );
     wait_for_hibernation(&cluster).await;
     let bounded = client.bounded(Duration::from_secs(1));
-    assert_eq!(bounded.get("key").await.expect("read").expect("the key exists").value, "1");
+    assert_eq!(
+        bounded
+            .get("key")
+            .await
+            .expect("read")
+            .expect("the key exists")
+            .value,
+        "1"
+    );
 
     wait_for_hibernation(&cluster).await;
     let leader = cluster.leader_of(b"key").await;
     cluster.kill(leader);
-    client.put("key", "2").await.expect("written after the crash of the leader");
+    client
+        .put("key", "2")
+        .await
+        .expect("written after the crash of the leader");
     cluster.nodes[leader].start_with(&ENVIRONMENT);
     cluster.wait_serving().await;
 
     wait_for_hibernation(&cluster).await;
     let leader = cluster.leader_of(b"key").await;
     cluster.nodes[leader].signal(Signal::STOP);
-    client.put("key", "3").await.expect("written while the old leader is paused");
+    client
+        .put("key", "3")
+        .await
+        .expect("written while the old leader is paused");
     cluster.nodes[leader].signal(Signal::CONT);
-    assert_eq!(client.get("key").await.expect("read").expect("the key exists").value, "3");
+    assert_eq!(
+        client
+            .get("key")
+            .await
+            .expect("read")
+            .expect("the key exists")
+            .value,
+        "3"
+    );
 
     wait_for_hibernation(&cluster).await;
     cluster.assert_equal_replicas().await;

@@ -17,11 +17,16 @@ impl Cluster {
     /// map.
     pub async fn merge(&self, client: &Client, shard: u64) {
         let shards = self.shards(client).await;
-        let position = shards.iter().position(|id| *id == shard).expect("the shard exists");
+        let position = shards
+            .iter()
+            .position(|id| *id == shard)
+            .expect("the shard exists");
         let neighbour = shards[position + 1];
         self.wait_for_replicas([shard, neighbour]).await;
         eventually("the merge is accepted", async || {
-            self.change(merge(shard), false).await.map_err(|error| error.to_string())
+            self.change(merge(shard), false)
+                .await
+                .map_err(|error| error.to_string())
         })
         .await;
         eventually("the shards are merged", async || {
@@ -38,11 +43,23 @@ impl Cluster {
     /// merge that begins earlier is abandoned.
     async fn wait_for_replicas(&self, shards: [u64; 2]) {
         eventually("all replicas have started", async || {
-            for shard in self.placement().await?.shards.iter().filter(|shard| shards.contains(&shard.id)) {
+            for shard in self
+                .placement()
+                .await?
+                .shards
+                .iter()
+                .filter(|shard| shards.contains(&shard.id))
+            {
                 for voter in &shard.voters {
-                    let status =
-                        self.nodes[*voter as usize - 1].status().await.map_err(|error| error.to_string())?;
-                    if !status.replicas.iter().flat_map(|replica| &replica.shard).any(|it| it.id == shard.id)
+                    let status = self.nodes[*voter as usize - 1]
+                        .status()
+                        .await
+                        .map_err(|error| error.to_string())?;
+                    if !status
+                        .replicas
+                        .iter()
+                        .flat_map(|replica| &replica.shard)
+                        .any(|it| it.id == shard.id)
                     {
                         return Err(format!("node {voter} has no replica of shard {}", shard.id));
                     }
@@ -83,33 +100,63 @@ async fn impossible_merges_are_rejected() {
     let last = *before.last().expect("a shard");
     let status = eventually("all shards have leaders", async || {
         let status = cluster.placement().await?;
-        let led = status.shards.iter().filter(|shard| shard.leader != 0).map(|shard| shard.id);
-        if led.eq(before.iter().copied()) { Ok(status) } else { Err(format!("{:?}", status.shards)) }
+        let led = status
+            .shards
+            .iter()
+            .filter(|shard| shard.leader != 0)
+            .map(|shard| shard.id);
+        if led.eq(before.iter().copied()) {
+            Ok(status)
+        } else {
+            Err(format!("{:?}", status.shards))
+        }
     })
     .await;
     assert_eq!(status.next, [], "nothing is moved");
-    for (shard, expected) in [(99, "shard 99 does not exist"), (last, "no next shard to merge it with")] {
-        let error = cluster.change(merge(shard), false).await.expect_err("impossible");
+    for (shard, expected) in [
+        (99, "shard 99 does not exist"),
+        (last, "no next shard to merge it with"),
+    ] {
+        let error = cluster
+            .change(merge(shard), false)
+            .await
+            .expect_err("impossible");
         assert_eq!(error.kind, ErrorKind::Invalid, "{error}");
         assert!(error.message.contains(expected), "{error}");
     }
-    let differ =
-        status.shards.windows(2).find(|pair| pair[1].voters.iter().any(|n| !pair[0].voters.contains(n)));
+    let differ = status
+        .shards
+        .windows(2)
+        .find(|pair| pair[1].voters.iter().any(|n| !pair[0].voters.contains(n)));
     let pair = differ.expect("with four nodes, not all shards have the same replicas");
-    let error = cluster.change(merge(pair[0].id), false).await.expect_err("impossible");
+    let error = cluster
+        .change(merge(pair[0].id), false)
+        .await
+        .expect_err("impossible");
     assert_eq!(error.kind, ErrorKind::Invalid, "{error}");
     // The message contains the command that makes the merge possible.
-    let (_, command) = error.message.split_once("kvorum cluster move ").expect("a command");
+    let (_, command) = error
+        .message
+        .split_once("kvorum cluster move ")
+        .expect("a command");
     let numbers: Vec<u64> = command
         .split(|c: char| !c.is_ascii_digit())
         .filter_map(|number| number.parse().ok())
         .take(3)
         .collect();
     assert_eq!(numbers[0], pair[1].id, "{error}");
-    let moved = MoveReplica { shard: numbers[0], from: numbers[1], to: numbers[2] };
-    cluster.change(What::MoveReplica(moved), true).await.map(drop).unwrap_or_else(|error| {
-        assert!(error.message.contains("drain the node first"), "{error}");
-    });
+    let moved = MoveReplica {
+        shard: numbers[0],
+        from: numbers[1],
+        to: numbers[2],
+    };
+    cluster
+        .change(What::MoveReplica(moved), true)
+        .await
+        .map(drop)
+        .unwrap_or_else(|error| {
+            assert!(error.message.contains("drain the node first"), "{error}");
+        });
     assert_eq!(cluster.shards(&client).await, before);
 }
 
@@ -118,13 +165,30 @@ async fn impossible_merges_are_rejected() {
 async fn move_replica(cluster: &Cluster, from: Option<u64>, to: u64) -> u64 {
     eventually(&format!("a replica has moved to node {to}"), async || {
         let placement = cluster.placement().await?;
-        let shard = placement.shards.iter().find(|shard| shard.id == 0).ok_or("shard 0 is unknown")?;
+        let shard = placement
+            .shards
+            .iter()
+            .find(|shard| shard.id == 0)
+            .ok_or("shard 0 is unknown")?;
         if shard.voters.contains(&to) {
-            return (1..=4).find(|node| !shard.voters.contains(node)).ok_or_else(|| "four voters".to_owned());
+            return (1..=4)
+                .find(|node| !shard.voters.contains(node))
+                .ok_or_else(|| "four voters".to_owned());
         }
-        let follower = shard.voters.iter().copied().find(|node| *node != shard.leader);
-        let request = MoveReplica { shard: 0, from: from.or(follower).ok_or("no follower")?, to };
-        Err(format!("{shard:?}: {:?}", cluster.change(What::MoveReplica(request), false).await))
+        let follower = shard
+            .voters
+            .iter()
+            .copied()
+            .find(|node| *node != shard.leader);
+        let request = MoveReplica {
+            shard: 0,
+            from: from.or(follower).ok_or("no follower")?,
+            to,
+        };
+        Err(format!(
+            "{shard:?}: {:?}",
+            cluster.change(What::MoveReplica(request), false).await
+        ))
     })
     .await
 }
@@ -147,14 +211,32 @@ async fn a_removed_replica_does_not_rejoin_with_its_old_rows() {
     cluster.nodes[3].start_with(&[("KVORUM_IGNORE_REMOVALS", "1")]);
     // The node doesn't become ready, because its old replica has no leader.
     eventually("the old replica has started", async || {
-        let status = cluster.nodes[3].status().await.map_err(|error| error.to_string())?;
-        if status.replicas.is_empty() { Err(status.state) } else { Ok(()) }
+        let status = cluster.nodes[3]
+            .status()
+            .await
+            .map_err(|error| error.to_string())?;
+        if status.replicas.is_empty() {
+            Err(status.state)
+        } else {
+            Ok(())
+        }
     })
     .await;
-    assert_eq!(cluster.replica_rows(3).await.len(), 1, "the old replica still exists");
+    assert_eq!(
+        cluster.replica_rows(3).await.len(),
+        1,
+        "the old replica still exists"
+    );
     move_replica(&cluster, None, 4).await;
     assert!(cluster.nodes[3].log().contains("removed the replica"));
-    assert_eq!(cluster.replica_rows(3).await.into_values().collect::<Vec<_>>(), ["left", "right"]);
+    assert_eq!(
+        cluster
+            .replica_rows(3)
+            .await
+            .into_values()
+            .collect::<Vec<_>>(),
+        ["left", "right"]
+    );
 }
 
 /// In each run, a node crashes at a different step of a merge. Without any help from an operator, the shards
@@ -166,7 +248,10 @@ async fn a_crash_at_each_step_of_a_merge_loses_nothing() {
         let mut cluster = Cluster::start_with(3, 1, &[("KVORUM_FAILPOINT", step)]).await;
         let client = cluster.client().await;
         for key in 0..100 {
-            client.put(format!("key{key:02}"), "value").await.expect("written");
+            client
+                .put(format!("key{key:02}"), "value")
+                .await
+                .expect("written");
         }
         cluster.split(&client, 0, Some("key50")).await;
         eventually(&format!("a crash at {step}"), async || {
@@ -177,16 +262,29 @@ async fn a_crash_at_each_step_of_a_merge_loses_nothing() {
             // Repeat the request, because it is rejected until the new shard has a known leader. The node that
             // crashes may also be the one that answers.
             let accepted = cluster.change(merge(0), false).await;
-            Err(format!("no node has crashed after the last request: {accepted:?}"))
+            Err(format!(
+                "no node has crashed after the last request: {accepted:?}"
+            ))
         })
         .await;
         cluster.wait_serving().await;
         for key in 0..100 {
-            client.put(format!("key{key:02}"), "new").await.expect("written");
+            client
+                .put(format!("key{key:02}"), "new")
+                .await
+                .expect("written");
         }
         let shards = cluster.shards(&client).await;
-        assert_eq!(shards.len(), if step == "shard_absorbed" { 1 } else { 2 }, "after a crash at {step}");
-        let rows = client.scan(ScanOptions::prefix("key")).collect_rows().await.expect("scanned");
+        assert_eq!(
+            shards.len(),
+            if step == "shard_absorbed" { 1 } else { 2 },
+            "after a crash at {step}"
+        );
+        let rows = client
+            .scan(ScanOptions::prefix("key"))
+            .collect_rows()
+            .await
+            .expect("scanned");
         assert!(rows.len() == 100 && rows.iter().all(|row| row.record.value == "new"));
         cluster.assert_equal_replicas().await;
     }

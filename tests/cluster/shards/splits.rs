@@ -22,7 +22,10 @@ fn account(n: usize) -> String {
 }
 
 fn split(shard: u64, at: Option<&str>) -> What {
-    What::SplitShard(SplitShard { shard, at: at.map(|at| at.to_owned().into()) })
+    What::SplitShard(SplitShard {
+        shard,
+        at: at.map(|at| at.to_owned().into()),
+    })
 }
 
 impl Cluster {
@@ -30,11 +33,24 @@ impl Cluster {
     /// lag behind, so this also waits until the map agrees with the reports of the leaders.
     pub async fn shards(&self, client: &Client) -> Vec<u64> {
         eventually("a map without gaps", async || {
-            let map = client.connection().map().await.map_err(|error| error.to_string())?;
-            let shards: Vec<_> = map.shards.into_iter().filter_map(|placement| placement.shard).collect();
-            let is_complete = shards.windows(2).all(|pair| pair[0].end.as_ref() == Some(&pair[1].start));
+            let map = client
+                .connection()
+                .map()
+                .await
+                .map_err(|error| error.to_string())?;
+            let shards: Vec<_> = map
+                .shards
+                .into_iter()
+                .filter_map(|placement| placement.shard)
+                .collect();
+            let is_complete = shards
+                .windows(2)
+                .all(|pair| pair[0].end.as_ref() == Some(&pair[1].start));
             let reported = self.placement().await?.shards;
-            let is_current = shards.iter().map(|shard| shard.id).eq(reported.iter().map(|shard| shard.id));
+            let is_current = shards
+                .iter()
+                .map(|shard| shard.id)
+                .eq(reported.iter().map(|shard| shard.id));
             if is_complete && is_current && shards.last().is_some_and(|last| last.end.is_none()) {
                 Ok(shards.iter().map(|shard| shard.id).collect())
             } else {
@@ -48,11 +64,17 @@ impl Cluster {
     pub async fn split(&self, client: &Client, shard: u64, at: Option<&str>) {
         let before = self.shards(client).await.len();
         eventually("the split is accepted", async || {
-            self.change(split(shard, at), false).await.map_err(|error| error.to_string())
+            self.change(split(shard, at), false)
+                .await
+                .map_err(|error| error.to_string())
         })
         .await;
         eventually("the new shard", async || {
-            if self.shards(client).await.len() > before { Ok(()) } else { Err(format!("{before} shards")) }
+            if self.shards(client).await.len() > before {
+                Ok(())
+            } else {
+                Err(format!("{before} shards"))
+            }
         })
         .await;
     }
@@ -74,14 +96,24 @@ impl AccountLoad {
         let options = SubscribeOptions::prefix("account/").since(Since::Timestamp(since));
         let changes = client.subscribe(options).expect("subscribed");
         for n in 0..ACCOUNTS {
-            client.put(account(n), BALANCE.to_string()).await.expect("written");
+            client
+                .put(account(n), BALANCE.to_string())
+                .await
+                .expect("written");
         }
         let stop = Arc::new(AtomicBool::new(false));
-        let transfers: Vec<_> =
-            (0..8).map(|_| tokio::spawn(transfer(client.clone(), stop.clone()))).collect();
+        let transfers: Vec<_> = (0..8)
+            .map(|_| tokio::spawn(transfer(client.clone(), stop.clone())))
+            .collect();
         let scans = tokio::spawn(scan(client.clone(), stop.clone()));
         let writers = Writers::start(client);
-        Self { stop, transfers, scans, changes, writers }
+        Self {
+            stop,
+            transfers,
+            scans,
+            changes,
+            writers,
+        }
     }
 
     /// Stops the clients, and checks that none of them has failed or missed anything.
@@ -121,12 +153,30 @@ async fn transfer(client: Client, stop: Arc<AtomicBool>) -> u64 {
 async fn scan(client: Client, stop: Arc<AtomicBool>) -> u64 {
     let mut scans = 0;
     while !stop.load(Ordering::Relaxed) {
-        let rows = client.scan(ScanOptions::prefix("account/")).collect_rows().await.expect("no scan fails");
+        let rows = client
+            .scan(ScanOptions::prefix("account/"))
+            .collect_rows()
+            .await
+            .expect("no scan fails");
         let keys: Vec<_> = rows.iter().map(|row| row.key.clone()).collect();
-        assert_eq!(keys, (0..ACCOUNTS).map(|n| account(n).into()).collect::<Vec<bytes::Bytes>>());
-        let balance =
-            |value: &[u8]| std::str::from_utf8(value).expect("text").parse::<i64>().expect("a number");
-        assert_eq!(rows.iter().map(|row| balance(&row.record.value)).sum::<i64>(), ACCOUNTS as i64 * BALANCE);
+        assert_eq!(
+            keys,
+            (0..ACCOUNTS)
+                .map(|n| account(n).into())
+                .collect::<Vec<bytes::Bytes>>()
+        );
+        let balance = |value: &[u8]| {
+            std::str::from_utf8(value)
+                .expect("text")
+                .parse::<i64>()
+                .expect("a number")
+        };
+        assert_eq!(
+            rows.iter()
+                .map(|row| balance(&row.record.value))
+                .sum::<i64>(),
+            ACCOUNTS as i64 * BALANCE
+        );
         scans += 1;
     }
     scans
@@ -140,7 +190,9 @@ async fn check_changes(mut changes: ChangeStream, until: Timestamp, client: &Cli
         match changes.recv().await.expect("an event").event {
             ChangeEvent::Changes(committed) => {
                 for change in committed.changes {
-                    seen.entry(change.key).or_default().push(committed.commit_ts);
+                    seen.entry(change.key)
+                        .or_default()
+                        .push(committed.commit_ts);
                 }
             }
             ChangeEvent::Progress(ts) if ts >= until => break,
@@ -182,7 +234,10 @@ async fn impossible_splits_are_rejected() {
         (1, Some("zzz"), "can't be split at"),
         (2, Some("a"), "can't be split at"),
     ] {
-        let error = cluster.change(split(shard, at), false).await.expect_err("impossible");
+        let error = cluster
+            .change(split(shard, at), false)
+            .await
+            .expect_err("impossible");
         assert_eq!(error.kind, ErrorKind::Invalid, "{error}");
         assert!(error.message.contains(expected), "{error}");
     }
@@ -197,7 +252,10 @@ async fn a_crash_at_each_step_of_a_split_loses_nothing() {
         let mut cluster = Cluster::start_with(3, 1, &[("KVORUM_FAILPOINT", step)]).await;
         let client = cluster.client().await;
         for key in 0..100 {
-            client.put(format!("key{key:02}"), "value").await.expect("written");
+            client
+                .put(format!("key{key:02}"), "value")
+                .await
+                .expect("written");
         }
         // The node that crashes may be the one that answers this call.
         let accepted = cluster.change(split(0, Some("key50")), false).await;
@@ -219,12 +277,29 @@ async fn a_crash_at_each_step_of_a_split_loses_nothing() {
         .await;
         cluster.wait_serving().await;
         for key in 0..100 {
-            client.put(format!("key{key:02}"), "new").await.expect("written");
+            client
+                .put(format!("key{key:02}"), "new")
+                .await
+                .expect("written");
         }
         let shards = cluster.shards(&client).await;
-        assert_eq!(shards.len(), if step == "shard_split" { 2 } else { 1 }, "after a crash at {step}");
-        let rows = client.scan(ScanOptions::prefix("key")).collect_rows().await.expect("scanned");
-        assert_eq!(rows.iter().map(|row| &row.key).collect::<BTreeSet<_>>().len(), 100);
+        assert_eq!(
+            shards.len(),
+            if step == "shard_split" { 2 } else { 1 },
+            "after a crash at {step}"
+        );
+        let rows = client
+            .scan(ScanOptions::prefix("key"))
+            .collect_rows()
+            .await
+            .expect("scanned");
+        assert_eq!(
+            rows.iter()
+                .map(|row| &row.key)
+                .collect::<BTreeSet<_>>()
+                .len(),
+            100
+        );
         assert!(rows.len() == 100 && rows.iter().all(|row| row.record.value == "new"));
         cluster.assert_equal_replicas().await;
     }
@@ -236,8 +311,11 @@ async fn a_crash_at_each_step_of_a_split_loses_nothing() {
 async fn large_shards_are_split_automatically() {
     let mut cluster = Cluster::start(3, 1).await;
     let client = cluster.client().await;
-    let small =
-        PlacementSettings { max_shard_bytes: Some(1 << 20), max_moves: Some(2), ..Default::default() };
+    let small = PlacementSettings {
+        max_shard_bytes: Some(1 << 20),
+        max_moves: Some(2),
+        ..Default::default()
+    };
     // Random values can't be compressed.
     let value = || seeded::bytes(2_000);
     let keys: Vec<String> = (0..5_000).map(|n| format!("key{n:05}")).collect();
@@ -252,14 +330,29 @@ async fn large_shards_are_split_automatically() {
         cluster.restart(node);
         cluster.wait_serving().await;
     }
-    cluster.change(What::Settings(small), false).await.expect("changed");
-    eventually("at least eight shards", async || match cluster.shards(&client).await.len() {
-        8.. => Ok(()),
-        few => Err(format!("{few} shards")),
+    cluster
+        .change(What::Settings(small), false)
+        .await
+        .expect("changed");
+    eventually("at least eight shards", async || {
+        match cluster.shards(&client).await.len() {
+            8.. => Ok(()),
+            few => Err(format!("{few} shards")),
+        }
     })
     .await;
-    cluster.wait_placement("all shards are small", |nodes| nodes.len() == 3).await;
-    let rows = client.scan(ScanOptions::prefix("key").keys_only()).collect_rows().await.expect("scanned");
-    assert!(rows.iter().map(|row| &row.key[..]).eq(keys.iter().map(String::as_bytes)));
+    cluster
+        .wait_placement("all shards are small", |nodes| nodes.len() == 3)
+        .await;
+    let rows = client
+        .scan(ScanOptions::prefix("key").keys_only())
+        .collect_rows()
+        .await
+        .expect("scanned");
+    assert!(
+        rows.iter()
+            .map(|row| &row.key[..])
+            .eq(keys.iter().map(String::as_bytes))
+    );
     cluster.assert_equal_replicas().await;
 }

@@ -30,17 +30,28 @@ struct Source {
 impl Source {
     async fn start() -> Self {
         let cluster = Cluster::start_single().await;
-        Self { client: cluster.client().await, cluster }
+        Self {
+            client: cluster.client().await,
+            cluster,
+        }
     }
 
     /// Starts a test's second source, which must not wait for the limit of clusters.
     async fn start_another() -> Self {
         let cluster = second_cluster().await;
-        Self { client: cluster.client().await, cluster }
+        Self {
+            client: cluster.client().await,
+            cluster,
+        }
     }
 
     fn sink(&self, name: &str, url: &str, options: &Options) -> SinkBuilder {
-        self.client.sink(name, kvorum_sinks::open(url, options.clone()).expect("a valid target")).prefix("k/")
+        self.client
+            .sink(
+                name,
+                kvorum_sinks::open(url, options.clone()).expect("a valid target"),
+            )
+            .prefix("k/")
     }
 
     /// Starts a sink, and waits until it has caught up.
@@ -52,13 +63,16 @@ impl Source {
 
     async fn catch_up(&self, sink: &SinkHandle) {
         let now = self.client.timestamp().await.expect("a timestamp");
-        sink.wait_for(now, TIMEOUT).await.expect("the sink catches up");
+        sink.wait_for(now, TIMEOUT)
+            .await
+            .expect("the sink catches up");
     }
 
     /// Writes the rows in one transaction.
     async fn put(&self, rows: &[(&str, &str)]) {
-        let batch =
-            rows.iter().fold(Batch::new(), |batch, &(key, value)| batch.then_put(key, value.to_owned()));
+        let batch = rows.iter().fold(Batch::new(), |batch, &(key, value)| {
+            batch.then_put(key, value.to_owned())
+        });
         self.client.batch(batch).await.expect("written");
     }
 }
@@ -66,8 +80,12 @@ impl Source {
 /// Checks that a sink ends with this kind of error, and that the message contains `text`.
 async fn assert_ends(sink: &SinkHandle, kind: ErrorKind, text: &str) {
     let ended = tokio::time::timeout(TIMEOUT, sink.ended()).await;
-    let error = ended.unwrap_or_else(|_| panic!("expected {text:?}, but the sink runs: {:?}", sink.status()));
-    assert!(error.kind == kind && error.message.contains(text), "expected {kind:?} and {text:?}: {error}");
+    let error = ended
+        .unwrap_or_else(|_| panic!("expected {text:?}, but the sink runs: {:?}", sink.status()));
+    assert!(
+        error.kind == kind && error.message.contains(text),
+        "expected {kind:?} and {text:?}: {error}"
+    );
 }
 
 async fn assert_fails(sink: SinkBuilder, kind: ErrorKind, text: &str) {
@@ -75,14 +93,23 @@ async fn assert_fails(sink: SinkBuilder, kind: ErrorKind, text: &str) {
 }
 
 async fn wait_for_retry(sink: &SinkHandle) {
-    eventually("the sink retries", async || sink.status().retry_error.ok_or(format!("{:?}", sink.status())))
-        .await;
+    eventually("the sink retries", async || {
+        sink.status()
+            .retry_error
+            .ok_or(format!("{:?}", sink.status()))
+    })
+    .await;
 }
 
 /// Returns the operation and the key of an event in Debezium's envelope, such as `c k/1`.
 fn summary(body: &[u8]) -> String {
     let event: Value = serde_json::from_slice(body).expect("one JSON document");
-    let words = [event["op"].as_str(), event["after"]["key"].as_str().or(event["before"]["key"].as_str())];
+    let words = [
+        event["op"].as_str(),
+        event["after"]["key"]
+            .as_str()
+            .or(event["before"]["key"].as_str()),
+    ];
     words.into_iter().flatten().collect::<Vec<_>>().join(" ")
 }
 
@@ -90,11 +117,15 @@ fn summary(body: &[u8]) -> String {
 fn certificates() -> TempDir {
     let dir = tempfile::tempdir().expect("a directory");
     let expires = SystemTime::now() + Duration::from_secs(86_400);
-    Authority::create(expires).and_then(|ca| ca.write(dir.path(), "ca", false)).expect("a CA");
+    Authority::create(expires)
+        .and_then(|ca| ca.write(dir.path(), "ca", false))
+        .expect("a CA");
     for name in ["server", "ada"] {
-        let issued =
-            Authority::open(dir.path()).and_then(|ca| ca.issue(name, &["127.0.0.1".to_owned()], expires));
-        issued.and_then(|issued| issued.write(dir.path(), name, false)).expect("a certificate");
+        let issued = Authority::open(dir.path())
+            .and_then(|ca| ca.issue(name, &["127.0.0.1".to_owned()], expires));
+        issued
+            .and_then(|issued| issued.write(dir.path(), name, false))
+            .expect("a certificate");
     }
     dir
 }
@@ -124,5 +155,7 @@ true
     let source = Source::start().await;
     let mut bash = documents::shell(source.cluster.dir.path(), "");
     bash.env("KVORUM_ENDPOINTS", source.cluster.endpoints().join(","));
-    tokio::task::spawn_blocking(move || documents::run(bash, COMMANDS)).await.expect("the expected output");
+    tokio::task::spawn_blocking(move || documents::run(bash, COMMANDS))
+        .await
+        .expect("the expected output");
 }

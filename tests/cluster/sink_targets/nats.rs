@@ -13,7 +13,9 @@ use serde_json::{Value, json};
 use tempfile::TempDir;
 
 use super::nats_proxy::{NatsProxy, PublishFault};
-use super::{Source, assert_ends, assert_fails, certificates, credentials, summary, wait_for_retry};
+use super::{
+    Source, assert_ends, assert_fails, certificates, credentials, summary, wait_for_retry,
+};
 use crate::support::{TIMEOUT, eventually};
 
 /// One server or a cluster, on free ports. The sink and its stream are named `shop`.
@@ -35,11 +37,17 @@ impl Nats {
                 "server_name: n{at}\nlisten: {address:?}\njetstream {{ store_dir: n{at} }}\n{settings}\n"
             );
             if servers > 1 {
-                config += &format!("cluster {{ name: test, listen: {peer:?}, routes: {routes:?} }}\n");
+                config +=
+                    &format!("cluster {{ name: test, listen: {peer:?}, routes: {routes:?} }}\n");
             }
             std::fs::write(dir.path().join(format!("{at}.conf")), config).expect("written");
         }
-        let mut nats = Self { processes: Vec::new(), addresses, dir, _ports: ports };
+        let mut nats = Self {
+            processes: Vec::new(),
+            addresses,
+            dir,
+            _ports: ports,
+        };
         for at in 0..servers {
             let process = nats.spawn(at).await;
             nats.processes.push(process);
@@ -49,20 +57,34 @@ impl Nats {
 
     async fn spawn(&self, at: usize) -> Process {
         let mut command = Command::new("nats-server");
-        command.env("PATH", std::env::var("PATH").unwrap_or_default() + ":/usr/sbin");
-        command.args(["--config", &format!("{at}.conf")]).current_dir(self.dir.path());
+        command.env(
+            "PATH",
+            std::env::var("PATH").unwrap_or_default() + ":/usr/sbin",
+        );
+        command
+            .args(["--config", &format!("{at}.conf")])
+            .current_dir(self.dir.path());
         let process = Process::spawn(&mut command, &self.dir.path().join(format!("{at}.log")));
         let mut process = process.expect("nats-server, which scripts/setup --test installs");
-        process.wait_listening(&self.addresses[at], TIMEOUT).await.expect("nats-server starts");
+        process
+            .wait_listening(&self.addresses[at], TIMEOUT)
+            .await
+            .expect("nats-server starts");
         process
     }
 
     fn sink(&self, source: &Source) -> SinkBuilder {
-        source.sink("shop", &format!("nats://{}", self.addresses.join(",nats://")), &Options::default())
+        source.sink(
+            "shop",
+            &format!("nats://{}", self.addresses.join(",nats://")),
+            &Options::default(),
+        )
     }
 
     async fn client(&self) -> async_nats::Client {
-        async_nats::connect(self.addresses.clone()).await.expect("connected")
+        async_nats::connect(self.addresses.clone())
+            .await
+            .expect("connected")
     }
 
     async fn jetstream(&self) -> Context {
@@ -73,26 +95,52 @@ impl Nats {
     async fn create(&self, config: Config) -> Stream {
         let name = "shop".to_owned();
         let subjects = vec!["kvorum.shop".to_owned()];
-        let config = Config { name, subjects, num_replicas: self.addresses.len(), ..config };
-        let create =
-            async || self.jetstream().await.create_stream(&config).await.map_err(|error| error.to_string());
+        let config = Config {
+            name,
+            subjects,
+            num_replicas: self.addresses.len(),
+            ..config
+        };
+        let create = async || {
+            self.jetstream()
+                .await
+                .create_stream(&config)
+                .await
+                .map_err(|error| error.to_string())
+        };
         eventually("the stream is created", create).await
     }
 
     async fn delete(&self) {
-        self.jetstream().await.delete_stream("shop").await.expect("deleted");
+        self.jetstream()
+            .await
+            .delete_stream("shop")
+            .await
+            .expect("deleted");
     }
 
     /// Returns the summaries of the sink's messages.
     async fn events(&self) -> Vec<String> {
         eventually("the stream is read", async || {
-            let stream =
-                self.jetstream().await.get_stream("shop").await.map_err(|error| error.to_string())?;
+            let stream = self
+                .jetstream()
+                .await
+                .get_stream("shop")
+                .await
+                .map_err(|error| error.to_string())?;
             let state = &stream.cached_info().state;
             let mut events = Vec::new();
             for sequence in state.first_sequence..=state.last_sequence {
-                let message = stream.get_raw_message(sequence).await.map_err(|error| error.to_string())?;
-                events.extend(message.headers.get("Nats-Msg-Id").map(|_| summary(&message.payload)));
+                let message = stream
+                    .get_raw_message(sequence)
+                    .await
+                    .map_err(|error| error.to_string())?;
+                events.extend(
+                    message
+                        .headers
+                        .get("Nats-Msg-Id")
+                        .map(|_| summary(&message.payload)),
+                );
             }
             Ok(events)
         })
@@ -103,7 +151,14 @@ impl Nats {
 /// Creates keys in one transaction, and returns the events of a sink that was started before.
 async fn put_many(source: &Source, count: usize) -> Vec<String> {
     let keys: Vec<String> = (0..count).map(|number| format!("k/{number:04}")).collect();
-    source.put(&keys.iter().map(|key| (key.as_str(), "v")).collect::<Vec<_>>()).await;
+    source
+        .put(
+            &keys
+                .iter()
+                .map(|key| (key.as_str(), "v"))
+                .collect::<Vec<_>>(),
+        )
+        .await;
     keys.iter().map(|key| format!("c {key}")).collect()
 }
 
@@ -114,17 +169,31 @@ async fn a_refused_message_is_never_overtaken_and_expired_ids_cause_no_duplicate
         let source = Source::start().await;
         let nats = Nats::start(servers, "").await;
         let duplicate_window = Duration::from_millis(100);
-        nats.create(Config { max_message_size: 2000, duplicate_window, ..Config::default() }).await;
+        nats.create(Config {
+            max_message_size: 2000,
+            duplicate_window,
+            ..Config::default()
+        })
+        .await;
         let running = source.run(nats.sink(&source)).await;
         // One value exceeds the stream's limit. The other exceeds the server's limit only with its envelope and headers.
         let large = "x".repeat(2000);
         let huge = "x".repeat((1 << 20) - 350);
-        source.put(&[("k/a b.*", "1"), ("k/b", &large), ("k/c", &huge), ("k/d", "1")]).await;
+        source
+            .put(&[
+                ("k/a b.*", "1"),
+                ("k/b", &large),
+                ("k/c", &huge),
+                ("k/d", "1"),
+            ])
+            .await;
         assert_ends(&running, Invalid, "k/b").await;
         assert_eq!(nats.events().await, ["c k/a b.*"]);
 
         tokio::time::sleep(5 * duplicate_window).await;
-        let running = source.run(nats.sink(&source).dead_letters("refused/")).await;
+        let running = source
+            .run(nats.sink(&source).dead_letters("refused/"))
+            .await;
         assert_eq!(nats.events().await, ["c k/a b.*", "c k/d"]);
         assert_eq!(running.status().dead_letters, 2);
     }
@@ -139,14 +208,33 @@ async fn a_second_publisher_causes_no_gap_in_a_transaction_of_over_1000_keys() {
         let stream = nats.create(Config::default()).await;
         let running = source.run(nats.sink(&source)).await;
         let other = nats.jetstream().await;
-        other.publish("kvorum.shop", "other".into()).await.unwrap().await.unwrap();
+        other
+            .publish("kvorum.shop", "other".into())
+            .await
+            .unwrap()
+            .await
+            .unwrap();
         let expected = put_many(&source, 1100).await;
         eventually("the sink publishes", async || {
-            let stored = stream.get_info().await.map_err(|error| error.to_string())?.state.messages;
-            if stored > 10 { Ok(()) } else { Err(format!("{:?}", running.status())) }
+            let stored = stream
+                .get_info()
+                .await
+                .map_err(|error| error.to_string())?
+                .state
+                .messages;
+            if stored > 10 {
+                Ok(())
+            } else {
+                Err(format!("{:?}", running.status()))
+            }
         })
         .await;
-        other.publish("kvorum.shop", "other".into()).await.unwrap().await.unwrap();
+        other
+            .publish("kvorum.shop", "other".into())
+            .await
+            .unwrap()
+            .await
+            .unwrap();
         source.catch_up(&running).await;
         assert_eq!(nats.events().await, expected);
     }
@@ -160,7 +248,12 @@ async fn a_message_that_is_stored_after_its_timeout_is_not_repeated() {
         let nats = Nats::start(servers, "").await;
         nats.create(Config::default()).await;
         let running = source.run(nats.sink(&source)).await;
-        let signal = |signal| nats.processes.iter().try_for_each(|process| process.signal(signal)).unwrap();
+        let signal = |signal| {
+            nats.processes
+                .iter()
+                .try_for_each(|process| process.signal(signal))
+                .unwrap()
+        };
         signal(Signal::STOP);
         let expected = put_many(&source, 5).await;
         wait_for_retry(&running).await;
@@ -178,19 +271,37 @@ async fn a_full_work_queue_loses_nothing_when_its_leader_is_killed() {
         let mut nats = Nats::start(servers, "").await;
         let retention = RetentionPolicy::WorkQueue;
         let discard = DiscardPolicy::New;
-        let stream = nats.create(Config { retention, discard, max_messages: 4, ..Config::default() }).await;
+        let stream = nats
+            .create(Config {
+                retention,
+                discard,
+                max_messages: 4,
+                ..Config::default()
+            })
+            .await;
         let running = source.run(nats.sink(&source)).await;
         let expected = put_many(&source, 10).await;
         wait_for_retry(&running).await;
         assert_eq!(nats.events().await, expected[..4]);
 
         let info = stream.get_info().await.unwrap();
-        let leader: usize = info.cluster.and_then(|cluster| cluster.leader?[1..].parse().ok()).unwrap_or(0);
+        let leader: usize = info
+            .cluster
+            .and_then(|cluster| cluster.leader?[1..].parse().ok())
+            .unwrap_or(0);
         nats.processes[leader].kill().unwrap();
         nats.processes[leader] = nats.spawn(leader).await;
-        let larger = Config { max_messages: 100, ..info.config };
-        let update =
-            async || nats.jetstream().await.update_stream(&larger).await.map_err(|error| error.to_string());
+        let larger = Config {
+            max_messages: 100,
+            ..info.config
+        };
+        let update = async || {
+            nats.jetstream()
+                .await
+                .update_stream(&larger)
+                .await
+                .map_err(|error| error.to_string())
+        };
         eventually("the limit is raised", update).await;
         source.catch_up(&running).await;
         // NATS 2.9 can store a message of a replicated work queue twice.
@@ -207,10 +318,16 @@ async fn messages_that_the_server_has_forgotten_are_repeated_with_the_same_ids()
     let source = Source::start().await;
     let mut nats = Nats::start(1, "").await;
     let stream = nats
-        .create(Config { retention: RetentionPolicy::WorkQueue, max_message_size: 2000, ..Config::default() })
+        .create(Config {
+            retention: RetentionPolicy::WorkQueue,
+            max_message_size: 2000,
+            ..Config::default()
+        })
         .await;
     let running = source.run(nats.sink(&source)).await;
-    source.put(&[("k/a", "1"), ("k/b", &"x".repeat(2000))]).await;
+    source
+        .put(&[("k/a", "1"), ("k/b", &"x".repeat(2000))])
+        .await;
     assert_ends(&running, Invalid, "k/b").await;
     let first = stream.get_raw_message(1).await.unwrap();
     stream.purge().await.unwrap();
@@ -218,8 +335,18 @@ async fn messages_that_the_server_has_forgotten_are_repeated_with_the_same_ids()
     nats.processes[0].wait().await.unwrap();
     nats.processes[0] = nats.spawn(0).await;
 
-    source.run(nats.sink(&source).dead_letters("refused/")).await;
-    let second = nats.jetstream().await.get_stream("shop").await.unwrap().get_raw_message(2).await.unwrap();
+    source
+        .run(nats.sink(&source).dead_letters("refused/"))
+        .await;
+    let second = nats
+        .jetstream()
+        .await
+        .get_stream("shop")
+        .await
+        .unwrap()
+        .get_raw_message(2)
+        .await
+        .unwrap();
     assert_eq!(
         (first.headers.get("Nats-Msg-Id"), &first.payload),
         (second.headers.get("Nats-Msg-Id"), &second.payload)
@@ -250,18 +377,39 @@ async fn a_lost_stream_stops_the_sink_and_a_rebuild_refills_a_purged_one() {
 async fn streams_that_drop_acknowledged_messages_are_rejected() {
     let source = Source::start().await;
     let nats = Nats::start(1, "").await;
-    nats.create(Config { retention: RetentionPolicy::Interest, ..Config::default() }).await;
+    nats.create(Config {
+        retention: RetentionPolicy::Interest,
+        ..Config::default()
+    })
+    .await;
     assert_fails(nats.sink(&source), Invalid, "interest retention").await;
     nats.delete().await;
-    nats.create(Config { discard: DiscardPolicy::New, max_bytes: 1 << 20, ..Config::default() }).await;
-    if nats.client().await.server_info().version.starts_with("2.9.") {
+    nats.create(Config {
+        discard: DiscardPolicy::New,
+        max_bytes: 1 << 20,
+        ..Config::default()
+    })
+    .await;
+    if nats
+        .client()
+        .await
+        .server_info()
+        .version
+        .starts_with("2.9.")
+    {
         assert_fails(nats.sink(&source), Invalid, "max_bytes").await;
     } else {
         source.run(nats.sink(&source)).await;
     }
     for subject in ["a b", "a.*", "a..b", ""] {
-        let options = Options { subject: Some(subject.to_owned()), ..Options::default() };
-        assert!(kvorum_sinks::open("nats://localhost", options).is_err(), "{subject}");
+        let options = Options {
+            subject: Some(subject.to_owned()),
+            ..Options::default()
+        };
+        assert!(
+            kvorum_sinks::open("nats://localhost", options).is_err(),
+            "{subject}"
+        );
     }
 }
 
@@ -277,7 +425,11 @@ async fn tls_and_passwords_work_and_wrong_ones_end_the_sink() {
             { user: ada, password: correct }
             { user: bob, password: correct, permissions: { publish: "$JS.API.>" } }
         ] }"#;
-    let nats = Nats::start(1, &settings.replace("DIR", &trusted.path().to_string_lossy())).await;
+    let nats = Nats::start(
+        1,
+        &settings.replace("DIR", &trusted.path().to_string_lossy()),
+    )
+    .await;
     let sink = |user: &str, dir: &TempDir, password: &str| {
         source.sink(
             "shop",
@@ -299,8 +451,15 @@ async fn another_stream_or_subject_needs_a_rebuild() {
     let nats = Nats::start(1, "").await;
     source.run(nats.sink(&source)).await.stop().await;
     let url = format!("nats://{}", nats.addresses[0]);
-    for (stream, subject) in [(Some("other".to_owned()), None), (None, Some("other".to_owned()))] {
-        let options = Options { stream, subject, ..Options::default() };
+    for (stream, subject) in [
+        (Some("other".to_owned()), None),
+        (None, Some("other".to_owned())),
+    ] {
+        let options = Options {
+            stream,
+            subject,
+            ..Options::default()
+        };
         assert_fails(source.sink("shop", &url, &options), TooOld, "has changed").await;
     }
     source.run(nats.sink(&source)).await.stop().await;
@@ -312,7 +471,9 @@ async fn an_ambiguous_reply_causes_neither_a_gap_nor_a_duplicate() {
     let source = Source::start().await;
     let nats = Nats::start(1, "").await;
     let proxy = NatsProxy::start(nats.addresses[0].clone()).await;
-    let running = source.run(source.sink("shop", &proxy.url, &Options::default())).await;
+    let running = source
+        .run(source.sink("shop", &proxy.url, &Options::default()))
+        .await;
     let error = |code: u16, err_code: u16, description: &str| {
         let error = json!({ "code": code, "err_code": err_code, "description": description });
         json!({ "stream": "shop", "seq": 0, "error": error })
@@ -324,13 +485,22 @@ async fn an_ambiguous_reply_causes_neither_a_gap_nor_a_duplicate() {
         json!({ "stream": "shop", "seq": 0, "duplicate": true }),
     ] {
         for is_stored in [false, true] {
-            *proxy.fault.lock() = Some(PublishFault { reply: reply.clone(), is_stored });
+            *proxy.fault.lock() = Some(PublishFault {
+                reply: reply.clone(),
+                is_stored,
+            });
             let keys = ["a", "b"].map(|name| format!("k/{}{name}", expected.len()));
-            source.put(&keys.each_ref().map(|key| (key.as_str(), "v"))).await;
+            source
+                .put(&keys.each_ref().map(|key| (key.as_str(), "v")))
+                .await;
             source.catch_up(&running).await;
             expected.extend(keys.map(|key| format!("c {key}")));
             assert!(proxy.fault.lock().is_none());
-            assert_eq!(nats.events().await, expected, "{reply}, stored: {is_stored}");
+            assert_eq!(
+                nats.events().await,
+                expected,
+                "{reply}, stored: {is_stored}"
+            );
         }
     }
 }
@@ -342,8 +512,13 @@ async fn a_stream_with_atomic_batches_accepts_a_large_transaction_with_known_ids
     for servers in [1, 3] {
         let source = Source::start().await;
         let nats = Nats::start(servers, "").await;
-        let stream =
-            nats.create(Config { discard: DiscardPolicy::New, max_messages: 4, ..Config::default() }).await;
+        let stream = nats
+            .create(Config {
+                discard: DiscardPolicy::New,
+                max_messages: 4,
+                ..Config::default()
+            })
+            .await;
         let running = source.run(nats.sink(&source)).await;
         let expected = put_many(&source, 1100).await;
         wait_for_retry(&running).await;
@@ -352,12 +527,24 @@ async fn a_stream_with_atomic_batches_accepts_a_large_transaction_with_known_ids
         let client = nats.client().await;
         let mut config = json!(stream.cached_info().config);
         (config["allow_atomic"], config["max_msgs"]) = (true.into(), (-1).into());
-        let reply = client.request("$JS.API.STREAM.UPDATE.shop", config.to_string().into()).await.unwrap();
+        let reply = client
+            .request("$JS.API.STREAM.UPDATE.shop", config.to_string().into())
+            .await
+            .unwrap();
         let reply: Value = serde_json::from_slice(&reply.payload).unwrap();
         assert_eq!(reply["config"]["max_msgs"], -1, "{reply}");
-        assert_eq!(reply["config"]["allow_atomic"] == true, client.is_server_compatible(2, 12, 0));
+        assert_eq!(
+            reply["config"]["allow_atomic"] == true,
+            client.is_server_compatible(2, 12, 0)
+        );
         // This message hides the sink's position, so the sink repeats the whole transaction.
-        nats.jetstream().await.publish("kvorum.shop", "other".into()).await.unwrap().await.unwrap();
+        nats.jetstream()
+            .await
+            .publish("kvorum.shop", "other".into())
+            .await
+            .unwrap()
+            .await
+            .unwrap();
         source.run(nats.sink(&source)).await;
         assert_eq!(nats.events().await, expected);
     }
@@ -379,7 +566,14 @@ async fn another_cluster_sends_nothing_to_a_stream_without_a_rebuild() {
     assert_eq!(nats.events().await, ["r k/a"]);
 
     // Consumers may have taken all messages.
-    nats.jetstream().await.get_stream("shop").await.unwrap().purge().await.unwrap();
+    nats.jetstream()
+        .await
+        .get_stream("shop")
+        .await
+        .unwrap()
+        .purge()
+        .await
+        .unwrap();
     assert_fails(nats.sink(&other), TooOld, "no checkpoint of this sink").await;
     other.run(nats.sink(&other).rebuild()).await;
     assert_eq!(nats.events().await, ["t", "r k/b"]);

@@ -25,7 +25,10 @@ impl NatsProxy {
     pub async fn start(server: String) -> Arc<Self> {
         let listener = TcpListener::bind("127.0.0.1:0").await.expect("a free port");
         let url = format!("nats://{}", listener.local_addr().expect("an address"));
-        let proxy = Arc::new(Self { url, fault: Mutex::default() });
+        let proxy = Arc::new(Self {
+            url,
+            fault: Mutex::default(),
+        });
         let shared = Arc::clone(&proxy);
         tokio::spawn(async move {
             while let Ok((client, _)) = listener.accept().await {
@@ -52,15 +55,22 @@ impl NatsProxy {
     ) -> io::Result<()> {
         let mut line = String::new();
         while client.read_line(&mut line).await? > 0 {
-            let fault = self.fault.lock().take_if(|_| line.starts_with("HPUB kvorum.shop "));
+            let fault = self
+                .fault
+                .lock()
+                .take_if(|_| line.starts_with("HPUB kvorum.shop "));
             if let Some(PublishFault { reply, is_stored }) = fault {
                 let words: Vec<&str> = line.split_whitespace().collect();
-                let [_, subject, inbox, header_bytes, total_bytes] = words[..] else { panic!("{line}") };
+                let [_, subject, inbox, header_bytes, total_bytes] = words[..] else {
+                    panic!("{line}")
+                };
                 let mut message = vec![0; total_bytes.parse::<usize>().expect("a size") + 2];
                 client.read_exact(&mut message).await?;
                 if is_stored {
                     server
-                        .write_all(format!("HPUB {subject} {header_bytes} {total_bytes}\r\n").as_bytes())
+                        .write_all(
+                            format!("HPUB {subject} {header_bytes} {total_bytes}\r\n").as_bytes(),
+                        )
                         .await?;
                     server.write_all(&message).await?;
                 }

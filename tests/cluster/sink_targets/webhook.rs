@@ -58,17 +58,27 @@ impl Receiver {
     async fn start() -> Arc<Self> {
         let certificates = certificates();
         let chain = vec![
-            CertificateDer::from_pem_file(certificates.path().join("server.crt")).expect("a certificate"),
+            CertificateDer::from_pem_file(certificates.path().join("server.crt"))
+                .expect("a certificate"),
         ];
-        let key = PrivateKeyDer::from_pem_file(certificates.path().join("server.key")).expect("a key");
-        let tls =
-            ServerConfig::builder_with_provider(kvorum_tls::provider()).with_safe_default_protocol_versions();
-        let tls =
-            tls.and_then(|tls| tls.with_no_client_auth().with_single_cert(chain, key)).expect("valid files");
+        let key =
+            PrivateKeyDer::from_pem_file(certificates.path().join("server.key")).expect("a key");
+        let tls = ServerConfig::builder_with_provider(kvorum_tls::provider())
+            .with_safe_default_protocol_versions();
+        let tls = tls
+            .and_then(|tls| tls.with_no_client_auth().with_single_cert(chain, key))
+            .expect("valid files");
         let listener = TcpListener::bind("127.0.0.1:0").await.expect("a free port");
-        let url = format!("https://{}/events", listener.local_addr().expect("an address"));
-        let receiver =
-            Arc::new(Self { url, certificates, requests: Mutex::default(), statuses: Mutex::default() });
+        let url = format!(
+            "https://{}/events",
+            listener.local_addr().expect("an address")
+        );
+        let receiver = Arc::new(Self {
+            url,
+            certificates,
+            requests: Mutex::default(),
+            statuses: Mutex::default(),
+        });
         let shared = Arc::clone(&receiver);
         let router = axum::Router::new().fallback(move |headers: HeaderMap, body: Bytes| {
             std::future::ready((
@@ -76,12 +86,18 @@ impl Receiver {
                 [("retry-after", "1"), ("location", "/other")],
             ))
         });
-        tokio::spawn(axum::serve(TlsListener(listener, Arc::new(tls).into()), router).into_future());
+        tokio::spawn(
+            axum::serve(TlsListener(listener, Arc::new(tls).into()), router).into_future(),
+        );
         receiver
     }
 
     fn receive(&self, headers: HeaderMap, body: Bytes) -> StatusCode {
-        if Webhook::new(SECRET).expect("a secret").verify(&body, &headers).is_err() {
+        if Webhook::new(SECRET)
+            .expect("a secret")
+            .verify(&body, &headers)
+            .is_err()
+        {
             return StatusCode::UNAUTHORIZED;
         }
         self.requests.lock().push((headers, body));
@@ -89,7 +105,11 @@ impl Receiver {
     }
 
     fn sink(&self, source: &Source, secrets: &str) -> SinkBuilder {
-        source.sink("shop", &self.url, &credentials(self.certificates.path(), secrets))
+        source.sink(
+            "shop",
+            &self.url,
+            &credentials(self.certificates.path(), secrets),
+        )
     }
 }
 
@@ -98,15 +118,22 @@ async fn events_arrive_in_order_and_a_retry_has_the_same_id_and_a_new_signature(
     let source = Source::start().await;
     let receiver = Receiver::start().await;
     source.client.put("k/a", vec![0xff_u8]).await.unwrap();
-    let running = source.run(receiver.sink(&source, &format!("{OTHER_SECRET} {SECRET}"))).await;
+    let running = source
+        .run(receiver.sink(&source, &format!("{OTHER_SECRET} {SECRET}")))
+        .await;
     receiver.statuses.lock().extend([200, 503]);
-    source.put(&[("k/a", "1"), ("k/b", ""), ("k/c", "1\n2")]).await;
+    source
+        .put(&[("k/a", "1"), ("k/b", ""), ("k/c", "1\n2")])
+        .await;
     source.client.delete("k/a").await.unwrap();
     source.catch_up(&running).await;
 
     let requests = receiver.requests.lock();
     let events: Vec<_> = requests.iter().map(|(_, body)| summary(body)).collect();
-    assert_eq!(events, ["r k/a", "u k/a", "c k/b", "c k/b", "c k/c", "d k/a"]);
+    assert_eq!(
+        events,
+        ["r k/a", "u k/a", "c k/b", "c k/b", "c k/c", "d k/a"]
+    );
     for (headers, body) in requests.iter() {
         assert!(
             requests
@@ -114,7 +141,10 @@ async fn events_arrive_in_order_and_a_retry_has_the_same_id_and_a_new_signature(
                 .all(|other| (other.0["webhook-id"] == headers["webhook-id"]) == (other.1 == *body))
         );
     }
-    assert_ne!(requests[2].0["webhook-timestamp"], requests[3].0["webhook-timestamp"]);
+    assert_ne!(
+        requests[2].0["webhook-timestamp"],
+        requests[3].0["webhook-timestamp"]
+    );
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -125,7 +155,9 @@ async fn only_the_refusal_of_an_event_creates_a_dead_letter() {
     let foreign = certificates();
     let sink = |secret| receiver.sink(&source, secret).dead_letters("refused/");
     source.run(sink(SECRET)).await.stop().await;
-    source.put(&[("k/a", "1"), ("k/b", "1"), ("k/c", "1")]).await;
+    source
+        .put(&[("k/a", "1"), ("k/b", "1"), ("k/c", "1")])
+        .await;
     assert_fails(
         source.sink("shop", &receiver.url, &credentials(foreign.path(), SECRET)),
         Denied,
@@ -142,8 +174,15 @@ async fn only_the_refusal_of_an_event_creates_a_dead_letter() {
     assert_eq!(source.run(sink(SECRET)).await.status().dead_letters, 2);
 
     let requests = receiver.requests.lock();
-    assert_eq!((requests.len(), summary(&requests[7].1).as_str()), (8, "c k/c"));
-    assert!(requests[..6].iter().all(|(headers, _)| headers["webhook-id"] == requests[0].0["webhook-id"]));
+    assert_eq!(
+        (requests.len(), summary(&requests[7].1).as_str()),
+        (8, "c k/c")
+    );
+    assert!(
+        requests[..6]
+            .iter()
+            .all(|(headers, _)| headers["webhook-id"] == requests[0].0["webhook-id"])
+    );
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -156,11 +195,21 @@ async fn another_address_needs_a_rebuild_but_another_token_does_not() {
     receiver.statuses.lock().push_back(410);
     assert_fails(sink("/mistyped"), Invalid, "410").await;
     source.run(sink("")).await.stop().await;
-    assert_fails(source.sink("shop", "https://127.0.0.1:1/events", &options), TooOld, "--rebuild").await;
+    assert_fails(
+        source.sink("shop", "https://127.0.0.1:1/events", &options),
+        TooOld,
+        "--rebuild",
+    )
+    .await;
     assert_fails(sink("/new"), TooOld, "--rebuild").await;
     source.run(sink("?token=2")).await.stop().await;
     source.run(sink("/new").rebuild()).await.stop().await;
-    let events: Vec<_> = receiver.requests.lock().iter().map(|(_, body)| summary(body)).collect();
+    let events: Vec<_> = receiver
+        .requests
+        .lock()
+        .iter()
+        .map(|(_, body)| summary(body))
+        .collect();
     assert_eq!(events, ["r k/a", "r k/a", "t", "r k/a"]);
 }
 
@@ -169,15 +218,37 @@ async fn another_address_needs_a_rebuild_but_another_token_does_not() {
 async fn no_event_of_a_replaced_process_follows_the_truncation() {
     let source = Source::start().await;
     let receiver = Receiver::start().await;
-    let _replaced = source.run(receiver.sink(&source, SECRET).takeover_after(Duration::from_secs(5))).await;
-    let keys: Vec<String> = (0..9000).map(|number| format!("k/{number}")).collect();
-    source.put(&keys.iter().map(|key| (key.as_str(), "v")).collect::<Vec<_>>()).await;
-    eventually("the batch has begun", async || require(receiver.requests.lock().len() > 1, "not yet")).await;
-    let rebuild = receiver.sink(&source, SECRET).rebuild().start().unwrap();
-    eventually("the snapshot has begun", async || require(rebuild.status().snapshot_rows > 0, "not yet"))
+    let _replaced = source
+        .run(
+            receiver
+                .sink(&source, SECRET)
+                .takeover_after(Duration::from_secs(5)),
+        )
         .await;
-    let mut operations: Vec<_> =
-        receiver.requests.lock().iter().map(|(_, body)| summary(body).remove(0)).collect();
+    let keys: Vec<String> = (0..9000).map(|number| format!("k/{number}")).collect();
+    source
+        .put(
+            &keys
+                .iter()
+                .map(|key| (key.as_str(), "v"))
+                .collect::<Vec<_>>(),
+        )
+        .await;
+    eventually("the batch has begun", async || {
+        require(receiver.requests.lock().len() > 1, "not yet")
+    })
+    .await;
+    let rebuild = receiver.sink(&source, SECRET).rebuild().start().unwrap();
+    eventually("the snapshot has begun", async || {
+        require(rebuild.status().snapshot_rows > 0, "not yet")
+    })
+    .await;
+    let mut operations: Vec<_> = receiver
+        .requests
+        .lock()
+        .iter()
+        .map(|(_, body)| summary(body).remove(0))
+        .collect();
     operations.dedup();
     assert_eq!(operations, ['c', 't', 'r']);
 }
@@ -201,11 +272,19 @@ async fn a_secret_url_can_be_in_a_file_or_the_environment_and_is_never_shown() {
         ("consumer list --output json", "", 0),
     ] {
         let mut command = kvorum();
-        command.current_dir(dir).args(line.split(' ')).env("KVORUM_ENDPOINTS", &source.cluster.nodes[0].grpc);
-        command.env("KVORUM_TO", variable).env("KVORUM_TO_SECRET", SECRET);
+        command
+            .current_dir(dir)
+            .args(line.split(' '))
+            .env("KVORUM_ENDPOINTS", &source.cluster.nodes[0].grpc);
+        command
+            .env("KVORUM_TO", variable)
+            .env("KVORUM_TO_SECRET", SECRET);
         let output = tokio::task::block_in_place(|| command.output()).unwrap();
         let text = String::from_utf8([output.stdout, output.stderr].concat()).unwrap();
-        assert!(output.status.code() == Some(code) && !text.contains("hunter2"), "{line}: {text}");
+        assert!(
+            output.status.code() == Some(code) && !text.contains("hunter2"),
+            "{line}: {text}"
+        );
     }
     assert_eq!(receiver.requests.lock().len(), 3);
 }
@@ -216,14 +295,27 @@ async fn dead_letters_reach_their_limit_without_a_count_for_each_one() {
     let source = Source::start().await;
     let receiver = Receiver::start().await;
     for (prefix, count) in [("refused/shop/", 9950), ("k/", 51)] {
-        let keys: Vec<String> = (0..count).map(|number| format!("{prefix}{number:02}")).collect();
-        source.put(&keys.iter().map(|key| (key.as_str(), "v")).collect::<Vec<_>>()).await;
+        let keys: Vec<String> = (0..count)
+            .map(|number| format!("{prefix}{number:02}"))
+            .collect();
+        source
+            .put(
+                &keys
+                    .iter()
+                    .map(|key| (key.as_str(), "v"))
+                    .collect::<Vec<_>>(),
+            )
+            .await;
     }
     receiver.statuses.lock().extend([422; 200]);
     let sink = || receiver.sink(&source, SECRET).dead_letters("refused/");
     assert_fails(sink(), Invalid, "k/50").await;
-    let scans =
-        metric(&source.cluster.nodes[0], r#"kvorum_requests_total{kind="scan",outcome="ok"}"#).await.unwrap();
+    let scans = metric(
+        &source.cluster.nodes[0],
+        r#"kvorum_requests_total{kind="scan",outcome="ok"}"#,
+    )
+    .await
+    .unwrap();
     assert!((1.0..50.0).contains(&scans), "{scans} scans");
     // The batch is repeated, and its earlier dead letters don't count twice.
     source.client.delete("refused/shop/00").await.unwrap();
@@ -235,13 +327,25 @@ async fn a_refused_rebuild_keeps_the_checkpoint_and_requests_name_their_source()
     let source = Source::start().await;
     let receiver = Receiver::start().await;
     source.put(&[("k/a", "1")]).await;
-    source.run(receiver.sink(&source, SECRET)).await.stop().await;
+    source
+        .run(receiver.sink(&source, SECRET))
+        .await
+        .stop()
+        .await;
     source.client.delete("k/a").await.unwrap();
-    assert_fails(receiver.sink(&source, SECRET).rebuild(), Invalid, "last copy").await;
+    assert_fails(
+        receiver.sink(&source, SECRET).rebuild(),
+        Invalid,
+        "last copy",
+    )
+    .await;
     source.run(receiver.sink(&source, SECRET)).await;
 
     let requests = receiver.requests.lock();
     let events: Vec<_> = requests.iter().map(|(_, body)| summary(body)).collect();
     assert_eq!(events, ["r k/a", "d k/a"]);
-    assert_eq!(requests[0].0["kvorum-cluster"], source.client.connection().cluster_id());
+    assert_eq!(
+        requests[0].0["kvorum-cluster"],
+        source.client.connection().cluster_id()
+    );
 }

@@ -37,35 +37,62 @@ impl ScenarioOutput {
     /// Runs some scenarios of a program, or all if `scenarios` is empty.
     pub async fn of(program: &str, addresses: &str, scenarios: &[&str]) -> Self {
         let mut command = Command::new(python());
-        command.arg("-B").arg(Path::new(DIRECTORY).join(program)).arg(addresses).args(scenarios);
-        let output =
-            command.env("no_proxy", "127.0.0.1").kill_on_drop(true).output().await.expect("Python starts");
-        let [observations, messages] =
-            [output.stdout, output.stderr].map(|bytes| String::from_utf8_lossy(&bytes).into_owned());
-        Self { succeeded: output.status.success(), observations, messages }
+        command
+            .arg("-B")
+            .arg(Path::new(DIRECTORY).join(program))
+            .arg(addresses)
+            .args(scenarios);
+        let output = command
+            .env("no_proxy", "127.0.0.1")
+            .kill_on_drop(true)
+            .output()
+            .await
+            .expect("Python starts");
+        let [observations, messages] = [output.stdout, output.stderr]
+            .map(|bytes| String::from_utf8_lossy(&bytes).into_owned());
+        Self {
+            succeeded: output.status.success(),
+            observations,
+            messages,
+        }
     }
 
     /// Checks that all scenarios have run to their end, and returns their observations.
     pub fn assert_success(&self) -> &str {
-        assert!(self.succeeded && !self.observations.is_empty(), "{}", self.messages);
+        assert!(
+            self.succeeded && !self.observations.is_empty(),
+            "{}",
+            self.messages
+        );
         &self.observations
     }
 }
 
 fn parse(observations: &str) -> BTreeMap<&str, &str> {
-    observations.lines().map(|line| line.split_once(" = ").unwrap_or((line, ""))).collect()
+    observations
+        .lines()
+        .map(|line| line.split_once(" = ").unwrap_or((line, "")))
+        .collect()
 }
 
 pub fn differences(temporal: &str, kvorum: &str) -> Differences {
     let sides = [parse(temporal), parse(kvorum)];
-    let values = |key: &str| sides.each_ref().map(|side| side.get(key).map(|value| (*value).to_owned()));
+    let values = |key: &str| {
+        sides
+            .each_ref()
+            .map(|side| side.get(key).map(|value| (*value).to_owned()))
+    };
     let keys = sides.iter().flat_map(BTreeMap::keys);
-    keys.map(|key| ((*key).to_owned(), values(key))).filter(|(_, [one, other])| one != other).collect()
+    keys.map(|key| ((*key).to_owned(), values(key)))
+        .filter(|(_, [one, other])| one != other)
+        .collect()
 }
 
 pub fn describe(differences: &Differences) -> String {
     let describe_one = |(key, values): (&String, &[Option<String>; 2])| {
-        let [temporal, kvorum] = values.each_ref().map(|value| value.as_deref().unwrap_or("nothing"));
+        let [temporal, kvorum] = values
+            .each_ref()
+            .map(|value| value.as_deref().unwrap_or("nothing"));
         format!("{key}\n  Temporal: {temporal}\n  kvorum:   {kvorum}\n")
     };
     differences.iter().map(describe_one).collect()
@@ -93,7 +120,10 @@ pub async fn assert_same_as_temporal(program: &str, cluster: &Cluster, intended:
         found.retain(|key, _| !intended.contains(&key.as_str()));
     })
     .await;
-    assert!(unseen.is_empty(), "{unseen:?} are listed as differences, but both servers agree");
+    assert!(
+        unseen.is_empty(),
+        "{unseen:?} are listed as differences, but both servers agree"
+    );
 }
 
 /// Runs a program with both servers, and checks that `remove_intended` leaves no differences. Returns kvorum's observations.
@@ -103,15 +133,20 @@ pub async fn compare(
     mut remove_intended: impl FnMut(&mut Differences),
 ) -> String {
     let addresses = addresses(cluster);
-    let (own, mut reference) =
-        tokio::join!(ScenarioOutput::of(program, &addresses, &[]), run_against_temporal(program, &[]));
+    let (own, mut reference) = tokio::join!(
+        ScenarioOutput::of(program, &addresses, &[]),
+        run_against_temporal(program, &[])
+    );
     let mut found = differences(&reference.observations, own.assert_success());
     remove_intended(&mut found);
     for _ in 0..REFERENCE_RETRIES {
         if found.is_empty() {
             break;
         }
-        println!("running these scenarios against Temporal again:\n{}", describe(&found));
+        println!(
+            "running these scenarios against Temporal again:\n{}",
+            describe(&found)
+        );
         let scenarios: BTreeSet<&str> = found.keys().map(|key| scenario_of(key)).collect();
         reference = run_against_temporal(program, &Vec::from_iter(scenarios.iter().copied())).await;
         let mut remaining = differences(&reference.observations, &own.observations);
@@ -119,14 +154,22 @@ pub async fn compare(
         remove_intended(&mut remaining);
         found = remaining;
     }
-    let messages = format!("---- with kvorum:\n{}---- with Temporal:\n{}", own.messages, reference.messages);
+    let messages = format!(
+        "---- with kvorum:\n{}---- with Temporal:\n{}",
+        own.messages, reference.messages
+    );
     assert!(found.is_empty(), "{}{messages}", describe(&found));
     own.observations
 }
 
 #[test]
 fn changed_and_missing_observations_are_differences() {
-    let found =
-        differences("s: same = 1\ns: changed = 2\ns: lost = 3", "s: same = 1\ns: changed = 4\nt: new = 5");
-    assert_eq!(Vec::from_iter(found.keys()), ["s: changed", "s: lost", "t: new"]);
+    let found = differences(
+        "s: same = 1\ns: changed = 2\ns: lost = 3",
+        "s: same = 1\ns: changed = 4\nt: new = 5",
+    );
+    assert_eq!(
+        Vec::from_iter(found.keys()),
+        ["s: changed", "s: lost", "t: new"]
+    );
 }

@@ -21,7 +21,11 @@ fn listed_fields() -> BTreeSet<ListedField> {
         let cells = Vec::from_iter(row.split('|').map(str::trim));
         let server = cells[1];
         let fields = cells[2];
-        fields.split('`').skip(1).step_by(2).map(move |field| (server, field))
+        fields
+            .split('`')
+            .skip(1)
+            .step_by(2)
+            .map(move |field| (server, field))
     })
     .collect()
 }
@@ -31,12 +35,25 @@ fn remove_listed(found: &mut Differences, listed: &BTreeSet<ListedField>) -> BTr
     let paths = BTreeSet::from_iter(found.keys().cloned());
     let mut seen = BTreeSet::new();
     found.retain(|path, [temporal, _]| {
-        if path.match_indices(' ').any(|(end, _)| paths.contains(&path[..end])) {
+        if path
+            .match_indices(' ')
+            .any(|(end, _)| paths.contains(&path[..end]))
+        {
             return false;
         }
-        let setter = if temporal.is_some() { "Temporal" } else { "kvorum" };
-        let is_last = |field: &str| path.strip_suffix(field).is_some_and(|rest| rest.ends_with([' ', '.']));
-        let entry = listed.iter().copied().find(|(server, field)| *server == setter && is_last(field));
+        let setter = if temporal.is_some() {
+            "Temporal"
+        } else {
+            "kvorum"
+        };
+        let is_last = |field: &str| {
+            path.strip_suffix(field)
+                .is_some_and(|rest| rest.ends_with([' ', '.']))
+        };
+        let entry = listed
+            .iter()
+            .copied()
+            .find(|(server, field)| *server == setter && is_last(field));
         seen.extend(entry);
         entry.is_none()
     });
@@ -48,20 +65,40 @@ fn remove_listed(found: &mut Differences, listed: &BTreeSet<ListedField>) -> BTr
 async fn the_responses_of_all_calls_have_the_same_fields_as_with_temporal() {
     let listed = listed_fields();
     let mut seen = BTreeSet::new();
-    let observed =
-        compare("fields.py", &start_single_node().await, |found| seen.extend(remove_listed(found, &listed)))
-            .await;
-    let outdated = Vec::from_iter(listed.difference(&seen).filter(|(_, field)| !OCCASIONAL.contains(field)));
-    assert!(outdated.is_empty(), "the guide lists {outdated:?}, but both servers agree");
-    let names = METHODS.iter().filter_map(|method| method.path.rsplit('/').next());
-    let untested = Vec::from_iter(names.filter(|name| !observed.contains(&format!(": {name} 1 = \"OK\""))));
-    assert!(untested.is_empty(), "fields.py has no successful call of {untested:?}");
+    let observed = compare("fields.py", &start_single_node().await, |found| {
+        seen.extend(remove_listed(found, &listed))
+    })
+    .await;
+    let outdated = Vec::from_iter(
+        listed
+            .difference(&seen)
+            .filter(|(_, field)| !OCCASIONAL.contains(field)),
+    );
+    assert!(
+        outdated.is_empty(),
+        "the guide lists {outdated:?}, but both servers agree"
+    );
+    let names = METHODS
+        .iter()
+        .filter_map(|method| method.path.rsplit('/').next());
+    let untested =
+        Vec::from_iter(names.filter(|name| !observed.contains(&format!(": {name} 1 = \"OK\""))));
+    assert!(
+        untested.is_empty(),
+        "fields.py has no successful call of {untested:?}"
+    );
 }
 
 #[test]
 fn a_listed_field_excuses_only_its_own_absence_from_one_server() {
     let listed = BTreeSet::from([("Temporal", "A.b")]);
-    let mut found = differences("1 A.b\n1 A.b B.c\n2 A.b\n2 A.b B.c\n3 OtherA.b", "2 A.b\n4 A.b");
+    let mut found = differences(
+        "1 A.b\n1 A.b B.c\n2 A.b\n2 A.b B.c\n3 OtherA.b",
+        "2 A.b\n4 A.b",
+    );
     assert_eq!(remove_listed(&mut found, &listed), listed);
-    assert_eq!(Vec::from_iter(found.keys()), ["2 A.b B.c", "3 OtherA.b", "4 A.b"]);
+    assert_eq!(
+        Vec::from_iter(found.keys()),
+        ["2 A.b B.c", "3 OtherA.b", "4 A.b"]
+    );
 }

@@ -12,15 +12,26 @@ async fn run_program(program: &str, settings: &[&str]) {
     let cluster = start().await;
     let source = RealTemporal::start_with(settings).await;
     let mut command = Command::new(python());
-    command.arg("-B").arg(Path::new(DIRECTORY).join(program)).arg(addresses(&cluster)).kill_on_drop(true);
+    command
+        .arg("-B")
+        .arg(Path::new(DIRECTORY).join(program))
+        .arg(addresses(&cluster))
+        .kill_on_drop(true);
     command
         .env("SOURCE", &source.address)
         .env("PROGRAM", kvorum().get_program())
         .env("no_proxy", "127.0.0.1");
-    let output =
-        command.env("KVORUM_ENDPOINTS", cluster.endpoints().join(",")).output().await.expect("Python starts");
+    let output = command
+        .env("KVORUM_ENDPOINTS", cluster.endpoints().join(","))
+        .output()
+        .await
+        .expect("Python starts");
     println!("{}", String::from_utf8_lossy(&output.stdout));
-    assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
+    assert!(
+        output.status.success(),
+        "{}",
+        String::from_utf8_lossy(&output.stderr)
+    );
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -23,26 +23,37 @@ const MAX_GROWTH_MIB: u64 = 400;
 
 /// Returns a Python interpreter that has the packages in `requirements.txt`.
 fn python() -> PathBuf {
-    tokio::task::block_in_place(|| crate::examples::python(&Path::new(DIRECTORY).join("requirements.txt")))
+    tokio::task::block_in_place(|| {
+        crate::examples::python(&Path::new(DIRECTORY).join("requirements.txt"))
+    })
 }
 
 /// Returns the `temporal` command.
 fn temporal() -> Command {
     let mut command = Command::new(python().with_file_name("temporal"));
-    command.args(["--disable-config-file", "--disable-config-env"]).stdin(Stdio::null()).kill_on_drop(true);
+    command
+        .args(["--disable-config-file", "--disable-config-env"])
+        .stdin(Stdio::null())
+        .kill_on_drop(true);
     command
 }
 
 async fn wait_until_ready(address: &str) {
-    eventually(&format!("the Temporal API at {address} is ready"), async || {
-        let output =
-            temporal().args(["workflow", "count", "--address", address]).output().await.expect("started");
-        output
-            .status
-            .success()
-            .then_some(())
-            .ok_or_else(|| String::from_utf8_lossy(&output.stderr).into_owned())
-    })
+    eventually(
+        &format!("the Temporal API at {address} is ready"),
+        async || {
+            let output = temporal()
+                .args(["workflow", "count", "--address", address])
+                .output()
+                .await
+                .expect("started");
+            output
+                .status
+                .success()
+                .then_some(())
+                .ok_or_else(|| String::from_utf8_lossy(&output.stderr).into_owned())
+        },
+    )
     .await;
 }
 
@@ -76,16 +87,32 @@ impl RealTemporal {
         ]);
         // Temporal deletes a workflow only after these intervals, which are half a minute by default.
         for queue in ["transfer", "visibility"] {
-            command.arg(format!("--dynamic-config-value=history.{queue}ProcessorUpdateAckInterval=\"1s\""));
+            command.arg(format!(
+                "--dynamic-config-value=history.{queue}ProcessorUpdateAckInterval=\"1s\""
+            ));
         }
         command.arg("--dynamic-config-value=frontend.WorkflowPauseEnabled=true");
         command.arg("--dynamic-config-value=nexusoperation.enableStandalone=true");
-        command.args(settings.iter().map(|setting| format!("--dynamic-config-value={setting}")));
+        command.args(
+            settings
+                .iter()
+                .map(|setting| format!("--dynamic-config-value={setting}")),
+        );
         let (http_address, http_reservation) = reserve_address();
-        command.args(["--http-port", http_address.split_once(':').expect("a port").1]);
-        let process = command.stdout(Stdio::null()).spawn().expect("Temporal starts");
+        command.args([
+            "--http-port",
+            http_address.split_once(':').expect("a port").1,
+        ]);
+        let process = command
+            .stdout(Stdio::null())
+            .spawn()
+            .expect("Temporal starts");
         wait_until_ready(&address).await;
-        Self { address, http_address, _resources: (process, [reservation, http_reservation]) }
+        Self {
+            address,
+            http_address,
+            _resources: (process, [reservation, http_reservation]),
+        }
     }
 }
 
@@ -113,7 +140,12 @@ async fn start_single_node() -> Cluster {
 }
 
 fn addresses(cluster: &Cluster) -> String {
-    cluster.nodes.iter().map(|node| node.temporal.as_str()).collect::<Vec<_>>().join(",")
+    cluster
+        .nodes
+        .iter()
+        .map(|node| node.temporal.as_str())
+        .collect::<Vec<_>>()
+        .join(",")
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -188,7 +220,9 @@ async fn versions_are_drained_as_with_temporal() {
 #[ignore = "needs a real peer: run scripts/test --full"]
 async fn versions_learn_of_each_pinned_run_and_outlast_refused_requests() {
     let cluster = start().await;
-    ScenarioOutput::of("pins.py", &addresses(&cluster), &[]).await.assert_success();
+    ScenarioOutput::of("pins.py", &addresses(&cluster), &[])
+        .await
+        .assert_success();
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -204,7 +238,11 @@ async fn the_http_api_works_as_with_temporal() {
     let reference = ScenarioOutput::of("http_api.py", &real.http_address, &[]).await;
     let own = ScenarioOutput::of("http_api.py", &addresses(&cluster), &[]).await;
     let differences = comparison::differences(reference.assert_success(), own.assert_success());
-    assert!(differences.is_empty(), "{}", comparison::describe(&differences));
+    assert!(
+        differences.is_empty(),
+        "{}",
+        comparison::describe(&differences)
+    );
 }
 
 /// Temporal's server needs a minute for this program, so its output is stored in `limits.txt`. To record the output again,
@@ -223,9 +261,15 @@ async fn the_largest_workflows_need_bounded_memory() {
     cluster.nodes.iter().for_each(reset_peak);
     let before: Vec<Memory> = cluster.nodes.iter().map(Memory::of).collect();
     let output = ScenarioOutput::of("limits.py", &addresses(&cluster), &[]).await;
-    let differences =
-        comparison::differences(&fs::read_to_string(recording).expect("read"), output.assert_success());
-    assert!(differences.is_empty(), "{}", comparison::describe(&differences));
+    let differences = comparison::differences(
+        &fs::read_to_string(recording).expect("read"),
+        output.assert_success(),
+    );
+    assert!(
+        differences.is_empty(),
+        "{}",
+        comparison::describe(&differences)
+    );
     for (node, before) in cluster.nodes.iter().zip(before) {
         check_growth("the largest workflows", node, before, MAX_GROWTH_MIB);
     }

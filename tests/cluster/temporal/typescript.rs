@@ -23,10 +23,21 @@ fn install() -> PathBuf {
     if fs::read(&marker).is_ok_and(|installed| installed == required) {
         return project;
     }
-    let options = ["ci", "--engine-strict", "--ignore-scripts", "--no-audit", "--no-fund"];
-    let installed = Command::new("npm").args(options).current_dir(&project).output();
+    let options = [
+        "ci",
+        "--engine-strict",
+        "--ignore-scripts",
+        "--no-audit",
+        "--no-fund",
+    ];
+    let installed = Command::new("npm")
+        .args(options)
+        .current_dir(&project)
+        .output();
     assert!(
-        installed.as_ref().is_ok_and(|output| output.status.success()),
+        installed
+            .as_ref()
+            .is_ok_and(|output| output.status.success()),
         "the packages can't be installed into {}: the test needs Node.js 20.3 or later, and the npm registry or a \
          mirror of it.\n{installed:?}",
         project.display()
@@ -41,9 +52,19 @@ async fn the_typescript_sdk_works() {
     let project = tokio::task::block_in_place(install);
     let cluster = super::start().await;
     let mut node = tokio::process::Command::new("node");
-    node.args(["--import", "tsx", "main.ts", &cluster.nodes[0].temporal, &cluster.nodes[1].temporal]);
-    node.current_dir(project).env("no_proxy", "127.0.0.1").kill_on_drop(true);
-    let output = tokio::time::timeout(2 * TIMEOUT, node.output()).await.expect("the program ends");
+    node.args([
+        "--import",
+        "tsx",
+        "main.ts",
+        &cluster.nodes[0].temporal,
+        &cluster.nodes[1].temporal,
+    ]);
+    node.current_dir(project)
+        .env("no_proxy", "127.0.0.1")
+        .kill_on_drop(true);
+    let output = tokio::time::timeout(2 * TIMEOUT, node.output())
+        .await
+        .expect("the program ends");
     assert_eq!(
         success(output).lines().collect::<Vec<_>>(),
         [

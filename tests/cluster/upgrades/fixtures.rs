@@ -10,7 +10,11 @@ use crate::support::{kvorum, share_machine};
 async fn run(action: &str, version: u32) {
     let mut python = Command::new(crate::python::interpreter());
     let _machine = share_machine().await;
-    python.args(["tests/upgrade/fixture.py", action, &format!("tests/upgrade/version-{version}.tar.xz")]);
+    python.args([
+        "tests/upgrade/fixture.py",
+        action,
+        &format!("tests/upgrade/version-{version}.tar.xz"),
+    ]);
     output(python.arg(kvorum().get_program()));
 }
 

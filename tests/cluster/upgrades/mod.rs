@@ -9,7 +9,8 @@ use crate::writers::Writers;
 
 const OLD: &[(&str, &str)] = &[];
 const NEW: &[(&str, &str)] = &[("KVORUM_MAX_CLUSTER_VERSION", "2")];
-const TOO_OLD: &str = "the cluster has version 2, but this node supports only cluster versions up to 1";
+const TOO_OLD: &str =
+    "the cluster has version 2, but this node supports only cluster versions up to 1";
 
 async fn restart_as(cluster: &mut Cluster, node: usize, release: &[(&str, &str)]) {
     cluster.terminate(node).await;
@@ -18,8 +19,10 @@ async fn restart_as(cluster: &mut Cluster, node: usize, release: &[(&str, &str)]
 }
 
 async fn assert_old_version(cluster: &Cluster) {
-    let placement =
-        eventually("the leader of the system shard replies", async || cluster.placement().await).await;
+    let placement = eventually("the leader of the system shard replies", async || {
+        cluster.placement().await
+    })
+    .await;
     assert_eq!(placement.cluster_version, 1);
 }
 
@@ -33,7 +36,8 @@ async fn the_cluster_version_rises_only_after_all_nodes_were_upgraded() {
     restart_as(&mut cluster, 1, NEW).await;
     assert_old_version(&cluster).await;
     eventually("the nodes that are not upgraded are listed", async || {
-        let text = String::from_utf8(command(&cluster.nodes[0], &["cluster", "nodes"]).stdout).expect("text");
+        let text = String::from_utf8(command(&cluster.nodes[0], &["cluster", "nodes"]).stdout)
+            .expect("text");
         if text.contains("will rise to 2 when these nodes are upgraded and running: 3\n") {
             Ok(())
         } else {
@@ -51,9 +55,11 @@ async fn the_cluster_version_rises_only_after_all_nodes_were_upgraded() {
 
     restart_as(&mut cluster, 1, NEW).await;
     restart_as(&mut cluster, 2, NEW).await;
-    eventually("the cluster version rises", async || match cluster.placement().await?.cluster_version {
-        2 => Ok(()),
-        old => Err(format!("it is {old}")),
+    eventually("the cluster version rises", async || {
+        match cluster.placement().await?.cluster_version {
+            2 => Ok(()),
+            old => Err(format!("it is {old}")),
+        }
     })
     .await;
     writers.stop_and_check(&client).await;
@@ -61,20 +67,36 @@ async fn the_cluster_version_rises_only_after_all_nodes_were_upgraded() {
     // Now an old release can't create a backup, open a data directory, or join.
     let too_old = "has version 2, but this program supports only cluster versions up to 1";
     let location = cluster.dir.path().join("backups");
-    let backup =
-        command(&cluster.nodes[0], &["backup", "create", &location.to_string_lossy(), "--deadline", "60s"]);
-    assert!(String::from_utf8_lossy(&backup.stderr).contains(too_old), "{backup:?}");
+    let backup = command(
+        &cluster.nodes[0],
+        &[
+            "backup",
+            "create",
+            &location.to_string_lossy(),
+            "--deadline",
+            "60s",
+        ],
+    );
+    assert!(
+        String::from_utf8_lossy(&backup.stderr).contains(too_old),
+        "{backup:?}"
+    );
     cluster.terminate(2).await;
     refusals::assert_refused(&mut cluster.nodes[2], too_old).await;
     cluster.nodes[2].start_with(NEW);
     let mut old = Process::new(cluster.dir.path(), "old");
     old.join = cluster.endpoints();
     old.start_with(OLD);
-    eventually(
-        "the old node is rejected",
-        async || if old.log().contains(TOO_OLD) { Ok(()) } else { Err(old.log()) },
-    )
+    eventually("the old node is rejected", async || {
+        if old.log().contains(TOO_OLD) {
+            Ok(())
+        } else {
+            Err(old.log())
+        }
+    })
     .await;
-    cluster.wait_placement("the old node is not registered", |nodes| nodes.len() == 3).await;
+    cluster
+        .wait_placement("the old node is not registered", |nodes| nodes.len() == 3)
+        .await;
     cluster.assert_equal_replicas().await;
 }

@@ -11,8 +11,14 @@ use crate::backups::{Backups, on, test_each_storage};
 use crate::support::{Cluster, WITH_TEMPORAL};
 
 async fn complete_activity(temporal: &TemporalConnection, task_token: Vec<u8>) {
-    let request = rpc::RespondActivityTaskCompletedRequest { task_token, ..Default::default() };
-    temporal.call::<()>("RespondActivityTaskCompleted", request).await.expect("completed");
+    let request = rpc::RespondActivityTaskCompletedRequest {
+        task_token,
+        ..Default::default()
+    };
+    temporal
+        .call::<()>("RespondActivityTaskCompleted", request)
+        .await
+        .expect("completed");
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -27,17 +33,37 @@ async fn waiting_polls_receive_the_tasks_of_both_halves_of_a_split_shard() {
     let activities = join_all(ids.iter().map(|_| temporal.activity_task())).await;
     let split_and_continue = async {
         cluster.split(&client, 0, None).await;
-        let router = kvorum::Client::connect(cluster.endpoints()).await.expect("connected");
+        let router = kvorum::Client::connect(cluster.endpoints())
+            .await
+            .expect("connected");
         assert_eq!(
-            router.connection().saga_shard_starts().await.expect("a map").len(),
+            router
+                .connection()
+                .saga_shard_starts()
+                .await
+                .expect("a map")
+                .len(),
             2,
             "the split divides the workflows"
         );
-        join_all(activities.into_iter().map(|task| complete_activity(&temporal, task.task_token))).await;
+        join_all(
+            activities
+                .into_iter()
+                .map(|task| complete_activity(&temporal, task.task_token)),
+        )
+        .await;
     };
-    tokio::join!(join_all(ids.iter().map(|_| temporal.run_task(finish()))), split_and_continue);
+    tokio::join!(
+        join_all(ids.iter().map(|_| temporal.run_task(finish()))),
+        split_and_continue
+    );
     for id in &ids {
-        assert_eq!(temporal.count_events(id, EventType::WorkflowExecutionCompleted).await, Ok(1));
+        assert_eq!(
+            temporal
+                .count_events(id, EventType::WorkflowExecutionCompleted)
+                .await,
+            Ok(1)
+        );
     }
 }
 
@@ -48,12 +74,20 @@ test_each_storage!(
 
 async fn a_restored_workflow_continues_with_its_largest_payload(backups: Backups) {
     let input = Some(Payloads {
-        payloads: vec![Payload { data: vec![7; 2 * 1024 * 1024 - 16], ..Payload::default() }],
+        payloads: vec![Payload {
+            data: vec![7; 2 * 1024 * 1024 - 16],
+            ..Payload::default()
+        }],
     });
     let old = Cluster::start_with(1, 1, &[WITH_TEMPORAL]).await;
     let temporal = TemporalConnection::new(&old.nodes[0].temporal);
     temporal.start("w").await;
-    temporal.run_task(ScheduleActivityTaskCommandAttributes { input: input.clone(), ..activity() }).await;
+    temporal
+        .run_task(ScheduleActivityTaskCommandAttributes {
+            input: input.clone(),
+            ..activity()
+        })
+        .await;
     backups.run(on(&old), "create");
     drop(old);
 
@@ -64,6 +98,12 @@ async fn a_restored_workflow_continues_with_its_largest_payload(backups: Backups
     assert!(task.input == input);
     complete_activity(&temporal, task.task_token).await;
     temporal.run_task(finish()).await;
-    let closed = temporal.history("w", HistoryEventFilterType::CloseEvent).await.expect("closed");
-    assert_eq!(closed[0].event_type(), EventType::WorkflowExecutionCompleted);
+    let closed = temporal
+        .history("w", HistoryEventFilterType::CloseEvent)
+        .await
+        .expect("closed");
+    assert_eq!(
+        closed[0].event_type(),
+        EventType::WorkflowExecutionCompleted
+    );
 }

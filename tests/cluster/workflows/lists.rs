@@ -31,12 +31,21 @@ const RARE_RUNS: u64 = 30;
 
 /// Adds the marks that make the indexer read these listing rows.
 fn with_marks(listings: &[BackupRow]) -> Vec<BackupRow> {
-    let mut writes: Vec<_> = listings.iter().map(|row| TxnWrite::Delete { key: row.key.clone() }).collect();
+    let mut writes: Vec<_> = listings
+        .iter()
+        .map(|row| TxnWrite::Delete {
+            key: row.key.clone(),
+        })
+        .collect();
     mark_buckets(&mut writes);
     let mut rows = listings.to_vec();
     for write in writes {
         if let TxnWrite::Put { key, value } = write {
-            rows.push(BackupRow { key, value: Some(value), ..Default::default() });
+            rows.push(BackupRow {
+                key,
+                value: Some(value),
+                ..Default::default()
+            });
         }
     }
     rows.sort_by(|a, b| a.key.cmp(&b.key));
@@ -52,7 +61,13 @@ struct ListedCluster {
 impl ListedCluster {
     async fn start() -> Self {
         let cluster = Cluster::start_with(1, 2, &[WITH_TEMPORAL]).await;
-        let now = cluster.client().await.connection().timestamp().await.expect("a timestamp");
+        let now = cluster
+            .client()
+            .await
+            .connection()
+            .timestamp()
+            .await
+            .expect("a timestamp");
         Self {
             temporal: TemporalConnection::new(&cluster.nodes[0].temporal),
             cluster,
@@ -65,14 +80,24 @@ impl ListedCluster {
         let is_rare = number < RARE_RUNS;
         let run_id = format!("run{number}");
         let started_ms = self.first_ms + number * INTERVAL_MS;
-        let status = [Running, Completed, if is_rare { Failed } else { Completed }][number as usize % 3];
+        let status =
+            [Running, Completed, if is_rare { Failed } else { Completed }][number as usize % 3];
         let closed_ms = Some(started_ms + 500).filter(|_| status != Running);
-        let value = if is_rare { "rare".to_owned() } else { format!("common{}", number % 5) };
-        let mut attributes =
-            vec![("TemporalScheduledById".to_owned(), attribute_payload(Keyword, value.clone()))];
-        attributes.extend(
-            is_rare.then(|| ("TemporalReportedProblems".into(), attribute_payload(KeywordList, ["a"]))),
-        );
+        let value = if is_rare {
+            "rare".to_owned()
+        } else {
+            format!("common{}", number % 5)
+        };
+        let mut attributes = vec![(
+            "TemporalScheduledById".to_owned(),
+            attribute_payload(Keyword, value.clone()),
+        )];
+        attributes.extend(is_rare.then(|| {
+            (
+                "TemporalReportedProblems".into(),
+                attribute_payload(KeywordList, ["a"]),
+            )
+        }));
         let run = WorkflowExecutionInfo {
             execution: execution(&name.id, &run_id),
             root_execution: execution("w0", "run0").filter(|_| is_rare),
@@ -81,11 +106,21 @@ impl ListedCluster {
             start_time: timestamp(started_ms),
             execution_time: timestamp(started_ms),
             close_time: closed_ms.and_then(timestamp),
-            search_attributes: Some(SearchAttributes { indexed_fields: attributes.into_iter().collect() }),
+            search_attributes: Some(SearchAttributes {
+                indexed_fields: attributes.into_iter().collect(),
+            }),
             ..Default::default()
         };
-        let key = name.listing_key(&run_id, closed_ms.is_some(), closed_ms.unwrap_or(started_ms));
-        BackupRow { key, value: Some(run.encode_to_vec().into()), ..Default::default() }
+        let key = name.listing_key(
+            &run_id,
+            closed_ms.is_some(),
+            closed_ms.unwrap_or(started_ms),
+        );
+        BackupRow {
+            key,
+            value: Some(run.encode_to_vec().into()),
+            ..Default::default()
+        }
     }
 
     /// Writes listing rows and their marks as the restore of a backup does. This is much faster than running workflows.
@@ -95,15 +130,24 @@ impl ListedCluster {
         rows.sort_by(|a, b| a.key.cmp(&b.key));
         for rows in rows.chunks(2_000).map(with_marks) {
             let now = client.connection().timestamp().await.expect("a timestamp");
-            client.connection().write_for_restore(&rows, now, None).await.expect("written");
+            client
+                .connection()
+                .write_for_restore(&rows, now, None)
+                .await
+                .expect("written");
         }
     }
 
     async fn count(&self, query: &str) -> u64 {
-        let request =
-            rpc::CountWorkflowExecutionsRequest { namespace: "default".into(), query: query.into() };
-        let response: rpc::CountWorkflowExecutionsResponse =
-            self.temporal.call("CountWorkflowExecutions", request).await.expect("counted");
+        let request = rpc::CountWorkflowExecutionsRequest {
+            namespace: "default".into(),
+            query: query.into(),
+        };
+        let response: rpc::CountWorkflowExecutionsResponse = self
+            .temporal
+            .call("CountWorkflowExecutions", request)
+            .await
+            .expect("counted");
         response.count.cast_unsigned()
     }
 
@@ -115,10 +159,19 @@ impl ListedCluster {
             let namespace = "default".into();
             let query = query.into();
             let page_size = PAGE_SIZE - listed;
-            let request = rpc::ListWorkflowExecutionsRequest { namespace, query, page_size, next_page_token };
-            let page: rpc::ListWorkflowExecutionsResponse =
-                self.temporal.call("ListWorkflowExecutions", request).await.expect("listed");
-            (listed, next_page_token) = (listed + page.executions.len() as i32, page.next_page_token);
+            let request = rpc::ListWorkflowExecutionsRequest {
+                namespace,
+                query,
+                page_size,
+                next_page_token,
+            };
+            let page: rpc::ListWorkflowExecutionsResponse = self
+                .temporal
+                .call("ListWorkflowExecutions", request)
+                .await
+                .expect("listed");
+            (listed, next_page_token) =
+                (listed + page.executions.len() as i32, page.next_page_token);
             if listed == PAGE_SIZE || next_page_token.is_empty() {
                 return listed as u64;
             }
@@ -129,9 +182,16 @@ impl ListedCluster {
     async fn rows_read(&self, reader: &str, query: &str, expected: u64) -> f64 {
         let series = format!("kvorum_workflow_list_rows_read_total{{reader=\"{reader}\"}}");
         let before = metric(&self.cluster.nodes[0], &series).await.unwrap_or(0.0);
-        let found = if reader == "list" { self.list(query).await } else { self.count(query).await };
+        let found = if reader == "list" {
+            self.list(query).await
+        } else {
+            self.count(query).await
+        };
         assert_eq!(found, expected, "{reader} {query}");
-        metric(&self.cluster.nodes[0], &series).await.expect("a metric") - before
+        metric(&self.cluster.nodes[0], &series)
+            .await
+            .expect("a metric")
+            - before
     }
 
     /// Also checks that the count is right at each stage.
@@ -139,7 +199,11 @@ impl ListedCluster {
         eventually("a count reads one row in each partition", async || {
             let rows = self.rows_read("count", "", runs).await;
             tokio::time::sleep(std::time::Duration::from_millis(500 + runs / 100)).await;
-            if rows == PARTITIONS { Ok(()) } else { Err(format!("it has read {rows} rows")) }
+            if rows == PARTITIONS {
+                Ok(())
+            } else {
+                Err(format!("it has read {rows} rows"))
+            }
         })
         .await;
     }
@@ -159,8 +223,19 @@ impl ListedCluster {
             ("list", "WorkflowType = 'none'", 0),
             ("list", "WorkflowType STARTS_WITH 'ra'", RARE_RUNS),
             ("list", &format!("StartTime > {}", time_ns(runs / 2)), 100),
-            ("list", &format!("StartTime < {} AND ExecutionStatus != 'Running'", time_ns(runs / 2)), 100),
-            ("list", &format!("StartTime < {}", time_ns(RARE_RUNS)), RARE_RUNS),
+            (
+                "list",
+                &format!(
+                    "StartTime < {} AND ExecutionStatus != 'Running'",
+                    time_ns(runs / 2)
+                ),
+                100,
+            ),
+            (
+                "list",
+                &format!("StartTime < {}", time_ns(RARE_RUNS)),
+                RARE_RUNS,
+            ),
             ("list", &format!("CloseTime < {}", time_ns(runs / 2)), 100),
             ("list", "TemporalScheduledById = 'common2'", 100),
             ("list", "TemporalScheduledById = 'rare'", RARE_RUNS),
@@ -172,10 +247,17 @@ impl ListedCluster {
                 "ExecutionStatus = 'Running' AND TemporalReportedProblems IN ('a', 'b')",
                 RARE_RUNS / 3,
             ),
-            ("count", "RootWorkflowId = 'w0' AND RootRunId = 'run0'", RARE_RUNS),
+            (
+                "count",
+                "RootWorkflowId = 'w0' AND RootRunId = 'run0'",
+                RARE_RUNS,
+            ),
             ("count", "TemporalScheduledById = 'rare'", RARE_RUNS),
         ] {
-            measured.push((format!("{reader} {query}"), self.rows_read(reader, query, expected).await));
+            measured.push((
+                format!("{reader} {query}"),
+                self.rows_read(reader, query, expected).await,
+            ));
         }
         measured
     }
@@ -195,8 +277,16 @@ async fn restored_runs_continue_and_each_change_is_listed_at_once() {
     lists.wait_until_indexed(1).await;
     lists.temporal.run_task(finish()).await;
     lists.temporal.start("w").await;
-    for query in ["ExecutionStatus = 'Running'", "ExecutionStatus = 'Completed'", "WorkflowId = 'w'"] {
-        assert_eq!((lists.list(query).await, lists.count(query).await), (1, 1), "{query}");
+    for query in [
+        "ExecutionStatus = 'Running'",
+        "ExecutionStatus = 'Completed'",
+        "WorkflowId = 'w'",
+    ] {
+        assert_eq!(
+            (lists.list(query).await, lists.count(query).await),
+            (1, 1),
+            "{query}"
+        );
     }
     lists.wait_until_indexed(2).await;
 }
@@ -214,7 +304,10 @@ async fn with_a_hundred_times_the_runs_at_most_three_times_the_rows_are_read() {
     }
     for ((query, few), (_, many)) in small.into_iter().zip(lists.measure(300_000).await) {
         println!("{few:6} {many:6}  {query}");
-        assert!(many <= 3.0 * few, "{query} reads {few} rows with 3,000 runs, but {many} with 300,000");
+        assert!(
+            many <= 3.0 * few,
+            "{query} reads {few} rows with 3,000 runs, but {many} with 300,000"
+        );
     }
 }
 
@@ -228,6 +321,9 @@ async fn a_count_ignores_the_changes_after_its_start() {
     lists.temporal.run_task(finish()).await;
     let router = EngineRouter::new(client);
     let namespace = Namespace::default_namespace();
-    let counts = router.count_at(ExecutionKind::Workflow, &namespace, query, at).await.expect("counted");
+    let counts = router
+        .count_at(ExecutionKind::Workflow, &namespace, query, at)
+        .await
+        .expect("counted");
     assert_eq!((counts.total(), lists.count(query).await), (1, 0));
 }

@@ -37,28 +37,49 @@ pub struct TemporalConnection {
 impl TemporalConnection {
     pub fn new(address: &str) -> Self {
         Self {
-            channel: Channel::from_shared(format!("http://{address}")).expect("an address").connect_lazy(),
+            channel: Channel::from_shared(format!("http://{address}"))
+                .expect("an address")
+                .connect_lazy(),
             token: None,
         }
     }
 
-    async fn send(&self, path: &str, message: Vec<u8>, timeout: Duration) -> Result<bytes::Bytes, Status> {
+    async fn send(
+        &self,
+        path: &str,
+        message: Vec<u8>,
+        timeout: Duration,
+    ) -> Result<bytes::Bytes, Status> {
         let mut grpc = tonic::client::Grpc::new(self.channel.clone());
-        grpc.ready().await.map_err(|error| Status::unavailable(error.to_string()))?;
+        grpc.ready()
+            .await
+            .map_err(|error| Status::unavailable(error.to_string()))?;
         let mut request = tonic::Request::new(message.into());
         request.set_timeout(timeout);
         if let Some(token) = &self.token {
-            request.metadata_mut().insert("authorization", format!("Bearer {token}").parse().expect("ASCII"));
+            request.metadata_mut().insert(
+                "authorization",
+                format!("Bearer {token}").parse().expect("ASCII"),
+            );
         }
-        Ok(grpc.unary(request, path.parse().expect("a path"), RawCodec).await?.into_inner())
+        Ok(grpc
+            .unary(request, path.parse().expect("a path"), RawCodec)
+            .await?
+            .into_inner())
     }
 
     /// Makes a call of `WorkflowService`, and retries it as an SDK would.
-    async fn call<R: Message + Default>(&self, name: &str, request: impl Message) -> Result<R, Status> {
+    async fn call<R: Message + Default>(
+        &self,
+        name: &str,
+        request: impl Message,
+    ) -> Result<R, Status> {
         let path = format!("/temporal.api.workflowservice.v1.WorkflowService/{name}");
-        eventually(name, async || match self.send(&path, request.encode_to_vec(), TIMEOUT / 2).await {
-            Err(status) if status.code() == Code::Unavailable => Err(status.to_string()),
-            result => Ok(result.map(|response| R::decode(response).expect("a response"))),
+        eventually(name, async || {
+            match self.send(&path, request.encode_to_vec(), TIMEOUT / 2).await {
+                Err(status) if status.code() == Code::Unavailable => Err(status.to_string()),
+                result => Ok(result.map(|response| R::decode(response).expect("a response"))),
+            }
         })
         .await
     }
@@ -72,7 +93,9 @@ impl TemporalConnection {
             namespace: "default".to_owned(),
             workflow_id: id.to_owned(),
             request_id: id.to_owned(),
-            workflow_type: Some(WorkflowType { name: "type".to_owned() }),
+            workflow_type: Some(WorkflowType {
+                name: "type".to_owned(),
+            }),
             task_queue: normal_queue(QUEUE),
             workflow_task_timeout: seconds(120),
             ..Default::default()
@@ -86,8 +109,10 @@ impl TemporalConnection {
             task_queue: normal_queue(QUEUE),
             ..Default::default()
         };
-        let task: rpc::PollWorkflowTaskQueueResponse =
-            self.call("PollWorkflowTaskQueue", request).await.expect("polled");
+        let task: rpc::PollWorkflowTaskQueueResponse = self
+            .call("PollWorkflowTaskQueue", request)
+            .await
+            .expect("polled");
         assert!(!task.task_token.is_empty(), "no workflow task has arrived");
         task
     }
@@ -98,8 +123,10 @@ impl TemporalConnection {
             task_queue: normal_queue(QUEUE),
             ..Default::default()
         };
-        let task: rpc::PollActivityTaskQueueResponse =
-            self.call("PollActivityTaskQueue", request).await.expect("polled");
+        let task: rpc::PollActivityTaskQueueResponse = self
+            .call("PollActivityTaskQueue", request)
+            .await
+            .expect("polled");
         assert!(!task.task_token.is_empty(), "no activity has arrived");
         task
     }
@@ -107,17 +134,26 @@ impl TemporalConnection {
     /// Completes the next workflow task with one command, and returns the task.
     async fn run_task(&self, command: impl Into<Attributes>) -> rpc::PollWorkflowTaskQueueResponse {
         let task = self.workflow_task().await;
-        let commands = vec![Command { attributes: Some(command.into()), ..Command::default() }];
+        let commands = vec![Command {
+            attributes: Some(command.into()),
+            ..Command::default()
+        }];
         let request = rpc::RespondWorkflowTaskCompletedRequest {
             task_token: task.task_token.clone(),
             commands,
             ..Default::default()
         };
-        self.call::<()>("RespondWorkflowTaskCompleted", request).await.expect("completed");
+        self.call::<()>("RespondWorkflowTaskCompleted", request)
+            .await
+            .expect("completed");
         task
     }
 
-    async fn history(&self, id: &str, filter: HistoryEventFilterType) -> Result<Vec<HistoryEvent>, Code> {
+    async fn history(
+        &self,
+        id: &str,
+        filter: HistoryEventFilterType,
+    ) -> Result<Vec<HistoryEvent>, Code> {
         let request = rpc::GetWorkflowExecutionHistoryRequest {
             namespace: "default".to_owned(),
             execution: execution(id, ""),
@@ -126,7 +162,9 @@ impl TemporalConnection {
         };
         let response: Result<rpc::GetWorkflowExecutionHistoryResponse, _> =
             self.call("GetWorkflowExecutionHistory", request).await;
-        response.map(|response| response.history.unwrap_or_default().events).map_err(|status| status.code())
+        response
+            .map(|response| response.history.unwrap_or_default().events)
+            .map_err(|status| status.code())
     }
 
     async fn count_events(&self, id: &str, kind: EventType) -> Result<usize, Code> {
@@ -145,7 +183,9 @@ fn seconds(seconds: i64) -> Option<api::Duration> {
 
 fn activity() -> command::ScheduleActivityTaskCommandAttributes {
     let activity_id = "a".to_owned();
-    let activity_type = Some(ActivityType { name: "type".to_owned() });
+    let activity_type = Some(ActivityType {
+        name: "type".to_owned(),
+    });
     command::ScheduleActivityTaskCommandAttributes {
         activity_id,
         activity_type,
@@ -162,7 +202,8 @@ fn finish() -> command::CompleteWorkflowExecutionCommandAttributes {
 async fn the_store_for_tests_skips_a_month_while_a_client_waits() {
     const MONTH_S: i64 = 30 * 24 * 3_600;
     let store = kvorum::testing::TestStore::open().await.expect("opened");
-    let temporal = TemporalConnection::new(&store.serve_temporal().await.expect("a port").to_string());
+    let temporal =
+        TemporalConnection::new(&store.serve_temporal().await.expect("a port").to_string());
     temporal.start("nap").await;
     temporal
         .run_task(command::StartTimerCommandAttributes {
@@ -171,7 +212,11 @@ async fn the_store_for_tests_skips_a_month_while_a_client_waits() {
         })
         .await;
     tokio::time::sleep(Duration::from_millis(100)).await;
-    assert_eq!(temporal.count_events("nap", EventType::TimerFired).await, Ok(0), "nobody waits yet");
+    assert_eq!(
+        temporal.count_events("nap", EventType::TimerFired).await,
+        Ok(0),
+        "nobody waits yet"
+    );
     let (closed, task) = tokio::join!(
         temporal.history("nap", HistoryEventFilterType::CloseEvent),
         temporal.run_task(finish())
@@ -180,7 +225,9 @@ async fn the_store_for_tests_skips_a_month_while_a_client_waits() {
     let started_s = time_s(&task.history.expect("events").events[0]);
     assert!(time_s(&closed.expect("closed")[0]) >= started_s + MONTH_S);
     assert_eq!(
-        temporal.count_events("nap", EventType::WorkflowTaskTimedOut).await,
+        temporal
+            .count_events("nap", EventType::WorkflowTaskTimedOut)
+            .await,
         Ok(0),
         "no time is skipped during tasks"
     );
@@ -190,7 +237,8 @@ async fn the_store_for_tests_skips_a_month_while_a_client_waits() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_repeated_reset_has_no_effect_after_the_new_run_has_continued() {
     let store = kvorum::testing::TestStore::open().await.expect("opened");
-    let temporal = TemporalConnection::new(&store.serve_temporal().await.expect("a port").to_string());
+    let temporal =
+        TemporalConnection::new(&store.serve_temporal().await.expect("a port").to_string());
     temporal.start("w").await;
     let request = rpc::ResetWorkflowExecutionRequest {
         namespace: "default".to_owned(),
@@ -200,13 +248,20 @@ async fn a_repeated_reset_has_no_effect_after_the_new_run_has_continued() {
         ..Default::default()
     };
     let reset = async || -> rpc::ResetWorkflowExecutionResponse {
-        temporal.call("ResetWorkflowExecution", request.clone()).await.expect("reset")
+        temporal
+            .call("ResetWorkflowExecution", request.clone())
+            .await
+            .expect("reset")
     };
     let first = reset().await;
-    temporal.run_task(command::ContinueAsNewWorkflowExecutionCommandAttributes::default()).await;
+    temporal
+        .run_task(command::ContinueAsNewWorkflowExecutionCommandAttributes::default())
+        .await;
     assert_eq!(reset().await, first);
     assert_eq!(
-        temporal.count_events("w", EventType::WorkflowTaskFailed).await,
+        temporal
+            .count_events("w", EventType::WorkflowTaskFailed)
+            .await,
         Ok(0),
         "a reset adds this event"
     );

@@ -15,12 +15,25 @@ use crate::backups::{Backups, on, test_each_storage};
 use crate::support::{Cluster, TIMEOUT, WITH_TEMPORAL};
 
 async fn create_endpoint(temporal: &TemporalConnection, name: &str) -> Result<(), tonic::Status> {
-    let worker = endpoint_target::Worker { namespace: "default".to_owned(), task_queue: QUEUE.to_owned() };
-    let target = Some(EndpointTarget { variant: Some(endpoint_target::Variant::Worker(worker)) });
-    let spec = Some(EndpointSpec { name: name.to_owned(), target, description: None });
+    let worker = endpoint_target::Worker {
+        namespace: "default".to_owned(),
+        task_queue: QUEUE.to_owned(),
+    };
+    let target = Some(EndpointTarget {
+        variant: Some(endpoint_target::Variant::Worker(worker)),
+    });
+    let spec = Some(EndpointSpec {
+        name: name.to_owned(),
+        target,
+        description: None,
+    });
     let path = "/temporal.api.operatorservice.v1.OperatorService/CreateNexusEndpoint";
     temporal
-        .send(path, operator::CreateNexusEndpointRequest { spec }.encode_to_vec(), TIMEOUT)
+        .send(
+            path,
+            operator::CreateNexusEndpointRequest { spec }.encode_to_vec(),
+            TIMEOUT,
+        )
         .await
         .map(drop)
 }
@@ -28,12 +41,23 @@ async fn create_endpoint(temporal: &TemporalConnection, name: &str) -> Result<()
 /// Schedules an operation with the next workflow task, and returns the request that its handler receives.
 async fn call_operation(temporal: &TemporalConnection) -> StartOperationRequest {
     let endpoint = "shop".to_owned();
-    temporal.run_task(ScheduleNexusOperationCommandAttributes { endpoint, ..Default::default() }).await;
+    temporal
+        .run_task(ScheduleNexusOperationCommandAttributes {
+            endpoint,
+            ..Default::default()
+        })
+        .await;
     let namespace = "default".to_owned();
     let task_queue = normal_queue(QUEUE);
-    let poll = rpc::PollNexusTaskQueueRequest { namespace, task_queue, ..Default::default() };
-    let task: rpc::PollNexusTaskQueueResponse =
-        temporal.call("PollNexusTaskQueue", poll).await.expect("polled");
+    let poll = rpc::PollNexusTaskQueueRequest {
+        namespace,
+        task_queue,
+        ..Default::default()
+    };
+    let task: rpc::PollNexusTaskQueueResponse = temporal
+        .call("PollNexusTaskQueue", poll)
+        .await
+        .expect("polled");
     match task.request.and_then(|it| it.variant) {
         Some(request::Variant::StartOperation(start)) => start,
         other => panic!("not a start: {other:?}"),
@@ -56,13 +80,21 @@ async fn a_restored_callback_completes_its_operation(backups: Backups) {
         namespace: "default".to_owned(),
         workflow_id: "handler".to_owned(),
         request_id: first.request_id.clone(),
-        workflow_type: Some(WorkflowType { name: "type".to_owned() }),
+        workflow_type: Some(WorkflowType {
+            name: "type".to_owned(),
+        }),
         task_queue: normal_queue(QUEUE),
         workflow_task_timeout: seconds(120),
-        completion_callbacks: vec![Callback { variant, links: Vec::new() }],
+        completion_callbacks: vec![Callback {
+            variant,
+            links: Vec::new(),
+        }],
         ..Default::default()
     };
-    temporal.call::<()>("StartWorkflowExecution", start).await.expect("started");
+    temporal
+        .call::<()>("StartWorkflowExecution", start)
+        .await
+        .expect("started");
     backups.run(on(&old), "create");
     drop(old);
 
@@ -71,7 +103,12 @@ async fn a_restored_callback_completes_its_operation(backups: Backups) {
     let temporal = TemporalConnection::new(&new.nodes[0].temporal);
     temporal.run_task(finish()).await;
     assert_ne!(call_operation(&temporal).await.request_id, first.request_id);
-    assert_eq!(temporal.count_events("caller", EventType::NexusOperationCompleted).await, Ok(1));
+    assert_eq!(
+        temporal
+            .count_events("caller", EventType::NexusOperationCompleted)
+            .await,
+        Ok(1)
+    );
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -85,18 +122,37 @@ async fn concurrent_calls_cannot_exceed_the_limit_on_endpoints() {
     let mut errors = Vec::new();
     for names in names.chunks(8) {
         let calls = names.iter().map(|name| create_endpoint(&temporal, name));
-        errors.extend(futures::future::join_all(calls).await.into_iter().filter_map(Result::err));
+        errors.extend(
+            futures::future::join_all(calls)
+                .await
+                .into_iter()
+                .filter_map(Result::err),
+        );
     }
     assert_eq!(errors.len(), 4, "{errors:?}");
-    assert!(errors.iter().all(|error| error.message().contains("limit of 500")), "{errors:?}");
+    assert!(
+        errors
+            .iter()
+            .all(|error| error.message().contains("limit of 500")),
+        "{errors:?}"
+    );
 }
 
 async fn allow_callers(temporal: &TemporalConnection, key: &str, callers: &str) {
     let data = [(key.to_owned(), callers.to_owned())].into();
-    let update_info = Some(UpdateNamespaceInfo { data, ..Default::default() });
-    let request =
-        rpc::UpdateNamespaceRequest { namespace: "default".to_owned(), update_info, ..Default::default() };
-    temporal.call::<()>("UpdateNamespace", request).await.expect("updated");
+    let update_info = Some(UpdateNamespaceInfo {
+        data,
+        ..Default::default()
+    });
+    let request = rpc::UpdateNamespaceRequest {
+        namespace: "default".to_owned(),
+        update_info,
+        ..Default::default()
+    };
+    temporal
+        .call::<()>("UpdateNamespace", request)
+        .await
+        .expect("updated");
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -114,7 +170,10 @@ async fn only_allowed_namespaces_can_call_an_endpoint() {
         workflow_execution_retention_period: seconds(86_400),
         ..Default::default()
     };
-    temporal.call::<()>("RegisterNamespace", register).await.expect("registered");
+    temporal
+        .call::<()>("RegisterNamespace", register)
+        .await
+        .expect("registered");
     let start = rpc::StartNexusOperationExecutionRequest {
         namespace: namespace.clone(),
         operation_id: operation_id.clone(),
@@ -123,15 +182,32 @@ async fn only_allowed_namespaces_can_call_an_endpoint() {
         operation: "buy".to_owned(),
         ..Default::default()
     };
-    temporal.call::<()>("StartNexusOperationExecution", start).await.expect("started");
-    let poll = rpc::PollNexusOperationExecutionRequest { namespace, operation_id, ..Default::default() };
-    let polled: rpc::PollNexusOperationExecutionResponse =
-        temporal.call("PollNexusOperationExecution", poll).await.expect("polled");
-    assert!(format!("{:?}", polled.outcome).contains("list kvorum.nexus_callers\""), "{polled:?}");
+    temporal
+        .call::<()>("StartNexusOperationExecution", start)
+        .await
+        .expect("started");
+    let poll = rpc::PollNexusOperationExecutionRequest {
+        namespace,
+        operation_id,
+        ..Default::default()
+    };
+    let polled: rpc::PollNexusOperationExecutionResponse = temporal
+        .call("PollNexusOperationExecution", poll)
+        .await
+        .expect("polled");
+    assert!(
+        format!("{:?}", polled.outcome).contains("list kvorum.nexus_callers\""),
+        "{polled:?}"
+    );
 
     allow_callers(&temporal, "kvorum.nexus_callers.shop", "other").await;
     let endpoint = "shop".to_owned();
-    temporal.run_task(ScheduleNexusOperationCommandAttributes { endpoint, ..Default::default() }).await;
+    temporal
+        .run_task(ScheduleNexusOperationCommandAttributes {
+            endpoint,
+            ..Default::default()
+        })
+        .await;
     let history = format!("{:?}", temporal.run_task(finish()).await.history);
     assert!(
         history.contains("UNAUTHORIZED") && history.contains("list kvorum.nexus_callers.shop"),
@@ -141,5 +217,8 @@ async fn only_allowed_namespaces_can_call_an_endpoint() {
     allow_callers(&temporal, "kvorum.nexus_callers.shop", "other,default").await;
     temporal.start("allowed").await;
     let link = call_operation(&temporal).await.links.remove(0).url;
-    assert!(link.contains("/workflows/allowed/"), "the handler has received a refused request: {link}");
+    assert!(
+        link.contains("/workflows/allowed/"),
+        "the handler has received a refused request: {link}"
+    );
 }

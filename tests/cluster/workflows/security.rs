@@ -51,11 +51,14 @@ async fn every_call_needs_credentials_and_the_right_role() {
     let calls = coverage::all_calls();
     let mut problems = Vec::new();
     for method in METHODS {
-        let mut request =
-            calls.iter().find(|(path, _)| path == method.path).map(|(_, it)| DynamicMessage::new(it.input()));
-        let has_namespace = request
-            .as_mut()
-            .is_some_and(|it| it.try_set_field_by_name("namespace", Value::String("default".into())).is_ok());
+        let mut request = calls
+            .iter()
+            .find(|(path, _)| path == method.path)
+            .map(|(_, it)| DynamicMessage::new(it.input()));
+        let has_namespace = request.as_mut().is_some_and(|it| {
+            it.try_set_field_by_name("namespace", Value::String("default".into()))
+                .is_ok()
+        });
         let lowest = match method.access {
             NamespaceAccess::Cluster => 4,
             _ if !has_namespace => 0,
@@ -63,7 +66,9 @@ async fn every_call_needs_credentials_and_the_right_role() {
             NamespaceAccess::Write => 2,
             NamespaceAccess::Admin => 3,
         };
-        let request = request.map(|request| request.encode_to_vec()).unwrap_or_default();
+        let request = request
+            .map(|request| request.encode_to_vec())
+            .unwrap_or_default();
         let code = async |user: &TemporalConnection| {
             user.send(method.path, request.clone(), Duration::from_secs(60))
                 .await
@@ -74,8 +79,12 @@ async fn every_call_needs_credentials_and_the_right_role() {
         }
         for (level, user) in users.iter().enumerate().take(lowest + 1) {
             let code = code(user).await;
-            if code == Code::Unauthenticated || (code == Code::PermissionDenied) != (level < lowest) {
-                problems.push(format!("{} returns {code:?} for the grant `{}`", method.path, grants[level]));
+            if code == Code::Unauthenticated || (code == Code::PermissionDenied) != (level < lowest)
+            {
+                problems.push(format!(
+                    "{} returns {code:?} for the grant `{}`",
+                    method.path, grants[level]
+                ));
             }
         }
     }
@@ -91,22 +100,34 @@ async fn every_call_needs_credentials_and_the_right_role() {
 async fn tokens_and_transactions_do_not_bypass_the_permissions() {
     let cluster = start().await;
     let owner = connect(&cluster, Some(("owner", "write namespace default"))).await;
-    let stranger = connect(&cluster, Some(("stranger", "admin namespace other, write keys app/"))).await;
+    let stranger = connect(
+        &cluster,
+        Some(("stranger", "admin namespace other, write keys app/")),
+    )
+    .await;
     let started = async |user| {
         let client = cluster.client(user).await;
-        client.transact(async |txn| txn.workflow(WorkflowAction::start("w", "type", super::QUEUE))).await
+        client
+            .transact(async |txn| txn.workflow(WorkflowAction::start("w", "type", super::QUEUE)))
+            .await
     };
     assert_denied(started("stranger").await, "the namespace");
     started("owner").await.expect("committed");
     let task_token = owner.workflow_task().await.task_token;
-    for (namespace, expected) in [("", Code::PermissionDenied), ("other", Code::InvalidArgument)] {
+    for (namespace, expected) in [
+        ("", Code::PermissionDenied),
+        ("other", Code::InvalidArgument),
+    ] {
         let request = rpc::RespondWorkflowTaskCompletedRequest {
             task_token: task_token.clone(),
             namespace: namespace.into(),
             ..Default::default()
         };
         assert_eq!(
-            stranger.call::<()>("RespondWorkflowTaskCompleted", request).await.map_err(|it| it.code()),
+            stranger
+                .call::<()>("RespondWorkflowTaskCompleted", request)
+                .await
+                .map_err(|it| it.code()),
             Err(expected)
         );
     }
@@ -119,7 +140,8 @@ async fn tokens_and_transactions_do_not_bypass_the_permissions() {
             .await,
         "the cluster",
     );
-    let listed: rpc::ListNamespacesResponse = stranger.call("ListNamespaces", ()).await.expect("listed");
+    let listed: rpc::ListNamespacesResponse =
+        stranger.call("ListNamespaces", ()).await.expect("listed");
     assert!(listed.namespaces.is_empty(), "{listed:?}");
 }
 
@@ -139,14 +161,27 @@ async fn an_import_needs_only_read_access_to_its_source() {
     target.wait_state("serving").await;
     let import = |api_key: &str| {
         let mut command = crate::support::kvorum();
-        command.env("KVORUM_ENDPOINTS", &target.grpc).env("KVORUM_TEMPORAL_API_KEY", api_key);
-        command.args(["import", "--from-temporal", &source.nodes[0].temporal, "--temporal-ca"]);
+        command
+            .env("KVORUM_ENDPOINTS", &target.grpc)
+            .env("KVORUM_TEMPORAL_API_KEY", api_key);
+        command.args([
+            "import",
+            "--from-temporal",
+            &source.nodes[0].temporal,
+            "--temporal-ca",
+        ]);
         tokio::task::block_in_place(|| command.arg(source.certificates.path("ca.crt")).output())
     };
     let refused = import("").expect("started");
-    assert!(String::from_utf8_lossy(&refused.stderr).contains("Nothing was written"), "{refused:?}");
+    assert!(
+        String::from_utf8_lossy(&refused.stderr).contains("Nothing was written"),
+        "{refused:?}"
+    );
     let output = crate::security::success(import(&source.token("reader", "1h")));
-    assert!(output.contains("default: 1 open runs") && output.contains("has finished"), "{output}");
+    assert!(
+        output.contains("default: 1 open runs") && output.contains("has finished"),
+        "{output}"
+    );
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -158,8 +193,15 @@ async fn the_http_api_checks_permissions_and_limits() {
         .add(CertificateDer::from_pem_file(cluster.certificates.path("ca.crt")).expect("read"))
         .expect("valid");
     let client = crate::security::http_client(roots);
-    let url = format!("https://{}/api/v1/namespaces/default/workflows/w", cluster.nodes[0].temporal);
-    let post = || client.post(&url).body(r#"{"workflowType": {"name": "t"}, "taskQueue": {"name": "q"}}"#);
+    let url = format!(
+        "https://{}/api/v1/namespaces/default/workflows/w",
+        cluster.nodes[0].temporal
+    );
+    let post = || {
+        client
+            .post(&url)
+            .body(r#"{"workflowType": {"name": "t"}, "taskQueue": {"name": "q"}}"#)
+    };
     let [reader, writer] = ["read", "write"].map(|level| {
         cluster.create_user(level, &format!("{level} namespace default"));
         cluster.token(level, "1h")
@@ -167,13 +209,32 @@ async fn the_http_api_checks_permissions_and_limits() {
     for (request, expected) in [
         (post(), 401),
         (post().bearer_auth(&reader), 403),
-        (post().bearer_auth(&writer).header("origin", "https://example.com"), 403),
-        (post().bearer_auth(&reader).body(format!(r#"{{"input": [{}1]}}"#, "1,".repeat(600_000))), 400),
+        (
+            post()
+                .bearer_auth(&writer)
+                .header("origin", "https://example.com"),
+            403,
+        ),
+        (
+            post()
+                .bearer_auth(&reader)
+                .body(format!(r#"{{"input": [{}1]}}"#, "1,".repeat(600_000))),
+            400,
+        ),
         (client.get(&url).bearer_auth(&reader), 404),
         (post().bearer_auth(&writer), 200),
         (client.get(&url).bearer_auth(&reader), 200),
     ] {
-        let response = request.header("connection", "close").send().await.expect("a response");
-        assert_eq!(response.status().as_u16(), expected, "{:?}", response.text().await);
+        let response = request
+            .header("connection", "close")
+            .send()
+            .await
+            .expect("a response");
+        assert_eq!(
+            response.status().as_u16(),
+            expected,
+            "{:?}",
+            response.text().await
+        );
     }
 }

@@ -19,8 +19,12 @@ const ORDERS: Table<(u64, u32), Value> = Table::new("shop-orders");
 async fn sale(cluster: &mut Cluster, key: &[u8], trigger: &str) -> Vec<String> {
     let leader = cluster.leader_of(key).await;
     let mut command = tokio::process::Command::from(rust_example("shop"));
-    let mut shop =
-        command.args(cluster.endpoints()).stdout(Stdio::piped()).kill_on_drop(true).spawn().expect("started");
+    let mut shop = command
+        .args(cluster.endpoints())
+        .stdout(Stdio::piped())
+        .kill_on_drop(true)
+        .spawn()
+        .expect("started");
     let mut output = BufReader::new(shop.stdout.take().expect("a pipe")).lines();
     let mut lines = Vec::new();
     let mut is_killed = false;
@@ -31,7 +35,10 @@ async fn sale(cluster: &mut Cluster, key: &[u8], trigger: &str) -> Vec<String> {
         }
         lines.push(line);
     }
-    assert!(shop.wait().await.expect("ended").success() && is_killed, "{lines:#?}");
+    assert!(
+        shop.wait().await.expect("ended").success() && is_killed,
+        "{lines:#?}"
+    );
     assert_eq!(lines.last().expect("a line"), "sold 30 of 30 lamps");
     cluster.restart(leader);
     cluster.wait_serving().await;
@@ -54,13 +61,34 @@ async fn the_rust_shop_stays_correct_while_nodes_are_killed() {
     let client = cluster.client().await;
     let placed = reported("placed: ");
 
-    let customers = client.table(CUSTOMERS).scan(CUSTOMERS.all()).collect_rows().await.expect("scanned");
-    let mails = sorted(customers.iter().filter_map(|(_, customer)| customer["mail"].as_str()));
+    let customers = client
+        .table(CUSTOMERS)
+        .scan(CUSTOMERS.all())
+        .collect_rows()
+        .await
+        .expect("scanned");
+    let mails = sorted(
+        customers
+            .iter()
+            .filter_map(|(_, customer)| customer["mail"].as_str()),
+    );
     assert_eq!((mails.len(), placed.len()), (24, 60));
-    assert_eq!((&mails, &mails), (&reported("registered: "), &reported("already taken: ")));
-    let orders = client.table(ORDERS).scan(ORDERS.all()).collect_rows().await.expect("scanned");
     assert_eq!(
-        sorted(orders.iter().map(|((customer, number), _)| format!("order-{customer}-{number}"))),
+        (&mails, &mails),
+        (&reported("registered: "), &reported("already taken: "))
+    );
+    let orders = client
+        .table(ORDERS)
+        .scan(ORDERS.all())
+        .collect_rows()
+        .await
+        .expect("scanned");
+    assert_eq!(
+        sorted(
+            orders
+                .iter()
+                .map(|((customer, number), _)| format!("order-{customer}-{number}"))
+        ),
         placed
     );
 
@@ -75,8 +103,16 @@ async fn the_rust_shop_stays_correct_while_nodes_are_killed() {
             .call("ListWorkflowExecutions", request.clone())
             .await
             .map_err(|error| format!("{error:?}"))?;
-        let ids = sorted(list.executions.into_iter().filter_map(|run| Some(run.execution?.workflow_id)));
-        if ids == placed { Ok(()) } else { Err(format!("{ids:?}")) }
+        let ids = sorted(
+            list.executions
+                .into_iter()
+                .filter_map(|run| Some(run.execution?.workflow_id)),
+        );
+        if ids == placed {
+            Ok(())
+        } else {
+            Err(format!("{ids:?}"))
+        }
     })
     .await;
 }

@@ -24,7 +24,11 @@ async fn count_with(client: &Client, key: &str, action: &WorkflowAction) -> Resu
 }
 
 async fn counter(client: &Client, key: &str) -> i64 {
-    client.get(key).await.expect("read").map_or(0, |record| record.counter().expect("a counter"))
+    client
+        .get(key)
+        .await
+        .expect("read")
+        .map_or(0, |record| record.counter().expect("a counter"))
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -34,33 +38,69 @@ async fn keys_and_workflows_change_together_or_not_at_all() {
     let temporal = TemporalConnection::new(&cluster.nodes[0].temporal);
     let start = WorkflowAction::start("order", "type", QUEUE).arg(&17);
     let signal = WorkflowAction::signal("order", "paid");
-    assert_eq!(count_with(&client, "signals", &signal).await, Err(ErrorKind::Denied));
-    let partly_invalid = client.transact(async |txn| {
-        txn.workflow(start.clone()).and(txn.workflow(WorkflowAction::signal("other", "s")))
-    });
-    assert_eq!(partly_invalid.await.map(drop).map_err(|error| error.kind), Err(ErrorKind::Denied));
     assert_eq!(
-        temporal.count_events("order", EventType::WorkflowExecutionStarted).await,
+        count_with(&client, "signals", &signal).await,
+        Err(ErrorKind::Denied)
+    );
+    let partly_invalid = client.transact(async |txn| {
+        txn.workflow(start.clone())
+            .and(txn.workflow(WorkflowAction::signal("other", "s")))
+    });
+    assert_eq!(
+        partly_invalid.await.map(drop).map_err(|error| error.kind),
+        Err(ErrorKind::Denied)
+    );
+    assert_eq!(
+        temporal
+            .count_events("order", EventType::WorkflowExecutionStarted)
+            .await,
         Err(Code::NotFound)
     );
 
     let starts = join_all([(); 4].map(|()| count_with(&client, "starts", &start))).await;
-    assert_eq!(starts.iter().filter(|it| **it == Err(ErrorKind::Invalid)).count(), 3, "{starts:?}");
+    assert_eq!(
+        starts
+            .iter()
+            .filter(|it| **it == Err(ErrorKind::Invalid))
+            .count(),
+        3,
+        "{starts:?}"
+    );
     let task = temporal.run_task(activity()).await;
     let Some(Attributes::WorkflowExecutionStartedEventAttributes(started)) =
         &task.history.expect("events").events[0].attributes
     else {
         panic!("the first event is not the start")
     };
-    assert_eq!(started.input.as_ref().expect("an input").payloads[0].data, b"17");
+    assert_eq!(
+        started.input.as_ref().expect("an input").payloads[0].data,
+        b"17"
+    );
 
     let complete =
-        WorkflowAction::complete_activity("order", temporal.activity_task().await.task_token).result(&true);
-    let completions = join_all([(); 4].map(|()| count_with(&client, "completions", &complete))).await;
-    assert_eq!(completions.iter().filter(|it| **it == Err(ErrorKind::Denied)).count(), 3, "{completions:?}");
+        WorkflowAction::complete_activity("order", temporal.activity_task().await.task_token)
+            .result(&true);
+    let completions =
+        join_all([(); 4].map(|()| count_with(&client, "completions", &complete))).await;
+    assert_eq!(
+        completions
+            .iter()
+            .filter(|it| **it == Err(ErrorKind::Denied))
+            .count(),
+        3,
+        "{completions:?}"
+    );
     temporal.run_task(finish()).await;
-    assert_eq!(count_with(&client, "signals", &signal).await, Err(ErrorKind::Denied));
-    assert_eq!(temporal.count_events("order", EventType::ActivityTaskCompleted).await, Ok(1));
+    assert_eq!(
+        count_with(&client, "signals", &signal).await,
+        Err(ErrorKind::Denied)
+    );
+    assert_eq!(
+        temporal
+            .count_events("order", EventType::ActivityTaskCompleted)
+            .await,
+        Ok(1)
+    );
     assert_eq!(
         join_all(["starts", "completions", "signals"].map(|key| counter(&client, key))).await,
         [1, 1, 0]
@@ -102,8 +142,10 @@ async fn each_committed_signal_is_recorded_once_while_nodes_are_killed() {
     tokio::join!(writers, faults);
     for id in &ids {
         eventually("the signals match the counter", async || {
-            let signals =
-                temporal.count_events(id, EventType::WorkflowExecutionSignaled).await.expect("a history");
+            let signals = temporal
+                .count_events(id, EventType::WorkflowExecutionSignaled)
+                .await
+                .expect("a history");
             let count = counter(&client.with_deadline(TIMEOUT), id).await;
             (count > 0 && signals as i64 == count)
                 .then_some(())
@@ -119,38 +161,78 @@ async fn the_changelog_has_the_start_the_end_and_the_deletion_of_each_run() {
     let client = cluster.client().await;
     let temporal = TemporalConnection::new(&cluster.nodes[1].temporal);
     let data = [("kvorum.changelog_prefix".to_owned(), "runs/".to_owned())].into();
-    let update_info = Some(UpdateNamespaceInfo { data, ..Default::default() });
-    let update =
-        rpc::UpdateNamespaceRequest { namespace: "default".to_owned(), update_info, ..Default::default() };
-    temporal.call::<()>("UpdateNamespace", update).await.expect("updated");
+    let update_info = Some(UpdateNamespaceInfo {
+        data,
+        ..Default::default()
+    });
+    let update = rpc::UpdateNamespaceRequest {
+        namespace: "default".to_owned(),
+        update_info,
+        ..Default::default()
+    };
+    temporal
+        .call::<()>("UpdateNamespace", update)
+        .await
+        .expect("updated");
     let ids = ["a", "b", "c", "d", "e"];
     for id in ids {
         temporal.start(id).await;
         temporal.run_task(finish()).await;
-        temporal.history(id, HistoryEventFilterType::CloseEvent).await.expect("closed");
+        temporal
+            .history(id, HistoryEventFilterType::CloseEvent)
+            .await
+            .expect("closed");
         let workflow_execution = kvorum_temporal_server::api::execution(id, "");
-        let delete =
-            rpc::DeleteWorkflowExecutionRequest { namespace: "default".to_owned(), workflow_execution };
-        temporal.call::<()>("DeleteWorkflowExecution", delete).await.expect("deleted");
+        let delete = rpc::DeleteWorkflowExecutionRequest {
+            namespace: "default".to_owned(),
+            workflow_execution,
+        };
+        temporal
+            .call::<()>("DeleteWorkflowExecution", delete)
+            .await
+            .expect("deleted");
     }
-    let mut changes =
-        client.subscribe(SubscribeOptions::prefix("runs/").since(Since::Oldest)).expect("subscribed");
+    let mut changes = client
+        .subscribe(SubscribeOptions::prefix("runs/").since(Since::Oldest))
+        .expect("subscribed");
     let mut statuses: BTreeMap<_, Vec<String>> = BTreeMap::new();
     while statuses.values().flatten().count() < 3 * ids.len() {
-        let delivery =
-            tokio::time::timeout(TIMEOUT, changes.recv()).await.expect("in time").expect("an event");
-        let ChangeEvent::Changes(transaction) = delivery.event else { continue };
+        let delivery = tokio::time::timeout(TIMEOUT, changes.recv())
+            .await
+            .expect("in time")
+            .expect("an event");
+        let ChangeEvent::Changes(transaction) = delivery.event else {
+            continue;
+        };
         for change in transaction.changes {
-            let summary =
-                change.value.map(|value| serde_json::from_slice::<serde_json::Value>(&value).expect("JSON"));
-            statuses.entry(change.key).or_default().push(summary.unwrap_or_default()["status"].to_string());
+            let summary = change
+                .value
+                .map(|value| serde_json::from_slice::<serde_json::Value>(&value).expect("JSON"));
+            statuses
+                .entry(change.key)
+                .or_default()
+                .push(summary.unwrap_or_default()["status"].to_string());
         }
     }
-    assert_eq!(statuses.into_values().collect::<Vec<_>>(), [[r#""Running""#, r#""Completed""#, "null"]; 5]);
+    assert_eq!(
+        statuses.into_values().collect::<Vec<_>>(),
+        [[r#""Running""#, r#""Completed""#, "null"]; 5]
+    );
 
     // Unique indexes also check these keys.
-    let spec = kvorum::client::IndexSpec::new("statuses", kvorum::client::IndexKind::Unique).on("$.status");
-    client.with_deadline(TIMEOUT).indexes().ensure(spec).await.expect("built");
+    let spec = kvorum::client::IndexSpec::new("statuses", kvorum::client::IndexKind::Unique)
+        .on("$.status");
+    client
+        .with_deadline(TIMEOUT)
+        .indexes()
+        .ensure(spec)
+        .await
+        .expect("built");
     temporal.start("f").await;
-    assert!(client.put("other", r#"{"status":"Running"}"#).await.is_err_and(|error| error.is_duplicate()));
+    assert!(
+        client
+            .put("other", r#"{"status":"Running"}"#)
+            .await
+            .is_err_and(|error| error.is_duplicate())
+    );
 }

@@ -21,7 +21,10 @@ async fn make_current(temporal: &TemporalConnection, build_id: &str) {
         ignore_missing_task_queues: true,
         ..Default::default()
     };
-    temporal.call::<()>("SetWorkerDeploymentCurrentVersion", request).await.expect("changed");
+    temporal
+        .call::<()>("SetWorkerDeploymentCurrentVersion", request)
+        .await
+        .expect("changed");
 }
 
 /// Pins the workflow of the version's next task, and returns its id. If `continues` is true, another task follows.
@@ -37,9 +40,14 @@ async fn pin_next(temporal: &TemporalConnection, build_id: &str, continues: bool
         deployment_options: deployment_options.clone(),
         ..Default::default()
     };
-    let task: rpc::PollWorkflowTaskQueueResponse =
-        temporal.call("PollWorkflowTaskQueue", poll).await.expect("polled");
-    let id = task.workflow_execution.expect("a task has arrived").workflow_id;
+    let task: rpc::PollWorkflowTaskQueueResponse = temporal
+        .call("PollWorkflowTaskQueue", poll)
+        .await
+        .expect("polled");
+    let id = task
+        .workflow_execution
+        .expect("a task has arrived")
+        .workflow_id;
     let result = rpc::RespondWorkflowTaskCompletedRequest {
         task_token: task.task_token,
         versioning_behavior: VersioningBehavior::Pinned.into(),
@@ -47,7 +55,10 @@ async fn pin_next(temporal: &TemporalConnection, build_id: &str, continues: bool
         deployment_options,
         ..Default::default()
     };
-    temporal.call::<()>("RespondWorkflowTaskCompleted", result).await.expect("completed");
+    temporal
+        .call::<()>("RespondWorkflowTaskCompleted", result)
+        .await
+        .expect("completed");
     id
 }
 
@@ -77,9 +88,13 @@ async fn waiting_tasks_follow_the_current_version_unless_they_are_pinned() {
 #[tokio::test(flavor = "multi_thread")]
 async fn only_an_accepted_request_replaces_an_unused_version() {
     let store = kvorum::testing::TestStore::open().await.expect("opened");
-    let temporal = TemporalConnection::new(&store.serve_temporal().await.expect("a port").to_string());
+    let temporal =
+        TemporalConnection::new(&store.serve_temporal().await.expect("a port").to_string());
     let version = |number: u32| {
-        Some(WorkerDeploymentVersion { deployment_name: "shop".to_owned(), build_id: number.to_string() })
+        Some(WorkerDeploymentVersion {
+            deployment_name: "shop".to_owned(),
+            build_id: number.to_string(),
+        })
     };
     make_current(&temporal, "A").await;
     for number in 1..100 {
@@ -89,7 +104,10 @@ async fn only_an_accepted_request_replaces_an_unused_version() {
             request_id: number.to_string(),
             ..Default::default()
         };
-        temporal.call::<()>("CreateWorkerDeploymentVersion", request).await.expect("created");
+        temporal
+            .call::<()>("CreateWorkerDeploymentVersion", request)
+            .await
+            .expect("created");
     }
     let describe_oldest = async || {
         let request = rpc::DescribeWorkerDeploymentVersionRequest {
@@ -97,7 +115,10 @@ async fn only_an_accepted_request_replaces_an_unused_version() {
             deployment_version: version(1),
             ..Default::default()
         };
-        temporal.call::<()>("DescribeWorkerDeploymentVersion", request).await.map_err(|status| status.code())
+        temporal
+            .call::<()>("DescribeWorkerDeploymentVersion", request)
+            .await
+            .map_err(|status| status.code())
     };
     let request = rpc::SetWorkerDeploymentCurrentVersionRequest {
         namespace: "default".to_owned(),
@@ -107,8 +128,13 @@ async fn only_an_accepted_request_replaces_an_unused_version() {
         conflict_token: b"outdated".to_vec(),
         ..Default::default()
     };
-    let refused = temporal.call::<()>("SetWorkerDeploymentCurrentVersion", request).await;
-    assert_eq!(refused.map_err(|status| status.code()), Err(Code::FailedPrecondition));
+    let refused = temporal
+        .call::<()>("SetWorkerDeploymentCurrentVersion", request)
+        .await;
+    assert_eq!(
+        refused.map_err(|status| status.code()),
+        Err(Code::FailedPrecondition)
+    );
     assert_eq!(describe_oldest().await, Ok(()));
     make_current(&temporal, "B").await;
     assert_eq!(describe_oldest().await, Err(Code::NotFound));

@@ -120,20 +120,31 @@ impl Zones {
         let network_lock = NETWORK_LOCK.lock().await;
         // If other tests made a node stall, its reads would be sent to other zones.
         let machine = lock_machine().await;
-        let (network, relay) = Self::create_network().await.expect("the zones can be created");
+        let (network, relay) = Self::create_network()
+            .await
+            .expect("the zones can be created");
         let dir = tempfile::tempdir().expect("a directory");
         let mut nodes = Vec::new();
         for zone in 0..ZONES {
             let mut node = Process::new(dir.path(), &format!("node-{}", zone + 1));
             node.grpc = network.grpc(zone).to_string();
             node.http = network.http(zone).to_string();
-            node.join = (0..ZONES).map(|zone| network.grpc(zone).to_string()).collect();
+            node.join = (0..ZONES)
+                .map(|zone| network.grpc(zone).to_string())
+                .collect();
             node.start_as(network.node(zone));
             nodes.push(node);
         }
         let cluster = Cluster::bootstrap(nodes, dir, machine, shards).await;
-        let zones = Self { cluster, relay, network, _network_lock: network_lock };
-        let loaded = zones.kvorum(0, &["bench", "get", "--keys", KEYS, "--seconds", "1"]).await;
+        let zones = Self {
+            cluster,
+            relay,
+            network,
+            _network_lock: network_lock,
+        };
+        let loaded = zones
+            .kvorum(0, &["bench", "get", "--keys", KEYS, "--seconds", "1"])
+            .await;
         assert!(loaded.status.success(), "{loaded:?}");
         zones.cluster.assert_equal_replicas().await;
         zones
@@ -153,24 +164,32 @@ impl Zones {
     async fn home_and_leader(&self) -> (usize, usize) {
         let leader = self.cluster.leader_of(PREFIX).await;
         let system = self.cluster.system_leader().await;
-        let home = (0..ZONES).find(|zone| *zone != leader && *zone != system).expect("one of three");
+        let home = (0..ZONES)
+            .find(|zone| *zone != leader && *zone != system)
+            .expect("one of three");
         (home, leader)
     }
 
     /// Runs a `kvorum` command in a zone. The command knows the addresses of all nodes, and contacts the node
     /// in its own zone first.
     async fn kvorum(&self, home: usize, arguments: &[&str]) -> Output {
-        let endpoints: Vec<_> =
-            (0..ZONES).map(|step| self.network.grpc((home + step) % ZONES).to_string()).collect();
+        let endpoints: Vec<_> = (0..ZONES)
+            .map(|step| self.network.grpc((home + step) % ZONES).to_string())
+            .collect();
         self.kvorum_at(home, &endpoints.join(","), arguments).await
     }
 
     async fn kvorum_at(&self, home: usize, endpoints: &str, arguments: &[&str]) -> Output {
         let mut command = self.network.client(home);
-        command.args(["--endpoints", endpoints, "--output", "json"]).args(arguments);
+        command
+            .args(["--endpoints", endpoints, "--output", "json"])
+            .args(arguments);
         let mut command = tokio::process::Command::from(command);
         let run = command.kill_on_drop(true).output();
-        timeout(TIMEOUT, run).await.expect("the command ends").expect("the command starts")
+        timeout(TIMEOUT, run)
+            .await
+            .expect("the command ends")
+            .expect("the command starts")
     }
 
     /// Runs `kvorum bench get` in a zone, for existing keys.
@@ -183,8 +202,15 @@ impl Zones {
         let output = self.kvorum(home, &arguments).await;
         assert!(output.status.success(), "{arguments:?}: {output:?}");
         let report: Value = serde_json::from_slice(&output.stdout).expect("JSON");
-        let number = |name: &str| report[name].as_u64().unwrap_or_else(|| panic!("no {name} in {report}"));
-        let served_by = report["served_by"].as_object().expect("reads by node").iter();
+        let number = |name: &str| {
+            report[name]
+                .as_u64()
+                .unwrap_or_else(|| panic!("no {name} in {report}"))
+        };
+        let served_by = report["served_by"]
+            .as_object()
+            .expect("reads by node")
+            .iter();
         let zone_of = |node: &str| node.parse::<usize>().expect("a node's id") - 1;
         BenchResult {
             ops: number("ops"),
@@ -202,19 +228,29 @@ impl Zones {
         let mut arguments = vec!["get", "bench/000000000007", "--explain"];
         arguments.extend(flags);
         let output = self.kvorum(home, &arguments).await;
-        let result: Value = serde_json::from_slice(&output.stdout).unwrap_or_else(|_| panic!("{output:?}"));
+        let result: Value =
+            serde_json::from_slice(&output.stdout).unwrap_or_else(|_| panic!("{output:?}"));
         let served = &result["served"];
         let node = served["node"].as_u64().expect("a node's id") as usize;
         let role = served["role"].as_str().expect("a role").to_owned();
-        (node - 1, role, served["asked_leader"].as_bool().expect("a boolean"))
+        (
+            node - 1,
+            role,
+            served["asked_leader"].as_bool().expect("a boolean"),
+        )
     }
 
     fn traffic(&self, home: usize) -> Traffic {
         let between = |source: SourceKind| {
-            let touches =
-                |route: &&relay::Route| route.source == source && (route.from == home || route.to == home);
-            let transferred_bytes =
-                self.relay.routes.iter().filter(touches).map(relay::Route::transferred_bytes);
+            let touches = |route: &&relay::Route| {
+                route.source == source && (route.from == home || route.to == home)
+            };
+            let transferred_bytes = self
+                .relay
+                .routes
+                .iter()
+                .filter(touches)
+                .map(relay::Route::transferred_bytes);
             transferred_bytes.map(|(there, back)| there + back).sum()
         };
         Traffic {
@@ -233,7 +269,11 @@ fn nearest<'a>(level: &'a str, zone: &'a str) -> [&'a str; 6] {
 /// Checks that the node of this zone served all reads.
 fn assert_served_by(run: &BenchResult, zone: usize) {
     let all = run.errors == 0 && run.served_by == BTreeMap::from([(zone, run.ops)]);
-    assert!(all, "zone {} should have served all reads: {run:?}", zone + 1);
+    assert!(
+        all,
+        "zone {} should have served all reads: {run:?}",
+        zone + 1
+    );
 }
 
 fn bytes_per_read(bytes: u64, run: &BenchResult) -> f64 {
@@ -256,37 +296,67 @@ async fn slow_as_root_nearest_bounded_reads_stay_in_their_zone() {
 async fn local_reads_send_nothing(zones: &Zones, home: usize) {
     let before = zones.traffic(home);
     let began = Instant::now();
-    let run = zones.bench(home, 5, 16, &nearest("bounded", &zone_name(home))).await;
+    let run = zones
+        .bench(home, 5, 16, &nearest("bounded", &zone_name(home)))
+        .await;
     let took = began.elapsed();
     let after = zones.traffic(home);
     let sent = after - before;
     sleep(took).await;
     let idle = zones.traffic(home) - after;
-    println!("{} reads within the zone in {took:?}: {sent:?}; idle for the same time: {idle:?}", run.ops);
+    println!(
+        "{} reads within the zone in {took:?}: {sent:?}; idle for the same time: {idle:?}",
+        run.ops
+    );
     let extra = sent.link.saturating_sub(idle.link);
-    println!("between zones, without the idle traffic: {:.3} bytes per read", bytes_per_read(extra, &run));
+    println!(
+        "between zones, without the idle traffic: {:.3} bytes per read",
+        bytes_per_read(extra, &run)
+    );
 
     assert_served_by(&run, home);
     let allowed = BACKGROUND_BYTES + BACKGROUND_BYTES_PER_READ * run.ops;
-    assert!(sent.clients <= BACKGROUND_BYTES, "clients sent {} bytes between zones", sent.clients);
-    for (what, sent, idle) in [("nodes", sent.nodes, idle.nodes), ("the link", sent.link, idle.link)] {
+    assert!(
+        sent.clients <= BACKGROUND_BYTES,
+        "clients sent {} bytes between zones",
+        sent.clients
+    );
+    for (what, sent, idle) in [
+        ("nodes", sent.nodes, idle.nodes),
+        ("the link", sent.link, idle.link),
+    ] {
         let holds = sent <= idle + allowed;
-        assert!(holds, "{what}: {sent} bytes for {} reads, and {idle} while idle", run.ops);
+        assert!(
+            holds,
+            "{what}: {sent} bytes for {} reads, and {idle} while idle",
+            run.ops
+        );
     }
     // The zone's own node must have sent the values, so the traffic within the zone must be at least as large
     // as the values.
     let min_bytes = run.min_bytes();
-    assert!(sent.loopback >= min_bytes, "only {} bytes within the zone for {} reads", sent.loopback, run.ops);
+    assert!(
+        sent.loopback >= min_bytes,
+        "only {} bytes within the zone for {} reads",
+        sent.loopback,
+        run.ops
+    );
     // The traffic that is allowed between zones must be much smaller than the values. Otherwise, this test
     // would not detect values from other zones.
-    assert!(allowed * 10 <= min_bytes, "{} reads are too few for this measurement", run.ops);
+    assert!(
+        allowed * 10 <= min_bytes,
+        "{} reads are too few for this measurement",
+        run.ops
+    );
 }
 
 /// Checks that a client in the zone `home` reads from the zone `other` if it is configured with that zone.
 /// This shows that the test would detect traffic between zones.
 async fn remote_reads_send_everything(zones: &Zones, home: usize, other: usize) {
     let before = zones.traffic(home);
-    let run = zones.bench(home, 5, 64, &nearest("bounded", &zone_name(other))).await;
+    let run = zones
+        .bench(home, 5, 64, &nearest("bounded", &zone_name(other)))
+        .await;
     let sent = zones.traffic(home) - before;
     println!("{} reads in another zone: {sent:?}", run.ops);
     println!(
@@ -296,31 +366,56 @@ async fn remote_reads_send_everything(zones: &Zones, home: usize, other: usize) 
     );
     let min_bytes = run.min_bytes();
     assert!(sent.clients >= min_bytes, "{sent:?} of {run:?}");
-    assert!(sent.link >= sent.clients, "{sent:?}: the kernel counts less than the relay");
+    assert!(
+        sent.link >= sent.clients,
+        "{sent:?}: the kernel counts less than the relay"
+    );
     assert_served_by(&run, other);
 }
 
 /// Balanced reads are sent to all zones at first, and later less often to slower zones.
 async fn balanced_reads_use_several_zones(zones: &Zones, home: usize) {
     let before = zones.traffic(home);
-    let run = zones.bench(home, 5, 64, &["--level", "bounded", "--policy", "balanced"]).await;
+    let run = zones
+        .bench(home, 5, 64, &["--level", "bounded", "--policy", "balanced"])
+        .await;
     let sent = zones.traffic(home) - before;
-    println!("{} balanced reads, by zone {:?}: {sent:?}", run.ops, run.served_by);
-    let remote_reads: u64 =
-        run.served_by.iter().filter(|(zone, _)| **zone != home).map(|(_, reads)| reads).sum();
+    println!(
+        "{} balanced reads, by zone {:?}: {sent:?}",
+        run.ops, run.served_by
+    );
+    let remote_reads: u64 = run
+        .served_by
+        .iter()
+        .filter(|(zone, _)| **zone != home)
+        .map(|(_, reads)| reads)
+        .sum();
     assert!(run.errors == 0 && remote_reads > 0, "{run:?}");
-    assert!(sent.clients >= remote_reads * (KEY_BYTES + VALUE_BYTES), "{sent:?} of {run:?}");
+    assert!(
+        sent.clients >= remote_reads * (KEY_BYTES + VALUE_BYTES),
+        "{sent:?} of {run:?}"
+    );
 }
 
 /// Checks that no traffic has bypassed the relay so far, and that such traffic would be dropped.
 async fn no_traffic_bypasses_the_relay(zones: &Zones, home: usize, other: usize) {
     let dropped: Vec<u64> = (0..ZONES).map(|zone| zones.network.dropped(zone)).collect();
-    assert_eq!(dropped, [0; ZONES], "packets of each zone that bypassed the relay");
+    assert_eq!(
+        dropped, [0; ZONES],
+        "packets of each zone that bypassed the relay"
+    );
     let direct = zones.network.http(other);
-    TcpStream::connect(direct).await.expect("connected from the root namespace");
-    let output = zones.kvorum_at(home, &direct.to_string(), &["--deadline", "2s", "get", "k"]).await;
+    TcpStream::connect(direct)
+        .await
+        .expect("connected from the root namespace");
+    let output = zones
+        .kvorum_at(home, &direct.to_string(), &["--deadline", "2s", "get", "k"])
+        .await;
     assert!(!output.status.success(), "{output:?}");
-    assert!(zones.network.dropped(home) > 0, "the connection to {direct} was not dropped: {output:?}");
+    assert!(
+        zones.network.dropped(home) > 0,
+        "the connection to {direct} was not dropped: {output:?}"
+    );
 }
 
 /// The latencies of reads from a shard whose leader is in another zone.
@@ -339,11 +434,20 @@ impl ReadLatencies {
     async fn measure(zones: &Zones, home: usize) -> Self {
         let home_zone = zone_name(home);
         let before = zones.relay.round_trip().await;
-        let nearest_run = zones.bench(home, 4, 4, &nearest("linearizable", &home_zone)).await;
+        let nearest_run = zones
+            .bench(home, 4, 4, &nearest("linearizable", &home_zone))
+            .await;
         let leader = zones.bench(home, 4, 4, &["--policy", "leader"]).await;
-        let bounded = zones.bench(home, 4, 4, &nearest("bounded", &home_zone)).await;
+        let bounded = zones
+            .bench(home, 4, 4, &nearest("bounded", &home_zone))
+            .await;
         let round_trips = [before, zones.relay.round_trip().await];
-        Self { round_trips, nearest: nearest_run, leader, bounded }
+        Self {
+            round_trips,
+            nearest: nearest_run,
+            leader,
+            bounded,
+        }
     }
 
     /// Returns the median latency of a run, as a percentage of the round-trip time between zones.
@@ -369,8 +473,16 @@ impl ReadLatencies {
             "expected one request to the leader from the node in the client's zone: {:?}",
             self.nearest
         );
-        assert!(is_one(led), "expected one request to the leader: {:?}", self.leader);
-        assert!(bounded < 30, "expected no request to another zone: {:?}", self.bounded);
+        assert!(
+            is_one(led),
+            "expected one request to the leader: {:?}",
+            self.leader
+        );
+        assert!(
+            bounded < 30,
+            "expected no request to another zone: {:?}",
+            self.bounded
+        );
     }
 }
 
@@ -385,14 +497,25 @@ async fn slow_as_root_linearizable_reads_cost_one_round_trip_between_zones() {
     let home_zone = zone_name(home);
     let served = [
         zones.explain(home, &["--policy", "leader"]).await,
-        zones.explain(home, &nearest("linearizable", &home_zone)).await,
+        zones
+            .explain(home, &nearest("linearizable", &home_zone))
+            .await,
         zones.explain(home, &nearest("bounded", &home_zone)).await,
     ];
     let latencies = ReadLatencies::measure(&zones, home).await;
     let now = zones.cluster.leader_of(PREFIX).await;
-    assert!(now == leader, "the leader was in zone {}, and is in zone {}", leader + 1, now + 1);
+    assert!(
+        now == leader,
+        "the leader was in zone {}, and is in zone {}",
+        leader + 1,
+        now + 1
+    );
     let follower = || "follower".to_owned();
-    let wanted = [(leader, "leader".to_owned(), false), (home, follower(), true), (home, follower(), false)];
+    let wanted = [
+        (leader, "leader".to_owned(), false),
+        (home, follower(), true),
+        (home, follower(), false),
+    ];
     assert!(
         served == wanted,
         "the nodes that served the reads, and whether they asked the leader: {served:?}"
@@ -443,7 +566,9 @@ async fn slow_as_root_nearest_reads_fail_over_to_other_zones() {
 async fn assert_reads_fail_over(zones: &Zones, home: usize, how: &str) {
     for level in ["bounded", "linearizable"] {
         let before = zones.traffic(home);
-        let run = zones.bench(home, 6, 4, &nearest(level, &zone_name(home))).await;
+        let run = zones
+            .bench(home, 6, 4, &nearest(level, &zone_name(home)))
+            .await;
         let sent = zones.traffic(home) - before;
         println!(
             "the node in the client's zone {how}, {level}: {run:?}, {} bytes from other zones",
@@ -451,13 +576,19 @@ async fn assert_reads_fail_over(zones: &Zones, home: usize, how: &str) {
         );
         assert_eq!(run.errors, 0, "{run:?}");
         assert!(run.ops > 0 && !run.served_by.contains_key(&home), "{run:?}");
-        assert!(sent.clients >= run.min_bytes(), "{sent:?} of {} reads", run.ops);
+        assert!(
+            sent.clients >= run.min_bytes(),
+            "{sent:?} of {} reads",
+            run.ops
+        );
     }
 }
 
 async fn wait_for_local_reads(zones: &Zones, home: usize) {
     eventually("reads return to the client's zone", async || {
-        let run = zones.bench(home, 1, 4, &nearest("bounded", &zone_name(home))).await;
+        let run = zones
+            .bench(home, 1, 4, &nearest("bounded", &zone_name(home)))
+            .await;
         match run.served_by.get(&home) {
             Some(reads) if *reads == run.ops && run.errors == 0 => Ok(()),
             _ => Err(format!("{run:?}")),
@@ -477,7 +608,11 @@ async fn slow_as_root_leaders_move_to_the_zone_of_the_timestamp_oracle() {
             leaders.push(zones.cluster.leader_of(key).await);
         }
         leaders.dedup();
-        if leaders.len() == 1 { Ok(()) } else { Err(format!("the leaders are in the zones {leaders:?}")) }
+        if leaders.len() == 1 {
+            Ok(())
+        } else {
+            Err(format!("the leaders are in the zones {leaders:?}"))
+        }
     })
     .await;
 }

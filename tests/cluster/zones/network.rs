@@ -23,18 +23,30 @@ type Result<T> = std::result::Result<T, String>;
 fn run_with_input(program: &str, arguments: &[&str], input: &str) -> Result<String> {
     let to_error = |why: String| format!("`{program} {}` failed: {why}", arguments.join(" "));
     let mut command = Command::new(program);
-    command.args(arguments).stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
-    let mut child = command.spawn().map_err(|error| to_error(error.to_string()))?;
+    command
+        .args(arguments)
+        .stdin(Stdio::piped())
+        .stdout(Stdio::piped())
+        .stderr(Stdio::piped());
+    let mut child = command
+        .spawn()
+        .map_err(|error| to_error(error.to_string()))?;
     if let Some(mut stdin) = child.stdin.take() {
         // A command may exit before it has read its input. Its exit code then shows the problem, so ignore
         // this error.
         let _ = stdin.write_all(input.as_bytes());
     }
-    let output = child.wait_with_output().map_err(|error| to_error(error.to_string()))?;
+    let output = child
+        .wait_with_output()
+        .map_err(|error| to_error(error.to_string()))?;
     if output.status.success() {
         Ok(String::from_utf8_lossy(&output.stdout).into_owned())
     } else {
-        Err(to_error(format!("{}: {}", output.status, String::from_utf8_lossy(&output.stderr).trim())))
+        Err(to_error(format!(
+            "{}: {}",
+            output.status,
+            String::from_utf8_lossy(&output.stderr).trim()
+        )))
     }
 }
 
@@ -64,8 +76,12 @@ impl Network {
         let id = std::process::id();
         let free = |octet: &u32| !taken.contains(&format!("10.214.{octet}."));
         let octet = (0..250).map(|step| (id + step) % 250).find(free);
-        let octet = octet.ok_or("all networks from 10.214.0.0/24 to 10.214.249.0/24 are in use")? as u8;
-        let network = Self { bridge: format!("{PREFIX}{id}"), subnet: [10, 214, octet] };
+        let octet =
+            octet.ok_or("all networks from 10.214.0.0/24 to 10.214.249.0/24 are in use")? as u8;
+        let network = Self {
+            bridge: format!("{PREFIX}{id}"),
+            subnet: [10, 214, octet],
+        };
         network.create_links()?;
         Ok(network)
     }
@@ -73,14 +89,28 @@ impl Network {
     fn create_links(&self) -> Result<()> {
         let bridge = self.bridge.as_str();
         run("ip", &["link", "add", bridge, "type", "bridge"])?;
-        run("ip", &["addr", "add", &format!("{}/24", self.relay_address()), "dev", bridge])?;
+        run(
+            "ip",
+            &[
+                "addr",
+                "add",
+                &format!("{}/24", self.relay_address()),
+                "dev",
+                bridge,
+            ],
+        )?;
         run("ip", &["link", "set", bridge, "up"])?;
         for zone in 0..ZONES {
             let name = self.name(zone);
             let host = format!("{}/24", self.host(zone));
             run("ip", &["netns", "add", &name])?;
             // In the root namespace, the link has the same name as the zone's namespace.
-            run("ip", &["link", "add", &name, "type", "veth", "peer", "name", "eth0", "netns", &name])?;
+            run(
+                "ip",
+                &[
+                    "link", "add", &name, "type", "veth", "peer", "name", "eth0", "netns", &name,
+                ],
+            )?;
             run("ip", &["link", "set", &name, "master", bridge, "up"])?;
             run("ip", &["-n", &name, "addr", "add", &host, "dev", "eth0"])?;
             run("ip", &["-n", &name, "link", "set", "lo", "up"])?;
@@ -135,7 +165,9 @@ impl Network {
                 )
             });
             let redirects: String = redirects.collect();
-            let others = (0..ZONES).filter(|other| *other != zone).map(|other| self.host(other).to_string());
+            let others = (0..ZONES)
+                .filter(|other| *other != zone)
+                .map(|other| self.host(other).to_string());
             let others = others.collect::<Vec<_>>().join(", ");
             let rules = format!(
                 "table ip zones {{\n  counter bypassing_relay {{}}\n  chain to_relay {{\n    type nat hook \
@@ -144,17 +176,32 @@ impl Network {
                  bypassing_relay drop\n  }}\n  chain incoming {{\n    type filter hook input priority 0; \
                  policy accept;\n    ip saddr {{ {others} }} counter name bypassing_relay drop\n  }}\n}}\n"
             );
-            run_with_input("ip", &["netns", "exec", &self.name(zone), "nft", "-f", "-"], &rules)?;
+            run_with_input(
+                "ip",
+                &["netns", "exec", &self.name(zone), "nft", "-f", "-"],
+                &rules,
+            )?;
         }
         Ok(())
     }
 
     /// Returns the number of dropped packets between this zone and others.
     pub fn dropped(&self, zone: usize) -> u64 {
-        let list =
-            ["netns", "exec", &self.name(zone), "nft", "list", "counter", "ip", "zones", "bypassing_relay"];
+        let list = [
+            "netns",
+            "exec",
+            &self.name(zone),
+            "nft",
+            "list",
+            "counter",
+            "ip",
+            "zones",
+            "bypassing_relay",
+        ];
         let listed = run("ip", &list).expect("the counter exists");
-        let mut words = listed.split_whitespace().skip_while(|word| *word != "packets");
+        let mut words = listed
+            .split_whitespace()
+            .skip_while(|word| *word != "packets");
         let packets = words.nth(1).and_then(|word| word.parse().ok());
         packets.unwrap_or_else(|| panic!("no packets in {listed:?}"))
     }
@@ -167,7 +214,16 @@ impl Network {
 
     pub fn loopback_bytes(&self, zone: usize) -> u64 {
         // The device counts each packet twice, when it is sent and when it is received.
-        device_bytes(&["-n", &self.name(zone), "-j", "-s", "link", "show", "dev", "lo"]) / 2
+        device_bytes(&[
+            "-n",
+            &self.name(zone),
+            "-j",
+            "-s",
+            "link",
+            "show",
+            "dev",
+            "lo",
+        ]) / 2
     }
 
     pub fn node(&self, zone: usize) -> Command {
@@ -187,7 +243,10 @@ impl Network {
     fn command_in(&self, zone: usize) -> Command {
         let program = kvorum();
         let mut command = Command::new("ip");
-        command.args(["netns", "exec", &self.name(zone)]).arg(program.get_program()).stdin(Stdio::null());
+        command
+            .args(["netns", "exec", &self.name(zone)])
+            .arg(program.get_program())
+            .stdin(Stdio::null());
         for (name, value) in program.get_envs() {
             match value {
                 Some(value) => command.env(name, value),
@@ -223,7 +282,9 @@ fn remove_leftovers() -> Result<()> {
     let spaces = run("ip", &["netns", "list"])?;
     let links = links.lines().filter_map(|line| line.split(": ").nth(1));
     let links = links.map(|name| name.split('@').next().unwrap_or(name));
-    let spaces = spaces.lines().filter_map(|line| line.split_whitespace().next());
+    let spaces = spaces
+        .lines()
+        .filter_map(|line| line.split_whitespace().next());
     let mut owners: Vec<u32> = links.chain(spaces).filter_map(owner).collect();
     owners.sort_unstable();
     owners.dedup();
@@ -266,7 +327,9 @@ fn remove(bridge: &str) {
 fn only_names_of_these_tests_have_an_owner() {
     assert_eq!(owner("kvz123"), Some(123));
     assert_eq!(owner("kvz123n3"), Some(123));
-    for name in ["kvz", "kvzn1", "kvz12x", "kvz12nn", "kvz12n", "kvj12", "eth0"] {
+    for name in [
+        "kvz", "kvzn1", "kvz12x", "kvz12nn", "kvz12n", "kvj12", "eth0",
+    ] {
         assert_eq!(owner(name), None, "{name}");
     }
 }

@@ -78,8 +78,15 @@ impl Relay {
             for to in (0..nodes.len()).filter(|to| *to != from) {
                 for source in [SourceKind::Nodes, SourceKind::Clients] {
                     let transferred_bytes = Arc::new(TransferredBytes::default());
-                    let listen_addr = open(&mut tasks, on, nodes[to], delay, transferred_bytes.clone()).await;
-                    routes.push(Route { from, to, source, listen_addr, transferred_bytes });
+                    let listen_addr =
+                        open(&mut tasks, on, nodes[to], delay, transferred_bytes.clone()).await;
+                    routes.push(Route {
+                        from,
+                        to,
+                        source,
+                        listen_addr,
+                        transferred_bytes,
+                    });
                 }
             }
         }
@@ -87,7 +94,11 @@ impl Relay {
         let echo_server = listener.local_addr().expect("bound");
         tasks.spawn(run_echo_server(listener));
         let echo = open(&mut tasks, on, echo_server, delay, Arc::default()).await;
-        Self { routes, echo, _tasks: tasks }
+        Self {
+            routes,
+            echo,
+            _tasks: tasks,
+        }
     }
 
     /// Measures the median round-trip time between zones. The time is longer if the machine is busy.
@@ -166,7 +177,12 @@ async fn copy_with_delay(
             transferred_bytes.fetch_add(read as u64, Ordering::SeqCst);
             // Sending to the queue fails only after `send` below has failed to write to the other connection.
             // `send` returns that error, so return `Ok` here.
-            if read == 0 || queue.send((Instant::now() + delay, chunk.freeze())).await.is_err() {
+            if read == 0
+                || queue
+                    .send((Instant::now() + delay, chunk.freeze()))
+                    .await
+                    .is_err()
+            {
                 return Ok(());
             }
         }
@@ -206,14 +222,20 @@ async fn the_relay_delays_and_counts_each_byte() {
     echo_server.spawn(run_echo_server(listener));
     let relay = Relay::start(local, &[node, node], delay).await;
     let trip = relay.round_trip().await;
-    assert!(trip >= 2 * delay, "a round trip took {trip:?}, with a delay of {delay:?} in each direction");
+    assert!(
+        trip >= 2 * delay,
+        "a round trip took {trip:?}, with a delay of {delay:?} in each direction"
+    );
 
     let route = relay
         .routes
         .iter()
         .find(|route| route.from == 1 && route.source == SourceKind::Clients)
         .expect("a route");
-    let (mut from, mut to) = TcpStream::connect(route.listen_addr).await.expect("connected").into_split();
+    let (mut from, mut to) = TcpStream::connect(route.listen_addr)
+        .await
+        .expect("connected")
+        .into_split();
     let sent: Vec<u8> = (0..BYTES).map(|at| (at / 7) as u8).collect();
     let write = async {
         to.write_all(&sent).await.expect("written");
@@ -222,13 +244,18 @@ async fn the_relay_delays_and_counts_each_byte() {
     let mut received = Vec::new();
     let (read, ()) = tokio::join!(from.read_to_end(&mut received), write);
     read.expect("read");
-    assert!(received == sent, "received {} of {BYTES} bytes, or different ones", received.len());
+    assert!(
+        received == sent,
+        "received {} of {BYTES} bytes, or different ones",
+        received.len()
+    );
     assert_eq!(route.transferred_bytes(), (BYTES as u64, BYTES as u64));
     assert!(
         relay
             .routes
             .iter()
-            .all(|other| other.listen_addr == route.listen_addr || other.transferred_bytes() == (0, 0))
+            .all(|other| other.listen_addr == route.listen_addr
+                || other.transferred_bytes() == (0, 0))
     );
 }
 
@@ -240,7 +267,9 @@ async fn the_relay_keeps_receiving_while_it_delays() {
     let node = listener.local_addr().expect("bound");
     let relay = Relay::start(local, &[node, node], Duration::from_secs(3600)).await;
     let route = &relay.routes[0];
-    let mut socket = TcpStream::connect(route.listen_addr).await.expect("connected");
+    let mut socket = TcpStream::connect(route.listen_addr)
+        .await
+        .expect("connected");
     socket.write_all(&vec![0; BYTES]).await.expect("written");
     crate::support::eventually("the relay has received everything", async || {
         match route.transferred_bytes() {

@@ -11,8 +11,8 @@ use bytes::Bytes;
 use kvorum_shard::{AppliedEntry, CommandBudget, CommandResult, RangeValidation, ShardCommand};
 use kvorum_types::bugs::{self, Bug};
 use kvorum_types::{
-    Epoch, KeyRange, NodeId, Operation, Outcome, Refusal, RequestId, Result, ShardDescriptor, ShardId,
-    Timestamp, TxnId,
+    Epoch, KeyRange, NodeId, Operation, Outcome, Refusal, RequestId, Result, ShardDescriptor,
+    ShardId, Timestamp, TxnId,
 };
 
 use crate::message::{QueryReply, ReadPath, ReplyTo, ShardQuery};
@@ -181,7 +181,10 @@ impl SimShard {
         };
         Self {
             is_absorbed: false,
-            replicas: [SimReplica::new(descriptor.clone()), SimReplica::new(descriptor)],
+            replicas: [
+                SimReplica::new(descriptor.clone()),
+                SimReplica::new(descriptor),
+            ],
             leader: 0,
             term: 1,
             waiting: Vec::new(),
@@ -205,14 +208,22 @@ impl SimShard {
     /// Creates a shard that was split off. Its first replica leads it.
     pub fn split_off(new: NewReplica) -> Self {
         let mut shard = Self::new(0, KeyRange::all());
-        shard.replicas.iter_mut().for_each(|replica| replica.exists = false);
+        shard
+            .replicas
+            .iter_mut()
+            .for_each(|replica| replica.exists = false);
         shard.leader = new.replica;
         shard.add_replica(new);
         shard
     }
 
     pub fn add_replica(&mut self, new: NewReplica) {
-        let NewReplica { replica, state, rows, .. } = new;
+        let NewReplica {
+            replica,
+            state,
+            rows,
+            ..
+        } = new;
         self.replicas[replica] = SimReplica::with_rows(state, rows);
     }
 
@@ -234,20 +245,32 @@ impl SimShard {
 
     /// Returns whether the leader has applied all commands that can have timestamps at or below `ts`.
     pub fn has_applied_all(&self, ts: Timestamp) -> bool {
-        let is_later =
-            |batch: &SequencerBatch| matches!(batch.stage, BatchStage::Received(first) if first > ts);
+        let is_later = |batch: &SequencerBatch| matches!(batch.stage, BatchStage::Received(first) if first > ts);
         self.leader_replica().applied == self.log.len() && self.batches.iter().all(is_later)
     }
 
     /// Stops the shard after another one has absorbed it. All commands and reads in progress fail.
     pub fn stop(&mut self, output: &mut Vec<ShardOutput>) {
         self.is_absorbed = true;
-        let mut rejected: Vec<ReplyTo> = self.waiting.drain(..).map(|command| command.from).collect();
+        let mut rejected: Vec<ReplyTo> =
+            self.waiting.drain(..).map(|command| command.from).collect();
         rejected.extend(self.blocked.drain(..).map(|(_, command)| command.from));
         let batches = self.batches.drain(..).chain(self.orphans.drain(..));
-        rejected.extend(batches.flat_map(|batch| batch.commands).map(|command| command.from));
-        let results = self.in_flight.drain(..).flat_map(|batch| batch.results).map(|(command, _)| command);
-        rejected.extend(results.chain(self.validating.drain(..)).map(|command| command.from));
+        rejected.extend(
+            batches
+                .flat_map(|batch| batch.commands)
+                .map(|command| command.from),
+        );
+        let results = self
+            .in_flight
+            .drain(..)
+            .flat_map(|batch| batch.results)
+            .map(|(command, _)| command);
+        rejected.extend(
+            results
+                .chain(self.validating.drain(..))
+                .map(|command| command.from),
+        );
         self.log.truncate(self.leader_replica().applied);
         output.extend(rejected.into_iter().map(|to| ShardOutput::Rejected { to }));
         let reads = self.reads.drain(..).filter_map(|read| match read.query {
@@ -255,7 +278,10 @@ impl SimShard {
             ReadPurpose::Publish => None,
         });
         let failed = reads.chain(self.follower_reads.drain(..));
-        output.extend(failed.map(|query| ShardOutput::Reply { to: query.from, reply: QueryReply::Failed }));
+        output.extend(failed.map(|query| ShardOutput::Reply {
+            to: query.from,
+            reply: QueryReply::Failed,
+        }));
     }
 
     pub fn busy(&self) -> bool {
@@ -270,7 +296,9 @@ impl SimShard {
 
     /// Returns whether a read at the follower is waiting for a closed timestamp.
     pub fn needs_closed(&self) -> bool {
-        self.follower_reads.iter().any(|query| query.path == ReadPath::Closed)
+        self.follower_reads
+            .iter()
+            .any(|query| query.path == ReadPath::Closed)
     }
 
     // ---- the sequencer ----
@@ -282,19 +310,37 @@ impl SimShard {
     /// Creates a batch from the waiting commands and requests its timestamps. Does nothing while another
     /// batch waits for its timestamps.
     pub fn request_timestamps(&mut self) {
-        let awaited = self.batches.iter().any(|batch| !matches!(batch.stage, BatchStage::Received(_)));
+        let awaited = self
+            .batches
+            .iter()
+            .any(|batch| !matches!(batch.stage, BatchStage::Received(_)));
         if self.waiting.is_empty() || awaited {
             return;
         }
         self.last_batch += 1;
         let commands = std::mem::take(&mut self.waiting);
-        let keys = commands.iter().flat_map(|pending| pending.operation.keys()).cloned().collect();
-        let splits = commands.iter().filter(|pending| matches!(pending.operation, Operation::Split { .. }));
-        let moved = splits.flat_map(|pending| pending.operation.spans()).collect();
+        let keys = commands
+            .iter()
+            .flat_map(|pending| pending.operation.keys())
+            .cloned()
+            .collect();
+        let splits = commands
+            .iter()
+            .filter(|pending| matches!(pending.operation, Operation::Split { .. }));
+        let moved = splits
+            .flat_map(|pending| pending.operation.spans())
+            .collect();
         let number = self.last_batch;
         let term = self.term;
         let stage = BatchStage::Requested;
-        self.batches.push_back(SequencerBatch { number, term, commands, keys, moved, stage });
+        self.batches.push_back(SequencerBatch {
+            number,
+            term,
+            commands,
+            keys,
+            moved,
+            stage,
+        });
     }
 
     fn all_batches(&mut self) -> impl Iterator<Item = &mut SequencerBatch> {
@@ -303,14 +349,19 @@ impl SimShard {
 
     /// Allocates the timestamps of a batch that has requested them.
     pub fn assign_timestamps(&mut self, mut allocate: impl FnMut(usize) -> Timestamp) {
-        if let Some(batch) = self.all_batches().find(|batch| batch.stage == BatchStage::Requested) {
+        if let Some(batch) = self
+            .all_batches()
+            .find(|batch| batch.stage == BatchStage::Requested)
+        {
             batch.stage = BatchStage::Assigned(allocate(batch.commands.len()));
         }
     }
 
     /// Delivers allocated timestamps to their batch.
     pub fn receive_timestamps(&mut self) {
-        if let Some(batch) = self.all_batches().find(|batch| matches!(batch.stage, BatchStage::Assigned(_)))
+        if let Some(batch) = self
+            .all_batches()
+            .find(|batch| matches!(batch.stage, BatchStage::Assigned(_)))
             && let BatchStage::Assigned(first) = batch.stage
         {
             batch.stage = BatchStage::Received(first);
@@ -338,12 +389,19 @@ impl SimShard {
     /// leader is over.
     pub fn propose_orphan(&mut self, output: &mut Vec<ShardOutput>) -> Result<()> {
         let ready = |batch: &SequencerBatch| matches!(batch.stage, BatchStage::Received(_));
-        let Some(at) = self.orphans.iter().position(ready) else { return Ok(()) };
+        let Some(at) = self.orphans.iter().position(ready) else {
+            return Ok(());
+        };
         let batch = self.orphans.remove(at);
         if self.is_ready() && (batch.term == self.term || bugs::on(Bug::StaleLeaderTerm)) {
             return self.evaluate(batch, false, output);
         }
-        output.extend(batch.commands.iter().map(|pending| ShardOutput::Rejected { to: pending.from }));
+        output.extend(
+            batch
+                .commands
+                .iter()
+                .map(|pending| ShardOutput::Rejected { to: pending.from }),
+        );
         Ok(())
     }
 
@@ -353,7 +411,9 @@ impl SimShard {
         is_rejected: bool,
         output: &mut Vec<ShardOutput>,
     ) -> Result<()> {
-        let BatchStage::Received(first) = batch.stage else { return Ok(()) };
+        let BatchStage::Received(first) = batch.stage else {
+            return Ok(());
+        };
         let queued = std::mem::take(&mut batch.commands);
         let stamped = queued.iter().zip(0..).map(|(queued, offset)| ShardCommand {
             budget: queued.budget,
@@ -361,7 +421,12 @@ impl SimShard {
             ..ShardCommand::new(queued.id, first.plus(offset), queued.operation.clone())
         });
         let commands: Vec<ShardCommand> = stamped.collect();
-        let SimReplica { state, rows, evaluator, .. } = &mut self.replicas[self.leader];
+        let SimReplica {
+            state,
+            rows,
+            evaluator,
+            ..
+        } = &mut self.replicas[self.leader];
         let wrapper = |position: usize, execute: &mut dyn FnMut() -> Result<Outcome>| {
             run_command(&queued[position], execute)
         };
@@ -372,7 +437,11 @@ impl SimShard {
             None => Proposal::Unnecessary,
             Some(_) if is_rejected => Proposal::Rejected,
             Some(entry) => {
-                self.log.push(LoggedEntry { payload: entry.encode(), batch, is_ignored: false });
+                self.log.push(LoggedEntry {
+                    payload: entry.encode(),
+                    batch,
+                    is_ignored: false,
+                });
                 Proposal::Appended(self.log.len() - 1)
             }
         };
@@ -382,15 +451,15 @@ impl SimShard {
                 |(_, result): &mut (_, CommandResult)| matches!(result, CommandResult::Outcome(_));
             self.release(results.extract_if(.., is_outcome).collect(), output)?;
         }
-        self.in_flight.push_back(InFlightResults { proposal, results });
+        self.in_flight
+            .push_back(InFlightResults { proposal, results });
         Ok(())
     }
 
     /// Handles the oldest batches in flight, as far as the leader knows whether their results are valid.
     fn complete_batches(&mut self, output: &mut Vec<ShardOutput>) -> Result<()> {
         let applied = self.leader_replica().applied;
-        let is_known =
-            |batch: &InFlightResults| !matches!(batch.proposal, Proposal::Appended(at) if at >= applied);
+        let is_known = |batch: &InFlightResults| !matches!(batch.proposal, Proposal::Appended(at) if at >= applied);
         while self.in_flight.front().is_some_and(is_known)
             && let Some(InFlightResults { proposal, results }) = self.in_flight.pop_front()
         {
@@ -403,9 +472,14 @@ impl SimShard {
             if is_valid {
                 self.release(results, output)?;
             } else if proposal == Proposal::Rejected {
-                output.extend(results.iter().map(|(command, _)| ShardOutput::Rejected { to: command.from }));
+                output.extend(
+                    results
+                        .iter()
+                        .map(|(command, _)| ShardOutput::Rejected { to: command.from }),
+                );
             } else {
-                self.waiting.extend(results.into_iter().map(|(command, _)| command));
+                self.waiting
+                    .extend(results.into_iter().map(|(command, _)| command));
             }
         }
         if self.is_broken && self.in_flight.is_empty() {
@@ -429,20 +503,34 @@ impl SimShard {
                 }
                 CommandResult::Outcome(outcome) => {
                     ended.extend(command.operation.ends_txn().then_some(command.id));
-                    has_moved_keys |= matches!(outcome, Outcome::Split { .. } | Outcome::Frozen { .. });
-                    output.push(ShardOutput::Outcome { to: command.from, outcome });
+                    has_moved_keys |=
+                        matches!(outcome, Outcome::Split { .. } | Outcome::Frozen { .. });
+                    output.push(ShardOutput::Outcome {
+                        to: command.from,
+                        outcome,
+                    });
                 }
                 CommandResult::NeedsRangeValidation if command.validation.is_some() => {
                     self.validating.push_back(command)
                 }
                 CommandResult::NeedsRangeValidation => {
-                    command.validation =
-                        Some(RangeValidation::new(command.operation.read_ranges(), command.id.seen_ts));
+                    command.validation = Some(RangeValidation::new(
+                        command.operation.read_ranges(),
+                        command.id.seen_ts,
+                    ));
                     self.waiting.push(command);
                 }
                 CommandResult::NeedsLargerBudget => {
-                    let CommandBudget { range_rows, release_bytes, .. } = command.budget;
-                    command.budget = CommandBudget { range_rows, release_bytes, ..command.budget.larger() };
+                    let CommandBudget {
+                        range_rows,
+                        release_bytes,
+                        ..
+                    } = command.budget;
+                    command.budget = CommandBudget {
+                        range_rows,
+                        release_bytes,
+                        ..command.budget.larger()
+                    };
                     self.waiting.push(command);
                 }
                 CommandResult::Deferred => self.waiting.push(command),
@@ -450,14 +538,20 @@ impl SimShard {
             }
         }
         // After a split or freeze, the locks may be in another shard, so retry all blocked commands.
-        let woken = self.blocked.extract_if(.., |(txn, _)| has_moved_keys || ended.contains(txn));
+        let woken = self
+            .blocked
+            .extract_if(.., |(txn, _)| has_moved_keys || ended.contains(txn));
         self.waiting.extend(woken.map(|(_, next)| next));
         Ok(())
     }
 
     /// Reads one row for the first validation, and submits its command again when the validation is complete.
     pub fn validate(&mut self) -> Result<()> {
-        let Some(validation) = self.validating.front().and_then(|command| command.validation.as_ref()) else {
+        let Some(validation) = self
+            .validating
+            .front()
+            .and_then(|command| command.validation.as_ref())
+        else {
             return Ok(());
         };
         if validation.read_page(self.leader_replica().view(), 1)? {
@@ -486,11 +580,18 @@ impl SimShard {
         self.waiting.clear();
         self.in_flight.clear();
         self.validating.clear();
-        output.extend(self.blocked.drain(..).map(|(_, blocked)| ShardOutput::Rejected { to: blocked.from }));
+        output.extend(
+            self.blocked
+                .drain(..)
+                .map(|(_, blocked)| ShardOutput::Rejected { to: blocked.from }),
+        );
         self.orphans.extend(self.batches.drain(..));
         for waiting in self.reads.drain(..) {
             if let ReadPurpose::Query(query) = waiting.query {
-                output.push(ShardOutput::Reply { to: query.from, reply: QueryReply::Failed });
+                output.push(ShardOutput::Reply {
+                    to: query.from,
+                    reply: QueryReply::Failed,
+                });
             }
         }
     }
@@ -498,28 +599,55 @@ impl SimShard {
     /// Applies the next log entry on a replica, if there is one. The leader then releases the results that are valid.
     pub fn apply(&mut self, replica: usize, output: &mut Vec<ShardOutput>) -> Result<()> {
         let at = self.replicas[replica].applied;
-        if let Some(logged) = self.log.get_mut(at).filter(|_| self.replicas[replica].exists) {
+        if let Some(logged) = self
+            .log
+            .get_mut(at)
+            .filter(|_| self.replicas[replica].exists)
+        {
             let closed_before = self.replicas[replica].state.closed;
-            let (AppliedEntry { is_ignored, new_shards, absorbed, .. }, written) =
-                self.replicas[replica].apply(&logged.payload)?;
+            let (
+                AppliedEntry {
+                    is_ignored,
+                    new_shards,
+                    absorbed,
+                    ..
+                },
+                written,
+            ) = self.replicas[replica].apply(&logged.payload)?;
             logged.is_ignored = is_ignored;
             self.committed = self.committed.max(at + 1);
             if at >= self.reported {
                 self.reported = at + 1;
                 output.extend(written.into_iter().map(ShardOutput::Written));
             }
-            output.extend(absorbed.into_iter().map(|shard| ShardOutput::Absorbed { replica, shard }));
+            output.extend(
+                absorbed
+                    .into_iter()
+                    .map(|shard| ShardOutput::Absorbed { replica, shard }),
+            );
             for state in new_shards {
                 let rows = self.replicas[replica].take_rows(&state.descriptor.range);
-                output.push(ShardOutput::Split(NewReplica { replica, state, closed_before, rows }));
+                output.push(ShardOutput::Split(NewReplica {
+                    replica,
+                    state,
+                    closed_before,
+                    rows,
+                }));
             }
         }
-        if replica == self.leader { self.complete_batches(output) } else { Ok(()) }
+        if replica == self.leader {
+            self.complete_batches(output)
+        } else {
+            Ok(())
+        }
     }
 }
 
 /// Executes a command. With [`Bug::FirstAttemptTrusted`], a first attempt doesn't look for other attempts.
-fn run_command(command: &QueuedCommand, execute: &mut dyn FnMut() -> Result<Outcome>) -> Result<Outcome> {
+fn run_command(
+    command: &QueuedCommand,
+    execute: &mut dyn FnMut() -> Result<Outcome>,
+) -> Result<Outcome> {
     if !(command.is_first_attempt && bugs::on(Bug::FirstAttemptTrusted)) {
         return execute();
     }

@@ -14,7 +14,12 @@ impl SimShard {
                 let at = query.at;
                 let key = query.kind.key().clone();
                 let batches = self.barrier(at, Some(&key));
-                self.reads.push(WaitingRead { query: ReadPurpose::Query(query), at, batches, entries: None });
+                self.reads.push(WaitingRead {
+                    query: ReadPurpose::Query(query),
+                    at,
+                    batches,
+                    entries: None,
+                });
             }
             ReadPath::Follower { .. } | ReadPath::Closed => self.follower_reads.push(query),
         }
@@ -23,7 +28,12 @@ impl SimShard {
     /// Starts to close the newly allocated timestamp `ts`.
     pub fn publish(&mut self, ts: Timestamp) {
         let batches = self.barrier(ts, None);
-        self.reads.push(WaitingRead { query: ReadPurpose::Publish, at: ts, batches, entries: None });
+        self.reads.push(WaitingRead {
+            query: ReadPurpose::Publish,
+            at: ts,
+            batches,
+            entries: None,
+        });
     }
 
     /// Returns the batches for which a new read has to wait (rule R1).
@@ -40,12 +50,19 @@ impl SimShard {
                 !bugs::on(Bug::BarrierIgnoresPendingTimestamps)
             }
         };
-        self.open_batches().filter(waits).map(|batch| batch.number).collect()
+        self.open_batches()
+            .filter(waits)
+            .map(|batch| batch.number)
+            .collect()
     }
 
     /// Returns the batches that may still be committed.
     fn open_batches(&self) -> impl Iterator<Item = &SequencerBatch> {
-        self.log.iter().skip(self.committed).map(|entry| &entry.batch).chain(&self.batches)
+        self.log
+            .iter()
+            .skip(self.committed)
+            .map(|entry| &entry.batch)
+            .chain(&self.batches)
     }
 
     /// Serves all reads that no longer have to wait.
@@ -54,7 +71,8 @@ impl SimShard {
         for mut waiting in std::mem::take(&mut self.reads) {
             let in_progress = |number: &u64| {
                 self.open_batches().any(|batch| {
-                    let above = matches!(batch.stage, BatchStage::Received(first) if first > waiting.at);
+                    let above =
+                        matches!(batch.stage, BatchStage::Received(first) if first > waiting.at);
                     batch.number == *number && !above
                 })
             };
@@ -68,15 +86,24 @@ impl SimShard {
         }
         for query in std::mem::take(&mut self.follower_reads) {
             let follower = &self.replicas[1 - self.leader];
-            let published = self.closed.iter().filter(|(_, entries)| *entries <= follower.applied);
-            let closed = published.map(|(ts, _)| *ts).max().max(Some(follower.state.closed));
+            let published = self
+                .closed
+                .iter()
+                .filter(|(_, entries)| *entries <= follower.applied);
+            let closed = published
+                .map(|(ts, _)| *ts)
+                .max()
+                .max(Some(follower.state.closed));
             let ready = follower.exists
                 && match query.path {
                     ReadPath::Follower { entries } => follower.applied >= entries,
                     _ => closed >= Some(query.at),
                 };
             if ready {
-                output.push(ShardOutput::Reply { to: query.from, reply: follower.reply(&query)? });
+                output.push(ShardOutput::Reply {
+                    to: query.from,
+                    reply: follower.reply(&query)?,
+                });
             } else {
                 self.follower_reads.push(query);
             }
@@ -84,20 +111,37 @@ impl SimShard {
         Ok(())
     }
 
-    fn serve_leader_read(&self, waiting: &mut WaitingRead, output: &mut Vec<ShardOutput>) -> Result<bool> {
-        let Some(entries) = waiting.entries else { return Ok(false) };
+    fn serve_leader_read(
+        &self,
+        waiting: &mut WaitingRead,
+        output: &mut Vec<ShardOutput>,
+    ) -> Result<bool> {
+        let Some(entries) = waiting.entries else {
+            return Ok(false);
+        };
         match &waiting.query {
-            ReadPurpose::Publish => output.push(ShardOutput::Closed { ts: waiting.at, entries }),
+            ReadPurpose::Publish => output.push(ShardOutput::Closed {
+                ts: waiting.at,
+                entries,
+            }),
             ReadPurpose::Query(query) if query.path == ReadPath::Index => {
-                let reply = QueryReply::Index { query: query.clone(), entries };
-                output.push(ShardOutput::Reply { to: query.from, reply });
+                let reply = QueryReply::Index {
+                    query: query.clone(),
+                    entries,
+                };
+                output.push(ShardOutput::Reply {
+                    to: query.from,
+                    reply,
+                });
             }
             ReadPurpose::Query(query) => {
                 if self.leader_replica().applied < entries {
                     return Ok(false);
                 }
-                output
-                    .push(ShardOutput::Reply { to: query.from, reply: self.leader_replica().reply(query)? });
+                output.push(ShardOutput::Reply {
+                    to: query.from,
+                    reply: self.leader_replica().reply(query)?,
+                });
             }
         }
         Ok(true)

@@ -98,7 +98,8 @@ fn is_idle(shard: &SimShard) -> bool {
     }
     shard.replicas.iter().all(|replica| {
         let range = &replica.state.descriptor.range;
-        let records = || kvorum_shard::unfinished_txns(replica.view(), range, 1, |_| false).expect("records");
+        let records =
+            || kvorum_shard::unfinished_txns(replica.view(), range, 1, |_| false).expect("records");
         replica.state.counts.locks == 0 && records().unfinished.is_empty()
     })
 }

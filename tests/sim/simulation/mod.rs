@@ -67,8 +67,12 @@ pub struct Simulation {
 impl Simulation {
     pub fn new(seed: u64, traced: bool) -> Self {
         let mut rng = Rng::new(seed);
-        let config = SimConfig::draw(&mut rng).with_splits(&mut Rng::new(!seed)).with_budgets(&mut rng);
-        let keys: Vec<Bytes> = (0..config.keys).map(|n| Bytes::from(vec![1, b'a' + n as u8])).collect();
+        let config = SimConfig::draw(&mut rng)
+            .with_splits(&mut Rng::new(!seed))
+            .with_budgets(&mut rng);
+        let keys: Vec<Bytes> = (0..config.keys)
+            .map(|n| Bytes::from(vec![1, b'a' + n as u8]))
+            .collect();
         let mut shard_ranges = Vec::new();
         let mut start = Bytes::from_static(&[1]);
         for shard in 1..=config.shards {
@@ -79,8 +83,11 @@ impl Simulation {
             shard_ranges.push(KeyRange::new(start, Some(end.clone())));
             start = end;
         }
-        let shards =
-            shard_ranges.iter().enumerate().map(|(n, range)| SimShard::new(n, range.clone())).collect();
+        let shards = shard_ranges
+            .iter()
+            .enumerate()
+            .map(|(n, range)| SimShard::new(n, range.clone()))
+            .collect();
         Self {
             rng,
             config,
@@ -117,7 +124,11 @@ impl Simulation {
     pub fn some_range(&mut self) -> KeyRange {
         let a = self.rng.below(self.keys.len());
         let b = self.rng.below(self.keys.len());
-        let end = self.keys.get(a.max(b) + 1).cloned().unwrap_or_else(|| Bytes::from_static(&[2]));
+        let end = self
+            .keys
+            .get(a.max(b) + 1)
+            .cloned()
+            .unwrap_or_else(|| Bytes::from_static(&[2]));
         KeyRange::new(self.keys[a.min(b)].clone(), Some(end))
     }
 
@@ -127,7 +138,10 @@ impl Simulation {
     }
 
     pub fn shard_of(&self, key: &[u8]) -> usize {
-        self.shard_ranges.iter().position(|range| range.contains(key)).unwrap_or(0)
+        self.shard_ranges
+            .iter()
+            .position(|range| range.contains(key))
+            .unwrap_or(0)
     }
 
     pub fn send(&mut self, message: SimMessage) {
@@ -137,7 +151,11 @@ impl Simulation {
             return;
         }
         let slow = !self.draining && self.rng.percent(self.config.slow);
-        self.network.push(InTransit { message, slow, is_first_attempt });
+        self.network.push(InTransit {
+            message,
+            slow,
+            is_first_attempt,
+        });
     }
 
     // ---- the run ----
@@ -156,8 +174,13 @@ impl Simulation {
     }
 
     fn clients(&self) -> impl Iterator<Item = usize> {
-        let is_active = |task: &SimTask| matches!(task, SimTask::Client(client) if client.is_active());
-        self.tasks.iter().enumerate().filter(move |(_, task)| is_active(task)).map(|(place, _)| place)
+        let is_active =
+            |task: &SimTask| matches!(task, SimTask::Client(client) if client.is_active());
+        self.tasks
+            .iter()
+            .enumerate()
+            .filter(move |(_, task)| is_active(task))
+            .map(|(place, _)| place)
     }
 
     fn step(&mut self) -> Result<(), String> {
@@ -193,7 +216,8 @@ impl Simulation {
             1 => self.shard_step(shard)?,
             2 => self.serve(shard)?,
             3 => {
-                if self.history.len() < self.config.operations && self.clients().count() < self.config.clients
+                if self.history.len() < self.config.operations
+                    && self.clients().count() < self.config.clients
                 {
                     self.start_operation();
                 }
@@ -224,7 +248,10 @@ impl Simulation {
 
     fn shard_step(&mut self, shard: usize) -> Result<(), String> {
         let what = self.rng.below(100);
-        if (20..68).contains(&what) && shard == 0 && !self.rng.percent(self.config.first_shard_progress) {
+        if (20..68).contains(&what)
+            && shard == 0
+            && !self.rng.percent(self.config.first_shard_progress)
+        {
             return Ok(());
         }
         match what {
@@ -269,7 +296,9 @@ impl Simulation {
     }
 
     fn apply(&mut self, shard: usize, replica: usize) -> Result<(), String> {
-        self.with_node_rows((shard, replica), |shard, output| shard.apply(replica, output))
+        self.with_node_rows((shard, replica), |shard, output| {
+            shard.apply(replica, output)
+        })
     }
 
     fn propose(&mut self, shard: usize, is_rejected: bool) -> Result<(), String> {
@@ -296,24 +325,36 @@ impl Simulation {
         run(&mut self.shards[at], &mut output).map_err(|error| format!("corrupt: {error}"))?;
         for output in output {
             match output {
-                ShardOutput::Outcome { to, outcome } => self.send_to(to, SimMessage::Outcome { to, outcome }),
+                ShardOutput::Outcome { to, outcome } => {
+                    self.send_to(to, SimMessage::Outcome { to, outcome })
+                }
                 ShardOutput::Rejected { to } => self.send_to(to, SimMessage::Rejected { to }),
                 ShardOutput::Reply { to, reply } => {
                     self.note(|| format!("  shard {at} replies to {to:?} {reply:?}"));
                     self.send(SimMessage::Reply { to, reply });
                 }
-                ShardOutput::Closed { ts, entries } => {
-                    self.send(SimMessage::Closed { shard: at, ts, entries })
-                }
+                ShardOutput::Closed { ts, entries } => self.send(SimMessage::Closed {
+                    shard: at,
+                    ts,
+                    entries,
+                }),
                 ShardOutput::Written(written) => {
-                    self.versions.entry(written.key).or_default().push(written.version);
+                    self.versions
+                        .entry(written.key)
+                        .or_default()
+                        .push(written.version);
                 }
                 ShardOutput::Split(new) => self.add_replica(at, new)?,
-                ShardOutput::Absorbed { replica, shard } => self.remove_replica(at, replica, shard)?,
+                ShardOutput::Absorbed { replica, shard } => {
+                    self.remove_replica(at, replica, shard)?
+                }
                 ShardOutput::Evaluated { command, result } => self.note(|| {
                     let id = command.id.unique;
                     let ts = command.timestamp;
-                    format!("shard {at} evaluates @{ts} X{id} {:?} -> {result:?}", command.operation)
+                    format!(
+                        "shard {at} evaluates @{ts} X{id} {:?} -> {result:?}",
+                        command.operation
+                    )
                 }),
             }
         }
@@ -349,36 +390,65 @@ impl Simulation {
         Ok(())
     }
 
-    fn deliver(&mut self, InTransit { message, is_first_attempt, .. }: InTransit) {
+    fn deliver(
+        &mut self,
+        InTransit {
+            message,
+            is_first_attempt,
+            ..
+        }: InTransit,
+    ) {
         match message {
             SimMessage::Command { shard, from, .. } if self.shards[shard].is_absorbed => {
                 self.send_to(from, SimMessage::Rejected { to: from });
             }
             SimMessage::Query { shard, query } if self.shards[shard].is_absorbed => {
-                self.send(SimMessage::Reply { to: query.from, reply: QueryReply::Failed });
+                self.send(SimMessage::Reply {
+                    to: query.from,
+                    reply: QueryReply::Failed,
+                });
             }
-            SimMessage::Command { shard, id, operation, from } => {
+            SimMessage::Command {
+                shard,
+                id,
+                operation,
+                from,
+            } => {
                 let budget = self.config.budget;
                 let command = QueuedCommand::new(id, operation, from);
-                self.shards[shard].submit(QueuedCommand { budget, is_first_attempt, ..command });
+                self.shards[shard].submit(QueuedCommand {
+                    budget,
+                    is_first_attempt,
+                    ..command
+                });
             }
             SimMessage::Query { shard, query } => self.shards[shard].query(query),
-            SimMessage::Closed { shard, ts, entries } => self.shards[shard].receive_closed(ts, entries),
+            SimMessage::Closed { shard, ts, entries } => {
+                self.shards[shard].receive_closed(ts, entries)
+            }
             SimMessage::RequestTimestamp { from } => {
                 let ts = self.oracle.allocate(1);
                 self.send(SimMessage::Timestamp { to: from, ts });
             }
             SimMessage::Timestamp { to, ts } => {
-                self.with_client(to.task, |client, sim| client.on_timestamp(sim, to.token, ts));
+                self.with_client(to.task, |client, sim| {
+                    client.on_timestamp(sim, to.token, ts)
+                });
             }
             SimMessage::Result { to, result } => {
-                self.with_client(to.task, |client, sim| client.on_result(sim, to.token, result));
+                self.with_client(to.task, |client, sim| {
+                    client.on_result(sim, to.token, result)
+                });
             }
             SimMessage::Outcome { to, outcome } => match self.tasks[to.task] {
                 SimTask::Client(_) => {
-                    self.with_client(to.task, |client, sim| client.on_outcome(sim, to.token, outcome));
+                    self.with_client(to.task, |client, sim| {
+                        client.on_outcome(sim, to.token, outcome)
+                    });
                 }
-                _ => self.with_driver(to.task, |driver, sim| driver.on_outcome(sim, to.token, outcome)),
+                _ => self.with_driver(to.task, |driver, sim| {
+                    driver.on_outcome(sim, to.token, outcome)
+                }),
             },
             // Only drivers handle a rejection. Clients ignore it, and repeat their command after a timeout.
             SimMessage::Rejected { to } => {
@@ -443,8 +513,9 @@ impl Simulation {
 
     /// Stops a coordinator or recovery. About half of its commands in transit are lost.
     fn crash(&mut self) {
-        let drivers: Vec<usize> =
-            (0..self.tasks.len()).filter(|task| matches!(self.tasks[*task], SimTask::Driver(_))).collect();
+        let drivers: Vec<usize> = (0..self.tasks.len())
+            .filter(|task| matches!(self.tasks[*task], SimTask::Driver(_)))
+            .collect();
         if drivers.is_empty() {
             return;
         }
@@ -490,7 +561,9 @@ impl Simulation {
 
     fn time_out(&mut self, task: usize, last: bool) {
         match self.tasks[task] {
-            SimTask::Client(_) => self.with_client(task, |client, sim| client.on_timeout(sim, last)),
+            SimTask::Client(_) => {
+                self.with_client(task, |client, sim| client.on_timeout(sim, last))
+            }
             SimTask::Driver(_) => self.with_driver(task, TxnDriver::on_timeout),
             SimTask::Gone => {}
         }
@@ -507,15 +580,31 @@ impl Simulation {
 
     /// Requests to split a shard at a random key.
     fn split(&mut self) {
-        if self.shards.iter().filter(|shard| !shard.is_absorbed).count() < MAX_SHARDS {
+        if self
+            .shards
+            .iter()
+            .filter(|shard| !shard.is_absorbed)
+            .count()
+            < MAX_SHARDS
+        {
             let at = self.some_key();
             let child = ShardId(self.now + 100);
             let shard = self.shard_of(&at);
-            let id = RequestId { seen_ts: self.oracle.before(0), unique: 0 };
-            let from = ReplyTo { task: NO_TASK, token: 0 };
+            let id = RequestId {
+                seen_ts: self.oracle.before(0),
+                unique: 0,
+            };
+            let from = ReplyTo {
+                task: NO_TASK,
+                token: 0,
+            };
             self.shards[shard].submit(QueuedCommand::new(
                 id,
-                Operation::Split { at, child, by_operator: true },
+                Operation::Split {
+                    at,
+                    child,
+                    by_operator: true,
+                },
                 from,
             ));
         }
@@ -527,10 +616,16 @@ impl Simulation {
         if new.state.closed < new.closed_before {
             let before = new.closed_before;
             let after = new.state.closed;
-            return Err(format!("a split has lowered the closed timestamp from {before} to {after}"));
+            return Err(format!(
+                "a split has lowered the closed timestamp from {before} to {after}"
+            ));
         }
         let descriptor = new.state.descriptor.clone();
-        if let Some(known) = self.shards.iter_mut().find(|shard| shard.id() == descriptor.id) {
+        if let Some(known) = self
+            .shards
+            .iter_mut()
+            .find(|shard| shard.id() == descriptor.id)
+        {
             known.add_replica(new);
             return Ok(());
         }
@@ -545,11 +640,21 @@ impl Simulation {
             return;
         }
         let safe_point = self.oracle.before(limits::RETENTION_MS);
-        let id = RequestId { seen_ts: safe_point, unique: 0 };
-        let from = ReplyTo { task: NO_TASK, token: 0 };
+        let id = RequestId {
+            seen_ts: safe_point,
+            unique: 0,
+        };
+        let from = ReplyTo {
+            task: NO_TASK,
+            token: 0,
+        };
         self.shards[shard].submit(QueuedCommand::new(
             id,
-            Operation::AdvanceSafePoint { safe_point, truncated: safe_point, is_urgent: false },
+            Operation::AdvanceSafePoint {
+                safe_point,
+                truncated: safe_point,
+                is_urgent: false,
+            },
             from,
         ));
     }

@@ -57,29 +57,54 @@ impl ClusterLayout {
     }
 
     fn data_bytes(&self, node: u64) -> u64 {
-        self.shards.iter().filter(|shard| shard.replicas.contains(&node)).map(|shard| shard.size_bytes).sum()
+        self.shards
+            .iter()
+            .filter(|shard| shard.replicas.contains(&node))
+            .map(|shard| shard.size_bytes)
+            .sum()
     }
 
     /// Returns the largest difference between the data of a node and the average, as a percentage of the average.
     pub fn imbalance_percent(&self) -> f64 {
-        let sizes: Vec<f64> = self.nodes.iter().map(|node| self.data_bytes(node.id) as f64).collect();
+        let sizes: Vec<f64> = self
+            .nodes
+            .iter()
+            .map(|node| self.data_bytes(node.id) as f64)
+            .collect();
         let average = sizes.iter().sum::<f64>() / sizes.len() as f64;
-        100.0 * sizes.iter().map(|size| (size - average).abs()).fold(0.0, f64::max) / average
+        100.0
+            * sizes
+                .iter()
+                .map(|size| (size - average).abs())
+                .fold(0.0, f64::max)
+            / average
     }
 }
 
 impl fmt::Display for ClusterLayout {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let changing = self.shards.iter().filter(|shard| shard.changing).count();
-        let data: Vec<u64> = self.nodes.iter().map(|node| self.data_bytes(node.id) >> 20).collect();
-        let files: Vec<u64> = self.nodes.iter().map(|node| node.store_bytes >> 20).collect();
+        let data: Vec<u64> = self
+            .nodes
+            .iter()
+            .map(|node| self.data_bytes(node.id) >> 20)
+            .collect();
+        let files: Vec<u64> = self
+            .nodes
+            .iter()
+            .map(|node| node.store_bytes >> 20)
+            .collect();
         let led: Vec<u32> = self.nodes.iter().map(|node| node.leaders).collect();
         write!(
             f,
             "{} shards, {changing} changing; data {data:?} MiB, files {files:?} MiB, leads {led:?}",
             self.shards.len()
         )?;
-        match self.shards.iter().find_map(|shard| shard.last_error.as_ref()) {
+        match self
+            .shards
+            .iter()
+            .find_map(|shard| shard.last_error.as_ref())
+        {
             Some(error) => write!(f, "; a change has failed: {error}"),
             None => Ok(()),
         }
@@ -92,7 +117,12 @@ mod tests {
 
     #[test]
     fn a_node_with_too_little_data_counts_as_an_imbalance() {
-        let node = |id| NodeLayout { id, leaders: 0, down_ms: None, store_bytes: 0 };
+        let node = |id| NodeLayout {
+            id,
+            leaders: 0,
+            down_ms: None,
+            store_bytes: 0,
+        };
         let shard = |replicas, size_bytes| ShardLayout {
             id: 0,
             leader: None,
@@ -103,7 +133,11 @@ mod tests {
             last_error: None,
         };
         let shards = vec![shard(vec![1, 2, 3], 70), shard(vec![1, 2], 45)];
-        let layout = ClusterLayout { nodes: (1..=3).map(node).collect(), next: Vec::new(), shards };
+        let layout = ClusterLayout {
+            nodes: (1..=3).map(node).collect(),
+            next: Vec::new(),
+            shards,
+        };
         assert_eq!(layout.imbalance_percent(), 30.0);
     }
 }

@@ -33,7 +33,11 @@ pub struct ExpectedRow {
 impl ExpectedRow {
     /// Returns a row whose key follows the key of the other loads with the number `position`.
     fn new(position: u64, seed: u64, size_bytes: usize) -> Self {
-        Self { key: format!("{}/{size_bytes}/{seed:016x}", key(position % KEYS)), seed, size_bytes }
+        Self {
+            key: format!("{}/{size_bytes}/{seed:016x}", key(position % KEYS)),
+            seed,
+            size_bytes,
+        }
     }
 
     fn value(&self) -> Bytes {
@@ -44,8 +48,9 @@ impl ExpectedRow {
 /// Writes equal amounts of incompressible data after each key of the other loads.
 pub async fn load(client: &Client, mib: u64) -> Result<Vec<ExpectedRow>> {
     let count = (mib << 20) / LARGE_BYTES as u64;
-    let rows: Vec<ExpectedRow> =
-        (0..count).map(|number| ExpectedRow::new(number * KEYS / count, number, LARGE_BYTES)).collect();
+    let rows: Vec<ExpectedRow> = (0..count)
+        .map(|number| ExpectedRow::new(number * KEYS / count, number, LARGE_BYTES))
+        .collect();
     let client = client.with_deadline(BULK_DEADLINE);
     for_each("loading", &rows, |row| put(client.clone(), row)).await?;
     Ok(rows)
@@ -64,7 +69,10 @@ pub async fn count_lost(client: &Client, rows: &[ExpectedRow]) -> Result<usize> 
 }
 
 async fn is_intact(client: Client, row: ExpectedRow) -> Result<bool> {
-    Ok(client.get(row.key.clone()).await?.is_some_and(|record| record.value == row.value()))
+    Ok(client
+        .get(row.key.clone())
+        .await?
+        .is_some_and(|record| record.value == row.value()))
 }
 
 /// Makes a request for each row, several at a time, and shows the progress.
@@ -86,7 +94,10 @@ async fn for_each<T: Send + 'static, F: Future<Output = Result<T>> + Send + 'sta
         let all = rows.len();
         if done.is_multiple_of(all.div_ceil(20)) {
             let left = began.elapsed().mul_f64((all - done) as f64 / done as f64);
-            eprintln!("{activity}: {done} of {all} rows, about {} s left", left.as_secs());
+            eprintln!(
+                "{activity}: {done} of {all} rows, about {} s left",
+                left.as_secs()
+            );
         }
     }
     Ok(replies)
@@ -103,9 +114,14 @@ impl SteadyWriters {
     pub fn start(client: &Client) -> Self {
         let failures = Arc::new(AtomicU64::new(0));
         let stopping = CancellationToken::new();
-        let tasks =
-            (0..WRITERS).map(|_| keep_writing(client.clone(), failures.clone(), stopping.clone())).collect();
-        Self { tasks, failures, stopping }
+        let tasks = (0..WRITERS)
+            .map(|_| keep_writing(client.clone(), failures.clone(), stopping.clone()))
+            .collect();
+        Self {
+            tasks,
+            failures,
+            stopping,
+        }
     }
 
     /// Returns the acknowledged rows, and the number of failed requests.
@@ -140,9 +156,17 @@ async fn write_new_rows(client: &Client) -> Result<Vec<ExpectedRow>> {
     let position: u64 = rand::random_range(0..KEYS);
     let mut rows = vec![ExpectedRow::new(position, rand::random(), VALUE_BYTES)];
     if position.is_multiple_of(4) {
-        rows.push(ExpectedRow::new(position + KEYS / 2, rand::random(), VALUE_BYTES));
-        let write =
-            |txn: Txn| std::future::ready(rows.iter().try_for_each(|row| txn.put(&row.key, row.value())));
+        rows.push(ExpectedRow::new(
+            position + KEYS / 2,
+            rand::random(),
+            VALUE_BYTES,
+        ));
+        let write = |txn: Txn| {
+            std::future::ready(
+                rows.iter()
+                    .try_for_each(|row| txn.put(&row.key, row.value())),
+            )
+        };
         client.transact(write).await?;
     } else {
         put(client.clone(), rows[0].clone()).await?;

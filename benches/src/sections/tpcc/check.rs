@@ -9,8 +9,8 @@ use kvorum::tuple::{self, Element, TupleKey};
 use kvorum::types::value::json;
 
 use super::schema::{
-    CUSTOMER, Customer, D_NEXT_O_ID, D_YTD, HISTORY, History, NEW_ORDER, ORDER, ORDER_LINE, Order, OrderLine,
-    Rows, STOCK, Stock, W_YTD,
+    CUSTOMER, Customer, D_NEXT_O_ID, D_YTD, HISTORY, History, NEW_ORDER, ORDER, ORDER_LINE, Order,
+    OrderLine, Rows, STOCK, Stock, W_YTD,
 };
 use crate::Result;
 
@@ -73,8 +73,10 @@ impl Equations {
                 self.sides(ALL_ORDERS, &[]).1 += 1;
             }
             (NEW_ORDER, &[warehouse, district, number]) => {
-                let previous =
-                    std::mem::replace(&mut self.sides(LAST_NEW_ORDER, &[warehouse, district]).1, number);
+                let previous = std::mem::replace(
+                    &mut self.sides(LAST_NEW_ORDER, &[warehouse, district]).1,
+                    number,
+                );
                 let (span, count) = self.sides(NO_GAPS, &[warehouse, district]);
                 *span += if *count == 0 { 1 } else { number - previous };
                 *count += 1;
@@ -108,7 +110,10 @@ impl Equations {
 }
 
 /// Returns each violated condition with one example. Fails if a row can't be decoded.
-pub fn violations(rows: &Rows, acknowledged: &Acknowledged) -> Result<BTreeMap<&'static str, String>> {
+pub fn violations(
+    rows: &Rows,
+    acknowledged: &Acknowledged,
+) -> Result<BTreeMap<&'static str, String>> {
     let mut equations = Equations::default();
     equations.sides(ALL_ORDERS, &[]).0 = acknowledged.orders;
     equations.sides(ALL_PAYMENTS, &[]).0 = acknowledged.payments;
@@ -117,12 +122,21 @@ pub fn violations(rows: &Rows, acknowledged: &Acknowledged) -> Result<BTreeMap<&
         let Some(Element::String(table)) = elements.get(2) else {
             return Err(format!("the key {elements:?} names no table").into());
         };
-        let id: Vec<i64> = elements.iter().cloned().filter_map(i64::from_element).collect();
+        let id: Vec<i64> = elements
+            .iter()
+            .cloned()
+            .filter_map(i64::from_element)
+            .collect();
         equations.add(table, &id, value)?;
     }
-    let violated = equations.0.into_iter().filter(|(_, (left, right))| left != right);
+    let violated = equations
+        .0
+        .into_iter()
+        .filter(|(_, (left, right))| left != right);
     Ok(violated
-        .map(|((condition, id), (left, right))| (condition, format!("{left} != {right} for the ID {id:?}")))
+        .map(|((condition, id), (left, right))| {
+            (condition, format!("{left} != {right} for the ID {id:?}"))
+        })
         .collect())
 }
 
@@ -136,16 +150,40 @@ mod tests {
     fn consistent_rows() -> Result<Rows> {
         let mut rows = initial_rows(Scale::new(2, 1000), 1)?;
         for order in 1..=3 {
-            let line = OrderLine { stock: [2, 7], quantity: 2, ..OrderLine::default() };
-            rows.insert(key(ORDER, &[1, 4, order]), encode(&Order { lines: 1, ..Order::default() })?);
+            let line = OrderLine {
+                stock: [2, 7],
+                quantity: 2,
+                ..OrderLine::default()
+            };
+            rows.insert(
+                key(ORDER, &[1, 4, order]),
+                encode(&Order {
+                    lines: 1,
+                    ..Order::default()
+                })?,
+            );
             rows.insert(key(NEW_ORDER, &[1, 4, order]), encode(&true)?);
             rows.insert(key(ORDER_LINE, &[1, 4, order, 1]), encode(&line)?);
         }
-        let history = History { customer: [2, 5, 3], amount: 50, ..History::default() };
-        let customer = Customer { balance: -50, ytd_payment: 50, ..Customer::default() };
+        let history = History {
+            customer: [2, 5, 3],
+            amount: 50,
+            ..History::default()
+        };
+        let customer = Customer {
+            balance: -50,
+            ytd_payment: 50,
+            ..Customer::default()
+        };
         rows.extend([
             (key(D_NEXT_O_ID, &[1, 4]), encode(&4)?),
-            (key(STOCK, &[2, 7]), encode(&Stock { ytd: 6, ..Stock::default() })?),
+            (
+                key(STOCK, &[2, 7]),
+                encode(&Stock {
+                    ytd: 6,
+                    ..Stock::default()
+                })?,
+            ),
             (key(W_YTD, &[1]), encode(&50)?),
             (key(D_YTD, &[1, 4]), encode(&50)?),
             (key(HISTORY, &[1, 4, 9]), encode(&history)?),
@@ -157,22 +195,58 @@ mod tests {
     #[test]
     fn a_violation_of_each_condition_is_found() -> Result<()> {
         let violated = |rows: &Rows, orders: i64, payments: i64| -> Vec<&'static str> {
-            violations(rows, &Acknowledged { orders, payments }).expect("valid rows").into_keys().collect()
+            violations(rows, &Acknowledged { orders, payments })
+                .expect("valid rows")
+                .into_keys()
+                .collect()
         };
         let rows = consistent_rows()?;
         assert!(violated(&rows, 3, 1).is_empty());
         assert_eq!(violated(&rows, 2, 1), [ALL_ORDERS]);
         assert_eq!(violated(&rows, 3, 2), [ALL_PAYMENTS]);
-        let customer =
-            |balance, ytd_payment| encode(&Customer { balance, ytd_payment, ..Customer::default() });
+        let customer = |balance, ytd_payment| {
+            encode(&Customer {
+                balance,
+                ytd_payment,
+                ..Customer::default()
+            })
+        };
         for (changed, value, mut expected) in [
-            (key(W_YTD, &[1]), Some(encode(&100)?), vec![DISTRICT_TOTALS, WAREHOUSE_HISTORY]),
-            (key(D_YTD, &[1, 4]), None, vec![DISTRICT_TOTALS, DISTRICT_HISTORY]),
-            (key(D_NEXT_O_ID, &[1, 4]), Some(encode(&5)?), vec![LAST_ORDER, LAST_NEW_ORDER]),
-            (key(NEW_ORDER, &[1, 4, 2]), None, vec![NO_GAPS, UNDELIVERED, ORDER_COUNT]),
-            (key(ORDER_LINE, &[1, 4, 2, 1]), None, vec![DISTRICT_LINES, ORDER_LINES, SOLD]),
-            (key(CUSTOMER, &[2, 5, 3]), Some(customer(0, 0)?), vec![CUSTOMER_HISTORY]),
-            (key(CUSTOMER, &[2, 5, 3]), Some(customer(-50, 0)?), vec![BALANCE]),
+            (
+                key(W_YTD, &[1]),
+                Some(encode(&100)?),
+                vec![DISTRICT_TOTALS, WAREHOUSE_HISTORY],
+            ),
+            (
+                key(D_YTD, &[1, 4]),
+                None,
+                vec![DISTRICT_TOTALS, DISTRICT_HISTORY],
+            ),
+            (
+                key(D_NEXT_O_ID, &[1, 4]),
+                Some(encode(&5)?),
+                vec![LAST_ORDER, LAST_NEW_ORDER],
+            ),
+            (
+                key(NEW_ORDER, &[1, 4, 2]),
+                None,
+                vec![NO_GAPS, UNDELIVERED, ORDER_COUNT],
+            ),
+            (
+                key(ORDER_LINE, &[1, 4, 2, 1]),
+                None,
+                vec![DISTRICT_LINES, ORDER_LINES, SOLD],
+            ),
+            (
+                key(CUSTOMER, &[2, 5, 3]),
+                Some(customer(0, 0)?),
+                vec![CUSTOMER_HISTORY],
+            ),
+            (
+                key(CUSTOMER, &[2, 5, 3]),
+                Some(customer(-50, 0)?),
+                vec![BALANCE],
+            ),
         ] {
             let mut damaged = rows.clone();
             damaged.remove(&changed);

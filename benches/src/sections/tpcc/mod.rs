@@ -31,24 +31,45 @@ const BATCH_ROWS: usize = 500;
 
 pub async fn run(options: &BenchOptions, results: &mut Results) -> Result<()> {
     let scale = Scale::new(options.warehouses, if options.quick { 100 } else { 1 });
-    let loads = [(BenchOperation::Tpcc, (scale.warehouses * DISTRICTS) as usize)];
-    let Some(load) = options.select(BenchSection::Tpcc, "", loads).pop() else { return Ok(()) };
-    let split_keys = (2..=scale.warehouses).map(|warehouse| format!("({PREFIX:?}, {warehouse})")).collect();
-    let servers =
-        Servers::kvorum(&options.kvorum, ServerSetup { split_keys, ..ServerSetup::new(3, 1) }).await?;
+    let loads = [(
+        BenchOperation::Tpcc,
+        (scale.warehouses * DISTRICTS) as usize,
+    )];
+    let Some(load) = options.select(BenchSection::Tpcc, "", loads).pop() else {
+        return Ok(());
+    };
+    let split_keys = (2..=scale.warehouses)
+        .map(|warehouse| format!("({PREFIX:?}, {warehouse})"))
+        .collect();
+    let servers = Servers::kvorum(
+        &options.kvorum,
+        ServerSetup {
+            split_keys,
+            ..ServerSetup::new(3, 1)
+        },
+    )
+    .await?;
     servers.pause_placement().await?;
     let system = System::kvorum(&servers.endpoints, ReadPolicy::Leader).await?;
-    let System::Kvorum(clients, _) = &system else { return Err("only kvorum runs TPC-C".into()) };
+    let System::Kvorum(clients, _) = &system else {
+        return Err("only kvorum runs TPC-C".into());
+    };
     let client = clients.first().ok_or("no client")?.with_deadline(TIMEOUT);
     populate(&client, scale).await?;
     let mut acknowledged = Acknowledged::default();
     for round in 1..=options.rounds() {
         eprintln!("round {round} of {}: {}", options.rounds(), load.name());
         let earlier_orders = acknowledged.orders;
-        let result =
-            with_cpu_time(&servers, measure(&client, scale, options.length(), &mut acknowledged)).await?;
+        let result = with_cpu_time(
+            &servers,
+            measure(&client, scale, options.length(), &mut acknowledged),
+        )
+        .await?;
         let orders = (acknowledged.orders - earlier_orders) as f64;
-        results.add_metric("committed New-Orders per second", orders / result.measured.took.as_secs_f64());
+        results.add_metric(
+            "committed New-Orders per second",
+            orders / result.measured.took.as_secs_f64(),
+        );
         results.add(BenchRow::new(&load, &system), result)?;
     }
     verify(&client, &acknowledged).await
@@ -57,10 +78,16 @@ pub async fn run(options: &BenchOptions, results: &mut Results) -> Result<()> {
 async fn populate(client: &Client, scale: Scale) -> Result<()> {
     for warehouse in 1..=scale.warehouses {
         eprintln!("loading warehouse {warehouse} of {}", scale.warehouses);
-        let rows: Vec<_> = schema::initial_rows(scale, warehouse)?.into_iter().collect();
+        let rows: Vec<_> = schema::initial_rows(scale, warehouse)?
+            .into_iter()
+            .collect();
         for batch in rows.chunks(BATCH_ROWS) {
             let write = |txn: Txn| {
-                std::future::ready(batch.iter().try_for_each(|(key, value)| txn.put(key, value.clone())))
+                std::future::ready(
+                    batch
+                        .iter()
+                        .try_for_each(|(key, value)| txn.put(key, value.clone())),
+                )
             };
             client.transact(write).await?;
         }
@@ -76,7 +103,14 @@ async fn measure(
 ) -> Result<Measurement> {
     let began = Instant::now();
     let mut terminals: JoinSet<_> = (0..scale.warehouses * DISTRICTS)
-        .map(|terminal| run_terminal(client.clone(), scale, terminal / DISTRICTS + 1, began + length))
+        .map(|terminal| {
+            run_terminal(
+                client.clone(),
+                scale,
+                terminal / DISTRICTS + 1,
+                began + length,
+            )
+        })
         .collect();
     let mut total = new_measurement()?;
     while let Some(joined) = terminals.join_next().await {
@@ -133,7 +167,9 @@ async fn run_terminal(
             Err(Abort::Store(error)) => return Err(error.into()),
         }
         measured.attempts += attempts;
-        measured.latencies.saturating_record(began.elapsed().as_micros() as u64);
+        measured
+            .latencies
+            .saturating_record(began.elapsed().as_micros() as u64);
     }
     Ok((measured, acknowledged))
 }
@@ -142,11 +178,20 @@ async fn run_terminal(
 async fn verify(client: &Client, acknowledged: &Acknowledged) -> Result<()> {
     let Acknowledged { orders, payments } = *acknowledged;
     if orders == 0 || payments == 0 {
-        return Err(format!("too few commits for a check: {orders} orders and {payments} payments").into());
+        return Err(format!(
+            "too few commits for a check: {orders} orders and {payments} payments"
+        )
+        .into());
     }
     let snapshot = client.snapshot(client.timestamp().await?);
-    let rows = snapshot.scan(ScanOptions::prefix(tuple::pack::<String>(PREFIX))).collect_rows().await?;
-    let rows: Rows = rows.into_iter().map(|row| (row.key, row.record.value)).collect();
+    let rows = snapshot
+        .scan(ScanOptions::prefix(tuple::pack::<String>(PREFIX)))
+        .collect_rows()
+        .await?;
+    let rows: Rows = rows
+        .into_iter()
+        .map(|row| (row.key, row.record.value))
+        .collect();
     let violations = check::violations(&rows, acknowledged)?;
     if !violations.is_empty() {
         return Err(format!("the data is inconsistent: {violations:#?}").into());

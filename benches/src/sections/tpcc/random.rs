@@ -24,7 +24,12 @@ pub struct Scale {
 impl Scale {
     /// Returns the specification's sizes, divided by `divisor`.
     pub fn new(warehouses: i64, divisor: i64) -> Self {
-        Self { warehouses, items: 100_000 / divisor, customers: 3000 / divisor, last_names: 1000 / divisor }
+        Self {
+            warehouses,
+            items: 100_000 / divisor,
+            customers: 3000 / divisor,
+            last_names: 1000 / divisor,
+        }
     }
 }
 
@@ -35,7 +40,10 @@ pub struct Generator {
 
 impl Generator {
     pub fn new(scale: Scale, seed: u64) -> Self {
-        Self { scale, random: SmallRng::seed_from_u64(seed) }
+        Self {
+            scale,
+            random: SmallRng::seed_from_u64(seed),
+        }
     }
 
     pub fn uniform(&mut self, range: RangeInclusive<i64>) -> i64 {
@@ -48,7 +56,9 @@ impl Generator {
     }
 
     pub fn text(&mut self, length: RangeInclusive<i64>) -> String {
-        (0..self.uniform(length)).map(|_| char::from(self.random.random_range(b'a'..=b'z'))).collect()
+        (0..self.uniform(length))
+            .map(|_| char::from(self.random.random_range(b'a'..=b'z')))
+            .collect()
     }
 
     /// The non-uniform distribution NURand(A, x, y) of clause 2.1.6.
@@ -81,7 +91,10 @@ impl Generator {
 
 /// Returns the name for a number from 0 to 999 (clause 4.3.2.3).
 pub fn last_name(number: i64) -> String {
-    const SYLLABLES: [&str; 10] =
-        ["BAR", "OUGHT", "ABLE", "PRI", "PRES", "ESE", "ANTI", "CALLY", "ATION", "EING"];
-    [number / 100, number / 10 % 10, number % 10].map(|digit| SYLLABLES[digit as usize]).concat()
+    const SYLLABLES: [&str; 10] = [
+        "BAR", "OUGHT", "ABLE", "PRI", "PRES", "ESE", "ANTI", "CALLY", "ATION", "EING",
+    ];
+    [number / 100, number / 10 % 10, number % 10]
+        .map(|digit| SYLLABLES[digit as usize])
+        .concat()
 }

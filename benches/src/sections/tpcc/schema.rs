@@ -91,11 +91,18 @@ pub fn key(table: &str, id: &[i64]) -> Bytes {
 
 /// Returns the prefix of a last name in the index of customers. The first name and the customer's number follow it.
 pub fn name_prefix(warehouse: i64, district: i64, name: &str) -> Bytes {
-    [key("customer_name", &[warehouse, district]), tuple::pack::<String>(name)].concat().into()
+    [
+        key("customer_name", &[warehouse, district]),
+        tuple::pack::<String>(name),
+    ]
+    .concat()
+    .into()
 }
 
 pub fn encode(row: &impl Serialize) -> Result<Bytes> {
-    serde_json::to_vec(row).map(Bytes::from).map_err(|error| Error::invalid(error.to_string()))
+    serde_json::to_vec(row)
+        .map(Bytes::from)
+        .map_err(|error| Error::invalid(error.to_string()))
 }
 
 /// Returns the rows of a warehouse (clause 4.3.3.1), without orders and payments.
@@ -106,7 +113,10 @@ pub fn initial_rows(scale: Scale, warehouse: i64) -> Result<Rows> {
     let mut rows = Rows::new();
     rows.insert(key(WAREHOUSE, &[warehouse]), encode(&random.text(50..=85))?);
     for number in 1..=scale.items {
-        let item = Item { price: catalogue.uniform(100..=10_000), filler: catalogue.text(40..=74) };
+        let item = Item {
+            price: catalogue.uniform(100..=10_000),
+            filler: catalogue.text(40..=74),
+        };
         let stock = Stock {
             quantity: random.uniform(10..=100),
             district_info: std::array::from_fn(|_| random.text(24..=24)),
@@ -117,7 +127,10 @@ pub fn initial_rows(scale: Scale, warehouse: i64) -> Result<Rows> {
         rows.insert(key(STOCK, &[warehouse, number]), encode(&stock)?);
     }
     for district in 1..=DISTRICTS {
-        rows.insert(key(DISTRICT, &[warehouse, district]), encode(&random.text(50..=85))?);
+        rows.insert(
+            key(DISTRICT, &[warehouse, district]),
+            encode(&random.text(50..=85))?,
+        );
         rows.insert(key(D_NEXT_O_ID, &[warehouse, district]), encode(&1)?);
         for number in 1..=scale.customers {
             let customer = Customer {
@@ -126,11 +139,22 @@ pub fn initial_rows(scale: Scale, warehouse: i64) -> Result<Rows> {
                 filler: random.text(100..=140),
                 ..Customer::default()
             };
-            rows.insert(key(CUSTOMER, &[warehouse, district, number]), encode(&customer)?);
-            let name =
-                if number <= scale.last_names { last_name(number - 1) } else { random.last_name(C_LOAD) };
+            rows.insert(
+                key(CUSTOMER, &[warehouse, district, number]),
+                encode(&customer)?,
+            );
+            let name = if number <= scale.last_names {
+                last_name(number - 1)
+            } else {
+                random.last_name(C_LOAD)
+            };
             let suffix = tuple::pack::<(String, i64)>((random.text(8..=16), number));
-            rows.insert([name_prefix(warehouse, district, &name), suffix].concat().into(), encode(&number)?);
+            rows.insert(
+                [name_prefix(warehouse, district, &name), suffix]
+                    .concat()
+                    .into(),
+                encode(&number)?,
+            );
         }
     }
     Ok(rows)

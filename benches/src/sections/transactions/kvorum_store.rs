@@ -39,8 +39,11 @@ fn key(row: RowId) -> String {
 }
 
 fn values(records: Vec<Option<Record>>) -> kvorum::Result<Vec<i64>> {
-    let value =
-        |record: Option<Record>| record.ok_or_else(|| kvorum::Error::invalid("a row is missing"))?.counter();
+    let value = |record: Option<Record>| {
+        record
+            .ok_or_else(|| kvorum::Error::invalid("a row is missing"))?
+            .counter()
+    };
     records.into_iter().map(value).collect()
 }
 
@@ -48,12 +51,19 @@ impl KvorumStore {
     /// `shards` is 1 or 3.
     pub async fn start(program: &Path, shards: u32) -> Result<Self> {
         let split_keys = (1..shards).map(|part| format!("{part}/")).collect();
-        let setup = ServerSetup { split_keys, serves_etcd: false, ..ServerSetup::new(3, shards) };
+        let setup = ServerSetup {
+            split_keys,
+            serves_etcd: false,
+            ..ServerSetup::new(3, shards)
+        };
         let servers = Servers::kvorum(program, setup).await?;
         sleep(SETTLE_TIME).await;
         servers.pause_placement().await?;
-        let client =
-            Client::builder().endpoints(servers.endpoints.clone()).deadline(DEADLINE).connect().await?;
+        let client = Client::builder()
+            .endpoints(servers.endpoints.clone())
+            .deadline(DEADLINE)
+            .connect()
+            .await?;
         Ok(Self { servers, client })
     }
 
@@ -78,7 +88,10 @@ impl KvorumStore {
 
     pub async fn read(&self, rows: &[RowId]) -> Result<Vec<i64>> {
         let keys: &Vec<String> = &rows.iter().copied().map(key).collect();
-        let read = self.client.read_only(|txn| async move { txn.get_many(keys).await }).await?;
+        let read = self
+            .client
+            .read_only(|txn| async move { txn.get_many(keys).await })
+            .await?;
         Ok(values(read.value)?)
     }
 
@@ -88,7 +101,9 @@ impl KvorumStore {
         for part in part_of(first)..=part_of(last) {
             let mut options = ScanOptions::from(key(first).max(prefix(part, first.table)));
             options.prefix = prefix(part, first.table).into();
-            let mut rows = self.client.scan(options.limit_rows(count - values.len() as u64));
+            let mut rows = self
+                .client
+                .scan(options.limit_rows(count - values.len() as u64));
             while let Some(row) = rows.next().await {
                 values.push(row?.record.counter()?);
             }
@@ -115,8 +130,10 @@ impl KvorumStore {
 
     pub async fn put_two(&self, rows: [RowId; 2], value: Bytes) -> Result<()> {
         let value = &value;
-        let write =
-            |txn: Txn| async move { rows.iter().try_for_each(|row| txn.put(key(*row), value.clone())) };
+        let write = |txn: Txn| async move {
+            rows.iter()
+                .try_for_each(|row| txn.put(key(*row), value.clone()))
+        };
         // The baseline has another protocol for automatic locks.
         self.client.transaction().optimistic().run(write).await?;
         Ok(())

@@ -49,7 +49,10 @@ impl Table {
     }
 
     pub fn row(self, number: u64) -> RowId {
-        RowId { table: self, number }
+        RowId {
+            table: self,
+            number,
+        }
     }
 }
 
@@ -131,8 +134,14 @@ pub enum TxnLoad {
 }
 
 impl TxnLoad {
-    pub const WITH_POSTGRES: [Self; 6] =
-        [Self::Transfer, Self::HotTransfer, Self::LockingTransfer, Self::Order, Self::ReadTen, Self::Scan];
+    pub const WITH_POSTGRES: [Self; 6] = [
+        Self::Transfer,
+        Self::HotTransfer,
+        Self::LockingTransfer,
+        Self::Order,
+        Self::ReadTen,
+        Self::Scan,
+    ];
 
     pub fn name(self) -> &'static str {
         match self {
@@ -166,26 +175,50 @@ impl TxnLoad {
                 // Rows at this distance are in different shards.
                 let first = random.random_range(0..ROWS / 2);
                 let rows = [first, first + ROWS / 2].map(|number| Table::Blob.row(number));
-                store.kvorum()?.put_two(rows, crate::data::value(random)).await
+                store
+                    .kvorum()?
+                    .put_two(rows, crate::data::value(random))
+                    .await
             }
             Self::Put => {
                 let row = Table::Blob.row(random.random_range(0..ROWS));
                 store.kvorum()?.put(row, crate::data::value(random)).await
             }
-            Self::Get => store.kvorum()?.get(Table::Blob.row(random.random_range(0..ROWS))).await,
-            Self::Transfer => transfer(store, client, &choose(Table::Account, 2, random), false).await,
-            Self::HotTransfer => transfer(store, client, &choose(Table::HotAccount, 2, random), false).await,
+            Self::Get => {
+                store
+                    .kvorum()?
+                    .get(Table::Blob.row(random.random_range(0..ROWS)))
+                    .await
+            }
+            Self::Transfer => {
+                transfer(store, client, &choose(Table::Account, 2, random), false).await
+            }
+            Self::HotTransfer => {
+                transfer(store, client, &choose(Table::HotAccount, 2, random), false).await
+            }
             Self::LockingTransfer => {
                 transfer(store, client, &choose(Table::HotAccount, 2, random), true).await
             }
             Self::Order => {
                 let counter = random.random_range(0..COUNTERS);
-                order(store, client, counter, &choose(Table::Item, LINES_PER_ORDER, random)).await
+                order(
+                    store,
+                    client,
+                    counter,
+                    &choose(Table::Item, LINES_PER_ORDER, random),
+                )
+                .await
             }
-            Self::ReadTen => expect_prices(&store.read(client, &choose(Table::Item, 10, random)).await?, 10),
+            Self::ReadTen => expect_prices(
+                &store.read(client, &choose(Table::Item, 10, random)).await?,
+                10,
+            ),
             Self::Scan => {
                 let first = Table::Item.row(random.random_range(0..=ROWS - SCANNED_ROWS));
-                expect_prices(&store.scan(client, first, SCANNED_ROWS).await?, SCANNED_ROWS)
+                expect_prices(
+                    &store.scan(client, first, SCANNED_ROWS).await?,
+                    SCANNED_ROWS,
+                )
             }
         }
     }
@@ -201,7 +234,9 @@ fn choose(table: Table, count: u64, random: &mut SmallRng) -> Vec<RowId> {
 
 fn expect_prices(values: &[i64], count: u64) -> Result<()> {
     if values.len() as u64 != count || values.iter().any(|value| *value != PRICE) {
-        return Err(format!("expected {count} items with the price {PRICE}, but read {values:?}").into());
+        return Err(
+            format!("expected {count} items with the price {PRICE}, but read {values:?}").into(),
+        );
     }
     Ok(())
 }
@@ -209,31 +244,71 @@ fn expect_prices(values: &[i64], count: u64) -> Result<()> {
 async fn transfer(store: &Store, client: usize, accounts: &[RowId], locks: bool) -> Result<()> {
     let compute = |balances: &[i64]| {
         vec![
-            RowWrite { row: accounts[0], value: balances[0] - 1 },
-            RowWrite { row: accounts[1], value: balances[1] + 1 },
+            RowWrite {
+                row: accounts[0],
+                value: balances[0] - 1,
+            },
+            RowWrite {
+                row: accounts[1],
+                value: balances[1] + 1,
+            },
         ]
     };
-    store.transact(client, ReadThenWrite { reads: accounts, locks, compute: &compute }).await
+    store
+        .transact(
+            client,
+            ReadThenWrite {
+                reads: accounts,
+                locks,
+                compute: &compute,
+            },
+        )
+        .await
 }
 
 /// Reads a counter, and the price and stock of ten items. Updates the counter and the stock, and inserts the order
 /// with its lines.
 async fn order(store: &Store, client: usize, counter: u64, items: &[RowId]) -> Result<()> {
     let mut reads = vec![Table::Counter.row(counter)];
-    reads.extend(items.iter().flat_map(|item| [*item, Table::Stock.row(item.number)]));
+    reads.extend(
+        items
+            .iter()
+            .flat_map(|item| [*item, Table::Stock.row(item.number)]),
+    );
     let compute = |values: &[i64]| {
         let first_row = counter * ROWS_PER_COUNTER + values[0].unsigned_abs() * LINES_PER_ORDER;
-        let mut writes = vec![RowWrite { row: reads[0], value: values[0] + 1 }];
+        let mut writes = vec![RowWrite {
+            row: reads[0],
+            value: values[0] + 1,
+        }];
         let mut total = 0;
         for ((item, read), line) in items.iter().zip(values[1..].chunks(2)).zip(first_row..) {
-            writes.push(RowWrite { row: Table::Stock.row(item.number), value: read[1] - 1 });
-            writes.push(RowWrite { row: Table::OrderLine.row(line), value: read[0] });
+            writes.push(RowWrite {
+                row: Table::Stock.row(item.number),
+                value: read[1] - 1,
+            });
+            writes.push(RowWrite {
+                row: Table::OrderLine.row(line),
+                value: read[0],
+            });
             total += read[0];
         }
-        writes.push(RowWrite { row: Table::Order.row(first_row), value: total });
+        writes.push(RowWrite {
+            row: Table::Order.row(first_row),
+            value: total,
+        });
         writes
     };
-    store.transact(client, ReadThenWrite { reads: &reads, locks: false, compute: &compute }).await
+    store
+        .transact(
+            client,
+            ReadThenWrite {
+                reads: &reads,
+                locks: false,
+                compute: &compute,
+            },
+        )
+        .await
 }
 
 pub async fn populate(store: &Store) -> Result<()> {
@@ -245,11 +320,22 @@ pub async fn populate(store: &Store) -> Result<()> {
         (Table::Stock, STOCK),
     ];
     for (table, value) in tables {
-        let writes: Vec<RowWrite> =
-            (0..table.end()).map(|number| RowWrite { row: table.row(number), value }).collect();
+        let writes: Vec<RowWrite> = (0..table.end())
+            .map(|number| RowWrite {
+                row: table.row(number),
+                value,
+            })
+            .collect();
         for chunk in writes.chunks(1000) {
             store
-                .transact(0, ReadThenWrite { reads: &[], locks: false, compute: &|_| chunk.to_vec() })
+                .transact(
+                    0,
+                    ReadThenWrite {
+                        reads: &[],
+                        locks: false,
+                        compute: &|_| chunk.to_vec(),
+                    },
+                )
                 .await?;
         }
     }

@@ -55,22 +55,64 @@ pub struct Goal {
     pub limit: f64,
 }
 
-const fn goal(load: TxnLoad, own: Cluster, other: Cluster, earlier: &'static str, limit: f64) -> Goal {
-    Goal { load, own, other, earlier, limit }
+const fn goal(
+    load: TxnLoad,
+    own: Cluster,
+    other: Cluster,
+    earlier: &'static str,
+    limit: f64,
+) -> Goal {
+    Goal {
+        load,
+        own,
+        other,
+        earlier,
+        limit,
+    }
 }
 
 pub const GOALS: [Goal; 11] = [
-    goal(TxnLoad::TwoPuts, THREE_SHARDS, Cluster::Baseline { shards: 3 }, "1", 0.45),
+    goal(
+        TxnLoad::TwoPuts,
+        THREE_SHARDS,
+        Cluster::Baseline { shards: 3 },
+        "1",
+        0.45,
+    ),
     goal(TxnLoad::TwoPuts, THREE_SHARDS, ONE_SHARD, "4.3", 2.0),
     goal(TxnLoad::Transfer, ONE_SHARD, Cluster::Postgres, "0.9", 0.5),
     goal(TxnLoad::Order, ONE_SHARD, Cluster::Postgres, "0.9", 0.5),
-    goal(TxnLoad::Transfer, THREE_SHARDS, Cluster::Postgres, "1.8", 1.0),
-    goal(TxnLoad::HotTransfer, THREE_SHARDS, Cluster::Postgres, "3.8", 1.5),
+    goal(
+        TxnLoad::Transfer,
+        THREE_SHARDS,
+        Cluster::Postgres,
+        "1.8",
+        1.0,
+    ),
+    goal(
+        TxnLoad::HotTransfer,
+        THREE_SHARDS,
+        Cluster::Postgres,
+        "3.8",
+        1.5,
+    ),
     goal(TxnLoad::Order, THREE_SHARDS, Cluster::Postgres, "4.7", 1.5),
     goal(TxnLoad::ReadTen, ONE_SHARD, Cluster::Postgres, "2.4", 1.0),
     goal(TxnLoad::Scan, ONE_SHARD, Cluster::Postgres, "2.2", 1.0),
-    goal(TxnLoad::Put, ONE_SHARD, Cluster::Baseline { shards: 1 }, "1", 1.0),
-    goal(TxnLoad::Get, ONE_SHARD, Cluster::Baseline { shards: 1 }, "1", 1.15),
+    goal(
+        TxnLoad::Put,
+        ONE_SHARD,
+        Cluster::Baseline { shards: 1 },
+        "1",
+        1.0,
+    ),
+    goal(
+        TxnLoad::Get,
+        ONE_SHARD,
+        Cluster::Baseline { shards: 1 },
+        "1",
+        1.15,
+    ),
 ];
 
 impl Goal {
@@ -80,15 +122,27 @@ impl Goal {
 }
 
 fn ratio_name(load: TxnLoad, own: Cluster, other: Cluster) -> String {
-    format!("{}: CPU time of {}, ratio to {}", load.name(), own.name(), other.name())
+    format!(
+        "{}: CPU time of {}, ratio to {}",
+        load.name(),
+        own.name(),
+        other.name()
+    )
 }
 
 /// Returns the pairs of clusters that are compared under a load.
 fn comparisons(load: TxnLoad) -> Vec<[Cluster; 2]> {
     if load.runs_on_postgres() {
-        return vec![[ONE_SHARD, Cluster::Postgres], [THREE_SHARDS, Cluster::Postgres]];
+        return vec![
+            [ONE_SHARD, Cluster::Postgres],
+            [THREE_SHARDS, Cluster::Postgres],
+        ];
     }
-    GOALS.iter().filter(|goal| goal.load == load).map(|goal| [goal.own, goal.other]).collect()
+    GOALS
+        .iter()
+        .filter(|goal| goal.load == load)
+        .map(|goal| [goal.own, goal.other])
+        .collect()
 }
 
 /// A cluster, and the number of orders that it has acknowledged.
@@ -114,9 +168,14 @@ async fn run_loads(loads: &[TxnLoad], options: &BenchOptions, results: &mut Resu
     for &load in loads {
         for round in 1..=options.rounds() {
             let mut cpu_us = BTreeMap::new();
-            for pair @ [own, other] in comparisons(load).into_iter().filter(|pair| is_selected(load, *pair)) {
+            for pair @ [own, other] in comparisons(load)
+                .into_iter()
+                .filter(|pair| is_selected(load, *pair))
+            {
                 for cluster in pair {
-                    let Entry::Vacant(result) = cpu_us.entry(cluster) else { continue };
+                    let Entry::Vacant(result) = cpu_us.entry(cluster) else {
+                        continue;
+                    };
                     if let Entry::Vacant(place) = running.entry(cluster) {
                         place.insert(start(cluster, options).await?);
                     }
@@ -148,13 +207,19 @@ async fn start(cluster: Cluster, options: &BenchOptions) -> Result<RunningCluste
             Store::Kvorum(Box::new(KvorumStore::start(&options.kvorum, shards).await?))
         }
         Cluster::Baseline { shards } => {
-            let program = options.transactions_baseline.as_ref().ok_or("there is no baseline")?;
+            let program = options
+                .transactions_baseline
+                .as_ref()
+                .ok_or("there is no baseline")?;
             Store::Kvorum(Box::new(KvorumStore::start(program, shards).await?))
         }
         Cluster::Postgres => Store::Postgres(Box::new(PostgresStore::start().await?)),
     };
     loads::populate(&store).await?;
-    Ok(RunningCluster { store: Arc::new(store), orders: 0 })
+    Ok(RunningCluster {
+        store: Arc::new(store),
+        orders: 0,
+    })
 }
 
 struct Measured {
@@ -162,7 +227,11 @@ struct Measured {
     per_s: f64,
 }
 
-async fn measure(cluster: &mut RunningCluster, load: TxnLoad, length: Duration) -> Result<Measured> {
+async fn measure(
+    cluster: &mut RunningCluster,
+    load: TxnLoad,
+    length: Duration,
+) -> Result<Measured> {
     run_clients(cluster, load, WARM_UP).await?;
     sleep(COOL_DOWN).await;
     let cpu_before = cluster.store.cpu_time()?;
@@ -171,7 +240,10 @@ async fn measure(cluster: &mut RunningCluster, load: TxnLoad, length: Duration) 
     let per_s = operations / began.elapsed().as_secs_f64();
     sleep(COOL_DOWN).await;
     let cpu = cluster.store.cpu_time()?.saturating_sub(cpu_before);
-    Ok(Measured { cpu_us: cpu.as_secs_f64() * 1e6 / operations, per_s })
+    Ok(Measured {
+        cpu_us: cpu.as_secs_f64() * 1e6 / operations,
+        per_s,
+    })
 }
 
 /// Returns the number of completed operations. Any error fails the run, because the invariants need exact counts.

@@ -48,11 +48,16 @@ fn id_of(row: RowId) -> i64 {
 /// Returns the values of `ids`, in their order.
 fn values_of(ids: &[i64], rows: &[Row]) -> Result<Vec<i64>> {
     let found: HashMap<i64, i64> = rows.iter().map(|row| (row.get(0), row.get(1))).collect();
-    ids.iter().map(|id| Ok(*found.get(id).ok_or("a row is missing")?)).collect()
+    ids.iter()
+        .map(|id| Ok(*found.get(id).ok_or("a row is missing")?))
+        .collect()
 }
 
 fn is_conflict(error: &tokio_postgres::Error) -> bool {
-    matches!(error.code(), Some(&SqlState::T_R_SERIALIZATION_FAILURE | &SqlState::T_R_DEADLOCK_DETECTED))
+    matches!(
+        error.code(),
+        Some(&SqlState::T_R_SERIALIZATION_FAILURE | &SqlState::T_R_DEADLOCK_DETECTED)
+    )
 }
 
 impl Session {
@@ -60,10 +65,16 @@ impl Session {
         let (client, connection) = tokio_postgres::connect(url, NoTls).await?;
         let _connection = AbortOnDropHandle::new(tokio::spawn(connection));
         // Otherwise, PostgreSQL plans statements with arrays again for each execution.
-        client.batch_execute("SET plan_cache_mode = force_generic_plan; SET enable_seqscan = off").await?;
-        client.batch_execute("SET default_transaction_isolation = serializable").await?;
+        client
+            .batch_execute("SET plan_cache_mode = force_generic_plan; SET enable_seqscan = off")
+            .await?;
+        client
+            .batch_execute("SET default_transaction_isolation = serializable")
+            .await?;
         // Read-only transactions need no predicate locks while nobody writes.
-        client.batch_execute("SET default_transaction_read_only = on").await?;
+        client
+            .batch_execute("SET default_transaction_read_only = on")
+            .await?;
         Ok(Self {
             read: client.prepare(READ).await?,
             lock: client.prepare(LOCK).await?,
@@ -77,8 +88,11 @@ impl Session {
     /// Returns whether the attempt was committed.
     async fn attempt(&self, txn: &ReadThenWrite<'_>) -> Result<bool> {
         let ids: Vec<i64> = txn.reads.iter().copied().map(id_of).collect();
-        let begin =
-            if txn.locks { "BEGIN ISOLATION LEVEL READ COMMITTED, READ WRITE" } else { "BEGIN READ WRITE" };
+        let begin = if txn.locks {
+            "BEGIN ISOLATION LEVEL READ COMMITTED, READ WRITE"
+        } else {
+            "BEGIN READ WRITE"
+        };
         let read = if txn.locks { &self.lock } else { &self.read };
         let (begun, rows) = tokio::join!(biased; self.client.batch_execute(begin), async { self.client.query(read, &[&ids]).await });
         begun?;
@@ -110,17 +124,24 @@ impl PostgresStore {
     pub async fn start() -> Result<Self> {
         let primary = Postgres::start().await?;
         // Formatting and writing a message for each conflict would cost CPU time.
-        primary.sql("ALTER SYSTEM SET log_min_messages = fatal").await?;
-        primary.sql("CREATE TABLE bench (id bigint PRIMARY KEY, value bigint NOT NULL)").await?;
+        primary
+            .sql("ALTER SYSTEM SET log_min_messages = fatal")
+            .await?;
+        primary
+            .sql("CREATE TABLE bench (id bigint PRIMARY KEY, value bigint NOT NULL)")
+            .await?;
         let mut servers = Vec::new();
         for _ in 0..STANDBYS {
             servers.push(primary.start_standby().await?);
         }
-        primary.sql("ALTER SYSTEM SET synchronous_standby_names = 'ANY 1 (*)'").await?;
+        primary
+            .sql("ALTER SYSTEM SET synchronous_standby_names = 'ANY 1 (*)'")
+            .await?;
         primary.sql("SELECT pg_reload_conf()").await?;
         wait_for("PostgreSQL's standbys", async || {
-            let count =
-                primary.sql("SELECT count(*) FROM pg_stat_replication WHERE sync_state = 'quorum'").await?;
+            let count = primary
+                .sql("SELECT count(*) FROM pg_stat_replication WHERE sync_state = 'quorum'")
+                .await?;
             Ok((count == STANDBYS.to_string()).then_some(()))
         })
         .await?;
@@ -135,13 +156,17 @@ impl PostgresStore {
     }
 
     pub fn cpu_time(&self) -> Result<Duration> {
-        let of_server =
-            |server: &Postgres| cpu_time_with_children(server.pid().ok_or("PostgreSQL has stopped")?);
+        let of_server = |server: &Postgres| {
+            cpu_time_with_children(server.pid().ok_or("PostgreSQL has stopped")?)
+        };
         self.servers.iter().map(of_server).sum()
     }
 
     pub async fn analyze(&self) -> Result<()> {
-        Ok(self.sessions[0].client.batch_execute("VACUUM ANALYZE").await?)
+        Ok(self.sessions[0]
+            .client
+            .batch_execute("VACUUM ANALYZE")
+            .await?)
     }
 
     pub async fn transact(&self, client: usize, txn: ReadThenWrite<'_>) -> Result<()> {
@@ -158,7 +183,10 @@ impl PostgresStore {
     pub async fn scan(&self, client: usize, first: RowId, count: u64) -> Result<Vec<i64>> {
         let session = &self.sessions[client];
         let end = first.table.row(first.number + count);
-        let rows = session.client.query(&session.scan, &[&id_of(first), &id_of(end)]).await?;
+        let rows = session
+            .client
+            .query(&session.scan, &[&id_of(first), &id_of(end)])
+            .await?;
         Ok(rows.iter().map(|row| row.get(1)).collect())
     }
 }

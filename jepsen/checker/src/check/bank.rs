@@ -54,21 +54,31 @@ impl Checker for BankChecker {
         let mut findings = Findings::new(history, self.anomalies());
         let calls: Vec<ClientCall<'_>> = history.calls().collect();
         let opening = opening(&calls);
-        let snapshots: Vec<(&ClientCall<'_>, &Balances)> =
-            calls.iter().filter(|call| call.f() == Function::Read).filter_map(snapshot).collect();
+        let snapshots: Vec<(&ClientCall<'_>, &Balances)> = calls
+            .iter()
+            .filter(|call| call.f() == Function::Read)
+            .filter_map(snapshot)
+            .collect();
         let (begin, seen_at) = match opening {
             Some((call, _)) if call.is_ok() => (call.end, call.end),
             Some((call, _)) => {
-                let seen = snapshots.iter().filter(|(_, balances)| !balances.is_empty());
-                (call.start, seen.map(|(read, _)| read.end).min().unwrap_or(usize::MAX))
+                let seen = snapshots
+                    .iter()
+                    .filter(|(_, balances)| !balances.is_empty());
+                (
+                    call.start,
+                    seen.map(|(read, _)| read.end).min().unwrap_or(usize::MAX),
+                )
             }
             None => (0, 0),
         };
         let is_checked = |read: &ClientCall<'_>, balances: &Balances| {
             read.start >= begin && (read.start >= seen_at || !balances.is_empty())
         };
-        let reads: Vec<(&ClientCall<'_>, &Balances)> =
-            snapshots.into_iter().filter(|(read, balances)| is_checked(read, balances)).collect();
+        let reads: Vec<(&ClientCall<'_>, &Balances)> = snapshots
+            .into_iter()
+            .filter(|(read, balances)| is_checked(read, balances))
+            .collect();
         if let Some((_, first)) = reads.first() {
             let model = opening.map_or(*first, |(_, balances)| balances);
             let total = self.options.total.unwrap_or_else(|| sum(model));
@@ -92,12 +102,13 @@ impl Checker for BankChecker {
 }
 
 fn opening<'a>(calls: &'a [ClientCall<'a>]) -> Option<(&'a ClientCall<'a>, &'a Balances)> {
-    calls.iter().filter(|call| call.outcome() != OpType::Fail).find_map(|call| {
-        match (call.f(), call.argument()) {
+    calls
+        .iter()
+        .filter(|call| call.outcome() != OpType::Fail)
+        .find_map(|call| match (call.f(), call.argument()) {
             (Function::Write, OpValue::Map(balances)) => Some((call, balances)),
             _ => None,
-        }
-    })
+        })
 }
 
 fn snapshot<'a>(call: &'a ClientCall<'a>) -> Option<(&'a ClientCall<'a>, &'a Balances)> {
@@ -108,7 +119,9 @@ fn snapshot<'a>(call: &'a ClientCall<'a>) -> Option<(&'a ClientCall<'a>, &'a Bal
 }
 
 fn sum(balances: &Balances) -> i64 {
-    balances.values().fold(0, |sum, balance| sum.saturating_add(*balance))
+    balances
+        .values()
+        .fold(0, |sum, balance| sum.saturating_add(*balance))
 }
 
 impl BankChecker {
@@ -123,7 +136,14 @@ impl BankChecker {
         if !balances.keys().eq(model.keys()) {
             findings.anomaly(WRONG_ACCOUNTS, || {
                 let names: Vec<&str> = model.keys().map(String::as_str).collect();
-                (read.indexes(), format!("{}\nExpected accounts: {}.", show::call(read), names.join(", ")))
+                (
+                    read.indexes(),
+                    format!(
+                        "{}\nExpected accounts: {}.",
+                        show::call(read),
+                        names.join(", ")
+                    ),
+                )
             });
         }
         let seen = sum(balances);
@@ -131,7 +151,10 @@ impl BankChecker {
             findings.anomaly(WRONG_TOTAL, || {
                 (
                     read.indexes(),
-                    format!("{}\nThe balances add up to {seen}; expected {total}.", show::call(read)),
+                    format!(
+                        "{}\nThe balances add up to {seen}; expected {total}.",
+                        show::call(read)
+                    ),
                 )
             });
         }
@@ -140,7 +163,10 @@ impl BankChecker {
                 findings.anomaly(NEGATIVE, || {
                     (
                         read.indexes(),
-                        format!("{}\nThe balance of account {account} is {balance}.", show::call(read)),
+                        format!(
+                            "{}\nThe balance of account {account} is {balance}.",
+                            show::call(read)
+                        ),
                     )
                 });
             }
@@ -157,15 +183,22 @@ fn check_balances(
 ) {
     let mut additions: BTreeMap<&str, Vec<Addition>> = BTreeMap::new();
     for call in calls.iter().filter(|call| call.f() == Function::Transfer) {
-        let OpValue::Transfer { from, to, amount } = call.argument() else { continue };
+        let OpValue::Transfer { from, to, amount } = call.argument() else {
+            continue;
+        };
         for (account, delta) in [(from, amount.saturating_neg()), (to, *amount)] {
-            additions.entry(account).or_default().extend(Addition::of(call, delta));
+            additions
+                .entry(account)
+                .or_default()
+                .extend(Addition::of(call, delta));
         }
     }
     for (account, opened) in opening {
         let bounds = SumBounds::new(additions.get(account.as_str()).map_or(&[], Vec::as_slice));
         for (read, balances) in reads {
-            let Some(balance) = balances.get(account) else { continue };
+            let Some(balance) = balances.get(account) else {
+                continue;
+            };
             let (low, high) = bounds.range(read.start, read.end);
             let low = opened.saturating_add(low);
             let high = opened.saturating_add(high);

@@ -22,7 +22,11 @@ pub(crate) struct Addition {
 impl Addition {
     /// Returns the addition of a call, or `None` if the call failed and therefore added nothing.
     pub(crate) fn of(call: &ClientCall<'_>, delta: i64) -> Option<Self> {
-        (call.outcome() != OpType::Fail).then_some(Addition { start: call.start, end: call.end, delta })
+        (call.outcome() != OpType::Fail).then_some(Addition {
+            start: call.start,
+            end: call.end,
+            delta,
+        })
     }
 }
 
@@ -50,10 +54,16 @@ impl RunningSums {
         let mut sums = vec![(0, 0)];
         let mut sum = (0_i64, 0_i64);
         for (_, delta) in &events {
-            sum = (sum.0.saturating_add(*delta.min(&0)), sum.1.saturating_add(*delta.max(&0)));
+            sum = (
+                sum.0.saturating_add(*delta.min(&0)),
+                sum.1.saturating_add(*delta.max(&0)),
+            );
             sums.push(sum);
         }
-        RunningSums { positions: events.into_iter().map(|(position, _)| position).collect(), sums }
+        RunningSums {
+            positions: events.into_iter().map(|(position, _)| position).collect(),
+            sums,
+        }
     }
 
     /// Returns two sums over all additions before `position`: the sum of the negative deltas, and the sum of
@@ -65,11 +75,20 @@ impl RunningSums {
 
 impl SumBounds {
     pub(crate) fn new(additions: &[Addition]) -> Self {
-        let certain = additions.iter().filter(|addition| addition.end != usize::MAX);
+        let certain = additions
+            .iter()
+            .filter(|addition| addition.end != usize::MAX);
         SumBounds {
-            ended: RunningSums::new(certain.map(|addition| (addition.end, addition.delta)).collect()),
+            ended: RunningSums::new(
+                certain
+                    .map(|addition| (addition.end, addition.delta))
+                    .collect(),
+            ),
             started: RunningSums::new(
-                additions.iter().map(|addition| (addition.start, addition.delta)).collect(),
+                additions
+                    .iter()
+                    .map(|addition| (addition.start, addition.delta))
+                    .collect(),
             ),
         }
     }
@@ -80,7 +99,10 @@ impl SumBounds {
     pub(crate) fn range(&self, start: usize, end: usize) -> (i64, i64) {
         let certain = self.ended.before(start);
         let possible = self.started.before(end);
-        (possible.0.saturating_add(certain.1), certain.0.saturating_add(possible.1))
+        (
+            possible.0.saturating_add(certain.1),
+            certain.0.saturating_add(possible.1),
+        )
     }
 }
 
@@ -90,9 +112,21 @@ mod tests {
 
     #[test]
     fn finished_additions_are_included_and_concurrent_ones_may_be() {
-        let finished = Addition { start: 0, end: 1, delta: 5 };
-        let concurrent = Addition { start: 2, end: 5, delta: -2 };
-        let unknown = Addition { start: 3, end: usize::MAX, delta: 10 };
+        let finished = Addition {
+            start: 0,
+            end: 1,
+            delta: 5,
+        };
+        let concurrent = Addition {
+            start: 2,
+            end: 5,
+            delta: -2,
+        };
+        let unknown = Addition {
+            start: 3,
+            end: usize::MAX,
+            delta: 10,
+        };
         let bounds = SumBounds::new(&[finished, concurrent, unknown]);
         assert_eq!(bounds.range(0, 1), (0, 5));
         assert_eq!(bounds.range(2, 3), (3, 5));

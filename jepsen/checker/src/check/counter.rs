@@ -49,7 +49,11 @@ impl Checker for CounterChecker {
             findings.count(OpType::Ok, Function::Read),
             self.options.min_ok,
         );
-        findings.require("a successful add", findings.count(OpType::Ok, Function::Add), self.options.min_ok);
+        findings.require(
+            "a successful add",
+            findings.count(OpType::Ok, Function::Add),
+            self.options.min_ok,
+        );
         findings.finish()
     }
 }

@@ -75,9 +75,17 @@ impl Checker for LongForkChecker {
             }
             check_fork(keys, reads, &mut findings);
         }
-        let written = writes.values().filter(|written| written.call.is_ok()).count();
-        let partial = groups.values().flatten().filter(|read| read.seen.iter().any(Option::is_none));
-        let conclusive = partial.filter(|read| read.seen.iter().any(Option::is_some)).count();
+        let written = writes
+            .values()
+            .filter(|written| written.call.is_ok())
+            .count();
+        let partial = groups
+            .values()
+            .flatten()
+            .filter(|read| read.seen.iter().any(Option::is_none));
+        let conclusive = partial
+            .filter(|read| read.seen.iter().any(Option::is_some))
+            .count();
         findings.require_successes(history);
         findings.require("a successful write", written as u64, self.options.min_ok);
         findings.require(
@@ -92,11 +100,22 @@ impl Checker for LongForkChecker {
 fn writes<'a>(history: &'a History, findings: &mut Findings) -> HashMap<&'a str, SingleWrite<'a>> {
     let mut writes: HashMap<&str, SingleWrite<'_>> = HashMap::new();
     for call in history.calls().filter(|call| call.f() == Function::Txn) {
-        let OpValue::Txn(steps) = call.argument() else { continue };
+        let OpValue::Txn(steps) = call.argument() else {
+            continue;
+        };
         for step in steps {
-            let MicroOp::Write { key, value } = step else { continue };
+            let MicroOp::Write { key, value } = step else {
+                continue;
+            };
             let visible_at = if call.is_ok() { call.end } else { usize::MAX };
-            if let Some(other) = writes.insert(key, SingleWrite { call, value: *value, visible_at }) {
+            if let Some(other) = writes.insert(
+                key,
+                SingleWrite {
+                    call,
+                    value: *value,
+                    visible_at,
+                },
+            ) {
                 findings.caveat(format!(
                     "Key {key} is written more than once, so its reads cannot be ordered: {} and {}.",
                     show::call(&other.call),
@@ -112,18 +131,32 @@ fn writes<'a>(history: &'a History, findings: &mut Findings) -> HashMap<&'a str,
 fn groups(history: &History) -> BTreeMap<Vec<&str>, Vec<GroupRead<'_>>> {
     let mut groups: BTreeMap<Vec<&str>, Vec<GroupRead<'_>>> = BTreeMap::new();
     for call in history.calls().filter(|call| call.f() == Function::Txn) {
-        let Some(OpValue::Txn(steps)) = call.response() else { continue };
+        let Some(OpValue::Txn(steps)) = call.response() else {
+            continue;
+        };
         let seen: BTreeMap<&str, Option<i64>> = steps
             .iter()
             .filter_map(|step| match step {
-                MicroOp::Read { key, seen: ReadValue::One(value) } => Some((key.as_str(), Some(*value))),
-                MicroOp::Read { key, seen: ReadValue::Nothing } => Some((key.as_str(), None)),
+                MicroOp::Read {
+                    key,
+                    seen: ReadValue::One(value),
+                } => Some((key.as_str(), Some(*value))),
+                MicroOp::Read {
+                    key,
+                    seen: ReadValue::Nothing,
+                } => Some((key.as_str(), None)),
                 _ => None,
             })
             .collect();
         if !seen.is_empty() {
-            let read = GroupRead { call, seen: seen.values().copied().collect() };
-            groups.entry(seen.into_keys().collect()).or_default().push(read);
+            let read = GroupRead {
+                call,
+                seen: seen.values().copied().collect(),
+            };
+            groups
+                .entry(seen.into_keys().collect())
+                .or_default()
+                .push(read);
         }
     }
     groups
@@ -154,8 +187,10 @@ fn check_values<'a>(
                 }
             }
             _ => findings.anomaly(UNWRITTEN, || {
-                let text =
-                    format!("{}\nThe write of {value} to key {key} had not started.", show::call(&read.call));
+                let text = format!(
+                    "{}\nThe write of {value} to key {key} had not started.",
+                    show::call(&read.call)
+                );
                 (read.call.indexes(), text)
             }),
         }
@@ -170,14 +205,23 @@ fn check_stale(
 ) {
     // Determine the earliest possible time of the snapshot: it was taken after the start of the read, and
     // after the start of each write whose value the read returned.
-    let of_seen = keys.iter().zip(&read.seen).filter(|(_, value)| value.is_some());
-    let latest = of_seen.filter_map(|(key, _)| Some(&writes.get(key)?.call)).max_by_key(|call| call.start);
+    let of_seen = keys
+        .iter()
+        .zip(&read.seen)
+        .filter(|(_, value)| value.is_some());
+    let latest = of_seen
+        .filter_map(|(key, _)| Some(&writes.get(key)?.call))
+        .max_by_key(|call| call.start);
     let latest = latest.filter(|call| call.start > read.call.start && call.start < read.call.end);
     let time = latest.map_or(read.call.start, |call| call.start);
     for (key, value) in keys.iter().zip(&read.seen) {
-        let Some(written) = writes.get(key).filter(|written| written.visible_at < time) else { continue };
+        let Some(written) = writes.get(key).filter(|written| written.visible_at < time) else {
+            continue;
+        };
         if value.is_none() {
-            findings.anomaly(STALE, || explain_stale(key, &written.call, latest, &read.call));
+            findings.anomaly(STALE, || {
+                explain_stale(key, &written.call, latest, &read.call)
+            });
         }
     }
 }
@@ -199,7 +243,10 @@ fn explain_stale(
             format!("The write of key {key} was visible before the read started, but the read misses it.")
         }
     });
-    (calls.iter().flat_map(|call| call.indexes()).collect(), lines.join("\n"))
+    (
+        calls.iter().flat_map(|call| call.indexes()).collect(),
+        lines.join("\n"),
+    )
 }
 
 /// Checks that all reads of a group agree on the order of the writes. The reads are sorted by the number of
@@ -210,7 +257,8 @@ fn check_fork(keys: &[&str], reads: &[GroupRead<'_>], findings: &mut Findings) {
     for pair in order.windows(2) {
         let [less, more] = pair else { continue };
         let lacks = |of: &GroupRead<'_>, than: &GroupRead<'_>| {
-            (0..keys.len()).find(|position| of.seen[*position].is_none() && than.seen[*position].is_some())
+            (0..keys.len())
+                .find(|position| of.seen[*position].is_none() && than.seen[*position].is_some())
         };
         if let (Some(second), Some(first)) = (lacks(less, more), lacks(more, less)) {
             findings.anomaly(LONG_FORK, || {

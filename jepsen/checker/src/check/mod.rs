@@ -28,7 +28,9 @@ pub use bank::BankChecker;
 pub use changelog::ChangelogChecker;
 pub use counter::CounterChecker;
 pub use etcd::EtcdChecker;
-pub use index::{BY_TEAM, COUNT_BY_TEAM, INDEXES, IndexChecker, SUM_BY_TEAM, TEAMS, documents, team};
+pub use index::{
+    BY_TEAM, COUNT_BY_TEAM, INDEXES, IndexChecker, SUM_BY_TEAM, TEAMS, documents, team,
+};
 pub use long_fork::LongForkChecker;
 pub use monotonic::MonotonicChecker;
 pub use register::{RegisterChecker, expires};
@@ -54,7 +56,10 @@ pub trait Checker: Send + Sync {
 
     /// Returns whether the clients have done too little for a verdict. `history` has no final reads yet.
     fn needs_more_work(&self, history: &History) -> bool {
-        self.check(history).notes.iter().any(|note| note.starts_with(result::TOO_LITTLE))
+        self.check(history)
+            .notes
+            .iter()
+            .any(|note| note.starts_with(result::TOO_LITTLE))
     }
 }
 

@@ -59,10 +59,15 @@ impl Checker for MonotonicChecker {
         let stamped: Vec<TimestampedOp<'_>> = history.calls().filter_map(stamped).collect();
         check_real_time(&stamped, &mut findings);
         check_shared(&stamped, &mut findings);
-        let mut keys: BTreeMap<&str, (Vec<TimestampedOp<'_>>, Vec<TimestampedOp<'_>>)> = BTreeMap::new();
+        let mut keys: BTreeMap<&str, (Vec<TimestampedOp<'_>>, Vec<TimestampedOp<'_>>)> =
+            BTreeMap::new();
         for op in &stamped {
             let (writes, reads) = keys.entry(op.call.key()).or_default();
-            if op.writes { writes.push(*op) } else { reads.push(*op) }
+            if op.writes {
+                writes.push(*op)
+            } else {
+                reads.push(*op)
+            }
         }
         let mut increments = increments(history);
         for (key, (writes, reads)) in &mut keys {
@@ -79,8 +84,16 @@ impl Checker for MonotonicChecker {
         }
         let writes = stamped.iter().filter(|op| op.writes).count();
         findings.require_successes(history);
-        findings.require("a write with a timestamp", writes as u64, self.options.min_ok);
-        findings.require("a read with a timestamp", (stamped.len() - writes) as u64, self.options.min_ok);
+        findings.require(
+            "a write with a timestamp",
+            writes as u64,
+            self.options.min_ok,
+        );
+        findings.require(
+            "a read with a timestamp",
+            (stamped.len() - writes) as u64,
+            self.options.min_ok,
+        );
         findings.finish()
     }
 }
@@ -92,7 +105,12 @@ fn stamped(call: ClientCall<'_>) -> Option<TimestampedOp<'_>> {
         OpValue::Nil => None,
         _ => return None,
     };
-    Some(TimestampedOp { call, at, value, writes: matches!(call.f(), Function::Add | Function::Write) })
+    Some(TimestampedOp {
+        call,
+        at,
+        value,
+        writes: matches!(call.f(), Function::Add | Function::Write),
+    })
 }
 
 /// For each key, returns the positions in the history at which increments with an unknown timestamp started.
@@ -100,7 +118,8 @@ fn stamped(call: ClientCall<'_>) -> Option<TimestampedOp<'_>> {
 fn increments(history: &History) -> HashMap<&str, Vec<usize>> {
     let mut by_key: HashMap<&str, Option<Vec<usize>>> = HashMap::new();
     for call in history.calls().filter(|call| call.f() != Function::Read) {
-        let by_one = call.f() == Function::Add && matches!(call.argument(), OpValue::Nil | OpValue::Int(1));
+        let by_one =
+            call.f() == Function::Add && matches!(call.argument(), OpValue::Nil | OpValue::Int(1));
         let open = by_key.entry(call.key()).or_insert_with(|| Some(Vec::new()));
         if !by_one {
             *open = None;
@@ -111,7 +130,10 @@ fn increments(history: &History) -> HashMap<&str, Vec<usize>> {
             open.push(call.start);
         }
     }
-    by_key.into_iter().filter_map(|(key, open)| Some((key, open?))).collect()
+    by_key
+        .into_iter()
+        .filter_map(|(key, open)| Some((key, open?)))
+        .collect()
 }
 
 /// Checks that the value of an operation matches the number of increments up to its timestamp. Increments
@@ -154,12 +176,18 @@ fn check_real_time(stamped: &[TimestampedOp<'_>], findings: &mut Findings) {
         }
         let Some(before) = largest else { continue };
         if op.at < before.at || (op.writes && op.at == before.at) {
-            let rule = if op.writes { "must be larger" } else { "must not be smaller" };
+            let rule = if op.writes {
+                "must be larger"
+            } else {
+                "must not be smaller"
+            };
             report(
                 REAL_TIME,
                 before,
                 op,
-                &format!("The second operation started after the first finished, so its timestamp {rule}."),
+                &format!(
+                    "The second operation started after the first finished, so its timestamp {rule}."
+                ),
                 findings,
             );
         }
@@ -170,7 +198,13 @@ fn check_shared(stamped: &[TimestampedOp<'_>], findings: &mut Findings) {
     let mut owners: HashMap<u64, &TimestampedOp<'_>> = HashMap::new();
     for op in stamped.iter().filter(|op| op.writes) {
         if let Some(other) = owners.insert(op.at, op) {
-            report(SHARED, other, op, "Both writes have the same timestamp.", findings);
+            report(
+                SHARED,
+                other,
+                op,
+                "Both writes have the same timestamp.",
+                findings,
+            );
         }
     }
 }
@@ -179,7 +213,13 @@ fn check_values(writes: &[TimestampedOp<'_>], findings: &mut Findings) {
     for pair in writes.windows(2) {
         let [earlier, later] = pair else { continue };
         if later.value <= earlier.value {
-            report(VALUES, earlier, later, "The timestamps increase but the values do not.", findings);
+            report(
+                VALUES,
+                earlier,
+                later,
+                "The timestamps increase but the values do not.",
+                findings,
+            );
         }
     }
 }
@@ -223,6 +263,13 @@ fn report(
 ) {
     findings.anomaly(name, || {
         let text = format!("{}\n{}\n{why}", show::call(&a.call), show::call(&b.call));
-        (a.call.indexes().into_iter().chain(b.call.indexes()).collect(), text)
+        (
+            a.call
+                .indexes()
+                .into_iter()
+                .chain(b.call.indexes())
+                .collect(),
+            text,
+        )
     });
 }

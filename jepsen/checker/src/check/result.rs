@@ -64,15 +64,30 @@ impl Findings {
     pub(crate) fn new(history: &History, names: &'static [&'static str]) -> Self {
         let mut stats = BTreeMap::new();
         for call in history.calls() {
-            *stats.entry(format!("{} {}", call.outcome().name(), call.f())).or_insert(0) += 1;
+            *stats
+                .entry(format!("{} {}", call.outcome().name(), call.f()))
+                .or_insert(0) += 1;
         }
-        Findings { names, anomalies: Vec::new(), notes: Vec::new(), stats, caveats: Vec::new() }
+        Findings {
+            names,
+            anomalies: Vec::new(),
+            notes: Vec::new(),
+            stats,
+            caveats: Vec::new(),
+        }
     }
 
     /// Adds an anomaly. `explain` returns the indexes of the history entries that prove it, and the
     /// explanation. After [`MAX_EXPLAINED`] anomalies with the same name, `explain` is no longer called.
-    pub(crate) fn anomaly(&mut self, name: &'static str, explain: impl FnOnce() -> (Vec<u64>, String)) {
-        assert!(self.names.contains(&name), "{name} is not in the list of this checker's anomalies");
+    pub(crate) fn anomaly(
+        &mut self,
+        name: &'static str,
+        explain: impl FnOnce() -> (Vec<u64>, String),
+    ) {
+        assert!(
+            self.names.contains(&name),
+            "{name} is not in the list of this checker's anomalies"
+        );
         self.push(name, explain);
     }
 
@@ -88,7 +103,11 @@ impl Findings {
             let (mut ops, explanation) = explain();
             ops.sort_unstable();
             ops.dedup();
-            self.anomalies.push(Anomaly { name: name.to_owned(), explanation, ops });
+            self.anomalies.push(Anomaly {
+                name: name.to_owned(),
+                explanation,
+                ops,
+            });
         }
     }
 
@@ -140,19 +159,33 @@ impl Findings {
 
     /// Returns the number of operations with this function and outcome.
     pub(crate) fn count(&self, outcome: OpType, f: crate::history::Function) -> u64 {
-        self.stats.get(&format!("{} {f}", outcome.name())).copied().unwrap_or(0)
+        self.stats
+            .get(&format!("{} {f}", outcome.name()))
+            .copied()
+            .unwrap_or(0)
     }
 
     /// Returns the result: invalid if there are anomalies, otherwise unknown if there are caveats, otherwise
     /// valid.
     pub(crate) fn finish(self) -> CheckResult {
-        let Findings { anomalies, mut notes, stats, caveats, .. } = self;
+        let Findings {
+            anomalies,
+            mut notes,
+            stats,
+            caveats,
+            ..
+        } = self;
         let valid = match (anomalies.is_empty(), caveats.is_empty()) {
             (false, _) => Validity::Invalid,
             (true, false) => Validity::Unknown,
             (true, true) => Validity::Valid,
         };
         notes.splice(0..0, caveats);
-        CheckResult { valid, notes, anomalies, stats }
+        CheckResult {
+            valid,
+            notes,
+            anomalies,
+            stats,
+        }
     }
 }

@@ -61,7 +61,11 @@ impl Checker for SetChecker {
             findings.count(OpType::Ok, Function::Read),
             self.options.min_ok,
         );
-        findings.require("a successful add", findings.count(OpType::Ok, Function::Add), self.options.min_ok);
+        findings.require(
+            "a successful add",
+            findings.count(OpType::Ok, Function::Add),
+            self.options.min_ok,
+        );
         findings.finish()
     }
 }
@@ -102,8 +106,9 @@ impl ElementIndex {
             ElementIndex::Map(map) => map.get(&value).map(|position| *position as usize),
             ElementIndex::Table { min, .. } if value < *min => None,
             ElementIndex::Table { min, index_of } => {
-                let position =
-                    index_of.get(value.abs_diff(*min) as usize).filter(|position| **position != u32::MAX)?;
+                let position = index_of
+                    .get(value.abs_diff(*min) as usize)
+                    .filter(|position| **position != u32::MAX)?;
                 Some(*position as usize)
             }
         }
@@ -113,13 +118,24 @@ impl ElementIndex {
 fn check_set<'a>(calls: &[ClientCall<'a>], findings: &mut Findings) {
     let mut elements: Vec<SetElement<'a>> = Vec::new();
     for call in calls {
-        let (Function::Add, OpValue::Int(value)) = (call.f(), call.argument()) else { continue };
+        let (Function::Add, OpValue::Int(value)) = (call.f(), call.argument()) else {
+            continue;
+        };
         let visible_at = if call.is_ok() { call.end } else { usize::MAX };
-        elements.push(SetElement { value: *value, add: *call, visible_at });
+        elements.push(SetElement {
+            value: *value,
+            add: *call,
+            visible_at,
+        });
     }
     let index_of = ElementIndex::new(&elements);
     for (position, element) in elements.iter().enumerate() {
-        let Some(other) = index_of.get(element.value).filter(|other| *other != position) else { continue };
+        let Some(other) = index_of
+            .get(element.value)
+            .filter(|other| *other != position)
+        else {
+            continue;
+        };
         findings.caveat(format!(
             "Element {} is added more than once, so it cannot be checked: {} and {}.",
             element.value,
@@ -147,11 +163,19 @@ fn check_set<'a>(calls: &[ClientCall<'a>], findings: &mut Findings) {
                 findings.anomaly(DUPLICATE, || {
                     (
                         read.indexes(),
-                        format!("{}\nElement {value} is returned more than once.", show::call(read)),
+                        format!(
+                            "{}\nElement {value} is returned more than once.",
+                            show::call(read)
+                        ),
                     )
                 });
             }
-            check_element(read, *value, position.map(|position| &mut elements[position]), findings);
+            check_element(
+                read,
+                *value,
+                position.map(|position| &mut elements[position]),
+                findings,
+            );
         }
     }
     check_presence(&elements, &index_of, &reads, findings);
@@ -173,13 +197,27 @@ fn check_element(
                 show::call(&element.add),
                 show::call(read)
             );
-            (element.add.indexes().into_iter().chain(read.indexes()).collect(), text)
+            (
+                element
+                    .add
+                    .indexes()
+                    .into_iter()
+                    .chain(read.indexes())
+                    .collect(),
+                text,
+            )
         }),
         Some(element) if element.add.start < read.end => {
             element.visible_at = element.visible_at.min(read.end)
         }
         _ => findings.anomaly(UNWRITTEN, || {
-            (read.indexes(), format!("{}\nThe add of element {value} had not started.", show::call(read)))
+            (
+                read.indexes(),
+                format!(
+                    "{}\nThe add of element {value} had not started.",
+                    show::call(read)
+                ),
+            )
         }),
     }
 }
@@ -191,11 +229,20 @@ fn check_presence(
     reads: &[(ClientCall<'_>, &[i64])],
     findings: &mut Findings,
 ) {
-    let Some(last) = reads.iter().map(|(read, _)| read.start).max() else { return };
-    let bounds: Vec<ReadBound> = reads.iter().map(|read| ReadBound::of(read, elements, index_of)).collect();
+    let Some(last) = reads.iter().map(|(read, _)| read.start).max() else {
+        return;
+    };
+    let bounds: Vec<ReadBound> = reads
+        .iter()
+        .map(|read| ReadBound::of(read, elements, index_of))
+        .collect();
     let latest = bounds.iter().map(|bound| bound.at).max().unwrap_or(last);
-    let mut known: Vec<(usize, usize)> =
-        elements.iter().map(|element| element.visible_at).zip(0..).filter(|(at, _)| *at < latest).collect();
+    let mut known: Vec<(usize, usize)> = elements
+        .iter()
+        .map(|element| element.visible_at)
+        .zip(0..)
+        .filter(|(at, _)| *at < latest)
+        .collect();
     known.sort_unstable();
     let mut readers = vec![0; elements.len()];
     let mut missed: BTreeMap<usize, (&ClientCall<'_>, &ReadBound)> = BTreeMap::new();
@@ -205,7 +252,10 @@ fn check_presence(
             readers[position] = number;
         }
         let expected = &known[..known.partition_point(|(at, _)| *at < bound.at)];
-        for (_, position) in expected.iter().filter(|(_, position)| readers[*position] != number) {
+        for (_, position) in expected
+            .iter()
+            .filter(|(_, position)| readers[*position] != number)
+        {
             missed.entry(*position).or_insert((read, bound));
             if read.start == last {
                 lost.insert(*position);
@@ -219,7 +269,9 @@ fn check_presence(
         } else {
             (STALE, "but a later read returns it")
         };
-        findings.anomaly(name, || explain_missed(element, read, bound, elements, what));
+        findings.anomaly(name, || {
+            explain_missed(element, read, bound, elements, what)
+        });
     }
 }
 
@@ -238,13 +290,25 @@ impl ReadBound {
         elements: &[SetElement<'_>],
         index_of: &ElementIndex,
     ) -> Self {
-        let began = ReadBound { at: read.start, seen: None };
-        seen.iter().filter_map(|value| index_of.get(*value)).fold(began, |bound, position| {
-            let at = elements[position].add.start;
-            // Ignore an `add` that started after the read had finished. It is already reported as
-            // `unwritten-element`.
-            if at > bound.at && at < read.end { ReadBound { at, seen: Some(position) } } else { bound }
-        })
+        let began = ReadBound {
+            at: read.start,
+            seen: None,
+        };
+        seen.iter()
+            .filter_map(|value| index_of.get(*value))
+            .fold(began, |bound, position| {
+                let at = elements[position].add.start;
+                // Ignore an `add` that started after the read had finished. It is already reported as
+                // `unwritten-element`.
+                if at > bound.at && at < read.end {
+                    ReadBound {
+                        at,
+                        seen: Some(position),
+                    }
+                } else {
+                    bound
+                }
+            })
     }
 }
 
@@ -256,8 +320,11 @@ fn explain_missed(
     what: &str,
 ) -> (Vec<u64>, String) {
     let later = bound.seen.map(|position| &elements[position]);
-    let calls: Vec<&ClientCall<'_>> =
-        [add].into_iter().chain(later.map(|later| &later.add)).chain([read]).collect();
+    let calls: Vec<&ClientCall<'_>> = [add]
+        .into_iter()
+        .chain(later.map(|later| &later.add))
+        .chain([read])
+        .collect();
     let mut lines: Vec<String> = calls.iter().map(|call| show::call(call)).collect();
     lines.push(match later.map(|later| later.value) {
         Some(later) => format!(
@@ -268,7 +335,10 @@ fn explain_missed(
             format!("Element {value} was visible before this read started. The read misses it, {what}.")
         }
     });
-    (calls.iter().flat_map(|call| call.indexes()).collect(), lines.join("\n"))
+    (
+        calls.iter().flat_map(|call| call.indexes()).collect(),
+        lines.join("\n"),
+    )
 }
 
 /// Checks that all reads agree on the order in which elements were added. The reads are sorted by their
@@ -280,16 +350,23 @@ fn check_fork(
     findings: &mut Findings,
 ) {
     let distinct = |seen: &[i64]| {
-        let mut found: Vec<usize> = seen.iter().filter_map(|value| index_of.get(*value)).collect();
+        let mut found: Vec<usize> = seen
+            .iter()
+            .filter_map(|value| index_of.get(*value))
+            .collect();
         found.sort_unstable();
         found.dedup();
         found
     };
-    let mut order: Vec<(&ClientCall<'_>, Vec<usize>)> =
-        reads.iter().map(|(read, seen)| (read, distinct(seen))).collect();
+    let mut order: Vec<(&ClientCall<'_>, Vec<usize>)> = reads
+        .iter()
+        .map(|(read, seen)| (read, distinct(seen)))
+        .collect();
     order.sort_by_key(|(_, found)| found.len());
     for pair in order.windows(2) {
-        let [(less, of_less), (more, of_more)] = pair else { continue };
+        let [(less, of_less), (more, of_more)] = pair else {
+            continue;
+        };
         let lacks = |of: &[usize], than: &[usize]| {
             than.iter()
                 .find(|position| of.binary_search(position).is_err())

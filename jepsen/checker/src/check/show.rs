@@ -2,7 +2,9 @@
 
 use crate::history::form::print;
 use crate::history::saga::SagaValue;
-use crate::history::{ClientCall, MicroOp, OpType, OpValue, ReadValue, RecordedChange, value_to_form};
+use crate::history::{
+    ClientCall, MicroOp, OpType, OpValue, ReadValue, RecordedChange, value_to_form,
+};
 
 /// The maximum number of list elements that are shown.
 const MAX_SHOWN: usize = 12;
@@ -22,8 +24,16 @@ pub(crate) fn call(call: &ClientCall<'_>) -> String {
         (OpType::Fail, _) => (value(call.argument()), "failed"),
         _ => (value(call.argument()), "outcome unknown"),
     };
-    let key = call.invoke.key.as_ref().map(|key| format!(" {key:?}")).unwrap_or_default();
-    let timestamp = call.timestamp().map(|at| format!(" at timestamp {at}")).unwrap_or_default();
+    let key = call
+        .invoke
+        .key
+        .as_ref()
+        .map(|key| format!(" {key:?}"))
+        .unwrap_or_default();
+    let timestamp = call
+        .timestamp()
+        .map(|at| format!(" at timestamp {at}"))
+        .unwrap_or_default();
     format!(
         "[{}..{end}] process {} {}{key} {value}{timestamp} ({outcome})",
         call.invoke.index,
@@ -43,10 +53,19 @@ pub(crate) fn value(value: &OpValue) -> String {
         OpValue::Events(events) => format!("({} events)", events.len()),
         OpValue::Results(found) => results(found),
         OpValue::Saga(SagaValue::Read(read)) => {
-            format!("({} {}, {} lines of history)", read.saga, read.status, read.lines.len())
+            format!(
+                "({} {}, {} lines of history)",
+                read.saga,
+                read.status,
+                read.lines.len()
+            )
         }
         OpValue::Saga(SagaValue::List(sagas)) => format!("({} sagas)", sagas.len()),
-        OpValue::Dump(dump) => format!("({} rows; the index has {})", dump.rows.len(), dump.stored.len()),
+        OpValue::Dump(dump) => format!(
+            "({} rows; the index has {})",
+            dump.rows.len(),
+            dump.stored.len()
+        ),
         other => {
             let mut text = String::new();
             print(&value_to_form(other), &mut text);
@@ -61,9 +80,18 @@ fn step(step: &MicroOp) -> String {
         MicroOp::Write { key, value } => format!("[w {key} {value}]"),
         MicroOp::Add { key, delta } => format!("[add {key} {delta}]"),
         MicroOp::Delete { key } => format!("[delete {key}]"),
-        MicroOp::Read { key, seen: ReadValue::Nothing } => format!("[r {key} nil]"),
-        MicroOp::Read { key, seen: ReadValue::One(value) } => format!("[r {key} {value}]"),
-        MicroOp::Read { key, seen: ReadValue::List(elements) } => format!("[r {key} {}]", list(elements)),
+        MicroOp::Read {
+            key,
+            seen: ReadValue::Nothing,
+        } => format!("[r {key} nil]"),
+        MicroOp::Read {
+            key,
+            seen: ReadValue::One(value),
+        } => format!("[r {key} {value}]"),
+        MicroOp::Read {
+            key,
+            seen: ReadValue::List(elements),
+        } => format!("[r {key} {}]", list(elements)),
     }
 }
 
@@ -79,8 +107,11 @@ pub(crate) fn list(elements: &[i64]) -> String {
 
 /// Formats query results. Only the beginning of a long list is shown.
 pub(crate) fn results(found: &[(String, i64)]) -> String {
-    let mut parts: Vec<String> =
-        found.iter().take(MAX_SHOWN).map(|(name, number)| format!("{name}: {number}")).collect();
+    let mut parts: Vec<String> = found
+        .iter()
+        .take(MAX_SHOWN)
+        .map(|(name, number)| format!("{name}: {number}"))
+        .collect();
     if found.len() > MAX_SHOWN {
         parts.push(format!("… {} more", found.len() - MAX_SHOWN));
     }
@@ -90,8 +121,10 @@ pub(crate) fn results(found: &[(String, i64)]) -> String {
 /// Formats the changes of a transaction. Only the beginning of a long list is shown.
 pub(crate) fn changes(at: u64, changes: &[RecordedChange]) -> String {
     let one = |change: &RecordedChange| {
-        let before =
-            change.before.map(|before| format!(" (before: {})", version(before))).unwrap_or_default();
+        let before = change
+            .before
+            .map(|before| format!(" (before: {})", version(before)))
+            .unwrap_or_default();
         format!("{} = {}{before}", change.key, version(change.value))
     };
     let mut parts: Vec<String> = changes.iter().take(MAX_SHOWN).map(one).collect();

@@ -49,11 +49,16 @@ pub fn ttl_ms(number: i64) -> Option<u64> {
 /// Returns what is left of an acknowledged write at a timestamp.
 fn unexpired((write, number): &(ClientCall<'_>, Option<i64>), at: Option<u64>) -> Option<i64> {
     let ms = |timestamp: Option<u64>| timestamp.unwrap_or(0) >> LOGICAL_BITS;
-    number.filter(|number| ttl_ms(*number).is_none_or(|ttl_ms| ms(at) < ms(write.timestamp()) + ttl_ms))
+    number.filter(|number| {
+        ttl_ms(*number).is_none_or(|ttl_ms| ms(at) < ms(write.timestamp()) + ttl_ms)
+    })
 }
 
 fn owned_addresses(number: Option<i64>) -> Vec<i64> {
-    number.filter(|number| is_active(*number)).map(addresses).unwrap_or_default()
+    number
+        .filter(|number| is_active(*number))
+        .map(addresses)
+        .unwrap_or_default()
 }
 
 /// Checks `txn` (writes and deletes rows, each number once) and `read` (returns all rows at a timestamp). A read within a
@@ -82,12 +87,18 @@ struct RowWrites<'a> {
 impl RowWrites<'_> {
     /// Returns the numbers that the row can have had at the timestamp of a call, without the call's own write.
     fn possible_at(&self, call: &ClientCall<'_>) -> Vec<Option<i64>> {
-        let earlier = self.acknowledged.partition_point(|(write, _)| write.timestamp() <= call.timestamp());
-        let last =
-            self.acknowledged[..earlier].iter().rfind(|(write, _)| write.invoke.index != call.invoke.index);
+        let earlier = self
+            .acknowledged
+            .partition_point(|(write, _)| write.timestamp() <= call.timestamp());
+        let last = self.acknowledged[..earlier]
+            .iter()
+            .rfind(|(write, _)| write.invoke.index != call.invoke.index);
         let last = last.and_then(|write| unexpired(write, call.timestamp()));
         // If a later read still returns this number, no write with an unknown outcome has replaced it.
-        if last.and_then(|number| self.last_seen.get(&number)).is_some_and(|at| *at >= call.timestamp()) {
+        if last
+            .and_then(|number| self.last_seen.get(&number))
+            .is_some_and(|at| *at >= call.timestamp())
+        {
             return vec![last];
         }
         self.left_by_unknown(call).chain([last]).collect()
@@ -96,36 +107,59 @@ impl RowWrites<'_> {
     /// Returns the numbers that writes with an unknown outcome may have left by the end of a call.
     fn left_by_unknown(&self, call: &ClientCall<'_>) -> impl Iterator<Item = Option<i64>> {
         let end = call.end;
-        let numbers =
-            self.unknown.iter().filter(move |(write, _)| write.start < end).map(|(_, number)| *number);
-        let may_have_expired = numbers.clone().flatten().any(|number| ttl_ms(number).is_some());
+        let numbers = self
+            .unknown
+            .iter()
+            .filter(move |(write, _)| write.start < end)
+            .map(|(_, number)| *number);
+        let may_have_expired = numbers
+            .clone()
+            .flatten()
+            .any(|number| ttl_ms(number).is_some());
         numbers.chain(may_have_expired.then_some(None))
     }
 
     /// Whether a write was acknowledged before a call began, but has a higher timestamp.
     fn is_missed_by(&self, call: &ClientCall<'_>) -> bool {
-        let last = self.acknowledged.iter().rfind(|(write, _)| write.end < call.start);
+        let last = self
+            .acknowledged
+            .iter()
+            .rfind(|(write, _)| write.end < call.start);
         last.is_some_and(|(write, _)| write.timestamp() > call.timestamp())
     }
 
     fn explains(&self, read: &ClientCall<'_>, found: Option<i64>) -> bool {
-        let earlier = self.acknowledged.partition_point(|(write, _)| write.timestamp() <= read.timestamp());
-        self.acknowledged[..earlier].last().and_then(|write| unexpired(write, read.timestamp())) == found
+        let earlier = self
+            .acknowledged
+            .partition_point(|(write, _)| write.timestamp() <= read.timestamp());
+        self.acknowledged[..earlier]
+            .last()
+            .and_then(|write| unexpired(write, read.timestamp()))
+            == found
             || self.left_by_unknown(read).any(|number| number == found)
     }
 
     /// `reached` is a timestamp from before the call.
     fn may_have(&self, wanted: i64, during: &ClientCall<'_>, reached: Option<u64>) -> bool {
-        let first = self.acknowledged.iter().rposition(|(write, _)| write.end < during.start).unwrap_or(0);
-        let acknowledged =
-            self.acknowledged[first..].iter().filter(|write| unexpired(write, reached).is_some());
+        let first = self
+            .acknowledged
+            .iter()
+            .rposition(|(write, _)| write.end < during.start)
+            .unwrap_or(0);
+        let acknowledged = self.acknowledged[first..]
+            .iter()
+            .filter(|write| unexpired(write, reached).is_some());
         let mut possible = acknowledged.chain(&self.unknown);
-        possible.any(|(write, number)| write.start < during.end && owned_addresses(*number).contains(&wanted))
+        possible.any(|(write, number)| {
+            write.start < during.end && owned_addresses(*number).contains(&wanted)
+        })
     }
 }
 
 fn writes<'a>(call: &ClientCall<'a>) -> Vec<(&'a str, Option<i64>)> {
-    let OpValue::Txn(steps) = call.argument() else { return Vec::new() };
+    let OpValue::Txn(steps) = call.argument() else {
+        return Vec::new();
+    };
     steps.iter().filter_map(written).collect()
 }
 
@@ -143,7 +177,13 @@ impl Checker for UniqueChecker {
     }
 
     fn anomalies(&self) -> &'static [&'static str] {
-        &[DUPLICATE, WRONG_ROW, FALSE_REJECTION, WRONG_LOOKUP, STALE_LOOKUP]
+        &[
+            DUPLICATE,
+            WRONG_ROW,
+            FALSE_REJECTION,
+            WRONG_LOOKUP,
+            STALE_LOOKUP,
+        ]
     }
 
     fn check(&self, history: &History) -> CheckResult {
@@ -152,7 +192,12 @@ impl Checker for UniqueChecker {
         for call in history.calls() {
             if let Some(OpValue::Map(found)) = call.response() {
                 for (key, number) in found {
-                    let seen = rows.entry(key.as_str()).or_default().last_seen.entry(*number).or_default();
+                    let seen = rows
+                        .entry(key.as_str())
+                        .or_default()
+                        .last_seen
+                        .entry(*number)
+                        .or_default();
                     *seen = call.timestamp().max(*seen);
                 }
             }
@@ -174,7 +219,10 @@ impl Checker for UniqueChecker {
         for call in history.calls() {
             check_read(&call, &rows, &mut findings);
             lookups += check_lookups(&call, &rows, &mut findings);
-            if call.complete.and_then(|op| op.error.as_ref()).is_some_and(|error| error.starts_with(REJECTED))
+            if call
+                .complete
+                .and_then(|op| op.error.as_ref())
+                .is_some_and(|error| error.starts_with(REJECTED))
             {
                 rejections += 1;
                 check_rejection(&call, &rows, &mut findings);
@@ -183,7 +231,11 @@ impl Checker for UniqueChecker {
         findings.add("rejected duplicates", rejections);
         findings.add("lookups", lookups);
         findings.require_successes(history);
-        findings.require("a successful read", findings.count(OpType::Ok, Function::Read), self.0.min_ok);
+        findings.require(
+            "a successful read",
+            findings.count(OpType::Ok, Function::Read),
+            self.0.min_ok,
+        );
         findings.require("a successful write", acknowledged as u64, self.0.min_ok);
         findings.require("a rejected duplicate", rejections, self.0.min_ok);
         findings.require("a successful lookup", lookups, self.0.min_ok);
@@ -192,72 +244,129 @@ impl Checker for UniqueChecker {
 }
 
 fn check_read(read: &ClientCall<'_>, rows: &HashMap<&str, RowWrites<'_>>, findings: &mut Findings) {
-    let Some(OpValue::Map(found)) = read.response() else { return };
+    let Some(OpValue::Map(found)) = read.response() else {
+        return;
+    };
     let mut owners = HashMap::new();
     for (key, number) in found {
-        for other in
-            owned_addresses(Some(*number)).into_iter().filter_map(|address| owners.insert(address, key))
+        for other in owned_addresses(Some(*number))
+            .into_iter()
+            .filter_map(|address| owners.insert(address, key))
         {
             findings.anomaly(DUPLICATE, || {
                 (
                     read.indexes(),
-                    format!("{}\nThe rows {other} and {key} have the same address.", show::call(read)),
+                    format!(
+                        "{}\nThe rows {other} and {key} have the same address.",
+                        show::call(read)
+                    ),
                 )
             });
         }
     }
-    let is_wrong =
-        |key: &&str| rows.get(*key).is_none_or(|row| !row.explains(read, found.get(*key).copied()));
-    if let Some(key) = rows.keys().copied().chain(found.keys().map(String::as_str)).filter(is_wrong).min() {
+    let is_wrong = |key: &&str| {
+        rows.get(*key)
+            .is_none_or(|row| !row.explains(read, found.get(*key).copied()))
+    };
+    if let Some(key) = rows
+        .keys()
+        .copied()
+        .chain(found.keys().map(String::as_str))
+        .filter(is_wrong)
+        .min()
+    {
         findings.anomaly(WRONG_ROW, || {
-            (read.indexes(), format!("{}\nThe row {key} doesn't match its last write.", show::call(read)))
+            (
+                read.indexes(),
+                format!(
+                    "{}\nThe row {key} doesn't match its last write.",
+                    show::call(read)
+                ),
+            )
         });
     }
 }
 
-fn check_rejection(call: &ClientCall<'_>, rows: &HashMap<&str, RowWrites<'_>>, findings: &mut Findings) {
+fn check_rejection(
+    call: &ClientCall<'_>,
+    rows: &HashMap<&str, RowWrites<'_>>,
+    findings: &mut Findings,
+) {
     let own: HashMap<_, _> = writes(call).into_iter().collect();
     let addresses: Vec<i64> = own.values().copied().flat_map(owned_addresses).collect();
-    let acknowledged =
-        rows.values().filter_map(|row| row.acknowledged.iter().rfind(|(write, _)| write.end < call.start));
-    let reached = acknowledged.filter_map(|(write, _)| write.timestamp()).max();
+    let acknowledged = rows.values().filter_map(|row| {
+        row.acknowledged
+            .iter()
+            .rfind(|(write, _)| write.end < call.start)
+    });
+    let reached = acknowledged
+        .filter_map(|(write, _)| write.timestamp())
+        .max();
     let is_duplicate = addresses.iter().enumerate().any(|(position, wanted)| {
         addresses[..position].contains(wanted)
-            || rows.iter().any(|(key, row)| !own.contains_key(*key) && row.may_have(*wanted, call, reached))
+            || rows
+                .iter()
+                .any(|(key, row)| !own.contains_key(*key) && row.may_have(*wanted, call, reached))
     });
     if !is_duplicate {
         findings.anomaly(FALSE_REJECTION, || {
-            (call.indexes(), format!("{}\nNo other row had one of these addresses.", show::call(call)))
+            (
+                call.indexes(),
+                format!(
+                    "{}\nNo other row had one of these addresses.",
+                    show::call(call)
+                ),
+            )
         });
     }
 }
 
 /// Returns the number of lookups in a call.
-fn check_lookups(call: &ClientCall<'_>, rows: &HashMap<&str, RowWrites<'_>>, findings: &mut Findings) -> u64 {
-    let Some(OpValue::Txn(steps)) = call.response() else { return 0 };
+fn check_lookups(
+    call: &ClientCall<'_>,
+    rows: &HashMap<&str, RowWrites<'_>>,
+    findings: &mut Findings,
+) -> u64 {
+    let Some(OpValue::Txn(steps)) = call.response() else {
+        return 0;
+    };
     let mut own = HashMap::<&str, Option<i64>>::new();
     let mut lookups = 0;
     for step in steps {
         own.extend(written(step));
-        let MicroOp::Read { key: address, seen } = step else { continue };
-        let has_address =
-            |number| address.parse::<i64>().is_ok_and(|it| owned_addresses(number).contains(&it));
-        let mut possible = rows
-            .iter()
-            .map(|(key, row)| own.get(*key).map_or_else(|| row.possible_at(call), |own| vec![*own]));
+        let MicroOp::Read { key: address, seen } = step else {
+            continue;
+        };
+        let has_address = |number| {
+            address
+                .parse::<i64>()
+                .is_ok_and(|it| owned_addresses(number).contains(&it))
+        };
+        let mut possible = rows.iter().map(|(key, row)| {
+            own.get(*key)
+                .map_or_else(|| row.possible_at(call), |own| vec![*own])
+        });
         let is_right = match *seen {
             ReadValue::One(number) => {
                 has_address(Some(number)) && possible.any(|row| row.contains(&Some(number)))
             }
             _ => possible.all(|row| !row.into_iter().all(has_address)),
         };
-        let explain =
-            |text: &str| (call.indexes(), format!("{}\nThe lookup of {address} {text}.", show::call(call)));
+        let explain = |text: &str| {
+            (
+                call.indexes(),
+                format!("{}\nThe lookup of {address} {text}.", show::call(call)),
+            )
+        };
         if !is_right {
-            findings.anomaly(WRONG_LOOKUP, || explain("doesn't match the rows at this timestamp"));
+            findings.anomaly(WRONG_LOOKUP, || {
+                explain("doesn't match the rows at this timestamp")
+            });
         }
         if rows.values().any(|row| row.is_missed_by(call)) {
-            findings.anomaly(STALE_LOOKUP, || explain("is older than an acknowledged write"));
+            findings.anomaly(STALE_LOOKUP, || {
+                explain("is older than an acknowledged write")
+            });
         }
         lookups += 1;
     }

@@ -52,12 +52,21 @@ pub struct RecordedChange {
 pub(super) fn subscription_to_form(args: &SubscriptionArgs) -> Form {
     let since = if args.initial_scan { "scan" } else { "start" };
     let range = |(from, to): &(String, Option<String>)| {
-        Form::List(vec![text(from), to.as_ref().map_or(Form::Nil, |to| text(to))])
+        Form::List(vec![
+            text(from),
+            to.as_ref().map_or(Form::Nil, |to| text(to)),
+        ])
     };
     Form::Map(vec![
         (Form::keyword("since"), Form::keyword(since)),
-        (Form::keyword("before-images"), Form::Bool(args.before_images)),
-        (Form::keyword("ranges"), Form::List(args.ranges.iter().map(range).collect())),
+        (
+            Form::keyword("before-images"),
+            Form::Bool(args.before_images),
+        ),
+        (
+            Form::keyword("ranges"),
+            Form::List(args.ranges.iter().map(range).collect()),
+        ),
     ])
 }
 
@@ -89,7 +98,11 @@ pub(super) fn subscription_from_form(form: &Form) -> Option<SubscriptionArgs> {
         Some(Form::List(ranges)) => ranges.iter().map(range).collect::<Option<_>>()?,
         Some(_) => return None,
     };
-    Some(SubscriptionArgs { initial_scan, before_images, ranges })
+    Some(SubscriptionArgs {
+        initial_scan,
+        before_images,
+        ranges,
+    })
 }
 
 /// Converts an event to a list that starts with the event's name, such as `[progress 17]`.
@@ -98,7 +111,11 @@ pub(super) fn event_to_form(event: &RecordedEvent) -> Form {
         RecordedEvent::Row { key, value } => vec![Form::keyword("row"), text(key), int(*value)],
         RecordedEvent::Changes { at, changes } => {
             let changes = changes.iter().map(change_to_form).collect();
-            vec![Form::keyword("changes"), Form::Int((*at).into()), Form::List(changes)]
+            vec![
+                Form::keyword("changes"),
+                Form::Int((*at).into()),
+                Form::List(changes),
+            ]
         }
         RecordedEvent::Progress { at } => vec![Form::keyword("progress"), Form::Int((*at).into())],
     })
@@ -115,12 +132,20 @@ pub(super) fn event_from_form(form: &Form) -> Option<RecordedEvent> {
     let Form::List(parts) = form else { return None };
     let (name, rest) = parts.split_first()?;
     Some(match (name.name()?.as_str(), rest) {
-        ("row", [key, value]) => RecordedEvent::Row { key: key.name()?, value: optional_int(value)?? },
+        ("row", [key, value]) => RecordedEvent::Row {
+            key: key.name()?,
+            value: optional_int(value)??,
+        },
         ("changes", [at, Form::List(changes)]) => RecordedEvent::Changes {
             at: timestamp_of(at)?,
-            changes: changes.iter().map(change_from_form).collect::<Option<_>>()?,
+            changes: changes
+                .iter()
+                .map(change_from_form)
+                .collect::<Option<_>>()?,
         },
-        ("progress", [at]) => RecordedEvent::Progress { at: timestamp_of(at)? },
+        ("progress", [at]) => RecordedEvent::Progress {
+            at: timestamp_of(at)?,
+        },
         _ => return None,
     })
 }
@@ -132,7 +157,11 @@ fn change_from_form(form: &Form) -> Option<RecordedChange> {
         [key, value, before] => (key, value, Some(optional_int(before)?)),
         _ => return None,
     };
-    Some(RecordedChange { key: key.name()?, value: optional_int(value)?, before })
+    Some(RecordedChange {
+        key: key.name()?,
+        value: optional_int(value)?,
+        before,
+    })
 }
 
 /// Parses a number or nil. Returns `Some(None)` for nil, and `None` for any other form.

@@ -1,9 +1,12 @@
 //! Converts operations to [`Form`]s, and back. Files in EDN and in JSON Lines both consist of these forms.
 
-use super::changes::{event_from_form, event_to_form, subscription_from_form, subscription_to_form};
+use super::changes::{
+    event_from_form, event_to_form, subscription_from_form, subscription_to_form,
+};
 use super::form::{Form, print};
 use super::queries::{
-    contents_from_form, contents_to_form, query_from_form, query_to_form, results_from_form, results_to_form,
+    contents_from_form, contents_to_form, query_from_form, query_to_form, results_from_form,
+    results_to_form,
 };
 use super::saga::{saga_from_form, saga_to_form};
 use super::{Function, MicroOp, Op, OpType, OpValue, ReadValue};
@@ -27,7 +30,10 @@ pub fn to_form(op: &Op) -> Form {
         entries.push((Form::keyword("node"), Form::Str(node.clone())));
     }
     if let Some(staleness_ms) = op.staleness_ms {
-        entries.push((Form::keyword("staleness-ms"), Form::Int(staleness_ms.into())));
+        entries.push((
+            Form::keyword("staleness-ms"),
+            Form::Int(staleness_ms.into()),
+        ));
     }
     if let Some(error) = &op.error {
         entries.push((Form::keyword("error"), Form::Str(error.clone())));
@@ -41,7 +47,14 @@ pub fn fault_to_form(f: &str, what: &str, time_ns: u64, index: u64) -> Form {
         (Form::keyword("process"), Form::keyword("nemesis")),
         (Form::keyword("type"), Form::keyword("info")),
         (Form::keyword("f"), Form::keyword(f)),
-        (Form::keyword("value"), if what.is_empty() { Form::Nil } else { Form::Str(what.to_owned()) }),
+        (
+            Form::keyword("value"),
+            if what.is_empty() {
+                Form::Nil
+            } else {
+                Form::Str(what.to_owned())
+            },
+        ),
         (Form::keyword("time"), Form::Int(time_ns.into())),
         (Form::keyword("index"), Form::Int(index.into())),
     ])
@@ -53,9 +66,12 @@ pub fn value_to_form(value: &OpValue) -> Form {
         OpValue::Int(number) => int(*number),
         OpValue::Cas { old, new } => Form::List(vec![old.map_or(Form::Nil, int), int(*new)]),
         OpValue::List(elements) => list(elements),
-        OpValue::Map(balances) => {
-            Form::Map(balances.iter().map(|(account, amount)| (key_form(account), int(*amount))).collect())
-        }
+        OpValue::Map(balances) => Form::Map(
+            balances
+                .iter()
+                .map(|(account, amount)| (key_form(account), int(*amount)))
+                .collect(),
+        ),
         OpValue::Transfer { from, to, amount } => Form::Map(vec![
             (Form::keyword("from"), key_form(from)),
             (Form::keyword("to"), key_form(to)),
@@ -77,7 +93,9 @@ fn step_to_form(step: &MicroOp) -> Form {
         MicroOp::Write { key, value } => vec![Form::keyword("w"), key_form(key), int(*value)],
         MicroOp::Add { key, delta } => vec![Form::keyword("add"), key_form(key), int(*delta)],
         MicroOp::Delete { key } => vec![Form::keyword("delete"), key_form(key), Form::Nil],
-        MicroOp::Read { key, seen } => vec![Form::keyword("r"), key_form(key), read_value_to_form(seen)],
+        MicroOp::Read { key, seen } => {
+            vec![Form::keyword("r"), key_form(key), read_value_to_form(seen)]
+        }
     })
 }
 
@@ -109,7 +127,9 @@ fn key_form(key: &str) -> Form {
 
 fn is_keyword(key: &str) -> bool {
     key.starts_with(|first: char| first.is_ascii_alphabetic())
-        && key.chars().all(|letter| letter.is_ascii_alphanumeric() || "-_.*+!?".contains(letter))
+        && key
+            .chars()
+            .all(|letter| letter.is_ascii_alphanumeric() || "-_.*+!?".contains(letter))
 }
 
 /// Parses an operation. Returns `None` for a fault, which is recorded under the process `nemesis`. An
@@ -123,22 +143,33 @@ pub fn from_form(form: &Form, index: u64) -> Result<Option<Op>, String> {
         other => natural("process", other)?,
     };
     let kind_name = named("type", form.get("type"))?;
-    let kind = OpType::from_name(&kind_name)
-        .ok_or_else(|| format!("unknown type {kind_name:?}; expected one of: invoke, ok, fail, info"))?;
+    let kind = OpType::from_name(&kind_name).ok_or_else(|| {
+        format!("unknown type {kind_name:?}; expected one of: invoke, ok, fail, info")
+    })?;
     let f_name = named("f", form.get("f"))?;
     let f = Function::from_name(&f_name).ok_or_else(|| {
-        format!("unknown f {f_name:?}; expected one of: {}", Function::ALL.map(|f| f.name()).join(", "))
+        format!(
+            "unknown f {f_name:?}; expected one of: {}",
+            Function::ALL.map(|f| f.name()).join(", ")
+        )
     })?;
     let value = form.get("value").unwrap_or(&Form::Nil);
     Ok(Some(Op {
-        index: form.get("index").map_or(Ok(index), |found| natural("index", Some(found)))?,
+        index: form
+            .get("index")
+            .map_or(Ok(index), |found| natural("index", Some(found)))?,
         process,
         kind,
         f,
         key: optional_name("key", form.get("key"))?,
         value: value_from_form(f, value).ok_or_else(|| bad_value(f, value))?,
-        time_ns: form.get("time").map_or(Ok(0), |found| natural("time", Some(found)))?,
-        timestamp: form.get("timestamp").map(|found| natural("timestamp", Some(found))).transpose()?,
+        time_ns: form
+            .get("time")
+            .map_or(Ok(0), |found| natural("time", Some(found)))?,
+        timestamp: form
+            .get("timestamp")
+            .map(|found| natural("timestamp", Some(found)))
+            .transpose()?,
         node: optional_name("node", form.get("node"))?,
         staleness_ms: form
             .get("staleness-ms")
@@ -150,10 +181,12 @@ pub fn from_form(form: &Form, index: u64) -> Result<Option<Op>, String> {
 
 fn natural(field: &str, form: Option<&Form>) -> Result<u64, String> {
     match form {
-        Some(Form::Int(number)) => {
-            u64::try_from(*number).map_err(|_| format!("{field} {number} must be between 0 and {}", u64::MAX))
-        }
-        Some(other) => Err(format!("{field} must be a whole number, but is {}", form_to_text(other))),
+        Some(Form::Int(number)) => u64::try_from(*number)
+            .map_err(|_| format!("{field} {number} must be between 0 and {}", u64::MAX)),
+        Some(other) => Err(format!(
+            "{field} must be a whole number, but is {}",
+            form_to_text(other)
+        )),
         None => Err(format!("{field} is missing")),
     }
 }
@@ -161,7 +194,10 @@ fn natural(field: &str, form: Option<&Form>) -> Result<u64, String> {
 fn named(field: &str, form: Option<&Form>) -> Result<String, String> {
     match form {
         Some(Form::Keyword(name) | Form::Str(name)) => Ok(name.clone()),
-        Some(other) => Err(format!("{field} must be a name, but is {}", form_to_text(other))),
+        Some(other) => Err(format!(
+            "{field} must be a name, but is {}",
+            form_to_text(other)
+        )),
         None => Err(format!("{field} is missing")),
     }
 }
@@ -171,7 +207,10 @@ fn optional_name(field: &str, form: Option<&Form>) -> Result<Option<String>, Str
         None | Some(Form::Nil) => Ok(None),
         Some(form) => match form.name() {
             Some(name) => Ok(Some(name)),
-            None => Err(format!("{field} must be a name or a number, but is {}", form_to_text(form))),
+            None => Err(format!(
+                "{field} must be a name or a number, but is {}",
+                form_to_text(form)
+            )),
         },
     }
 }
@@ -222,13 +261,18 @@ fn bad_value(f: Function, value: &Form) -> String {
              status, read and list"
         }
     };
-    format!("the value of {f} must be {expected}, but is {}", form_to_text(value))
+    format!(
+        "the value of {f} must be {expected}, but is {}",
+        form_to_text(value)
+    )
 }
 
 fn value_from_form(f: Function, form: &Form) -> Option<OpValue> {
     Some(match (f, form) {
         (_, Form::Nil) => OpValue::Nil,
-        (Function::Read | Function::Write | Function::Add, Form::Int(_)) => OpValue::Int(int_of(form)?),
+        (Function::Read | Function::Write | Function::Add, Form::Int(_)) => {
+            OpValue::Int(int_of(form)?)
+        }
         (Function::Read, Form::List(elements)) => OpValue::List(ints_of(elements)?),
         (Function::Consume, Form::Map(_)) if form.get("from").is_none() => {
             OpValue::Subscription(subscription_from_form(form)?)
@@ -244,12 +288,19 @@ fn value_from_form(f: Function, form: &Form) -> Option<OpValue> {
             | Function::Count,
             Form::Map(entries),
         ) => {
-            let balance = |(account, amount): &(Form, Form)| Some((account.name()?, int_of(amount)?));
+            let balance =
+                |(account, amount): &(Form, Form)| Some((account.name()?, int_of(amount)?));
             OpValue::Map(entries.iter().map(balance).collect::<Option<_>>()?)
         }
         (Function::Cas, Form::List(pair)) => match pair.as_slice() {
-            [Form::Nil, new] => OpValue::Cas { old: None, new: int_of(new)? },
-            [old, new] => OpValue::Cas { old: Some(int_of(old)?), new: int_of(new)? },
+            [Form::Nil, new] => OpValue::Cas {
+                old: None,
+                new: int_of(new)?,
+            },
+            [old, new] => OpValue::Cas {
+                old: Some(int_of(old)?),
+                new: int_of(new)?,
+            },
             _ => return None,
         },
         (Function::Transfer, Form::Map(_)) => OpValue::Transfer {
@@ -263,9 +314,10 @@ fn value_from_form(f: Function, form: &Form) -> Option<OpValue> {
         (Function::Query, Form::Map(_)) => OpValue::Query(query_from_form(form)?),
         (Function::Query, Form::List(found)) => OpValue::Results(results_from_form(found)?),
         (Function::Dump, Form::Map(_)) => OpValue::Dump(contents_from_form(form)?),
-        (Function::Start | Function::Signal | Function::Cancel | Function::Inspect, Form::Int(_)) => {
-            OpValue::Int(int_of(form)?)
-        }
+        (
+            Function::Start | Function::Signal | Function::Cancel | Function::Inspect,
+            Form::Int(_),
+        ) => OpValue::Int(int_of(form)?),
         (
             Function::Start
             | Function::Await
@@ -286,14 +338,28 @@ fn value_from_form(f: Function, form: &Form) -> Option<OpValue> {
 
 fn step_from_form(form: &Form) -> Option<MicroOp> {
     let Form::List(parts) = form else { return None };
-    let [Form::Keyword(f) | Form::Str(f), key, value] = parts.as_slice() else { return None };
+    let [Form::Keyword(f) | Form::Str(f), key, value] = parts.as_slice() else {
+        return None;
+    };
     let key = key.name()?;
     Some(match f.as_str() {
-        "append" => MicroOp::Append { key, value: int_of(value)? },
-        "w" => MicroOp::Write { key, value: int_of(value)? },
-        "add" => MicroOp::Add { key, delta: int_of(value)? },
+        "append" => MicroOp::Append {
+            key,
+            value: int_of(value)?,
+        },
+        "w" => MicroOp::Write {
+            key,
+            value: int_of(value)?,
+        },
+        "add" => MicroOp::Add {
+            key,
+            delta: int_of(value)?,
+        },
         "delete" if *value == Form::Nil => MicroOp::Delete { key },
-        "r" => MicroOp::Read { key, seen: read_value_from_form(value)? },
+        "r" => MicroOp::Read {
+            key,
+            seen: read_value_from_form(value)?,
+        },
         _ => return None,
     })
 }

@@ -37,7 +37,9 @@ impl Form {
     /// Returns the value of the map entry with this name. Returns `None` if there is no such entry or if
     /// `self` is not a map.
     pub fn get(&self, name: &str) -> Option<&Form> {
-        let Form::Map(entries) = self else { return None };
+        let Form::Map(entries) = self else {
+            return None;
+        };
         entries
             .iter()
             .find(|(key, _)| matches!(key, Form::Str(text) | Form::Keyword(text) if text == name))

@@ -27,7 +27,8 @@ fn parse(line: &str) -> Result<Option<Form>, String> {
     if line.trim().is_empty() {
         return Ok(None);
     }
-    let json: Json = serde_json::from_str(line).map_err(|error| format!("invalid JSON: {error}"))?;
+    let json: Json =
+        serde_json::from_str(line).map_err(|error| format!("invalid JSON: {error}"))?;
     to_form(json).map(Some)
 }
 
@@ -40,7 +41,12 @@ fn to_form(json: Json) -> Result<Form, String> {
             None => return Err(format!("{number} must be a whole number")),
         },
         Json::String(text) => Form::Str(text),
-        Json::Array(elements) => Form::List(elements.into_iter().map(to_form).collect::<Result<_, _>>()?),
+        Json::Array(elements) => Form::List(
+            elements
+                .into_iter()
+                .map(to_form)
+                .collect::<Result<_, _>>()?,
+        ),
         Json::Object(entries) => {
             let entry = |(key, value)| Ok::<_, String>((Form::Str(key), to_form(value)?));
             Form::Map(entries.into_iter().map(entry).collect::<Result<_, _>>()?)

@@ -13,13 +13,18 @@ pub fn write(out: &mut impl Write, history: &History) -> io::Result<()> {
     let mut keys: BTreeMap<&str, Vec<&Op>> = BTreeMap::new();
     for op in history.ops() {
         if matches!(op.f, Function::Read | Function::Write | Function::Cas) {
-            keys.entry(op.key.as_deref().unwrap_or_default()).or_default().push(op);
+            keys.entry(op.key.as_deref().unwrap_or_default())
+                .or_default()
+                .push(op);
         }
     }
     for (key, ops) in keys {
         let register = Form::Map(vec![
             (Form::keyword("key"), Form::Str(key.to_owned())),
-            (Form::keyword("history"), Form::List(ops.into_iter().map(entry).collect())),
+            (
+                Form::keyword("history"),
+                Form::List(ops.into_iter().map(entry).collect()),
+            ),
         ]);
         edn::write_form(out, &register)?;
     }

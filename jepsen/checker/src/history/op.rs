@@ -34,7 +34,9 @@ impl OpType {
     }
 
     pub fn from_name(name: &str) -> Option<Self> {
-        [OpType::Invoke, OpType::Ok, OpType::Fail, OpType::Info].into_iter().find(|kind| kind.name() == name)
+        [OpType::Invoke, OpType::Ok, OpType::Fail, OpType::Info]
+            .into_iter()
+            .find(|kind| kind.name() == name)
     }
 }
 
@@ -205,15 +207,24 @@ pub enum MicroOp {
 
 impl MicroOp {
     pub fn append(key: impl Into<String>, value: i64) -> Self {
-        MicroOp::Append { key: key.into(), value }
+        MicroOp::Append {
+            key: key.into(),
+            value,
+        }
     }
 
     pub fn write(key: impl Into<String>, value: i64) -> Self {
-        MicroOp::Write { key: key.into(), value }
+        MicroOp::Write {
+            key: key.into(),
+            value,
+        }
     }
 
     pub fn add(key: impl Into<String>, delta: i64) -> Self {
-        MicroOp::Add { key: key.into(), delta }
+        MicroOp::Add {
+            key: key.into(),
+            delta,
+        }
     }
 
     pub fn delete(key: impl Into<String>) -> Self {
@@ -222,15 +233,24 @@ impl MicroOp {
 
     /// Returns a read that has no result yet, for an invocation.
     pub fn read(key: impl Into<String>) -> Self {
-        MicroOp::Read { key: key.into(), seen: ReadValue::Nothing }
+        MicroOp::Read {
+            key: key.into(),
+            seen: ReadValue::Nothing,
+        }
     }
 
     pub fn read_list(key: impl Into<String>, list: Vec<i64>) -> Self {
-        MicroOp::Read { key: key.into(), seen: ReadValue::List(list) }
+        MicroOp::Read {
+            key: key.into(),
+            seen: ReadValue::List(list),
+        }
     }
 
     pub fn read_one(key: impl Into<String>, value: Option<i64>) -> Self {
-        MicroOp::Read { key: key.into(), seen: value.map_or(ReadValue::Nothing, ReadValue::One) }
+        MicroOp::Read {
+            key: key.into(),
+            seen: value.map_or(ReadValue::Nothing, ReadValue::One),
+        }
     }
 
     pub fn key(&self) -> &str {
@@ -347,33 +367,57 @@ impl Op {
     }
 
     pub fn with_key(self, key: impl Into<String>) -> Self {
-        Op { key: Some(key.into()), ..self }
+        Op {
+            key: Some(key.into()),
+            ..self
+        }
     }
 
     pub fn with_node(self, node: impl Into<String>) -> Self {
-        Op { node: Some(node.into()), ..self }
+        Op {
+            node: Some(node.into()),
+            ..self
+        }
     }
 
     pub fn with_staleness_ms(self, staleness_ms: u64) -> Self {
-        Op { staleness_ms: Some(staleness_ms), ..self }
+        Op {
+            staleness_ms: Some(staleness_ms),
+            ..self
+        }
     }
 
     pub fn with_timestamp(self, timestamp: u64) -> Self {
-        Op { timestamp: Some(timestamp), ..self }
+        Op {
+            timestamp: Some(timestamp),
+            ..self
+        }
     }
 
     /// Returns the completion of this operation, which took effect and returned `value`.
     pub fn ok(&self, value: OpValue) -> Self {
-        Op { kind: OpType::Ok, value, ..self.clone() }
+        Op {
+            kind: OpType::Ok,
+            value,
+            ..self.clone()
+        }
     }
 
     /// Returns the completion of this operation, which had no effect.
     pub fn fail(&self, error: impl fmt::Display) -> Self {
-        Op { kind: OpType::Fail, error: Some(error.to_string()), ..self.clone() }
+        Op {
+            kind: OpType::Fail,
+            error: Some(error.to_string()),
+            ..self.clone()
+        }
     }
 
     /// Returns the completion of this operation with an unknown outcome.
     pub fn info(&self, error: impl fmt::Display) -> Self {
-        Op { kind: OpType::Info, error: Some(error.to_string()), ..self.clone() }
+        Op {
+            kind: OpType::Info,
+            error: Some(error.to_string()),
+            ..self.clone()
+        }
     }
 }

@@ -93,7 +93,9 @@ impl<'a> ClientCall<'a> {
 
     /// Returns the response of a successful operation.
     pub fn response(&self) -> Option<&'a OpValue> {
-        self.complete.filter(|op| op.kind == OpType::Ok).map(|op| &op.value)
+        self.complete
+            .filter(|op| op.kind == OpType::Ok)
+            .map(|op| &op.value)
     }
 
     /// Returns the commit or snapshot timestamp that the store returned.
@@ -107,7 +109,9 @@ impl<'a> ClientCall<'a> {
 
     /// Returns the indexes of the invocation and the completion, for reports.
     pub fn indexes(&self) -> Vec<u64> {
-        std::iter::once(self.invoke.index).chain(self.complete.map(|op| op.index)).collect()
+        std::iter::once(self.invoke.index)
+            .chain(self.complete.map(|op| op.index))
+            .collect()
     }
 }
 
@@ -132,10 +136,16 @@ impl History {
             return self.clone();
         }
         let mut next_process = self.ops.iter().map(|op| op.process).max().unwrap_or(0);
-        let mut entries: Vec<(u64, usize, Op)> =
-            self.ops.iter().enumerate().map(|(position, op)| (op.time_ns, position, op.clone())).collect();
+        let mut entries: Vec<(u64, usize, Op)> = self
+            .ops
+            .iter()
+            .enumerate()
+            .map(|(position, op)| (op.time_ns, position, op.clone()))
+            .collect();
         for pair in &self.pairs {
-            let Some(staleness_ms) = self.ops[pair.invoke].staleness_ms else { continue };
+            let Some(staleness_ms) = self.ops[pair.invoke].staleness_ms else {
+                continue;
+            };
             next_process += 1;
             let (time_ns, _, invoke) = &mut entries[pair.invoke];
             *time_ns = time_ns.saturating_sub(staleness_ms.saturating_mul(1_000_000));
@@ -158,7 +168,10 @@ impl History {
         };
         let mut pairs: Vec<OpPair> = self.pairs.iter().map(moved).collect();
         pairs.sort_by_key(|pair| pair.invoke);
-        History { ops: entries.into_iter().map(|(_, _, op)| op).collect(), pairs }
+        History {
+            ops: entries.into_iter().map(|(_, _, op)| op).collect(),
+            pairs,
+        }
     }
 
     pub fn ops(&self) -> &[Op] {
@@ -176,7 +189,9 @@ impl History {
 
     fn call(&self, pair: OpPair) -> ClientCall<'_> {
         let complete = pair.complete.map(|position| &self.ops[position]);
-        let known = pair.complete.filter(|position| self.ops[*position].kind != OpType::Info);
+        let known = pair
+            .complete
+            .filter(|position| self.ops[*position].kind != OpType::Info);
         ClientCall {
             invoke: &self.ops[pair.invoke],
             complete,
@@ -187,8 +202,11 @@ impl History {
 
     /// Returns the entry with this index.
     pub fn at(&self, index: u64) -> Option<&Op> {
-        let found =
-            self.ops.binary_search_by_key(&index, |op| op.index).ok().map(|position| &self.ops[position]);
+        let found = self
+            .ops
+            .binary_search_by_key(&index, |op| op.index)
+            .ok()
+            .map(|position| &self.ops[position]);
         // If `relaxed` created this history, its entries are not sorted by index, so search all of them.
         found.or_else(|| self.ops.iter().find(|op| op.index == index))
     }
@@ -216,32 +234,57 @@ impl HistoryBuilder {
     pub fn push(&mut self, op: Op) -> Result<(), HistoryError> {
         let Op { index, process, .. } = op;
         let history = &mut self.history;
-        if let Some(before) = history.ops.last().map(|last| last.index).filter(|before| *before >= index) {
+        if let Some(before) = history
+            .ops
+            .last()
+            .map(|last| last.index)
+            .filter(|before| *before >= index)
+        {
             return Err(HistoryError::IndexNotRising { before, index });
         }
         let state = self.processes.entry(process).or_insert(ProcessStatus::Idle);
         match (&*state, op.kind) {
             (ProcessStatus::Ended { index: ended }, _) => {
-                return Err(HistoryError::ProcessEnded { index, process, ended: *ended });
+                return Err(HistoryError::ProcessEnded {
+                    index,
+                    process,
+                    ended: *ended,
+                });
             }
             (ProcessStatus::Open { pair }, OpType::Invoke) => {
                 let open = history.ops[history.pairs[*pair].invoke].index;
-                return Err(HistoryError::StillOpen { index, process, open });
+                return Err(HistoryError::StillOpen {
+                    index,
+                    process,
+                    open,
+                });
             }
             (ProcessStatus::Idle, OpType::Invoke) => {
-                *state = ProcessStatus::Open { pair: history.pairs.len() };
-                history.pairs.push(OpPair { invoke: history.ops.len(), complete: None });
+                *state = ProcessStatus::Open {
+                    pair: history.pairs.len(),
+                };
+                history.pairs.push(OpPair {
+                    invoke: history.ops.len(),
+                    complete: None,
+                });
             }
             (ProcessStatus::Idle, _) => return Err(HistoryError::NothingOpen { index, process }),
             (ProcessStatus::Open { pair }, kind) => {
                 let pair = &mut history.pairs[*pair];
                 let invoke = &history.ops[pair.invoke];
                 if (invoke.f, &invoke.key) != (op.f, &op.key) {
-                    return Err(HistoryError::OtherFunction { index, process, open: invoke.index });
+                    return Err(HistoryError::OtherFunction {
+                        index,
+                        process,
+                        open: invoke.index,
+                    });
                 }
                 pair.complete = Some(history.ops.len());
-                *state =
-                    if kind == OpType::Info { ProcessStatus::Ended { index } } else { ProcessStatus::Idle };
+                *state = if kind == OpType::Info {
+                    ProcessStatus::Ended { index }
+                } else {
+                    ProcessStatus::Idle
+                };
             }
         }
         history.ops.push(op);

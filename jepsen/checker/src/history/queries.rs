@@ -28,7 +28,10 @@ pub(super) fn query_to_form(query: &QueryArgs) -> Form {
     let number = |number: Option<i128>| number.map_or(Form::Nil, Form::Int);
     Form::Map(vec![
         (Form::keyword("group"), number(query.group.map(i128::from))),
-        (Form::keyword("at-least"), number(query.at_least.map(i128::from))),
+        (
+            Form::keyword("at-least"),
+            number(query.at_least.map(i128::from)),
+        ),
     ])
 }
 
@@ -66,9 +69,16 @@ pub(super) fn results_from_form(forms: &[Form]) -> Option<Vec<(String, i64)>> {
 
 pub(super) fn contents_to_form(dump: &IndexContents) -> Form {
     let bytes = |map: &BTreeMap<String, String>| {
-        Form::Map(map.iter().map(|(key, value)| (text(key), text(value))).collect())
+        Form::Map(
+            map.iter()
+                .map(|(key, value)| (text(key), text(value)))
+                .collect(),
+        )
     };
-    let rows = dump.rows.iter().map(|(key, value)| (text(key), Form::Int((*value).into())));
+    let rows = dump
+        .rows
+        .iter()
+        .map(|(key, value)| (text(key), Form::Int((*value).into())));
     Form::Map(vec![
         (Form::keyword("rows"), Form::Map(rows.collect())),
         (Form::keyword("stored"), bytes(&dump.stored)),
@@ -90,8 +100,13 @@ pub(super) fn contents_from_form(form: &Form) -> Option<IndexContents> {
 }
 
 fn entries<T>(form: &Form, value: impl Fn(&Form) -> Option<T>) -> Option<BTreeMap<String, T>> {
-    let Form::Map(entries) = form else { return None };
-    entries.iter().map(|(key, entry)| Some((key.name()?, value(entry)?))).collect()
+    let Form::Map(entries) = form else {
+        return None;
+    };
+    entries
+        .iter()
+        .map(|(key, entry)| Some((key.name()?, value(entry)?)))
+        .collect()
 }
 
 fn text(text: &str) -> Form {

@@ -29,9 +29,15 @@ pub fn read_lines(
         let line = position + 1;
         let text = text.map_err(|source| ReadError::Io { line, source })?;
         let syntax = |problem| ReadError::Syntax { line, problem };
-        let Some(form) = parse(&text).map_err(syntax)? else { continue };
-        let Some(op) = codec::from_form(&form, builder.next_index()).map_err(syntax)? else { continue };
-        builder.push(op).map_err(|source| ReadError::Malformed { line, source })?;
+        let Some(form) = parse(&text).map_err(syntax)? else {
+            continue;
+        };
+        let Some(op) = codec::from_form(&form, builder.next_index()).map_err(syntax)? else {
+            continue;
+        };
+        builder
+            .push(op)
+            .map_err(|source| ReadError::Malformed { line, source })?;
     }
     Ok(builder.finish())
 }

@@ -45,7 +45,10 @@ impl Recorder {
             next_process: 0,
             next_index: 0,
         };
-        Recorder { began: Instant::now(), inner: Mutex::new(inner) }
+        Recorder {
+            began: Instant::now(),
+            inner: Mutex::new(inner),
+        }
     }
 
     /// Creates a recorder that keeps entries in memory only.
@@ -82,7 +85,12 @@ impl Recorder {
     /// may be empty. The entry takes an index, but checkers don't see it.
     pub fn record_fault(&self, f: &str, what: &str) -> io::Result<()> {
         let mut inner = self.inner.lock();
-        let entry = codec::fault_to_form(f, what, self.began.elapsed().as_nanos() as u64, inner.next_index);
+        let entry = codec::fault_to_form(
+            f,
+            what,
+            self.began.elapsed().as_nanos() as u64,
+            inner.next_index,
+        );
         inner.write(&entry)
     }
 
@@ -96,7 +104,12 @@ impl Recorder {
 
     /// Returns a copy of the entries from position `from`.
     pub fn since(&self, from: usize) -> Vec<Op> {
-        self.inner.lock().ops.get(from..).unwrap_or_default().to_vec()
+        self.inner
+            .lock()
+            .ops
+            .get(from..)
+            .unwrap_or_default()
+            .to_vec()
     }
 
     /// Flushes both files.
@@ -125,10 +138,14 @@ mod tests {
         let (mut file, writer) = io::pipe().unwrap();
         let recorder = Recorder::new(writer, io::sink());
         recorder.record_fault("start-kill", "node 1").unwrap();
-        recorder.record(Op::invoke(0, Function::Read, OpValue::Nil)).unwrap();
+        recorder
+            .record(Op::invoke(0, Function::Read, OpValue::Nil))
+            .unwrap();
         let ops = recorder.finish().unwrap();
         let text = io::read_to_string(&mut file).unwrap();
-        assert!(text.starts_with(r#"{:process :nemesis, :type :info, :f :start-kill, :value "node 1""#));
+        assert!(
+            text.starts_with(r#"{:process :nemesis, :type :info, :f :start-kill, :value "node 1""#)
+        );
         assert_eq!(ops[0].index, 1);
         assert_eq!(edn::read(text.as_bytes()).unwrap().ops(), ops);
     }
@@ -142,7 +159,8 @@ mod tests {
                 std::thread::spawn(move || {
                     let process = recorder.new_process();
                     for value in 0..100 {
-                        let invoke = Op::invoke(process, Function::Write, OpValue::Int(value)).with_key("k");
+                        let invoke =
+                            Op::invoke(process, Function::Write, OpValue::Int(value)).with_key("k");
                         recorder.record(invoke.clone()).unwrap();
                         recorder.record(invoke.ok(OpValue::Int(value))).unwrap();
                     }

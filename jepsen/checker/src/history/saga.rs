@@ -158,13 +158,19 @@ fn json_to_form(json: &Json) -> Form {
         Json::Null => Form::Nil,
         Json::Bool(flag) => Form::Bool(*flag),
         Json::Number(number) => {
-            let whole = number.as_i64().map(i128::from).or(number.as_u64().map(i128::from));
+            let whole = number
+                .as_i64()
+                .map(i128::from)
+                .or(number.as_u64().map(i128::from));
             whole.map_or(Form::Nil, Form::Int)
         }
         Json::String(text) => Form::Str(text.clone()),
         Json::Array(parts) => Form::List(parts.iter().map(json_to_form).collect()),
         Json::Object(entries) => Form::Map(
-            entries.iter().map(|(key, value)| (Form::Str(key.clone()), json_to_form(value))).collect(),
+            entries
+                .iter()
+                .map(|(key, value)| (Form::Str(key.clone()), json_to_form(value)))
+                .collect(),
         ),
     }
 }

@@ -7,10 +7,10 @@ use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime};
 
 use fuser::{
-    BackgroundSession, BsdFileFlags, Config, FileAttr, FileHandle, FileType, Filesystem, FopenFlags,
-    Generation, INodeNo, LockOwner, MountOption, OpenFlags, RenameFlags, ReplyAttr, ReplyCreate, ReplyData,
-    ReplyDirectory, ReplyEmpty, ReplyEntry, ReplyOpen, ReplyStatfs, ReplyWrite, Request, TimeOrNow,
-    WriteFlags,
+    BackgroundSession, BsdFileFlags, Config, FileAttr, FileHandle, FileType, Filesystem,
+    FopenFlags, Generation, INodeNo, LockOwner, MountOption, OpenFlags, RenameFlags, ReplyAttr,
+    ReplyCreate, ReplyData, ReplyDirectory, ReplyEmpty, ReplyEntry, ReplyOpen, ReplyStatfs,
+    ReplyWrite, Request, TimeOrNow, WriteFlags,
 };
 use parking_lot::{Condvar, Mutex};
 use rustix::io::Errno;
@@ -32,7 +32,8 @@ const MAX_NAME_BYTES: u32 = 255;
 pub fn available() -> Result<(), String> {
     if !Path::new("/dev/fuse").exists() {
         return Err(
-            "/dev/fuse is missing: the kernel has no FUSE, or the container has no access to it".into()
+            "/dev/fuse is missing: the kernel has no FUSE, or the container has no access to it"
+                .into(),
         );
     }
     if !rustix::process::geteuid().is_root() {
@@ -73,8 +74,17 @@ impl PowerDisk {
     /// Returns an error if the volume cannot be mounted.
     pub fn mount(path: &Path, capacity_bytes: u64) -> io::Result<Self> {
         let volume = Mutex::new(Volume::new(capacity_bytes));
-        let shared = Arc::new(DiskShared { volume, is_frozen: Mutex::new(false), thawed: Condvar::new() });
-        let disk = Self { shared, path: path.to_owned(), capacity_bytes, session: Mutex::new(None) };
+        let shared = Arc::new(DiskShared {
+            volume,
+            is_frozen: Mutex::new(false),
+            thawed: Condvar::new(),
+        });
+        let disk = Self {
+            shared,
+            path: path.to_owned(),
+            capacity_bytes,
+            session: Mutex::new(None),
+        };
         disk.attach()?;
         Ok(disk)
     }
@@ -137,14 +147,17 @@ impl PowerDisk {
             MountOption::NoDev,
             MountOption::NoExec,
         ];
-        let session = fuser::spawn_mount(VolumeFilesystem(self.shared.clone()), &self.path, &config)?;
+        let session =
+            fuser::spawn_mount(VolumeFilesystem(self.shared.clone()), &self.path, &config)?;
         *self.session.lock() = Some(session);
         Ok(())
     }
 
     fn detach(&self) -> io::Result<()> {
         self.thaw();
-        let Some(session) = self.session.lock().take() else { return Ok(()) };
+        let Some(session) = self.session.lock().take() else {
+            return Ok(());
+        };
         // Retry while the file system is busy. A process that is just being started may still hold copies of
         // its parent's open files.
         let give_up_at = Instant::now() + UNMOUNT_TIMEOUT;
@@ -187,8 +200,11 @@ fn errno(refused: VolumeError) -> fuser::Errno {
 
 fn attributes(found: Attributes) -> FileAttr {
     let now = SystemTime::now();
-    let (kind, perm) =
-        if found.is_directory { (FileType::Directory, 0o755) } else { (FileType::RegularFile, 0o644) };
+    let (kind, perm) = if found.is_directory {
+        (FileType::Directory, 0o755)
+    } else {
+        (FileType::RegularFile, 0o644)
+    };
     FileAttr {
         ino: INodeNo(found.ino),
         size: found.size_bytes,
@@ -287,7 +303,13 @@ impl Filesystem for VolumeFilesystem {
         if !flags.is_empty() {
             return reply.error(fuser::Errno::EINVAL);
         }
-        empty(self.0.volume.lock().rename((parent.0, name), (new_parent.0, new_name)), reply);
+        empty(
+            self.0
+                .volume
+                .lock()
+                .rename((parent.0, name), (new_parent.0, new_name)),
+            reply,
+        );
     }
 
     fn link(&self, _: &Request, ino: INodeNo, parent: INodeNo, name: &OsStr, reply: ReplyEntry) {
@@ -315,7 +337,13 @@ impl Filesystem for VolumeFilesystem {
             Ok(created) => {
                 let handle = FileHandle(0);
                 let flags = FopenFlags::empty();
-                reply.created(&CACHE_TTL, &attributes(created), Generation(0), handle, flags);
+                reply.created(
+                    &CACHE_TTL,
+                    &attributes(created),
+                    Generation(0),
+                    handle,
+                    flags,
+                );
             }
             Err(refused) => reply.error(errno(refused)),
         }
@@ -385,17 +413,32 @@ impl Filesystem for VolumeFilesystem {
         empty(self.0.volume.lock().sync_directory(ino.0), reply);
     }
 
-    fn readdir(&self, _: &Request, ino: INodeNo, _: FileHandle, offset: u64, mut reply: ReplyDirectory) {
+    fn readdir(
+        &self,
+        _: &Request,
+        ino: INodeNo,
+        _: FileHandle,
+        offset: u64,
+        mut reply: ReplyDirectory,
+    ) {
         let names = match self.0.volume.lock().list(ino.0) {
             Ok(names) => names,
             Err(refused) => return reply.error(errno(refused)),
         };
         // The kernel resolves `..` itself, so the wrong inode number of this entry is harmless.
         let dots = [".", ".."].map(|dot| (ino.0, FileType::Directory, dot.into()));
-        let kind =
-            |found: &Attributes| if found.is_directory { FileType::Directory } else { FileType::RegularFile };
-        let all =
-            dots.into_iter().chain(names.into_iter().map(|(name, found)| (found.ino, kind(&found), name)));
+        let kind = |found: &Attributes| {
+            if found.is_directory {
+                FileType::Directory
+            } else {
+                FileType::RegularFile
+            }
+        };
+        let all = dots.into_iter().chain(
+            names
+                .into_iter()
+                .map(|(name, found)| (found.ino, kind(&found), name)),
+        );
         let from = usize::try_from(offset).unwrap_or(usize::MAX);
         for (position, (ino, kind, name)) in all.enumerate().skip(from) {
             if reply.add(INodeNo(ino), position as u64 + 1, kind, name) {
@@ -409,7 +452,16 @@ impl Filesystem for VolumeFilesystem {
         let usage = self.0.volume.lock().usage();
         let blocks = usage.capacity_bytes / u64::from(BLOCK_BYTES);
         let free = blocks.saturating_sub(usage.used_bytes.div_ceil(u64::from(BLOCK_BYTES)));
-        reply.statfs(blocks, free, free, 0, 0, BLOCK_BYTES, MAX_NAME_BYTES, BLOCK_BYTES);
+        reply.statfs(
+            blocks,
+            free,
+            free,
+            0,
+            0,
+            BLOCK_BYTES,
+            MAX_NAME_BYTES,
+            BLOCK_BYTES,
+        );
     }
 }
 
@@ -434,20 +486,31 @@ mod tests {
         file.write_all(b"synced").expect("the write succeeds");
         file.sync_all().expect("the sync succeeds");
         for directory in [dir.path().join("sub"), dir.path().to_owned()] {
-            File::open(directory).expect("the file opens").sync_all().expect("the sync succeeds");
+            File::open(directory)
+                .expect("the file opens")
+                .sync_all()
+                .expect("the sync succeeds");
         }
         std::fs::write(dir.path().join("sub/other"), b"never synced").expect("the write succeeds");
         assert_eq!(
-            std::fs::read_dir(dir.path().join("sub")).expect("the directory can be listed").count(),
+            std::fs::read_dir(dir.path().join("sub"))
+                .expect("the directory can be listed")
+                .count(),
             2
         );
         disk.cut_power();
-        assert!(file.write_all(b" not synced").is_err() || file.sync_all().is_err(), "the power is off");
+        assert!(
+            file.write_all(b" not synced").is_err() || file.sync_all().is_err(),
+            "the power is off"
+        );
         drop(file);
         disk.restore(0).expect("the power is restored");
         assert_eq!(std::fs::read(&path).expect("the file exists"), b"synced");
         assert!(!dir.path().join("sub/other").exists());
-        let file = OpenOptions::new().write(true).open(&path).expect("the file opens");
+        let file = OpenOptions::new()
+            .write(true)
+            .open(&path)
+            .expect("the file opens");
         file.write_all_at(b"SYNC", 0).expect("the write succeeds");
         file.sync_data().expect("the sync succeeds");
         drop(file);

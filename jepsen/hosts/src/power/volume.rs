@@ -51,7 +51,10 @@ type DirectoryEntries = BTreeMap<OsString, Ino>;
 #[derive(Clone, Debug)]
 enum Inode {
     File(VolumeFile),
-    Directory { live: DirectoryEntries, durable: DirectoryEntries },
+    Directory {
+        live: DirectoryEntries,
+        durable: DirectoryEntries,
+    },
 }
 
 #[derive(Clone, Debug)]
@@ -95,7 +98,10 @@ pub struct Volume {
 
 impl Volume {
     pub fn new(capacity_bytes: u64) -> Self {
-        let root = Inode::Directory { live: DirectoryEntries::new(), durable: DirectoryEntries::new() };
+        let root = Inode::Directory {
+            live: DirectoryEntries::new(),
+            durable: DirectoryEntries::new(),
+        };
         Self {
             inodes: BTreeMap::from([(ROOT, root)]),
             next: ROOT + 1,
@@ -143,7 +149,10 @@ impl Volume {
     }
 
     pub fn usage(&self) -> Usage {
-        Usage { capacity_bytes: self.capacity_bytes, used_bytes: self.used_bytes }
+        Usage {
+            capacity_bytes: self.capacity_bytes,
+            used_bytes: self.used_bytes,
+        }
     }
 
     pub fn lookup(&self, parent: Ino, name: &OsStr) -> Result<Attributes> {
@@ -157,14 +166,26 @@ impl Volume {
             Inode::File(file) => (file.live.len() as u64, false),
             Inode::Directory { .. } => (0, true),
         };
-        let links = if is_directory { 2 } else { self.count_names(ino) };
-        Ok(Attributes { ino, size_bytes, is_directory, links })
+        let links = if is_directory {
+            2
+        } else {
+            self.count_names(ino)
+        };
+        Ok(Attributes {
+            ino,
+            size_bytes,
+            is_directory,
+            links,
+        })
     }
 
     /// Returns the entries of a directory in the order of their names.
     pub fn list(&self, ino: Ino) -> Result<Vec<(OsString, Attributes)>> {
         let names = self.names(ino)?;
-        names.iter().map(|(name, ino)| Ok((name.clone(), self.attributes(*ino)?))).collect()
+        names
+            .iter()
+            .map(|(name, ino)| Ok((name.clone(), self.attributes(*ino)?)))
+            .collect()
     }
 
     /// Creates and opens a file.
@@ -177,7 +198,10 @@ impl Volume {
         let ino = self.add(
             parent,
             name,
-            Inode::Directory { live: DirectoryEntries::new(), durable: DirectoryEntries::new() },
+            Inode::Directory {
+                live: DirectoryEntries::new(),
+                durable: DirectoryEntries::new(),
+            },
         )?;
         self.attributes(ino)
     }
@@ -220,7 +244,9 @@ impl Volume {
             match (moved.is_directory, replaced.is_directory) {
                 (false, true) => return Err(VolumeError::IsADirectory),
                 (true, false) => return Err(VolumeError::NotADirectory),
-                (true, true) if !self.names(replaced.ino)?.is_empty() => return Err(VolumeError::NotEmpty),
+                (true, true) if !self.names(replaced.ino)?.is_empty() => {
+                    return Err(VolumeError::NotEmpty);
+                }
                 _ => {}
             }
         }
@@ -249,7 +275,9 @@ impl Volume {
     /// Reads up to `size` bytes from `offset`.
     pub fn read(&self, ino: Ino, offset: u64, size: usize) -> Result<&[u8]> {
         let live = &self.file(ino)?.live;
-        let from = usize::try_from(offset).unwrap_or(usize::MAX).min(live.len());
+        let from = usize::try_from(offset)
+            .unwrap_or(usize::MAX)
+            .min(live.len());
         Ok(&live[from..from.saturating_add(size).min(live.len())])
     }
 
@@ -298,7 +326,11 @@ impl Volume {
     }
 
     fn check_on(&self) -> Result<()> {
-        if self.on { Ok(()) } else { Err(VolumeError::Off) }
+        if self.on {
+            Ok(())
+        } else {
+            Err(VolumeError::Off)
+        }
     }
 
     fn inode(&self, ino: Ino) -> Result<&Inode> {
@@ -384,8 +416,9 @@ impl Volume {
                 kept.extend(live.values().chain(durable.values()));
             }
         }
-        self.inodes
-            .retain(|ino, inode| kept.contains(ino) || matches!(inode, Inode::File(file) if file.opens > 0));
+        self.inodes.retain(|ino, inode| {
+            kept.contains(ino) || matches!(inode, Inode::File(file) if file.opens > 0)
+        });
         let size = |inode: &Inode| match inode {
             Inode::File(file) => file.live.len() as u64,
             Inode::Directory { .. } => 0,
@@ -399,12 +432,19 @@ impl VolumeFile {
         let live = Vec::new();
         let durable = Vec::new();
         let unsynced = Vec::new();
-        Self { live, durable, unsynced, shortest: usize::MAX, opens: 1 }
+        Self {
+            live,
+            durable,
+            unsynced,
+            shortest: usize::MAX,
+            opens: 1,
+        }
     }
 
     fn sync(&mut self) {
         let written = std::mem::take(&mut self.unsynced);
-        self.durable.truncate(std::mem::replace(&mut self.shortest, usize::MAX));
+        self.durable
+            .truncate(std::mem::replace(&mut self.shortest, usize::MAX));
         self.durable.resize(self.live.len(), 0);
         for range in written {
             let until = range.end.min(self.live.len());
@@ -422,7 +462,12 @@ impl VolumeFile {
             }
             let sectors = range.len() / SECTOR_BYTES;
             let torn = range.start + rng.random_range(0..=sectors) * SECTOR_BYTES;
-            let until = if rng.random_bool(0.5) { range.end } else { torn }.min(self.live.len());
+            let until = if rng.random_bool(0.5) {
+                range.end
+            } else {
+                torn
+            }
+            .min(self.live.len());
             if range.start >= until {
                 continue;
             }
@@ -457,7 +502,12 @@ mod tests {
 
     fn content(volume: &Volume, file: &str) -> Option<Vec<u8>> {
         let found = volume.lookup(ROOT, name(file)).ok()?;
-        Some(volume.read(found.ino, 0, usize::MAX).expect("a file").to_vec())
+        Some(
+            volume
+                .read(found.ino, 0, usize::MAX)
+                .expect("a file")
+                .to_vec(),
+        )
     }
 
     #[test]
@@ -487,10 +537,15 @@ mod tests {
         lose_unsynced(&mut volume);
         assert_eq!(content(&volume, "b").as_deref(), Some(&b""[..]));
         // Unsynced renames and deletions are undone.
-        volume.rename((ROOT, name("b")), (ROOT, name("c"))).expect("the rename succeeds");
+        volume
+            .rename((ROOT, name("b")), (ROOT, name("c")))
+            .expect("the rename succeeds");
         assert_eq!(content(&volume, "b"), None);
         lose_unsynced(&mut volume);
-        assert_eq!((content(&volume, "b"), content(&volume, "c")), (Some(Vec::new()), None));
+        assert_eq!(
+            (content(&volume, "b"), content(&volume, "c")),
+            (Some(Vec::new()), None)
+        );
         volume.unlink(ROOT, name("b")).expect("the file is deleted");
         lose_unsynced(&mut volume);
         assert!(content(&volume, "b").is_some());
@@ -526,7 +581,10 @@ mod tests {
             assert!(whole.starts_with(&left));
             lengths.insert(left.len());
         }
-        assert!(lengths.contains(&0) && lengths.contains(&whole.len()) && lengths.len() > 4, "{lengths:?}");
+        assert!(
+            lengths.contains(&0) && lengths.contains(&whole.len()) && lengths.len() > 4,
+            "{lengths:?}"
+        );
     }
 
     #[test]
@@ -546,7 +604,9 @@ mod tests {
         let ino = create(&mut volume, "a");
         volume.write(ino, 0, b"0123456789").expect("the data fits");
         assert_eq!(volume.write(ino, 10, b"x"), Err(VolumeError::Full));
-        volume.write(ino, 0, b"9").expect("overwriting needs no space");
+        volume
+            .write(ino, 0, b"9")
+            .expect("overwriting needs no space");
         volume.unlink(ROOT, name("a")).expect("the file is deleted");
         assert_eq!(volume.usage().used_bytes, 10, "the file is still open");
         volume.close(ino);
@@ -556,17 +616,41 @@ mod tests {
     #[test]
     fn directory_operations_follow_posix() {
         let mut volume = Volume::new(1 << 20);
-        let directory = volume.make_directory(ROOT, name("d")).expect("a new directory").ino;
+        let directory = volume
+            .make_directory(ROOT, name("d"))
+            .expect("a new directory")
+            .ino;
         let file = volume.create(directory, name("f")).expect("a new file").ino;
-        assert_eq!(volume.remove_directory(ROOT, name("d")), Err(VolumeError::NotEmpty));
-        assert_eq!(volume.unlink(ROOT, name("d")), Err(VolumeError::IsADirectory));
-        assert_eq!(volume.create(directory, name("f")), Err(VolumeError::Exists));
-        assert_eq!(volume.rename((directory, name("f")), (ROOT, name("d"))), Err(VolumeError::IsADirectory));
+        assert_eq!(
+            volume.remove_directory(ROOT, name("d")),
+            Err(VolumeError::NotEmpty)
+        );
+        assert_eq!(
+            volume.unlink(ROOT, name("d")),
+            Err(VolumeError::IsADirectory)
+        );
+        assert_eq!(
+            volume.create(directory, name("f")),
+            Err(VolumeError::Exists)
+        );
+        assert_eq!(
+            volume.rename((directory, name("f")), (ROOT, name("d"))),
+            Err(VolumeError::IsADirectory)
+        );
         assert_eq!(volume.list(file), Err(VolumeError::NotADirectory));
-        volume.link(file, ROOT, name("g")).expect("the link is created");
+        volume
+            .link(file, ROOT, name("g"))
+            .expect("the link is created");
         assert_eq!(volume.attributes(file).expect("the file exists").links, 2);
-        volume.unlink(directory, name("f")).expect("the file is deleted");
-        volume.remove_directory(ROOT, name("d")).expect("the directory is empty");
-        assert_eq!(volume.lookup(ROOT, name("g")).expect("the file exists").ino, file);
+        volume
+            .unlink(directory, name("f"))
+            .expect("the file is deleted");
+        volume
+            .remove_directory(ROOT, name("d"))
+            .expect("the directory is empty");
+        assert_eq!(
+            volume.lookup(ROOT, name("g")).expect("the file exists").ino,
+            file
+        );
     }
 }

@@ -38,7 +38,13 @@ pub async fn search_all(
         if is_json {
             bar.suspend(|| println!("{}", serde_json::json!({ "bug": case.bug, "found": found })));
         }
-        if let Some(BugDiscovery { seed, seeds_tried, cpu_s, anomalies }) = found {
+        if let Some(BugDiscovery {
+            seed,
+            seeds_tried,
+            cpu_s,
+            anomalies,
+        }) = found
+        {
             rows.add_row([
                 case.bug,
                 &format!("{cpu_s:.1} s"),
@@ -64,7 +70,8 @@ pub async fn search_all(
 async fn median_search(case: &BugCase, start: u64) -> Result<Option<BugDiscovery>, String> {
     let mut found = Vec::new();
     for number in 0..SEARCHES {
-        let Some(one) = search(case, start.wrapping_add(number * MAX_SEEDS_PER_SEARCH)).await? else {
+        let Some(one) = search(case, start.wrapping_add(number * MAX_SEEDS_PER_SEARCH)).await?
+        else {
             return Ok(None);
         };
         found.push(one);
@@ -78,13 +85,25 @@ async fn search(case: &BugCase, start: u64) -> Result<Option<BugDiscovery>, Stri
     let mut cpu_s = 0.0;
     for tried in 0..MAX_SEEDS_PER_SEARCH {
         let seed = start.wrapping_add(tried);
-        let summary =
-            process::run(&SeedRequest { seed, bug: Some(case.bug.into()), ..SeedRequest::default() }).await?;
+        let summary = process::run(&SeedRequest {
+            seed,
+            bug: Some(case.bug.into()),
+            ..SeedRequest::default()
+        })
+        .await?;
         cpu_s += summary.cpu_s;
-        let anomalies: Vec<_> =
-            summary.anomalies.into_keys().filter(|name| case.shown_by.contains(&&**name)).collect();
+        let anomalies: Vec<_> = summary
+            .anomalies
+            .into_keys()
+            .filter(|name| case.shown_by.contains(&&**name))
+            .collect();
         if !anomalies.is_empty() {
-            return Ok(Some(BugDiscovery { seed, seeds_tried: tried + 1, cpu_s, anomalies }));
+            return Ok(Some(BugDiscovery {
+                seed,
+                seeds_tried: tried + 1,
+                cpu_s,
+                anomalies,
+            }));
         }
     }
     Ok(None)

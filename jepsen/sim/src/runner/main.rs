@@ -98,7 +98,12 @@ impl Args {
             .lines()
             .filter(|line| self.regressions && !line.starts_with(['#', '+']));
         let words = lines.filter_map(|line| line.split_whitespace().next());
-        words.map(|word| word.parse().map_err(|_| format!("{word:?} in seeds.txt is not a seed"))).collect()
+        words
+            .map(|word| {
+                word.parse()
+                    .map_err(|_| format!("{word:?} in seeds.txt is not a seed"))
+            })
+            .collect()
     }
 
     fn is_json(&self) -> bool {
@@ -116,13 +121,27 @@ async fn main() -> ExitCode {
 }
 
 async fn dispatch(args: &Args) -> Result<Validity, String> {
-    let start = args.seed.or(args.start).unwrap_or_else(|| rand::random::<u32>().into());
-    let style =
-        ProgressStyle::with_template("{bar:30} {percent}%  {msg}").map_err(|error| error.to_string())?;
-    let bar = if args.seed.is_some() { ProgressBar::hidden() } else { ProgressBar::new(1).with_style(style) };
+    let start = args
+        .seed
+        .or(args.start)
+        .unwrap_or_else(|| rand::random::<u32>().into());
+    let style = ProgressStyle::with_template("{bar:30} {percent}%  {msg}")
+        .map_err(|error| error.to_string())?;
+    let bar = if args.seed.is_some() {
+        ProgressBar::hidden()
+    } else {
+        ProgressBar::new(1).with_style(style)
+    };
     if let Some(names) = &args.bugs {
-        let named: Vec<_> = names.iter().map(|name| bug_case(name)).collect::<Result<_, _>>()?;
-        let cases = if named.is_empty() { BUG_CASES.to_vec() } else { named };
+        let named: Vec<_> = names
+            .iter()
+            .map(|name| bug_case(name))
+            .collect::<Result<_, _>>()?;
+        let cases = if named.is_empty() {
+            BUG_CASES.to_vec()
+        } else {
+            named
+        };
         return bugs::search_all(&cases, start, args.is_json(), &bar).await;
     }
     if args.seed.is_none() {
@@ -137,7 +156,8 @@ async fn dispatch(args: &Args) -> Result<Validity, String> {
         _ => println!("{report:#}"),
     }
     // With logs, the output of further runs would bury that of the failed one.
-    let reduces = !args.no_reduce && args.faults.is_none() && std::env::var_os("KVORUM_LOG").is_none();
+    let reduces =
+        !args.no_reduce && args.faults.is_none() && std::env::var_os("KVORUM_LOG").is_none();
     if let Some((request, summary)) = first_failure.filter(|_| reduces) {
         print_reduced(args, request, summary).await?;
     }
@@ -155,15 +175,24 @@ async fn run_seeds(
     let fixed = args.fixed_seeds()?;
     let count = args.seed.map(|_| 1).or(args.seeds.map(u64::from));
     bar.set_length(count.map_or(length.as_secs(), |count| count + fixed.len() as u64));
-    let numbers = (0..count.unwrap_or(u64::MAX)).take_while(|_| count.is_some() || began.elapsed() < length);
-    let seeds = fixed.into_iter().chain(numbers.map(|number| start.wrapping_add(number)));
+    let numbers =
+        (0..count.unwrap_or(u64::MAX)).take_while(|_| count.is_some() || began.elapsed() < length);
+    let seeds = fixed
+        .into_iter()
+        .chain(numbers.map(|number| start.wrapping_add(number)));
     let runs = futures::stream::iter(seeds).map(|seed| async move {
         let request = args.request(seed);
-        let summary =
-            if args.twice { process::run_twice(&request).await } else { process::run(&request).await };
+        let summary = if args.twice {
+            process::run_twice(&request).await
+        } else {
+            process::run(&request).await
+        };
         (request, summary)
     });
-    let jobs = args.jobs.or_else(|| std::thread::available_parallelism().ok()).map_or(1, NonZeroUsize::get);
+    let jobs = args
+        .jobs
+        .or_else(|| std::thread::available_parallelism().ok())
+        .map_or(1, NonZeroUsize::get);
     let mut runs = runs.buffer_unordered(jobs);
     let mut report = CampaignReport::new();
     let mut first_failure = None;
@@ -174,10 +203,17 @@ async fn run_seeds(
         if args.is_json() || args.seed.is_some() || summary.validity() != Validity::Valid {
             bar.suspend(|| print_run(args, &request, &plan, &summary));
         }
-        bar.set_position(if count.is_some() { report.seeds() as u64 } else { began.elapsed().as_secs() });
+        bar.set_position(if count.is_some() {
+            report.seeds() as u64
+        } else {
+            began.elapsed().as_secs()
+        });
         let hours = report.simulated_s / 3600.0;
         let invalid = report.invalid_seeds.len();
-        bar.set_message(format!("{} seeds, {hours:.2} h simulated, {invalid} invalid", report.seeds()));
+        bar.set_message(format!(
+            "{} seeds, {hours:.2} h simulated, {invalid} invalid",
+            report.seeds()
+        ));
         if summary.validity() == Validity::Invalid {
             first_failure.get_or_insert((request, summary));
         }
@@ -186,13 +222,26 @@ async fn run_seeds(
 }
 
 /// Prints a run with fewer faults that has one of the same anomalies.
-async fn print_reduced(args: &Args, request: SeedRequest, mut failure: SeedSummary) -> Result<(), String> {
+async fn print_reduced(
+    args: &Args,
+    request: SeedRequest,
+    mut failure: SeedSummary,
+) -> Result<(), String> {
     let count = SeedPlan::new(&request)?.schedule.len();
     eprintln!("Reducing the {count} faults of seed {}.", request.seed);
-    let with = |faults: &[usize]| SeedRequest { faults: Some(faults.to_vec()), out: None, ..request.clone() };
+    let with = |faults: &[usize]| SeedRequest {
+        faults: Some(faults.to_vec()),
+        out: None,
+        ..request.clone()
+    };
     let anomalies = failure.anomalies.clone();
     let fails = async |faults: &[usize]| match process::run(&with(faults)).await {
-        Ok(summary) if summary.anomalies.keys().any(|name| anomalies.contains_key(name)) => {
+        Ok(summary)
+            if summary
+                .anomalies
+                .keys()
+                .any(|name| anomalies.contains_key(name)) =>
+        {
             failure = summary;
             true
         }
@@ -227,14 +276,19 @@ fn print_run(args: &Args, request: &SeedRequest, plan: &SeedPlan, summary: &Seed
         summary.trace
     );
     if args.seed.is_some() || request.faults.is_some() {
-        for (name, value) in
-            json!(plan.settings).as_object().into_iter().flatten().filter(|(_, value)| !value.is_null())
+        for (name, value) in json!(plan.settings)
+            .as_object()
+            .into_iter()
+            .flatten()
+            .filter(|(_, value)| !value.is_null())
         {
             println!("  {name} = {value}");
         }
         for fault in &summary.faults {
-            let what =
-                fault.error.as_ref().map_or_else(|| fault.what.clone(), |why| format!("not injected: {why}"));
+            let what = fault
+                .error
+                .as_ref()
+                .map_or_else(|| fault.what.clone(), |why| format!("not injected: {why}"));
             println!(
                 "  {:4.1} s to {:4.1} s  {}: {what}",
                 fault.begin_ns as f64 / 1e9,

@@ -14,7 +14,8 @@ const JEMALLOC_OPTIONS: &str = "thp:always,metadata_thp:always,dirty_decay_ms:-1
 
 /// Returns an error if the process can't be started. If it crashes or hangs, the run is invalid.
 pub async fn run(request: &SeedRequest) -> Result<SeedSummary, String> {
-    let runner = std::env::current_exe().map_err(|error| format!("can't find this program: {error}"))?;
+    let runner =
+        std::env::current_exe().map_err(|error| format!("can't find this program: {error}"))?;
     let program = runner.with_file_name("kvorum-sim-seed");
     let mut command = Command::new(&program);
     command.arg(serde_json::to_string(request).map_err(|error| error.to_string())?);
@@ -29,13 +30,19 @@ pub async fn run(request: &SeedRequest) -> Result<SeedSummary, String> {
         .env("_RJEM_MALLOC_CONF", JEMALLOC_OPTIONS)
         .stdout(Stdio::piped())
         .kill_on_drop(true);
-    let failed = |error| format!("can't run {}: {error}; scripts/sim builds it", program.display());
+    let failed = |error| {
+        format!(
+            "can't run {}: {error}; scripts/sim builds it",
+            program.display()
+        )
+    };
     let child = command.spawn().map_err(failed)?;
     let mut summary = SeedSummary::default();
     match tokio::time::timeout(TIMEOUT, child.wait_with_output()).await {
-        Err(_) => {
-            summary.add_anomaly("simulation-hung", format!("the process has not ended after {TIMEOUT:?}"))
-        }
+        Err(_) => summary.add_anomaly(
+            "simulation-hung",
+            format!("the process has not ended after {TIMEOUT:?}"),
+        ),
         Ok(output) => {
             let output = output.map_err(failed)?;
             match serde_json::from_slice(&output.stdout) {
@@ -55,8 +62,10 @@ pub async fn run_twice(request: &SeedRequest) -> Result<SeedSummary, String> {
     let mut first = run(request).await?;
     let second = run(request).await?;
     if first.trace != second.trace {
-        let text =
-            format!("two runs have the traces {} and {}; compare their logs", first.trace, second.trace);
+        let text = format!(
+            "two runs have the traces {} and {}; compare their logs",
+            first.trace, second.trace
+        );
         first.add_anomaly("not-deterministic", text);
     }
     Ok(first)

@@ -24,7 +24,11 @@ pub async fn permute(hosts: &SimulatedHosts, choice: usize, until: Instant) -> R
     run_client(|_| {}, async move {
         let client = healthy_client(endpoint).await?;
         let callers = Vec::from_iter(nodes.iter().copied().chain([Machine::current()]));
-        let links = || callers.iter().flat_map(|from| (0..nodes.len()).map(move |to| (*from, to)));
+        let links = || {
+            callers
+                .iter()
+                .flat_map(|from| (0..nodes.len()).map(move |to| (*from, to)))
+        };
         for (from, to) in links() {
             from.redirect(nodes[to], nodes[(to + shift) % nodes.len()]);
             from.reset_connections(nodes[to]);
@@ -37,20 +41,39 @@ pub async fn permute(hosts: &SimulatedHosts, choice: usize, until: Instant) -> R
         use_all_shards(&client).await.map_err(not_recovered)
     })
     .await?;
-    Ok(format!("the addresses of the nodes were rotated by {shift}"))
+    Ok(format!(
+        "the addresses of the nodes were rotated by {shift}"
+    ))
 }
 
 /// A new client can reach only `node`. Its packets to the other nodes are lost.
 pub async fn proxy(hosts: &SimulatedHosts, node: usize, id: u64) -> Result<String> {
     let endpoint = hosts.address(node);
     let client = healthy_client(endpoint.clone()).await?;
-    if !client.connection().status(&endpoint).await.is_ok_and(|status| status.problems.is_empty()) {
+    if !client
+        .connection()
+        .status(&endpoint)
+        .await
+        .is_ok_and(|status| status.problems.is_empty())
+    {
         return Err(no_target("the node behind the proxy was not healthy"));
     }
     let isolate = |client| {
-        let others = hosts.machines.iter().filter(|other| **other != hosts.machines[node]);
+        let others = hosts
+            .machines
+            .iter()
+            .filter(|other| **other != hosts.machines[node]);
         let links = others.map(|other| (client, *other)).collect();
-        hosts.set_links(id, Some((links, LinkBehavior { is_cut: true, ..LinkBehavior::default() })));
+        hosts.set_links(
+            id,
+            Some((
+                links,
+                LinkBehavior {
+                    is_cut: true,
+                    ..LinkBehavior::default()
+                },
+            )),
+        );
     };
     let used = run_client(isolate, async move {
         let client = connect(endpoint).await.map_err(not_recovered)?;
@@ -73,26 +96,50 @@ async fn run_client(
     let (done, result) = oneshot::channel();
     let running = SimulatedProgram::start(async move { drop(done.send(program.await)) });
     prepare(running.0);
-    result.await.map_err(|_| HarnessError::Other("a client has panicked".into()))?
+    result
+        .await
+        .map_err(|_| HarnessError::Other("a client has panicked".into()))?
 }
 
 async fn connect(endpoint: String) -> kvorum_types::Result<Client> {
-    Client::builder().endpoints([endpoint]).deadline(DEADLINE).connect().await
+    Client::builder()
+        .endpoints([endpoint])
+        .deadline(DEADLINE)
+        .connect()
+        .await
 }
 
 /// Fails if the cluster has not recovered from earlier faults.
 async fn healthy_client(endpoint: String) -> Result<Client> {
-    let client = connect(endpoint).await.map_err(|error| no_target(&error.message))?;
-    use_all_shards(&client).await.map_err(|error| no_target(&error.message)).map(|()| client)
+    let client = connect(endpoint)
+        .await
+        .map_err(|error| no_target(&error.message))?;
+    use_all_shards(&client)
+        .await
+        .map_err(|error| no_target(&error.message))
+        .map(|()| client)
 }
 
 /// Reads, and sends a write to the leader of each shard. The writes change nothing, because their conditions fail.
 async fn use_all_shards(client: &Client) -> kvorum_types::Result<()> {
-    let ranges = client.connection().shared.map.router().split_by_shard(&kvorum_types::KeyRange::all());
-    for key in ranges.iter().map(|range| [&range.start[..], b"\0\0probe"].concat()) {
-        client.batch(Batch::new().when(&key, Expect::Present).then_delete(&key)).await?;
+    let ranges = client
+        .connection()
+        .shared
+        .map
+        .router()
+        .split_by_shard(&kvorum_types::KeyRange::all());
+    for key in ranges
+        .iter()
+        .map(|range| [&range.start[..], b"\0\0probe"].concat())
+    {
+        client
+            .batch(Batch::new().when(&key, Expect::Present).then_delete(&key))
+            .await?;
         client.get(&key).await?;
-        client.scan(ScanOptions::prefix(&key)).collect_rows().await?;
+        client
+            .scan(ScanOptions::prefix(&key))
+            .collect_rows()
+            .await?;
     }
     client.timestamp().await.map(drop)
 }

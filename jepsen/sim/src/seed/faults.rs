@@ -31,7 +31,13 @@ impl FaultSimulator for SimulatedHosts {
         let mut nodes = Vec::from_iter(0..self.machines.len());
         nodes.shuffle(&mut rng);
         nodes.truncate(rng.random_range(1..=nodes.len()));
-        let fault = RareFault { hosts: self, seed, rng, nodes, until };
+        let fault = RareFault {
+            hosts: self,
+            seed,
+            rng,
+            nodes,
+            until,
+        };
         Box::pin(async move {
             match kind {
                 Nemesis::CrashAtStep => fault.crash_at_step().await,
@@ -44,9 +50,13 @@ impl FaultSimulator for SimulatedHosts {
                 Nemesis::Suspend => fault.suspend().await,
                 Nemesis::DiskErrors => Ok(fault.disk_errors().await),
                 Nemesis::NarrowLinks => Ok(fault.narrow_links().await),
-                Nemesis::PermutedAddresses => addresses::permute(self, fault.nodes.len(), until).await,
+                Nemesis::PermutedAddresses => {
+                    addresses::permute(self, fault.nodes.len(), until).await
+                }
                 Nemesis::Proxy => addresses::proxy(self, fault.nodes[0], seed).await,
-                other => Err(HarnessError::Other(format!("{other} is not a fault of the simulation"))),
+                other => Err(HarnessError::Other(format!(
+                    "{other} is not a fault of the simulation"
+                ))),
             }
         })
     }
@@ -92,10 +102,18 @@ impl RareFault<'_> {
         // Without a confirmed range, the sender opens a new view, in which the first range has probably changed.
         let (ranges, step) = pick(
             &mut self.rng,
-            &[(2, "snapshot_resumed"), (2, "snapshot_range_kept"), (1, "snapshot_range_discarded")],
+            &[
+                (2, "snapshot_resumed"),
+                (2, "snapshot_range_kept"),
+                (1, "snapshot_range_discarded"),
+            ],
         );
         for machine in &self.hosts.machines {
-            machine.crash_at("snapshot_range_staged", ranges, pick(&mut self.rng, &CRASH_KINDS));
+            machine.crash_at(
+                "snapshot_range_staged",
+                ranges,
+                pick(&mut self.rng, &CRASH_KINDS),
+            );
             machine.crash_at(step, 1, pick(&mut self.rng, &CRASH_KINDS));
         }
         self.await_crashes().await
@@ -103,8 +121,10 @@ impl RareFault<'_> {
 
     async fn crash_anywhere(mut self) -> Result<String> {
         for node in &self.nodes {
-            self.hosts.machines[*node]
-                .crash_after_effects(self.rng.random_range(1..200), pick(&mut self.rng, &CRASH_KINDS));
+            self.hosts.machines[*node].crash_after_effects(
+                self.rng.random_range(1..200),
+                pick(&mut self.rng, &CRASH_KINDS),
+            );
         }
         self.await_crashes().await
     }
@@ -113,7 +133,12 @@ impl RareFault<'_> {
         sleep_until(self.until).await;
         let mut crashes = Vec::new();
         for (number, machine) in (1..).zip(&self.hosts.machines) {
-            crashes.extend(machine.disarm().into_iter().map(|place| format!("node {number} {place}")));
+            crashes.extend(
+                machine
+                    .disarm()
+                    .into_iter()
+                    .map(|place| format!("node {number} {place}")),
+            );
         }
         if crashes.is_empty() {
             Err(no_target("no node has reached the place of its crash"))
@@ -126,41 +151,77 @@ impl RareFault<'_> {
     fn links_to(&self, node: usize) -> Vec<MachineLink> {
         let all = self.hosts.machines.iter().copied().chain(client_machines());
         let to = self.hosts.machines[node];
-        all.filter(|from| *from != to).map(|from| (from, to)).collect()
+        all.filter(|from| *from != to)
+            .map(|from| (from, to))
+            .collect()
     }
 
     async fn slow_network(mut self) -> String {
         let jitter = Duration::from_millis(pick(&mut self.rng, &[10, 50, 300]));
         let loss_percent: u8 = pick(&mut self.rng, &[0, 2, 20]);
-        let behavior =
-            LinkBehavior { jitter, loss_ratio: f64::from(loss_percent) / 100.0, ..LinkBehavior::default() };
+        let behavior = LinkBehavior {
+            jitter,
+            loss_ratio: f64::from(loss_percent) / 100.0,
+            ..LinkBehavior::default()
+        };
         self.hosts.set_links(
             self.seed,
-            Some((self.nodes.iter().flat_map(|node| self.links_to(*node)).collect(), behavior)),
+            Some((
+                self.nodes
+                    .iter()
+                    .flat_map(|node| self.links_to(*node))
+                    .collect(),
+                behavior,
+            )),
         );
         sleep_until(self.until).await;
         self.hosts.set_links(self.seed, None);
-        format!("packets delayed by up to {jitter:?}, and {loss_percent} % lost: {}", NodeList(&self.nodes))
+        format!(
+            "packets delayed by up to {jitter:?}, and {loss_percent} % lost: {}",
+            NodeList(&self.nodes)
+        )
     }
 
     async fn narrow_links(mut self) -> String {
         let kbit_per_s = pick(&mut self.rng, &[128, 512, 4000]);
-        let links =
-            self.nodes.iter().flat_map(|node| self.links_to(*node)).flat_map(|(a, b)| [(a, b), (b, a)]);
-        let behavior = LinkBehavior { bytes_per_s: Some(kbit_per_s * 125), ..LinkBehavior::default() };
-        self.hosts.set_links(self.seed, Some((links.collect(), behavior)));
+        let links = self
+            .nodes
+            .iter()
+            .flat_map(|node| self.links_to(*node))
+            .flat_map(|(a, b)| [(a, b), (b, a)]);
+        let behavior = LinkBehavior {
+            bytes_per_s: Some(kbit_per_s * 125),
+            ..LinkBehavior::default()
+        };
+        self.hosts
+            .set_links(self.seed, Some((links.collect(), behavior)));
         sleep_until(self.until).await;
         self.hosts.set_links(self.seed, None);
-        format!("links limited to {kbit_per_s} kbit/s: {}", NodeList(&self.nodes))
+        format!(
+            "links limited to {kbit_per_s} kbit/s: {}",
+            NodeList(&self.nodes)
+        )
     }
 
     fn cut(&self, links: Vec<MachineLink>) {
-        self.hosts
-            .set_links(self.seed, Some((links, LinkBehavior { is_cut: true, ..LinkBehavior::default() })));
+        self.hosts.set_links(
+            self.seed,
+            Some((
+                links,
+                LinkBehavior {
+                    is_cut: true,
+                    ..LinkBehavior::default()
+                },
+            )),
+        );
     }
 
     async fn late_requests(mut self) -> String {
-        let mut links: Vec<_> = self.nodes.iter().flat_map(|node| self.links_to(*node)).collect();
+        let mut links: Vec<_> = self
+            .nodes
+            .iter()
+            .flat_map(|node| self.links_to(*node))
+            .collect();
         links.retain(|(from, _)| !self.hosts.machines.contains(from));
         while Instant::now() < self.until {
             self.cut(links.clone());
@@ -175,8 +236,13 @@ impl RareFault<'_> {
     async fn lost_replies(mut self) -> String {
         while Instant::now() < self.until {
             let node = pick(&mut self.rng, &self.nodes);
-            let mut links: Vec<_> = self.links_to(node).into_iter().map(|(from, to)| (to, from)).collect();
-            links.retain(|(_, to)| !self.hosts.machines.contains(to) || self.rng.random_ratio(1, 4));
+            let mut links: Vec<_> = self
+                .links_to(node)
+                .into_iter()
+                .map(|(from, to)| (to, from))
+                .collect();
+            links
+                .retain(|(_, to)| !self.hosts.machines.contains(to) || self.rng.random_ratio(1, 4));
             self.cut(links.clone());
             sleep(Duration::from_millis(self.rng.random_range(50..500))).await;
             for (from, to) in links {
@@ -185,17 +251,25 @@ impl RareFault<'_> {
             self.hosts.set_links(self.seed, None);
             sleep(Duration::from_millis(self.rng.random_range(50..300))).await;
         }
-        format!("replies lost and connections reset: {}", NodeList(&self.nodes))
+        format!(
+            "replies lost and connections reset: {}",
+            NodeList(&self.nodes)
+        )
     }
 
     /// The clocks keep drifting, because a drift matters only together with later faults.
     async fn clock_drift(mut self) -> String {
         for node in &self.nodes {
             self.hosts.machines[*node].step_wall_clock_at(WALL_CLOCK_STEP_MS);
-            self.hosts.machines[*node].set_clock_rate(1.0 + pick(&mut self.rng, &[-MAX_DRIFT, MAX_DRIFT]));
+            self.hosts.machines[*node]
+                .set_clock_rate(1.0 + pick(&mut self.rng, &[-MAX_DRIFT, MAX_DRIFT]));
         }
         sleep_until(self.until).await;
-        format!("clocks drift by {:.0} % from now on: {}", MAX_DRIFT * 100.0, NodeList(&self.nodes))
+        format!(
+            "clocks drift by {:.0} % from now on: {}",
+            MAX_DRIFT * 100.0,
+            NodeList(&self.nodes)
+        )
     }
 
     fn time_leap(self) -> String {
@@ -210,7 +284,9 @@ impl RareFault<'_> {
         self.hosts.running(node)?.suspend();
         self.hosts.update(node, |state| state.paused += 1);
         sleep_until(self.until).await;
-        self.hosts.resume(node).map(|()| format!("suspended: {}", NodeList(&[node])))
+        self.hosts
+            .resume(node)
+            .map(|()| format!("suspended: {}", NodeList(&[node])))
     }
 
     async fn disk_errors(self) -> String {

@@ -134,7 +134,10 @@ impl SimulatedHosts {
     }
 
     fn addresses_with(&self, port: u16) -> Vec<String> {
-        self.machines.iter().map(|machine| machine.addr(port)).collect()
+        self.machines
+            .iter()
+            .map(|machine| machine.addr(port))
+            .collect()
     }
 
     fn start_unless_down(&self, node: usize) {
@@ -149,7 +152,10 @@ impl SimulatedHosts {
         config.listen = self.address(node);
         config.advertise = Some(self.address(node));
         config.join = self.addresses_with(*self.port.lock());
-        (config.etcd, config.temporal) = (Some(machine.addr(ETCD_PORT)), Some(machine.addr(TEMPORAL_PORT)));
+        (config.etcd, config.temporal) = (
+            Some(machine.addr(ETCD_PORT)),
+            Some(machine.addr(TEMPORAL_PORT)),
+        );
         config.etcd_progress_interval = Duration::from_secs(1);
         settings::configure(&self.settings, &mut config);
         machine.start_node(config);
@@ -158,10 +164,19 @@ impl SimulatedHosts {
     /// Records a crash if the node has exited with an error.
     fn record_exit(&self, node: usize) {
         let state = self.nodes[node].lock();
-        let Some(Err(status)) = self.machines[node].take_exit() else { return };
-        let disk_full =
-            state.has_bad_disk() || state.disk_repaired_at.is_some_and(|at| at.elapsed() < DISK_GRACE);
-        self.crashes.lock().push(Crash { node, at: Instant::now(), status, disk_full });
+        let Some(Err(status)) = self.machines[node].take_exit() else {
+            return;
+        };
+        let disk_full = state.has_bad_disk()
+            || state
+                .disk_repaired_at
+                .is_some_and(|at| at.elapsed() < DISK_GRACE);
+        self.crashes.lock().push(Crash {
+            node,
+            at: Instant::now(),
+            status,
+            disk_full,
+        });
     }
 
     fn crash(&self, node: usize, kind: CrashKind) -> Result<()> {
@@ -241,9 +256,20 @@ impl ClusterHosts for SimulatedHosts {
     }
 
     fn partition(&self, id: u64, partition: Partition) -> Result<()> {
-        let links =
-            partition.into_iter().map(|(from, to)| (self.machines[from], self.machines[to])).collect();
-        self.set_links(id, Some((links, LinkBehavior { is_cut: true, ..LinkBehavior::default() })));
+        let links = partition
+            .into_iter()
+            .map(|(from, to)| (self.machines[from], self.machines[to]))
+            .collect();
+        self.set_links(
+            id,
+            Some((
+                links,
+                LinkBehavior {
+                    is_cut: true,
+                    ..LinkBehavior::default()
+                },
+            )),
+        );
         Ok(())
     }
 
@@ -291,10 +317,15 @@ impl ClusterHosts for SimulatedHosts {
     fn restart_crashed(&self) -> Result<()> {
         for node in (0..self.nodes.len()).filter(|node| !self.is_running(*node)) {
             self.record_exit(node);
-            let delay =
-                || Duration::from_millis(RESTART_DELAYS_MS[rand::random_range(0..RESTART_DELAYS_MS.len())]);
-            let restart_at =
-                *self.nodes[node].lock().restart_at.get_or_insert_with(|| Instant::now() + delay());
+            let delay = || {
+                Duration::from_millis(
+                    RESTART_DELAYS_MS[rand::random_range(0..RESTART_DELAYS_MS.len())],
+                )
+            };
+            let restart_at = *self.nodes[node]
+                .lock()
+                .restart_at
+                .get_or_insert_with(|| Instant::now() + delay());
             if restart_at <= Instant::now() {
                 self.start_unless_down(node);
             }
@@ -334,15 +365,25 @@ impl ClusterHosts for SimulatedHosts {
     }
 
     fn restore_copy(&self, node: usize) -> Result<()> {
-        let copy = self.copy.lock().take().ok_or_else(|| HarnessError::Other("no disk was copied".into()))?;
+        let copy = self
+            .copy
+            .lock()
+            .take()
+            .ok_or_else(|| HarnessError::Other("no disk was copied".into()))?;
         self.machines[node].restore_disk(&copy);
         Ok(())
     }
 
     fn damage_rows(&self, node: usize, _: u64) -> Result<Option<RowDamage>> {
-        let unnoticed =
-            || Err(HarnessError::NotRecovered("the node has not noticed its damaged rows".into()));
-        let damage = RowDamage { description: "rows damaged".into(), undo: Box::new(unnoticed) };
+        let unnoticed = || {
+            Err(HarnessError::NotRecovered(
+                "the node has not noticed its damaged rows".into(),
+            ))
+        };
+        let damage = RowDamage {
+            description: "rows damaged".into(),
+            undo: Box::new(unnoticed),
+        };
         Ok(self.machines[node].corrupt_rows().then_some(damage))
     }
 
@@ -363,11 +404,14 @@ impl ClusterHosts for SimulatedHosts {
         let location = self.backups.lock().clone();
         let nodes = self.addresses_with(*self.port.lock());
         let (done, result) = tokio::sync::oneshot::channel();
-        let program =
-            SimulatedProgram::start(async move { drop(done.send(backup(command, nodes, &location).await)) });
+        let program = SimulatedProgram::start(async move {
+            drop(done.send(backup(command, nodes, &location).await))
+        });
         Box::pin(async move {
             let _running = program;
-            result.await.map_err(|_| HarnessError::Other("a backup command has panicked".into()))?
+            result
+                .await
+                .map_err(|_| HarnessError::Other("a backup command has panicked".into()))?
         })
     }
 
@@ -385,7 +429,11 @@ impl SimulatedHosts {
             loop {
                 let round = async {
                     let client = Client::builder().endpoints(nodes.clone()).connect().await?;
-                    client.connection().protection("backup/slow".into()).begin().await?;
+                    client
+                        .connection()
+                        .protection("backup/slow".into())
+                        .begin()
+                        .await?;
                     backup(BackupCommand::CreateFull, nodes.clone(), &location).await
                 };
                 // The nodes are being crashed, so a round may fail.
@@ -396,8 +444,16 @@ impl SimulatedHosts {
     }
 }
 
-async fn backup(command: BackupCommand, nodes: Vec<String>, location: &BackupLocation) -> Result<()> {
-    let client = Client::builder().endpoints(nodes).deadline(Duration::from_secs(60)).connect().await?;
+async fn backup(
+    command: BackupCommand,
+    nodes: Vec<String>,
+    location: &BackupLocation,
+) -> Result<()> {
+    let client = Client::builder()
+        .endpoints(nodes)
+        .deadline(Duration::from_secs(60))
+        .connect()
+        .await?;
     let kind = match command {
         BackupCommand::CreateFull => BackupKind::Full,
         BackupCommand::CreateIncremental => BackupKind::Incremental,
@@ -414,12 +470,22 @@ async fn backup(command: BackupCommand, nodes: Vec<String>, location: &BackupLoc
         }
     };
     let create = |kind| {
-        let options = BackupOptions { file_bytes: 4096, ..BackupOptions::new(kind) };
-        kvorum_backup_tool::create(BackupSource::Cluster(&client), location, options, &|_, _, _| {})
+        let options = BackupOptions {
+            file_bytes: 4096,
+            ..BackupOptions::new(kind)
+        };
+        kvorum_backup_tool::create(
+            BackupSource::Cluster(&client),
+            location,
+            options,
+            &|_, _, _| {},
+        )
     };
     match create(kind).await {
         // Some seeds keep almost no changes.
-        Err(error) if error.kind == kvorum_types::ErrorKind::TooOld => create(BackupKind::Full).await?,
+        Err(error) if error.kind == kvorum_types::ErrorKind::TooOld => {
+            create(BackupKind::Full).await?
+        }
         created => created?,
     };
     Ok(())

@@ -9,7 +9,12 @@ static ADDED: Mutex<Vec<Machine>> = Mutex::new(Vec::new());
 
 /// Returns all machines that are not nodes.
 pub fn client_machines() -> Vec<Machine> {
-    ADDED.lock().iter().copied().chain([Machine::CONTROLLER]).collect()
+    ADDED
+        .lock()
+        .iter()
+        .copied()
+        .chain([Machine::CONTROLLER])
+        .collect()
 }
 
 fn add() -> Machine {

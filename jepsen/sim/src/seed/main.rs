@@ -51,7 +51,12 @@ fn run_seed(request: SeedRequest) -> Result<(), Box<dyn Error>> {
     }
     let log = std::env::var("KVORUM_LOG").ok();
     let tick = Duration::from_millis(TICKS_MS[request.seed as usize % TICKS_MS.len()]);
-    let options = WorldOptions { seed: request.seed, tick, time_limit: TIME_LIMIT, log };
+    let options = WorldOptions {
+        seed: request.seed,
+        tick,
+        time_limit: TIME_LIMIT,
+        log,
+    };
     let world = simulate(options, move || execute(plan, writes_history));
     let mut summary = SeedSummary {
         reached: world.reached,
@@ -72,11 +77,17 @@ fn run_seed(request: SeedRequest) -> Result<(), Box<dyn Error>> {
         // Unlike a real machine, the simulation has no trouble of its own that could explain an error.
         Some(Err(error)) => summary.add_anomaly("run-failed", error.to_string()),
         Some(Ok((mut results, history))) => {
-            results
-                .findings
-                .extend(summary.anomalies.iter().map(|(name, text)| run::finding(name, text.clone())));
+            results.findings.extend(
+                summary
+                    .anomalies
+                    .iter()
+                    .map(|(name, text)| run::finding(name, text.clone())),
+            );
             results.conclude();
-            request.out.iter().try_for_each(|directory| run::write(directory, &results, &history))?;
+            request
+                .out
+                .iter()
+                .try_for_each(|directory| run::write(directory, &results, &history))?;
             add_results(&mut summary, results);
         }
     }
@@ -85,7 +96,10 @@ fn run_seed(request: SeedRequest) -> Result<(), Box<dyn Error>> {
 
 async fn execute(plan: SeedPlan, writes_history: bool) -> Result<(RunResults, Arc<History>)> {
     settings::tune_limits(&plan.settings);
-    let hosts = Arc::new(hosts::SimulatedHosts::start(plan.run.parameters.nodes, plan.settings));
+    let hosts = Arc::new(hosts::SimulatedHosts::start(
+        plan.run.parameters.nodes,
+        plan.settings,
+    ));
     let setup = RunSetup {
         hosts: hosts.clone(),
         simulator: Some(hosts),
@@ -112,6 +126,9 @@ fn add_results(summary: &mut SeedSummary, results: RunResults) {
     summary.successful_operations = results.total().ok;
     (summary.faults, summary.caveats) = (results.faults, results.caveats);
     if results.verdict.valid == Validity::Unknown {
-        summary.caveats.push(format!("the checker has no verdict. {}", results.verdict.notes.join(" ")));
+        summary.caveats.push(format!(
+            "the checker has no verdict. {}",
+            results.verdict.notes.join(" ")
+        ));
     }
 }

@@ -38,27 +38,60 @@ pub fn placement(settings: &ExtremeSettings) -> PlacementSettings {
 pub fn configure(settings: &ExtremeSettings, config: &mut NodeConfig) {
     let timing = &mut config.timing;
     // Even the snapshots of a light load have several ranges. With the shortest logs, some of these are unchanged.
-    timing.snapshot_range_bytes = if matches!(settings.log_keep_entries, Some(..=10)) { 256 } else { 2048 };
+    timing.snapshot_range_bytes = if matches!(settings.log_keep_entries, Some(..=10)) {
+        256
+    } else {
+        2048
+    };
     // With a short log, absent replicas should also need snapshots.
     replace(&mut timing.log_backlog_bytes, settings.log_keep_bytes);
-    replace(&mut timing.log_backlog_bytes, settings.log_keep_entries.map(|entries| 200 * entries));
-    replace(&mut timing.hibernate_after, settings.hibernate_after_ms.map(Duration::from_millis));
+    replace(
+        &mut timing.log_backlog_bytes,
+        settings.log_keep_entries.map(|entries| 200 * entries),
+    );
+    replace(
+        &mut timing.hibernate_after,
+        settings.hibernate_after_ms.map(Duration::from_millis),
+    );
     replace(&mut timing.log_keep_entries, settings.log_keep_entries);
     replace(&mut timing.log_keep_bytes, settings.log_keep_bytes);
-    replace(&mut timing.snapshot_bytes_per_s, settings.snapshot_bytes_per_s);
+    replace(
+        &mut timing.snapshot_bytes_per_s,
+        settings.snapshot_bytes_per_s,
+    );
     replace(&mut config.changelog.size_bytes, settings.changelog_bytes);
     config.changelog.protected_bytes = settings.changelog_bytes;
-    replace(&mut config.changelog.time, settings.changelog_retention_s.map(Duration::from_secs));
-    replace(&mut config.compare_interval, settings.compare_interval_ms.map(Duration::from_millis));
-    replace(&mut config.max_requests, settings.max_requests.map(|count| count as u32));
+    replace(
+        &mut config.changelog.time,
+        settings.changelog_retention_s.map(Duration::from_secs),
+    );
+    replace(
+        &mut config.compare_interval,
+        settings.compare_interval_ms.map(Duration::from_millis),
+    );
+    replace(
+        &mut config.max_requests,
+        settings.max_requests.map(|count| count as u32),
+    );
 }
 
 /// Returns the behaviour of a disk without faults.
 pub fn disk(settings: &ExtremeSettings) -> DiskBehavior {
     let mut disk = DiskBehavior::default();
-    replace(&mut disk.max_latency, settings.disk_latency_ms.map(Duration::from_millis));
-    replace(&mut disk.write_back_bytes, settings.write_back_bytes.map(|bytes| bytes as usize));
-    replace(&mut disk.size_factor, settings.max_shard_bytes.map(|bytes| MIN_SHARD_BYTES / bytes));
+    replace(
+        &mut disk.max_latency,
+        settings.disk_latency_ms.map(Duration::from_millis),
+    );
+    replace(
+        &mut disk.write_back_bytes,
+        settings.write_back_bytes.map(|bytes| bytes as usize),
+    );
+    replace(
+        &mut disk.size_factor,
+        settings
+            .max_shard_bytes
+            .map(|bytes| MIN_SHARD_BYTES / bytes),
+    );
     disk
 }
 

@@ -42,28 +42,42 @@ enum SizingLoad {
 
 impl SizingLoad {
     /// The gets read the keys of the puts. Transactions are last, because their cleanup would count for the next load.
-    const ALL: [Self; 5] = [Self::Idle, Self::Puts, Self::Gets, Self::Subscriber, Self::Transactions];
+    const ALL: [Self; 5] = [
+        Self::Idle,
+        Self::Puts,
+        Self::Gets,
+        Self::Subscriber,
+        Self::Transactions,
+    ];
 }
 
 /// Simulates all loads with `rate` operations per second for each node, and prints the counts as JSON.
 pub fn run(nodes: usize, rate: u32) -> Result<()> {
     if !(3..=100).contains(&nodes) || !(1..=10_000).contains(&rate) {
-        return Err(
-            format!("expected 3 to 100 nodes and a rate of 1 to 10000, not {nodes} and {rate}").into()
-        );
+        return Err(format!(
+            "expected 3 to 100 nodes and a rate of 1 to 10000, not {nodes} and {rate}"
+        )
+        .into());
     }
     let tick = Duration::from_millis(TICK_MS);
     let log = std::env::var("KVORUM_LOG").ok();
-    let options = WorldOptions { seed: 1, tick, time_limit: TIME_LIMIT, log };
-    let world =
-        simulate(
-            options,
-            move || async move { count_all(nodes, rate).await.map_err(|error| error.to_string()) },
-        );
+    let options = WorldOptions {
+        seed: 1,
+        tick,
+        time_limit: TIME_LIMIT,
+        log,
+    };
+    let world = simulate(options, move || async move {
+        count_all(nodes, rate)
+            .await
+            .map_err(|error| error.to_string())
+    });
     if !world.panics.is_empty() {
         return Err(world.panics.join("\n").into());
     }
-    let rows = world.output.ok_or_else(|| format!("the loads have not ended after {TIME_LIMIT:?}"))??;
+    let rows = world
+        .output
+        .ok_or_else(|| format!("the loads have not ended after {TIME_LIMIT:?}"))??;
     let counts = json!({ "rate": rate, "seconds": COUNTED_S, "round_trip_ms": 2 * TICK_MS, "results": rows });
     Ok(serde_json::to_writer(std::io::stdout(), &counts)?)
 }
@@ -73,7 +87,10 @@ async fn count_all(nodes: usize, rate: u32) -> Result<Vec<Value>> {
     let cluster = SizingCluster::start(nodes, rate).await?;
     let mut rows = Vec::new();
     for load in SizingLoad::ALL {
-        eprintln!("{nodes} nodes, after {:.0?} of CPU time: {load:?}", cpu_time());
+        eprintln!(
+            "{nodes} nodes, after {:.0?} of CPU time: {load:?}",
+            cpu_time()
+        );
         rows.extend(try_join(cluster.apply(load), cluster.count(load)).await?.1);
     }
     Ok(rows)
@@ -111,27 +128,47 @@ impl SizingCluster {
             ..Default::default()
         };
         let endpoint = Connector::endpoint(&addresses[0])?;
-        ClusterClient::new(Connector::default().connect(&endpoint).await?).init(request).await?;
+        ClusterClient::new(Connector::default().connect(&endpoint).await?)
+            .init(request)
+            .await?;
         sleep(SETTLE_TIME).await;
-        Ok(Self { machines, client: Client::connect(addresses).await?, rate })
+        Ok(Self {
+            machines,
+            client: Client::connect(addresses).await?,
+            rate,
+        })
     }
 
     async fn count(&self, load: SizingLoad) -> Result<Vec<Value>> {
-        let take_work = || self.machines.iter().map(|machine| machine.take_work()).collect::<Vec<_>>();
+        let take_work = || {
+            self.machines
+                .iter()
+                .map(|machine| machine.take_work())
+                .collect::<Vec<_>>()
+        };
         sleep(SECOND * WARM_UP_S).await;
         take_work();
         sleep(SECOND * COUNTED_S).await;
-        let rows =
-            self.machines.iter().zip(take_work()).map(|(machine, work)| self.row(load, machine, json!(work)));
+        let rows = self
+            .machines
+            .iter()
+            .zip(take_work())
+            .map(|(machine, work)| self.row(load, machine, json!(work)));
         try_join_all(rows).await
     }
 
     async fn row(&self, load: SizingLoad, machine: &Machine, work: Value) -> Result<Value> {
         let status = self.client.connection().status(&address(machine)).await?;
-        let leaders = status.replicas.into_iter().filter(|replica| replica.role == "leader");
+        let leaders = status
+            .replicas
+            .into_iter()
+            .filter(|replica| replica.role == "leader");
         let led: Vec<_> = leaders.filter_map(|replica| replica.shard).collect();
         let is_oracle = led.iter().any(|shard| shard.id == 0);
-        let user_shards = led.iter().filter(|shard| shard.start.starts_with(&[keyspace::USER])).count();
+        let user_shards = led
+            .iter()
+            .filter(|shard| shard.start.starts_with(&[keyspace::USER]))
+            .count();
         Ok(json!({
             "nodes": self.machines.len(), "load": load, "node": machine.0,
             "oracle": is_oracle, "leads": user_shards, "work": work,
@@ -148,7 +185,10 @@ impl SizingCluster {
         if load != SizingLoad::Subscriber {
             return try_join_all(operations).await.map(drop);
         }
-        let received = self.receive(Since::Timestamp(self.client.timestamp().await?), operations.len());
+        let received = self.receive(
+            Since::Timestamp(self.client.timestamp().await?),
+            operations.len(),
+        );
         try_join(received, try_join_all(operations)).await.map(drop)
     }
 
@@ -163,7 +203,10 @@ impl SizingCluster {
                 self.client.put(key_in(shard), value).await?;
             }
             SizingLoad::Gets => {
-                self.client.get(key_in(shard)).await?.ok_or("a key is missing, although it was written")?;
+                self.client
+                    .get(key_in(shard))
+                    .await?
+                    .ok_or("a key is missing, although it was written")?;
             }
             SizingLoad::Transactions => {
                 let shards = self.machines.len();
@@ -179,7 +222,9 @@ impl SizingCluster {
     }
 
     async fn receive(&self, since: Since, mut transactions: usize) -> Result<()> {
-        let mut changes = self.client.subscribe(SubscribeOptions::all().since(since))?;
+        let mut changes = self
+            .client
+            .subscribe(SubscribeOptions::all().since(since))?;
         while transactions > 0 {
             if matches!(changes.recv().await?.event, ChangeEvent::Changes(_)) {
                 transactions -= 1;

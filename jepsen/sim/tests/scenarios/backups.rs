@@ -54,8 +54,14 @@ async fn fill(client: &Client) {
 }
 
 pub async fn rows(client: &Client) -> Vec<(Bytes, Bytes)> {
-    let rows = client.scan(ScanOptions::prefix("k/")).collect_rows().await.expect("scanned");
-    rows.into_iter().map(|row| (row.key, row.record.value)).collect()
+    let rows = client
+        .scan(ScanOptions::prefix("k/"))
+        .collect_rows()
+        .await
+        .expect("scanned");
+    rows.into_iter()
+        .map(|row| (row.key, row.record.value))
+        .collect()
 }
 
 async fn create(
@@ -65,8 +71,13 @@ async fn create(
     progress: ReportProgress<'_>,
 ) -> Result<()> {
     // From 16 MiB on, a backup chooses this share by itself.
-    let options = BackupOptions { file_bytes: DATA_BYTES as usize / 64, ..BackupOptions::new(kind) };
-    kvorum_backup_tool::create(BackupSource::Cluster(client), location, options, progress).await.map(drop)
+    let options = BackupOptions {
+        file_bytes: DATA_BYTES as usize / 64,
+        ..BackupOptions::new(kind)
+    };
+    kvorum_backup_tool::create(BackupSource::Cluster(client), location, options, progress)
+        .await
+        .map(drop)
 }
 
 pub async fn restore(
@@ -75,10 +86,20 @@ pub async fn restore(
     at: Option<Timestamp>,
     progress: ReportProgress<'_>,
 ) -> Result<()> {
-    let options = RestoreOptions { at, prefix: Some(KeyPrefix::plain("k/")), without_sagas: false };
-    kvorum_backup_tool::restore(client, location, options, kvorum_backup_tool::DEFAULT_PARALLELISM, progress)
-        .await
-        .map(drop)
+    let options = RestoreOptions {
+        at,
+        prefix: Some(KeyPrefix::plain("k/")),
+        without_sagas: false,
+    };
+    kvorum_backup_tool::restore(
+        client,
+        location,
+        options,
+        kvorum_backup_tool::DEFAULT_PARALLELISM,
+        progress,
+    )
+    .await
+    .map(drop)
 }
 
 /// Runs a command, kills the victim halfway through a phase, and repeats the command unless it has succeeded.
@@ -124,7 +145,10 @@ async fn interrupt(
 fn assert_at_most_a_tenth_more(what: &str, victim: Victim, total_bytes: u64) {
     let summary = format!("{what}, {victim:?}: {total_bytes} bytes for {DATA_BYTES}");
     eprintln!("{summary}");
-    assert!((DATA_BYTES..=DATA_BYTES * 11 / 10).contains(&total_bytes), "{summary}");
+    assert!(
+        (DATA_BYTES..=DATA_BYTES * 11 / 10).contains(&total_bytes),
+        "{summary}"
+    );
 }
 
 #[test]
@@ -142,12 +166,18 @@ fn an_interrupted_full_backup_reads_at_most_a_tenth_again() {
                 create(&client, &location, BackupKind::Full, progress).await
             };
             interrupt(&cluster, victim, "writing", command).await;
-            assert_at_most_a_tenth_more("backup", victim, Machine::CONTROLLER.take_work()["received_bytes"]);
+            assert_at_most_a_tenth_more(
+                "backup",
+                victim,
+                Machine::CONTROLLER.take_work()["received_bytes"],
+            );
             let entries = kvorum_backup_tool::list(&location).await.expect("listed");
             assert_eq!(entries[0].manifest().expect("complete").rows(), ROWS);
             assert_eq!(client.connection().protections().await, Ok(Vec::new()));
             client.delete_prefix("k/").await.expect("deleted");
-            restore(&client, &location, None, NO_PROGRESS).await.expect("restored");
+            restore(&client, &location, None, NO_PROGRESS)
+                .await
+                .expect("restored");
             assert!(rows(&client).await == expected);
         }
     });
@@ -158,13 +188,17 @@ async fn interrupt_restores(kind: BackupKind) {
     let cluster = start().await;
     let client = cluster.client().await;
     let location = BackupLocation::in_memory();
-    create(&client, &location, BackupKind::Full, NO_PROGRESS).await.expect("created");
+    create(&client, &location, BackupKind::Full, NO_PROGRESS)
+        .await
+        .expect("created");
     fill(&client).await;
     let expected = rows(&client).await;
     let files = Mutex::new(Vec::new());
     let take_file_bytes = |phase| {
-        let count =
-            std::mem::take(&mut *files.lock()).into_iter().filter(|reported| *reported == phase).count();
+        let count = std::mem::take(&mut *files.lock())
+            .into_iter()
+            .filter(|reported| *reported == phase)
+            .count();
         count as u64 * DATA_BYTES / 64
     };
     let run_counted = async |is_restore: bool, progress: ReportProgress<'_>| {
@@ -178,17 +212,27 @@ async fn interrupt_restores(kind: BackupKind) {
             create(&client, &location, kind, &count).await
         }
     };
-    interrupt(&cluster, VICTIMS[0], "writing", async |progress| run_counted(false, progress).await).await;
+    interrupt(&cluster, VICTIMS[0], "writing", async |progress| {
+        run_counted(false, progress).await
+    })
+    .await;
     assert_at_most_a_tenth_more("written files", VICTIMS[0], take_file_bytes("writing"));
 
-    let cases = VICTIMS.map(|victim| ("restoring", victim)).into_iter().chain([("verifying", VICTIMS[0])]);
+    let cases = VICTIMS
+        .map(|victim| ("restoring", victim))
+        .into_iter()
+        .chain([("verifying", VICTIMS[0])]);
     for (phase, victim) in cases {
         client.delete_prefix("k/").await.expect("deleted");
         let before = client.timestamp().await.expect("a timestamp");
-        interrupt(&cluster, victim, phase, async |progress| run_counted(true, progress).await).await;
+        interrupt(&cluster, victim, phase, async |progress| {
+            run_counted(true, progress).await
+        })
+        .await;
         assert!(rows(&client).await == expected);
-        let mut changes =
-            client.subscribe(SubscribeOptions::all().since(Since::Timestamp(before))).expect("valid");
+        let mut changes = client
+            .subscribe(SubscribeOptions::all().since(Since::Timestamp(before)))
+            .expect("valid");
         let end = client.timestamp().await.expect("a timestamp");
         let mut written_bytes = 0;
         loop {
@@ -223,7 +267,9 @@ fn a_restore_that_has_only_verified_files_never_touches_the_keys_of_clients() {
         let client = Scenario::start(1).await.client().await;
         let location = BackupLocation::in_memory();
         client.put("k/1", "old").await.expect("written");
-        create(&client, &location, BackupKind::Full, NO_PROGRESS).await.expect("created");
+        create(&client, &location, BackupKind::Full, NO_PROGRESS)
+            .await
+            .expect("created");
         for is_killed in [false, true] {
             client.delete("k/1").await.expect("deleted");
             let mut running = Box::pin(restore(&client, &location, None, NO_PROGRESS));
@@ -245,7 +291,13 @@ fn a_restore_that_has_only_verified_files_never_touches_the_keys_of_clients() {
             if is_killed {
                 running = Box::pin(restore(&client, &location, None, NO_PROGRESS));
             }
-            assert!(running.await.expect_err("the target has keys").message.contains("already has keys"));
+            assert!(
+                running
+                    .await
+                    .expect_err("the target has keys")
+                    .message
+                    .contains("already has keys")
+            );
             if is_killed {
                 let prefix = KeyPrefix::plain("k/");
                 assert_eq!(

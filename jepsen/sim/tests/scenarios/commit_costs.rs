@@ -29,7 +29,9 @@ async fn start() -> (Scenario, Client) {
 
 async fn commit(client: &Client, number: u32) -> Timestamp {
     let keys = [format!("a/{number}"), format!("x/{number}")];
-    let done = client.transact(async |txn| keys.iter().try_for_each(|key| txn.put(key, "value"))).await;
+    let done = client
+        .transact(async |txn| keys.iter().try_for_each(|key| txn.put(key, "value")))
+        .await;
     done.expect("committed").commit_ts
 }
 
@@ -55,9 +57,18 @@ async fn entries_and_locks(cluster: &Scenario) -> (u64, u64) {
     }));
     let mut leaders = Vec::new();
     let starts = [user_key(b""), user_key(b"m")];
-    leaders.extend(statuses.await.into_iter().flat_map(|status| status.replicas));
+    leaders.extend(
+        statuses
+            .await
+            .into_iter()
+            .flat_map(|status| status.replicas),
+    );
     leaders.retain(|replica| {
-        replica.role == "leader" && replica.shard.as_ref().is_some_and(|shard| starts.contains(&shard.start))
+        replica.role == "leader"
+            && replica
+                .shard
+                .as_ref()
+                .is_some_and(|shard| starts.contains(&shard.start))
     });
     assert_eq!(leaders.len(), 2);
     (
@@ -69,7 +80,10 @@ async fn entries_and_locks(cluster: &Scenario) -> (u64, u64) {
 async fn receive(client: &Client, prefix: &str, commit_ts: Timestamp) {
     let options = SubscribeOptions::prefix(prefix).since(Since::Timestamp(commit_ts.prev()));
     let mut changes = client.subscribe(options).expect("valid options");
-    while !matches!(changes.next().await.expect("open").expect("an event").event, ChangeEvent::Changes(_)) {}
+    while !matches!(
+        changes.next().await.expect("open").expect("an event").event,
+        ChangeEvent::Changes(_)
+    ) {}
 }
 
 async fn duration_of(work: impl Future) -> Duration {
@@ -99,9 +113,17 @@ fn under_steady_load_only_prepares_cause_log_entries() {
         })
         .1;
         // In each shard, one entry can be on either side of a measurement.
-        assert!((after - before).abs_diff(2 * 200) <= 2, "{} entries for 200 transactions", after - before);
+        assert!(
+            (after - before).abs_diff(2 * 200) <= 2,
+            "{} entries for 200 transactions",
+            after - before
+        );
         sleep(SECOND).await;
-        assert_eq!(entries_and_locks(&cluster).await.1, 0, "the last transactions need no further prepares");
+        assert_eq!(
+            entries_and_locks(&cluster).await.1,
+            0,
+            "the last transactions need no further prepares"
+        );
     });
 }
 
@@ -129,7 +151,10 @@ fn writers_readers_and_subscribers_end_the_delay() {
                 match waiter {
                     "writer" => _ = client.put("x/20", "").await.expect("written"),
                     "transaction" => {
-                        _ = client.transact(async |txn| txn.put("x/20", "")).await.expect("committed")
+                        _ = client
+                            .transact(async |txn| txn.put("x/20", ""))
+                            .await
+                            .expect("committed")
                     }
                     "reader" => _ = client.get("x/20").await.expect("read"),
                     "subscriber" => receive(&client, "x/20", commit_ts).await,

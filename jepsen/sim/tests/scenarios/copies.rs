@@ -6,8 +6,8 @@ use kvorum_client::Client;
 use kvorum_member::config::NodeConfig;
 use kvorum_protocol::v1::change_placement_request::What;
 use kvorum_protocol::v1::{
-    ChangePlacementRequest, GetPlacementReply, GetPlacementRequest, MoveReplica, NodeState, PlacedShard,
-    SetNodeState,
+    ChangePlacementRequest, GetPlacementReply, GetPlacementRequest, MoveReplica, NodeState,
+    PlacedShard, SetNodeState,
 };
 use kvorum_sim_hosts::LinkBehavior;
 use tokio::time::sleep;
@@ -34,9 +34,18 @@ impl LoadedCluster {
         let nodes = Scenario::start_with_config(3, configure).await;
         nodes.pause_placement().await;
         let client = nodes.client().await;
-        let mut cluster = Self { nodes, client, shard: 0 };
+        let mut cluster = Self {
+            nodes,
+            client,
+            shard: 0,
+        };
         cluster.write(0..keys).await;
-        cluster.shard = cluster.client.connection().cached_shard(b"n").expect("a shard").0;
+        cluster.shard = cluster
+            .client
+            .connection()
+            .cached_shard(b"n")
+            .expect("a shard")
+            .0;
         sleep(SECOND).await;
         cluster
     }
@@ -45,7 +54,9 @@ impl LoadedCluster {
         let keys: Vec<String> = numbers.map(|number| format!("n{number:05}")).collect();
         for batch in keys.chunks(250) {
             let written = self.client.transact(async |txn| {
-                batch.iter().try_for_each(|key| txn.put(key.clone(), vec![7; VALUE_BYTES]))
+                batch
+                    .iter()
+                    .try_for_each(|key| txn.put(key.clone(), vec![7; VALUE_BYTES]))
             });
             written.await.expect("written");
         }
@@ -53,7 +64,11 @@ impl LoadedCluster {
 
     /// Returns the bytes that all nodes have sent since the last call.
     fn take_sent_bytes(&self) -> u64 {
-        self.nodes.machines.iter().filter_map(|machine| machine.take_work().remove("bytes")).sum()
+        self.nodes
+            .machines
+            .iter()
+            .filter_map(|machine| machine.take_work().remove("bytes"))
+            .sum()
     }
 
     fn running_machine(&self) -> usize {
@@ -75,23 +90,49 @@ impl LoadedCluster {
     }
 
     async fn placed(&self, id: u64) -> PlacedShard {
-        self.placement().await.shards.into_iter().find(|shard| shard.id == id).expect("the shard")
+        self.placement()
+            .await
+            .shards
+            .into_iter()
+            .find(|shard| shard.id == id)
+            .expect("the shard")
     }
 
     async fn change(&self, what: What) {
-        let request = ChangePlacementRequest { what: Some(what), dry_run: false };
-        self.nodes.service(self.running_machine()).await.change_placement(request).await.expect("accepted");
+        let request = ChangePlacementRequest {
+            what: Some(what),
+            dry_run: false,
+        };
+        self.nodes
+            .service(self.running_machine())
+            .await
+            .change_placement(request)
+            .await
+            .expect("accepted");
     }
 
     async fn drain(&self, node: u64) {
-        self.change(What::NodeState(SetNodeState { node, state: NodeState::Draining.into() })).await;
-        while self.placement().await.shards.iter().any(|shard| [0, node].contains(&shard.leader)) {
+        self.change(What::NodeState(SetNodeState {
+            node,
+            state: NodeState::Draining.into(),
+        }))
+        .await;
+        while self
+            .placement()
+            .await
+            .shards
+            .iter()
+            .any(|shard| [0, node].contains(&shard.leader))
+        {
             sleep(SECOND).await;
         }
     }
 
     fn narrow_links_to(&self, last: usize, kbit_per_s: u64) {
-        let behavior = LinkBehavior { bytes_per_s: Some(kbit_per_s * 125), ..LinkBehavior::default() };
+        let behavior = LinkBehavior {
+            bytes_per_s: Some(kbit_per_s * 125),
+            ..LinkBehavior::default()
+        };
         for other in &self.nodes.machines[..last] {
             other.set_link(self.nodes.machines[last], behavior);
         }
@@ -114,7 +155,12 @@ impl LoadedCluster {
         self.nodes.wait_until_ready().await;
         let applied_index = |at: usize| {
             let mut replicas = self.nodes.probes().remove(at).status.replicas;
-            replicas.retain(|replica| replica.shard.as_ref().is_some_and(|shard| shard.id == self.shard));
+            replicas.retain(|replica| {
+                replica
+                    .shard
+                    .as_ref()
+                    .is_some_and(|shard| shard.id == self.shard)
+            });
             replicas[0].applied_index
         };
         while applied_index(2) < applied_index(0) {
@@ -127,17 +173,29 @@ impl LoadedCluster {
     async fn prepare_move(&mut self) -> MoveReplica {
         self.nodes.add_node();
         self.nodes.wait_until_ready().await;
-        let leaders = [self.placed(0).await.leader, self.placed(self.shard).await.leader];
+        let leaders = [
+            self.placed(0).await.leader,
+            self.placed(self.shard).await.leader,
+        ];
         assert_ne!(leaders[0], leaders[1]);
-        let from = (1..=3).find(|node| !leaders.contains(node)).expect("a third node");
-        MoveReplica { shard: self.shard, from, to: RECEIVER as u64 + 1 }
+        let from = (1..=3)
+            .find(|node| !leaders.contains(node))
+            .expect("a third node");
+        MoveReplica {
+            shard: self.shard,
+            from,
+            to: RECEIVER as u64 + 1,
+        }
     }
 
     async fn wait_until_moved(&self, moved: MoveReplica) {
         loop {
             sleep(2 * SECOND).await;
             let shard = self.placed(self.shard).await;
-            if shard.leader != 0 && shard.voters.contains(&moved.to) && !shard.voters.contains(&moved.from) {
+            if shard.leader != 0
+                && shard.voters.contains(&moved.to)
+                && !shard.voters.contains(&moved.from)
+            {
                 return;
             }
         }
@@ -165,10 +223,16 @@ async fn miss_log(changes_leader: bool) {
     cluster.nodes.kill(2);
     // These are five times as many entries as a log usually keeps.
     for number in 0..250 {
-        cluster.client.put(format!("n{:05}+", number * 4), vec![7; 1600]).await.expect("written");
+        cluster
+            .client
+            .put(format!("n{:05}+", number * 4), vec![7; 1600])
+            .await
+            .expect("written");
     }
     if changes_leader {
-        cluster.drain(cluster.placed(cluster.shard).await.leader).await;
+        cluster
+            .drain(cluster.placed(cluster.shard).await.leader)
+            .await;
     }
     let sent_bytes = cluster.catch_up().await;
     eprintln!("{sent_bytes} bytes were sent for 400,000 bytes of values");
@@ -178,7 +242,8 @@ async fn miss_log(changes_leader: bool) {
 #[test]
 fn a_follower_catches_up_although_no_connection_lasts_for_a_whole_request() {
     run(|| async {
-        let cluster = LoadedCluster::start(1, |config| config.timing.snapshot_bytes_per_s = 1).await;
+        let cluster =
+            LoadedCluster::start(1, |config| config.timing.snapshot_bytes_per_s = 1).await;
         cluster.drain(3).await;
         cluster.nodes.kill(2);
         for first in (0..800).step_by(8) {
@@ -204,9 +269,14 @@ fn a_follower_without_its_log_receives_at_most_a_tenth_of_the_shard() {
         cluster.drain(3).await;
         for step in [1, 100] {
             cluster.nodes.kill(2);
-            cluster.write((0..KEYS).step_by(step).take(KEYS / 100)).await;
+            cluster
+                .write((0..KEYS).step_by(step).take(KEYS / 100))
+                .await;
             let sent_bytes = cluster.catch_up().await;
-            eprintln!("{sent_bytes} bytes were sent for a shard of {} bytes", KEYS * VALUE_BYTES);
+            eprintln!(
+                "{sent_bytes} bytes were sent for a shard of {} bytes",
+                KEYS * VALUE_BYTES
+            );
             assert!(sent_bytes <= (KEYS * VALUE_BYTES / 10) as u64);
         }
     });
@@ -243,7 +313,10 @@ async fn interrupt_move(victim: Victim) {
     // Each range changes, so none of them can be kept as a whole.
     cluster.write((0..KEYS).step_by(200)).await;
     let copy = cluster.placement().await.copies.remove(0);
-    assert!((35..65).contains(&(100 * copy.copied_bytes / copy.total_bytes)), "{copy:?}");
+    assert!(
+        (35..65).contains(&(100 * copy.copied_bytes / copy.total_bytes)),
+        "{copy:?}"
+    );
     for at in &victims {
         cluster.nodes.kill(*at);
     }
@@ -254,7 +327,12 @@ async fn interrupt_move(victim: Victim) {
     cluster.nodes.wait_until_ready().await;
     cluster.wait_until_moved(moved).await;
 
-    let work: Vec<_> = cluster.nodes.machines.iter().map(|machine| machine.take_work()).collect();
+    let work: Vec<_> = cluster
+        .nodes
+        .machines
+        .iter()
+        .map(|machine| machine.take_work())
+        .collect();
     let total = |kind: &str| work.iter().filter_map(|work| work.get(kind)).sum::<u64>();
     let row_bytes = total("snapshot_bytes");
     let other_bytes = total("bytes") - row_bytes;
@@ -305,7 +383,11 @@ async fn move_over_bad_links(kbit_per_s: u64, resets_connections: bool, time_lim
         () = cluster.wait_until_moved(moved) => {}
         () = cluster.keep_resetting_connections(RECEIVER), if resets_connections => {}
     }
-    eprintln!("{kbit_per_s} kbit/s: {} bytes were sent in {:?}", cluster.take_sent_bytes(), began.elapsed());
+    eprintln!(
+        "{kbit_per_s} kbit/s: {} bytes were sent in {:?}",
+        cluster.take_sent_bytes(),
+        began.elapsed()
+    );
     assert!(began.elapsed() < time_limit);
 }
 

@@ -21,20 +21,34 @@ async fn wait_until_deleted(client: &Client, key: &str) {
 }
 
 async fn time_to_live(client: &Client) {
-    client.put_with_expiry("expiring", "", Expiry::After { ttl_ms: PERIOD_MS }).await.expect("written");
+    client
+        .put_with_expiry("expiring", "", Expiry::After { ttl_ms: PERIOD_MS })
+        .await
+        .expect("written");
     wait_until_deleted(client, "expiring").await;
 }
 
 async fn lease(client: &Client) {
     let lease = client.leases().grant(PERIOD).await.expect("granted");
-    client.put_with_lease("leased", "", lease.id).await.expect("written");
+    client
+        .put_with_lease("leased", "", lease.id)
+        .await
+        .expect("written");
     wait_until_deleted(client, "leased").await;
 }
 
 async fn saga(client: &Client, name: &str, step: Step) {
-    let definition = Saga::define(name, 1).queue("unused").step(step).check().expect("a definition");
+    let definition = Saga::define(name, 1)
+        .queue("unused")
+        .step(step)
+        .check()
+        .expect("a definition");
     client.sagas().define(&definition).await.expect("defined");
-    client.sagas().start(SagaStart::new(name, name)).await.expect("started");
+    client
+        .sagas()
+        .start(SagaStart::new(name, name))
+        .await
+        .expect("started");
     client.sagas().wait(name).await.expect("ended");
 }
 
@@ -42,7 +56,10 @@ async fn assert_lasts_the_period(what: &str, wait: impl Future) {
     let began = Instant::now();
     wait.await;
     let took = began.elapsed();
-    assert!(took >= PERIOD && took < 2 * PERIOD + SECOND, "{what} has ended after {took:?}");
+    assert!(
+        took >= PERIOD && took < 2 * PERIOD + SECOND,
+        "{what} has ended after {took:?}"
+    );
 }
 
 /// Starts four kinds of deadlines, and calls `replace` with the oracle's node shortly before they are due.
@@ -72,9 +89,20 @@ async fn check_deadlines(replace: impl AsyncFn(&Scenario, usize)) {
 fn no_deadline_ends_early_when_the_oracle_is_drained() {
     run(|| {
         check_deadlines(async |cluster: &Scenario, oracle| {
-            let drain = SetNodeState { node: oracle as u64 + 1, state: NodeState::Draining.into() };
-            let request = ChangePlacementRequest { what: Some(What::NodeState(drain)), dry_run: false };
-            cluster.service(oracle).await.change_placement(request).await.expect("draining");
+            let drain = SetNodeState {
+                node: oracle as u64 + 1,
+                state: NodeState::Draining.into(),
+            };
+            let request = ChangePlacementRequest {
+                what: Some(What::NodeState(drain)),
+                dry_run: false,
+            };
+            cluster
+                .service(oracle)
+                .await
+                .change_placement(request)
+                .await
+                .expect("draining");
         })
     });
 }

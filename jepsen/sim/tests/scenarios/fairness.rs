@@ -5,7 +5,9 @@ use std::cell::Cell;
 use std::time::Duration;
 
 use futures::StreamExt;
-use kvorum_client::{Batch, ChangeEvent, Client, IndexSpec, ScanOptions, Since, SubscribeOptions, Txn};
+use kvorum_client::{
+    Batch, ChangeEvent, Client, IndexSpec, ScanOptions, Since, SubscribeOptions, Txn,
+};
 use kvorum_definitions::index::IndexKind;
 use kvorum_etcd::pb::DeleteRangeRequest;
 use kvorum_etcd::pb::kv_client::KvClient;
@@ -80,9 +82,15 @@ impl Operation {
     fn all() -> Vec<Self> {
         let mut all = Vec::new();
         for request in REQUESTS {
-            let prefixes =
-                if matches!(request, Request::Txn(_)) { &OWN_PREFIXES[..] } else { &OWN_PREFIXES[..1] };
-            all.extend(prefixes.iter().map(|own_prefix| Self::Request { request, own_prefix }));
+            let prefixes = if matches!(request, Request::Txn(_)) {
+                &OWN_PREFIXES[..]
+            } else {
+                &OWN_PREFIXES[..1]
+            };
+            all.extend(prefixes.iter().map(|own_prefix| Self::Request {
+                request,
+                own_prefix,
+            }));
         }
         all.extend([
             Self::PrefixDeletion,
@@ -99,7 +107,10 @@ impl Operation {
     /// and take several steps.
     fn max_turns(self) -> usize {
         match self {
-            Self::Request { .. } | Self::PrefixDeletion | Self::RangeDeletion | Self::Subscriber => 30,
+            Self::Request { .. }
+            | Self::PrefixDeletion
+            | Self::RangeDeletion
+            | Self::Subscriber => 30,
             Self::Expiry | Self::LeaseEnd | Self::Split | Self::Merge | Self::UniqueIndex => 100,
         }
     }
@@ -126,10 +137,18 @@ async fn use_hot_key(txn: &Txn, kind: TxnKind) -> Result<()> {
 async fn send(client: &Client, request: Request, own_key: &str) -> Result<()> {
     match request {
         Request::Put => client.put(HOT_KEY, document(HOT_KEY)).await.map(drop),
-        Request::Insert => client.put(format!("{PREFIX}{own_key}"), document(own_key)).await.map(drop),
-        Request::Batch => {
-            client.batch(Batch::new().then_get(HOT_KEY).then_put(HOT_KEY, document(HOT_KEY))).await.map(drop)
-        }
+        Request::Insert => client
+            .put(format!("{PREFIX}{own_key}"), document(own_key))
+            .await
+            .map(drop),
+        Request::Batch => client
+            .batch(
+                Batch::new()
+                    .then_get(HOT_KEY)
+                    .then_put(HOT_KEY, document(HOT_KEY)),
+            )
+            .await
+            .map(drop),
         Request::Txn(kind) => {
             let committed = client.transact(async |txn| {
                 use_hot_key(&txn, kind).await?;
@@ -158,20 +177,40 @@ impl Contest {
     async fn start() -> Self {
         let cluster = Scenario::start(3).await;
         cluster.pause_placement().await;
-        Self { client: cluster.client().await, cluster, completed: Cell::new(0) }
+        Self {
+            client: cluster.client().await,
+            cluster,
+            completed: Cell::new(0),
+        }
     }
 
     async fn change_placement(&self, what: What) -> Result<()> {
-        let request = ChangePlacementRequest { what: Some(what), dry_run: false };
-        let reply = self.cluster.service(0).await.change_placement(request).await;
-        reply.map(drop).map_err(|status| Error::unavailable(status.message()))
+        let request = ChangePlacementRequest {
+            what: Some(what),
+            dry_run: false,
+        };
+        let reply = self
+            .cluster
+            .service(0)
+            .await
+            .change_placement(request)
+            .await;
+        reply
+            .map(drop)
+            .map_err(|status| Error::unavailable(status.message()))
     }
 
     /// Returns the id of the shard that contains a key, if it has a leader.
     fn shard_of(&self, key: &str) -> Option<u64> {
         let key = user_key(key.as_bytes());
-        let replicas = self.cluster.probes().into_iter().flat_map(|probe| probe.status.replicas);
-        let shards = replicas.filter(|replica| replica.role == "leader").filter_map(|replica| replica.shard);
+        let replicas = self
+            .cluster
+            .probes()
+            .into_iter()
+            .flat_map(|probe| probe.status.replicas);
+        let shards = replicas
+            .filter(|replica| replica.role == "leader")
+            .filter_map(|replica| replica.shard);
         shards
             .filter(|shard| shard.start <= key)
             .max_by_key(|shard| shard.start.clone())
@@ -179,18 +218,34 @@ impl Contest {
     }
 
     async fn delete_range(&self) -> Result<()> {
-        let endpoint = Connector::endpoint(&self.cluster.machines[0].addr(ETCD_PORT)).expect("an address");
-        let mut etcd = KvClient::new(Connector::default().connect(&endpoint).await.expect("connected"));
-        let request = DeleteRangeRequest { key: PREFIX.into(), range_end: "n".into(), ..Default::default() };
-        etcd.delete_range(request).await.map(drop).map_err(|status| Error::unavailable(status.message()))
+        let endpoint =
+            Connector::endpoint(&self.cluster.machines[0].addr(ETCD_PORT)).expect("an address");
+        let mut etcd = KvClient::new(
+            Connector::default()
+                .connect(&endpoint)
+                .await
+                .expect("connected"),
+        );
+        let request = DeleteRangeRequest {
+            key: PREFIX.into(),
+            range_end: "n".into(),
+            ..Default::default()
+        };
+        etcd.delete_range(request)
+            .await
+            .map(drop)
+            .map_err(|status| Error::unavailable(status.message()))
     }
 
     async fn receive_a_later_write(&self) -> Result<()> {
         let since = Since::Timestamp(self.client.timestamp().await?);
-        let mut deliveries = self.client.subscribe(SubscribeOptions::all().since(since))?;
+        let mut deliveries = self
+            .client
+            .subscribe(SubscribeOptions::all().since(since))?;
         let written = self.client.put("subscribed", "").await?.commit_ts;
         while let Some(delivery) = deliveries.next().await {
-            if matches!(delivery?.event, ChangeEvent::Changes(changes) if changes.commit_ts >= written) {
+            if matches!(delivery?.event, ChangeEvent::Changes(changes) if changes.commit_ts >= written)
+            {
                 break;
             }
         }
@@ -201,44 +256,63 @@ impl Contest {
     async fn wait_for_ttl(&self) -> Result<()> {
         sleep(TTL).await;
         self.completed.set(0);
-        wait_until(async || Ok(self.client.get(HOT_KEY).await?.is_none_or(|record| record.is_permanent())))
-            .await
+        wait_until(async || {
+            Ok(self
+                .client
+                .get(HOT_KEY)
+                .await?
+                .is_none_or(|record| record.is_permanent()))
+        })
+        .await
     }
 
     async fn end_lease(&self) -> Result<()> {
         let lease = self.client.leases().grant(TTL).await?.id;
-        self.client.put_with_lease(HOT_KEY, document(HOT_KEY), lease).await?;
+        self.client
+            .put_with_lease(HOT_KEY, document(HOT_KEY), lease)
+            .await?;
         self.wait_for_ttl().await?;
         wait_until(async || Ok(self.client.leases().get(lease).await?.is_none())).await
     }
 
     async fn execute(&self, operation: Operation) -> Result<()> {
         match operation {
-            Operation::Request { request, own_prefix } => {
-                send(&self.client, request, &format!("{own_prefix}single")).await
-            }
+            Operation::Request {
+                request,
+                own_prefix,
+            } => send(&self.client, request, &format!("{own_prefix}single")).await,
             Operation::PrefixDeletion => self.client.delete_prefix(PREFIX).await.map(drop),
             Operation::RangeDeletion => self.delete_range().await,
             Operation::Subscriber => self.receive_a_later_write().await,
             Operation::Expiry => {
-                let expiry = Expiry::After { ttl_ms: TTL.as_millis() as u64 };
-                self.client.put_with_expiry(HOT_KEY, document(HOT_KEY), expiry).await?;
+                let expiry = Expiry::After {
+                    ttl_ms: TTL.as_millis() as u64,
+                };
+                self.client
+                    .put_with_expiry(HOT_KEY, document(HOT_KEY), expiry)
+                    .await?;
                 self.wait_for_ttl().await
             }
             Operation::LeaseEnd => self.end_lease().await,
             Operation::Split => {
                 let shard = self.shard_of(PREFIX).expect("a shard");
-                self.change_placement(What::SplitShard(SplitShard { shard, at: Some(HOT_KEY.into()) }))
-                    .await?;
+                self.change_placement(What::SplitShard(SplitShard {
+                    shard,
+                    at: Some(HOT_KEY.into()),
+                }))
+                .await?;
                 wait_until(async || Ok(self.shard_of(HOT_KEY) != Some(shard))).await
             }
             Operation::Merge => {
                 let shard = self.shard_of(PREFIX).expect("a shard");
-                self.change_placement(What::MergeShard(MergeShard { shard })).await?;
+                self.change_placement(What::MergeShard(MergeShard { shard }))
+                    .await?;
                 wait_until(async || Ok(self.shard_of(HOT_KEY) == Some(shard))).await
             }
             Operation::UniqueIndex => {
-                let spec = IndexSpec::new("names", IndexKind::Unique).prefix(PREFIX).on("$.name");
+                let spec = IndexSpec::new("names", IndexKind::Unique)
+                    .prefix(PREFIX)
+                    .on("$.name");
                 self.client.indexes().ensure(spec).await?;
                 self.client.put(HOT_KEY, document(HOT_KEY)).await?;
                 self.client.indexes().delete("names").await.map(drop)
@@ -247,13 +321,20 @@ impl Contest {
     }
 
     /// Runs the operations one after the other during a stream, and describes each request that has starved.
-    async fn run(&self, stream: Request, own_prefix: &str, operations: &[Operation]) -> Vec<String> {
+    async fn run(
+        &self,
+        stream: Request,
+        own_prefix: &str,
+        operations: &[Operation],
+    ) -> Vec<String> {
         let is_over = Cell::new(false);
         let keep_sending = async |number: usize| {
             let client = self.cluster.client().await;
             while !is_over.get() {
                 if let Err(error) = send(&client, stream, &format!("{own_prefix}{number}")).await {
-                    return Some(format!("a client of the stream {stream:?} to {own_prefix}: {error}"));
+                    return Some(format!(
+                        "a client of the stream {stream:?} to {own_prefix}: {error}"
+                    ));
                 }
                 self.completed.set(self.completed.get() + 1);
             }
@@ -279,8 +360,10 @@ impl Contest {
             is_over.set(true);
             starved
         };
-        let (failed, mut starved) =
-            tokio::join!(futures::future::join_all((0..CLIENTS).map(keep_sending)), take_turns);
+        let (failed, mut starved) = tokio::join!(
+            futures::future::join_all((0..CLIENTS).map(keep_sending)),
+            take_turns
+        );
         starved.extend(failed.into_iter().flatten());
         starved
     }
@@ -288,7 +371,11 @@ impl Contest {
 
 async fn check_all_operations(stream: Request) {
     let contest = Contest::start().await;
-    let prefixes = if matches!(stream, Request::Txn(_)) { &OWN_PREFIXES[..] } else { &OWN_PREFIXES[..1] };
+    let prefixes = if matches!(stream, Request::Txn(_)) {
+        &OWN_PREFIXES[..]
+    } else {
+        &OWN_PREFIXES[..1]
+    };
     let mut starved = Vec::new();
     for own_prefix in prefixes {
         starved.extend(contest.run(stream, own_prefix, &Operation::all()).await);
@@ -298,9 +385,15 @@ async fn check_all_operations(stream: Request) {
 
 /// Returns which of a put, an expiry and the end of a lease starve among readers in transactions over two shards.
 async fn starved_by_readers() -> Vec<String> {
-    let put = Operation::Request { request: Request::Put, own_prefix: "" };
+    let put = Operation::Request {
+        request: Request::Put,
+        own_prefix: "",
+    };
     let operations = [put, Operation::Expiry, Operation::LeaseEnd];
-    Contest::start().await.run(Request::Txn(TxnKind::Read), "z/", &operations).await
+    Contest::start()
+        .await
+        .run(Request::Txn(TxnKind::Read), "z/", &operations)
+        .await
 }
 
 #[test]
@@ -313,7 +406,10 @@ fn locks_that_overtake_waiters_starve_a_writer() {
     run(|| async {
         bugs::set(Some(Bug::LocksOvertakeWaiters));
         let starved = starved_by_readers().await;
-        assert!(starved.iter().any(|report| report.contains("request: Put")), "{starved:#?}");
+        assert!(
+            starved.iter().any(|report| report.contains("request: Put")),
+            "{starved:#?}"
+        );
     });
 }
 

@@ -76,8 +76,12 @@ impl Load {
                 let first = random.random_range(0..KEYS / 2);
                 vec![first, first + KEYS / 2]
             }
-            Self::ReadTen => (random.random_range(0..KEYS / 10)..KEYS).step_by(KEYS as usize / 10).collect(),
-            Self::LockTen => (random.random_range(0..KEYS / 10) * 10..).take(10).collect(),
+            Self::ReadTen => (random.random_range(0..KEYS / 10)..KEYS)
+                .step_by(KEYS as usize / 10)
+                .collect(),
+            Self::LockTen => (random.random_range(0..KEYS / 10) * 10..)
+                .take(10)
+                .collect(),
         }
     }
 
@@ -87,13 +91,24 @@ impl Load {
         let result = match self {
             Self::Put => client.put(&keys[0], values[0].clone()).await.map(drop),
             Self::Get => client.get(&keys[0]).await.map(drop),
-            Self::ReadTen => client.read_only(async |txn| txn.get_many(keys).await).await.map(drop),
-            _ => client.transact(async |txn| self.attempt(&txn, keys, &values).await).await.map(drop),
+            Self::ReadTen => client
+                .read_only(async |txn| txn.get_many(keys).await)
+                .await
+                .map(drop),
+            _ => client
+                .transact(async |txn| self.attempt(&txn, keys, &values).await)
+                .await
+                .map(drop),
         };
         result.expect("the operation succeeds");
     }
 
-    async fn attempt(self, txn: &Txn, keys: &[String], values: &[Bytes]) -> kvorum_client::Result<()> {
+    async fn attempt(
+        self,
+        txn: &Txn,
+        keys: &[String],
+        values: &[Bytes],
+    ) -> kvorum_client::Result<()> {
         match self {
             Self::Transfer => drop(txn.get_many(keys).await?),
             Self::LockTen => drop(txn.get_many_for_update(keys).await?),
@@ -103,7 +118,9 @@ impl Load {
             }
             _ => {}
         }
-        keys.iter().zip(values).try_for_each(|(key, value)| txn.put(key, value.clone()))
+        keys.iter()
+            .zip(values)
+            .try_for_each(|(key, value)| txn.put(key, value.clone()))
     }
 }
 
@@ -149,7 +166,11 @@ impl Costs {
 /// Returns the number of tasks that this process has spawned, including those of libraries.
 async fn spawned_tasks() -> u64 {
     let task = tokio::spawn(async {});
-    let number = task.id().to_string().parse().expect("Tokio numbers its tasks");
+    let number = task
+        .id()
+        .to_string()
+        .parse()
+        .expect("Tokio numbers its tasks");
     task.await.expect("ends");
     number
 }
@@ -166,7 +187,11 @@ impl CostCluster {
     /// Starts three nodes with all keys. With three shards, each node leads one of them.
     async fn start(shards: u64) -> Self {
         // The driver balances the leaders of all shards, including internal ones. So create enough shards to choose from.
-        let names = if shards == 1 { Vec::new() } else { Vec::from_iter('b'..='m') };
+        let names = if shards == 1 {
+            Vec::new()
+        } else {
+            Vec::from_iter('b'..='m')
+        };
         let split_keys = names.iter().map(|name| name.to_string().into()).collect();
         let scenario = Scenario::start_with_limit(3, split_keys, 4096).await;
         let mut by_leader = BTreeMap::new();
@@ -174,20 +199,32 @@ impl CostCluster {
             sleep(5 * SECOND).await;
             by_leader.clear();
             for name in &names {
-                let leaders = scenario.nodes_with_role(&user_key(name.to_string().as_bytes()), "leader");
+                let leaders =
+                    scenario.nodes_with_role(&user_key(name.to_string().as_bytes()), "leader");
                 by_leader.extend(leaders.into_iter().map(|leader| (leader, *name)));
             }
         }
-        let mut prefixes = if shards == 1 { vec!['a'; 3] } else { by_leader.into_values().collect() };
+        let mut prefixes = if shards == 1 {
+            vec!['a'; 3]
+        } else {
+            by_leader.into_values().collect()
+        };
         prefixes.sort_unstable();
         scenario.pause_placement().await;
 
         let client = scenario.client().await.with_deadline(60 * SECOND);
-        let cluster = Self { scenario, client, shards, prefixes };
+        let cluster = Self {
+            scenario,
+            client,
+            shards,
+            prefixes,
+        };
         let mut random = SmallRng::seed_from_u64(0);
         for first in (0..KEYS).step_by(1000) {
             let keys = cluster.keys((first..first + 1000).collect());
-            Load::TwoPuts.execute(&cluster.client, &keys, &mut random).await;
+            Load::TwoPuts
+                .execute(&cluster.client, &keys, &mut random)
+                .await;
         }
         // The nodes have suspected each other at their start, and recover locks early for a while after that.
         sleep(Duration::from_millis(LOCK_TTL_MS)).await;
@@ -195,7 +232,9 @@ impl CostCluster {
         let began = Instant::now();
         while began.elapsed() < SECOND {
             let keys = cluster.keys(Load::TwoPuts.choose_keys(&mut random));
-            Load::TwoPuts.execute(&cluster.client, &keys, &mut random).await;
+            Load::TwoPuts
+                .execute(&cluster.client, &keys, &mut random)
+                .await;
         }
         cluster
     }
@@ -203,17 +242,30 @@ impl CostCluster {
     fn keys(&self, numbers: Vec<u64>) -> Vec<String> {
         // The boundaries are multiples of ten, so that the keys of `LockTen` are in one shard.
         let prefix = |number: u64| self.prefixes[(number / 3330).min(2) as usize];
-        numbers.into_iter().map(|number| format!("{}/{number:016}", prefix(number))).collect()
+        numbers
+            .into_iter()
+            .map(|number| format!("{}/{number:016}", prefix(number)))
+            .collect()
     }
 
     fn machines(&self) -> impl Iterator<Item = Machine> + Clone {
-        self.scenario.machines.iter().copied().chain([Machine::CONTROLLER])
+        self.scenario
+            .machines
+            .iter()
+            .copied()
+            .chain([Machine::CONTROLLER])
     }
 
     fn set_latency(&self, latency: Duration) {
         for from in self.machines() {
             for to in self.machines().filter(|to| *to != from) {
-                from.set_link(to, LinkBehavior { latency, ..LinkBehavior::default() });
+                from.set_link(
+                    to,
+                    LinkBehavior {
+                        latency,
+                        ..LinkBehavior::default()
+                    },
+                );
             }
         }
     }
@@ -236,11 +288,22 @@ impl CostCluster {
         join_all((0..CLIENTS).map(async |seed| {
             let mut random = SmallRng::seed_from_u64(seed);
             for _ in 0..operations {
-                load.execute(&self.client, &self.keys(load.choose_keys(&mut random)), &mut random).await;
+                load.execute(
+                    &self.client,
+                    &self.keys(load.choose_keys(&mut random)),
+                    &mut random,
+                )
+                .await;
             }
         }))
         .await;
-        while self.scenario.probes().iter().flat_map(|probe| &probe.status.replicas).any(|it| it.locks > 0) {
+        while self
+            .scenario
+            .probes()
+            .iter()
+            .flat_map(|probe| &probe.status.replicas)
+            .any(|it| it.locks > 0)
+        {
             sleep(SECOND / 100).await;
         }
 
@@ -274,7 +337,10 @@ impl CostCluster {
                 Load::ReadTen => choices.push((first / 10..KEYS).step_by(1000).collect()),
                 Load::LockTen => choices.push((first..first + 10).collect()),
                 _ => choices.extend(
-                    firsts.clone().filter(|other| *other >= first).map(|other| vec![first, other + 1]),
+                    firsts
+                        .clone()
+                        .filter(|other| *other >= first)
+                        .map(|other| vec![first, other + 1]),
                 ),
             }
         }
@@ -289,7 +355,8 @@ impl CostCluster {
                 let began = Instant::now();
                 load.execute(&self.client, &keys, &mut random).await;
                 // A message can arrive a tick early.
-                counts.push((began.elapsed() + ROUND_TRIP / 10).as_millis() / ROUND_TRIP.as_millis());
+                counts
+                    .push((began.elapsed() + ROUND_TRIP / 10).as_millis() / ROUND_TRIP.as_millis());
             }
             // Some samples also wait for a background request that is in flight, such as one for a timestamp.
             worst = worst.max(counts.into_iter().min().expect("a sample"));
@@ -323,25 +390,40 @@ fn format_row(shards: u64, load: Load, costs: Costs) -> String {
 /// Returns whether two rows have the same names, and nearly the same counts.
 fn is_near(measured: &str, documented: &str) -> bool {
     let cells = measured.split('|').zip(documented.split('|'));
-    cells.map(|(new, old)| (new.trim(), old.trim())).all(|(new, old)| {
-        match (new.parse::<f64>(), old.parse::<f64>()) {
-            (Ok(new), Ok(old)) => (new - old).abs() <= TOLERANCE_OF_SMALL_COUNTS.max(TOLERANCE * old),
-            _ => new == old,
-        }
-    })
+    cells
+        .map(|(new, old)| (new.trim(), old.trim()))
+        .all(
+            |(new, old)| match (new.parse::<f64>(), old.parse::<f64>()) {
+                (Ok(new), Ok(old)) => {
+                    (new - old).abs() <= TOLERANCE_OF_SMALL_COUNTS.max(TOLERANCE * old)
+                }
+                _ => new == old,
+            },
+        )
 }
 
 /// Compares rows with the document's table, or replaces the table if `UPDATE_GOLDENFILES` is set.
 fn compare_with_document(rows: &[String]) {
     let document = std::fs::read_to_string(DOCUMENT).expect("the document");
     let mut lines: Vec<&str> = document.lines().collect();
-    let first = 2 + lines.iter().position(|line| line.starts_with(TABLE_BEGIN)).expect("the table");
-    let end = first + lines[first..].iter().take_while(|line| line.starts_with('|')).count();
+    let first = 2 + lines
+        .iter()
+        .position(|line| line.starts_with(TABLE_BEGIN))
+        .expect("the table");
+    let end = first
+        + lines[first..]
+            .iter()
+            .take_while(|line| line.starts_with('|'))
+            .count();
     if std::env::var_os("UPDATE_GOLDENFILES").is_some() {
         lines.splice(first..end, rows.iter().map(String::as_str));
         return std::fs::write(DOCUMENT, lines.join("\n") + "\n").expect("written");
     }
-    assert_eq!(rows.len(), end - first, "update {DOCUMENT} with UPDATE_GOLDENFILES=1");
+    assert_eq!(
+        rows.len(),
+        end - first,
+        "update {DOCUMENT} with UPDATE_GOLDENFILES=1"
+    );
     for (measured, documented) in rows.iter().zip(&lines[first..end]) {
         assert!(
             is_near(measured, documented),
@@ -357,13 +439,25 @@ fn the_costs_of_operations_are_within_their_limits_and_match_the_table() {
         use Load::{Get, LockTen, Put, ReadTen, Transfer, TransferWithTwoGets, TwoPuts};
         // A command that must read from the disk is evaluated twice.
         kvorum_sim_hosts::tune("cache_miss_percent", 0);
-        let loads = [Put, Get, TwoPuts, Transfer, TransferWithTwoGets, ReadTen, LockTen];
+        let loads = [
+            Put,
+            Get,
+            TwoPuts,
+            Transfer,
+            TransferWithTwoGets,
+            ReadTen,
+            LockTen,
+        ];
         let one = CostCluster::measure(1, &loads).await;
         let three = CostCluster::measure(3, &loads).await;
 
         let mut rows = Vec::new();
         for (shards, costs) in [(1, &one), (3, &three)] {
-            rows.extend(costs.iter().map(|(load, costs)| format_row(shards, *load, *costs)));
+            rows.extend(
+                costs
+                    .iter()
+                    .map(|(load, costs)| format_row(shards, *load, *costs)),
+            );
         }
         eprintln!("{}", rows.join("\n"));
 
@@ -371,7 +465,10 @@ fn the_costs_of_operations_are_within_their_limits_and_match_the_table() {
         assert!(over_shards.commands <= 2.3, "{over_shards:?}");
         assert!(over_shards.calls <= 0.3, "{over_shards:?}");
         assert!(over_shards.tasks <= 0.1, "{over_shards:?}");
-        assert!(over_shards.sent_bytes <= 1.3 * one[&TwoPuts].sent_bytes, "{over_shards:?}");
+        assert!(
+            over_shards.sent_bytes <= 1.3 * one[&TwoPuts].sent_bytes,
+            "{over_shards:?}"
+        );
         assert!(one[&Transfer].round_trips <= 4.0);
         assert!(three[&Transfer].round_trips <= 7.0);
         assert!(one[&LockTen].round_trips <= 5.0);

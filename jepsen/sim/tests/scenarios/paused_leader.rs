@@ -26,8 +26,20 @@ async fn pause_leader<T>(
     let followers = cluster.nodes_with_role(start, "follower");
     let set_links = |is_cut| {
         for follower in followers.iter().map(|at| cluster.machines[*at]) {
-            leader.set_link(follower, LinkBehavior { is_cut, ..LinkBehavior::default() });
-            follower.set_link(leader, LinkBehavior { is_cut, ..LinkBehavior::default() });
+            leader.set_link(
+                follower,
+                LinkBehavior {
+                    is_cut,
+                    ..LinkBehavior::default()
+                },
+            );
+            follower.set_link(
+                leader,
+                LinkBehavior {
+                    is_cut,
+                    ..LinkBehavior::default()
+                },
+            );
         }
     };
 
@@ -48,12 +60,28 @@ async fn pause_leader<T>(
 async fn names_the_old_holder() -> [bool; 2] {
     let cluster = Scenario::start_with_split_keys(3, Vec::new()).await;
     let leader = cluster.nodes_with_role(b"", "leader")[0];
-    let endpoint = Connector::endpoint(&cluster.machines[leader].addr(ETCD_PORT)).expect("an address");
-    let etcd = KvClient::new(Connector::default().connect(&endpoint).await.expect("connected"));
+    let endpoint =
+        Connector::endpoint(&cluster.machines[leader].addr(ETCD_PORT)).expect("an address");
+    let etcd = KvClient::new(
+        Connector::default()
+            .connect(&endpoint)
+            .await
+            .expect("connected"),
+    );
 
     let range = async || {
-        let request = RangeRequest { key: "lock".into(), ..Default::default() };
-        etcd.clone().range(request).await.expect("read").into_inner().kvs[0].value == "old"
+        let request = RangeRequest {
+            key: "lock".into(),
+            ..Default::default()
+        };
+        etcd.clone()
+            .range(request)
+            .await
+            .expect("read")
+            .into_inner()
+            .kvs[0]
+            .value
+            == "old"
     };
     let transaction = async || {
         let is_old_holder = Compare {
@@ -62,15 +90,34 @@ async fn names_the_old_holder() -> [bool; 2] {
             target_union: Some(compare::TargetUnion::Value("old".into())),
             ..Default::default()
         };
-        let request = TxnRequest { compare: vec![is_old_holder], ..Default::default() };
-        etcd.clone().txn(request).await.expect("executed").into_inner().succeeded
+        let request = TxnRequest {
+            compare: vec![is_old_holder],
+            ..Default::default()
+        };
+        etcd.clone()
+            .txn(request)
+            .await
+            .expect("executed")
+            .into_inner()
+            .succeeded
     };
     let ask = async || <[bool; 2]>::from(tokio::join!(range(), transaction()));
 
-    cluster.client().await.put("lock", "old").await.expect("written");
+    cluster
+        .client()
+        .await
+        .put("lock", "old")
+        .await
+        .expect("written");
     assert_eq!(ask().await, [true, true]);
-    let hand_over =
-        async { cluster.client_of((leader + 1) % 3).await.put("lock", "new").await.expect("written") };
+    let hand_over = async {
+        cluster
+            .client_of((leader + 1) % 3)
+            .await
+            .put("lock", "new")
+            .await
+            .expect("written")
+    };
     pause_leader(&cluster, b"", hand_over, ask()).await
 }
 
@@ -92,7 +139,12 @@ async fn next_value(client: &Client, since: Timestamp) -> Bytes {
     let options = SubscribeOptions::prefix("x").since(Since::Timestamp(since));
     let mut deliveries = client.subscribe(options).expect("valid options");
     loop {
-        if let ChangeEvent::Changes(changes) = deliveries.next().await.expect("open").expect("an event").event
+        if let ChangeEvent::Changes(changes) = deliveries
+            .next()
+            .await
+            .expect("open")
+            .expect("an event")
+            .event
         {
             return changes.changes[0].value.clone().expect("a put");
         }
@@ -108,12 +160,22 @@ async fn add_after_a_put() -> (i64, Bytes) {
     let leader = cluster.nodes_with_role(&start, "leader")[0];
     let oracle = cluster.nodes_with_role(b"", "leader")[0];
     let followers = cluster.nodes_with_role(&start, "follower");
-    assert!(oracle != leader && !followers.contains(&oracle), "the old leader must still get timestamps");
+    assert!(
+        oracle != leader && !followers.contains(&oracle),
+        "the old leader must still get timestamps"
+    );
 
     let client = cluster.client_of(leader).await;
     client.put("x", "0").await.expect("written");
     let since = client.timestamp().await.expect("a timestamp");
-    let put = async { cluster.client_of(oracle).await.put("x", "100").await.expect("written") };
+    let put = async {
+        cluster
+            .client_of(oracle)
+            .await
+            .put("x", "100")
+            .await
+            .expect("written")
+    };
     let add = client.transact(async |txn| {
         let value = txn.get("x").await?.expect("the key exists").counter()?;
         txn.put("x", (value + 1).to_string())

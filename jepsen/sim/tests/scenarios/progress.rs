@@ -22,7 +22,8 @@ async fn commit_and_receive(client: &Client, deliveries: &mut ChangeStream) -> R
     });
     let commit_ts = committed.await?.commit_ts;
     while let Some(delivery) = deliveries.next().await {
-        if matches!(delivery?.event, ChangeEvent::Changes(changes) if changes.commit_ts >= commit_ts) {
+        if matches!(delivery?.event, ChangeEvent::Changes(changes) if changes.commit_ts >= commit_ts)
+        {
             return Ok(());
         }
     }
@@ -34,8 +35,12 @@ impl Scenario {
     pub async fn check_progress(&self, start_fault: impl AsyncFnOnce()) -> Result<(), String> {
         let client = self.client().await;
         let since = Since::Timestamp(client.timestamp().await.expect("a timestamp"));
-        let mut deliveries = client.subscribe(SubscribeOptions::all().since(since)).expect("valid options");
-        commit_and_receive(&client, &mut deliveries).await.expect("no fault yet");
+        let mut deliveries = client
+            .subscribe(SubscribeOptions::all().since(since))
+            .expect("valid options");
+        commit_and_receive(&client, &mut deliveries)
+            .await
+            .expect("no fault yet");
         let lease = client.leases().grant(MAX_GAP).await.expect("granted").id;
 
         start_fault().await;
@@ -43,10 +48,20 @@ impl Scenario {
         let keep_committing = async {
             let mut last_success = began;
             while last_success < began + OBSERVATION {
-                match timeout_at(last_success + MAX_GAP, commit_and_receive(&client, &mut deliveries)).await {
+                match timeout_at(
+                    last_success + MAX_GAP,
+                    commit_and_receive(&client, &mut deliveries),
+                )
+                .await
+                {
                     Ok(Ok(())) => last_success = Instant::now(),
                     Ok(Err(error)) if last_success.elapsed() < MAX_GAP => eprintln!("{error}"),
-                    _ => return Err(format!("no progress from {:?} after the fault", last_success - began)),
+                    _ => {
+                        return Err(format!(
+                            "no progress from {:?} after the fault",
+                            last_success - began
+                        ));
+                    }
                 }
                 sleep(SECOND).await;
             }

@@ -24,7 +24,11 @@ const SCHEDULE: ScheduleOptions = ScheduleOptions {
     allow_unfinished: false,
 };
 
-async fn restart_with_short_retention(cluster: &Scenario, node: usize, configure: fn(&mut NodeConfig)) {
+async fn restart_with_short_retention(
+    cluster: &Scenario,
+    node: usize,
+    configure: fn(&mut NodeConfig),
+) {
     cluster.kill(node);
     sleep(3 * SECOND).await;
     cluster.start_configured_node(node, |config| {
@@ -48,7 +52,11 @@ async fn start(nodes: usize) -> Scenario {
 /// Overwrites a key in each shard. Returns a timestamp after these writes.
 async fn write(client: &Client) -> Timestamp {
     for key in ["k/1", "k/2"] {
-        let value = format!(r#"{{"team": "{}", "more": "{}"}}"#, rand::random::<u64>(), "x".repeat(2000));
+        let value = format!(
+            r#"{{"team": "{}", "more": "{}"}}"#,
+            rand::random::<u64>(),
+            "x".repeat(2000)
+        );
         client.put(key, value).await.expect("written");
     }
     client.timestamp().await.expect("a timestamp")
@@ -57,14 +65,22 @@ async fn write(client: &Client) -> Timestamp {
 /// Lets time pass between two writes, and waits for the garbage collection. Returns a timestamp after the writes.
 async fn pass(client: &Client, time: Duration) -> Timestamp {
     let later = Timestamp::from_ms(write(client).await.ms() + time.as_millis() as u64);
-    client.connection().advance_time_past(later).await.expect("advanced");
+    client
+        .connection()
+        .advance_time_past(later)
+        .await
+        .expect("advanced");
     let written = write(client).await;
     sleep(3 * SECOND).await;
     written
 }
 
 async fn has_changes_after(client: &Client, ts: Timestamp) -> bool {
-    match client.connection().count_changes_after(&[KeyRange::all()], ts).await {
+    match client
+        .connection()
+        .count_changes_after(&[KeyRange::all()], ts)
+        .await
+    {
         Err(error) if error.kind == ErrorKind::TooOld => false,
         counted => counted.map(|_| true).expect("counted"),
     }
@@ -76,16 +92,31 @@ async fn assert_released(client: &Client) {
     let before = write(client).await;
     pass(client, HOUR).await;
     assert!(!has_changes_after(client, before).await);
-    assert_eq!(client.get_at("k/2", before).await.expect_err("deleted").kind, ErrorKind::TooOld);
+    assert_eq!(
+        client
+            .get_at("k/2", before)
+            .await
+            .expect_err("deleted")
+            .kind,
+        ErrorKind::TooOld
+    );
 }
 
 async fn run_schedule(client: &Client, location: &BackupLocation, progress: ReportProgress<'_>) {
-    kvorum_backup_tool::create_scheduled(client, location, SCHEDULE, progress).await.expect("backed up");
+    kvorum_backup_tool::create_scheduled(client, location, SCHEDULE, progress)
+        .await
+        .expect("backed up");
 }
 
 fn reported_gaps(cluster: &Scenario) -> Vec<String> {
-    let problems = cluster.probes().into_iter().flat_map(|probe| probe.status.problems);
-    problems.filter(|problem| problem.kind == "backup_gap").map(|problem| problem.message).collect()
+    let problems = cluster
+        .probes()
+        .into_iter()
+        .flat_map(|probe| probe.status.problems);
+    problems
+        .filter(|problem| problem.kind == "backup_gap")
+        .map(|problem| problem.message)
+        .collect()
 }
 
 #[test]
@@ -113,19 +144,32 @@ fn every_moment_since_the_first_backup_can_be_restored() {
             moments.push((pass(&client, HOUR).await, rows(&client).await));
         }
         let by_hand = BackupOptions::new(BackupKind::Full);
-        kvorum_backup_tool::create(BackupSource::Cluster(&client), &location, by_hand, NO_PROGRESS)
-            .await
-            .expect("created");
+        kvorum_backup_tool::create(
+            BackupSource::Cluster(&client),
+            &location,
+            by_hand,
+            NO_PROGRESS,
+        )
+        .await
+        .expect("created");
         let last = pass(&client, HOUR).await;
         run_schedule(&client, &location, NO_PROGRESS).await;
         sleep(3 * SECOND).await;
-        assert!(!has_changes_after(&client, moments[11].0).await, "the changes in the backups are released");
+        assert!(
+            !has_changes_after(&client, moments[11].0).await,
+            "the changes in the backups are released"
+        );
         moments.push((last, rows(&client).await));
-        assert_eq!(kvorum_backup_tool::gaps(&kvorum_backup_tool::list(&location).await.expect("listed")), []);
+        assert_eq!(
+            kvorum_backup_tool::gaps(&kvorum_backup_tool::list(&location).await.expect("listed")),
+            []
+        );
         assert!(reported_gaps(&cluster).is_empty());
         for (at, expected) in moments {
             client.delete_prefix("k/").await.expect("deleted");
-            restore(&client, &location, Some(at), NO_PROGRESS).await.expect("restored");
+            restore(&client, &location, Some(at), NO_PROGRESS)
+                .await
+                .expect("restored");
             assert!(rows(&client).await == expected, "{at}");
         }
     });
@@ -143,9 +187,15 @@ async fn outlive_a_schedule(configure: fn(&mut NodeConfig), time: Duration, stat
 
     restart_with_short_retention(&cluster, 2, configure).await;
     pass(&client, time).await;
-    assert_eq!(client.connection().protections().await.expect("listed")[0].state, state);
+    assert_eq!(
+        client.connection().protections().await.expect("listed")[0].state,
+        state
+    );
     assert!(!has_changes_after(&client, first).await);
-    assert_eq!(client.get_at("k/2", first).await.expect_err("deleted").kind, ErrorKind::TooOld);
+    assert_eq!(
+        client.get_at("k/2", first).await.expect_err("deleted").kind,
+        ErrorKind::TooOld
+    );
     assert!(reported_gaps(&cluster)[0].contains("until its next full backup"));
 
     restart_with_short_retention(&cluster, 2, |_| {}).await;
@@ -171,14 +221,26 @@ fn the_protection_of_a_dead_schedule_expires() {
 #[test]
 #[ignore = "slow: run scripts/test --full"]
 fn the_protection_of_a_dead_schedule_is_revoked_at_the_limit_of_any_node() {
-    run(|| outlive_a_schedule(|config| config.changelog.protected_bytes = Some(12_000), HOUR, "revoked"));
+    run(|| {
+        outlive_a_schedule(
+            |config| config.changelog.protected_bytes = Some(12_000),
+            HOUR,
+            "revoked",
+        )
+    });
 }
 
 #[test]
 #[ignore = "slow: run scripts/test --all"]
 fn the_protection_of_a_dead_schedule_is_revoked_before_any_disk_is_full() {
     // The disk has 16 GiB, so it is low on space, but not full.
-    run(|| outlive_a_schedule(|config| config.min_free_disk_bytes = Some(12 << 30), HOUR, "revoked"));
+    run(|| {
+        outlive_a_schedule(
+            |config| config.min_free_disk_bytes = Some(12 << 30),
+            HOUR,
+            "revoked",
+        )
+    });
 }
 
 #[test]
@@ -189,16 +251,33 @@ fn an_index_build_outlasts_the_retention_and_a_restart() {
         // The scan halts at this row.
         client.put("k/0", r#"{"team": 7}"#).await.expect("written");
         for name in ["built", "dropped"] {
-            let index =
-                IndexSpec::new(name, IndexKind::Value).on("$.team:string").on_error(RowErrorPolicy::Halt);
+            let index = IndexSpec::new(name, IndexKind::Value)
+                .on("$.team:string")
+                .on_error(RowErrorPolicy::Halt);
             client.indexes().create(index).await.expect("created");
         }
         sleep(2 * SECOND).await;
         pass(&client, HOUR).await;
-        assert_eq!(client.connection().protections().await.expect("listed").len(), 2);
-        client.connection().drop_index("dropped").await.expect("dropped");
+        assert_eq!(
+            client
+                .connection()
+                .protections()
+                .await
+                .expect("listed")
+                .len(),
+            2
+        );
+        client
+            .connection()
+            .drop_index("dropped")
+            .await
+            .expect("dropped");
         restart_with_short_retention(&cluster, 0, |_| {}).await;
-        client.indexes().resume("built", HaltedRow::Skip).await.expect("resumed");
+        client
+            .indexes()
+            .resume("built", HaltedRow::Skip)
+            .await
+            .expect("resumed");
         sleep(15 * SECOND).await;
         let page = client.query("built").page().await.expect("queried");
         assert_eq!((page.version, page.items.len()), (1, 2));
@@ -221,7 +300,11 @@ impl Target for SlowTarget {
 
     async fn write(&mut self, batch: &mut SinkBatch<'_>) -> Result<()> {
         while let Some(events) = batch.next_events().await? {
-            self.0.acquire_many(events.len() as u32).await.expect("it is open").forget();
+            self.0
+                .acquire_many(events.len() as u32)
+                .await
+                .expect("it is open")
+                .forget();
         }
         Ok(())
     }
@@ -237,8 +320,12 @@ fn the_snapshot_of_a_sink_outlasts_the_retention_and_a_restart() {
         let client = start(1).await.client().await;
         write(&client).await;
         let permits = Arc::new(Semaphore::new(0));
-        let start_sink =
-            |name| client.sink(name, Box::new(SlowTarget(permits.clone()))).start().expect("valid");
+        let start_sink = |name| {
+            client
+                .sink(name, Box::new(SlowTarget(permits.clone())))
+                .start()
+                .expect("valid")
+        };
         for name in ["copied", "dropped"] {
             let sink = start_sink(name);
             sleep(SECOND).await;
@@ -248,8 +335,14 @@ fn the_snapshot_of_a_sink_outlasts_the_retention_and_a_restart() {
         let written = pass(&client, HOUR).await;
         permits.add_permits(100);
         let sink = start_sink("copied");
-        sink.wait_for(written, 10 * SECOND).await.expect("the sink catches up");
-        assert_eq!(permits.available_permits(), 100 - 6, "two rows, and four changes");
+        sink.wait_for(written, 10 * SECOND)
+            .await
+            .expect("the sink catches up");
+        assert_eq!(
+            permits.available_permits(),
+            100 - 6,
+            "two rows, and four changes"
+        );
         sleep(3 * SECOND).await;
         assert_released(&client).await;
     });

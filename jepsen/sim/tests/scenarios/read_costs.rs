@@ -35,26 +35,41 @@ fn a_leader_asks_one_follower_for_its_vote_and_changes_to_the_other_if_that_is_s
         for silent in [None, Some(followers[0]), Some(followers[1])] {
             for &follower in &followers {
                 let is_cut = silent == Some(follower);
-                leader
-                    .set_link(cluster.machines[follower], LinkBehavior { is_cut, ..LinkBehavior::default() });
+                leader.set_link(
+                    cluster.machines[follower],
+                    LinkBehavior {
+                        is_cut,
+                        ..LinkBehavior::default()
+                    },
+                );
             }
             leader.take_work();
             for _ in 0..GETS {
                 client.get("a").await.expect("read");
             }
             let queries = leader.take_work()["vote_queries"];
-            assert!((GETS..GETS * 3 / 2).contains(&queries), "{queries} queries; silent: {silent:?}");
+            assert!(
+                (GETS..GETS * 3 / 2).contains(&queries),
+                "{queries} queries; silent: {silent:?}"
+            );
         }
     });
 }
 
 #[test]
-fn in_the_default_cluster_puts_and_gets_need_one_round_trip_and_a_hibernating_shard_needs_no_query() {
+fn in_the_default_cluster_puts_and_gets_need_one_round_trip_and_a_hibernating_shard_needs_no_query()
+{
     run_with_tick(SECOND / 500, || async {
         let cluster = Scenario::start_with_split_keys(3, Vec::new()).await;
         for from in &cluster.machines {
             for to in cluster.machines.iter().filter(|to| *to != from) {
-                from.set_link(*to, LinkBehavior { latency: ROUND_TRIP / 2, ..LinkBehavior::default() });
+                from.set_link(
+                    *to,
+                    LinkBehavior {
+                        latency: ROUND_TRIP / 2,
+                        ..LinkBehavior::default()
+                    },
+                );
             }
         }
         let vote_queries = || -> u64 {
@@ -66,15 +81,30 @@ fn in_the_default_cluster_puts_and_gets_need_one_round_trip_and_a_hibernating_sh
         };
 
         for role in ["leader", "follower"] {
-            let client = cluster.client_of(cluster.nodes_with_role(b"", role)[0]).await;
-            assert_eq!(round_trips(async || client.put("a", "1").await).await, 1, "a put");
-            assert_eq!(round_trips(async || client.get("a").await).await, 1, "a get at the {role}");
+            let client = cluster
+                .client_of(cluster.nodes_with_role(b"", role)[0])
+                .await;
+            assert_eq!(
+                round_trips(async || client.put("a", "1").await).await,
+                1,
+                "a put"
+            );
+            assert_eq!(
+                round_trips(async || client.get("a").await).await,
+                1,
+                "a get at the {role}"
+            );
         }
 
         assert!(vote_queries() > 0);
 
         // Background tasks, such as garbage collection, wake the shard from time to time.
-        let hibernates = || cluster.probes().iter().all(|probe| probe.status.replicas[0].hibernating);
+        let hibernates = || {
+            cluster
+                .probes()
+                .iter()
+                .all(|probe| probe.status.replicas[0].hibernating)
+        };
         let mut hibernated_s = 0;
         for _ in 0..60 {
             let has_hibernated = hibernates();
@@ -85,6 +115,9 @@ fn in_the_default_cluster_puts_and_gets_need_one_round_trip_and_a_hibernating_sh
                 hibernated_s += 1;
             }
         }
-        assert!(hibernated_s >= 10, "the shard has hibernated for only {hibernated_s} s");
+        assert!(
+            hibernated_s >= 10,
+            "the shard has hibernated for only {hibernated_s} s"
+        );
     });
 }

@@ -9,7 +9,11 @@ use crate::support::{SECOND, Scenario, run};
 
 async fn write_all_shards(client: &Client) {
     for key in ["a", "n", "z"] {
-        client.with_deadline(6 * SECOND).add(key, 1).await.expect("the shard serves after an election");
+        client
+            .with_deadline(6 * SECOND)
+            .add(key, 1)
+            .await
+            .expect("the shard serves after an election");
     }
 }
 
@@ -25,7 +29,10 @@ async fn replace_all_nodes(nodes: usize) {
         // A restart must not make the new node forget that it is one.
         for _ in 0..2 {
             sleep(5 * SECOND).await;
-            assert_eq!((cluster.ready_nodes(), tolerated((node + 1) % nodes)), (nodes - 1, Some(0)));
+            assert_eq!(
+                (cluster.ready_nodes(), tolerated((node + 1) % nodes)),
+                (nodes - 1, Some(0))
+            );
             cluster.kill(node);
             cluster.start_node(node);
         }
@@ -48,22 +55,37 @@ fn an_empty_node_also_waits_for_the_replicas_that_go_to_other_nodes() {
 #[test]
 fn a_node_that_has_missed_a_split_is_not_ready_without_the_new_shard() {
     run(|| async {
-        let cluster = Scenario::start_with_config(3, |config| config.timing.log_backlog_bytes = 0).await;
+        let cluster =
+            Scenario::start_with_config(3, |config| config.timing.log_backlog_bytes = 0).await;
         let client = cluster.client().await;
         cluster.kill(2);
         write_all_shards(&client).await;
         sleep(3 * SECOND).await;
         let shard = client.connection().cached_shard(b"z").expect("a shard").0;
-        let what = Some(What::SplitShard(SplitShard { shard, at: Some("x".into()) }));
+        let what = Some(What::SplitShard(SplitShard {
+            shard,
+            at: Some("x".into()),
+        }));
         let mut service = cluster.service(0).await;
-        service.change_placement(ChangePlacementRequest { what, dry_run: false }).await.expect("split");
+        service
+            .change_placement(ChangePlacementRequest {
+                what,
+                dry_run: false,
+            })
+            .await
+            .expect("split");
         // The node then receives the old shard in a snapshot.
         for _ in 0..400 {
             client.add("n", 1).await.expect("written");
         }
         cluster.start_node(2);
         cluster.wait_until_ready().await;
-        let replicas = Vec::from_iter(cluster.probes().iter().map(|probe| probe.status.replicas.len()));
+        let replicas = Vec::from_iter(
+            cluster
+                .probes()
+                .iter()
+                .map(|probe| probe.status.replicas.len()),
+        );
         assert_eq!(replicas[2], replicas[0]);
         cluster.kill(0);
         write_all_shards(&client).await;

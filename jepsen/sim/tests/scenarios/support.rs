@@ -41,14 +41,28 @@ pub fn run_with_tick<F: Future<Output = ()> + 'static>(tick: Duration, scenario:
             "--include-ignored",
             std::thread::current().name().expect("the name of the test"),
         ]);
-        let output =
-            test.env(IS_ALONE, "1").stderr(std::process::Stdio::inherit()).output().expect("it starts");
+        let output = test
+            .env(IS_ALONE, "1")
+            .stderr(std::process::Stdio::inherit())
+            .output()
+            .expect("it starts");
         let text = String::from_utf8_lossy(&output.stdout);
-        return assert!(output.status.success() && text.contains(" 1 passed"), "{text}");
+        return assert!(
+            output.status.success() && text.contains(" 1 passed"),
+            "{text}"
+        );
     }
     let seed = std::env::var("SEED").map_or(1, |seed| seed.parse().expect("a number"));
     let log = std::env::var("KVORUM_LOG").ok();
-    let report = simulate(WorldOptions { seed, tick, time_limit: 900 * SECOND, log }, scenario);
+    let report = simulate(
+        WorldOptions {
+            seed,
+            tick,
+            time_limit: 900 * SECOND,
+            log,
+        },
+        scenario,
+    );
     assert_eq!((report.output, report.panics), (Some(()), Vec::new()));
 }
 
@@ -96,12 +110,25 @@ impl Scenario {
         configure: fn(&mut NodeConfig),
     ) -> Self {
         let probes = Rc::new(RefCell::new(vec![NodeProbe::default(); nodes]));
-        let cluster =
-            Self { machines: (0..nodes).map(|_| Machine::add()).collect(), max_requests, configure, probes };
+        let cluster = Self {
+            machines: (0..nodes).map(|_| Machine::add()).collect(),
+            max_requests,
+            configure,
+            probes,
+        };
         (0..nodes).for_each(|node| cluster.start_node(node));
         sleep(SECOND).await;
-        let request = InitRequest { nodes: cluster.addresses(), split_keys, ..Default::default() };
-        cluster.service(0).await.init(request).await.expect("a cluster");
+        let request = InitRequest {
+            nodes: cluster.addresses(),
+            split_keys,
+            ..Default::default()
+        };
+        cluster
+            .service(0)
+            .await
+            .init(request)
+            .await
+            .expect("a cluster");
         cluster.wait_until_ready().await;
         cluster
     }
@@ -128,11 +155,17 @@ impl Scenario {
             let node = Node::start(config).await.expect("the node starts");
             let gateway = node.handle().gateway;
             loop {
-                let of_calls = Purpose::ALL.into_iter().filter(|purpose| *purpose != Purpose::Connections);
+                let of_calls = Purpose::ALL
+                    .into_iter()
+                    .filter(|purpose| *purpose != Purpose::Connections);
                 probes.borrow_mut()[at] = NodeProbe {
                     status: gateway.status(),
-                    tasks: tokio::runtime::Handle::current().metrics().num_alive_tasks(),
-                    reserved_bytes: of_calls.map(|purpose| gateway.memory().used_bytes(purpose)).sum(),
+                    tasks: tokio::runtime::Handle::current()
+                        .metrics()
+                        .num_alive_tasks(),
+                    reserved_bytes: of_calls
+                        .map(|purpose| gateway.memory().used_bytes(purpose))
+                        .sum(),
                 };
                 sleep(Duration::from_millis(47)).await;
             }
@@ -149,7 +182,11 @@ impl Scenario {
     }
 
     pub fn ready_nodes(&self) -> usize {
-        self.probes.borrow().iter().filter(|probe| probe.status.state == "serving").count()
+        self.probes
+            .borrow()
+            .iter()
+            .filter(|probe| probe.status.state == "serving")
+            .count()
     }
 
     pub async fn wait_until_ready(&self) {
@@ -160,27 +197,46 @@ impl Scenario {
 
     pub async fn service(&self, at: usize) -> ClusterClient<Channel> {
         let endpoint = Connector::endpoint(&self.addresses()[at]).expect("an address");
-        ClusterClient::new(Connector::default().connect(&endpoint).await.expect("connected"))
+        ClusterClient::new(
+            Connector::default()
+                .connect(&endpoint)
+                .await
+                .expect("connected"),
+        )
     }
 
     pub async fn pause_placement(&self) {
-        let what = Some(What::Settings(PlacementSettings { max_moves: Some(0), ..Default::default() }));
+        let what = Some(What::Settings(PlacementSettings {
+            max_moves: Some(0),
+            ..Default::default()
+        }));
         self.service(0)
             .await
-            .change_placement(ChangePlacementRequest { what, dry_run: false })
+            .change_placement(ChangePlacementRequest {
+                what,
+                dry_run: false,
+            })
             .await
             .expect("paused");
     }
 
     /// Returns a client with the default deadline.
     pub async fn client(&self) -> Client {
-        Client::builder().endpoints(self.addresses()).connect().await.expect("connected")
+        Client::builder()
+            .endpoints(self.addresses())
+            .connect()
+            .await
+            .expect("connected")
     }
 
     /// Returns a client that reads from the node `at` if it can.
     pub async fn client_of(&self, at: usize) -> Client {
         let builder = Client::builder().endpoints([self.addresses().remove(at)]);
-        builder.prefer_node(NodeId(at as u64 + 1)).connect().await.expect("connected")
+        builder
+            .prefer_node(NodeId(at as u64 + 1))
+            .connect()
+            .await
+            .expect("connected")
     }
 
     /// Returns the nodes whose replica of the shard with the first key `start` has this role.
@@ -197,6 +253,9 @@ impl Scenario {
     }
 
     pub fn addresses(&self) -> Vec<String> {
-        self.machines.iter().map(|machine| machine.addr(7400)).collect()
+        self.machines
+            .iter()
+            .map(|machine| machine.addr(7400))
+            .collect()
     }
 }

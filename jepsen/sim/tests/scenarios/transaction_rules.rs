@@ -12,7 +12,10 @@ use tokio::time::{Instant, sleep};
 use crate::support::{SECOND, Scenario, run};
 
 async fn write_keys(client: &Client, keys: &[&str]) -> kvorum_client::Result<()> {
-    client.transact(async |txn| keys.iter().try_for_each(|key| txn.put(key, "value"))).await.map(drop)
+    client
+        .transact(async |txn| keys.iter().try_for_each(|key| txn.put(key, "value")))
+        .await
+        .map(drop)
 }
 
 async fn duration_of_writes(client: &Client, keys: &[&str]) -> Duration {
@@ -27,7 +30,9 @@ async fn start_three_shards() -> (Scenario, Client) {
     sleep(10 * SECOND).await;
     cluster.pause_placement().await;
     let client = cluster.client().await;
-    write_keys(&client, &["a", "h", "p"]).await.expect("committed");
+    write_keys(&client, &["a", "h", "p"])
+        .await
+        .expect("committed");
     sleep(SECOND).await;
     (cluster, client)
 }
@@ -37,17 +42,25 @@ fn a_slow_shard_and_the_transactions_that_it_blocks_delay_no_others() {
     run(|| async {
         let (cluster, client) = start_three_shards().await;
         let usual = duration_of_writes(&client, &["a/0", "h/0"]).await;
-        let leader_of = |start: &str| cluster.nodes_with_role(&user_key(start.as_bytes()), "leader")[0];
+        let leader_of =
+            |start: &str| cluster.nodes_with_role(&user_key(start.as_bytes()), "leader")[0];
         let oracle = cluster.nodes_with_role(b"", "leader")[0];
         // The other shards keep a fast majority and a fast oracle without this node.
-        let slow_start =
-            ["h", "p"].into_iter().find(|start| ![oracle, leader_of("")].contains(&leader_of(start)));
+        let slow_start = ["h", "p"]
+            .into_iter()
+            .find(|start| ![oracle, leader_of("")].contains(&leader_of(start)));
         let slow_start = slow_start.expect("the leaders are spread");
         let fast_start = if slow_start == "h" { "p" } else { "h" };
         assert_ne!(leader_of(slow_start), leader_of(fast_start));
         let slow = cluster.machines[leader_of(slow_start)];
         for other in cluster.machines.iter().filter(|other| **other != slow) {
-            slow.set_link(*other, LinkBehavior { latency: SECOND / 4, ..LinkBehavior::default() });
+            slow.set_link(
+                *other,
+                LinkBehavior {
+                    latency: SECOND / 4,
+                    ..LinkBehavior::default()
+                },
+            );
         }
 
         // The first transaction keeps its locks in the fast shards while it waits for the slow one. The second one waits
@@ -64,7 +77,10 @@ fn a_slow_shard_and_the_transactions_that_it_blocks_delay_no_others() {
             )
         };
         let (holder, (blocked, free)) = tokio::join!(holder, others);
-        assert!(holder > SECOND / 2 && blocked > SECOND / 2, "{holder:?}, {blocked:?}");
+        assert!(
+            holder > SECOND / 2 && blocked > SECOND / 2,
+            "{holder:?}, {blocked:?}"
+        );
         assert!(free <= 2 * usual, "{free:?} instead of {usual:?}");
     });
 }
@@ -73,7 +89,9 @@ fn a_slow_shard_and_the_transactions_that_it_blocks_delay_no_others() {
 async fn a_snapshot_changes_afterwards() -> bool {
     let cluster = Scenario::start_with_split_keys(3, Vec::new()).await;
     let writer = cluster.client().await;
-    let reader = cluster.client_of(cluster.nodes_with_role(b"", "follower")[0]).await;
+    let reader = cluster
+        .client_of(cluster.nodes_with_role(b"", "follower")[0])
+        .await;
     let writes = join_all((0..4).map(async |_| {
         for _ in 0..50 {
             writer.add("a", 1).await.expect("added");
@@ -90,7 +108,12 @@ async fn a_snapshot_changes_afterwards() -> bool {
 
     let mut has_changed = false;
     for read in reads {
-        has_changed |= writer.get_many_at(["a"], read.at_ts).await.expect("read").records != read.records;
+        has_changed |= writer
+            .get_many_at(["a"], read.at_ts)
+            .await
+            .expect("read")
+            .records
+            != read.records;
     }
     has_changed
 }
@@ -119,8 +142,11 @@ async fn read_across_a_write(locks_first_key: bool) -> Vec<i64> {
     let client = cluster.client().await.with_deadline(30 * SECOND);
     let has_written = std::cell::Cell::new(false);
     let read = client.transact(async |txn| {
-        let mut records =
-            vec![if locks_first_key { txn.get_for_update("a").await? } else { txn.get("a").await? }];
+        let mut records = vec![if locks_first_key {
+            txn.get_for_update("a").await?
+        } else {
+            txn.get("a").await?
+        }];
         if !has_written.replace(true) {
             // A single command overtakes a lock after half of its time.
             let writer = client.with_deadline(SECOND);

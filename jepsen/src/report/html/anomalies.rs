@@ -36,17 +36,29 @@ pub(super) fn write(page: &mut String, results: &RunResults, history: &History) 
 fn draw(page: &mut String, anomaly: &Anomaly, history: &History) {
     let calls: Vec<ClientCall<'_>> = history
         .calls()
-        .filter(|call| call.indexes().iter().any(|index| anomaly.ops.contains(index)))
+        .filter(|call| {
+            call.indexes()
+                .iter()
+                .any(|index| anomaly.ops.contains(index))
+        })
         .collect();
     let shown = &calls[..calls.len().min(MAX_OPERATIONS)];
     let Some(first) = shown.first() else { return };
     let begin_ns = first.invoke.time_ns;
-    let known_end = shown.iter().filter_map(|call| call.complete).map(|op| op.time_ns).max();
+    let known_end = shown
+        .iter()
+        .filter_map(|call| call.complete)
+        .map(|op| op.time_ns)
+        .max();
     let end_ns = known_end.unwrap_or(begin_ns).max(begin_ns + 1000);
-    let x =
-        |ns: u64| 10.0 + (WIDTH - 20.0) * ((ns.min(end_ns) - begin_ns) as f64 / (end_ns - begin_ns) as f64);
+    let x = |ns: u64| {
+        10.0 + (WIDTH - 20.0) * ((ns.min(end_ns) - begin_ns) as f64 / (end_ns - begin_ns) as f64)
+    };
     let height = ROW * shown.len() as f64 + 18.0;
-    put(page, format_args!("<svg class=\"fit\" viewBox=\"0 0 {WIDTH} {height:.0}\">"));
+    put(
+        page,
+        format_args!("<svg class=\"fit\" viewBox=\"0 0 {WIDTH} {height:.0}\">"),
+    );
     for (row, call) in shown.iter().enumerate() {
         let y = ROW * row as f64;
         let from = x(call.invoke.time_ns);

@@ -35,7 +35,10 @@ pub fn page(results: &RunResults, history: &History) -> String {
     );
     summary(&mut page, results);
     anomalies::write(&mut page, results, history);
-    put(&mut page, format_args!("<h2>Latency and rate</h2>\n{LEGEND}"));
+    put(
+        &mut page,
+        format_args!("<h2>Latency and rate</h2>\n{LEGEND}"),
+    );
     plots::latency(&mut page, &scale, results, history);
     plots::rate(&mut page, &scale, results, history);
     faults(&mut page, results);
@@ -69,7 +72,13 @@ fn summary(page: &mut String, results: &RunResults) {
         Validity::Invalid => "The run shows behavior that a correct store never has.",
         Validity::Unknown => "The run proves neither correct nor incorrect behavior.",
     };
-    put(page, format_args!("<p>{meaning} Workload: {}.</p>\n", parameters.workload.about()));
+    put(
+        page,
+        format_args!(
+            "<p>{meaning} Workload: {}.</p>\n",
+            parameters.workload.about()
+        ),
+    );
     let crashed: Vec<String> = results.crashes.iter().map(CrashReport::to_string).collect();
     put(
         page,
@@ -82,8 +91,15 @@ fn summary(page: &mut String, results: &RunResults) {
             parameters.seconds
         ),
     );
-    let words = results.caveats.iter().chain(&results.verdict.notes).chain(&results.notes).chain(&crashed);
-    let items: String = words.map(|one| format!("<li>{}</li>", escaped(one))).collect();
+    let words = results
+        .caveats
+        .iter()
+        .chain(&results.verdict.notes)
+        .chain(&results.notes)
+        .chain(&crashed);
+    let items: String = words
+        .map(|one| format!("<li>{}</li>", escaped(one)))
+        .collect();
     if !items.is_empty() {
         put(page, format_args!("<ul>{items}</ul>\n"));
     }
@@ -98,7 +114,10 @@ fn faults(page: &mut String, results: &RunResults) {
                    (s)</th><th>nemesis</th><th>description</th></tr>\n",
     );
     for fault in &results.faults {
-        let error = fault.error.as_ref().map(|error| format!(" <b>not injected:</b> {}", escaped(error)));
+        let error = fault
+            .error
+            .as_ref()
+            .map(|error| format!(" <b>not injected:</b> {}", escaped(error)));
         put(
             page,
             format_args!(
@@ -125,7 +144,12 @@ fn tables(page: &mut String, results: &RunResults) {
         for count in [counts.ok, counts.fail, counts.info] {
             put(page, format_args!("<td class=\"n\">{count}</td>"));
         }
-        for ms in [latency.p50_ms, latency.p95_ms, latency.p99_ms, latency.max_ms] {
+        for ms in [
+            latency.p50_ms,
+            latency.p95_ms,
+            latency.p99_ms,
+            latency.max_ms,
+        ] {
             put(page, format_args!("<td class=\"n\">{ms:.1}</td>"));
         }
         page.push_str("</tr>\n");
@@ -134,13 +158,28 @@ fn tables(page: &mut String, results: &RunResults) {
     // Show each parameter with its name from `results.json`.
     if let Ok(serde_json::Value::Object(parameters)) = serde_json::to_value(&results.parameters) {
         for (name, value) in parameters {
-            let value = value.as_str().map_or_else(|| value.to_string(), str::to_owned);
-            put(page, format_args!("<tr><td>{}</td><td>{}</td></tr>\n", escaped(&name), escaped(&value)));
+            let value = value
+                .as_str()
+                .map_or_else(|| value.to_string(), str::to_owned);
+            put(
+                page,
+                format_args!(
+                    "<tr><td>{}</td><td>{}</td></tr>\n",
+                    escaped(&name),
+                    escaped(&value)
+                ),
+            );
         }
     }
     page.push_str("</table>\n<h2>Checker statistics</h2>\n<table>\n");
     for (name, count) in &results.verdict.stats {
-        put(page, format_args!("<tr><td>{}</td><td class=\"n\">{count}</td></tr>\n", escaped(name)));
+        put(
+            page,
+            format_args!(
+                "<tr><td>{}</td><td class=\"n\">{count}</td></tr>\n",
+                escaped(name)
+            ),
+        );
     }
     page.push_str("</table>\n");
 }

@@ -16,7 +16,10 @@ const DECADES: (i32, i32) = (-1, 5);
 
 /// Plots the latency of each operation over its start time, on a logarithmic scale.
 pub(super) fn latency(page: &mut String, scale: &Scale, results: &RunResults, history: &History) {
-    let slowest = history.calls().filter_map(|call| took_ms(&call)).fold(1.0, f64::max);
+    let slowest = history
+        .calls()
+        .filter_map(|call| took_ms(&call))
+        .fold(1.0, f64::max);
     let decades = DECADES.1.min(slowest.log10().ceil() as i32).max(1) - DECADES.0;
     let mut inside = String::new();
     let top = scale.bars(&mut inside, results, 4.0) + 6.0;
@@ -27,23 +30,45 @@ pub(super) fn latency(page: &mut String, scale: &Scale, results: &RunResults, hi
     scale.shade(&mut inside, results, top, bottom);
     for decade in DECADES.0..=DECADES.0 + decades {
         let ms = 10_f64.powi(decade);
-        let name = if ms < 1000.0 { format!("{ms} ms") } else { format!("{} s", ms / 1000.0) };
+        let name = if ms < 1000.0 {
+            format!("{ms} ms")
+        } else {
+            format!("{} s", ms / 1000.0)
+        };
         line(&mut inside, y(ms), &name);
     }
     scale.axis(&mut inside, top, bottom);
-    let every = history.calls().filter(ClientCall::is_ok).count().div_ceil(MAX_DOTS).max(1);
+    let every = history
+        .calls()
+        .filter(ClientCall::is_ok)
+        .count()
+        .div_ceil(MAX_DOTS)
+        .max(1);
     for (outcome, class) in OUTCOMES {
         let calls = history.calls().filter(|call| call.outcome() == outcome);
         let step = if outcome == OpType::Ok { every } else { 1 };
         let dots = calls.step_by(step).filter_map(|call| {
             let ms = took_ms(&call)?;
-            Some(format!("M{:.1} {:.1}h0", scale.x(call.invoke.time_ns), y(ms)))
+            Some(format!(
+                "M{:.1} {:.1}h0",
+                scale.x(call.invoke.time_ns),
+                y(ms)
+            ))
         });
-        put(&mut inside, format_args!("<path class=\"p{class}\" d=\"{}\"/>", dots.collect::<String>()));
+        put(
+            &mut inside,
+            format_args!(
+                "<path class=\"p{class}\" d=\"{}\"/>",
+                dots.collect::<String>()
+            ),
+        );
     }
     framed(page, bottom + 20.0, &inside);
     if every > 1 {
-        put(page, format_args!("<p class=\"dim\">One in {every} successful operations is shown.</p>\n"));
+        put(
+            page,
+            format_args!("<p class=\"dim\">One in {every} successful operations is shown.</p>\n"),
+        );
     }
 }
 
@@ -61,7 +86,13 @@ pub(super) fn rate(page: &mut String, scale: &Scale, results: &RunResults, histo
         counts
     };
     let lines = OUTCOMES.map(|(outcome, class)| (counted(outcome), class));
-    let max = lines.iter().flat_map(|(counts, _)| counts).copied().max().unwrap_or(0).max(1);
+    let max = lines
+        .iter()
+        .flat_map(|(counts, _)| counts)
+        .copied()
+        .max()
+        .unwrap_or(0)
+        .max(1);
     let top = 8.0;
     let bottom = 128.0;
     let y = |count: u32| bottom - (bottom - top) * f64::from(count) / f64::from(max);
@@ -72,11 +103,18 @@ pub(super) fn rate(page: &mut String, scale: &Scale, results: &RunResults, histo
     scale.axis(&mut inside, top, bottom);
     for (counts, class) in lines {
         let points = counts.iter().enumerate().map(|(second, count)| {
-            format!("{:.1},{:.1} ", scale.x(second as u64 * 1_000_000_000 + 500_000_000), y(*count))
+            format!(
+                "{:.1},{:.1} ",
+                scale.x(second as u64 * 1_000_000_000 + 500_000_000),
+                y(*count)
+            )
         });
         put(
             &mut inside,
-            format_args!("<polyline class=\"l{class}\" points=\"{}\"/>", points.collect::<String>()),
+            format_args!(
+                "<polyline class=\"l{class}\" points=\"{}\"/>",
+                points.collect::<String>()
+            ),
         );
     }
     framed(page, bottom + 20.0, &inside);
@@ -100,5 +138,8 @@ fn line(page: &mut String, y: f64, name: &str) {
 }
 
 fn framed(page: &mut String, height: f64, inside: &str) {
-    put(page, format_args!("<svg class=\"fit\" viewBox=\"0 0 {WIDTH} {height:.0}\">{inside}</svg>\n"));
+    put(
+        page,
+        format_args!("<svg class=\"fit\" viewBox=\"0 0 {WIDTH} {height:.0}\">{inside}</svg>\n"),
+    );
 }

@@ -23,13 +23,23 @@ impl Scale {
     /// Returns a scale as wide as the page. Its time range includes the whole history and all faults.
     pub(super) fn of(results: &RunResults, history: &History) -> Self {
         let last = history.ops().last().map_or(0, |op| op.time_ns);
-        let end_ns = results.faults.iter().map(|fault| fault.end_ns).fold(last, u64::max);
-        Self { end_ns: end_ns.max(1), width: WIDTH }
+        let end_ns = results
+            .faults
+            .iter()
+            .map(|fault| fault.end_ns)
+            .fold(last, u64::max);
+        Self {
+            end_ns: end_ns.max(1),
+            width: WIDTH,
+        }
     }
 
     /// Returns a scale with the same time range and another width: `width` or [`WIDTH`], whichever is larger.
     pub(super) fn wide(self, width: f64) -> Self {
-        Self { width: width.max(WIDTH), ..self }
+        Self {
+            width: width.max(WIDTH),
+            ..self
+        }
     }
 
     pub(super) fn x(&self, ns: u64) -> f64 {
@@ -40,8 +50,13 @@ impl Scale {
     pub(super) fn axis(&self, page: &mut String, top: f64, bottom: f64) {
         let max_steps = ((self.width - LEFT) / 90.0).max(1.0);
         let whole = self.end_ns as f64 / 1e9;
-        let steps = [0.1, 0.2, 0.5, 1.0, 2.0, 5.0, 10.0, 20.0, 60.0, 120.0, 300.0, 600.0, 1800.0, 3600.0];
-        let step = steps.into_iter().find(|step| whole / step <= max_steps).unwrap_or(7200.0);
+        let steps = [
+            0.1, 0.2, 0.5, 1.0, 2.0, 5.0, 10.0, 20.0, 60.0, 120.0, 300.0, 600.0, 1800.0, 3600.0,
+        ];
+        let step = steps
+            .into_iter()
+            .find(|step| whole / step <= max_steps)
+            .unwrap_or(7200.0);
         let mut at = 0.0;
         while at <= whole {
             let x = self.x((at * 1e9) as u64);

@@ -23,7 +23,13 @@ fn history() -> History {
         lost.clone(),
         lost.info("late"),
     ];
-    History::new(ops.into_iter().zip(0..).map(|(op, index)| at(op, index)).collect()).unwrap()
+    History::new(
+        ops.into_iter()
+            .zip(0..)
+            .map(|(op, index)| at(op, index))
+            .collect(),
+    )
+    .unwrap()
 }
 
 fn invalid() -> RunResults {
@@ -71,15 +77,23 @@ fn anomalies_are_shown_with_their_operations_and_the_page_is_self_contained() {
 #[test]
 fn every_opened_element_is_closed() {
     let page = page(&invalid(), &history());
-    for element in ["svg", "table", "section", "div", "ul", "tr", "td", "text", "title", "pre"] {
-        let opened =
-            page.matches(&format!("<{element}>")).count() + page.matches(&format!("<{element} ")).count();
-        assert_eq!(opened, page.matches(&format!("</{element}>")).count(), "{element}");
+    for element in [
+        "svg", "table", "section", "div", "ul", "tr", "td", "text", "title", "pre",
+    ] {
+        let opened = page.matches(&format!("<{element}>")).count()
+            + page.matches(&format!("<{element} ")).count();
+        assert_eq!(
+            opened,
+            page.matches(&format!("</{element}>")).count(),
+            "{element}"
+        );
     }
 }
 
 #[test]
 fn an_empty_run_has_a_report() {
     let page = page(&sample(), &History::default());
-    assert!(page.contains(r#"<span class="verdict valid">valid</span>"#) && page.contains("</html>"));
+    assert!(
+        page.contains(r#"<span class="verdict valid">valid</span>"#) && page.contains("</html>")
+    );
 }

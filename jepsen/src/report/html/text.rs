@@ -44,32 +44,56 @@ pub(super) fn describe(call: &ClientCall<'_>) -> String {
         Some((end, _)) => format!("{}…", &value[..end]),
         None => value,
     };
-    let key = if call.key().is_empty() { String::new() } else { format!("{} ", call.key()) };
-    format!("#{} process {}: {} {key}{value}", call.invoke.index, call.invoke.process, call.f())
+    let key = if call.key().is_empty() {
+        String::new()
+    } else {
+        format!("{} ", call.key())
+    };
+    format!(
+        "#{} process {}: {} {key}{value}",
+        call.invoke.index,
+        call.invoke.process,
+        call.f()
+    )
 }
 
 fn shown(value: &OpValue) -> String {
     match value {
         OpValue::Nil => "nil".into(),
         OpValue::Int(number) => number.to_string(),
-        OpValue::Cas { old, new } => format!("{} → {new}", old.map_or("nil".into(), |old| old.to_string())),
+        OpValue::Cas { old, new } => format!(
+            "{} → {new}",
+            old.map_or("nil".into(), |old| old.to_string())
+        ),
         OpValue::List(elements) => list(elements),
         OpValue::Map(balances) => {
-            let each: Vec<String> =
-                balances.iter().map(|(account, balance)| format!("{account} {balance}")).collect();
+            let each: Vec<String> = balances
+                .iter()
+                .map(|(account, balance)| format!("{account} {balance}"))
+                .collect();
             each.join(", ")
         }
         OpValue::Transfer { from, to, amount } => format!("{amount} from {from} to {to}"),
         OpValue::Txn(steps) => steps.iter().map(step).collect::<Vec<_>>().join("; "),
-        OpValue::Subscription(subscription) if subscription.initial_scan => "scan, then changes".into(),
+        OpValue::Subscription(subscription) if subscription.initial_scan => {
+            "scan, then changes".into()
+        }
         OpValue::Subscription(_) => "changes from the start".into(),
         OpValue::Query(query) => {
-            let of = query.group.map_or("all".to_owned(), |group| format!("group {group}"));
-            let at_least = query.at_least.map(|at| format!(" at or after {at}")).unwrap_or_default();
+            let of = query
+                .group
+                .map_or("all".to_owned(), |group| format!("group {group}"));
+            let at_least = query
+                .at_least
+                .map(|at| format!(" at or after {at}"))
+                .unwrap_or_default();
             of + &at_least
         }
         OpValue::Results(found) => {
-            let each: Vec<String> = found.iter().map(|(name, number)| format!("{name} {number}")).collect();
+            let each: Vec<String> = found
+                .iter()
+                .map(|(name, number)| format!("{name} {number}"))
+                .collect();
             each.join(", ")
         }
         OpValue::Dump(dump) => format!("{} rows, {} stored", dump.rows.len(), dump.stored.len()),
@@ -79,25 +103,43 @@ fn shown(value: &OpValue) -> String {
 }
 
 fn of_saga(saga: &SagaValue) -> String {
-    let task =
-        |task: &TaskAttempt| format!("{} {} {}, fence {}", task.step, task.kind, task.attempt, task.fence);
+    let task = |task: &TaskAttempt| {
+        format!(
+            "{} {} {}, fence {}",
+            task.step, task.kind, task.attempt, task.fence
+        )
+    };
     match saga {
         SagaValue::Start(start) => format!("{} {}", start.saga, start.input),
-        SagaValue::Started { already } => (if *already { "already started" } else { "started" }).to_owned(),
+        SagaValue::Started { already } => (if *already {
+            "already started"
+        } else {
+            "started"
+        })
+        .to_owned(),
         SagaValue::Task(at) => task(at),
         SagaValue::Outcome(outcome) => format!("{outcome:?}"),
         SagaValue::Effect(effect) => {
             let refused = if effect.refused { ": refused" } else { "" };
-            format!("{} {}, fence {}{refused}", effect.step, effect.kind, effect.fence)
+            format!(
+                "{} {}, fence {}{refused}",
+                effect.step, effect.kind, effect.fence
+            )
         }
         SagaValue::Report(report) => {
-            format!("{}: {}", task(&report.task), report.output.as_deref().unwrap_or("failed"))
+            format!(
+                "{}: {}",
+                task(&report.task),
+                report.output.as_deref().unwrap_or("failed")
+            )
         }
         SagaValue::Reported { already: false, .. } => "recorded".to_owned(),
         SagaValue::Reported { recorded, .. } => format!("already recorded: {recorded}"),
         SagaValue::Intervene { action, step } => format!("{action} {step}"),
         SagaValue::Status(status) => status.clone(),
-        SagaValue::Read(read) => format!("{} {}, {} lines", read.saga, read.status, read.lines.len()),
+        SagaValue::Read(read) => {
+            format!("{} {}, {} lines", read.saga, read.status, read.lines.len())
+        }
         SagaValue::List(sagas) => format!("{} sagas", sagas.len()),
     }
 }

@@ -17,7 +17,10 @@ const MAX_WIDTH: f64 = 30_000.0;
 
 /// Writes the timeline of the whole run. Operations that prove an anomaly are marked.
 pub(super) fn write(page: &mut String, scale: &Scale, results: &RunResults, history: &History) {
-    let marked: HashSet<u64> = results.anomalies().flat_map(|anomaly| anomaly.ops.iter().copied()).collect();
+    let marked: HashSet<u64> = results
+        .anomalies()
+        .flat_map(|anomaly| anomaly.ops.iter().copied())
+        .collect();
     let chosen = chosen(history, &marked);
     let scale = scale.wide((scale.end_ns as f64 / 1e9 * PIXELS_PER_SECOND).min(MAX_WIDTH));
     let mut inside = String::new();
@@ -27,14 +30,21 @@ pub(super) fn write(page: &mut String, scale: &Scale, results: &RunResults, hist
     for call in &chosen {
         let begin_ns = call.invoke.time_ns;
         let end_ns = call.complete.map_or(scale.end_ns, |op| op.time_ns);
-        let row = rows.iter().position(|free| *free <= begin_ns).unwrap_or_else(|| {
-            rows.push(0);
-            rows.len() - 1
-        });
+        let row = rows
+            .iter()
+            .position(|free| *free <= begin_ns)
+            .unwrap_or_else(|| {
+                rows.push(0);
+                rows.len() - 1
+            });
         rows[row] = end_ns;
         let x = scale.x(begin_ns);
         let end = scale.x(end_ns);
-        let mark = if call.indexes().iter().any(|index| marked.contains(index)) { " mark" } else { "" };
+        let mark = if call.indexes().iter().any(|index| marked.contains(index)) {
+            " mark"
+        } else {
+            ""
+        };
         put(
             &mut bars,
             format_args!(
@@ -55,7 +65,14 @@ pub(super) fn write(page: &mut String, scale: &Scale, results: &RunResults, hist
         "<h2>Timeline</h2>\n<p class=\"dim\">Scroll horizontally. Hover over a bar to see its operation.",
     );
     if chosen.len() < history.pairs().len() {
-        put(page, format_args!(" {} of {} operations are shown.", chosen.len(), history.pairs().len()));
+        put(
+            page,
+            format_args!(
+                " {} of {} operations are shown.",
+                chosen.len(),
+                history.pairs().len()
+            ),
+        );
     }
     put(
         page,
@@ -75,7 +92,9 @@ fn chosen<'a>(history: &'a History, marked: &HashSet<u64>) -> Vec<ClientCall<'a>
     };
     let needed = history.calls().filter(|call| always(call)).count();
     let others = history.pairs().len() - needed;
-    let every = others.div_ceil(MAX_OPERATIONS.saturating_sub(needed).max(1)).max(1);
+    let every = others
+        .div_ceil(MAX_OPERATIONS.saturating_sub(needed).max(1))
+        .max(1);
     let mut passed = 0;
     let take = |call: &ClientCall<'_>| {
         if always(call) {
@@ -84,5 +103,9 @@ fn chosen<'a>(history: &'a History, marked: &HashSet<u64>) -> Vec<ClientCall<'a>
         passed += 1;
         passed % every == 0
     };
-    history.calls().filter(take).take(2 * MAX_OPERATIONS).collect()
+    history
+        .calls()
+        .filter(take)
+        .take(2 * MAX_OPERATIONS)
+        .collect()
 }

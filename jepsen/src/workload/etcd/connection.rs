@@ -40,7 +40,12 @@ pub fn equals(key: impl AsRef<[u8]>, operand: TargetUnion) -> pb::Compare {
         TargetUnion::Lease(_) => CompareTarget::Lease,
     };
     let key = Bytes::copy_from_slice(key.as_ref());
-    pb::Compare { target: target.into(), key, target_union: Some(operand), ..Default::default() }
+    pb::Compare {
+        target: target.into(),
+        key,
+        target_union: Some(operand),
+        ..Default::default()
+    }
 }
 
 pub fn revision(header: Option<pb::ResponseHeader>) -> i64 {
@@ -60,13 +65,20 @@ pub fn to_error(status: &Status) -> Error {
 impl EtcdNodes {
     pub fn new(addresses: &[String], deadline: Duration) -> Self {
         let deadline = deadline.min(MAX_CALL_TIME);
-        let endpoints = addresses.iter().filter_map(|address| Connector::endpoint(address).ok());
+        let endpoints = addresses
+            .iter()
+            .filter_map(|address| Connector::endpoint(address).ok());
         let connect = |endpoint: Endpoint| {
             // Without pings, a connection would stay unusable for long after a partition.
-            let endpoint = endpoint.http2_keep_alive_interval(deadline).keep_alive_timeout(deadline);
+            let endpoint = endpoint
+                .http2_keep_alive_interval(deadline)
+                .keep_alive_timeout(deadline);
             Connector::default().connect_lazy(&endpoint.connect_timeout(deadline))
         };
-        Self { channels: endpoints.map(connect).collect(), deadline }
+        Self {
+            channels: endpoints.map(connect).collect(),
+            deadline,
+        }
     }
 
     /// Makes a call at a random node.
@@ -77,23 +89,41 @@ impl EtcdNodes {
         let channel = self.channels[rand::random_range(0..self.channels.len())].clone();
         let reply = tokio::time::timeout(self.deadline, call(channel)).await;
         let reply = reply.map_err(|_| Error::undetermined("no reply before the deadline"))?;
-        reply.map(Response::into_inner).map_err(|status| to_error(&status))
+        reply
+            .map(Response::into_inner)
+            .map_err(|status| to_error(&status))
     }
 
     pub async fn range(&self, request: pb::RangeRequest) -> Result<Vec<KeyValue>, Error> {
-        Ok(self.call(|node| async { KvClient::new(node).range(request).await }).await?.kvs)
+        Ok(self
+            .call(|node| async { KvClient::new(node).range(request).await })
+            .await?
+            .kvs)
     }
 
     pub async fn get(&self, key: Bytes) -> Result<Option<KeyValue>, Error> {
-        Ok(self.range(pb::RangeRequest { key, ..Default::default() }).await?.pop())
+        Ok(self
+            .range(pb::RangeRequest {
+                key,
+                ..Default::default()
+            })
+            .await?
+            .pop())
     }
 
     pub async fn get_number(&self, key: &str) -> Result<Option<i64>, Error> {
-        self.get(key.to_owned().into()).await?.map(|kv| number(&kv.value)).transpose()
+        self.get(key.to_owned().into())
+            .await?
+            .map(|kv| number(&kv.value))
+            .transpose()
     }
 
     pub async fn put(&self, request: pb::PutRequest) -> Result<i64, Error> {
-        Ok(revision(self.call(|node| async { KvClient::new(node).put(request).await }).await?.header))
+        Ok(revision(
+            self.call(|node| async { KvClient::new(node).put(request).await })
+                .await?
+                .header,
+        ))
     }
 
     pub async fn txn(
@@ -106,7 +136,8 @@ impl EtcdNodes {
             success: success.into_iter().map(Into::into).collect(),
             failure: Vec::new(),
         };
-        self.call(|node| async { KvClient::new(node).txn(request).await }).await
+        self.call(|node| async { KvClient::new(node).txn(request).await })
+            .await
     }
 
     /// Returns the revision of the puts, or `None` if a comparison has failed.
@@ -115,7 +146,9 @@ impl EtcdNodes {
         compare: Vec<pb::Compare>,
         puts: Vec<pb::PutRequest>,
     ) -> Result<Option<i64>, Error> {
-        let response = self.txn(compare, puts.into_iter().map(Request::RequestPut).collect()).await?;
+        let response = self
+            .txn(compare, puts.into_iter().map(Request::RequestPut).collect())
+            .await?;
         Ok(response.succeeded.then(|| revision(response.header)))
     }
 }

@@ -29,7 +29,10 @@ fn observed<const N: usize>(values: [(&str, i64); N]) -> RequestOutcome {
 
 async fn grant(nodes: &EtcdNodes) -> Result<i64, Error> {
     let request = pb::LeaseGrantRequest { ttl: TTL_S, id: 0 };
-    Ok(nodes.call(|node| async move { LeaseClient::new(node).lease_grant(request).await }).await?.id)
+    Ok(nodes
+        .call(|node| async move { LeaseClient::new(node).lease_grant(request).await })
+        .await?
+        .id)
 }
 
 /// Reports how many of two keys exist, and for how much longer the last renewal has guaranteed them.
@@ -37,26 +40,42 @@ pub async fn lease(nodes: &EtcdNodes) -> Result<RequestOutcome, Error> {
     let mut renewed_at = Instant::now();
     let id = grant(nodes).await?;
     let keys = ["a", "b"].map(|name| bucket_key(&format!("{name}{id}")));
-    nodes.write_if(Vec::new(), keys.iter().map(|key| put(key, 0, id)).collect()).await?;
+    nodes
+        .write_if(Vec::new(), keys.iter().map(|key| put(key, 0, id)).collect())
+        .await?;
     sleep(RENEWAL_PAUSE).await;
     let sent = Instant::now();
     let renewal = nodes.call(|node| async move {
         let requests = futures::stream::iter([pb::LeaseKeepAliveRequest { id }]);
-        let mut responses = LeaseClient::new(node).lease_keep_alive(requests).await?.into_inner();
+        let mut responses = LeaseClient::new(node)
+            .lease_keep_alive(requests)
+            .await?
+            .into_inner();
         responses.message().await.map(tonic::Response::new)
     });
-    if renewal.await.is_ok_and(|response| response.is_some_and(|response| response.ttl > 0)) {
+    if renewal
+        .await
+        .is_ok_and(|response| response.is_some_and(|response| response.ttl > 0))
+    {
         renewed_at = sent;
     }
     sleep(RENEWAL_PAUSE).await;
-    let get = |key: String| Request::RequestRange(RangeRequest { key: key.into(), ..Default::default() });
+    let get = |key: String| {
+        Request::RequestRange(RangeRequest {
+            key: key.into(),
+            ..Default::default()
+        })
+    };
     let responses = nodes.txn(Vec::new(), keys.map(get).into()).await?.responses;
     let found = responses.iter().map(|one| match &one.response {
         Some(Response::ResponseRange(range)) => range.count,
         _ => 0,
     });
     let left_ms = TTL_S * 1000 - renewed_at.elapsed().as_millis() as i64 - 1;
-    Ok(observed([("keys", found.sum()), ("guaranteed-ms", left_ms)]))
+    Ok(observed([
+        ("keys", found.sum()),
+        ("guaranteed-ms", left_ms),
+    ]))
 }
 
 /// Shortens the guarantee in a result of [`lease`].
@@ -68,12 +87,21 @@ pub fn with_clock_gain(result: &OpValue, gain: Duration) -> RequestOutcome {
 /// Succeeds when no key has a lease any more.
 pub async fn wait_until_expired(nodes: &EtcdNodes) -> Result<RequestOutcome, Error> {
     let zero = Bytes::from_static(&[0]);
-    let all = nodes.range(RangeRequest { key: zero.clone(), range_end: zero, ..Default::default() }).await?;
+    let all = nodes
+        .range(RangeRequest {
+            key: zero.clone(),
+            range_end: zero,
+            ..Default::default()
+        })
+        .await?;
     let Some(kv) = all.iter().find(|kv| kv.lease != 0) else {
         return Ok(RequestOutcome::Ok(OpValue::Nil, None));
     };
     sleep(RENEWAL_PAUSE).await;
-    Ok(RequestOutcome::Fail(format!("the key {:?} has not expired", kv.key)))
+    Ok(RequestOutcome::Fail(format!(
+        "the key {:?} has not expired",
+        kv.key
+    )))
 }
 
 /// Acquires the lock, and increments a counter without comparing its value. Only the lock protects the counter.
@@ -82,18 +110,28 @@ pub async fn wait_until_expired(nodes: &EtcdNodes) -> Result<RequestOutcome, Err
 pub async fn lock(nodes: &EtcdNodes) -> Result<RequestOutcome, Error> {
     let id = grant(nodes).await?;
     let held = hold_lock(nodes, id).await;
-    let revoke =
-        |node| async move { LeaseClient::new(node).lease_revoke(pb::LeaseRevokeRequest { id }).await };
+    let revoke = |node| async move {
+        LeaseClient::new(node)
+            .lease_revoke(pb::LeaseRevokeRequest { id })
+            .await
+    };
     // If this fails, the lease expires.
     let _ = nodes.call(revoke).await;
     held
 }
 
 async fn hold_lock(nodes: &EtcdNodes, lease: i64) -> Result<RequestOutcome, Error> {
-    let request = pb::LockRequest { name: bucket_key("lock").into(), lease };
-    let locked = nodes.call(|node| async { LockClient::new(node).lock(request).await }).await?;
-    let own =
-        nodes.get(locked.key.clone()).await?.ok_or_else(|| Error::unavailable("the lease has expired"))?;
+    let request = pb::LockRequest {
+        name: bucket_key("lock").into(),
+        lease,
+    };
+    let locked = nodes
+        .call(|node| async { LockClient::new(node).lock(request).await })
+        .await?;
+    let own = nodes
+        .get(locked.key.clone())
+        .await?
+        .ok_or_else(|| Error::unavailable("the lease has expired"))?;
     let token = own.create_revision;
     let counter = bucket_key("counter");
     let read = nodes.get_number(&counter).await?.unwrap_or_default();

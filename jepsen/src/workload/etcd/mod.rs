@@ -57,8 +57,10 @@ impl Default for EtcdWorkload {
 
 impl EtcdWorkload {
     async fn execute(&self, request: &WorkloadRequest) -> Result<RequestOutcome, Error> {
-        let (nodes, items) =
-            self.nodes.get().ok_or_else(|| Error::invalid("the workload is not connected"))?;
+        let (nodes, items) = self
+            .nodes
+            .get()
+            .ok_or_else(|| Error::invalid("the workload is not connected"))?;
         let skipped = || Error::unavailable("skipped, because enough clients are doing this");
         match request.f {
             Function::Consume => {
@@ -67,9 +69,13 @@ impl EtcdWorkload {
                     .iter()
                     .filter(|(argument, _)| *argument == request.value)
                     .find_map(|(_, watcher)| watcher.try_lock().ok());
-                free.ok_or_else(skipped)?.consume(nodes, items.bounds(&request.value)).await
+                free.ok_or_else(skipped)?
+                    .consume(nodes, items.bounds(&request.value))
+                    .await
             }
-            Function::Fill | Function::Delete | Function::Count => items.perform(nodes, request).await,
+            Function::Fill | Function::Delete | Function::Count => {
+                items.perform(nodes, request).await
+            }
             Function::Lock => {
                 let _permit = self.lock_permits.try_acquire().map_err(|_| skipped())?;
                 leases::lock(nodes).await
@@ -93,11 +99,19 @@ async fn register(nodes: &EtcdNodes, key: &str, value: &OpValue) -> Result<Reque
     let revision = match *value {
         OpValue::Int(new) => Some(nodes.put(put(key, new, 0)).await?),
         OpValue::Cas { old, new } => {
-            let operand =
-                old.map_or(TargetUnion::Version(0), |old| TargetUnion::Value(old.to_string().into()));
-            nodes.write_if(vec![equals(key, operand)], vec![put(key, new, 0)]).await?
+            let operand = old.map_or(TargetUnion::Version(0), |old| {
+                TargetUnion::Value(old.to_string().into())
+            });
+            nodes
+                .write_if(vec![equals(key, operand)], vec![put(key, new, 0)])
+                .await?
         }
-        _ => return Ok(RequestOutcome::Ok(OpValue::register(nodes.get_number(key).await?), None)),
+        _ => {
+            return Ok(RequestOutcome::Ok(
+                OpValue::register(nodes.get_number(key).await?),
+                None,
+            ));
+        }
     };
     Ok(match revision {
         Some(revision) => RequestOutcome::Ok(value.clone(), Some(revision.cast_unsigned())),
@@ -113,14 +127,24 @@ impl Workload for EtcdWorkload {
         gain: std::time::Duration,
     ) -> RequestOutcome {
         match (request.f, outcome) {
-            (Function::Lease, RequestOutcome::Ok(value, _)) => leases::with_clock_gain(&value, gain),
+            (Function::Lease, RequestOutcome::Ok(value, _)) => {
+                leases::with_clock_gain(&value, gain)
+            }
             (_, outcome) => outcome,
         }
     }
 
-    fn connect(&self, cluster: &TestCluster, deadline: Duration, _: u64) -> Result<(), HarnessError> {
+    fn connect(
+        &self,
+        cluster: &TestCluster,
+        deadline: Duration,
+        _: u64,
+    ) -> Result<(), HarnessError> {
         self.nodes.get_or_init(|| {
-            (EtcdNodes::new(&cluster.etcd_addresses(), deadline), ItemKeys::new(cluster.split_keys()))
+            (
+                EtcdNodes::new(&cluster.etcd_addresses(), deadline),
+                ItemKeys::new(cluster.split_keys()),
+            )
         });
         Ok(())
     }
@@ -147,18 +171,23 @@ impl Workload for EtcdWorkload {
         _: WorkloadReadLevel,
     ) -> BoxFuture<'a, RequestOutcome> {
         Box::pin(async {
-            self.execute(request).await.unwrap_or_else(|error| RequestOutcome::of_error(request, &error))
+            self.execute(request)
+                .await
+                .unwrap_or_else(|error| RequestOutcome::of_error(request, &error))
         })
     }
 
     fn final_reads(&self) -> Vec<WorkloadRequest> {
         let watches = watcher_arguments().map(|argument| (Function::Consume, argument));
-        [(Function::Count, ranges::argument(0..ITEMS)), (Function::List, OpValue::Nil)]
-            .into_iter()
-            .chain(watches)
-            .map(|(f, argument)| WorkloadRequest::new(f, argument))
-            .chain(self.registers.final_reads())
-            .collect()
+        [
+            (Function::Count, ranges::argument(0..ITEMS)),
+            (Function::List, OpValue::Nil),
+        ]
+        .into_iter()
+        .chain(watches)
+        .map(|(f, argument)| WorkloadRequest::new(f, argument))
+        .chain(self.registers.final_reads())
+        .collect()
     }
 
     fn hot_key(&self) -> String {

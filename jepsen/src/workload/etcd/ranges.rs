@@ -29,12 +29,23 @@ pub fn request(f: Function, rng: &mut SmallRng) -> WorkloadRequest {
     let to = a.max(b) + 1;
     if f != Function::Fill {
         // The store deletes many keys in another way than a few, so both cases must be frequent.
-        return WorkloadRequest::new(f, argument(if rng.random_bool(0.3) { 0..ITEMS } else { from..to }));
+        return WorkloadRequest::new(
+            f,
+            argument(if rng.random_bool(0.3) {
+                0..ITEMS
+            } else {
+                from..to
+            }),
+        );
     }
     let value = rng.random_range(0..1_i64 << 53);
     WorkloadRequest::new(
         f,
-        OpValue::fields([("from", from), ("to", to.min(from + MAX_FILL)), ("value", value)]),
+        OpValue::fields([
+            ("from", from),
+            ("to", to.min(from + MAX_FILL)),
+            ("value", value),
+        ]),
     )
 }
 
@@ -45,12 +56,21 @@ pub struct ItemKeys {
 
 impl ItemKeys {
     pub fn new(split_keys: &[String]) -> Self {
-        Self { bucket: split_keys.first().and_then(|key| u8::from_str_radix(key, 16).ok()).unwrap_or(1) }
+        Self {
+            bucket: split_keys
+                .first()
+                .and_then(|key| u8::from_str_radix(key, 16).ok())
+                .unwrap_or(1),
+        }
     }
 
     /// Other keys have a slash after their bucket, so none of them is between two items.
     fn key(&self, item: i64) -> String {
-        let (bucket, mark) = if item < ITEMS / 2 { (self.bucket - 1, '~') } else { (self.bucket, '-') };
+        let (bucket, mark) = if item < ITEMS / 2 {
+            (self.bucket - 1, '~')
+        } else {
+            (self.bucket, '-')
+        };
         format!("{bucket:02x}{mark}/i{item:03}")
     }
 
@@ -70,14 +90,25 @@ impl ItemKeys {
         let [key, range_end] = self.bounds(&request.value);
         let (keys, at) = match request.f {
             Function::Fill => {
-                let [from, to, value] = ["from", "to", "value"].map(|name| request.value.field(name));
-                let puts = (from..to).map(|item| put(&self.key(item), value, 0)).collect();
-                (to - from, nodes.write_if(Vec::new(), puts).await?.unwrap_or_default())
+                let [from, to, value] =
+                    ["from", "to", "value"].map(|name| request.value.field(name));
+                let puts = (from..to)
+                    .map(|item| put(&self.key(item), value, 0))
+                    .collect();
+                (
+                    to - from,
+                    nodes.write_if(Vec::new(), puts).await?.unwrap_or_default(),
+                )
             }
             Function::Delete => {
-                let request = DeleteRangeRequest { key, range_end, prev_kv: rand::random_bool(0.2) };
-                let response =
-                    nodes.call(|node| async { KvClient::new(node).delete_range(request).await }).await?;
+                let request = DeleteRangeRequest {
+                    key,
+                    range_end,
+                    prev_kv: rand::random_bool(0.2),
+                };
+                let response = nodes
+                    .call(|node| async { KvClient::new(node).delete_range(request).await })
+                    .await?;
                 (response.deleted, revision(response.header))
             }
             _ => {
@@ -88,10 +119,15 @@ impl ItemKeys {
                     count_only: rand::random(),
                     ..Default::default()
                 };
-                let response = nodes.call(|node| async { KvClient::new(node).range(request).await }).await?;
+                let response = nodes
+                    .call(|node| async { KvClient::new(node).range(request).await })
+                    .await?;
                 (response.count, revision(response.header))
             }
         };
-        Ok(RequestOutcome::Ok(OpValue::fields([("keys", keys)]), Some(at.cast_unsigned())))
+        Ok(RequestOutcome::Ok(
+            OpValue::fields([("keys", keys)]),
+            Some(at.cast_unsigned()),
+        ))
     }
 }

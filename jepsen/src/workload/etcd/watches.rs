@@ -28,28 +28,46 @@ pub struct ResumingWatcher {
 
 fn send(requests: &UnboundedSender<WatchRequest>, request: RequestUnion) {
     // If the call has ended, reading its responses fails.
-    let _ = requests.unbounded_send(WatchRequest { request_union: Some(request) });
+    let _ = requests.unbounded_send(WatchRequest {
+        request_union: Some(request),
+    });
 }
 
 /// Adds the events of one response. If a revision is split over two responses, the checker reports it as reordered.
 fn record(response: &WatchResponse, events: &mut Vec<RecordedEvent>) -> Result<(), Error> {
-    let kvs: Vec<_> = response.events.iter().filter_map(|event| event.kv.as_ref()).collect();
+    let kvs: Vec<_> = response
+        .events
+        .iter()
+        .filter_map(|event| event.kv.as_ref())
+        .collect();
     for kvs in kvs.chunk_by(|a, b| a.mod_revision == b.mod_revision) {
         let mut changes = Vec::new();
         for kv in kvs {
             let key = String::from_utf8_lossy(&kv.key);
-            if let Some((_, key)) = key.split_once('/').filter(|(_, key)| key.starts_with(['r', 'i'])) {
+            if let Some((_, key)) = key
+                .split_once('/')
+                .filter(|(_, key)| key.starts_with(['r', 'i']))
+            {
                 // A deleted key has the version 0.
                 let value = (kv.version > 0).then(|| number(&kv.value)).transpose()?;
-                changes.push(RecordedChange { key: key.into(), value, before: None });
+                changes.push(RecordedChange {
+                    key: key.into(),
+                    value,
+                    before: None,
+                });
             }
         }
         if !changes.is_empty() {
-            events.push(RecordedEvent::Changes { at: kvs[0].mod_revision.cast_unsigned(), changes });
+            events.push(RecordedEvent::Changes {
+                at: kvs[0].mod_revision.cast_unsigned(),
+                changes,
+            });
         }
     }
     if kvs.is_empty() && !response.created {
-        events.push(RecordedEvent::Progress { at: revision(response.header).cast_unsigned() });
+        events.push(RecordedEvent::Progress {
+            at: revision(response.header).cast_unsigned(),
+        });
     }
     Ok(())
 }
@@ -57,22 +75,38 @@ fn record(response: &WatchResponse, events: &mut Vec<RecordedEvent>) -> Result<(
 impl ResumingWatcher {
     /// Requests a progress notification. Returns the previous position as a `Progress` event, the events and periodic
     /// notifications since then, and the requested notification, unless an error occurred before it.
-    pub async fn consume(&mut self, nodes: &EtcdNodes, bounds: [Bytes; 2]) -> Result<RequestOutcome, Error> {
-        let (requests, mut responses) = match self.call.take().filter(|_| !rand::random_bool(RESUME_CHANCE)) {
+    pub async fn consume(
+        &mut self,
+        nodes: &EtcdNodes,
+        bounds: [Bytes; 2],
+    ) -> Result<RequestOutcome, Error> {
+        let (requests, mut responses) = match self
+            .call
+            .take()
+            .filter(|_| !rand::random_bool(RESUME_CHANCE))
+        {
             Some(call) => call,
             None => self.open(nodes, bounds.clone()).await?,
         };
-        send(&requests, RequestUnion::ProgressRequest(WatchProgressRequest {}));
-        let mut events = vec![RecordedEvent::Progress { at: self.after.cast_unsigned() }];
+        send(
+            &requests,
+            RequestUnion::ProgressRequest(WatchProgressRequest {}),
+        );
+        let mut events = vec![RecordedEvent::Progress {
+            at: self.after.cast_unsigned(),
+        }];
         let until = tokio::time::Instant::now() + nodes.deadline;
-        while let Ok(Ok(Some(response))) = tokio::time::timeout_at(until, responses.message()).await {
+        while let Ok(Ok(Some(response))) = tokio::time::timeout_at(until, responses.message()).await
+        {
             // Revisions are times, so even a new cluster has compacted revision 1. The checker still requires all events.
             if self.after == 0 && response.compact_revision > self.oldest {
                 self.oldest = response.compact_revision;
                 return Box::pin(self.consume(nodes, bounds)).await;
             }
             if response.canceled {
-                return Err(Error::corrupt(format!("the watch was cancelled: {response:?}")));
+                return Err(Error::corrupt(format!(
+                    "the watch was cancelled: {response:?}"
+                )));
             }
             record(&response, &mut events)?;
             if response.watch_id == -1 {
@@ -88,12 +122,21 @@ impl ResumingWatcher {
         match events.last() {
             // Resume after the last recorded event, so that the checker sees consecutive intervals.
             Some(RecordedEvent::Changes { at, .. }) => self.after = at.cast_signed(),
-            _ => return Err(Error::unavailable(format!("no progress after revision {}", self.after))),
+            _ => {
+                return Err(Error::unavailable(format!(
+                    "no progress after revision {}",
+                    self.after
+                )));
+            }
         }
         Ok(RequestOutcome::Ok(OpValue::Events(events), None))
     }
 
-    async fn open(&self, nodes: &EtcdNodes, [key, range_end]: [Bytes; 2]) -> Result<WatchCall, Error> {
+    async fn open(
+        &self,
+        nodes: &EtcdNodes,
+        [key, range_end]: [Bytes; 2],
+    ) -> Result<WatchCall, Error> {
         let (requests, receiver) = unbounded();
         let create = WatchCreateRequest {
             key,
@@ -103,6 +146,11 @@ impl ResumingWatcher {
             ..Default::default()
         };
         send(&requests, RequestUnion::CreateRequest(create));
-        Ok((requests, nodes.call(|node| async { WatchClient::new(node).watch(receiver).await }).await?))
+        Ok((
+            requests,
+            nodes
+                .call(|node| async { WatchClient::new(node).watch(receiver).await })
+                .await?,
+        ))
     }
 }

@@ -21,7 +21,10 @@ pub struct PythonWorkload {
 
 impl Default for PythonWorkload {
     fn default() -> Self {
-        Self { lists: AppendWorkload::new(false), program: OnceLock::new() }
+        Self {
+            lists: AppendWorkload::new(false),
+            program: OnceLock::new(),
+        }
     }
 }
 
@@ -31,9 +34,17 @@ impl Workload for PythonWorkload {
         let built = sdk::build_directory()?;
         let checkout = std::env::var("JEPSEN_CHECKOUT").unwrap_or_else(|_| ".".into());
         let script = format!("{checkout}/src/programs/python/tools/link.py");
-        run_program(&python.to_string_lossy(), &[&script, &built.to_string_lossy()])?;
-        let program =
-            SdkProgram::start("python", include_str!("program.py"), &cluster.addresses(), cluster, deadline)?;
+        run_program(
+            &python.to_string_lossy(),
+            &[&script, &built.to_string_lossy()],
+        )?;
+        let program = SdkProgram::start(
+            "python",
+            include_str!("program.py"),
+            &cluster.addresses(),
+            cluster,
+            deadline,
+        )?;
         self.program.get_or_init(|| program);
         Ok(())
     }
@@ -53,12 +64,25 @@ impl Workload for PythonWorkload {
                 return RequestOutcome::Fail("the Python program has not been started".to_owned());
             };
             // The harness replaces its own client when all nodes have new addresses.
-            let addresses =
-                Vec::from_iter(client.connection().shared.map.router().addresses().map(ToString::to_string));
+            let addresses = Vec::from_iter(
+                client
+                    .connection()
+                    .shared
+                    .map
+                    .router()
+                    .addresses()
+                    .map(ToString::to_string),
+            );
             let value = json!({ "steps": Vec::from_iter(steps.iter().map(encode)), "addresses": addresses });
-            match program.execute::<(Vec<Vec<i64>>, u64)>(request, value).await {
+            match program
+                .execute::<(Vec<Vec<i64>>, u64)>(request, value)
+                .await
+            {
                 Ok((lists, commit_ts)) => {
-                    let steps = steps.iter().zip(lists).map(|(step, list)| completed(step, list));
+                    let steps = steps
+                        .iter()
+                        .zip(lists)
+                        .map(|(step, list)| completed(step, list));
                     RequestOutcome::Ok(OpValue::Txn(steps.collect()), Some(commit_ts))
                 }
                 Err(outcome) => outcome,
@@ -76,15 +100,20 @@ impl Workload for PythonWorkload {
 }
 
 fn encode(step: &MicroOp) -> serde_json::Value {
-    let appended = if let MicroOp::Append { value, .. } = step { Some(value) } else { None };
+    let appended = if let MicroOp::Append { value, .. } = step {
+        Some(value)
+    } else {
+        None
+    };
     json!([stored(step.key()), appended])
 }
 
 fn completed(step: &MicroOp, list: Vec<i64>) -> MicroOp {
     match step {
-        MicroOp::Read { key, .. } if !list.is_empty() => {
-            MicroOp::Read { key: key.clone(), seen: ReadValue::List(list) }
-        }
+        MicroOp::Read { key, .. } if !list.is_empty() => MicroOp::Read {
+            key: key.clone(),
+            seen: ReadValue::List(list),
+        },
         _ => step.clone(),
     }
 }

@@ -51,11 +51,16 @@ impl WorkerContext {
         let template = template(&task.saga);
         let step = template.and_then(|template| template.step(&task.step));
         task.kind == TaskKind::Action
-            && template.zip(step).is_some_and(|(template, step)| !template.is_past_pivot(step))
+            && template
+                .zip(step)
+                .is_some_and(|(template, step)| !template.is_past_pivot(step))
     }
 
     pub(super) fn process(&self) -> u64 {
-        self.processes.lock().pop().unwrap_or_else(|| self.recorder.new_process())
+        self.processes
+            .lock()
+            .pop()
+            .unwrap_or_else(|| self.recorder.new_process())
     }
 
     /// Records a history entry. Ignores errors, because the workload's clients write to the same history, and

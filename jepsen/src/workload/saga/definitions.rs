@@ -1,7 +1,8 @@
 //! Definitions of the workload's sagas, derived from the checker's templates.
 
 use kvorum::saga::{
-    CompensationOrder, Definition, Parallel, RetryPolicy, Saga, SagaSpec, StageSpec, Step, TaskSpec, Timeouts,
+    CompensationOrder, Definition, Parallel, RetryPolicy, Saga, SagaSpec, StageSpec, Step,
+    TaskSpec, Timeouts,
 };
 
 use crate::check::saga::{CHILD, SagaTemplate, StepTemplate, StepWork};
@@ -50,7 +51,8 @@ fn with_stage(mut spec: SagaSpec, steps: Vec<Step>) -> SagaSpec {
     match <[Step; 1]>::try_from(steps) {
         Ok([step]) => spec.step(step),
         Err(steps) => {
-            spec.steps.push(StageSpec::Parallel(Parallel { parallel: steps }));
+            spec.steps
+                .push(StageSpec::Parallel(Parallel { parallel: steps }));
             spec
         }
     }
@@ -58,7 +60,11 @@ fn with_stage(mut spec: SagaSpec, steps: Vec<Step>) -> SagaSpec {
 
 fn step_for(template: &SagaTemplate, step_template: &StepTemplate) -> Step {
     // 0 means no limit. Steps after the pivot must be retried until they succeed.
-    let attempts = if template.is_past_pivot(step_template) { 0 } else { 3 };
+    let attempts = if template.is_past_pivot(step_template) {
+        0
+    } else {
+        3
+    };
     let mut step = match step_template.work {
         StepWork::Activity => call(
             Step::activity(step_template.name).handler(ACTION),
@@ -66,16 +72,27 @@ fn step_for(template: &SagaTemplate, step_template: &StepTemplate) -> Step {
             step_template.has_heartbeat,
             attempts,
         ),
-        StepWork::Txn => {
-            call(Step::txn(step_template.name).handler(ACTION), TXNS, step_template.has_heartbeat, attempts)
-        }
+        StepWork::Txn => call(
+            Step::txn(step_template.name).handler(ACTION),
+            TXNS,
+            step_template.has_heartbeat,
+            attempts,
+        ),
         StepWork::Sleep => Step::sleep_ms(step_template.name, NAP_MS),
         StepWork::Signal => Step::signal(step_template.name, SIGNAL).timeout_ms(SIGNAL_WITHIN_MS),
         StepWork::Child => Step::child(step_template.name, CHILD),
     };
     if step_template.has_compensation {
-        let attempts = if step_template.compensation_may_fail { 2 } else { 0 };
-        step = step.compensation(handler_call(COMPENSATION, step_template.work == StepWork::Txn, attempts));
+        let attempts = if step_template.compensation_may_fail {
+            2
+        } else {
+            0
+        };
+        step = step.compensation(handler_call(
+            COMPENSATION,
+            step_template.work == StepWork::Txn,
+            attempts,
+        ));
     }
     if step_template.is_pivot {
         step = step.pivot();
@@ -87,7 +104,9 @@ fn step_for(template: &SagaTemplate, step_template: &StepTemplate) -> Step {
 }
 
 fn call(step: Step, queue: &str, has_heartbeat: bool, attempts: u32) -> Step {
-    step.queue(queue).retry(retry(attempts)).timeouts(timeouts(has_heartbeat))
+    step.queue(queue)
+        .retry(retry(attempts))
+        .timeouts(timeouts(has_heartbeat))
 }
 
 fn handler_call(handler: &str, is_txn: bool, attempts: u32) -> TaskSpec {
@@ -103,15 +122,28 @@ fn handler_call(handler: &str, is_txn: bool, attempts: u32) -> TaskSpec {
 }
 
 fn retry(max_attempts: u32) -> RetryPolicy {
-    RetryPolicy { initial_ms: 20, factor_percent: 150, max_ms: 200, max_attempts, ..RetryPolicy::default() }
+    RetryPolicy {
+        initial_ms: 20,
+        factor_percent: 150,
+        max_ms: 200,
+        max_attempts,
+        ..RetryPolicy::default()
+    }
 }
 
 /// Returns short timeouts, so that a new attempt often starts while the previous attempt is still running.
 fn timeouts(has_heartbeat: bool) -> Timeouts {
     if has_heartbeat {
-        Timeouts { start_to_close_ms: 2_000, heartbeat_ms: Some(400), ..Timeouts::default() }
+        Timeouts {
+            start_to_close_ms: 2_000,
+            heartbeat_ms: Some(400),
+            ..Timeouts::default()
+        }
     } else {
-        Timeouts { start_to_close_ms: 700, ..Timeouts::default() }
+        Timeouts {
+            start_to_close_ms: 700,
+            ..Timeouts::default()
+        }
     }
 }
 
@@ -124,9 +156,17 @@ mod tests {
     fn definitions_match_their_templates() {
         for template in &SAGA_TEMPLATES {
             let definition = definition(template).expect("a definition");
-            assert_eq!(definition.steps().len(), template.steps.len(), "{}", template.name);
+            assert_eq!(
+                definition.steps().len(),
+                template.steps.len(),
+                "{}",
+                template.name
+            );
             for (defined, step_template) in definition.steps().iter().zip(template.steps) {
-                assert_eq!((&*defined.name, defined.stage), (step_template.name, step_template.stage));
+                assert_eq!(
+                    (&*defined.name, defined.stage),
+                    (step_template.name, step_template.stage)
+                );
                 assert_eq!(
                     defined.compensation.is_some(),
                     step_template.has_compensation,

@@ -47,7 +47,10 @@ pub struct SagaWorkload {
 impl Workload for SagaWorkload {
     fn opening(&self) -> Vec<WorkloadRequest> {
         // Define child sagas first, because other definitions refer to them.
-        let mut names: Vec<&str> = SAGA_TEMPLATES.iter().map(|template| template.name).collect();
+        let mut names: Vec<&str> = SAGA_TEMPLATES
+            .iter()
+            .map(|template| template.name)
+            .collect();
         names.sort_by_key(|name| *name != CHILD);
         names
             .into_iter()
@@ -59,10 +62,18 @@ impl Workload for SagaWorkload {
         match rng.random_range(0..100) {
             0..22 => self.start(self.started.fetch_add(1, Ordering::Relaxed), false),
             22..28 => self.start(self.recent(rng), rng.random_ratio(1, 4)),
-            28..35 => WorkloadRequest::with_key(id(self.recent(rng)), Function::Cancel, OpValue::Nil),
-            35..48 => WorkloadRequest::with_key(id(self.recent(rng)), Function::Signal, OpValue::Nil),
-            48..78 => WorkloadRequest::with_key(id(self.recent(rng)), Function::Await, OpValue::Nil),
-            78..96 => WorkloadRequest::with_key(id(self.recent(rng)), Function::Inspect, OpValue::Nil),
+            28..35 => {
+                WorkloadRequest::with_key(id(self.recent(rng)), Function::Cancel, OpValue::Nil)
+            }
+            35..48 => {
+                WorkloadRequest::with_key(id(self.recent(rng)), Function::Signal, OpValue::Nil)
+            }
+            48..78 => {
+                WorkloadRequest::with_key(id(self.recent(rng)), Function::Await, OpValue::Nil)
+            }
+            78..96 => {
+                WorkloadRequest::with_key(id(self.recent(rng)), Function::Inspect, OpValue::Nil)
+            }
             96..98 => WorkloadRequest::new(Function::List, OpValue::Nil),
             _ => WorkloadRequest::new(Function::Read, OpValue::Nil),
         }
@@ -85,12 +96,19 @@ impl Workload for SagaWorkload {
                     let changed = client.sagas().cancel(id, "requested by a client").await;
                     changed.map(|changed| (OpValue::Int(changed.into()), None))
                 }
-                (Function::Signal, _) => {
-                    client.sagas().signal(id, definitions::SIGNAL, "go").await.map(|()| (OpValue::Nil, None))
-                }
+                (Function::Signal, _) => client
+                    .sagas()
+                    .signal(id, definitions::SIGNAL, "go")
+                    .await
+                    .map(|()| (OpValue::Nil, None)),
                 (Function::Await, _) => {
                     let ended = client.sagas().wait(id).await;
-                    ended.map(|view| (OpValue::Saga(SagaValue::Status(view.status.to_string())), None))
+                    ended.map(|view| {
+                        (
+                            OpValue::Saga(SagaValue::Status(view.status.to_string())),
+                            None,
+                        )
+                    })
                 }
                 (Function::Inspect, _) => inspect(client, id).await,
                 (Function::List, _) => list(client).await,
@@ -104,12 +122,17 @@ impl Workload for SagaWorkload {
         let known = (0..self.started.load(Ordering::Relaxed)).map(id);
         let children = self.children.lock().clone();
         // The number 1 tells the checker that this is the final read of a saga.
-        let inspect = |id: String| WorkloadRequest::with_key(id, Function::Inspect, OpValue::Int(1));
+        let inspect =
+            |id: String| WorkloadRequest::with_key(id, Function::Inspect, OpValue::Int(1));
         let final_reads_of_all = [
             WorkloadRequest::new(Function::List, OpValue::Nil),
             WorkloadRequest::new(Function::Read, OpValue::Nil),
         ];
-        known.chain(children).map(inspect).chain(final_reads_of_all).collect()
+        known
+            .chain(children)
+            .map(inspect)
+            .chain(final_reads_of_all)
+            .collect()
     }
 
     fn hot_key(&self) -> String {
@@ -128,7 +151,12 @@ impl Workload for SagaWorkload {
         recorder: &Arc<Recorder>,
         seed: u64,
     ) -> Option<SagaWorkers> {
-        Some(SagaWorkers::start(cluster, recorder, seed, Arc::clone(&self.children)))
+        Some(SagaWorkers::start(
+            cluster,
+            recorder,
+            seed,
+            Arc::clone(&self.children),
+        ))
     }
 }
 
@@ -136,12 +164,24 @@ impl SagaWorkload {
     /// Returns a request that starts saga number `saga`, with one of two inputs. Some sagas are started by a
     /// transaction that also writes a row. Each request for such a saga has a new row number.
     fn start(&self, saga: i64, has_other_input: bool) -> WorkloadRequest {
-        let templates: Vec<&str> =
-            SAGA_TEMPLATES.iter().map(|template| template.name).filter(|name| *name != CHILD).collect();
+        let templates: Vec<&str> = SAGA_TEMPLATES
+            .iter()
+            .map(|template| template.name)
+            .filter(|name| *name != CHILD)
+            .collect();
         let saga_name = templates[saga.rem_euclid(templates.len() as i64) as usize];
-        let row = (saga / templates.len() as i64 % 3 == 0).then(|| self.rows.fetch_add(1, Ordering::Relaxed));
-        let start = StartArgs { saga: saga_name.to_owned(), input: if has_other_input { 2 } else { 1 }, row };
-        WorkloadRequest::with_key(id(saga), Function::Start, OpValue::Saga(SagaValue::Start(start)))
+        let row = (saga / templates.len() as i64 % 3 == 0)
+            .then(|| self.rows.fetch_add(1, Ordering::Relaxed));
+        let start = StartArgs {
+            saga: saga_name.to_owned(),
+            input: if has_other_input { 2 } else { 1 },
+            row,
+        };
+        WorkloadRequest::with_key(
+            id(saga),
+            Function::Start,
+            OpValue::Saga(SagaValue::Start(start)),
+        )
     }
 
     fn recent(&self, rng: &mut SmallRng) -> i64 {
@@ -155,9 +195,12 @@ fn id(saga: i64) -> String {
 }
 
 async fn define(client: &Client, name: &str) -> RequestResult {
-    let template =
-        template(name).ok_or_else(|| Error::invalid(format!("unknown saga definition {name:?}")))?;
-    client.sagas().define(&definitions::definition(template)?).await?;
+    let template = template(name)
+        .ok_or_else(|| Error::invalid(format!("unknown saga definition {name:?}")))?;
+    client
+        .sagas()
+        .define(&definitions::definition(template)?)
+        .await?;
     Ok((OpValue::Nil, None))
 }
 
@@ -165,7 +208,10 @@ async fn start_saga(client: &Client, id: &str, start: &StartArgs) -> RequestResu
     let options = || SagaStart::new(&start.saga, id).input(start.input.to_string());
     let started = |already| OpValue::Saga(SagaValue::Started { already });
     let Some(row) = start.row else {
-        return Ok((started(client.sagas().start(options()).await?.already_started), None));
+        return Ok((
+            started(client.sagas().start(options()).await?.already_started),
+            None,
+        ));
     };
     let committed = client.transact(|txn| async move {
         txn.put(bucket_key(&row_key(id, row)), "1")?;
@@ -191,11 +237,20 @@ async fn inspect(client: &Client, id: &str) -> RequestResult {
     }
     let view = client.connection().saga(id).await?;
     let text = |bytes: &Bytes| String::from_utf8_lossy(bytes).into_owned();
-    let outputs = view.steps.iter().filter_map(|step| Some((step.name.clone(), text(step.output.as_ref()?))));
+    let outputs = view
+        .steps
+        .iter()
+        .filter_map(|step| Some((step.name.clone(), text(step.output.as_ref()?))));
     let outputs: BTreeMap<String, String> = outputs.collect();
     let input = number(&view.input.unwrap_or_default())?;
-    let read =
-        SagaSnapshot { saga: view.name, status: view.status, input, parent: view.parent, outputs, lines };
+    let read = SagaSnapshot {
+        saga: view.name,
+        status: view.status,
+        input,
+        parent: view.parent,
+        outputs,
+        lines,
+    };
     Ok((OpValue::Saga(SagaValue::Read(Box::new(read))), None))
 }
 
@@ -204,19 +259,35 @@ fn is_missing(error: &Error) -> bool {
 }
 
 fn line(record: SagaHistoryEntry) -> SagaHistoryLine {
-    SagaHistoryLine(record.step, record.event, record.kind, record.attempt, record.detail)
+    SagaHistoryLine(
+        record.step,
+        record.event,
+        record.kind,
+        record.attempt,
+        record.detail,
+    )
 }
 
 async fn list(client: &Client) -> RequestResult {
-    let sagas = client.connection().sagas(SagaFilter::default()).all().await?;
-    let sagas = sagas.into_iter().map(|saga| (saga.id, saga.status)).collect();
+    let sagas = client
+        .connection()
+        .sagas(SagaFilter::default())
+        .all()
+        .await?;
+    let sagas = sagas
+        .into_iter()
+        .map(|saga| (saga.id, saga.status))
+        .collect();
     Ok((OpValue::Saga(SagaValue::List(sagas)), None))
 }
 
 /// Reads all rows at a new timestamp. Removes the prefixes that [`bucket_key`] has added to the keys.
 async fn read(client: &Client) -> RequestResult {
     let at = client.timestamp().await?;
-    let rows = client.scan(ScanOptions::all().at(at)).collect_rows().await?;
+    let rows = client
+        .scan(ScanOptions::all().at(at))
+        .collect_rows()
+        .await?;
     let row = |row: kvorum::client::Row| {
         let key = String::from_utf8_lossy(&row.key).into_owned();
         let plain = key.split_once('/').map(|(_, plain)| plain.to_owned());
@@ -243,7 +314,9 @@ mod tests {
         let mut repeated = 0;
         for _ in 0..2_000 {
             let request = workload.next(&mut rng);
-            let OpValue::Saga(SagaValue::Start(start)) = request.value else { continue };
+            let OpValue::Saga(SagaValue::Start(start)) = request.value else {
+                continue;
+            };
             kinds.insert((start.saga.clone(), start.row.is_some()));
             let key = (start.saga, start.row.is_some());
             if let Some(before) = of_id.insert(request.key, key.clone()) {

@@ -31,7 +31,12 @@ struct StepEffect {
 impl ExternalService {
     pub(super) fn new(recorder: Arc<Recorder>) -> Self {
         let process = recorder.new_process();
-        Self { recorder, process, steps: Mutex::default(), delayed_calls: AtomicUsize::new(0) }
+        Self {
+            recorder,
+            process,
+            steps: Mutex::default(),
+            delayed_calls: AtomicUsize::new(0),
+        }
     }
 
     /// Executes a call. For a check, returns whether the effect of the step is applied. For other calls,
@@ -51,15 +56,31 @@ impl ExternalService {
             }
             _ => {}
         }
-        let response = if kind == "check" { step_effect.is_applied } else { !refused };
-        let effect = Effect { step: step.to_owned(), kind: kind.to_owned(), fence, refused };
-        let invoke = Op::invoke(self.process, Function::Effect, OpValue::Saga(SagaValue::Effect(effect)))
-            .with_key(saga);
+        let response = if kind == "check" {
+            step_effect.is_applied
+        } else {
+            !refused
+        };
+        let effect = Effect {
+            step: step.to_owned(),
+            kind: kind.to_owned(),
+            fence,
+            refused,
+        };
+        let invoke = Op::invoke(
+            self.process,
+            Function::Effect,
+            OpValue::Saga(SagaValue::Effect(effect)),
+        )
+        .with_key(saga);
         // Record the call while the lock is held, so that the history has the same order as the calls. Errors
         // of the recorder are ignored here: the clients use the same recorder, so they encounter the errors
         // too, and abort the run.
         let done = invoke.ok(invoke.value.clone());
-        let _ = self.recorder.record(invoke).and_then(|_| self.recorder.record(done));
+        let _ = self
+            .recorder
+            .record(invoke)
+            .and_then(|_| self.recorder.record(done));
         response
     }
 

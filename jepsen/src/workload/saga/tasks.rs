@@ -92,7 +92,11 @@ pub(super) async fn activity(shared: Arc<WorkerContext>, task: SagaTask) -> Resu
     shared.ends(invoke, &done);
     if rand::rng().random_ratio(1, 5) {
         // Report the result a second time, as a duplicated message would.
-        let (shared, task, again) = (Arc::clone(&shared), task.clone(), second_result(&task, &done));
+        let (shared, task, again) = (
+            Arc::clone(&shared),
+            task.clone(),
+            second_result(&task, &done),
+        );
         shared.main.clone().spawn(async move {
             sleep(random_duration(REPEAT_DELAY_MS)).await;
             if let Some(client) = shared.client() {
@@ -115,7 +119,8 @@ pub(super) async fn manual(shared: Arc<WorkerContext>, client: Client, task: Sag
             }
             loop {
                 sleep(Duration::from_millis(task.heartbeat_ms / 3)).await;
-                let heartbeat_client = client.with_deadline(Duration::from_millis(task.heartbeat_ms));
+                let heartbeat_client =
+                    client.with_deadline(Duration::from_millis(task.heartbeat_ms));
                 // Ignore errors. If the lease was lost, the store's response to the reported result shows
                 // this.
                 let _ = heartbeat_client.sagas().heartbeat_task(&task.token).await;
@@ -151,7 +156,12 @@ fn second_result(task: &SagaTask, done: &Result<String, Failure>) -> Result<Stri
 
 async fn attempt(shared: &Arc<WorkerContext>, task: &SagaTask) -> Result<String, Failure> {
     let call_service = |shared: &WorkerContext| {
-        shared.service.call(&task.saga_id, &task.step, task.kind.name(), task.fencing_token)
+        shared.service.call(
+            &task.saga_id,
+            &task.step,
+            task.kind.name(),
+            task.fencing_token,
+        )
     };
     let behavior = if shared.must_succeed() {
         AttemptBehavior::Succeeds
@@ -164,7 +174,11 @@ async fn attempt(shared: &Arc<WorkerContext>, task: &SagaTask) -> Result<String,
                 sleep(random_duration(WORK_MS)).await;
             }
             let did = call_service(shared);
-            if did || task.kind == TaskKind::Check { Ok(output_of(task, did)) } else { Err(unknown()) }
+            if did || task.kind == TaskKind::Check {
+                Ok(output_of(task, did))
+            } else {
+                Err(unknown())
+            }
         }
         AttemptBehavior::FailsBefore => Err(nothing()),
         AttemptBehavior::FailsAfter => {
@@ -179,7 +193,12 @@ async fn attempt(shared: &Arc<WorkerContext>, task: &SagaTask) -> Result<String,
             let task = task.clone();
             shared.main.spawn(async move {
                 sleep(random_duration(CALL_DELAY_MS)).await;
-                context.service.call(&task.saga_id, &task.step, task.kind.name(), task.fencing_token);
+                context.service.call(
+                    &task.saga_id,
+                    &task.step,
+                    task.kind.name(),
+                    task.fencing_token,
+                );
                 context.service.finish_delayed_call();
             });
             std::future::pending().await
@@ -189,7 +208,11 @@ async fn attempt(shared: &Arc<WorkerContext>, task: &SagaTask) -> Result<String,
 }
 
 /// Executes an action or a compensation inside the transaction `txn`.
-pub(super) async fn in_txn(shared: Arc<WorkerContext>, task: SagaTask, txn: Txn) -> Result<Bytes, Failure> {
+pub(super) async fn in_txn(
+    shared: Arc<WorkerContext>,
+    task: SagaTask,
+    txn: Txn,
+) -> Result<Bytes, Failure> {
     let lease_end = Instant::now() + Duration::from_millis(task.lease_ms);
     let invoke = shared.begins(&task);
     let behavior = if shared.must_succeed() {
@@ -211,7 +234,11 @@ pub(super) async fn in_txn(shared: Arc<WorkerContext>, task: SagaTask, txn: Txn)
         AttemptBehavior::Refuses => Err(Failure::refused("nothing can be done")),
     };
     let key = Bytes::from(bucket_key(&count_key(&task.saga_id, &task.step)));
-    let delta = if task.kind == TaskKind::Action { 1 } else { COMPENSATED };
+    let delta = if task.kind == TaskKind::Action {
+        1
+    } else {
+        COMPENSATED
+    };
     let done = done.and_then(|()| {
         txn.add(key.clone(), delta)?;
         Ok(output_of(&task, true))
@@ -225,7 +252,17 @@ pub(super) async fn in_txn(shared: Arc<WorkerContext>, task: SagaTask, txn: Txn)
             let context = Arc::clone(&shared);
             shared.main.spawn(async move {
                 // The store should refuse this commit. The checker reads the outcome from the rows.
-                let _ = commit_after(lease_end, client, task, v1::AddStep { key, delta, expiry: None }).await;
+                let _ = commit_after(
+                    lease_end,
+                    client,
+                    task,
+                    v1::AddStep {
+                        key,
+                        delta,
+                        expiry: None,
+                    },
+                )
+                .await;
                 context.service.finish_delayed_call();
             });
         }
@@ -246,15 +283,28 @@ async fn commit_after(
     task: SagaTask,
     add: v1::AddStep,
 ) -> kvorum::Result<()> {
-    let id = RequestId { seen_ts: client.timestamp().await?, unique: rand::random() };
+    let id = RequestId {
+        seen_ts: client.timestamp().await?,
+        unique: rand::random(),
+    };
     let commit = v1::CommitRequest {
         start_ts: id.seen_ts.0,
-        writes: vec![v1::Write { write: Some(v1::write::Write::Add(add)) }],
-        saga_step: Some(v1::SagaStepDone { output: output_of(&task, true).into(), token: task.token }),
+        writes: vec![v1::Write {
+            write: Some(v1::write::Write::Add(add)),
+        }],
+        saga_step: Some(v1::SagaStepDone {
+            output: output_of(&task, true).into(),
+            token: task.token,
+        }),
         ..Default::default()
     };
     sleep_until(lease_end + random_duration(CALL_DELAY_MS)).await;
-    client.connection().shared.commit(commit, id, Instant::now() + REQUEST_TIMEOUT).await.map(drop)
+    client
+        .connection()
+        .shared
+        .commit(commit, id, Instant::now() + REQUEST_TIMEOUT)
+        .await
+        .map(drop)
 }
 
 /// Reports the result of a task, and records the response.
@@ -265,15 +315,26 @@ async fn report_result(
     done: Result<String, Failure>,
 ) {
     let output = done.as_ref().ok().cloned();
-    let report = TaskReport { task: task_of(task), output: output.clone() };
-    let invoke = Op::invoke(shared.process(), Function::Report, OpValue::Saga(SagaValue::Report(report)))
-        .with_key(&task.saga_id);
+    let report = TaskReport {
+        task: task_of(task),
+        output: output.clone(),
+    };
+    let invoke = Op::invoke(
+        shared.process(),
+        Function::Report,
+        OpValue::Saga(SagaValue::Report(report)),
+    )
+    .with_key(&task.saga_id);
     shared.write(invoke.clone());
     let response = match done {
         Ok(output) => client.sagas().complete_task(&task.token, output).await,
         // The store does not return whether a failure had already been recorded. Assume that it was already
         // recorded, so that the checker does not count this report as newly accepted.
-        Err(failure) => client.sagas().fail_task(&task.token, failure).await.map(|()| Some(Bytes::new())),
+        Err(failure) => client
+            .sagas()
+            .fail_task(&task.token, failure)
+            .await
+            .map(|()| Some(Bytes::new())),
     };
     let text = |bytes: Bytes| String::from_utf8_lossy(&bytes).into_owned();
     let complete = match response {

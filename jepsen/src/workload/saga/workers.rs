@@ -72,12 +72,19 @@ impl SagaWorkers {
             processes: Mutex::default(),
         });
         let mut running = JoinSet::new();
-        for (kind, number) in (0..WORKERS_PER_KIND).flat_map(|_| WorkerKind::ALL).zip(2_000_000_u64..) {
+        for (kind, number) in (0..WORKERS_PER_KIND)
+            .flat_map(|_| WorkerKind::ALL)
+            .zip(2_000_000_u64..)
+        {
             let rng = SmallRng::seed_from_u64(seed.wrapping_mul(1_000_003).wrapping_add(number));
             running.spawn(run_workers(Arc::clone(&shared), kind, rng));
         }
         running.spawn(operate(Arc::clone(&shared)));
-        Self { shared, running, children }
+        Self {
+            shared,
+            running,
+            children,
+        }
     }
 
     /// Makes all attempts succeed from now on. Waits for up to two minutes until every saga has finished and
@@ -90,13 +97,16 @@ impl SagaWorkers {
                 Some(client) => ids(&client, "open", "").await,
                 None => None,
             };
-            if open.is_some_and(|open| open.is_empty()) && !self.shared.service.has_delayed_calls() {
+            if open.is_some_and(|open| open.is_empty()) && !self.shared.service.has_delayed_calls()
+            {
                 break;
             }
             sleep(POLL_INTERVAL).await;
         }
         while Instant::now() < until + REQUEST_TIMEOUT {
-            let Some(client) = self.shared.client() else { return };
+            let Some(client) = self.shared.client() else {
+                return;
+            };
             if let Some(children) = ids(&client, "", CHILD).await {
                 *self.children.lock() = children;
                 return;
@@ -118,7 +128,11 @@ impl SagaWorkers {
 /// Returns the IDs of all sagas with this status and name. An empty string matches every status or name.
 /// Returns `None` if the request fails.
 async fn ids(client: &Client, status: &str, name: &str) -> Option<Vec<String>> {
-    let filter = SagaFilter { status: status.to_owned(), name: name.to_owned(), ..SagaFilter::default() };
+    let filter = SagaFilter {
+        status: status.to_owned(),
+        name: name.to_owned(),
+        ..SagaFilter::default()
+    };
     let found = client.connection().sagas(filter).all().await.ok()?;
     Some(found.into_iter().map(|saga| saga.id).collect())
 }
@@ -139,11 +153,14 @@ impl WorkerKind {
 
 /// Repeatedly starts a worker and kills it after some time.
 async fn run_workers(shared: Arc<WorkerContext>, kind: WorkerKind, mut rng: SmallRng) {
-    let mut random_duration_in = |(from, to): (u64, u64)| Duration::from_millis(rng.random_range(from..to));
+    let mut random_duration_in =
+        |(from, to): (u64, u64)| Duration::from_millis(rng.random_range(from..to));
     loop {
         let context = Arc::clone(&shared);
         let program = Box::pin(async move { work(&context, kind).await });
-        let Ok(worker) = shared.cluster.start_program(program) else { return };
+        let Ok(worker) = shared.cluster.start_program(program) else {
+            return;
+        };
         sleep(random_duration_in(LIFETIME_MS)).await;
         while shared.must_succeed() {
             sleep(POLL_INTERVAL).await;
@@ -163,20 +180,33 @@ async fn work(shared: &Arc<WorkerContext>, kind: WorkerKind) {
     };
     let in_txn = || {
         let shared = Arc::clone(shared);
-        move |task: kvorum::client::Task, txn| tasks::in_txn(Arc::clone(&shared), task.info().clone(), txn)
+        move |task: kvorum::client::Task, txn| {
+            tasks::in_txn(Arc::clone(&shared), task.info().clone(), txn)
+        }
     };
     let worked = match kind {
         WorkerKind::Activities => {
             let worker = client.sagas().worker(ACTIVITIES).concurrency(16);
-            let worker = worker.activity(ACTION, activity()).activity(COMPENSATION, activity());
+            let worker = worker
+                .activity(ACTION, activity())
+                .activity(COMPENSATION, activity());
             worker.activity(CHECK, activity()).run(stop).await
         }
         WorkerKind::Txns => {
             let worker = client.sagas().worker(TXNS).concurrency(16);
-            worker.txn(ACTION, in_txn()).txn(COMPENSATION, in_txn()).run(stop).await
+            worker
+                .txn(ACTION, in_txn())
+                .txn(COMPENSATION, in_txn())
+                .run(stop)
+                .await
         }
         WorkerKind::Manual => loop {
-            match client.with_deadline(POLL).sagas().poll_tasks(ACTIVITIES, "by-hand", TASKS).await {
+            match client
+                .with_deadline(POLL)
+                .sagas()
+                .poll_tasks(ACTIVITIES, "by-hand", TASKS)
+                .await
+            {
                 Ok(tasks) => {
                     for task in tasks {
                         tokio::spawn(tasks::manual(Arc::clone(shared), client.clone(), task));
@@ -213,17 +243,34 @@ async fn operate(shared: Arc<WorkerContext>) {
 /// unknown, checks whether it took effect, and marks the pivot as done or not done. If a compensation has
 /// failed, retries it, or performs it manually and marks it as done.
 async fn resume(shared: &WorkerContext, client: &Client, id: &str) {
-    let Ok(view) = client.connection().saga(id).await else { return };
+    let Ok(view) = client.connection().saga(id).await else {
+        return;
+    };
     for step in &view.steps {
         let is_failed =
             |task: &Option<SagaTaskView>| task.as_ref().is_some_and(|task| task.status == "failed");
-        let SagaStepView { action, compensation, .. } = step;
-        if step.is_pivot && is_failed(action) && action.as_ref().is_some_and(|action| action.outcome_unknown)
+        let SagaStepView {
+            action,
+            compensation,
+            ..
+        } = step;
+        if step.is_pivot
+            && is_failed(action)
+            && action.as_ref().is_some_and(|action| action.outcome_unknown)
         {
             let is_done = shared.service.call(id, &step.name, "check", OPERATOR_TOKEN);
-            intervene(shared, client, id, &step.name, if is_done { "done" } else { "not-done" }).await;
+            intervene(
+                shared,
+                client,
+                id,
+                &step.name,
+                if is_done { "done" } else { "not-done" },
+            )
+            .await;
         } else if is_failed(compensation) && step.step_type == "activity" && rand::random() {
-            shared.service.call(id, &step.name, "compensation", OPERATOR_TOKEN);
+            shared
+                .service
+                .call(id, &step.name, "compensation", OPERATOR_TOKEN);
             intervene(shared, client, id, &step.name, "done").await;
         } else if is_failed(compensation) {
             intervene(shared, client, id, &step.name, "retry").await;
@@ -232,13 +279,22 @@ async fn resume(shared: &WorkerContext, client: &Client, id: &str) {
 }
 
 async fn intervene(shared: &WorkerContext, client: &Client, id: &str, step: &str, action: &str) {
-    let value = SagaValue::Intervene { action: action.to_owned(), step: step.to_owned() };
-    let invoke = Op::invoke(shared.process(), Function::Intervene, OpValue::Saga(value)).with_key(id);
+    let value = SagaValue::Intervene {
+        action: action.to_owned(),
+        step: step.to_owned(),
+    };
+    let invoke =
+        Op::invoke(shared.process(), Function::Intervene, OpValue::Saga(value)).with_key(id);
     shared.write(invoke.clone());
     let result = match action {
         "retry" => client.sagas().retry(id, Some(step)).await,
         "done" => client.sagas().resolve(id, step, StepResolution::Done).await,
-        _ => client.sagas().resolve(id, step, StepResolution::NotDone).await,
+        _ => {
+            client
+                .sagas()
+                .resolve(id, step, StepResolution::NotDone)
+                .await
+        }
     };
     shared.complete(match result {
         Ok(()) => invoke.ok(OpValue::Nil),

@@ -39,7 +39,11 @@ enum SdkValue {
 }
 
 async fn execute(program: &SdkProgram, request: &WorkloadRequest) -> RequestOutcome {
-    let value = if let OpValue::Int(number) = request.value { Some(number) } else { None };
+    let value = if let OpValue::Int(number) = request.value {
+        Some(number)
+    } else {
+        None
+    };
     match program.execute(request, value.into()).await {
         Ok(SdkValue::Int(number)) => RequestOutcome::Ok(OpValue::Int(number), None),
         Ok(SdkValue::Map(fields)) => RequestOutcome::Ok(OpValue::Map(fields), None),
@@ -65,8 +69,13 @@ impl TemporalWorkload {
 impl Workload for TemporalWorkload {
     fn connect(&self, cluster: &TestCluster, deadline: Duration, seed: u64) -> Result<()> {
         let arguments = [vec![seed.to_string()], cluster.temporal_addresses()].concat();
-        let program =
-            SdkProgram::start("temporal", include_str!("program.py"), &arguments, cluster, deadline)?;
+        let program = SdkProgram::start(
+            "temporal",
+            include_str!("program.py"),
+            &arguments,
+            cluster,
+            deadline,
+        )?;
         self.program.get_or_init(|| program);
         Ok(())
     }
@@ -76,9 +85,11 @@ impl Workload for TemporalWorkload {
         match rng.random_range(0..100) {
             0..15 => start(self.started.fetch_add(1, Ordering::Relaxed) + 1),
             15..20 => start(recent),
-            20..45 => {
-                request(recent, Function::Signal, OpValue::Int(self.signals.fetch_add(1, Ordering::Relaxed)))
-            }
+            20..45 => request(
+                recent,
+                Function::Signal,
+                OpValue::Int(self.signals.fetch_add(1, Ordering::Relaxed)),
+            ),
             _ => request(recent, Function::Read, OpValue::Nil),
         }
     }
@@ -99,7 +110,9 @@ impl Workload for TemporalWorkload {
 
     fn final_reads(&self) -> Vec<WorkloadRequest> {
         // The number 1 marks a final read, which waits until the workflow is closed.
-        (0..=self.newest()).map(|workflow| request(workflow, Function::Read, OpValue::Int(1))).collect()
+        (0..=self.newest())
+            .map(|workflow| request(workflow, Function::Read, OpValue::Int(1)))
+            .collect()
     }
 
     fn hot_key(&self) -> String {
@@ -108,6 +121,10 @@ impl Workload for TemporalWorkload {
 
     fn fault_target(&self) -> Bytes {
         // All partitions contain open workflows, so any of them will do.
-        keyspace::saga_prefix(keyspace::saga_partition(&self.hot_key()), keyspace::WORKFLOW_OPEN).freeze()
+        keyspace::saga_prefix(
+            keyspace::saga_partition(&self.hot_key()),
+            keyspace::WORKFLOW_OPEN,
+        )
+        .freeze()
     }
 }

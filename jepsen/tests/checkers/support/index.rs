@@ -24,14 +24,23 @@ pub fn op(rng: &mut SmallRng, fresh: i64, now: u64) -> Op {
                 }
                 let value = (fresh * 3 + step) * TEAMS + rng.random_range(0..TEAMS);
                 let is_removal = rng.random_ratio(1, 4);
-                steps.push(if is_removal { MicroOp::delete(key) } else { MicroOp::write(key, value) });
+                steps.push(if is_removal {
+                    MicroOp::delete(key)
+                } else {
+                    MicroOp::write(key, value)
+                });
             }
             Op::invoke(0, Function::Txn, OpValue::Txn(steps))
         }
         50..96 => {
             let group = rng.random_ratio(1, 2).then(|| rng.random_range(1..TEAMS));
             let at_least = rng.random_ratio(1, 2).then_some(now);
-            Op::invoke(0, Function::Query, OpValue::Query(QueryArgs { group, at_least })).with_key(index)
+            Op::invoke(
+                0,
+                Function::Query,
+                OpValue::Query(QueryArgs { group, at_least }),
+            )
+            .with_key(index)
         }
         96..98 => Op::invoke(0, Function::Dump, OpValue::Nil).with_key(index),
         _ => Op::invoke(0, Function::Read, OpValue::Nil),
@@ -40,7 +49,9 @@ pub fn op(rng: &mut SmallRng, fresh: i64, now: u64) -> Op {
 
 pub fn final_reads() -> Vec<Op> {
     let indexes = [BY_TEAM, COUNT_BY_TEAM, SUM_BY_TEAM].into_iter();
-    indexes.map(|index| Op::invoke(0, Function::Dump, OpValue::Nil).with_key(index)).collect()
+    indexes
+        .map(|index| Op::invoke(0, Function::Dump, OpValue::Nil).with_key(index))
+        .collect()
 }
 
 /// Returns the completion of an operation on an index. Queries without a minimum timestamp use `recent`,
@@ -58,11 +69,19 @@ pub fn response(
             Some(_) => (now, rows),
             None => (recent.0, &recent.1),
         };
-        return op.ok(OpValue::Results(found(index, *group, rows))).with_timestamp(at);
+        return op
+            .ok(OpValue::Results(found(index, *group, rows)))
+            .with_timestamp(at);
     }
-    let stored: BTreeMap<String, String> =
-        found(index, None, rows).into_iter().map(|(name, number)| (name, number.to_string())).collect();
-    let dump = IndexContents { rows: rows.clone(), stored: stored.clone(), computed: stored };
+    let stored: BTreeMap<String, String> = found(index, None, rows)
+        .into_iter()
+        .map(|(name, number)| (name, number.to_string()))
+        .collect();
+    let dump = IndexContents {
+        rows: rows.clone(),
+        stored: stored.clone(),
+        computed: stored,
+    };
     op.ok(OpValue::Dump(dump)).with_timestamp(now)
 }
 
@@ -80,7 +99,10 @@ fn found(index: &str, group: Option<i64>, rows: &BTreeMap<String, i64>) -> Vec<(
             BY_TEAM => found.extend(of_team.into_iter().map(|(key, value)| (key.clone(), value))),
             _ if of_team.is_empty() => {}
             COUNT_BY_TEAM => found.push((requested.to_string(), of_team.len() as i64)),
-            _ => found.push((requested.to_string(), of_team.iter().map(|(_, value)| value).sum())),
+            _ => found.push((
+                requested.to_string(),
+                of_team.iter().map(|(_, value)| value).sum(),
+            )),
         }
     }
     found
@@ -109,7 +131,9 @@ pub fn mutate(ops: &[Op], mutation: &str, skip: usize) -> Option<Vec<Op>> {
 
 fn mutated(ops: &[Op], position: usize, mutation: &str) -> Option<Op> {
     let mut op = ops[position].clone();
-    let invoke = ops[..position].iter().rfind(|other| other.process == op.process && other.f == op.f);
+    let invoke = ops[..position]
+        .iter()
+        .rfind(|other| other.process == op.process && other.f == op.f);
     let requested = match (invoke.map(|invoke| &invoke.value), &op.value) {
         (Some(OpValue::Query(query)), OpValue::Results(_)) => Some(query),
         (_, OpValue::Dump(_)) => None,
@@ -121,10 +145,13 @@ fn mutated(ops: &[Op], position: usize, mutation: &str) -> Option<Op> {
             let at_least = requested?.at_least?;
             // Find an older result to return instead: one from an earlier query of the same index, with a
             // lower timestamp than this query requires.
-            let of_index = |other: &&Op| matches!(other.value, OpValue::Results(_)) && other.key == op.key;
+            let of_index =
+                |other: &&Op| matches!(other.value, OpValue::Results(_)) && other.key == op.key;
             let older = ops[..position].iter().filter(of_index).rfind(|other| {
                 let begun = ops[..position].iter().rfind(|begun| {
-                    begun.process == other.process && begun.index < other.index && begun.f == Function::Query
+                    begun.process == other.process
+                        && begun.index < other.index
+                        && begun.f == Function::Query
                 });
                 let is_alike = match begun.map(|begun| &begun.value) {
                     Some(OpValue::Query(query)) => query.group == of.group,
@@ -132,7 +159,9 @@ fn mutated(ops: &[Op], position: usize, mutation: &str) -> Option<Op> {
                 };
                 is_alike && other.timestamp < Some(at_least) && other.value != ops[position].value
             })?;
-            let OpValue::Results(before) = &older.value else { return None };
+            let OpValue::Results(before) = &older.value else {
+                return None;
+            };
             // With the older result, the checker must report `missed-own-write`. Skip this query if there
             // were transactions between its minimum timestamp and its actual timestamp. The older result
             // lacks their writes too, so the checker may report `wrong-answer` instead.
@@ -148,12 +177,16 @@ fn mutated(ops: &[Op], position: usize, mutation: &str) -> Option<Op> {
         }
         // Use only queries without a minimum timestamp. In other queries, a missing row could also be
         // reported as `missed-own-write`.
-        (OpValue::Results(found), "missing result") if requested?.at_least.is_none() && !found.is_empty() => {
+        (OpValue::Results(found), "missing result")
+            if requested?.at_least.is_none() && !found.is_empty() =>
+        {
             found.remove(0);
         }
         (OpValue::Results(found), "duplicate result") => found.push(found.last()?.clone()),
         (OpValue::Results(found), "swapped results") if found.len() > 1 => found.swap(0, 1),
-        (OpValue::Results(_), "older watermark") => op.timestamp = requested?.at_least?.checked_sub(1),
+        (OpValue::Results(_), "older watermark") => {
+            op.timestamp = requested?.at_least?.checked_sub(1)
+        }
         (OpValue::Dump(dump), "changed index entry") => dump.stored.values_mut().next()?.push('0'),
         _ => return None,
     }

@@ -29,7 +29,15 @@ pub struct Shape {
 
 impl Shape {
     pub fn new(workload: &'static str, seed: u64, ops: usize) -> Self {
-        Shape { workload, seed, ops, clients: 8, keys: 4, fail_per_mille: 50, info_per_mille: 30 }
+        Shape {
+            workload,
+            seed,
+            ops,
+            clients: 8,
+            keys: 4,
+            fail_per_mille: 50,
+            info_per_mille: 30,
+        }
     }
 }
 
@@ -51,15 +59,23 @@ impl Store {
     /// Executes an operation. Returns its completion, or `None` if it is rejected without effect.
     fn apply(&mut self, op: &Op) -> Option<Op> {
         self.clock += 1;
-        if let (Function::Query | Function::Dump, Some(recent_rows)) =
-            (op.f, self.recent_rows.get(self.clock as usize % index::BEHIND))
-        {
-            return Some(index::response(op, self.clock, recent_rows, &self.registers));
+        if let (Function::Query | Function::Dump, Some(recent_rows)) = (
+            op.f,
+            self.recent_rows.get(self.clock as usize % index::BEHIND),
+        ) {
+            return Some(index::response(
+                op,
+                self.clock,
+                recent_rows,
+                &self.registers,
+            ));
         }
         let key = op.key.clone().unwrap_or_default();
         let value = match (op.f, &op.value) {
             (Function::Read, _) if self.log.is_some() => OpValue::Map(self.registers.clone()),
-            (Function::Txn, OpValue::Txn(steps)) if self.log.is_some() => OpValue::Txn(self.logged(steps)),
+            (Function::Txn, OpValue::Txn(steps)) if self.log.is_some() => {
+                OpValue::Txn(self.logged(steps))
+            }
             (Function::Consume, _) => self.consume(&key, &op.value),
             (Function::Read, _) if !self.balances.is_empty() => OpValue::Map(self.balances.clone()),
             (Function::Read, _) => match self.lists.get(&key) {
@@ -105,8 +121,13 @@ impl Store {
             (f, value) => panic!("the store does not support {f} {value:?}"),
         };
         let done = op.ok(value);
-        let is_timeless = op.f == Function::Consume || (op.f == Function::Txn && self.log.is_none());
-        Some(if is_timeless { done } else { done.with_timestamp(self.clock) })
+        let is_timeless =
+            op.f == Function::Consume || (op.f == Function::Txn && self.log.is_none());
+        Some(if is_timeless {
+            done
+        } else {
+            done.with_timestamp(self.clock)
+        })
     }
 
     /// Executes a transaction and records its changes.
@@ -125,7 +146,11 @@ impl Store {
                 None => self.registers.remove(key),
             };
             if value.is_some() || before.is_some() {
-                changes.push(RecordedChange { key: key.to_owned(), value, before: Some(before) });
+                changes.push(RecordedChange {
+                    key: key.to_owned(),
+                    value,
+                    before: Some(before),
+                });
             }
         }
         changes.sort_by(|a, b| a.key.cmp(&b.key));
@@ -134,22 +159,31 @@ impl Store {
         }
         if !self.recent_rows.is_empty() {
             self.recent_rows.pop_front();
-            self.recent_rows.push_back((self.clock, self.registers.clone()));
+            self.recent_rows
+                .push_back((self.clock, self.registers.clone()));
         }
         steps.to_vec()
     }
 
     /// Returns the new events of a subscriber, including its initial scan.
     fn consume(&mut self, name: &str, argument: &OpValue) -> OpValue {
-        let Some(log) = &self.log else { panic!("changes are not recorded") };
+        let Some(log) = &self.log else {
+            panic!("changes are not recorded")
+        };
         let (_, subscription) = subscribers::subscribers()
             .into_iter()
             .find(|(other, _)| *other == name)
             .unwrap_or_else(|| panic!("unknown subscriber {name}"));
         let is_scan = subscription.initial_scan && *argument != OpValue::Nil;
-        let row = |(key, value): (&String, &i64)| RecordedEvent::Row { key: key.clone(), value: *value };
-        let mut events: Vec<RecordedEvent> =
-            if is_scan { self.registers.iter().map(row).collect() } else { Vec::new() };
+        let row = |(key, value): (&String, &i64)| RecordedEvent::Row {
+            key: key.clone(),
+            value: *value,
+        };
+        let mut events: Vec<RecordedEvent> = if is_scan {
+            self.registers.iter().map(row).collect()
+        } else {
+            Vec::new()
+        };
         let position = self.delivered.entry(name.to_owned()).or_default();
         if is_scan {
             *position = log.transactions.len();
@@ -163,7 +197,9 @@ impl Store {
         let mut done = Vec::new();
         for step in steps {
             match step {
-                MicroOp::Append { key, value } => self.lists.entry(key.clone()).or_default().push(*value),
+                MicroOp::Append { key, value } => {
+                    self.lists.entry(key.clone()).or_default().push(*value)
+                }
                 MicroOp::Write { key, value } => drop(self.registers.insert(key.clone(), *value)),
                 MicroOp::Add { .. } | MicroOp::Delete { .. } | MicroOp::Read { .. } => {}
             }
@@ -192,7 +228,11 @@ pub fn generate(shape: &Shape) -> Vec<Op> {
             generator.deliver_events(number * 2 > shape.ops);
         }
     }
-    while generator.clients.iter().any(|client| !matches!(client, Client::Idle)) {
+    while generator
+        .clients
+        .iter()
+        .any(|client| !matches!(client, Client::Idle))
+    {
         generator.advance_clients(None);
     }
     if generator.store.log.is_some() {
@@ -290,7 +330,10 @@ impl Generator {
             match std::mem::replace(&mut self.clients[position], Client::Idle) {
                 Client::Idle => {
                     if let Some(op) = call.take() {
-                        let op = Op { process: self.processes[position], ..op };
+                        let op = Op {
+                            process: self.processes[position],
+                            ..op
+                        };
                         self.ops.push(op.clone());
                         self.clients[position] = Client::Called(op);
                     }
@@ -314,7 +357,11 @@ impl Generator {
             self.late.push(op);
             return Client::Idle;
         }
-        Client::Done(self.store.apply(&op).unwrap_or_else(|| op.fail("the condition is false")))
+        Client::Done(
+            self.store
+                .apply(&op)
+                .unwrap_or_else(|| op.fail("the condition is false")),
+        )
     }
 
     fn key(&mut self, keys: i64) -> String {
@@ -337,7 +384,11 @@ impl Generator {
                 let op = self.register_op(reads, fresh);
                 op.with_key("k")
             }
-            "set" if self.rng.random_ratio(1, if self.shape.ops < 10_000 { 10 } else { 200 }) => {
+            "set"
+                if self
+                    .rng
+                    .random_ratio(1, if self.shape.ops < 10_000 { 10 } else { 200 }) =>
+            {
                 Op::invoke(0, Function::Read, OpValue::Nil).with_key("s")
             }
             "set" => Op::invoke(0, Function::Add, OpValue::Int(fresh)).with_key("s"),
@@ -354,14 +405,25 @@ impl Generator {
                 Op::invoke(
                     0,
                     Function::Transfer,
-                    OpValue::Transfer { from: from.to_string(), to: to.to_string(), amount },
+                    OpValue::Transfer {
+                        from: from.to_string(),
+                        to: to.to_string(),
+                        amount,
+                    },
                 )
             }
             "monotonic" => {
                 let key = self.key(3);
-                Op::invoke(0, if reads { Function::Read } else { Function::Add }, OpValue::Nil).with_key(key)
+                Op::invoke(
+                    0,
+                    if reads { Function::Read } else { Function::Add },
+                    OpValue::Nil,
+                )
+                .with_key(key)
             }
-            "changelog" if self.rng.random_ratio(1, 10) => Op::invoke(0, Function::Read, OpValue::Nil),
+            "changelog" if self.rng.random_ratio(1, 10) => {
+                Op::invoke(0, Function::Read, OpValue::Nil)
+            }
             "changelog" => self.change_op(fresh),
             "index" => index::op(&mut self.rng, fresh, self.store.clock),
             _ => self.txn_op(reads, fresh),
@@ -373,7 +435,11 @@ impl Generator {
         let op = if reads {
             Op::invoke(0, Function::Read, OpValue::Nil)
         } else if self.rng.random_ratio(1, 3) {
-            let name = if self.shape.workload == "register" { key.as_str() } else { "k" };
+            let name = if self.shape.workload == "register" {
+                key.as_str()
+            } else {
+                "k"
+            };
             let old = self.store.registers.get(name).copied();
             Op::invoke(0, Function::Cas, OpValue::Cas { old, new: fresh })
         } else {
@@ -415,7 +481,9 @@ impl Generator {
                 .collect(),
             "long-fork" => {
                 let group = fresh / 24;
-                let names: Vec<String> = (0..4).map(|position| format!("g{group}-{position}")).collect();
+                let names: Vec<String> = (0..4)
+                    .map(|position| format!("g{group}-{position}"))
+                    .collect();
                 match fresh % 6 {
                     0 => vec![MicroOp::write(&names[(fresh / 6 % 4) as usize], 1)],
                     _ => names.into_iter().map(MicroOp::read).collect(),
@@ -442,7 +510,9 @@ impl Generator {
             "index" => index::final_reads(),
             "bank" | "changelog" => vec![Op::invoke(0, Function::Read, OpValue::Nil)],
             "append" => {
-                let txn = |key: &String| Op::invoke(0, Function::Txn, OpValue::Txn(vec![MicroOp::read(key)]));
+                let txn = |key: &String| {
+                    Op::invoke(0, Function::Txn, OpValue::Txn(vec![MicroOp::read(key)]))
+                };
                 self.store.lists.keys().map(txn).collect()
             }
             "set" => self.store.lists.keys().map(read).collect(),
@@ -455,8 +525,14 @@ impl Generator {
 /// Returns the key and value of a read of a register. Returns `None` for all other operations.
 pub fn read_register(step: &MicroOp) -> Option<(&str, Option<i64>)> {
     match step {
-        MicroOp::Read { key, seen: ReadValue::One(value) } => Some((key, Some(*value))),
-        MicroOp::Read { key, seen: ReadValue::Nothing } => Some((key, None)),
+        MicroOp::Read {
+            key,
+            seen: ReadValue::One(value),
+        } => Some((key, Some(*value))),
+        MicroOp::Read {
+            key,
+            seen: ReadValue::Nothing,
+        } => Some((key, None)),
         _ => None,
     }
 }

@@ -8,14 +8,15 @@ use kvorum_jepsen::check::saga::{
     CHILD, COMPENSATED, SAGA_TEMPLATES, SagaTemplate, StepWork, count_key, row_key,
 };
 use kvorum_jepsen::history::saga::{
-    AttemptOutcome, Effect, SagaHistoryLine, SagaSnapshot, SagaValue, StartArgs, TaskAttempt, TaskReport,
+    AttemptOutcome, Effect, SagaHistoryLine, SagaSnapshot, SagaValue, StartArgs, TaskAttempt,
+    TaskReport,
 };
 use kvorum_jepsen::history::{Function, Op, OpValue};
 use kvorum_jepsen::workload::saga_definition;
 use kvorum_saga_core::{
-    Definition, Failure, HistoryEntryKind, PauseCause, SagaChange, SagaEvent, SagaOutcome, SagaState,
-    SagaStatus, Signal, StartOptions, StepDefinition, TaskKind, TaskRef, TaskToken, TransitionError, apply,
-    start,
+    Definition, Failure, HistoryEntryKind, PauseCause, SagaChange, SagaEvent, SagaOutcome,
+    SagaState, SagaStatus, Signal, StartOptions, StepDefinition, TaskKind, TaskRef, TaskToken,
+    TransitionError, apply, start,
 };
 use rand::rngs::SmallRng;
 use rand::{RngExt, SeedableRng};
@@ -69,7 +70,12 @@ pub fn generate(seed: u64, sagas: usize) -> Vec<Op> {
         service: HashMap::new(),
         rows: BTreeMap::new(),
     };
-    while sim.sagas.len() < sagas || sim.sagas.iter().any(|generated| !generated.state.is_closed()) {
+    while sim.sagas.len() < sagas
+        || sim
+            .sagas
+            .iter()
+            .any(|generated| !generated.state.is_closed())
+    {
         sim.step(sagas);
     }
     for (saga, task) in std::mem::take(&mut sim.late) {
@@ -84,30 +90,51 @@ pub fn generate(seed: u64, sagas: usize) -> Vec<Op> {
 }
 
 fn line(generated: &GeneratedSaga, step: Option<usize>, what: HistoryEntryKind) -> SagaHistoryLine {
-    let step =
-        step.and_then(|step| generated.definition.step(step)).map(|step: &StepDefinition| step.name.clone());
+    let step = step
+        .and_then(|step| generated.definition.step(step))
+        .map(|step: &StepDefinition| step.name.clone());
     let (what, kind, attempt, detail) = match what {
         HistoryEntryKind::Started => ("started", None, 0, String::new()),
         HistoryEntryKind::Waiting => ("waiting", None, 0, String::new()),
-        HistoryEntryKind::Dispatched { kind, attempt, worker } => ("dispatched", Some(kind), attempt, worker),
-        HistoryEntryKind::Completed { kind, attempt } => ("completed", Some(kind), attempt, String::new()),
-        HistoryEntryKind::AttemptFailed { kind, attempt, failure, .. } => {
-            ("attempt_failed", Some(kind), attempt, failure.message)
+        HistoryEntryKind::Dispatched {
+            kind,
+            attempt,
+            worker,
+        } => ("dispatched", Some(kind), attempt, worker),
+        HistoryEntryKind::Completed { kind, attempt } => {
+            ("completed", Some(kind), attempt, String::new())
         }
-        HistoryEntryKind::Failed { kind, attempts, failure } => {
-            ("failed", Some(kind), attempts, failure.message)
-        }
+        HistoryEntryKind::AttemptFailed {
+            kind,
+            attempt,
+            failure,
+            ..
+        } => ("attempt_failed", Some(kind), attempt, failure.message),
+        HistoryEntryKind::Failed {
+            kind,
+            attempts,
+            failure,
+        } => ("failed", Some(kind), attempts, failure.message),
         HistoryEntryKind::Withdrawn { kind } => ("withdrawn", Some(kind), 0, String::new()),
         HistoryEntryKind::CancelRequested { reason } => ("cancel_requested", None, 0, reason),
         HistoryEntryKind::TooLateToCompensate => ("too_late_to_compensate", None, 0, String::new()),
-        HistoryEntryKind::Resolved { is_done } => {
-            ("resolved", None, 0, if is_done { "done" } else { "not done" }.to_owned())
-        }
+        HistoryEntryKind::Resolved { is_done } => (
+            "resolved",
+            None,
+            0,
+            if is_done { "done" } else { "not done" }.to_owned(),
+        ),
         HistoryEntryKind::Closed { outcome, .. } => ("closed", None, 0, outcome.name().to_owned()),
         _ => ("other", None, 0, String::new()),
     };
     let kind = kind.map(TaskKind::name).unwrap_or_default().to_owned();
-    SagaHistoryLine(step.unwrap_or_default(), what.to_owned(), kind, attempt, detail)
+    SagaHistoryLine(
+        step.unwrap_or_default(),
+        what.to_owned(),
+        kind,
+        attempt,
+        detail,
+    )
 }
 
 impl Simulation {
@@ -127,7 +154,13 @@ impl Simulation {
         }
     }
 
-    fn op(&mut self, f: Function, saga: Option<usize>, argument: OpValue, response: Result<OpValue, &str>) {
+    fn op(
+        &mut self,
+        f: Function,
+        saga: Option<usize>,
+        argument: OpValue,
+        response: Result<OpValue, &str>,
+    ) {
         self.processes += 1;
         let mut invoke = Op::invoke(self.processes, f, argument);
         invoke.key = saga.map(|saga| self.sagas[saga].id.clone());
@@ -139,15 +172,21 @@ impl Simulation {
     }
 
     fn open(&mut self) -> Option<usize> {
-        let open: Vec<usize> =
-            (0..self.sagas.len()).filter(|saga| !self.sagas[*saga].state.is_closed()).collect();
+        let open: Vec<usize> = (0..self.sagas.len())
+            .filter(|saga| !self.sagas[*saga].state.is_closed())
+            .collect();
         (!open.is_empty()).then(|| open[self.rng.random_range(0..open.len())])
     }
 
     fn start_saga(&mut self) {
         let templates: Vec<&'static SagaTemplate> = SAGA_TEMPLATES
             .iter()
-            .filter(|template| template.steps.iter().all(|step| step.work != StepWork::Child))
+            .filter(|template| {
+                template
+                    .steps
+                    .iter()
+                    .all(|step| step.work != StepWork::Child)
+            })
             .collect();
         let template = templates[self.rng.random_range(0..templates.len())];
         let definition = saga_definition(template).expect("a definition");
@@ -158,12 +197,21 @@ impl Simulation {
         if let Some(row) = row {
             self.rows.insert(row_key(&id, row), 1);
         }
-        let generated =
-            GeneratedSaga { id, template, definition, state, lines: Vec::new(), outputs: BTreeMap::new() };
+        let generated = GeneratedSaga {
+            id,
+            template,
+            definition,
+            state,
+            lines: Vec::new(),
+            outputs: BTreeMap::new(),
+        };
         self.sagas.push(generated);
         self.record(saga, change);
-        let argument =
-            OpValue::Saga(SagaValue::Start(StartArgs { saga: template.name.to_owned(), input: 1, row }));
+        let argument = OpValue::Saga(SagaValue::Start(StartArgs {
+            saga: template.name.to_owned(),
+            input: 1,
+            row,
+        }));
         self.op(
             Function::Start,
             Some(saga),
@@ -179,8 +227,16 @@ impl Simulation {
             generated.lines.push(line);
         }
         for (step, output) in change.outputs {
-            let name = generated.definition.step(step).expect("a step").name.clone();
-            generated.outputs.insert(name, String::from_utf8(output.to_vec()).expect("valid UTF-8"));
+            let name = generated
+                .definition
+                .step(step)
+                .expect("a step")
+                .name
+                .clone();
+            generated.outputs.insert(
+                name,
+                String::from_utf8(output.to_vec()).expect("valid UTF-8"),
+            );
         }
     }
 
@@ -195,25 +251,54 @@ impl Simulation {
     fn dispatch(&mut self) {
         let Some(saga) = self.open() else { return };
         let generated = &self.sagas[saga];
-        let ready: Vec<(TaskRef, bool)> =
-            generated.state.ready(&generated.definition).map(|(at, call)| (at, call.is_txn)).collect();
-        let Some((at, is_txn)) = ready.first().copied() else { return };
-        self.apply(saga, SagaEvent::Dispatch { task: at, worker: "w".to_owned() })
-            .expect("the task is ready");
+        let ready: Vec<(TaskRef, bool)> = generated
+            .state
+            .ready(&generated.definition)
+            .map(|(at, call)| (at, call.is_txn))
+            .collect();
+        let Some((at, is_txn)) = ready.first().copied() else {
+            return;
+        };
+        self.apply(
+            saga,
+            SagaEvent::Dispatch {
+                task: at,
+                worker: "w".to_owned(),
+            },
+        )
+        .expect("the task is ready");
         let generated = &self.sagas[saga];
         let task = generated.state.task(at).expect("a task");
-        let token = TaskToken { task: at, fence: task.fence };
+        let token = TaskToken {
+            task: at,
+            fence: task.fence,
+        };
         let task = TaskAttempt {
-            step: generated.definition.step(at.step).expect("a step").name.clone(),
+            step: generated
+                .definition
+                .step(at.step)
+                .expect("a step")
+                .name
+                .clone(),
             kind: at.kind.name().to_owned(),
             attempt: task.attempts,
             fence: task.fence,
         };
         self.processes += 1;
-        let invoke = Op::invoke(self.processes, Function::Work, OpValue::Saga(SagaValue::Task(task.clone())))
-            .with_key(&generated.id);
+        let invoke = Op::invoke(
+            self.processes,
+            Function::Work,
+            OpValue::Saga(SagaValue::Task(task.clone())),
+        )
+        .with_key(&generated.id);
         self.ops.push(invoke.clone());
-        self.running.push(RunningAttempt { saga, token, task, is_txn, invoke });
+        self.running.push(RunningAttempt {
+            saga,
+            token,
+            task,
+            is_txn,
+            invoke,
+        });
     }
 
     fn call_service(&mut self, saga: usize, step: &str, kind: &str, fence: u64) -> bool {
@@ -225,10 +310,23 @@ impl Simulation {
             "check" if !*is_applied => *max_rejected = fence.max(*max_rejected),
             _ => {}
         }
-        let response = if kind == "check" { *is_applied } else { !refused };
-        let effect =
-            SagaValue::Effect(Effect { step: step.to_owned(), kind: kind.to_owned(), fence, refused });
-        self.op(Function::Effect, Some(saga), OpValue::Saga(effect.clone()), Ok(OpValue::Saga(effect)));
+        let response = if kind == "check" {
+            *is_applied
+        } else {
+            !refused
+        };
+        let effect = SagaValue::Effect(Effect {
+            step: step.to_owned(),
+            kind: kind.to_owned(),
+            fence,
+            refused,
+        });
+        self.op(
+            Function::Effect,
+            Some(saga),
+            OpValue::Saga(effect.clone()),
+            Ok(OpValue::Saga(effect)),
+        );
         response
     }
 
@@ -236,8 +334,15 @@ impl Simulation {
         if self.running.is_empty() {
             return;
         }
-        let RunningAttempt { saga, token, task, is_txn, invoke } =
-            self.running.swap_remove(self.rng.random_range(0..self.running.len()));
+        let RunningAttempt {
+            saga,
+            token,
+            task,
+            is_txn,
+            invoke,
+        } = self
+            .running
+            .swap_remove(self.rng.random_range(0..self.running.len()));
         let template = self.sagas[saga].template;
         let step = template.step(&task.step).expect("a step");
         let may_refuse = task.kind == "action" && !template.is_past_pivot(step);
@@ -256,23 +361,59 @@ impl Simulation {
             80..88 if may_refuse => ("nothing can be done", true, true),
             _ => ("nothing was done", false, true),
         };
-        let outcome = if did_nothing { AttemptOutcome::NoEffect } else { AttemptOutcome::Unknown };
-        self.ops.push(invoke.ok(OpValue::Saga(SagaValue::Outcome(outcome))));
-        let failure = Failure { message: message.to_owned(), is_final, did_nothing, ..Failure::default() };
+        let outcome = if did_nothing {
+            AttemptOutcome::NoEffect
+        } else {
+            AttemptOutcome::Unknown
+        };
+        self.ops
+            .push(invoke.ok(OpValue::Saga(SagaValue::Outcome(outcome))));
+        let failure = Failure {
+            message: message.to_owned(),
+            is_final,
+            did_nothing,
+            ..Failure::default()
+        };
         // An error only means that the attempt's lease has expired.
         let _ = self.apply(saga, SagaEvent::Fail { token, failure });
     }
 
-    fn succeed(&mut self, saga: usize, token: TaskToken, task: &TaskAttempt, is_txn: bool, invoke: &Op) {
+    fn succeed(
+        &mut self,
+        saga: usize,
+        token: TaskToken,
+        task: &TaskAttempt,
+        is_txn: bool,
+        invoke: &Op,
+    ) {
         let did = is_txn || self.call_service(saga, &task.step, &task.kind, task.fence);
-        let output = if task.kind == "check" { did.to_string() } else { format!("fence-{}", task.fence) };
+        let output = if task.kind == "check" {
+            did.to_string()
+        } else {
+            format!("fence-{}", task.fence)
+        };
         let bytes = Bytes::from(output.clone());
-        let result = self.apply(saga, SagaEvent::Complete { token, output: bytes, is_committed: is_txn });
-        self.ops.push(invoke.ok(OpValue::Saga(SagaValue::Outcome(AttemptOutcome::Done))));
+        let result = self.apply(
+            saga,
+            SagaEvent::Complete {
+                token,
+                output: bytes,
+                is_committed: is_txn,
+            },
+        );
+        self.ops
+            .push(invoke.ok(OpValue::Saga(SagaValue::Outcome(AttemptOutcome::Done))));
         if is_txn {
             if result.is_ok() {
-                let count = if task.kind == "action" { 1 } else { COMPENSATED };
-                *self.rows.entry(count_key(&self.sagas[saga].id, &task.step)).or_default() += count;
+                let count = if task.kind == "action" {
+                    1
+                } else {
+                    COMPENSATED
+                };
+                *self
+                    .rows
+                    .entry(count_key(&self.sagas[saga].id, &task.step))
+                    .or_default() += count;
             }
             return;
         }
@@ -288,31 +429,60 @@ impl Simulation {
         result: Result<(), TransitionError>,
     ) {
         let recorded = self.sagas[saga].outputs.get(&task.step).cloned();
-        let recorded = if task.kind == "action" { recorded.unwrap_or_default() } else { String::new() };
+        let recorded = if task.kind == "action" {
+            recorded.unwrap_or_default()
+        } else {
+            String::new()
+        };
         let response = match result {
-            Ok(()) => Ok(SagaValue::Reported { already: false, recorded: String::new() }),
-            Err(TransitionError::NoChange) => Ok(SagaValue::Reported { already: true, recorded }),
+            Ok(()) => Ok(SagaValue::Reported {
+                already: false,
+                recorded: String::new(),
+            }),
+            Err(TransitionError::NoChange) => Ok(SagaValue::Reported {
+                already: true,
+                recorded,
+            }),
             Err(_) => Err("denied"),
         };
-        let report =
-            OpValue::Saga(SagaValue::Report(TaskReport { task: task.clone(), output: Some(output) }));
-        self.op(Function::Report, Some(saga), report, response.map(OpValue::Saga));
+        let report = OpValue::Saga(SagaValue::Report(TaskReport {
+            task: task.clone(),
+            output: Some(output),
+        }));
+        self.op(
+            Function::Report,
+            Some(saga),
+            report,
+            response.map(OpValue::Saga),
+        );
     }
 
     fn report_outdated_attempt(&mut self) {
         if self.stale.is_empty() {
             return;
         }
-        let (saga, token, task) = self.stale.swap_remove(self.rng.random_range(0..self.stale.len()));
+        let (saga, token, task) = self
+            .stale
+            .swap_remove(self.rng.random_range(0..self.stale.len()));
         let generated = &self.sagas[saga];
-        let is_txn = generated.template.step(&task.step).is_some_and(|step| step.work == StepWork::Txn);
+        let is_txn = generated
+            .template
+            .step(&task.step)
+            .is_some_and(|step| step.work == StepWork::Txn);
         if is_txn || task.kind == "check" {
             return;
         }
         self.call_service(saga, &task.step, &task.kind, task.fence);
         let output = format!("again-{}", task.fence);
         let bytes = Bytes::from(output.clone());
-        let result = self.apply(saga, SagaEvent::Complete { token, output: bytes, is_committed: false });
+        let result = self.apply(
+            saga,
+            SagaEvent::Complete {
+                token,
+                output: bytes,
+                is_committed: false,
+            },
+        );
         self.record_report(saga, &task, output, result);
     }
 
@@ -326,7 +496,12 @@ impl Simulation {
 
     fn cancel(&mut self) {
         let Some(saga) = self.open() else { return };
-        let response = match self.apply(saga, SagaEvent::Cancel { reason: "x".to_owned() }) {
+        let response = match self.apply(
+            saga,
+            SagaEvent::Cancel {
+                reason: "x".to_owned(),
+            },
+        ) {
             Ok(()) => Ok(OpValue::Int(1)),
             Err(TransitionError::NoChange) => Ok(OpValue::Int(0)),
             Err(_) => Err("invalid"),
@@ -336,7 +511,11 @@ impl Simulation {
 
     fn signal(&mut self) {
         let Some(saga) = self.open() else { return };
-        let signal = Signal { id: self.rng.random(), name: "go".to_owned(), payload: Bytes::from("go") };
+        let signal = Signal {
+            id: self.rng.random(),
+            name: "go".to_owned(),
+            payload: Bytes::from("go"),
+        };
         let response = self.apply(saga, SagaEvent::Signal(signal));
         self.op(
             Function::Signal,
@@ -348,7 +527,9 @@ impl Simulation {
 
     fn deliver_late_call(&mut self) {
         if !self.late.is_empty() {
-            let (saga, task) = self.late.swap_remove(self.rng.random_range(0..self.late.len()));
+            let (saga, task) = self
+                .late
+                .swap_remove(self.rng.random_range(0..self.late.len()));
             self.call_service(saga, &task.step, &task.kind, task.fence);
         }
     }
@@ -360,15 +541,29 @@ impl Simulation {
                 Some(PauseCause::PivotUnknown { step } | PauseCause::TaskFailed { step }) => step,
                 _ => continue,
             };
-            let name = generated.definition.step(step).expect("a step").name.clone();
+            let name = generated
+                .definition
+                .step(step)
+                .expect("a step")
+                .name
+                .clone();
             if matches!(generated.state.pause, Some(PauseCause::PivotUnknown { .. })) {
                 let is_done = self.call_service(saga, &name, "check", OPERATOR_TOKEN);
-                self.apply(saga, SagaEvent::Resolve { step, is_done }).expect("the saga is paused");
+                self.apply(saga, SagaEvent::Resolve { step, is_done })
+                    .expect("the saga is paused");
             } else if self.rng.random() {
                 self.call_service(saga, &name, "compensation", OPERATOR_TOKEN);
-                self.apply(saga, SagaEvent::Resolve { step, is_done: true }).expect("the saga is paused");
+                self.apply(
+                    saga,
+                    SagaEvent::Resolve {
+                        step,
+                        is_done: true,
+                    },
+                )
+                .expect("the saga is paused");
             } else {
-                self.apply(saga, SagaEvent::Retry { step: Some(step) }).expect("the saga is paused");
+                self.apply(saga, SagaEvent::Retry { step: Some(step) })
+                    .expect("the saga is paused");
             }
         }
     }
@@ -387,45 +582,69 @@ impl Simulation {
 
     fn inspect(&mut self) {
         let Some(saga) = self.open() else { return };
-        self.op(Function::Inspect, Some(saga), OpValue::Nil, Ok(self.read(saga)));
+        self.op(
+            Function::Inspect,
+            Some(saga),
+            OpValue::Nil,
+            Ok(self.read(saga)),
+        );
         let status = self.sagas[saga].state.status().name().to_owned();
-        self.op(Function::Await, Some(saga), OpValue::Nil, Ok(OpValue::Saga(SagaValue::Status(status))));
+        self.op(
+            Function::Await,
+            Some(saga),
+            OpValue::Nil,
+            Ok(OpValue::Saga(SagaValue::Status(status))),
+        );
     }
 
     fn list(&mut self) {
         if self.sagas.len() > 200 {
             return;
         }
-        let sagas = self
-            .sagas
-            .iter()
-            .map(|generated| (generated.id.clone(), generated.state.status().name().to_owned()));
+        let sagas = self.sagas.iter().map(|generated| {
+            (
+                generated.id.clone(),
+                generated.state.status().name().to_owned(),
+            )
+        });
         let list = OpValue::Saga(SagaValue::List(sagas.collect()));
         self.op(Function::List, None, OpValue::Nil, Ok(list));
     }
 
     fn final_reads(&mut self) {
         for saga in 0..self.sagas.len() {
-            self.op(Function::Inspect, Some(saga), OpValue::Int(1), Ok(self.read(saga)));
+            self.op(
+                Function::Inspect,
+                Some(saga),
+                OpValue::Int(1),
+                Ok(self.read(saga)),
+            );
         }
-        let sagas = self
-            .sagas
-            .iter()
-            .map(|generated| (generated.id.clone(), generated.state.status().name().to_owned()));
+        let sagas = self.sagas.iter().map(|generated| {
+            (
+                generated.id.clone(),
+                generated.state.status().name().to_owned(),
+            )
+        });
         let list = OpValue::Saga(SagaValue::List(sagas.collect()));
         self.op(Function::List, None, OpValue::Nil, Ok(list));
         let rows = OpValue::Map(self.rows.clone());
         self.op(Function::Read, None, OpValue::Nil, Ok(rows));
         let count = |outcome: SagaOutcome| {
-            self.sagas.iter().filter(|generated| generated.state.outcome() == Some(outcome)).count()
+            self.sagas
+                .iter()
+                .filter(|generated| generated.state.outcome() == Some(outcome))
+                .count()
         };
         assert!(
             self.sagas.len() < 20
                 || (count(SagaOutcome::Completed) > 0 && count(SagaOutcome::Compensated) > 0)
         );
         assert!(
-            self.sagas.iter().all(|generated| generated.template.name != CHILD
-                || generated.state.status() != SagaStatus::Paused)
+            self.sagas
+                .iter()
+                .all(|generated| generated.template.name != CHILD
+                    || generated.state.status() != SagaStatus::Paused)
         );
     }
 }

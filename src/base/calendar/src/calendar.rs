@@ -47,11 +47,20 @@ impl Calendar {
 
     /// Returns the first matching time at or after `from`.
     pub(crate) fn first_local(&self, from: NaiveDateTime) -> Option<NaiveDateTime> {
-        let first_of_day = self.first_time(NaiveTime::MIN).filter(|_| self.has_dates())?;
-        let time_on =
-            |date| if date == from.date() { self.first_time(from.time()) } else { Some(first_of_day) };
+        let first_of_day = self
+            .first_time(NaiveTime::MIN)
+            .filter(|_| self.has_dates())?;
+        let time_on = |date| {
+            if date == from.date() {
+                self.first_time(from.time())
+            } else {
+                Some(first_of_day)
+            }
+        };
         values_from(&self.years, from.year().unsigned_abs())
-            .flat_map(|year| values_from(&self.months, 1).map(move |month| (year.cast_signed(), month)))
+            .flat_map(|year| {
+                values_from(&self.months, 1).map(move |month| (year.cast_signed(), month))
+            })
             .filter(|month| *month >= (from.year(), from.month()))
             .flat_map(|(year, month)| {
                 (1..=31).filter_map(move |day| NaiveDate::from_ymd_opt(year, month, day))
@@ -63,9 +72,12 @@ impl Calendar {
     /// Returns false for calendars such as "30 February", which would otherwise cause a long search.
     fn has_dates(&self) -> bool {
         const LEAP_YEAR: i32 = 2000;
-        let CalendarDays::Both(of_month, of_week) = &self.days else { return true };
+        let CalendarDays::Both(of_month, of_week) = &self.days else {
+            return true;
+        };
         let exists = |day| {
-            values_from(&self.months, 1).any(|month| NaiveDate::from_ymd_opt(LEAP_YEAR, month, day).is_some())
+            values_from(&self.months, 1)
+                .any(|month| NaiveDate::from_ymd_opt(LEAP_YEAR, month, day).is_some())
         };
         !of_week.is_empty() && first_from(of_month, 1).is_some_and(exists)
     }
@@ -86,26 +98,38 @@ impl Calendar {
                 return NaiveTime::from_hms_opt(hour, minute, first_second);
             }
         }
-        NaiveTime::from_hms_opt(first_from(&self.hours, hour + 1)?, first_minute, first_second)
+        NaiveTime::from_hms_opt(
+            first_from(&self.hours, hour + 1)?,
+            first_minute,
+            first_second,
+        )
     }
 
     fn matches_day(&self, date: NaiveDate) -> bool {
         let day = date.day();
         let weekday = date.weekday().num_days_from_sunday();
         match &self.days {
-            CalendarDays::Both(of_month, of_week) => contains(of_month, day) && contains(of_week, weekday),
-            CalendarDays::Either(of_month, of_week) => contains(of_month, day) || contains(of_week, weekday),
+            CalendarDays::Both(of_month, of_week) => {
+                contains(of_month, day) && contains(of_week, weekday)
+            }
+            CalendarDays::Either(of_month, of_week) => {
+                contains(of_month, day) || contains(of_week, weekday)
+            }
             CalendarDays::Cron(pattern) => {
                 let weekday = Weekday::from_days_from_sunday(weekday);
                 // This fails only for dates that don't exist.
-                pattern.day_match(date.year(), date.month(), day, weekday).unwrap_or(false)
+                pattern
+                    .day_match(date.year(), date.month(), day, weekday)
+                    .unwrap_or(false)
             }
         }
     }
 }
 
 fn values_from(values: &[u16], from: u32) -> impl Iterator<Item = u32> {
-    values[values.partition_point(|value| u32::from(*value) < from)..].iter().map(|value| u32::from(*value))
+    values[values.partition_point(|value| u32::from(*value) < from)..]
+        .iter()
+        .map(|value| u32::from(*value))
 }
 
 fn first_from(values: &[u16], from: u32) -> Option<u32> {

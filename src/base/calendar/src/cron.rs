@@ -38,11 +38,23 @@ pub fn parse_cron(expression: &str, time_zone: &str) -> Result<(Calendar, Tz)> {
              month and day of the week, such as \"30 9 * * MON-FRI\""
         ))
     })?;
-    let [seconds, minutes, hours, months, years] =
-        [&pattern.seconds, &pattern.minutes, &pattern.hours, &pattern.months, &pattern.years]
-            .map(|field| field.values());
+    let [seconds, minutes, hours, months, years] = [
+        &pattern.seconds,
+        &pattern.minutes,
+        &pattern.hours,
+        &pattern.months,
+        &pattern.years,
+    ]
+    .map(|field| field.values());
     Ok((
-        Calendar { seconds, minutes, hours, days: CalendarDays::Cron(Box::new(pattern)), months, years },
+        Calendar {
+            seconds,
+            minutes,
+            hours,
+            days: CalendarDays::Cron(Box::new(pattern)),
+            months,
+            years,
+        },
         zone,
     ))
 }

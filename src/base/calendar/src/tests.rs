@@ -7,12 +7,16 @@ use proptest::prelude::*;
 use crate::{ClockChanges, parse_cron};
 
 fn at(text: &str) -> DateTime<Utc> {
-    DateTime::parse_from_rfc3339(text).unwrap_or_else(|error| panic!("{text}: {error}")).to_utc()
+    DateTime::parse_from_rfc3339(text)
+        .unwrap_or_else(|error| panic!("{text}: {error}"))
+        .to_utc()
 }
 
 fn next_after(cron: &str, zone: Tz, after: DateTime<Utc>) -> DateTime<Utc> {
     let (calendar, zone) = parse_cron(cron, zone.name()).expect("a valid expression");
-    let next_s = calendar.first_from(zone, ClockChanges::ExactlyOnce, after.timestamp() + 1).expect("a run");
+    let next_s = calendar
+        .first_from(zone, ClockChanges::ExactlyOnce, after.timestamp() + 1)
+        .expect("a run");
     DateTime::from_timestamp(next_s, 0).expect("a time")
 }
 
@@ -25,14 +29,22 @@ fn change_on(zone: Tz, day: &str) -> DateTime<Utc> {
     let begin = at(&format!("{day}T00:00:00Z"));
     let offset = |at: DateTime<Utc>| at.with_timezone(&zone).naive_local() - at.naive_utc();
     let half_hours = (1..=48).map(|count| begin + TimeDelta::minutes(30 * count));
-    half_hours.into_iter().find(|at| offset(*at) != offset(begin)).unwrap_or_else(|| panic!("{zone} {day}"))
+    half_hours
+        .into_iter()
+        .find(|at| offset(*at) != offset(begin))
+        .unwrap_or_else(|| panic!("{zone} {day}"))
 }
 
 /// A time zone with its test cases. The first array contains the days (in UTC) on which the clocks go forward
 /// in 2026 and 2027. The second array contains the days on which the clocks go back. Each test case is a cron
 /// expression with two lists of local times: the runs when the clocks go forward, and the runs when the
 /// clocks go back. Each list covers the 90 minutes before and after the change.
-type Zone = (Tz, [&'static str; 2], [&'static str; 2], &'static [(&'static str, &'static str, &'static str)]);
+type Zone = (
+    Tz,
+    [&'static str; 2],
+    [&'static str; 2],
+    &'static [(&'static str, &'static str, &'static str)],
+);
 
 #[rustfmt::skip]
 const ZONES: &[Zone] = &[
@@ -89,14 +101,22 @@ const ZONES: &[Zone] = &[
 fn no_run_is_lost_or_repeated_when_clocks_change() {
     for (zone, forward, back, cases) in ZONES {
         for (cron, when_forward, when_back) in *cases {
-            for (day, expected) in
-                forward.iter().map(|day| (day, when_forward)).chain(back.iter().map(|day| (day, when_back)))
+            for (day, expected) in forward
+                .iter()
+                .map(|day| (day, when_forward))
+                .chain(back.iter().map(|day| (day, when_back)))
             {
                 let change = change_on(*zone, day);
                 let window = TimeDelta::minutes(90);
                 let found = runs(cron, *zone, change - window, change + window);
-                let found = found.iter().map(|run| run.with_timezone(zone).format("%H:%M%:z").to_string());
-                assert_eq!(found.collect::<Vec<_>>().join(" "), **expected, "{cron} in {zone} on {day}");
+                let found = found
+                    .iter()
+                    .map(|run| run.with_timezone(zone).format("%H:%M%:z").to_string());
+                assert_eq!(
+                    found.collect::<Vec<_>>().join(" "),
+                    **expected,
+                    "{cron} in {zone} on {day}"
+                );
             }
         }
     }
@@ -108,15 +128,26 @@ fn the_runs_of_a_skipped_day_are_replaced_by_a_single_one() {
     let after = at("2011-12-29T20:00:00Z");
     let until = at("2011-12-31T00:00:00Z");
     let midnight = at("2011-12-30T10:00:00Z");
-    assert_eq!(runs("0 9 30 12 *", Tz::Pacific__Apia, after, midnight), [midnight]);
+    assert_eq!(
+        runs("0 9 30 12 *", Tz::Pacific__Apia, after, midnight),
+        [midnight]
+    );
     let daily = runs("0 9,17 * * *", Tz::Pacific__Apia, after, until);
-    let days = [at("2011-12-30T03:00:00Z"), midnight, at("2011-12-30T19:00:00Z")];
+    let days = [
+        at("2011-12-30T03:00:00Z"),
+        midnight,
+        at("2011-12-30T19:00:00Z"),
+    ];
     assert_eq!(daily, days);
 }
 
 #[test]
 fn days_match_one_of_two_restricted_fields_or_both_with_a_plus() {
-    let day = |cron| next_after(cron, Tz::UTC, at("2026-12-02T00:00:00Z")).date_naive().to_string();
+    let day = |cron| {
+        next_after(cron, Tz::UTC, at("2026-12-02T00:00:00Z"))
+            .date_naive()
+            .to_string()
+    };
     assert_eq!(day("0 9 13 * *"), "2026-12-13");
     assert_eq!(day("0 9 * * FRI"), "2026-12-04");
     assert_eq!(day("0 9 13 * FRI"), "2026-12-04");
@@ -151,7 +182,8 @@ fn simulated(
     after: DateTime<Utc>,
     until: DateTime<Utc>,
 ) -> Vec<DateTime<Utc>> {
-    let matches = |local: NaiveDateTime| hours.contains(&local.hour()) && minutes.contains(&local.minute());
+    let matches =
+        |local: NaiveDateTime| hours.contains(&local.hour()) && minutes.contains(&local.minute());
     let minute = TimeDelta::minutes(1);
     let mut now = after - TimeDelta::days(1);
     let mut latest = now.with_timezone(&zone).naive_local();
@@ -172,7 +204,11 @@ fn simulated(
 }
 
 fn comma_separated(values: &[u32]) -> String {
-    values.iter().map(u32::to_string).collect::<Vec<_>>().join(",")
+    values
+        .iter()
+        .map(u32::to_string)
+        .collect::<Vec<_>>()
+        .join(",")
 }
 
 proptest! {

@@ -53,13 +53,18 @@ impl Calendar {
 
     /// If Temporal ignores the pass of a repeated hour that contains `at_s`, returns the end of this pass.
     fn ignored_until(&self, zone: Tz, at_s: i64) -> Option<i64> {
-        let MappedLocalTime::Ambiguous(first, second) = zone.from_local_datetime(&local_time(zone, at_s)?)
+        let MappedLocalTime::Ambiguous(first, second) =
+            zone.from_local_datetime(&local_time(zone, at_s)?)
         else {
             return None;
         };
         let first_s = first.timestamp();
         let second_s = second.timestamp();
-        let ignored_s = if self.has_all_hours() { second_s } else { first_s };
+        let ignored_s = if self.has_all_hours() {
+            second_s
+        } else {
+            first_s
+        };
         let left_s = change_within_a_day(zone, first_s)? - first_s;
         (at_s == ignored_s && offset_s(zone, second_s)? >= 0).then_some(at_s + left_s)
     }
@@ -70,7 +75,10 @@ impl Calendar {
         let change_s = change_within_a_day(zone, from_s - DAY_S).unwrap_or(from_s);
         let latest = local_time(zone, from_s - 1)?.max(local_time(zone, change_s - 1)?);
         let local = self.first_local(latest.checked_add_signed(TimeDelta::seconds(1))?)?;
-        let at = zone.from_local_datetime(&local).earliest().or_else(|| GapInfo::new(&local, &zone)?.end)?;
+        let at = zone
+            .from_local_datetime(&local)
+            .earliest()
+            .or_else(|| GapInfo::new(&local, &zone)?.end)?;
         Some(at.timestamp())
     }
 
@@ -79,8 +87,9 @@ impl Calendar {
         loop {
             // The match is computed with the current offset, so it is only valid until the offset changes.
             let offset = offset_s(zone, from_s)?;
-            let found_s =
-                self.first_local(naive(from_s + offset)?).map(|at| at.and_utc().timestamp() - offset);
+            let found_s = self
+                .first_local(naive(from_s + offset)?)
+                .map(|at| at.and_utc().timestamp() - offset);
             let change_s = change_within_a_day(zone, from_s);
             if found_s.is_some_and(|found_s| found_s < change_s.unwrap_or(from_s + DAY_S)) {
                 return found_s;
@@ -104,7 +113,12 @@ fn naive(at_s: i64) -> Option<NaiveDateTime> {
 }
 
 fn offset_s(zone: Tz, at_s: i64) -> Option<i64> {
-    Some(zone.offset_from_utc_datetime(&naive(at_s)?).fix().local_minus_utc().into())
+    Some(
+        zone.offset_from_utc_datetime(&naive(at_s)?)
+            .fix()
+            .local_minus_utc()
+            .into(),
+    )
 }
 
 /// Returns the first instant within a day after `from_s` at which the UTC offset changes.

@@ -109,8 +109,14 @@ pub struct MemoryLimit {
 impl MemoryLimit {
     /// Creates a pool of `size_bytes`.
     pub fn new(size_bytes: usize) -> Self {
-        let pool = MemoryPool { size_bytes, ..MemoryPool::default() };
-        Self { node: MemoryAccount::new(Arc::new(pool), AccountOwner::Node), users: Mutex::default() }
+        let pool = MemoryPool {
+            size_bytes,
+            ..MemoryPool::default()
+        };
+        Self {
+            node: MemoryAccount::new(Arc::new(pool), AccountOwner::Node),
+            users: Mutex::default(),
+        }
     }
 
     /// Returns the account for the node's own work. Its reservations always succeed, and leave less for the others.
@@ -124,7 +130,10 @@ impl MemoryLimit {
         if let Some(account) = users.get(name) {
             return account.clone();
         }
-        let account = MemoryAccount::new(self.node.0.pool.clone(), AccountOwner::User(name.to_owned()));
+        let account = MemoryAccount::new(
+            self.node.0.pool.clone(),
+            AccountOwner::User(name.to_owned()),
+        );
         users.insert(name.to_owned(), account.clone());
         account
     }
@@ -165,7 +174,14 @@ impl MemoryAccount {
     fn new(pool: Arc<MemoryPool>, owner: AccountOwner) -> Self {
         let id = pool.next_account_id.fetch_add(1, Relaxed);
         let (used_bytes, quota_bytes, queues) = Default::default();
-        Self(Arc::new(AccountState { id, pool, owner, used_bytes, quota_bytes, queues }))
+        Self(Arc::new(AccountState {
+            id,
+            pool,
+            owner,
+            used_bytes,
+            quota_bytes,
+            queues,
+        }))
     }
 
     /// Sets the quota, or removes it if `quota_bytes` is 0. A call gets no memory while the account's other calls
@@ -181,7 +197,10 @@ impl MemoryAccount {
 
     /// Returns the limit on threads for long work, which all accounts of the node share. Only the first call uses `count`.
     pub fn threads(&self, count: fn() -> usize) -> &FairSemaphore {
-        self.0.pool.threads.get_or_init(|| FairSemaphore::new(count()))
+        self.0
+            .pool
+            .threads
+            .get_or_init(|| FairSemaphore::new(count()))
     }
 
     /// Returns the most that an account can ever reserve.
@@ -196,15 +215,21 @@ impl MemoryAccount {
 
     /// Whether any account of the node has been refused memory recently.
     pub fn is_memory_short(&self) -> bool {
-        self.0.pool.refused_at.lock().is_some_and(|at| at.elapsed() < SHORTAGE_TIME)
+        self.0
+            .pool
+            .refused_at
+            .lock()
+            .is_some_and(|at| at.elapsed() < SHORTAGE_TIME)
     }
 
     pub(crate) fn add(&self, purpose: Purpose, size_bytes: usize) {
-        self.counters(purpose).for_each(|counter| _ = counter.fetch_add(size_bytes, SeqCst));
+        self.counters(purpose)
+            .for_each(|counter| _ = counter.fetch_add(size_bytes, SeqCst));
     }
 
     pub(crate) fn subtract(&self, purpose: Purpose, size_bytes: usize) {
-        self.counters(purpose).for_each(|counter| _ = counter.fetch_sub(size_bytes, SeqCst));
+        self.counters(purpose)
+            .for_each(|counter| _ = counter.fetch_sub(size_bytes, SeqCst));
         if self.0.pool.waiters.load(SeqCst) > 0 {
             self.0.pool.released.notify_waiters();
         }
@@ -220,8 +245,17 @@ impl MemoryAccount {
     }
 
     fn counters(&self, purpose: Purpose) -> impl Iterator<Item = &AtomicUsize> {
-        let AccountState { pool, owner, used_bytes, .. } = &*self.0;
-        let own = if matches!(owner, AccountOwner::Node) { &pool.node_bytes } else { used_bytes };
+        let AccountState {
+            pool,
+            owner,
+            used_bytes,
+            ..
+        } = &*self.0;
+        let own = if matches!(owner, AccountOwner::Node) {
+            &pool.node_bytes
+        } else {
+            used_bytes
+        };
         [own, &pool.used_bytes, &pool.purpose_bytes[purpose as usize]].into_iter()
     }
 
@@ -238,7 +272,12 @@ impl MemoryAccount {
 
     fn check(&self, request: MemoryRequest) -> Result<(), ExceededLimit> {
         let pool = &self.0.pool;
-        let MemoryRequest { mode, more_bytes, held_bytes, .. } = request;
+        let MemoryRequest {
+            mode,
+            more_bytes,
+            held_bytes,
+            ..
+        } = request;
         if matches!(self.0.owner, AccountOwner::Node) || more_bytes == 0 {
             return Ok(());
         }
@@ -248,7 +287,10 @@ impl MemoryAccount {
         let own_bytes = self.0.used_bytes.load(SeqCst);
         let all_bytes = pool.used_bytes.load(SeqCst);
         let fits_below = |sixteenths| all_bytes + more_bytes <= pool.size_bytes / 16 * sixteenths;
-        let share_bytes = pool.size_bytes.saturating_sub(all_bytes.saturating_sub(own_bytes)) / 2;
+        let share_bytes = pool
+            .size_bytes
+            .saturating_sub(all_bytes.saturating_sub(own_bytes))
+            / 2;
         if mode == ReservationMode::Overdraft
             && fits_below(13)
             && own_bytes + more_bytes <= share_bytes + pool.size_bytes / 8
@@ -258,17 +300,28 @@ impl MemoryAccount {
         self.check_quota(request)?;
         let fits = match (request.is_small(), own_bytes <= IDLE_BYTES) {
             // The node's own work must not block these either.
-            (true, true) => all_bytes + more_bytes <= pool.size_bytes + pool.node_bytes.load(Relaxed),
-            (true, false) => fits_below(15) && own_bytes + more_bytes <= share_bytes + pool.size_bytes / 32,
+            (true, true) => {
+                all_bytes + more_bytes <= pool.size_bytes + pool.node_bytes.load(Relaxed)
+            }
+            (true, false) => {
+                fits_below(15) && own_bytes + more_bytes <= share_bytes + pool.size_bytes / 32
+            }
             (false, true) if mode == ReservationMode::Brief => fits_below(15),
             (false, _) => fits_below(13) && own_bytes + more_bytes <= share_bytes,
         };
-        if fits { Ok(()) } else { Err(ExceededLimit::Share) }
+        if fits {
+            Ok(())
+        } else {
+            Err(ExceededLimit::Share)
+        }
     }
 
     pub(crate) fn check_quota(&self, request: MemoryRequest) -> Result<(), ExceededLimit> {
-        let other_bytes =
-            self.0.used_bytes.load(SeqCst).saturating_sub(request.held_bytes + request.call_bytes);
+        let other_bytes = self
+            .0
+            .used_bytes
+            .load(SeqCst)
+            .saturating_sub(request.held_bytes + request.call_bytes);
         match self.0.quota_bytes.load(Relaxed) {
             quota_bytes @ 1.. if other_bytes >= quota_bytes => Err(ExceededLimit::Quota),
             _ => Ok(()),
@@ -279,7 +332,11 @@ impl MemoryAccount {
     pub(crate) fn check_kept(&self, request: MemoryRequest) -> Result<(), ExceededLimit> {
         let is_full = self.0.pool.used_bytes.load(SeqCst) > self.0.pool.size_bytes / 16 * 14;
         let is_exempt = request.is_small() || matches!(self.0.owner, AccountOwner::Node);
-        if is_full && !is_exempt { Err(ExceededLimit::Share) } else { Ok(()) }
+        if is_full && !is_exempt {
+            Err(ExceededLimit::Share)
+        } else {
+            Ok(())
+        }
     }
 
     /// Like `try_add`, but waits for up to `timeout`. The waiters of an account are served in order. A brief request
@@ -297,8 +354,11 @@ impl MemoryAccount {
             Err(ExceededLimit::Share) => false,
         };
         let is_first = queue.try_lock().is_ok();
-        let mut result =
-            if is_first { self.try_add(request) } else { self.check(request).and(Err(ExceededLimit::Share)) };
+        let mut result = if is_first {
+            self.try_add(request)
+        } else {
+            self.check(request).and(Err(ExceededLimit::Share))
+        };
         if is_final(&result) {
             return result;
         }
@@ -322,7 +382,10 @@ impl MemoryAccount {
     }
 
     pub(crate) fn explain(&self, exceeded: ExceededLimit, request: MemoryRequest) -> Error {
-        let needed_kib = request.held_bytes.saturating_add(request.more_bytes).div_ceil(1024);
+        let needed_kib = request
+            .held_bytes
+            .saturating_add(request.more_bytes)
+            .div_ceil(1024);
         let owner = match &self.0.owner {
             AccountOwner::User(name) => format!("user {name}"),
             AccountOwner::Node | AccountOwner::Connection => "this connection".to_owned(),
@@ -400,19 +463,32 @@ mod tests {
     fn small_calls_pass_when_many_accounts_have_used_up_their_shares() {
         let limit = MemoryLimit::new(256 * MIB);
         let accounts: Vec<_> = (0..30).map(|_| limit.connection_account()).collect();
-        let _held =
-            [MIB, 16 * 1024].map(|piece| accounts.iter().map(|it| fill(it, piece)).collect::<Vec<_>>());
+        let _held = [MIB, 16 * 1024].map(|piece| {
+            accounts
+                .iter()
+                .map(|it| fill(it, piece))
+                .collect::<Vec<_>>()
+        });
         let mut other = limit.connection_account().reservation(Purpose::Requests);
         other.grow(64 * 1024).expect("a small call");
         let error = other.grow(MIB).expect_err("a large call");
         assert!(error.overloaded && error.retry_after_ms > 0, "{error}");
-        limit.node_account().reservation(Purpose::Results).grow(64 * MIB).expect("the node's own work");
+        limit
+            .node_account()
+            .reservation(Purpose::Results)
+            .grow(64 * MIB)
+            .expect("the node's own work");
     }
 
     #[test]
     fn a_call_that_can_never_fit_is_invalid() {
-        let mut memory = MemoryLimit::new(256 * MIB).user_account("a").reservation(Purpose::Requests);
-        assert_eq!(memory.grow(129 * MIB).map_err(|error| error.kind), Err(ErrorKind::Invalid));
+        let mut memory = MemoryLimit::new(256 * MIB)
+            .user_account("a")
+            .reservation(Purpose::Requests);
+        assert_eq!(
+            memory.grow(129 * MIB).map_err(|error| error.kind),
+            Err(ErrorKind::Invalid)
+        );
     }
 
     #[test]
@@ -427,9 +503,11 @@ mod tests {
         let account = MemoryLimit::new(256 * MIB).user_account("a");
         let held = fill(&account, MIB);
         let mut waiter = account.reservation(Purpose::Results);
-        waiter.grow_within(MIB, Duration::ZERO).await.expect_err("the share is used up");
-        let (grown, ()) =
-            tokio::join!(biased; waiter.grow_within(MIB, Duration::from_secs(60)), async { drop(held) });
+        waiter
+            .grow_within(MIB, Duration::ZERO)
+            .await
+            .expect_err("the share is used up");
+        let (grown, ()) = tokio::join!(biased; waiter.grow_within(MIB, Duration::from_secs(60)), async { drop(held) });
         grown.expect("the memory was returned");
     }
 }

@@ -63,7 +63,9 @@ impl CallMemory {
 
     /// Assigns the call to the account of `request`, and keeps this reservation until the call ends.
     pub fn open(&self, request: Reservation) {
-        let (Some(state), Some(account)) = (&self.0, request.account()) else { return };
+        let (Some(state), Some(account)) = (&self.0, request.account()) else {
+            return;
+        };
         let account = account.clone();
         let mut request = Some(request);
         state.get_or_init(|| {
@@ -98,12 +100,17 @@ impl CallMemory {
     }
 
     fn with_reservations<T>(&self, change: impl FnOnce(&mut CallReservations) -> T) -> Option<T> {
-        self.0.as_ref()?.get().map(|(_, reserved)| change(&mut reserved.lock()))
+        self.0
+            .as_ref()?
+            .get()
+            .map(|(_, reserved)| change(&mut reserved.lock()))
     }
 
     fn size_bytes(&self) -> usize {
-        self.with_reservations(|reserved| reserved.request.size_bytes() + reserved.charged.size_bytes())
-            .unwrap_or(0)
+        self.with_reservations(|reserved| {
+            reserved.request.size_bytes() + reserved.charged.size_bytes()
+        })
+        .unwrap_or(0)
     }
 
     /// Returns an empty reservation on the caller's account.
@@ -118,7 +125,11 @@ impl CallMemory {
     /// The errors of [`Reservation::grow`].
     pub fn charge(&self, size_bytes: usize) -> Result<()> {
         let acquire = |reserved: &mut CallReservations| {
-            reserved.charged.acquire(ReservationMode::Normal, size_bytes, reserved.request.size_bytes())
+            reserved.charged.acquire(
+                ReservationMode::Normal,
+                size_bytes,
+                reserved.request.size_bytes(),
+            )
         };
         self.with_reservations(acquire).unwrap_or(Ok(()))
     }
@@ -135,7 +146,10 @@ impl CallMemory {
 
     /// Returns the amount that has been charged so far, for [`release_to`](Self::release_to).
     pub fn mark(&self) -> ChargeSavepoint {
-        ChargeSavepoint(self.with_reservations(|reserved| reserved.charged.size_bytes()).unwrap_or(0))
+        ChargeSavepoint(
+            self.with_reservations(|reserved| reserved.charged.size_bytes())
+                .unwrap_or(0),
+        )
     }
 
     /// Returns the memory that has been charged since `mark`, for example after one page of a loop.
@@ -155,7 +169,9 @@ impl CallMemory {
     /// The errors of [`Reservation::grow`].
     pub fn reserve(&self, purpose: Purpose, size_bytes: usize) -> Result<Reservation> {
         let mut memory = self.reservation(purpose);
-        memory.acquire(ReservationMode::Normal, size_bytes, self.size_bytes()).map(|()| memory)
+        memory
+            .acquire(ReservationMode::Normal, size_bytes, self.size_bytes())
+            .map(|()| memory)
     }
 
     /// Like [`reserve`](Self::reserve), but waits for the memory for up to `timeout`.
@@ -171,7 +187,12 @@ impl CallMemory {
     ) -> Result<Reservation> {
         let mut memory = self.reservation(purpose);
         memory
-            .acquire_within(ReservationMode::Normal, size_bytes, self.size_bytes(), timeout)
+            .acquire_within(
+                ReservationMode::Normal,
+                size_bytes,
+                self.size_bytes(),
+                timeout,
+            )
             .await
             .map(|()| memory)
     }
@@ -183,10 +204,19 @@ impl CallMemory {
     /// # Errors
     ///
     /// The errors of [`Reservation::grow`].
-    pub async fn reserve_for_read(&self, max_bytes: usize, timeout: Duration) -> Result<Reservation> {
+    pub async fn reserve_for_read(
+        &self,
+        max_bytes: usize,
+        timeout: Duration,
+    ) -> Result<Reservation> {
         let mut memory = self.reservation(Purpose::Results);
         memory
-            .acquire_within(ReservationMode::Brief, max_bytes, self.size_bytes(), timeout)
+            .acquire_within(
+                ReservationMode::Brief,
+                max_bytes,
+                self.size_bytes(),
+                timeout,
+            )
             .await
             .map(|()| memory)
     }
@@ -195,7 +225,8 @@ impl CallMemory {
 impl FairSemaphore {
     /// Waits for a permit. All work outside of calls counts as one caller.
     pub async fn acquire(&self, caller: &CallMemory) -> FairPermit {
-        self.acquire_for(caller.account().map(MemoryAccount::id)).await
+        self.acquire_for(caller.account().map(MemoryAccount::id))
+            .await
     }
 }
 
@@ -213,14 +244,22 @@ mod tests {
         let handler = async {
             charge(1000).expect("fits");
             let mark = CallMemory::current().mark();
-            tokio::spawn(inherit(async { charge(500) })).await.expect("ran").expect("fits");
+            tokio::spawn(inherit(async { charge(500) }))
+                .await
+                .expect("ran")
+                .expect("fits");
             assert_eq!(limit.used_bytes(Purpose::Results), 1500);
             CallMemory::current().release_to(mark);
             assert_eq!(limit.used_bytes(Purpose::Results), 1000);
-            reserve(Purpose::Responses, 3).expect("fits").attach("abc".into())
+            reserve(Purpose::Responses, 3)
+                .expect("fits")
+                .attach("abc".into())
         };
         let response = call.scope(handler).await;
-        assert_eq!([Purpose::Results, Purpose::Responses].map(|it| limit.used_bytes(it)), [0, 3]);
+        assert_eq!(
+            [Purpose::Results, Purpose::Responses].map(|it| limit.used_bytes(it)),
+            [0, 3]
+        );
         drop(response);
         assert_eq!(limit.used_bytes(Purpose::Responses), 0);
     }

@@ -68,20 +68,34 @@ impl DecodeCosts {
             .map_err(|error| Error::corrupt(format!("invalid descriptors: {error}")))?;
         let mut messages = Vec::new();
         for file in &set.file {
-            collect(&format!(".{}", file.package()), &file.message_type, &mut messages);
+            collect(
+                &format!(".{}", file.package()),
+                &file.message_type,
+                &mut messages,
+            );
         }
-        let positions: HashMap<&str, usize> = messages.iter().map(|(name, _)| &**name).zip(0..).collect();
+        let positions: HashMap<&str, usize> =
+            messages.iter().map(|(name, _)| &**name).zip(0..).collect();
         let mut costs = Self::default();
-        costs.types.extend(messages.iter().map(|(_, message)| shape(message, &positions)));
+        costs.types.extend(
+            messages
+                .iter()
+                .map(|(_, message)| shape(message, &positions)),
+        );
         for position in 0..costs.types.len() {
             costs.measure(position);
         }
-        for (file, service) in set.file.iter().flat_map(|file| file.service.iter().map(move |it| (file, it)))
+        for (file, service) in set
+            .file
+            .iter()
+            .flat_map(|file| file.service.iter().map(move |it| (file, it)))
         {
-            costs.requests.extend(service.method.iter().filter_map(|method| {
-                let path = format!("/{}.{}/{}", file.package(), service.name(), method.name());
-                Some((path, *positions.get(method.input_type())?))
-            }));
+            costs
+                .requests
+                .extend(service.method.iter().filter_map(|method| {
+                    let path = format!("/{}.{}/{}", file.package(), service.name(), method.name());
+                    Some((path, *positions.get(method.input_type())?))
+                }));
         }
         Ok(costs)
     }
@@ -94,7 +108,12 @@ impl DecodeCosts {
             let mut plain_bytes = SCALAR_BYTES;
             let mut oneof_bytes = HashMap::new();
             for nth in 0..self.types[position].fields.len() {
-                let FieldLayout { content, is_repeated, oneof, .. } = self.types[position].fields[nth];
+                let FieldLayout {
+                    content,
+                    is_repeated,
+                    oneof,
+                    ..
+                } = self.types[position].fields[nth];
                 let size_bytes = match content {
                     FieldContent::Scalar if !is_repeated => SCALAR_BYTES,
                     FieldContent::Message(nested) if !is_repeated => self.measure(nested),
@@ -111,7 +130,11 @@ impl DecodeCosts {
     }
 }
 
-fn collect<'a>(prefix: &str, messages: &'a [DescriptorProto], all: &mut Vec<(String, &'a DescriptorProto)>) {
+fn collect<'a>(
+    prefix: &str,
+    messages: &'a [DescriptorProto],
+    all: &mut Vec<(String, &'a DescriptorProto)>,
+) {
     for message in messages {
         let name = format!("{prefix}.{}", message.name());
         collect(&name, &message.nested_type, all);
@@ -133,7 +156,10 @@ fn shape(message: &DescriptorProto, positions: &HashMap<&str, usize>) -> Message
     });
     let mut fields: Vec<FieldLayout> = fields.collect();
     fields.sort_by_key(|field| field.number);
-    MessageLayout { fields, struct_bytes: 0 }
+    MessageLayout {
+        fields,
+        struct_bytes: 0,
+    }
 }
 
 #[derive(Default)]
@@ -153,7 +179,9 @@ impl DecodeCosts {
     ///
     /// `Invalid` if the message has too many fields.
     pub fn decoded_bytes(&self, grpc_path: &str, message: &[u8]) -> Result<Option<usize>> {
-        let Some(&position) = self.requests.get(grpc_path) else { return Ok(None) };
+        let Some(&position) = self.requests.get(grpc_path) else {
+            return Ok(None);
+        };
         let mut estimate = CostEstimate::default();
         self.walk(position, message, 0, &mut estimate);
         if estimate.fields > MAX_FIELDS {
@@ -185,17 +213,29 @@ impl DecodeCosts {
                 WireType::Varint => decode_varint(&mut rest).ok().map(|_| 0)?,
                 WireType::SixtyFourBit => 8,
                 WireType::ThirtyTwoBit => 4,
-                WireType::LengthDelimited => usize::try_from(decode_varint(&mut rest).ok()?).ok()?,
+                WireType::LengthDelimited => {
+                    usize::try_from(decode_varint(&mut rest).ok()?).ok()?
+                }
                 // The decoder skips unknown groups. Counting their fields only makes the estimate larger.
                 WireType::StartGroup | WireType::EndGroup => 0,
             };
             let data = rest.split_off(..length)?;
-            let Ok(nth) = fields.binary_search_by_key(&number, |field| field.number) else { continue };
-            let copies = if fields[nth].is_repeated { ELEMENT_COPIES } else { 0 };
+            let Ok(nth) = fields.binary_search_by_key(&number, |field| field.number) else {
+                continue;
+            };
+            let copies = if fields[nth].is_repeated {
+                ELEMENT_COPIES
+            } else {
+                0
+            };
             match fields[nth].content {
                 // Each byte of a packed field can be an element.
-                FieldContent::Scalar => estimate.size_bytes += copies * SCALAR_BYTES * length.max(1),
-                FieldContent::Text => estimate.size_bytes += copies * HANDLE_BYTES + QUOTED_COPIES * length,
+                FieldContent::Scalar => {
+                    estimate.size_bytes += copies * SCALAR_BYTES * length.max(1)
+                }
+                FieldContent::Text => {
+                    estimate.size_bytes += copies * HANDLE_BYTES + QUOTED_COPIES * length
+                }
                 FieldContent::Binary => estimate.size_bytes += copies * HANDLE_BYTES,
                 FieldContent::Message(position) => {
                     // A single message may be boxed.
@@ -226,14 +266,29 @@ mod tests {
             type_name: Some(".test.Tree".into()),
             ..Default::default()
         };
-        let field = vec![field(1, Type::Message, Label::Repeated), field(2, Type::Bytes, Label::Optional)];
+        let field = vec![
+            field(1, Type::Message, Label::Repeated),
+            field(2, Type::Bytes, Label::Optional),
+        ];
         let name = Some("Put".into());
         let input_type = Some(".test.Tree".into());
-        let method = vec![MethodDescriptorProto { name, input_type, ..Default::default() }];
+        let method = vec![MethodDescriptorProto {
+            name,
+            input_type,
+            ..Default::default()
+        }];
         let file = FileDescriptorProto {
             package: Some("test".into()),
-            message_type: vec![DescriptorProto { name: Some("Tree".into()), field, ..Default::default() }],
-            service: vec![ServiceDescriptorProto { name: Some("Trees".into()), method, options: None }],
+            message_type: vec![DescriptorProto {
+                name: Some("Tree".into()),
+                field,
+                ..Default::default()
+            }],
+            service: vec![ServiceDescriptorProto {
+                name: Some("Trees".into()),
+                method,
+                options: None,
+            }],
             ..Default::default()
         };
         DecodeCosts::new(&FileDescriptorSet { file: vec![file] }.encode_to_vec()).expect("valid")
@@ -243,13 +298,24 @@ mod tests {
     fn elements_cost_their_structs_and_values_cost_nothing() {
         let costs = costs();
         let cost = |message: &[u8]| {
-            costs.decoded_bytes("/test.Trees/Put", message).ok().map(|cost| cost.expect("known"))
+            costs
+                .decoded_bytes("/test.Trees/Put", message)
+                .ok()
+                .map(|cost| cost.expect("known"))
         };
         let element_bytes = ELEMENT_COPIES * (SCALAR_BYTES + 2 * HANDLE_BYTES);
         assert_eq!(cost(&[0x0a, 0].repeat(1000)), Some(1000 * element_bytes));
         assert_eq!(cost(&[0x0a, 4, 0x0a, 0, 0x0a, 0]), Some(3 * element_bytes));
-        assert_eq!(cost(&[0x12, 4, 0x0a, 0, 0x0a, 0]), Some(0), "a value that looks like a message");
-        assert_eq!(cost(&[0x1b, 0x0a, 1, 0xff, 0x1c, 0x0a, 0]), Some(2 * element_bytes), "after a group");
+        assert_eq!(
+            cost(&[0x12, 4, 0x0a, 0, 0x0a, 0]),
+            Some(0),
+            "a value that looks like a message"
+        );
+        assert_eq!(
+            cost(&[0x1b, 0x0a, 1, 0xff, 0x1c, 0x0a, 0]),
+            Some(2 * element_bytes),
+            "after a group"
+        );
         assert_eq!(cost(&[0x0a, 0].repeat(MAX_FIELDS + 1)), None);
     }
 }

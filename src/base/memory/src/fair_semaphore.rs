@@ -22,8 +22,13 @@ pub struct FairPermit {
 impl FairSemaphore {
     /// Allows `permits` pieces of work at a time.
     pub fn new(permits: usize) -> Self {
-        let queues = (0..QUEUES).map(|_| Arc::new(Semaphore::new(permits.div_ceil(2)))).collect();
-        Self { all: Arc::new(Semaphore::new(permits)), queues }
+        let queues = (0..QUEUES)
+            .map(|_| Arc::new(Semaphore::new(permits.div_ceil(2))))
+            .collect();
+        Self {
+            all: Arc::new(Semaphore::new(permits)),
+            queues,
+        }
     }
 
     pub(crate) async fn acquire_for(&self, account_id: Option<usize>) -> FairPermit {
@@ -32,7 +37,9 @@ impl FairSemaphore {
         let queue = &self.queues[hasher.finish() as usize % QUEUES];
         // Can't fail: the semaphores are never closed.
         let own = queue.clone().acquire_owned().await.ok();
-        FairPermit { _permits: [own, self.all.clone().acquire_owned().await.ok()] }
+        FairPermit {
+            _permits: [own, self.all.clone().acquire_owned().await.ok()],
+        }
     }
 }
 
@@ -47,7 +54,11 @@ mod tests {
         let semaphore = FairSemaphore::new(2);
         let caller = Some(1);
         let _permit = semaphore.acquire_for(caller).await;
-        assert!(timeout(Duration::from_millis(1), semaphore.acquire_for(caller)).await.is_err());
+        assert!(
+            timeout(Duration::from_millis(1), semaphore.acquire_for(caller))
+                .await
+                .is_err()
+        );
         assert_eq!(semaphore.all.available_permits(), 1);
     }
 }

@@ -25,7 +25,11 @@ impl MemoryAccount {
 
 impl Reservation {
     pub(crate) fn new(account: Option<MemoryAccount>, purpose: Purpose) -> Self {
-        Self { account, purpose, size_bytes: 0 }
+        Self {
+            account,
+            purpose,
+            size_bytes: 0,
+        }
     }
 
     /// Returns the reserved amount.
@@ -49,7 +53,8 @@ impl Reservation {
     ///
     /// The errors of [`grow`](Self::grow).
     pub async fn grow_within(&mut self, more_bytes: usize, timeout: Duration) -> Result<()> {
-        self.acquire_within(ReservationMode::Normal, more_bytes, 0, timeout).await
+        self.acquire_within(ReservationMode::Normal, more_bytes, 0, timeout)
+            .await
     }
 
     /// Like [`grow`](Self::grow), but may exceed the account's share. This is for the results of changes that have
@@ -92,8 +97,12 @@ impl Reservation {
         self.check(MemoryAccount::check_quota)
     }
 
-    fn check(&self, check: fn(&MemoryAccount, MemoryRequest) -> Result<(), ExceededLimit>) -> Result<()> {
-        let (Some(account), request) = (&self.account, self.request(ReservationMode::Normal, 0, 0)) else {
+    fn check(
+        &self,
+        check: fn(&MemoryAccount, MemoryRequest) -> Result<(), ExceededLimit>,
+    ) -> Result<()> {
+        let (Some(account), request) = (&self.account, self.request(ReservationMode::Normal, 0, 0))
+        else {
             return Ok(());
         };
         check(account, request).map_err(|exceeded| account.explain(exceeded, request))
@@ -102,7 +111,11 @@ impl Reservation {
     /// Sets the size without checking any limit. This is only for memory that is already allocated.
     pub fn force_size(&mut self, size_bytes: usize) {
         self.shrink_to(size_bytes);
-        if let Some(account) = self.account.as_ref().filter(|_| size_bytes > self.size_bytes) {
+        if let Some(account) = self
+            .account
+            .as_ref()
+            .filter(|_| size_bytes > self.size_bytes)
+        {
             account.add(self.purpose, size_bytes - self.size_bytes);
         }
         self.size_bytes = size_bytes;
@@ -122,7 +135,11 @@ impl Reservation {
     pub fn split_off(&mut self, size_bytes: usize) -> Self {
         let size_bytes = size_bytes.min(self.size_bytes);
         self.size_bytes -= size_bytes;
-        Self { account: self.account.clone(), purpose: self.purpose, size_bytes }
+        Self {
+            account: self.account.clone(),
+            purpose: self.purpose,
+            size_bytes,
+        }
     }
 
     /// Takes over the memory of another reservation, without checking any limit.
@@ -141,7 +158,10 @@ impl Reservation {
     /// Keeps the memory reserved until the returned bytes and all their clones and slices are dropped.
     pub fn attach(self, data: Bytes) -> Bytes {
         match self.account {
-            Some(_) => Bytes::from_owner(ReservedBytes { data, _memory: self }),
+            Some(_) => Bytes::from_owner(ReservedBytes {
+                data,
+                _memory: self,
+            }),
             None => data,
         }
     }
@@ -154,8 +174,19 @@ impl Reservation {
         self.purpose
     }
 
-    fn request(&self, mode: ReservationMode, more_bytes: usize, call_bytes: usize) -> MemoryRequest {
-        MemoryRequest { purpose: self.purpose, mode, more_bytes, held_bytes: self.size_bytes, call_bytes }
+    fn request(
+        &self,
+        mode: ReservationMode,
+        more_bytes: usize,
+        call_bytes: usize,
+    ) -> MemoryRequest {
+        MemoryRequest {
+            purpose: self.purpose,
+            mode,
+            more_bytes,
+            held_bytes: self.size_bytes,
+            call_bytes,
+        }
     }
 
     pub(crate) fn acquire(
@@ -166,7 +197,9 @@ impl Reservation {
     ) -> Result<()> {
         if let Some(account) = self.account.as_ref().filter(|_| more_bytes > 0) {
             let request = self.request(mode, more_bytes, call_bytes);
-            account.try_add(request).map_err(|exceeded| account.explain(exceeded, request))?;
+            account
+                .try_add(request)
+                .map_err(|exceeded| account.explain(exceeded, request))?;
         }
         self.size_bytes += more_bytes;
         Ok(())

@@ -47,18 +47,31 @@ impl Backoff {
 
     /// Returns a backoff with custom delays. Prefer one of the constants.
     pub const fn new(first: Duration, max: Duration) -> Self {
-        Self { first, max, failures: 0 }
+        Self {
+            first,
+            max,
+            failures: 0,
+        }
     }
 
     /// Like [`Self::new`], in milliseconds.
     pub const fn from_millis(first_ms: u64, max_ms: u64) -> Self {
-        Self::new(Duration::from_millis(first_ms), Duration::from_millis(max_ms))
+        Self::new(
+            Duration::from_millis(first_ms),
+            Duration::from_millis(max_ms),
+        )
     }
 
     /// Returns the first delay after it was doubled `doublings` times, without jitter, in whole milliseconds.
     pub fn ceiling(&self, doublings: u32) -> Duration {
-        let delays = ExponentialBuilder::new().with_min_delay(self.first).with_max_delay(self.max);
-        let delay = delays.with_max_times(64).build().nth(doublings as usize).unwrap_or(self.max);
+        let delays = ExponentialBuilder::new()
+            .with_min_delay(self.first)
+            .with_max_delay(self.max);
+        let delay = delays
+            .with_max_times(64)
+            .build()
+            .nth(doublings as usize)
+            .unwrap_or(self.max);
         // backon multiplies in `f32`: twice 20 ms is 39.999999 ms.
         Duration::from_millis((delay.as_secs_f64() * 1000.0).round() as u64)
     }
@@ -150,11 +163,28 @@ mod tests {
 
     #[tokio::test]
     async fn retries_end_at_a_success_or_a_permanent_error() {
-        let mut results =
-            [Err("busy"), Err("invalid"), Err("busy"), Ok(1), Err("invalid"), Ok(2)].into_iter();
+        let mut results = [
+            Err("busy"),
+            Err("invalid"),
+            Err("busy"),
+            Ok(1),
+            Err("invalid"),
+            Ok(2),
+        ]
+        .into_iter();
         let mut attempt = || ready(results.next().expect("no further attempt"));
-        assert_eq!(Backoff::URGENT.retry(&mut attempt, |error| *error == "busy").await, Err("invalid"));
-        assert_eq!(Backoff::URGENT.retry(&mut attempt, |error| *error == "busy").await, Ok(1));
+        assert_eq!(
+            Backoff::URGENT
+                .retry(&mut attempt, |error| *error == "busy")
+                .await,
+            Err("invalid")
+        );
+        assert_eq!(
+            Backoff::URGENT
+                .retry(&mut attempt, |error| *error == "busy")
+                .await,
+            Ok(1)
+        );
         assert_eq!(Backoff::URGENT.until_ok("count", attempt).await, 2);
     }
 }

@@ -33,8 +33,13 @@ impl RateLimiter {
         let burst = NonZeroU32::new(burst).unwrap_or(NonZeroU32::MIN);
         let interval = Duration::try_from_secs_f64(1.0 / rate_per_s).unwrap_or(Duration::MAX);
         let interval = interval.clamp(Duration::from_nanos(1), MAX_FILL_TIME / burst.get());
-        let quota = Quota::with_period(interval).expect("the interval is positive").allow_burst(burst);
-        Self { quota, full_at: None }
+        let quota = Quota::with_period(interval)
+            .expect("the interval is positive")
+            .allow_burst(burst);
+        Self {
+            quota,
+            full_at: None,
+        }
     }
 
     /// Returns a bucket that holds the tokens of one second.
@@ -46,23 +51,35 @@ impl RateLimiter {
     pub fn set_rate(&mut self, rate_per_s: f64, now: Instant) {
         let quota = Self::per_second(rate_per_s).quota;
         if quota != self.quota {
-            let saved = self.quota.burst_size_replenished_in().saturating_sub(self.fill_time(now));
+            let saved = self
+                .quota
+                .burst_size_replenished_in()
+                .saturating_sub(self.fill_time(now));
             let tokens = saved.div_duration_f64(self.quota.replenish_interval());
             let missing = (f64::from(quota.burst_size().get()) - tokens).max(0.0);
-            *self = Self { quota, full_at: Some(now + quota.replenish_interval().mul_f64(missing)) };
+            *self = Self {
+                quota,
+                full_at: Some(now + quota.replenish_interval().mul_f64(missing)),
+            };
         }
     }
 
     /// Takes all `tokens`, or returns the time until they are available: ten years if they exceed the bucket's size.
     pub fn take(&mut self, tokens: u32, now: Instant) -> Result<(), Duration> {
-        let Some(tokens) = NonZeroU32::new(tokens) else { return Ok(()) };
+        let Some(tokens) = NonZeroU32::new(tokens) else {
+            return Ok(());
+        };
         if tokens > self.quota.burst_size() {
             return Err(MAX_FILL_TIME);
         }
         let state = FillTime(Cell::new(self.fill_time(now).into()));
-        let limiter =
-            governor::RateLimiter::<_, _, _, NoOpMiddleware<Duration>>::new(self.quota, state, ZeroClock);
-        limiter.check_n(tokens).map_err(|_| MAX_FILL_TIME)?.map_err(|refusal| refusal.earliest_possible())?;
+        let limiter = governor::RateLimiter::<_, _, _, NoOpMiddleware<Duration>>::new(
+            self.quota, state, ZeroClock,
+        );
+        limiter
+            .check_n(tokens)
+            .map_err(|_| MAX_FILL_TIME)?
+            .map_err(|refusal| refusal.earliest_possible())?;
         self.full_at = Some(now + Duration::from(limiter.into_state_store().0.get()));
         Ok(())
     }
@@ -81,7 +98,8 @@ impl RateLimiter {
 
     /// Returns the time until the bucket is full.
     pub fn fill_time(&self, now: Instant) -> Duration {
-        self.full_at.map_or(Duration::ZERO, |at| at.saturating_duration_since(now))
+        self.full_at
+            .map_or(Duration::ZERO, |at| at.saturating_duration_since(now))
     }
 }
 
@@ -134,8 +152,11 @@ mod tests {
     fn reservations_share_the_rate_and_idle_time_saves_only_the_burst() {
         let mut limiter = RateLimiter::new(1000.0, 1);
         let start = Instant::now();
-        let mut wait_ms =
-            |tokens, at_ms| limiter.reserve(tokens, start + Duration::from_millis(at_ms)).as_millis();
+        let mut wait_ms = |tokens, at_ms| {
+            limiter
+                .reserve(tokens, start + Duration::from_millis(at_ms))
+                .as_millis()
+        };
         assert_eq!(wait_ms(501, 0), 500);
         assert_eq!(wait_ms(500, 0), 1000);
         assert_eq!(wait_ms(250, 500), 750);
@@ -146,7 +167,10 @@ mod tests {
     fn checks_and_new_rates_keep_the_tokens() {
         let mut limiter = RateLimiter::per_second(10.0);
         let now = Instant::now();
-        assert_eq!((limiter.check(10, now), limiter.take(5, now)), (Ok(()), Ok(())));
+        assert_eq!(
+            (limiter.check(10, now), limiter.take(5, now)),
+            (Ok(()), Ok(()))
+        );
         limiter.set_rate(100.0, now);
         assert_eq!(drain(&mut limiter, now), 5);
         assert_eq!(drain(&mut limiter, now + Duration::from_millis(500)), 50);

@@ -24,7 +24,10 @@ pub struct AlignedTimer {
 
 impl AlignedTimer {
     pub fn new(period: Duration) -> Self {
-        Self { period, has_fired: false }
+        Self {
+            period,
+            has_fired: false,
+        }
     }
 
     pub fn set_period(&mut self, period: Duration) {
@@ -48,7 +51,8 @@ mod tests {
     fn timers_fire_at_the_multiples_of_their_period() {
         let ms = Duration::from_millis;
         let start = Instant::now();
-        let next = |now_ms, period_ms| next_multiple(start, start + ms(now_ms), ms(period_ms)) - start;
+        let next =
+            |now_ms, period_ms| next_multiple(start, start + ms(now_ms), ms(period_ms)) - start;
         assert_eq!(next(0, 250), ms(250));
         assert_eq!(next(249, 250), ms(250));
         assert_eq!(next(250, 250), ms(500));

@@ -17,7 +17,10 @@ pub type BytePermit = OwnedSemaphorePermit;
 impl ByteSemaphore {
     pub fn new(capacity_bytes: u64) -> Self {
         let capacity_kib = kib(capacity_bytes).max(1);
-        Self { free_kib: Arc::new(Semaphore::new(capacity_kib as usize)), capacity_kib }
+        Self {
+            free_kib: Arc::new(Semaphore::new(capacity_kib as usize)),
+            capacity_kib,
+        }
     }
 
     /// Waits until `size_bytes` are free. A size above the capacity waits until all bytes are free.

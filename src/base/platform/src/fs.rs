@@ -88,7 +88,9 @@ impl FileSystem for RealFileSystem {
     }
 
     fn list(&self, directory: &Path) -> io::Result<Vec<PathBuf>> {
-        fs::read_dir(directory)?.map(|entry| Ok(entry?.path())).collect()
+        fs::read_dir(directory)?
+            .map(|entry| Ok(entry?.path()))
+            .collect()
     }
 
     fn canonicalize(&self, path: &Path) -> io::Result<PathBuf> {

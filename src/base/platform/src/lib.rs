@@ -67,7 +67,10 @@ thread_local! {
 #[cfg(feature = "sim")]
 pub fn install(simulator: &'static dyn Simulator) {
     SIMULATOR.set(Some(simulator));
-    assert!(self::simulator().is_some(), "a release build can't be simulated: use the profile `optimised`");
+    assert!(
+        self::simulator().is_some(),
+        "a release build can't be simulated: use the profile `optimised`"
+    );
 }
 
 #[cfg(all(feature = "sim", debug_assertions))]
@@ -90,7 +93,9 @@ pub fn wall_time() -> SystemTime {
 /// Returns the wall clock's time since 1970, or zero if the clock is set to an earlier date.
 #[inline]
 pub fn unix_time() -> Duration {
-    wall_time().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default()
+    wall_time()
+        .duration_since(SystemTime::UNIX_EPOCH)
+        .unwrap_or_default()
 }
 
 pub fn process_id() -> u32 {

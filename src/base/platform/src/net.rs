@@ -12,8 +12,13 @@ use crate::simulator;
 /// Returns the addresses of a host. The system's resolver determines the time limit. The simulation has no names.
 pub async fn lookup(address: &str) -> io::Result<Vec<SocketAddr>> {
     match simulator() {
-        Some(_) => address.parse().map(|address| vec![address]).map_err(io::Error::other),
-        None => tokio::net::lookup_host(address).await.map(Iterator::collect),
+        Some(_) => address
+            .parse()
+            .map(|address| vec![address])
+            .map_err(io::Error::other),
+        None => tokio::net::lookup_host(address)
+            .await
+            .map(Iterator::collect),
     }
 }
 
@@ -48,9 +53,10 @@ impl TcpListener {
 
     pub async fn accept(&self) -> io::Result<(TcpStream, SocketAddr)> {
         match self {
-            Self::Real(listener) => {
-                listener.accept().await.map(|(stream, from)| (TcpStream::Real(stream), from))
-            }
+            Self::Real(listener) => listener
+                .accept()
+                .await
+                .map(|(stream, from)| (TcpStream::Real(stream), from)),
             #[cfg(feature = "sim")]
             Self::Simulated(listener) => {
                 Ok(std::future::poll_fn(|context| listener.poll_accept(context)).await)
@@ -70,26 +76,32 @@ impl TcpStream {
         let address = address.to_string();
         match simulator() {
             Some(simulator) => simulator.connect(&address).await,
-            None => tokio::net::TcpStream::connect(address).await.map(Self::Real),
+            None => tokio::net::TcpStream::connect(address)
+                .await
+                .map(Self::Real),
         }
     }
 
     pub fn set_nodelay(&self, nodelay: bool) -> io::Result<()> {
-        self.real().map_or(Ok(()), |stream| stream.set_nodelay(nodelay))
+        self.real()
+            .map_or(Ok(()), |stream| stream.set_nodelay(nodelay))
     }
 
     /// Checks that the peer still exists whenever the connection has been idle for `idle`.
     #[cfg(feature = "server")]
     pub fn set_keepalive(&self, idle: std::time::Duration) -> io::Result<()> {
         let keepalive = socket2::TcpKeepalive::new().with_time(idle);
-        self.real().map_or(Ok(()), |stream| socket2::SockRef::from(stream).set_tcp_keepalive(&keepalive))
+        self.real().map_or(Ok(()), |stream| {
+            socket2::SockRef::from(stream).set_tcp_keepalive(&keepalive)
+        })
     }
 
     /// Closes the connection if sent data is not acknowledged within `timeout`.
     #[cfg(all(feature = "server", target_os = "linux"))]
     pub fn set_user_timeout(&self, timeout: std::time::Duration) -> io::Result<()> {
-        self.real()
-            .map_or(Ok(()), |stream| socket2::SockRef::from(stream).set_tcp_user_timeout(Some(timeout)))
+        self.real().map_or(Ok(()), |stream| {
+            socket2::SockRef::from(stream).set_tcp_user_timeout(Some(timeout))
+        })
     }
 
     fn real(&self) -> Option<&tokio::net::TcpStream> {
@@ -124,7 +136,11 @@ impl AsyncRead for TcpStream {
 
 impl AsyncWrite for TcpStream {
     #[inline]
-    fn poll_write(self: Pin<&mut Self>, context: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
+    fn poll_write(
+        self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+        bytes: &[u8],
+    ) -> Poll<io::Result<usize>> {
         forward!(self.poll_write(context, bytes))
     }
 

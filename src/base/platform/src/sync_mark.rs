@@ -33,10 +33,16 @@ impl SyncMark {
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
             bytes => bytes?,
         };
-        let Some(numbers) = bytes.as_chunks().0.first_chunk() else { return Ok(None) };
+        let Some(numbers) = bytes.as_chunks().0.first_chunk() else {
+            return Ok(None);
+        };
         let [file, length_bytes, checksum] = numbers.map(u64::from_be_bytes);
-        Ok(Some(Self { file, length_bytes, checksum })
-            .filter(|mark| bytes.starts_with(mark.encode().as_flattened())))
+        Ok(Some(Self {
+            file,
+            length_bytes,
+            checksum,
+        })
+        .filter(|mark| bytes.starts_with(mark.encode().as_flattened())))
     }
 
     /// Opens the mark of a directory for [`write`](Self::write).
@@ -50,7 +56,19 @@ impl SyncMark {
 
     /// The numbers are followed by their inverses.
     fn encode(self) -> [[u8; 8]; 6] {
-        let Self { file, length_bytes, checksum } = self;
-        [file, length_bytes, checksum, !file, !length_bytes, !checksum].map(u64::to_be_bytes)
+        let Self {
+            file,
+            length_bytes,
+            checksum,
+        } = self;
+        [
+            file,
+            length_bytes,
+            checksum,
+            !file,
+            !length_bytes,
+            !checksum,
+        ]
+        .map(u64::to_be_bytes)
     }
 }

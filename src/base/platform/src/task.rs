@@ -31,7 +31,9 @@ pub async fn run_blocking<T: Send + 'static>(
     what: &str,
     work: impl FnOnce() -> Result<T> + Send + 'static,
 ) -> Result<T> {
-    spawn_blocking(work).await.map_err(|error| Error::unavailable(format!("{what} was aborted: {error}")))?
+    spawn_blocking(work)
+        .await
+        .map_err(|error| Error::unavailable(format!("{what} was aborted: {error}")))?
 }
 
 /// Runs frequent futures that mostly wait on one task, because a task for each would cost more than their work. The task
@@ -46,7 +48,9 @@ impl SharedTask {
         let mut future = AssertUnwindSafe(future).catch_unwind().map(drop).boxed();
         let mut running = self.0.lock();
         if let Some(sender) = &*running {
-            let Err(refused) = sender.send(future) else { return };
+            let Err(refused) = sender.send(future) else {
+                return;
+            };
             future = refused.0;
         }
         let (sender, receiver) = mpsc::unbounded_channel();

@@ -32,7 +32,9 @@ pub enum DelayCause {
 
 /// Like [`tokio::task::spawn_blocking`]. `work` must not wait for other tasks; see [`spawn_blocking_future`].
 #[track_caller]
-pub fn spawn_blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> JoinHandle<T> {
+pub fn spawn_blocking<T: Send + 'static>(
+    work: impl FnOnce() -> T + Send + 'static,
+) -> JoinHandle<T> {
     // Tokio's code for a task is compiled again for each type, and boxed closures share their type.
     spawn_boxed(Box::new(work))
 }
@@ -80,7 +82,11 @@ pub async fn simulator_delay(cause: DelayCause) {
 
 /// Returns the number of threads that can run at once.
 pub fn parallelism() -> usize {
-    if simulator().is_some() { 1 } else { std::thread::available_parallelism().map_or(1, usize::from) }
+    if simulator().is_some() {
+        1
+    } else {
+        std::thread::available_parallelism().map_or(1, usize::from)
+    }
 }
 
 /// Returns the CPU time that this thread has used.
@@ -104,13 +110,22 @@ impl DedicatedThread {
             tokio::spawn(work.boxed());
             return Ok(Self(None));
         }
-        let run = move || work.now_or_never().expect("a dedicated thread blocks instead of yielding");
-        Ok(Self(Some(std::thread::Builder::new().name(name.to_owned()).spawn(run)?)))
+        let run = move || {
+            work.now_or_never()
+                .expect("a dedicated thread blocks instead of yielding")
+        };
+        Ok(Self(Some(
+            std::thread::Builder::new()
+                .name(name.to_owned())
+                .spawn(run)?,
+        )))
     }
 
     /// Blocks until the thread has ended. Returns immediately on the thread itself, and in a simulation.
     pub fn join(&mut self) -> std::thread::Result<()> {
-        let other = self.0.take_if(|thread| thread.thread().id() != std::thread::current().id());
+        let other = self
+            .0
+            .take_if(|thread| thread.thread().id() != std::thread::current().id());
         other.map_or(Ok(()), std::thread::JoinHandle::join)
     }
 }
@@ -119,7 +134,13 @@ impl DedicatedThread {
 pub fn queue<T>() -> (ThreadQueue<T>, ThreadInbox<T>) {
     let (sender, receiver) = mpsc::channel();
     let changed = Arc::new(Notify::new());
-    (ThreadQueue { sender, changed: changed.clone() }, ThreadInbox { receiver, changed })
+    (
+        ThreadQueue {
+            sender,
+            changed: changed.clone(),
+        },
+        ThreadInbox { receiver, changed },
+    )
 }
 
 pub struct ThreadQueue<T> {

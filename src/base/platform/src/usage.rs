@@ -14,7 +14,10 @@ pub fn cpu_time() -> Option<Duration> {
 
 /// Returns the resident memory, or `None` on a system without `/proc`.
 pub fn resident_bytes() -> Option<u64> {
-    let text = simulator().is_none().then(|| std::fs::read_to_string("/proc/self/statm"))?.ok()?;
+    let text = simulator()
+        .is_none()
+        .then(|| std::fs::read_to_string("/proc/self/statm"))?
+        .ok()?;
     let pages: u64 = text.split(' ').nth(1)?.parse().ok()?;
     Some(pages * rustix::param::page_size() as u64)
 }

@@ -65,8 +65,13 @@ impl NodeNames {
                  add it to --node-names on all nodes, or create a certificate with `kvorum cert create-node`"
             )));
         }
-        let Some(addr) = self.addr.as_deref() else { return Ok(()) };
-        let host = addr.rsplit_once(':').map_or(addr, |(host, _)| host).trim_matches(['[', ']']);
+        let Some(addr) = self.addr.as_deref() else {
+            return Ok(());
+        };
+        let host = addr
+            .rsplit_once(':')
+            .map_or(addr, |(host, _)| host)
+            .trim_matches(['[', ']']);
         let name = ServerName::try_from(host).map_err(setup_error)?;
         ParsedCertificate::try_from(own).and_then(|own| verify_server_name(&own, &name)).map_err(|error| {
             Error::invalid(format!(
@@ -93,7 +98,9 @@ impl Acceptor {
     /// `Invalid` if a file can't be read or used, or if clients or other nodes would reject the certificate.
     pub fn new(files: TlsFiles, names: NodeNames) -> Result<Self> {
         Ok(Self {
-            configs: Arc::new(Reloadable::load(files, move |material| listener_configs(&material, &names))?),
+            configs: Arc::new(Reloadable::load(files, move |material| {
+                listener_configs(&material, &names)
+            })?),
             reloaded: watch::Sender::new(()),
         })
     }
@@ -144,9 +151,13 @@ impl Acceptor {
         // A certificate is still valid during the second in which it expires.
         let invalid_at = expires + Duration::from_secs(1);
         loop {
-            let left = invalid_at.duration_since(SystemTime::now()).unwrap_or_default();
+            let left = invalid_at
+                .duration_since(SystemTime::now())
+                .unwrap_or_default();
             let was_reloaded =
-                tokio::time::timeout(left.min(EXPIRY_CHECK_INTERVAL), reloaded.changed()).await.is_ok();
+                tokio::time::timeout(left.min(EXPIRY_CHECK_INTERVAL), reloaded.changed())
+                    .await
+                    .is_ok();
             if (was_reloaded || SystemTime::now() >= invalid_at)
                 && let Err(error) = verify(&*self.configs.get().verifier, &chain)
             {
@@ -156,9 +167,16 @@ impl Acceptor {
     }
 }
 
-fn verify(verifier: &dyn ClientCertVerifier, chain: &[CertificateDer<'_>]) -> Result<(), rustls::Error> {
-    let (first, intermediates) = chain.split_first().ok_or(rustls::Error::NoCertificatesPresented)?;
-    verifier.verify_client_cert(first, intermediates, UnixTime::now()).map(drop)
+fn verify(
+    verifier: &dyn ClientCertVerifier,
+    chain: &[CertificateDer<'_>],
+) -> Result<(), rustls::Error> {
+    let (first, intermediates) = chain
+        .split_first()
+        .ok_or(rustls::Error::NoCertificatesPresented)?;
+    verifier
+        .verify_client_cert(first, intermediates, UnixTime::now())
+        .map(drop)
 }
 
 fn listener_configs(material: &KeyMaterial, names: &NodeNames) -> Result<ListenerConfigs> {
@@ -168,19 +186,33 @@ fn listener_configs(material: &KeyMaterial, names: &NodeNames) -> Result<Listene
         )
     })?;
     let verifier = WebPkiClientVerifier::builder_with_provider(material.roots.clone(), provider());
-    let verifier = verifier.allow_unauthenticated().build().map_err(setup_error)?;
+    let verifier = verifier
+        .allow_unauthenticated()
+        .build()
+        .map_err(setup_error)?;
     // Nodes also use their certificates as clients of other nodes.
     verify(&*verifier, &own.chain)
         .map_err(|error| unusable(&own.path, format!("other nodes would reject it ({error})")))?;
-    let own_der = own.chain.first().cloned().ok_or_else(|| unusable(&own.path, "it is empty"))?;
+    let own_der = own
+        .chain
+        .first()
+        .cloned()
+        .ok_or_else(|| unusable(&own.path, "it is empty"))?;
     let info = CertificateInfo::parse(&own_der)?;
     names.check(&own_der, &info.name)?;
     let authorities = material.authorities.iter().chain(own.chain.iter().skip(1));
-    let authorities: Vec<_> = authorities.map(|der| CertificateInfo::parse(der)).collect::<Result<_>>()?;
-    let authority =
-        authorities.into_iter().min_by_key(|ca| ca.expires).ok_or_else(|| setup_error("no CA is trusted"))?;
-    let builder = ServerConfig::builder_with_provider(provider()).with_safe_default_protocol_versions();
-    let builder = builder.map_err(setup_error)?.with_client_cert_verifier(verifier.clone());
+    let authorities: Vec<_> = authorities
+        .map(|der| CertificateInfo::parse(der))
+        .collect::<Result<_>>()?;
+    let authority = authorities
+        .into_iter()
+        .min_by_key(|ca| ca.expires)
+        .ok_or_else(|| setup_error("no CA is trusted"))?;
+    let builder =
+        ServerConfig::builder_with_provider(provider()).with_safe_default_protocol_versions();
+    let builder = builder
+        .map_err(setup_error)?
+        .with_client_cert_verifier(verifier.clone());
     let mut config = builder
         .with_single_cert(own.chain.clone(), own.key.clone_key())
         .map_err(|error| own.rejected(error))?;
@@ -195,5 +227,12 @@ fn listener_configs(material: &KeyMaterial, names: &NodeNames) -> Result<Listene
     let http1 = speaking(&[b"http/1.1"]);
     let http2 = speaking(&[b"h2"]);
     let both = speaking(&[b"h2", b"http/1.1"]);
-    Ok(ListenerConfigs { http1, http2, both, verifier, own: info, authority })
+    Ok(ListenerConfigs {
+        http1,
+        http2,
+        both,
+        verifier,
+        own: info,
+        authority,
+    })
 }

@@ -26,6 +26,9 @@ impl CertificateInfo {
             _ => String::new(),
         };
         let unix_s = u64::try_from(certificate.validity().not_after.timestamp()).unwrap_or(0);
-        Ok(Self { name, expires: SystemTime::UNIX_EPOCH + Duration::from_secs(unix_s) })
+        Ok(Self {
+            name,
+            expires: SystemTime::UNIX_EPOCH + Duration::from_secs(unix_s),
+        })
     }
 }

@@ -21,7 +21,10 @@ pub(crate) struct CoalescingStream<S> {
 
 impl<S: AsyncWrite> CoalescingStream<S> {
     pub fn new(stream: S) -> Self {
-        Self { inner: BufWriter::with_capacity(BUFFER_BYTES, stream), expects_more: false }
+        Self {
+            inner: BufWriter::with_capacity(BUFFER_BYTES, stream),
+            expects_more: false,
+        }
     }
 }
 
@@ -36,7 +39,11 @@ impl<S: AsyncRead + AsyncWrite + Unpin> AsyncRead for CoalescingStream<S> {
 }
 
 impl<S: AsyncWrite + Unpin> AsyncWrite for CoalescingStream<S> {
-    fn poll_write(self: Pin<&mut Self>, context: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
+    fn poll_write(
+        self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+        bytes: &[u8],
+    ) -> Poll<io::Result<usize>> {
         self.poll_write_vectored(context, &[IoSlice::new(bytes)])
     }
 
@@ -79,7 +86,10 @@ mod tests {
         let mut stream = CoalescingStream::new(Vec::new());
         let mut sent = Vec::new();
         for size_bytes in [FRAME_BYTES, FRAME_BYTES, 9, FRAME_BYTES, 0] {
-            stream.write_all(&vec![0; size_bytes]).await.expect("writes");
+            stream
+                .write_all(&vec![0; size_bytes])
+                .await
+                .expect("writes");
             stream.flush().await.expect("flushes");
             sent.push(stream.inner.get_ref().len() / FRAME_BYTES);
         }

@@ -35,8 +35,14 @@ impl Connector {
     ///
     /// `Invalid` if a file can't be read or used.
     pub fn new(files: Option<TlsFiles>) -> Result<Self> {
-        let tls = files.map(|files| Reloadable::load(files, client_config)).transpose()?.map(Arc::new);
-        Ok(Self { tls, resolver: Resolver::default() })
+        let tls = files
+            .map(|files| Reloadable::load(files, client_config))
+            .transpose()?
+            .map(Arc::new);
+        Ok(Self {
+            tls,
+            resolver: Resolver::default(),
+        })
     }
 
     /// Like [`new`](Self::new), but uses the files only while they pass `check`.
@@ -46,7 +52,10 @@ impl Connector {
         check: impl Fn(&KeyMaterial) -> Result<()> + Send + Sync + 'static,
     ) -> Result<Self> {
         let build = move |material| check(&material).and_then(|()| client_config(material));
-        Ok(Self { tls: Some(Arc::new(Reloadable::load(files, build)?)), resolver: Resolver::default() })
+        Ok(Self {
+            tls: Some(Arc::new(Reloadable::load(files, build)?)),
+            resolver: Resolver::default(),
+        })
     }
 
     /// Whether connections use TLS.
@@ -61,8 +70,11 @@ impl Connector {
     /// `Invalid` if the address is malformed.
     pub fn endpoint(addr: &str) -> Result<Endpoint> {
         // The scheme is `http` even with TLS, because tonic must not add TLS itself.
-        Endpoint::from_shared(format!("http://{addr}"))
-            .map_err(|error| Error::invalid(format!("{addr:?} is not an address ({error}): give host:port")))
+        Endpoint::from_shared(format!("http://{addr}")).map_err(|error| {
+            Error::invalid(format!(
+                "{addr:?} is not an address ({error}): give host:port"
+            ))
+        })
     }
 
     /// Connects to any address of a host. The endpoint's time limit for connecting doesn't include the lookup of its name.
@@ -71,7 +83,10 @@ impl Connector {
     ///
     /// See [`connection_error`].
     pub async fn connect(&self, endpoint: &Endpoint) -> Result<Channel> {
-        Ok(self.race(endpoint, &|channel| Box::pin(async { Ok(channel) })).await?.1)
+        Ok(self
+            .race(endpoint, &|channel| Box::pin(async { Ok(channel) }))
+            .await?
+            .1)
     }
 
     /// Like [`connect`](Self::connect), but skips the addresses at which `call` fails or hangs, and returns its result.
@@ -80,7 +95,11 @@ impl Connector {
     /// # Errors
     ///
     /// See [`first_success`].
-    pub async fn connect_and<'a, T: 'a>(&self, endpoint: &Endpoint, call: FirstCall<'_, 'a, T>) -> Result<T> {
+    pub async fn connect_and<'a, T: 'a>(
+        &self,
+        endpoint: &Endpoint,
+        call: FirstCall<'_, 'a, T>,
+    ) -> Result<T> {
         let (address, result) = self.race(endpoint, call).await?;
         self.resolver.prefer(&authority(endpoint.uri()), address);
         Ok(result)
@@ -92,7 +111,12 @@ impl Connector {
     ///
     /// `Unavailable` if the lookup fails.
     pub async fn is_ambiguous(&self, endpoint: &Endpoint) -> Result<bool> {
-        Ok(self.resolver.resolve(&authority(endpoint.uri())).await?.len() > 1)
+        Ok(self
+            .resolver
+            .resolve(&authority(endpoint.uri()))
+            .await?
+            .len()
+            > 1)
     }
 
     async fn race<'a, T: 'a>(
@@ -110,7 +134,11 @@ impl Connector {
         first_success(attempts).await
     }
 
-    fn connect_at<'a>(&self, endpoint: &'a Endpoint, address: SocketAddr) -> BoxFuture<'a, Result<Channel>> {
+    fn connect_at<'a>(
+        &self,
+        endpoint: &'a Endpoint,
+        address: SocketAddr,
+    ) -> BoxFuture<'a, Result<Channel>> {
         let connecting =
             endpoint.connect_with_connector(tower::service_fn(dial(self.clone(), Some(address))));
         Box::pin(async { connecting.await.map_err(|error| connection_error(&error)) })
@@ -125,7 +153,9 @@ impl Connector {
         let mut attempts: Vec<BoxFuture<'_, _>> = Vec::new();
         for address in self.resolver.resolve(&authority(uri)).await? {
             attempts.push(Box::pin(async move {
-                TcpStream::connect(address).await.map_err(|error| Error::unavailable(error.to_string()))
+                TcpStream::connect(address)
+                    .await
+                    .map_err(|error| Error::unavailable(error.to_string()))
             }));
         }
         first_success(attempts).await
@@ -135,7 +165,11 @@ impl Connector {
 type FirstCall<'c, 'a, T> = &'c (dyn Fn(Channel) -> BoxFuture<'a, Result<T>> + Sync);
 
 fn authority(uri: &Uri) -> String {
-    format!("{}:{}", uri.host().unwrap_or_default(), uri.port_u16().unwrap_or(443))
+    format!(
+        "{}:{}",
+        uri.host().unwrap_or_default(),
+        uri.port_u16().unwrap_or(443)
+    )
 }
 
 impl TlsFiles {
@@ -152,8 +186,11 @@ impl TlsFiles {
 }
 
 fn client_config(material: KeyMaterial) -> Result<ClientConfig> {
-    let builder = ClientConfig::builder_with_provider(provider()).with_safe_default_protocol_versions();
-    let builder = builder.map_err(setup_error)?.with_root_certificates(material.roots);
+    let builder =
+        ClientConfig::builder_with_provider(provider()).with_safe_default_protocol_versions();
+    let builder = builder
+        .map_err(setup_error)?
+        .with_root_certificates(material.roots);
     let mut config = match material.identity {
         None => builder.with_no_client_auth(),
         Some(own) => builder
@@ -166,8 +203,10 @@ fn client_config(material: KeyMaterial) -> Result<ClientConfig> {
     Ok(config)
 }
 
-type PendingSocket =
-    BoxFuture<'static, io::Result<TokioIo<CoalescingStream<Either<TcpStream, TlsStream<TcpStream>>>>>>;
+type PendingSocket = BoxFuture<
+    'static,
+    io::Result<TokioIo<CoalescingStream<Either<TcpStream, TlsStream<TcpStream>>>>>,
+>;
 
 /// The first connection goes to `first`. When the channel reconnects, it looks the name up again.
 fn dial(connector: Connector, mut first: Option<SocketAddr>) -> impl FnMut(Uri) -> PendingSocket {
@@ -178,18 +217,23 @@ fn dial(connector: Connector, mut first: Option<SocketAddr>) -> impl FnMut(Uri) 
             let host = uri.host().unwrap_or_default();
             let stream = match address {
                 Some(address) => TcpStream::connect(address).await?,
-                None => connector.open_socket(&uri).await.map_err(io::Error::other)?,
+                None => connector
+                    .open_socket(&uri)
+                    .await
+                    .map_err(io::Error::other)?,
             };
             stream.set_nodelay(true)?;
             let Some(config) = connector.tls else {
                 return Ok(TokioIo::new(CoalescingStream::new(Either::Left(stream))));
             };
-            let name =
-                ServerName::try_from(host.trim_matches(['[', ']']).to_owned()).map_err(io::Error::other)?;
+            let name = ServerName::try_from(host.trim_matches(['[', ']']).to_owned())
+                .map_err(io::Error::other)?;
             if let Err(error) = config.reload() {
                 tracing::warn!(%error, "using the previous certificates");
             }
-            let stream = TlsConnector::from(config.get()).connect(name, stream).await?;
+            let stream = TlsConnector::from(config.get())
+                .connect(name, stream)
+                .await?;
             Ok(TokioIo::new(CoalescingStream::new(Either::Right(stream))))
         })
     }
@@ -206,16 +250,23 @@ pub fn is_untrusted(error: &Error) -> bool {
 /// `Invalid` if only this side uses TLS, and otherwise `Unavailable`.
 pub fn connection_error(error: &(dyn std::error::Error + 'static)) -> Error {
     // The outer messages only say that the connection failed. The HTTP/2 library keeps only the text of a TLS error.
-    let cause = error_chain::causes(error).last().unwrap_or(error).to_string();
+    let cause = error_chain::causes(error)
+        .last()
+        .unwrap_or(error)
+        .to_string();
     if cause.contains("invalid peer certificate") {
-        Error::denied(format!("{UNTRUSTED} ({cause}): check the CA and the address"))
+        Error::denied(format!(
+            "{UNTRUSTED} ({cause}): check the CA and the address"
+        ))
     } else if cause.contains("received fatal alert") {
         Error::denied(format!(
             "the node has rejected the TLS connection ({cause}): check that the certificate is from the cluster's CA, \
              and has not expired"
         ))
     } else if cause.contains("received corrupt message") {
-        Error::invalid(format!("the node doesn't seem to use TLS ({cause}): omit --tls-ca"))
+        Error::invalid(format!(
+            "the node doesn't seem to use TLS ({cause}): omit --tls-ca"
+        ))
     } else {
         Error::unavailable(cause)
     }

@@ -22,20 +22,27 @@ pub struct TlsFiles {
 impl TlsFiles {
     /// Trusts only the certificate authorities (CAs) in the file `ca`.
     pub fn new(ca: impl Into<PathBuf>) -> Self {
-        Self { ca: ca.into(), identity: None }
+        Self {
+            ca: ca.into(),
+            identity: None,
+        }
     }
 
     /// Authenticates with a certificate and its private key. The certificate's common name is the name of the user.
     /// Intermediate certificates may follow it in the same file.
     #[must_use]
     pub fn identity(self, certificate: impl Into<PathBuf>, key: impl Into<PathBuf>) -> Self {
-        Self { identity: Some((certificate.into(), key.into())), ..self }
+        Self {
+            identity: Some((certificate.into(), key.into())),
+            ..self
+        }
     }
 
     /// Uses the files `ca.crt`, `NAME.crt` and `NAME.key` in a directory, as `kvorum cert` creates them.
     pub fn in_directory(directory: impl AsRef<Path>, name: &str) -> Self {
         let file = |name: &str| directory.as_ref().join(name);
-        Self::new(file("ca.crt")).identity(file(&format!("{name}.crt")), file(&format!("{name}.key")))
+        Self::new(file("ca.crt"))
+            .identity(file(&format!("{name}.crt")), file(&format!("{name}.key")))
     }
 
     /// Combines three optional settings. Returns `None` if none of them is set.
@@ -52,9 +59,9 @@ impl TlsFiles {
             (None, None, None) => Ok(None),
             (Some(ca), None, None) => Ok(Some(Self::new(ca))),
             (Some(ca), Some(cert), Some(key)) => Ok(Some(Self::new(ca).identity(cert, key))),
-            (None, _, _) => {
-                Err(Error::invalid("TLS needs the certificate of the CA: set --tls-ca or KVORUM_TLS_CA"))
-            }
+            (None, _, _) => Err(Error::invalid(
+                "TLS needs the certificate of the CA: set --tls-ca or KVORUM_TLS_CA",
+            )),
             _ => Err(Error::invalid(
                 "a certificate and its key are needed together: set both --tls-cert and --tls-key, or both \
                  KVORUM_TLS_CERT and KVORUM_TLS_KEY",
@@ -64,12 +71,18 @@ impl TlsFiles {
 
     #[allow(clippy::disallowed_methods)] // Simulated nodes don't use TLS.
     pub(crate) fn read(&self) -> Result<Vec<Vec<u8>>> {
-        let identity = self.identity.iter().flat_map(|(certificate, key)| [certificate, key]);
+        let identity = self
+            .identity
+            .iter()
+            .flat_map(|(certificate, key)| [certificate, key]);
         let read = |path: &PathBuf| {
             std::fs::read(path)
                 .map_err(|error| Error::invalid(format!("can't read {}: {error}", path.display())))
         };
-        std::iter::once(&self.ca).chain(identity).map(read).collect()
+        std::iter::once(&self.ca)
+            .chain(identity)
+            .map(read)
+            .collect()
     }
 
     pub(crate) fn parse(&self, contents: &[Vec<u8>]) -> Result<KeyMaterial> {
@@ -77,23 +90,32 @@ impl TlsFiles {
         let mut roots = RootCertStore::empty();
         let authorities = certificates(&self.ca, content(0))?;
         for ca in &authorities {
-            roots.add(ca.clone()).map_err(|error| unusable(&self.ca, error))?;
+            roots
+                .add(ca.clone())
+                .map_err(|error| unusable(&self.ca, error))?;
         }
         let identity = self.identity.as_ref().map(|(certificate, key)| {
             Ok::<_, Error>(TlsIdentity {
                 path: certificate.clone(),
                 chain: certificates(certificate, content(1))?,
-                key: PrivateKeyDer::from_pem_slice(content(2))
-                    .map_err(|_| unusable(key, "it contains no unencrypted private key in PEM format"))?,
+                key: PrivateKeyDer::from_pem_slice(content(2)).map_err(|_| {
+                    unusable(key, "it contains no unencrypted private key in PEM format")
+                })?,
             })
         });
-        Ok(KeyMaterial { roots: Arc::new(roots), authorities, identity: identity.transpose()? })
+        Ok(KeyMaterial {
+            roots: Arc::new(roots),
+            authorities,
+            identity: identity.transpose()?,
+        })
     }
 }
 
 fn certificates(path: &Path, content: &[u8]) -> Result<Vec<CertificateDer<'static>>> {
     match CertificateDer::pem_slice_iter(content).collect::<Result<Vec<_>, _>>() {
-        Ok(chain) if chain.is_empty() => Err(unusable(path, "it contains no certificate in PEM format")),
+        Ok(chain) if chain.is_empty() => {
+            Err(unusable(path, "it contains no certificate in PEM format"))
+        }
         parsed => parsed.map_err(|error| unusable(path, error)),
     }
 }
@@ -119,7 +141,10 @@ pub(crate) fn setup_error(error: impl std::fmt::Display) -> Error {
 pub(crate) struct KeyMaterial {
     pub roots: Arc<RootCertStore>,
     /// The certificates from which `roots` was built.
-    #[cfg_attr(not(feature = "server"), allow(dead_code, reason = "only nodes report their expiry"))]
+    #[cfg_attr(
+        not(feature = "server"),
+        allow(dead_code, reason = "only nodes report their expiry")
+    )]
     pub authorities: Vec<CertificateDer<'static>>,
     pub identity: Option<TlsIdentity>,
 }
@@ -157,7 +182,11 @@ impl<T> Reloadable<T> {
     ) -> Result<Self> {
         let contents = files.read()?;
         let built = Arc::new(build(files.parse(&contents)?)?);
-        Ok(Self { files, build: Box::new(build), current: Mutex::new((contents, built)) })
+        Ok(Self {
+            files,
+            build: Box::new(build),
+            current: Mutex::new((contents, built)),
+        })
     }
 
     pub fn get(&self) -> Arc<T> {

@@ -9,8 +9,8 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
 
 use rcgen::{
-    BasicConstraints, CertificateParams, DistinguishedName, DnType, ExtendedKeyUsagePurpose, IsCa, Issuer,
-    KeyPair, KeyUsagePurpose,
+    BasicConstraints, CertificateParams, DistinguishedName, DnType, ExtendedKeyUsagePurpose, IsCa,
+    Issuer, KeyPair, KeyUsagePurpose,
 };
 use rustls::pki_types::ServerName;
 
@@ -42,9 +42,13 @@ impl IssuedCertificate {
             )));
         }
         let [certificate, key] = &paths;
-        for (path, content, mode) in [(key, &self.key, 0o600), (certificate, &self.certificate, 0o644)] {
-            replace_file(directory, path, content, mode)
-                .map_err(|error| Error::invalid(format!("can't write {}: {error}", path.display())))?;
+        for (path, content, mode) in [
+            (key, &self.key, 0o600),
+            (certificate, &self.certificate, 0o644),
+        ] {
+            replace_file(directory, path, content, mode).map_err(|error| {
+                Error::invalid(format!("can't write {}: {error}", path.display()))
+            })?;
         }
         Ok(paths)
     }
@@ -53,7 +57,11 @@ impl IssuedCertificate {
 fn replace_file(directory: &Path, path: &Path, content: &str, mode: u32) -> io::Result<()> {
     fs::create_dir_all(directory)?;
     let temporary = path.with_extension(format!("{}.tmp", std::process::id()));
-    let mut file = OpenOptions::new().write(true).create_new(true).mode(mode).open(&temporary)?;
+    let mut file = OpenOptions::new()
+        .write(true)
+        .create_new(true)
+        .mode(mode)
+        .open(&temporary)?;
     file.write_all(content.as_bytes())?;
     file.sync_all()?;
     fs::rename(&temporary, path)?;
@@ -72,13 +80,21 @@ impl Authority {
     pub fn create(expires: SystemTime) -> Result<IssuedCertificate> {
         let key = KeyPair::generate().map_err(issue_error)?;
         // Old and new CAs need different names, because both are trusted during a rotation.
-        let id: String =
-            key.public_key_raw().iter().skip(1).take(4).map(|byte| format!("{byte:02x}")).collect();
+        let id: String = key
+            .public_key_raw()
+            .iter()
+            .skip(1)
+            .take(4)
+            .map(|byte| format!("{byte:02x}"))
+            .collect();
         let mut params = parameters(&format!("kvorum CA {id}"), Vec::new(), expires)?;
         params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
         params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
         let certificate = params.self_signed(&key).map_err(issue_error)?;
-        Ok(IssuedCertificate { certificate: certificate.pem(), key: key.serialize_pem() })
+        Ok(IssuedCertificate {
+            certificate: certificate.pem(),
+            key: key.serialize_pem(),
+        })
     }
 
     /// Reads `ca.crt` and `ca.key` in a directory. If `ca.crt` has several certificates, the key must belong to the
@@ -97,12 +113,19 @@ impl Authority {
                 ))
             })
         };
-        let malformed =
-            |error: &str| Error::invalid(format!("can't use the CA in {}: {error}", directory.display()));
+        let malformed = |error: &str| {
+            Error::invalid(format!(
+                "can't use the CA in {}: {error}",
+                directory.display()
+            ))
+        };
         let certificate = read("ca.crt")?;
         let key = read("ca.key")?;
         let key = AuthorityKey::parse(&certificate, &key).map_err(malformed)?;
-        Ok(Self(Issuer::from_ca_cert_pem(&certificate, key).map_err(|error| malformed(&error.to_string()))?))
+        Ok(Self(
+            Issuer::from_ca_cert_pem(&certificate, key)
+                .map_err(|error| malformed(&error.to_string()))?,
+        ))
     }
 
     /// Issues a certificate with the common name `name`. It is valid for clients, and also for servers with the host
@@ -111,8 +134,14 @@ impl Authority {
     /// # Errors
     ///
     /// `Invalid` if a host is malformed.
-    pub fn issue(&self, name: &str, hosts: &[String], expires: SystemTime) -> Result<IssuedCertificate> {
-        let is_valid = |host: &str| ServerName::try_from(host.strip_prefix("*.").unwrap_or(host)).is_ok();
+    pub fn issue(
+        &self,
+        name: &str,
+        hosts: &[String],
+        expires: SystemTime,
+    ) -> Result<IssuedCertificate> {
+        let is_valid =
+            |host: &str| ServerName::try_from(host.strip_prefix("*.").unwrap_or(host)).is_ok();
         if let Some(host) = hosts.iter().find(|host| !is_valid(host)) {
             return Err(Error::invalid(format!(
                 "{host:?} is not a host name or an IP address; omit any port"
@@ -124,11 +153,16 @@ impl Authority {
         params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
         params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ClientAuth];
         if !hosts.is_empty() {
-            params.extended_key_usages.push(ExtendedKeyUsagePurpose::ServerAuth);
+            params
+                .extended_key_usages
+                .push(ExtendedKeyUsagePurpose::ServerAuth);
         }
         let key = KeyPair::generate().map_err(issue_error)?;
         let certificate = params.signed_by(&key, &self.0).map_err(issue_error)?;
-        Ok(IssuedCertificate { certificate: certificate.pem(), key: key.serialize_pem() })
+        Ok(IssuedCertificate {
+            certificate: certificate.pem(),
+            key: key.serialize_pem(),
+        })
     }
 }
 

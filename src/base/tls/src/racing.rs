@@ -41,12 +41,15 @@ pub async fn first_success<T>(attempts: Vec<BoxFuture<'_, Result<T>>>) -> Result
 }
 
 fn combine(errors: Vec<Error>) -> Error {
-    let combined = errors.into_iter().reduce(|first, next| match (first.kind, next.kind) {
-        (ErrorKind::Unavailable, ErrorKind::Unavailable) => {
-            Error { message: format!("{}; {}", first.message, next.message), ..first }
-        }
-        (ErrorKind::Unavailable, _) => next,
-        _ => first,
-    });
+    let combined = errors
+        .into_iter()
+        .reduce(|first, next| match (first.kind, next.kind) {
+            (ErrorKind::Unavailable, ErrorKind::Unavailable) => Error {
+                message: format!("{}; {}", first.message, next.message),
+                ..first
+            },
+            (ErrorKind::Unavailable, _) => next,
+            _ => first,
+        });
     combined.unwrap_or_else(|| Error::unavailable("the name has no address"))
 }

@@ -44,7 +44,13 @@ impl Resolver {
                 names.clear();
             }
             let known = names.entry(name.to_owned()).or_default();
-            (known.lookup.get_or_insert_with(|| self.start_lookup(name)).clone(), known.clone())
+            (
+                known
+                    .lookup
+                    .get_or_insert_with(|| self.start_lookup(name))
+                    .clone(),
+                known.clone(),
+            )
         };
         let mut addresses = if known.addresses.is_empty() {
             lookup.await?

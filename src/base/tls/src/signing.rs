@@ -26,20 +26,36 @@ impl AuthorityKey {
         let (_, certificate) = X509Certificate::from_der(&der).map_err(|_| malformed)?;
         let key = PrivateKeyDer::from_pem_slice(key.as_bytes())
             .map_err(|_| "ca.key contains no unencrypted private key in PEM format")?;
-        let key = provider().key_provider.load_private_key(key).map_err(|_| unsupported)?;
-        if key.public_key().is_some_and(|own| own[..] != *certificate.public_key().raw) {
+        let key = provider()
+            .key_provider
+            .load_private_key(key)
+            .map_err(|_| unsupported)?;
+        if key
+            .public_key()
+            .is_some_and(|own| own[..] != *certificate.public_key().raw)
+        {
             return Err("ca.key doesn't belong to the first certificate in ca.crt");
         }
         let (signer, algorithm) = [
-            (SignatureScheme::ECDSA_NISTP256_SHA256, &rcgen::PKCS_ECDSA_P256_SHA256),
-            (SignatureScheme::ECDSA_NISTP384_SHA384, &rcgen::PKCS_ECDSA_P384_SHA384),
+            (
+                SignatureScheme::ECDSA_NISTP256_SHA256,
+                &rcgen::PKCS_ECDSA_P256_SHA256,
+            ),
+            (
+                SignatureScheme::ECDSA_NISTP384_SHA384,
+                &rcgen::PKCS_ECDSA_P384_SHA384,
+            ),
             (SignatureScheme::ED25519, &rcgen::PKCS_ED25519),
             (SignatureScheme::RSA_PKCS1_SHA256, &rcgen::PKCS_RSA_SHA256),
         ]
         .into_iter()
         .find_map(|(scheme, algorithm)| Some((key.choose_scheme(&[scheme])?, algorithm)))
         .ok_or(unsupported)?;
-        Ok(Self { signer, algorithm, public_key: certificate.public_key().subject_public_key.data.to_vec() })
+        Ok(Self {
+            signer,
+            algorithm,
+            public_key: certificate.public_key().subject_public_key.data.to_vec(),
+        })
     }
 }
 
@@ -55,6 +71,8 @@ impl PublicKeyData for AuthorityKey {
 
 impl SigningKey for AuthorityKey {
     fn sign(&self, message: &[u8]) -> Result<Vec<u8>, rcgen::Error> {
-        self.signer.sign(message).map_err(|_| rcgen::Error::RemoteKeyError)
+        self.signer
+            .sign(message)
+            .map_err(|_| rcgen::Error::RemoteKeyError)
     }
 }

@@ -68,12 +68,18 @@ impl ServerStream {
         acceptor: Option<&Acceptor>,
         version: HttpVersion,
     ) -> Self {
-        let peer = Arc::new(RemotePeer { addr, certificate_name: OnceLock::new() });
+        let peer = Arc::new(RemotePeer {
+            addr,
+            certificate_name: OnceLock::new(),
+        });
         let phase = match acceptor {
-            None => StreamPhase::Open(OpenSocket { socket: Box::new(stream), invalidated: None }),
-            Some(acceptor) => {
-                StreamPhase::Handshake(handshake(stream, acceptor.clone(), version, peer.clone()).boxed())
-            }
+            None => StreamPhase::Open(OpenSocket {
+                socket: Box::new(stream),
+                invalidated: None,
+            }),
+            Some(acceptor) => StreamPhase::Handshake(
+                handshake(stream, acceptor.clone(), version, peer.clone()).boxed(),
+            ),
         };
         Self { phase, peer }
     }
@@ -90,14 +96,19 @@ impl ServerStream {
                 Err(error) => return Poll::Ready(Err(self.fail(error))),
             }
         }
-        if let StreamPhase::Open(OpenSocket { invalidated: Some(invalidated), .. }) = &mut self.phase
+        if let StreamPhase::Open(OpenSocket {
+            invalidated: Some(invalidated),
+            ..
+        }) = &mut self.phase
             && let Poll::Ready(reason) = invalidated.poll_unpin(context)
         {
             return Poll::Ready(Err(self.fail(io::Error::other(reason))));
         }
         Poll::Ready(match &mut self.phase {
             StreamPhase::Open(open) => Ok(Pin::new(&mut *open.socket)),
-            StreamPhase::Handshake(_) | StreamPhase::Failed => Err(io::ErrorKind::NotConnected.into()),
+            StreamPhase::Handshake(_) | StreamPhase::Failed => {
+                Err(io::ErrorKind::NotConnected.into())
+            }
         })
     }
 
@@ -115,15 +126,29 @@ async fn handshake(
     peer: Arc<RemotePeer>,
 ) -> io::Result<OpenSocket> {
     let (config, reloaded) = acceptor.config(version);
-    let stream = tokio::time::timeout(HANDSHAKE_TIMEOUT, TlsAcceptor::from(config).accept(stream)).await??;
-    let chain = stream.get_ref().1.peer_certificates().unwrap_or_default().to_vec();
-    let info =
-        chain.first().map(|first| CertificateInfo::parse(first)).transpose().map_err(io::Error::other)?;
+    let stream =
+        tokio::time::timeout(HANDSHAKE_TIMEOUT, TlsAcceptor::from(config).accept(stream)).await??;
+    let chain = stream
+        .get_ref()
+        .1
+        .peer_certificates()
+        .unwrap_or_default()
+        .to_vec();
+    let info = chain
+        .first()
+        .map(|first| CertificateInfo::parse(first))
+        .transpose()
+        .map_err(io::Error::other)?;
     let invalidated = info.map(|info| {
         peer.certificate_name.get_or_init(|| info.name);
-        acceptor.until_invalid(chain, info.expires, reloaded).boxed()
+        acceptor
+            .until_invalid(chain, info.expires, reloaded)
+            .boxed()
     });
-    Ok(OpenSocket { socket: Box::new(stream), invalidated })
+    Ok(OpenSocket {
+        socket: Box::new(stream),
+        invalidated,
+    })
 }
 
 impl AsyncRead for ServerStream {
@@ -137,7 +162,11 @@ impl AsyncRead for ServerStream {
 }
 
 impl AsyncWrite for ServerStream {
-    fn poll_write(self: Pin<&mut Self>, context: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
+    fn poll_write(
+        self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+        bytes: &[u8],
+    ) -> Poll<io::Result<usize>> {
         ready!(self.get_mut().poll_socket(context))?.poll_write(context, bytes)
     }
 

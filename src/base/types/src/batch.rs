@@ -6,8 +6,8 @@ use bytes::Bytes;
 
 use super::counter;
 use crate::{
-    BatchResult, BatchStep, BudgetExceeded, BudgetKind, Condition, Expiry, Record, Refusal, Timestamp,
-    TxnWrite, limits,
+    BatchResult, BatchStep, BudgetExceeded, BudgetKind, Condition, Expiry, Record, Refusal,
+    Timestamp, TxnWrite, limits,
 };
 
 /// Executes a batch. Contains the records of its keys, as changed by the steps that were already executed.
@@ -26,25 +26,47 @@ struct BufferedKey {
 impl BatchExecutor {
     /// Starts a batch that is committed at `commit_ts`. `records` must contain the current record of each key
     /// in the conditions and steps.
-    pub fn new(commit_ts: Timestamp, records: impl IntoIterator<Item = (Bytes, Option<Record>)>) -> Self {
-        let buffered = |(key, record)| (key, BufferedKey { record, is_written: false });
-        Self { commit_ts, keys: records.into_iter().map(buffered).collect(), read_bytes: 0 }
+    pub fn new(
+        commit_ts: Timestamp,
+        records: impl IntoIterator<Item = (Bytes, Option<Record>)>,
+    ) -> Self {
+        let buffered = |(key, record)| {
+            (
+                key,
+                BufferedKey {
+                    record,
+                    is_written: false,
+                },
+            )
+        };
+        Self {
+            commit_ts,
+            keys: records.into_iter().map(buffered).collect(),
+            read_bytes: 0,
+        }
     }
 
     fn record(&self, key: &Bytes) -> Option<&Record> {
-        self.keys.get(key).and_then(|buffered| buffered.record.as_ref())
+        self.keys
+            .get(key)
+            .and_then(|buffered| buffered.record.as_ref())
     }
 
     /// Returns the value with which the batch began, unless a step has written the key. A caller can pass records
     /// with empty values to [`new`](Self::new), and add each value here before a step reads it.
     pub fn stored_value_mut(&mut self, key: &Bytes) -> Option<&mut Bytes> {
-        let buffered = self.keys.get_mut(key).filter(|buffered| !buffered.is_written)?;
+        let buffered = self
+            .keys
+            .get_mut(key)
+            .filter(|buffered| !buffered.is_written)?;
         buffered.record.as_mut().map(|record| &mut record.value)
     }
 
     /// Returns whether all conditions are met.
     pub fn matches(&self, conditions: &[Condition]) -> bool {
-        conditions.iter().all(|condition| condition.expect.matches(self.record(&condition.key)))
+        conditions
+            .iter()
+            .all(|condition| condition.expect.matches(self.record(&condition.key)))
     }
 
     /// Executes a step.
@@ -61,17 +83,24 @@ impl BatchExecutor {
             BatchStep::Delete { key } => {
                 let buffered = self.keys.entry(key.clone()).or_default();
                 buffered.is_written = true;
-                Ok(BatchResult::Delete { existed: buffered.record.take().is_some() })
+                Ok(BatchResult::Delete {
+                    existed: buffered.record.take().is_some(),
+                })
             }
             BatchStep::Add { key, delta, expiry } => {
-                let value = counter::sum(key, self.record(key).map(|record| &*record.value), *delta)?;
-                let kept = self.record(key).map_or(Expiry::Never, |record| record.expiry);
+                let value =
+                    counter::sum(key, self.record(key).map(|record| &*record.value), *delta)?;
+                let kept = self
+                    .record(key)
+                    .map_or(Expiry::Never, |record| record.expiry);
                 self.put(key, counter::text(value), kept.or(*expiry));
                 Ok(BatchResult::Add { value })
             }
             BatchStep::Get { key } => {
                 let record = self.record(key).cloned();
-                self.read_bytes += record.as_ref().map_or(0, |record| key.len() + record.value.len());
+                self.read_bytes += record
+                    .as_ref()
+                    .map_or(0, |record| key.len() + record.value.len());
                 if self.read_bytes > limits::MAX_BATCH_RESULT_BYTES {
                     let kind = BudgetKind::ReturnedBytes;
                     let amount = self.read_bytes as u64;
@@ -86,14 +115,25 @@ impl BatchExecutor {
     /// same key result in one version.
     fn put(&mut self, key: &Bytes, value: Bytes, expiry: Expiry) -> (u64, Timestamp) {
         let commit_ts = self.commit_ts;
-        let expiry = if commit_ts == PLACEHOLDER_TS { expiry } else { expiry.fixed(commit_ts) };
+        let expiry = if commit_ts == PLACEHOLDER_TS {
+            expiry
+        } else {
+            expiry.fixed(commit_ts)
+        };
         let buffered = self.keys.entry(key.clone()).or_default();
         let (version, create_ts) = match &buffered.record {
             Some(record) if record.commit_ts == commit_ts => (record.version, record.create_ts),
             Some(record) => (record.version + 1, record.create_ts),
             None => (1, commit_ts),
         };
-        buffered.record = Some(Record { value, commit_ts, create_ts, version, lease: 0, expiry });
+        buffered.record = Some(Record {
+            value,
+            commit_ts,
+            create_ts,
+            version,
+            lease: 0,
+            expiry,
+        });
         buffered.is_written = true;
         (version, create_ts)
     }
@@ -131,7 +171,10 @@ impl BatchAsTxn {
     /// # Errors
     ///
     /// The reason why a step is impossible.
-    pub fn new(records: &BTreeMap<Bytes, Option<Record>>, steps: &[BatchStep]) -> Result<Self, Refusal> {
+    pub fn new(
+        records: &BTreeMap<Bytes, Option<Record>>,
+        steps: &[BatchStep],
+    ) -> Result<Self, Refusal> {
         let stored = |key: &Bytes| records.get(key).and_then(Option::as_ref);
         let mut executor = BatchExecutor::new(PLACEHOLDER_TS, records.clone());
         let mut results = Vec::with_capacity(steps.len());
@@ -144,12 +187,17 @@ impl BatchAsTxn {
             }
             results.push(result);
         }
-        let changed = executor.written().filter(|(key, record)| record.is_some() || stored(key).is_some());
+        let changed = executor
+            .written()
+            .filter(|(key, record)| record.is_some() || stored(key).is_some());
         let writes = changed.map(|(key, record)| match record {
             Some(record) => TxnWrite::put(key, record.value, record.expiry),
             None => TxnWrite::Delete { key },
         });
-        Ok(Self { results, writes: writes.collect() })
+        Ok(Self {
+            results,
+            writes: writes.collect(),
+        })
     }
 }
 
@@ -158,9 +206,9 @@ impl BatchAsTxn {
 fn continue_from(result: &mut BatchResult, stored: &Record) {
     let (version, create_ts) = match result {
         BatchResult::Put { version, create_ts } => (version, create_ts),
-        BatchResult::Get { record: Some(record) } if record.commit_ts == PLACEHOLDER_TS => {
-            (&mut record.version, &mut record.create_ts)
-        }
+        BatchResult::Get {
+            record: Some(record),
+        } if record.commit_ts == PLACEHOLDER_TS => (&mut record.version, &mut record.create_ts),
         _ => return,
     };
     (*version, *create_ts) = (stored.version + 1, stored.create_ts);
@@ -170,13 +218,17 @@ fn continue_from(result: &mut BatchResult, stored: &Record) {
 pub fn set_commit_ts(results: &mut [BatchResult], commit_ts: Timestamp) {
     let timestamps = results.iter_mut().flat_map(|result| match result {
         BatchResult::Put { create_ts, .. } => vec![create_ts],
-        BatchResult::Get { record: Some(record) } => {
+        BatchResult::Get {
+            record: Some(record),
+        } => {
             record.expiry = record.expiry.fixed(commit_ts);
             vec![&mut record.create_ts, &mut record.commit_ts]
         }
-        BatchResult::Get { record: None } | BatchResult::Delete { .. } | BatchResult::Add { .. } => {
-            Vec::new()
-        }
+        BatchResult::Get { record: None }
+        | BatchResult::Delete { .. }
+        | BatchResult::Add { .. } => Vec::new(),
     });
-    timestamps.filter(|ts| **ts == PLACEHOLDER_TS).for_each(|ts| *ts = commit_ts);
+    timestamps
+        .filter(|ts| **ts == PLACEHOLDER_TS)
+        .for_each(|ts| *ts = commit_ts);
 }

@@ -14,7 +14,11 @@ use crate::refusal::Refusal;
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum BatchStep {
     /// Writes a value.
-    Put { key: Bytes, value: Bytes, expiry: Expiry },
+    Put {
+        key: Bytes,
+        value: Bytes,
+        expiry: Expiry,
+    },
     /// Deletes a key.
     Delete { key: Bytes },
     /// Adds to a counter.
@@ -38,7 +42,10 @@ impl BatchStep {
     /// Returns the key that the step reads or writes.
     pub fn key(&self) -> &Bytes {
         match self {
-            Self::Put { key, .. } | Self::Delete { key } | Self::Add { key, .. } | Self::Get { key } => key,
+            Self::Put { key, .. }
+            | Self::Delete { key }
+            | Self::Add { key, .. }
+            | Self::Get { key } => key,
         }
     }
 }
@@ -48,7 +55,11 @@ impl BatchStep {
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum Operation {
     /// Writes a value.
-    Put { key: Bytes, value: Bytes, expiry: Expiry },
+    Put {
+        key: Bytes,
+        value: Bytes,
+        expiry: Expiry,
+    },
     /// Deletes a key. It is not an error if the key does not exist.
     Delete { key: Bytes },
     /// Writes or deletes a key if it is in the expected state.
@@ -143,7 +154,11 @@ impl Operation {
             | Self::Delete { key }
             | Self::CompareAndSwap { key, .. }
             | Self::Add { key, .. } => vec![key],
-            Self::Batch { conditions, then, otherwise } => conditions
+            Self::Batch {
+                conditions,
+                then,
+                otherwise,
+            } => conditions
                 .iter()
                 .map(|condition| &condition.key)
                 .chain(then.iter().chain(otherwise).map(BatchStep::key))
@@ -164,7 +179,10 @@ impl Operation {
     /// Returns the length of [`keys`](Self::keys).
     pub fn key_count(&self) -> usize {
         match self {
-            Self::Put { .. } | Self::Delete { .. } | Self::CompareAndSwap { .. } | Self::Add { .. } => 1,
+            Self::Put { .. }
+            | Self::Delete { .. }
+            | Self::CompareAndSwap { .. }
+            | Self::Add { .. } => 1,
             Self::Txn(TxnCommand::Prepare { part, .. }) => part.named_keys().count(),
             Self::Txn(command) if command.is_cleanup() => 1,
             Self::Cleanup(items) => items.len(),
@@ -177,7 +195,11 @@ impl Operation {
     pub fn spans(&self) -> Vec<KeyRange> {
         match self {
             Self::Txn(command) => command.spans().to_vec(),
-            Self::Cleanup(items) => items.iter().flat_map(|item| item.command.spans()).cloned().collect(),
+            Self::Cleanup(items) => items
+                .iter()
+                .flat_map(|item| item.command.spans())
+                .cloned()
+                .collect(),
             Self::Split { at, .. } => vec![KeyRange::new(at.clone(), None)],
             _ => Vec::new(),
         }
@@ -191,9 +213,9 @@ impl Operation {
             | Self::Delete { key }
             | Self::CompareAndSwap { key, .. }
             | Self::Add { key, .. } => vec![key],
-            Self::Txn(_) => {
-                self.txn_part().map_or_else(Vec::new, |part| part.writes.iter().map(TxnWrite::key).collect())
-            }
+            Self::Txn(_) => self.txn_part().map_or_else(Vec::new, |part| {
+                part.writes.iter().map(TxnWrite::key).collect()
+            }),
             Self::Batch { .. }
             | Self::Cleanup(_)
             | Self::Expire { .. }
@@ -211,7 +233,9 @@ impl Operation {
     pub fn txn_part(&self) -> Option<&TxnPart> {
         use TxnCommand::{Commit, CommitPrimary, Prepare};
         match self {
-            Self::Txn(Commit { part, .. } | Prepare { part, .. } | CommitPrimary { part, .. }) => Some(part),
+            Self::Txn(Commit { part, .. } | Prepare { part, .. } | CommitPrimary { part, .. }) => {
+                Some(part)
+            }
             _ => None,
         }
     }
@@ -242,12 +266,19 @@ impl Operation {
         match self {
             Self::Put { key, value, .. } => key.len() + value.len(),
             Self::Delete { key } => key.len(),
-            Self::CompareAndSwap { key, expect, value, .. } => {
-                key.len() + expect.size_bytes() + value.as_ref().map_or(0, Bytes::len)
-            }
+            Self::CompareAndSwap {
+                key, expect, value, ..
+            } => key.len() + expect.size_bytes() + value.as_ref().map_or(0, Bytes::len),
             Self::Add { key, .. } => key.len() + 8,
-            Self::Batch { conditions, then, otherwise } => {
-                let conditions: usize = conditions.iter().map(|c| c.key.len() + c.expect.size_bytes()).sum();
+            Self::Batch {
+                conditions,
+                then,
+                otherwise,
+            } => {
+                let conditions: usize = conditions
+                    .iter()
+                    .map(|c| c.key.len() + c.expect.size_bytes())
+                    .sum();
                 conditions + then.iter().chain(otherwise).map(step_bytes).sum::<usize>()
             }
             Self::Txn(command) => command.size_bytes(),
@@ -258,7 +289,9 @@ impl Operation {
             Self::Absorb { state } => state.len(),
             Self::DiscardHistory => 0,
             Self::Expire { keys, .. } => keys.iter().map(Bytes::len).sum(),
-            Self::SetConstraint(constraint) => constraint.rule.len() + constraint.range.size_bytes(),
+            Self::SetConstraint(constraint) => {
+                constraint.rule.len() + constraint.range.size_bytes()
+            }
         }
     }
 }

@@ -15,7 +15,13 @@ pub fn sum(key: &Bytes, held: Option<&[u8]>, delta: i64) -> Result<i64, Refusal>
         None => 0,
         Some(held) => parse(held).ok_or_else(|| Refusal::NotACounter { key: key.clone() })?,
     };
-    value.checked_add(delta).ok_or_else(|| Refusal::CounterOverflow { key: key.clone(), value, delta })
+    value
+        .checked_add(delta)
+        .ok_or_else(|| Refusal::CounterOverflow {
+            key: key.clone(),
+            value,
+            delta,
+        })
 }
 
 /// Returns the value that is stored for a counter.

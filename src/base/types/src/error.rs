@@ -187,10 +187,20 @@ fn shortened(message: String) -> String {
     if message.len() <= 2 * KEPT_BYTES + 64 {
         return message;
     }
-    let boundary = |at: usize| (0..=at).rev().find(|at| message.is_char_boundary(*at)).unwrap_or_default();
+    let boundary = |at: usize| {
+        (0..=at)
+            .rev()
+            .find(|at| message.is_char_boundary(*at))
+            .unwrap_or_default()
+    };
     let head = boundary(KEPT_BYTES);
     let tail = boundary(message.len() - KEPT_BYTES);
-    format!("{}... ({} bytes omitted) ...{}", &message[..head], tail - head, &message[tail..])
+    format!(
+        "{}... ({} bytes omitted) ...{}",
+        &message[..head],
+        tail - head,
+        &message[tail..]
+    )
 }
 
 impl Error {
@@ -221,18 +231,27 @@ impl Error {
 
     /// Creates an [`ErrorKind::Unavailable`] error of an overloaded node.
     pub fn overloaded(message: impl Into<String>) -> Self {
-        Self { overloaded: true, ..Self::unavailable(message) }
+        Self {
+            overloaded: true,
+            ..Self::unavailable(message)
+        }
     }
 
     /// Creates an [`ErrorKind::Unavailable`] error for a write that needs space on a full disk.
     pub fn disk_full(message: impl Into<String>) -> Self {
-        Self { disk_full: true, ..Self::unavailable(message) }
+        Self {
+            disk_full: true,
+            ..Self::unavailable(message)
+        }
     }
 
     /// Recommends that the caller waits for `pause` before a retry.
     #[must_use]
     pub fn retry_after(self, pause: Duration) -> Self {
-        Self { retry_after_ms: u32::try_from(pause.as_micros().div_ceil(1000)).unwrap_or(u32::MAX), ..self }
+        Self {
+            retry_after_ms: u32::try_from(pause.as_micros().div_ceil(1000)).unwrap_or(u32::MAX),
+            ..self
+        }
     }
 
     /// Creates an [`ErrorKind::Undetermined`] error.
@@ -253,12 +272,18 @@ impl Error {
     /// Creates an [`ErrorKind::TooOld`] error for changes that have been truncated. `oldest` is the start of
     /// the changelog.
     pub fn truncated(message: impl Into<String>, oldest: Timestamp) -> Self {
-        Self { oldest: Some(oldest), ..Self::new(ErrorKind::TooOld, message) }
+        Self {
+            oldest: Some(oldest),
+            ..Self::new(ErrorKind::TooOld, message)
+        }
     }
 
     /// Creates an [`ErrorKind::Moved`] error with routing information.
     pub fn moved(message: impl Into<String>, moved: Moved) -> Self {
-        Self { moved: Some(Box::new(moved)), ..Self::new(ErrorKind::Moved, message) }
+        Self {
+            moved: Some(Box::new(moved)),
+            ..Self::new(ErrorKind::Moved, message)
+        }
     }
 
     /// Creates the error of a unique index. `other_key` is the user key that has the value.
@@ -269,16 +294,27 @@ impl Error {
     ) -> Self {
         /// Larger values would not fit into the headers of a reply.
         const MAX_VALUE_BYTES: usize = 2 * 1024;
-        duplicate.value.take_if(|value| value.to_string().len() > MAX_VALUE_BYTES);
-        let conflict =
-            Conflict { reason: ConflictReason::Duplicate, key: other_key, ts: None, is_final: true };
-        Self { duplicate: Some(Box::new(duplicate)), ..Self::conflict(message, conflict) }
+        duplicate
+            .value
+            .take_if(|value| value.to_string().len() > MAX_VALUE_BYTES);
+        let conflict = Conflict {
+            reason: ConflictReason::Duplicate,
+            key: other_key,
+            ts: None,
+            is_final: true,
+        };
+        Self {
+            duplicate: Some(Box::new(duplicate)),
+            ..Self::conflict(message, conflict)
+        }
     }
 
     /// Returns whether a unique index has rejected the write. [`Conflict::key`] is then the other key with the same
     /// value, if the user may read it.
     pub fn is_duplicate(&self) -> bool {
-        self.conflict.as_ref().is_some_and(|conflict| conflict.reason == ConflictReason::Duplicate)
+        self.conflict
+            .as_ref()
+            .is_some_and(|conflict| conflict.reason == ConflictReason::Duplicate)
     }
 
     /// Creates an error for a commit that had no effect. Its kind is [`ErrorKind::Invalid`] for a failed
@@ -288,7 +324,10 @@ impl Error {
             ConflictReason::Counter | ConflictReason::Duplicate => ErrorKind::Invalid,
             _ => ErrorKind::Conflict,
         };
-        Self { conflict: Some(Box::new(conflict)), ..Self::new(kind, message) }
+        Self {
+            conflict: Some(Box::new(conflict)),
+            ..Self::new(kind, message)
+        }
     }
 }
 
@@ -299,10 +338,24 @@ mod tests {
     #[test]
     fn debug_output_shows_kind_and_message() {
         let error = Error::invalid("no endpoints: name at least one node as host:port");
-        assert_eq!(format!("{error:?}"), "invalid: no endpoints: name at least one node as host:port");
-        assert_eq!(error.to_string(), "no endpoints: name at least one node as host:port");
-        let conflict = Conflict { reason: ConflictReason::Locked, key: None, ts: None, is_final: true };
+        assert_eq!(
+            format!("{error:?}"),
+            "invalid: no endpoints: name at least one node as host:port"
+        );
+        assert_eq!(
+            error.to_string(),
+            "no endpoints: name at least one node as host:port"
+        );
+        let conflict = Conflict {
+            reason: ConflictReason::Locked,
+            key: None,
+            ts: None,
+            is_final: true,
+        };
         let error = Error::conflict("locked", conflict);
-        assert!(format!("{error:#?}").contains("is_final: true"), "{error:#?}");
+        assert!(
+            format!("{error:#?}").contains("is_final: true"),
+            "{error:#?}"
+        );
     }
 }

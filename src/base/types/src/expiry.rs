@@ -30,12 +30,20 @@ pub enum Expiry {
 impl Expiry {
     /// Returns a fixed time, or `Never` for 0.
     pub fn from_unix_ms(unix_ms: u64) -> Self {
-        if unix_ms == 0 { Self::Never } else { Self::At { unix_ms } }
+        if unix_ms == 0 {
+            Self::Never
+        } else {
+            Self::At { unix_ms }
+        }
     }
 
     /// Returns the time in milliseconds since 1970 UTC, if it is fixed.
     pub fn unix_ms(self) -> Option<u64> {
-        if let Self::At { unix_ms } = self { Some(unix_ms) } else { None }
+        if let Self::At { unix_ms } = self {
+            Some(unix_ms)
+        } else {
+            None
+        }
     }
 
     /// Returns the first timestamp at which the key is absent, if the time is fixed.
@@ -57,7 +65,9 @@ impl Expiry {
     /// Turns a time to live into a fixed time, for a write that is committed at `commit_ts`.
     pub fn fixed(self, commit_ts: Timestamp) -> Self {
         match self {
-            Self::After { ttl_ms } => Self::At { unix_ms: commit_ts.unix_ms().saturating_add(ttl_ms) },
+            Self::After { ttl_ms } => Self::At {
+                unix_ms: commit_ts.unix_ms().saturating_add(ttl_ms),
+            },
             Self::Never | Self::At { .. } => self,
         }
     }
@@ -66,6 +76,8 @@ impl Expiry {
 impl From<Duration> for Expiry {
     /// Rounds up to whole milliseconds.
     fn from(ttl: Duration) -> Self {
-        Self::After { ttl_ms: u64::try_from(ttl.as_nanos().div_ceil(1_000_000)).unwrap_or(u64::MAX) }
+        Self::After {
+            ttl_ms: u64::try_from(ttl.as_nanos().div_ceil(1_000_000)).unwrap_or(u64::MAX),
+        }
     }
 }

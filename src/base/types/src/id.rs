@@ -80,7 +80,17 @@ impl ShardId {
 /// The id of a request. Commands with the same id take effect only once, so a request can be retried (rule R8
 /// in docs/architecture/rules.md).
 #[derive(
-    Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord, derive_more::Debug, Display, Serialize, Deserialize,
+    Clone,
+    Copy,
+    PartialEq,
+    Eq,
+    Hash,
+    PartialOrd,
+    Ord,
+    derive_more::Debug,
+    Display,
+    Serialize,
+    Deserialize,
 )]
 #[debug("{seen_ts}-{unique:032x}")]
 #[display("{seen_ts}-{unique:032x}")]

@@ -19,12 +19,19 @@ pub struct KeyPrefix {
 impl KeyPrefix {
     /// Returns the prefix of all keys that begin with these bytes.
     pub fn plain(bytes: impl Into<Bytes>) -> Self {
-        Self { bytes: bytes.into(), is_tuple: false }
+        Self {
+            bytes: bytes.into(),
+            is_tuple: false,
+        }
     }
 
     /// Returns the keys that have this prefix.
     pub fn range(&self) -> KeyRange {
-        if self.is_tuple { crate::tuple::range(&self.bytes) } else { KeyRange::prefix(self.bytes.clone()) }
+        if self.is_tuple {
+            crate::tuple::range(&self.bytes)
+        } else {
+            KeyRange::prefix(self.bytes.clone())
+        }
     }
 }
 
@@ -51,12 +58,18 @@ pub struct KeyRange {
 impl KeyRange {
     /// Returns the range from `start` (inclusive) to `end` (exclusive).
     pub fn new(start: impl Into<Bytes>, end: Option<Bytes>) -> Self {
-        Self { start: start.into(), end }
+        Self {
+            start: start.into(),
+            end,
+        }
     }
 
     /// Returns the range of all keys.
     pub fn all() -> Self {
-        Self { start: Bytes::new(), end: None }
+        Self {
+            start: Bytes::new(),
+            end: None,
+        }
     }
 
     /// Returns the range of all keys that begin with `prefix`.
@@ -68,7 +81,10 @@ impl KeyRange {
 
     /// Returns the range that contains only `key`.
     pub fn single(key: Bytes) -> Self {
-        Self { end: Some(key_after(&key)), start: key }
+        Self {
+            end: Some(key_after(&key)),
+            start: key,
+        }
     }
 
     /// Returns the size of both bounds.
@@ -78,7 +94,8 @@ impl KeyRange {
 
     /// Returns those of the ranges that overlap this one. They must be sorted, and must not overlap each other.
     pub fn overlapping<'r>(&self, sorted: &'r [KeyRange]) -> &'r [KeyRange] {
-        let is_before = |a: &KeyRange, b: &KeyRange| a.end.as_ref().is_some_and(|end| *end <= b.start);
+        let is_before =
+            |a: &KeyRange, b: &KeyRange| a.end.as_ref().is_some_and(|end| *end <= b.start);
         let rest = &sorted[sorted.partition_point(|other| is_before(other, self))..];
         &rest[..rest.partition_point(|other| !is_before(self, other))]
     }
@@ -90,7 +107,10 @@ impl KeyRange {
         for hole in sorted {
             let Some(range) = rest.take() else { break };
             parts.extend(range.intersect(&Self::new(Bytes::new(), Some(hole.start.clone()))));
-            rest = hole.end.clone().and_then(|end| range.intersect(&Self::new(end, None)));
+            rest = hole
+                .end
+                .clone()
+                .and_then(|end| range.intersect(&Self::new(end, None)));
         }
         parts.extend(rest.filter(|rest| !rest.is_empty()));
         parts
@@ -155,8 +175,9 @@ impl fmt::Debug for KeyRange {
 /// Returns whether `text` is a valid name for a consumer, a projection or an index: 1 to
 /// [`limits::MAX_NAME_BYTES`] characters from `a-z`, `0-9`, `_` and `-`.
 pub fn is_valid_name(text: &str) -> bool {
-    let is_proper =
-        |byte: u8| byte.is_ascii_lowercase() || byte.is_ascii_digit() || byte == b'_' || byte == b'-';
+    let is_proper = |byte: u8| {
+        byte.is_ascii_lowercase() || byte.is_ascii_digit() || byte == b'_' || byte == b'-'
+    };
     (1..=limits::MAX_NAME_BYTES).contains(&text.len()) && text.bytes().all(is_proper)
 }
 
@@ -188,8 +209,9 @@ mod tests {
 
     #[test]
     fn overlapping_and_adjacent_ranges_are_merged() {
-        let range =
-            |start: &'static str, end: Option<&'static str>| KeyRange::new(start, end.map(Bytes::from));
+        let range = |start: &'static str, end: Option<&'static str>| {
+            KeyRange::new(start, end.map(Bytes::from))
+        };
         let merged = KeyRange::merge(vec![
             range("m", Some("m")),
             range("d", Some("e")),
@@ -199,7 +221,10 @@ mod tests {
             range("g", Some("h")),
         ]);
         assert_eq!(merged, [range("a", Some("e")), range("f", Some("k"))]);
-        assert_eq!(KeyRange::merge(vec![range("z", None), range("a", None)]), [range("a", None)]);
+        assert_eq!(
+            KeyRange::merge(vec![range("z", None), range("a", None)]),
+            [range("a", None)]
+        );
         assert!(KeyRange::merge(Vec::new()).is_empty());
     }
 

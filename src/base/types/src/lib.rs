@@ -9,7 +9,10 @@ mod budget;
 pub mod bugs;
 mod change;
 pub mod codec;
-#[allow(missing_docs, reason = "the fields of variants have comments only if their names are not enough")]
+#[allow(
+    missing_docs,
+    reason = "the fields of variants have comments only if their names are not enough"
+)]
 mod command;
 mod constraint;
 pub mod counter;
@@ -26,11 +29,17 @@ mod parse;
 mod printable;
 mod read;
 mod record;
-#[allow(missing_docs, reason = "the fields of variants have comments only if their names are not enough")]
+#[allow(
+    missing_docs,
+    reason = "the fields of variants have comments only if their names are not enough"
+)]
 mod refusal;
 mod timestamp;
 pub mod tuple;
-#[allow(missing_docs, reason = "the fields of variants have comments only if their names are not enough")]
+#[allow(
+    missing_docs,
+    reason = "the fields of variants have comments only if their names are not enough"
+)]
 mod txn;
 pub mod value;
 mod version;
@@ -40,7 +49,9 @@ pub use change::{BeforeImage, Change, Changes, ReplacedVersion};
 pub use command::{BatchResult, BatchStep, Operation, Outcome};
 pub use constraint::{ConstraintStage, WriteConstraint};
 pub use descriptor::{NodeRecord, ShardDescriptor};
-pub use error::{Conflict, ConflictReason, DuplicateValue, Error, ErrorKind, LeaderHint, Moved, Result};
+pub use error::{
+    Conflict, ConflictReason, DuplicateValue, Error, ErrorKind, LeaderHint, Moved, Result,
+};
 pub use expiry::Expiry;
 pub use id::{ClusterId, Epoch, LeaseId, NodeId, RequestId, ShardId, StoreId, TxnId};
 pub use key::{Direction, KeyPrefix, KeyRange, is_valid_name, key_after, prefix_end};
@@ -51,7 +62,7 @@ pub use refusal::{Lock, MergeRefusalReason, Refusal};
 pub use timestamp::Timestamp;
 pub use tuple::escape::{escape, unescape};
 pub use txn::{
-    AbortReason, CommitWindow, Decision, PreparedShards, TxnCommand, TxnListItem, TxnOutcome, TxnPart,
-    TxnStatus, TxnWrite,
+    AbortReason, CommitWindow, Decision, PreparedShards, TxnCommand, TxnListItem, TxnOutcome,
+    TxnPart, TxnStatus, TxnWrite,
 };
 pub use version::{ClusterVersion, SupportedVersions};

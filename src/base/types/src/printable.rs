@@ -8,8 +8,14 @@ const MAX_SHOWN_BYTES: usize = 64;
 
 /// Formats a key for a message: as a tuple, or quoted and escaped. A long key is truncated.
 pub fn printable(key: &[u8]) -> String {
-    if let Some(text) = Some(key).filter(|key| key.len() <= MAX_KEY_BYTES).and_then(tuple::display) {
-        return match text.char_indices().find(|(offset, _)| *offset >= 2 * MAX_SHOWN_BYTES) {
+    if let Some(text) = Some(key)
+        .filter(|key| key.len() <= MAX_KEY_BYTES)
+        .and_then(tuple::display)
+    {
+        return match text
+            .char_indices()
+            .find(|(offset, _)| *offset >= 2 * MAX_SHOWN_BYTES)
+        {
             Some((end, _)) => format!("{}... ({} bytes)", &text[..end], key.len()),
             None => text,
         };

@@ -55,7 +55,11 @@ pub enum Expect {
 impl Expect {
     /// Returns the size that counts towards the limits.
     pub(crate) fn size_bytes(&self) -> usize {
-        if let Self::Value(value) | Self::PermanentValue(value) = self { value.len() } else { 8 }
+        if let Self::Value(value) | Self::PermanentValue(value) = self {
+            value.len()
+        } else {
+            8
+        }
     }
 
     /// Returns whether a key with this record is in the expected state. `None` means that the key does not
@@ -68,7 +72,9 @@ impl Expect {
             (Self::Version(version), Some(record)) => record.version == *version,
             (Self::CommitTs(commit_ts), Some(record)) => record.commit_ts == *commit_ts,
             (Self::Value(value), Some(record)) => record.value == *value,
-            (Self::PermanentValue(value), Some(record)) => record.value == *value && record.is_permanent(),
+            (Self::PermanentValue(value), Some(record)) => {
+                record.value == *value && record.is_permanent()
+            }
         }
     }
 }

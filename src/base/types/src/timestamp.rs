@@ -82,7 +82,10 @@ mod tests {
         let ts = Timestamp::from_ms(1234).plus(7);
         assert_eq!((ts.ms(), ts.logical()), (1234, 7));
         assert_eq!(ts.unix_ms(), Timestamp::UNIX_OFFSET_MS + 1234);
-        assert_eq!("9007199254740991".parse::<Timestamp>().expect("in range"), Timestamp::MAX);
+        assert_eq!(
+            "9007199254740991".parse::<Timestamp>().expect("in range"),
+            Timestamp::MAX
+        );
         assert!("9007199254740992".parse::<Timestamp>().is_err());
     }
 }

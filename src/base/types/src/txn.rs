@@ -48,7 +48,11 @@ pub enum TxnWrite {
         origin: Box<super::VersionOrigin>,
     },
     /// Writes a value that expires.
-    ExpiringPut { key: Bytes, value: Bytes, expiry: Expiry },
+    ExpiringPut {
+        key: Bytes,
+        value: Bytes,
+        expiry: Expiry,
+    },
 }
 
 impl TxnWrite {
@@ -104,7 +108,10 @@ impl TxnWrite {
         match self {
             Self::LeasedPut { lease, .. } => Some(*lease),
             Self::RestoredPut { lease, .. } => (*lease != 0).then_some(*lease),
-            Self::Put { .. } | Self::ExpiringPut { .. } | Self::Delete { .. } | Self::Add { .. } => None,
+            Self::Put { .. }
+            | Self::ExpiringPut { .. }
+            | Self::Delete { .. }
+            | Self::Add { .. } => None,
         }
     }
 
@@ -148,8 +155,12 @@ impl TxnPart {
     /// Returns all keys that were read or are written, sorted and without duplicates. A STAGING record lists
     /// these keys.
     pub fn keys(&self) -> Vec<Bytes> {
-        let mut keys: Vec<Bytes> =
-            self.reads.iter().chain(self.writes.iter().map(TxnWrite::key)).cloned().collect();
+        let mut keys: Vec<Bytes> = self
+            .reads
+            .iter()
+            .chain(self.writes.iter().map(TxnWrite::key))
+            .cloned()
+            .collect();
         keys.sort_unstable();
         keys.dedup();
         keys
@@ -157,7 +168,10 @@ impl TxnPart {
 
     /// Returns the smallest key that was read or is written.
     pub fn first_key(&self) -> Option<&Bytes> {
-        self.reads.iter().chain(self.writes.iter().map(TxnWrite::key)).min()
+        self.reads
+            .iter()
+            .chain(self.writes.iter().map(TxnWrite::key))
+            .min()
     }
 
     /// Returns the ranges that were read or are deleted.
@@ -168,14 +182,19 @@ impl TxnPart {
     /// Returns the keys that are read or written, and the start of each range. A key can occur more than once.
     pub fn named_keys(&self) -> impl Iterator<Item = &Bytes> {
         let ranges = self.all_ranges().map(|range| &range.start);
-        self.reads.iter().chain(self.writes.iter().map(TxnWrite::key)).chain(ranges)
+        self.reads
+            .iter()
+            .chain(self.writes.iter().map(TxnWrite::key))
+            .chain(ranges)
     }
 
     /// Returns the size of all keys and values in bytes, which counts towards the limits.
     pub fn size_bytes(&self) -> usize {
         let ranges = self.all_ranges().map(KeyRange::size_bytes);
-        let conditions =
-            self.conditions.iter().map(|Condition { key, expect }| key.len() + expect.size_bytes());
+        let conditions = self
+            .conditions
+            .iter()
+            .map(|Condition { key, expect }| key.len() + expect.size_bytes());
         self.reads.iter().map(Bytes::len).sum::<usize>()
             + conditions.sum::<usize>()
             + ranges.sum::<usize>()
@@ -191,24 +210,55 @@ impl TxnPart {
     /// (rule R10).
     pub fn within(&self, range: &KeyRange) -> Self {
         Self {
-            reads: self.reads.iter().filter(|key| range.contains(key)).cloned().collect(),
-            ranges: self.ranges.iter().filter_map(|read| read.intersect(range)).collect(),
-            writes: self.writes.iter().filter(|write| range.contains(write.key())).cloned().collect(),
-            deletions: self.deletions.iter().filter_map(|deleted| deleted.intersect(range)).collect(),
+            reads: self
+                .reads
+                .iter()
+                .filter(|key| range.contains(key))
+                .cloned()
+                .collect(),
+            ranges: self
+                .ranges
+                .iter()
+                .filter_map(|read| read.intersect(range))
+                .collect(),
+            writes: self
+                .writes
+                .iter()
+                .filter(|write| range.contains(write.key()))
+                .cloned()
+                .collect(),
+            deletions: self
+                .deletions
+                .iter()
+                .filter_map(|deleted| deleted.intersect(range))
+                .collect(),
             can_lock: self.can_lock,
-            conditions: self.conditions.iter().filter(|it| range.contains(&it.key)).cloned().collect(),
+            conditions: self
+                .conditions
+                .iter()
+                .filter(|it| range.contains(&it.key))
+                .cloned()
+                .collect(),
         }
     }
 
     /// Returns the smallest range that contains all keys and read ranges, or `None` if there are none.
     pub fn span(&self) -> Option<KeyRange> {
-        let last_key = self.reads.iter().chain(self.writes.iter().map(TxnWrite::key)).max();
+        let last_key = self
+            .reads
+            .iter()
+            .chain(self.writes.iter().map(TxnWrite::key))
+            .max();
         let of_keys = self.first_key().zip(last_key);
-        let of_keys = of_keys.map(|(first, last)| KeyRange::new(first.clone(), Some(crate::key_after(last))));
-        of_keys.into_iter().chain(self.ranges.iter().cloned()).reduce(|a, b| KeyRange {
-            start: a.start.min(b.start),
-            end: a.end.zip(b.end).map(|(a, b)| a.max(b)),
-        })
+        let of_keys =
+            of_keys.map(|(first, last)| KeyRange::new(first.clone(), Some(crate::key_after(last))));
+        of_keys
+            .into_iter()
+            .chain(self.ranges.iter().cloned())
+            .reduce(|a, b| KeyRange {
+                start: a.start.min(b.start),
+                end: a.end.zip(b.end).map(|(a, b)| a.max(b)),
+            })
     }
 }
 
@@ -224,7 +274,10 @@ pub struct CommitWindow {
 impl CommitWindow {
     /// Returns a window without an end.
     pub fn since(prepare_ts: Timestamp) -> Self {
-        Self { prepare_ts, expires_at: None }
+        Self {
+            prepare_ts,
+            expires_at: None,
+        }
     }
 
     /// Returns the timestamps that are in both windows.
@@ -237,7 +290,8 @@ impl CommitWindow {
 
     /// Returns the expiry that prevents a commit, if the window is empty.
     pub fn missed_expiry(self) -> Option<Timestamp> {
-        self.expires_at.filter(|expires_at| *expires_at <= self.prepare_ts)
+        self.expires_at
+            .filter(|expires_at| *expires_at <= self.prepare_ts)
     }
 }
 
@@ -353,12 +407,18 @@ impl TxnCommand {
     /// Returns whether the command only carries out a decision. It then never waits for a lock, and doesn't store its
     /// own timestamp.
     pub fn is_cleanup(&self) -> bool {
-        matches!(self, Self::Decide { .. } | Self::ResolveLocks { .. } | Self::Forget { .. })
+        matches!(
+            self,
+            Self::Decide { .. } | Self::ResolveLocks { .. } | Self::Forget { .. }
+        )
     }
 
     /// Returns whether the command ends its transaction in a shard, so that commands that wait for its locks can continue.
     pub fn ends_txn(&self) -> bool {
-        matches!(self, Self::Decide { .. } | Self::Abort { .. } | Self::ResolveLocks { .. })
+        matches!(
+            self,
+            Self::Decide { .. } | Self::Abort { .. } | Self::ResolveLocks { .. }
+        )
     }
 
     /// Returns the keys that a shard must hold to execute the command. For a range, returns its start key.
@@ -369,7 +429,9 @@ impl TxnCommand {
                 vec![primary].into_iter().chain(part.named_keys()).collect()
             }
             Self::Prepare { part, .. } => part.named_keys().collect(),
-            Self::Decide { primary, .. } | Self::Abort { primary, .. } | Self::Forget { primary } => {
+            Self::Decide { primary, .. }
+            | Self::Abort { primary, .. }
+            | Self::Forget { primary } => {
                 vec![primary]
             }
             Self::WriteRollbackMarker { key } => vec![key],
@@ -396,7 +458,11 @@ impl TxnCommand {
         let range = KeyRange::size_bytes;
         match self {
             Self::Commit { primary, part } => primary.len() + part.size_bytes(),
-            Self::Prepare { primary, part, listed } => {
+            Self::Prepare {
+                primary,
+                part,
+                listed,
+            } => {
                 let listed = listed.iter().flatten().map(Bytes::len).sum::<usize>();
                 primary.len() + part.size_bytes() + listed
             }
@@ -406,7 +472,11 @@ impl TxnCommand {
             Self::WriteRollbackMarker { key } => key.len(),
             Self::ResolveLocks { span, .. } => range(span),
             Self::Forget { primary } => primary.len(),
-            Self::CommitPrimary { primary, part, prepared } => {
+            Self::CommitPrimary {
+                primary,
+                part,
+                prepared,
+            } => {
                 primary.len() + part.size_bytes() + prepared.spans.iter().map(range).sum::<usize>()
             }
         }

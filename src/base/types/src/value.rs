@@ -13,7 +13,8 @@ const SHOWN_BYTES: usize = 64;
 /// # Errors
 /// `Corrupt` if the value is not UTF-8.
 pub fn text(value: &[u8]) -> Result<&str> {
-    std::str::from_utf8(value).map_err(|error| invalid_value(value, "UTF-8 text", &error.to_string()))
+    std::str::from_utf8(value)
+        .map_err(|error| invalid_value(value, "UTF-8 text", &error.to_string()))
 }
 
 /// Parses a value as JSON.
@@ -38,7 +39,10 @@ pub fn counter(value: &[u8]) -> Result<i64> {
 fn invalid_value(value: &[u8], expected: &str, reason: &str) -> Error {
     let shown = value.get(..SHOWN_BYTES).unwrap_or(value).escape_ascii();
     let more = if value.len() > SHOWN_BYTES { "…" } else { "" };
-    Error::corrupt(format!("the value \"{shown}{more}\" ({} bytes) is not {expected}: {reason}", value.len()))
+    Error::corrupt(format!(
+        "the value \"{shown}{more}\" ({} bytes) is not {expected}: {reason}",
+        value.len()
+    ))
 }
 
 impl Record {
@@ -96,7 +100,10 @@ impl Change {
     /// # Errors
     /// `Corrupt` if the value is not valid JSON for `T`.
     pub fn json<T: DeserializeOwned>(&self) -> Result<Option<T>> {
-        self.value.as_ref().map(|value: &Bytes| json(value)).transpose()
+        self.value
+            .as_ref()
+            .map(|value: &Bytes| json(value))
+            .transpose()
     }
 
     /// Parses the new value as a counter, which is the format that `add` writes. Returns `None` if the key
@@ -118,7 +125,12 @@ mod tests {
     fn values_are_decoded() {
         assert_eq!(text("Zoë".as_bytes()), Ok("Zoë"));
         assert_eq!(json::<Vec<u8>>(b"[1, 2]"), Ok(vec![1, 2]));
-        for (value, number) in [("0", 0), ("-7", -7), ("+7", 7), ("9223372036854775807", i64::MAX)] {
+        for (value, number) in [
+            ("0", 0),
+            ("-7", -7),
+            ("+7", 7),
+            ("9223372036854775807", i64::MAX),
+        ] {
             assert_eq!(counter(value.as_bytes()), Ok(number));
         }
     }
@@ -131,8 +143,18 @@ mod tests {
             assert!(error.message.contains(&format!("\"{bad}\"")), "{error}");
         }
         let error = text(b"caf\xe9").expect_err("Latin-1");
-        assert!(error.message.contains("\"caf\\xe9\" (4 bytes) is not UTF-8 text"), "{error}");
+        assert!(
+            error
+                .message
+                .contains("\"caf\\xe9\" (4 bytes) is not UTF-8 text"),
+            "{error}"
+        );
         let error = json::<u8>("x".repeat(100).as_bytes()).expect_err("not JSON");
-        assert!(error.message.contains("x…\" (100 bytes) is not valid JSON for u8"), "{error}");
+        assert!(
+            error
+                .message
+                .contains("x…\" (100 bytes) is not valid JSON for u8"),
+            "{error}"
+        );
     }
 }

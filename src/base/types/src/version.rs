@@ -61,7 +61,10 @@ impl SupportedVersions {
 
     /// Returns the versions of a node with `--max-cluster-version`.
     pub const fn up_to(max: ClusterVersion) -> Self {
-        Self { min: ClusterVersion::OLDEST, max }
+        Self {
+            min: ClusterVersion::OLDEST,
+            max,
+        }
     }
 
     /// Converts the numbers that `sender` has sent.
@@ -70,7 +73,10 @@ impl SupportedVersions {
     ///
     /// The error of [`ClusterVersion::sent_by`].
     pub fn sent_by(sender: &str, min: u32, max: u32) -> Result<Self> {
-        Ok(Self { min: ClusterVersion::sent_by(sender, min)?, max: ClusterVersion(max) })
+        Ok(Self {
+            min: ClusterVersion::sent_by(sender, min)?,
+            max: ClusterVersion(max),
+        })
     }
 
     /// Checks that `program`, which supports these versions, can use `data`, which has `version`.
@@ -86,8 +92,9 @@ impl SupportedVersions {
                 "use a newer release of kvorum, without --max-cluster-version".to_owned(),
             )
         } else if version < min {
-            let advice =
-                format!("first upgrade the cluster to version {min} with an earlier release of kvorum");
+            let advice = format!(
+                "first upgrade the cluster to version {min} with an earlier release of kvorum"
+            );
             (format!("from {min}"), advice)
         } else {
             return Ok(());

@@ -70,8 +70,8 @@ impl ClientBuilder {
     pub fn from_variables(value_of: impl Fn(&str) -> Result<Option<String>>) -> Result<Self> {
         let set = |name| Ok::<_, Error>(value_of(name)?.filter(|value| !value.trim().is_empty()));
         let mut builder = Self::default();
-        builder =
-            builder.endpoints([set("KVORUM_ENDPOINTS")?.unwrap_or_else(|| DEFAULT_ENDPOINT.to_owned())]);
+        builder = builder
+            .endpoints([set("KVORUM_ENDPOINTS")?.unwrap_or_else(|| DEFAULT_ENDPOINT.to_owned())]);
         if let Some(deadline) = set("KVORUM_DEADLINE")? {
             builder.deadline = humantime::parse_duration(&deadline).map_err(|error| {
                 Error::invalid(format!(
@@ -82,7 +82,10 @@ impl ClientBuilder {
         }
         if let Some(cluster) = set("KVORUM_CLUSTER_ID")? {
             builder.cluster = Some(cluster.trim().parse().map_err(|error: Error| {
-                Error::invalid(format!("KVORUM_CLUSTER_ID is {cluster:?}: {}", error.message))
+                Error::invalid(format!(
+                    "KVORUM_CLUSTER_ID is {cluster:?}: {}",
+                    error.message
+                ))
             })?);
         }
         builder.zone = set("KVORUM_ZONE")?.unwrap_or_default();
@@ -94,7 +97,11 @@ impl ClientBuilder {
         )?;
         builder.credentials = match (set("KVORUM_USER")?, set("KVORUM_PASSWORD")?) {
             (Some(user), Some(password)) => Some(Credentials::Password { user, password }),
-            (Some(_), None) => return Err(Error::invalid("KVORUM_USER is set: also set KVORUM_PASSWORD")),
+            (Some(_), None) => {
+                return Err(Error::invalid(
+                    "KVORUM_USER is set: also set KVORUM_PASSWORD",
+                ));
+            }
             (None, _) => set("KVORUM_TOKEN")?.map(Credentials::Token),
         };
         Ok(builder)
@@ -202,7 +209,9 @@ impl ClientBuilder {
 
     async fn connect_to_endpoints(self) -> Result<Client> {
         let client = self.build()?;
-        let Connection { shared, deadline, .. } = &client.connection;
+        let Connection {
+            shared, deadline, ..
+        } = &client.connection;
         let first = shared.map.fetch_until(deadline.until()?).await?;
         shared.observed.observe_fresh(first.seen_ts);
         Ok(client)
@@ -230,7 +239,9 @@ impl ClientBuilder {
         });
         let endpoints = endpoints.map(address).collect::<Result<Vec<_>>>()?;
         if endpoints.is_empty() {
-            return Err(Error::invalid("no endpoints: name at least one node as host:port"));
+            return Err(Error::invalid(
+                "no endpoints: name at least one node as host:port",
+            ));
         }
         let deadline = Deadline::After(self.deadline);
         let dialer = match self.dialer {
@@ -238,7 +249,10 @@ impl ClientBuilder {
             None => Arc::new(GrpcDialer::new(self.tls, self.credentials)?),
         };
         let map = MapCache::new(dialer, endpoints, self.cluster);
-        if let Some((_, percent)) = self.hedge.filter(|(_, percent)| !(1..=100).contains(percent)) {
+        if let Some((_, percent)) = self
+            .hedge
+            .filter(|(_, percent)| !(1..=100).contains(percent))
+        {
             return Err(Error::invalid(format!(
                 "the budget for hedged reads is {percent} percent, but it must be from 1 to 100"
             )));
@@ -253,7 +267,13 @@ impl ClientBuilder {
             zone: self.zone,
             prefer: self.prefer,
         };
-        Ok(Client { connection: Connection { shared: Arc::new(shared), deadline, policy: self.policy } })
+        Ok(Client {
+            connection: Connection {
+                shared: Arc::new(shared),
+                deadline,
+                policy: self.policy,
+            },
+        })
     }
 }
 
@@ -271,12 +291,17 @@ fn address(endpoint: &str) -> Result<Arc<str>> {
             "the endpoint {endpoint:?} needs TLS: set the certificate of the CA, for example in KVORUM_TLS_CA"
         )));
     }
-    let text = text.strip_prefix("http://").unwrap_or(text).trim_end_matches('/');
+    let text = text
+        .strip_prefix("http://")
+        .unwrap_or(text)
+        .trim_end_matches('/');
     match text.rsplit_once(':') {
-        Some((host, port)) if !host.is_empty() && !host.contains(['/', ' ']) => match port.parse::<u16>() {
-            Ok(0) | Err(_) => invalid("has no port between 1 and 65535"),
-            Ok(_) => Ok(text.into()),
-        },
+        Some((host, port)) if !host.is_empty() && !host.contains(['/', ' ']) => {
+            match port.parse::<u16>() {
+                Ok(0) | Err(_) => invalid("has no port between 1 and 65535"),
+                Ok(_) => Ok(text.into()),
+            }
+        }
         _ => invalid("is not host:port"),
     }
 }
@@ -295,10 +320,22 @@ mod tests {
         ] {
             assert_eq!(&*address(given).expect("well formed"), expected);
         }
-        for bad in
-            ["", "db1", ":7400", "db1:", "db1:0", "db1:70000", "http://a/b:1", "https://db1:1", "a b:1"]
-        {
-            assert_eq!(address(bad).expect_err("malformed").kind, ErrorKind::Invalid, "{bad}");
+        for bad in [
+            "",
+            "db1",
+            ":7400",
+            "db1:",
+            "db1:0",
+            "db1:70000",
+            "http://a/b:1",
+            "https://db1:1",
+            "a b:1",
+        ] {
+            assert_eq!(
+                address(bad).expect_err("malformed").kind,
+                ErrorKind::Invalid,
+                "{bad}"
+            );
         }
     }
 
@@ -307,31 +344,60 @@ mod tests {
         let id = "0123456789abcdef0123456789abcdef";
         let from = |variables: &[(&str, &str)]| {
             let value = |name: &str| {
-                variables.iter().find(|(set, _)| *set == name).map(|(_, value)| value.to_string())
+                variables
+                    .iter()
+                    .find(|(set, _)| *set == name)
+                    .map(|(_, value)| value.to_string())
             };
             ClientBuilder::from_variables(|name| Ok(value(name)))
         };
         let unset = from(&[("KVORUM_DEADLINE", "")]).expect("nothing is set");
         assert_eq!(unset.endpoints, ["127.0.0.1:7400"]);
-        assert_eq!(unset.deadline, Duration::from_millis(limits::DEFAULT_DEADLINE_MS));
-        let named =
-            from(&[("KVORUM_ENDPOINTS", "a:1,b:2"), ("KVORUM_DEADLINE", "2m"), ("KVORUM_CLUSTER_ID", id)]);
+        assert_eq!(
+            unset.deadline,
+            Duration::from_millis(limits::DEFAULT_DEADLINE_MS)
+        );
+        let named = from(&[
+            ("KVORUM_ENDPOINTS", "a:1,b:2"),
+            ("KVORUM_DEADLINE", "2m"),
+            ("KVORUM_CLUSTER_ID", id),
+        ]);
         let named = named.expect("well formed");
-        assert_eq!((named.endpoints, named.deadline), (vec!["a:1,b:2".to_owned()], Duration::from_secs(120)));
-        assert_eq!(named.cluster.map(|cluster| cluster.to_string()).as_deref(), Some(id));
+        assert_eq!(
+            (named.endpoints, named.deadline),
+            (vec!["a:1,b:2".to_owned()], Duration::from_secs(120))
+        );
+        assert_eq!(
+            named.cluster.map(|cluster| cluster.to_string()).as_deref(),
+            Some(id)
+        );
         for (name, value) in [("KVORUM_DEADLINE", "soon"), ("KVORUM_CLUSTER_ID", "mine")] {
             let error = from(&[(name, value)]).err().expect("malformed");
-            assert!(error.message.contains(name) && error.message.contains(value), "{error}");
+            assert!(
+                error.message.contains(name) && error.message.contains(value),
+                "{error}"
+            );
         }
     }
 
     #[tokio::test]
     async fn endpoints_may_be_separated_by_commas() {
         let connect = |endpoints: &'static str| Client::builder().endpoints([endpoints]).connect();
-        let error = connect("127.0.0.1:7400, db1").await.expect_err("the second endpoint has no port");
-        assert!(error.message.contains("\" db1\" is not host:port"), "{error}");
+        let error = connect("127.0.0.1:7400, db1")
+            .await
+            .expect_err("the second endpoint has no port");
+        assert!(
+            error.message.contains("\" db1\" is not host:port"),
+            "{error}"
+        );
         for nothing in ["", " , "] {
-            assert!(connect(nothing).await.expect_err("nothing").message.contains("no endpoints"));
+            assert!(
+                connect(nothing)
+                    .await
+                    .expect_err("nothing")
+                    .message
+                    .contains("no endpoints")
+            );
         }
     }
 }

@@ -22,8 +22,17 @@ const INDEX_LAG: &str = "docs/guides/indexes.md#freshness";
 const SAGA_OPERATIONS: &str = "docs/guides/sagas.md#operations-on-sagas";
 
 /// The documents to which problems refer.
-pub const DOCUMENTS: [&str; 9] =
-    [NEW_BACKUP, NODES, SHARDS, OVERLOAD, CONSUMERS, SINKS, BAD_ROWS, INDEX_LAG, SAGA_OPERATIONS];
+pub const DOCUMENTS: [&str; 9] = [
+    NEW_BACKUP,
+    NODES,
+    SHARDS,
+    OVERLOAD,
+    CONSUMERS,
+    SINKS,
+    BAD_ROWS,
+    INDEX_LAG,
+    SAGA_OPERATIONS,
+];
 
 /// Something that needs an operator's attention.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -49,15 +58,29 @@ impl FoundProblem {
         command: &str,
         document: &'static str,
     ) -> Self {
-        Self { kind, is_critical: false, topic, message, cause: None, command: command.to_owned(), document }
+        Self {
+            kind,
+            is_critical: false,
+            topic,
+            message,
+            cause: None,
+            command: command.to_owned(),
+            document,
+        }
     }
 
     fn critical(self) -> Self {
-        Self { is_critical: true, ..self }
+        Self {
+            is_critical: true,
+            ..self
+        }
     }
 
     fn because(self, cause: Option<impl ToString>) -> Self {
-        Self { cause: cause.map(|cause| cause.to_string()), ..self }
+        Self {
+            cause: cause.map(|cause| cause.to_string()),
+            ..self
+        }
     }
 }
 
@@ -124,33 +147,57 @@ pub fn of_cluster(facts: &ClusterFacts<'_>) -> Vec<FoundProblem> {
         problems.extend(of_failed_changes(&placement.shards));
     }
     for node in &facts.overloaded_nodes {
-        let message =
-            format!("node {node} rejects requests, because it is overloaded or a quota is exceeded");
-        problems.push(FoundProblem::warning("overloaded", "nodes", message, "cluster shards", OVERLOAD));
+        let message = format!(
+            "node {node} rejects requests, because it is overloaded or a quota is exceeded"
+        );
+        problems.push(FoundProblem::warning(
+            "overloaded",
+            "nodes",
+            message,
+            "cluster shards",
+            OVERLOAD,
+        ));
     }
     problems.extend(facts.backup_age_ms.and_then(of_backup));
     problems
 }
 
 fn of_failed_changes(shards: &[v1::PlacedShard]) -> Option<FoundProblem> {
-    let failed: Vec<_> = shards.iter().filter(|shard| !shard.last_error.is_empty()).collect();
+    let failed: Vec<_> = shards
+        .iter()
+        .filter(|shard| !shard.last_error.is_empty())
+        .collect();
     let subject = match failed[..] {
         [] => return None,
         [shard] => format!("shard {} has", shard.id),
         _ => format!("{} shards have", failed.len()),
     };
     let message = format!("{subject} had a failed move, split or merge");
-    Some(FoundProblem::warning("shard_change_failed", "shards", message, "cluster shards", SHARDS))
+    Some(FoundProblem::warning(
+        "shard_change_failed",
+        "shards",
+        message,
+        "cluster shards",
+        SHARDS,
+    ))
 }
 
 fn of_placement(placement: &v1::GetPlacementReply) -> Vec<FoundProblem> {
     let mut problems = Vec::new();
-    for placed in placement.nodes.iter().filter(|placed| placed.down_ms.is_none()) {
-        let Some(v1::Node { id, .. }) = placed.node else { continue };
+    for placed in placement
+        .nodes
+        .iter()
+        .filter(|placed| placed.down_ms.is_none())
+    {
+        let Some(v1::Node { id, .. }) = placed.node else {
+            continue;
+        };
         let state = match placed.state() {
             v1::NodeState::Draining => "drained",
             v1::NodeState::Lost => "marked as lost",
-            v1::NodeState::Unspecified | v1::NodeState::Active | v1::NodeState::Decommissioning => continue,
+            v1::NodeState::Unspecified | v1::NodeState::Active | v1::NodeState::Decommissioning => {
+                continue;
+            }
         };
         let message = format!("node {id} is running, but is {state}");
         problems.push(FoundProblem::warning(
@@ -161,8 +208,13 @@ fn of_placement(placement: &v1::GetPlacementReply) -> Vec<FoundProblem> {
             NODES,
         ));
     }
-    if placement.settings.as_ref().is_some_and(|settings| settings.max_moves == Some(0)) {
-        let message = "changes of replicas are paused, so failed replicas are not replaced".to_owned();
+    if placement
+        .settings
+        .as_ref()
+        .is_some_and(|settings| settings.max_moves == Some(0))
+    {
+        let message =
+            "changes of replicas are paused, so failed replicas are not replaced".to_owned();
         problems.push(FoundProblem::warning(
             "repairs_paused",
             "shards",
@@ -182,45 +234,68 @@ fn of_backup(age_ms: u64) -> Option<FoundProblem> {
 }
 
 fn of_consumer(name: &str, lag: Lag) -> Option<FoundProblem> {
-    let problem =
-        |kind, message| FoundProblem::warning(kind, "consumers", message, "consumer list", CONSUMERS);
+    let problem = |kind, message| {
+        FoundProblem::warning(kind, "consumers", message, "consumer list", CONSUMERS)
+    };
     if lag.is_truncated {
-        let message = format!("consumer {name} has missed changes that the changelog no longer contains");
+        let message =
+            format!("consumer {name} has missed changes that the changelog no longer contains");
         return Some(problem("consumer_truncated", message).critical());
     }
-    let message = format!("consumer {name} is more than {} minutes behind", MAX_CONSUMER_LAG_MS / 60_000);
-    lag.exceeds(MAX_CONSUMER_LAG_MS).then(|| problem("consumer_lags", message))
+    let message = format!(
+        "consumer {name} is more than {} minutes behind",
+        MAX_CONSUMER_LAG_MS / 60_000
+    );
+    lag.exceeds(MAX_CONSUMER_LAG_MS)
+        .then(|| problem("consumer_lags", message))
 }
 
 fn of_sink(name: &str, sink: &SinkReport) -> Option<FoundProblem> {
     let problem = |kind, message| {
-        FoundProblem::warning(kind, "consumers", message, "consumer list", SINKS).because(sink.error.as_ref())
+        FoundProblem::warning(kind, "consumers", message, "consumer list", SINKS)
+            .because(sink.error.as_ref())
     };
     match sink.state {
-        SinkState::Failed => Some(problem("sink_failed", format!("sink {name} has failed")).critical()),
-        SinkState::Retrying | SinkState::Stopped | SinkState::Unreachable => {
-            Some(problem("sink_down", format!("sink {name} is {}", sink.state.name())))
+        SinkState::Failed => {
+            Some(problem("sink_failed", format!("sink {name} has failed")).critical())
         }
-        _ if sink.dead_letters > 0 => {
-            Some(problem("sink_dead_letters", format!("sink {name} has dead letters: {}", sink.dead_letters)))
-        }
+        SinkState::Retrying | SinkState::Stopped | SinkState::Unreachable => Some(problem(
+            "sink_down",
+            format!("sink {name} is {}", sink.state.name()),
+        )),
+        _ if sink.dead_letters > 0 => Some(problem(
+            "sink_dead_letters",
+            format!("sink {name} has dead letters: {}", sink.dead_letters),
+        )),
         _ => None,
     }
 }
 
-fn of_index(IndexFacts { name, lag, progress }: &IndexFacts) -> Option<FoundProblem> {
+fn of_index(
+    IndexFacts {
+        name,
+        lag,
+        progress,
+    }: &IndexFacts,
+) -> Option<FoundProblem> {
     let status = format!("index status {name}");
-    let problem =
-        |kind, message, document| FoundProblem::warning(kind, "indexes", message, &status, document);
+    let problem = |kind, message, document| {
+        FoundProblem::warning(kind, "indexes", message, &status, document)
+    };
     if progress.state == "halted" {
         let cause = if progress.halted_key.is_empty() {
             "its rows have duplicates"
         } else {
             "a row can't be indexed"
         };
-        let message = format!("version {} of index {name} has halted, because {cause}", progress.version);
+        let message = format!(
+            "version {} of index {name} has halted, because {cause}",
+            progress.version
+        );
         return Some(
-            problem("index_halted", message, BAD_ROWS).because(Some(&progress.halted_reason)).critical(),
+            problem("index_halted", message, BAD_ROWS)
+                .because(Some(&progress.halted_reason))
+                .critical(),
         );
     }
     if !progress.failing.is_empty() {
@@ -228,14 +303,26 @@ fn of_index(IndexFacts { name, lag, progress }: &IndexFacts) -> Option<FoundProb
         return Some(problem("index_failing", message, INDEX_LAG).because(Some(&progress.failing)));
     }
     if lag.exceeds(MAX_INDEX_LAG_MS) {
-        let message = format!("index {name} is more than {} minutes behind", MAX_INDEX_LAG_MS / 60_000);
+        let message = format!(
+            "index {name} is more than {} minutes behind",
+            MAX_INDEX_LAG_MS / 60_000
+        );
         return Some(problem("index_lags", message, INDEX_LAG));
     }
-    let rows = if progress.dead_letters == 1 { "row" } else { "rows" };
-    let message = format!("{} {rows} could not be added to index {name}", progress.dead_letters);
+    let rows = if progress.dead_letters == 1 {
+        "row"
+    } else {
+        "rows"
+    };
+    let message = format!(
+        "{} {rows} could not be added to index {name}",
+        progress.dead_letters
+    );
     let command = format!("index dead-letters {name}");
-    (progress.dead_letters > 0)
-        .then(|| FoundProblem { command, ..problem("index_dead_letters", message, BAD_ROWS) })
+    (progress.dead_letters > 0).then(|| FoundProblem {
+        command,
+        ..problem("index_dead_letters", message, BAD_ROWS)
+    })
 }
 
 fn of_sagas(paused: Option<usize>) -> Option<FoundProblem> {
@@ -243,7 +330,9 @@ fn of_sagas(paused: Option<usize>) -> Option<FoundProblem> {
         None => "the search for paused sagas has timed out".to_owned(),
         Some(0) => return None,
         Some(1) => "1 saga is paused, and needs an operator".to_owned(),
-        Some(count @ ..=MAX_PAUSED_SAGAS) => format!("{count} sagas are paused, and need an operator"),
+        Some(count @ ..=MAX_PAUSED_SAGAS) => {
+            format!("{count} sagas are paused, and need an operator")
+        }
         Some(_) => format!("more than {MAX_PAUSED_SAGAS} sagas are paused, and need an operator"),
     };
     Some(FoundProblem::warning(
@@ -261,24 +350,43 @@ mod tests {
 
     #[test]
     fn failed_moves_and_rejected_requests_are_problems() {
-        let shard = v1::PlacedShard { last_error: "no space".to_owned(), ..Default::default() };
-        let placement = v1::GetPlacementReply { shards: vec![shard], ..Default::default() };
-        let facts =
-            ClusterFacts { placement: Some(&placement), backup_age_ms: None, overloaded_nodes: vec![2] };
-        let kinds: Vec<_> = of_cluster(&facts).iter().map(|problem| problem.kind).collect();
+        let shard = v1::PlacedShard {
+            last_error: "no space".to_owned(),
+            ..Default::default()
+        };
+        let placement = v1::GetPlacementReply {
+            shards: vec![shard],
+            ..Default::default()
+        };
+        let facts = ClusterFacts {
+            placement: Some(&placement),
+            backup_age_ms: None,
+            overloaded_nodes: vec![2],
+        };
+        let kinds: Vec<_> = of_cluster(&facts)
+            .iter()
+            .map(|problem| problem.kind)
+            .collect();
         assert_eq!(kinds, ["shard_change_failed", "overloaded"]);
     }
 
     #[test]
     fn a_daily_backup_may_be_late_but_not_missing() {
         assert!(of_backup(25 * 3_600_000).is_none());
-        assert_eq!(of_backup(48 * 3_600_000).unwrap().message, "the last backup is 48 hours old");
+        assert_eq!(
+            of_backup(48 * 3_600_000).unwrap().message,
+            "the last backup is 48 hours old"
+        );
     }
 
     #[test]
     fn an_idle_consumer_is_not_a_problem() {
         let kind = |has_changes, is_truncated| {
-            let lag = Lag { lag_ms: 2 * MAX_CONSUMER_LAG_MS, has_changes, is_truncated };
+            let lag = Lag {
+                lag_ms: 2 * MAX_CONSUMER_LAG_MS,
+                has_changes,
+                is_truncated,
+            };
             of_consumer("mail", lag).map(|problem| problem.kind)
         };
         assert_eq!(kind(false, false), None);

@@ -69,7 +69,15 @@ impl ClusterInfo<'_> {
     /// Lists the nodes, including those that are down.
     pub fn nodes(self) -> Listing<NodeInfo> {
         let connection = self.client.connection.clone();
-        Listing::whole(async move { Ok(connection.map().await?.nodes.into_iter().map(node).collect()) })
+        Listing::whole(async move {
+            Ok(connection
+                .map()
+                .await?
+                .nodes
+                .into_iter()
+                .map(node)
+                .collect())
+        })
     }
 
     /// Lists the shards in key order.
@@ -87,7 +95,11 @@ impl ClusterInfo<'_> {
         let status = self.client.connection.status_of_member(grpc_addr).await?;
         Ok(NodeCondition {
             is_ready: status.is_ready(),
-            problems: status.problems.into_iter().map(|problem| problem.message).collect(),
+            problems: status
+                .problems
+                .into_iter()
+                .map(|problem| problem.message)
+                .collect(),
         })
     }
 }

@@ -13,8 +13,13 @@ pub(crate) fn if_set<T: Default + PartialEq>(value: T) -> Option<T> {
 /// Returns the variant of an enum that has this name.
 pub(crate) fn variant<T>(name: &str, from_name: fn(&str) -> Option<T>) -> Result<T> {
     from_name(name).ok_or_else(|| {
-        let what = std::any::type_name::<T>().rsplit(':').next().unwrap_or_default();
-        Error::corrupt(format!("a node replied with the unknown {what} {name:?}: update the client library"))
+        let what = std::any::type_name::<T>()
+            .rsplit(':')
+            .next()
+            .unwrap_or_default();
+        Error::corrupt(format!(
+            "a node replied with the unknown {what} {name:?}: update the client library"
+        ))
     })
 }
 
@@ -25,6 +30,8 @@ pub(crate) fn each<M, T>(messages: Vec<M>, decode: fn(M) -> Result<T>) -> Result
 pub(crate) fn to_json<T: Serialize + ?Sized>(value: &T) -> Result<Bytes> {
     match serde_json::to_vec(value) {
         Ok(json) => Ok(json.into()),
-        Err(error) => Err(Error::invalid(format!("the value can't be represented as JSON: {error}"))),
+        Err(error) => Err(Error::invalid(format!(
+            "the value can't be represented as JSON: {error}"
+        ))),
     }
 }

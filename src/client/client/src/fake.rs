@@ -20,9 +20,9 @@ use kvorum_protocol::v1::session_reply::Reply;
 use kvorum_protocol::v1::{self, session_request};
 use kvorum_types::codec::keyspace::{strip_user, user_key};
 use kvorum_types::{
-    BatchResult, BatchStep, Direction, Error, ErrorKind, Expect, Expiry, KeyRange, LeaderHint, Moved, NodeId,
-    Operation, Outcome, ReadAt, ReadLevel, Record, ReplicaRole, RequestId, Result, ShardDescriptor,
-    Timestamp, limits,
+    BatchResult, BatchStep, Direction, Error, ErrorKind, Expect, Expiry, KeyRange, LeaderHint,
+    Moved, NodeId, Operation, Outcome, ReadAt, ReadLevel, Record, ReplicaRole, RequestId, Result,
+    ShardDescriptor, Timestamp, limits,
 };
 
 mod clock;
@@ -130,7 +130,10 @@ impl FakeState {
     }
 
     fn check_leader(&self, node: NodeId, key: &Bytes) -> Result<&FakeShard> {
-        let shard = self.shards.iter().find(|shard| shard.descriptor.range.contains(key));
+        let shard = self
+            .shards
+            .iter()
+            .find(|shard| shard.descriptor.range.contains(key));
         let shard = shard.ok_or_else(|| Error::unavailable("no such shard"))?;
         if shard.leader == node {
             return Ok(shard);
@@ -140,12 +143,22 @@ impl FakeState {
             grpc_addr: self.addrs.get(&shard.leader).cloned().unwrap_or_default(),
         });
         let hint = self.hints.then(|| shard.descriptor.clone());
-        Err(Error::moved("not the leader", Moved { shard: hint, leader }))
+        Err(Error::moved(
+            "not the leader",
+            Moved {
+                shard: hint,
+                leader,
+            },
+        ))
     }
 
     /// Like [`check_leader`](Self::check_leader), but accepts every replica, because all of them serve reads.
     fn check_replica(&self, node: NodeId, key: &Bytes) -> Result<&FakeShard> {
-        match self.shards.iter().find(|shard| shard.descriptor.range.contains(key)) {
+        match self
+            .shards
+            .iter()
+            .find(|shard| shard.descriptor.range.contains(key))
+        {
             Some(shard) if shard.descriptor.replicas.contains(&node) => Ok(shard),
             _ => self.check_leader(node, key),
         }
@@ -176,19 +189,21 @@ impl FakeState {
         }
         if let (session_request::Request::Saga(_), Some(replies)) = (&request, &mut self.sagas) {
             return match replies.pop_front() {
-                Some(what) => FakeReply::reply(Reply::Saga(Box::new(v1::SagaReply { what: Some(what) }))),
+                Some(what) => {
+                    FakeReply::reply(Reply::Saga(Box::new(v1::SagaReply { what: Some(what) })))
+                }
                 None => FakeReply::None,
             };
         }
         let reply = self.answer(node, request);
         match fault {
             Some(NodeFault::ApplyThenDisconnect) => FakeReply::Disconnect,
-            Some(NodeFault::ApplyThenUndetermined) => {
-                FakeReply::reply(Reply::Error(convert::error_to_proto(&Error::undetermined("injected"))))
-            }
-            _ => {
-                FakeReply::reply(reply.unwrap_or_else(|error| Reply::Error(convert::error_to_proto(&error))))
-            }
+            Some(NodeFault::ApplyThenUndetermined) => FakeReply::reply(Reply::Error(
+                convert::error_to_proto(&Error::undetermined("injected")),
+            )),
+            _ => FakeReply::reply(
+                reply.unwrap_or_else(|error| Reply::Error(convert::error_to_proto(&error))),
+            ),
         }
     }
 
@@ -209,7 +224,10 @@ impl FakeState {
             }
             ValidatedRequest::GetMany { mut keys, at } => {
                 if at == ReadAt::Latest {
-                    let here = keys.iter().take_while(|key| self.check_replica(node, key).is_ok()).count();
+                    let here = keys
+                        .iter()
+                        .take_while(|key| self.check_replica(node, key).is_ok())
+                        .count();
                     keys.truncate(here.max(1));
                 }
                 for key in &keys {
@@ -222,8 +240,16 @@ impl FakeState {
                     bytes += record.as_ref().map_or(0, |record| record.value.len());
                     first || bytes <= limits::MAX_BATCH_RESULT_BYTES
                 };
-                let records = keys.iter().map(|key| self.read(key, at)).take_while(fits).collect();
-                Reply::GetMany(convert::get_many_reply(records, at, vec![read_info(node, at)]))
+                let records = keys
+                    .iter()
+                    .map(|key| self.read(key, at))
+                    .take_while(fits)
+                    .collect();
+                Reply::GetMany(convert::get_many_reply(
+                    records,
+                    at,
+                    vec![read_info(node, at)],
+                ))
             }
             ValidatedRequest::ScanPage(scan) => self.page(node, scan)?,
             ValidatedRequest::Commit { id, part, .. } => {
@@ -232,12 +258,16 @@ impl FakeState {
             }
             ValidatedRequest::Timestamp => {
                 self.timestamps += 1;
-                Reply::Timestamp(v1::TimestampReply { ts: self.next_ts().0 })
+                Reply::Timestamp(v1::TimestampReply {
+                    ts: self.next_ts().0,
+                })
             }
             ValidatedRequest::ChangesPage(_) | ValidatedRequest::Consumer(_) => {
                 return Err(Error::invalid("the fake cluster has no changelog"));
             }
-            ValidatedRequest::Feature(_) | ValidatedRequest::Backup(_) | ValidatedRequest::Lock { .. } => {
+            ValidatedRequest::Feature(_)
+            | ValidatedRequest::Backup(_)
+            | ValidatedRequest::Lock { .. } => {
                 return Err(Error::invalid(
                     "the fake cluster has no indexes, sagas, backups, leases or locks",
                 ));
@@ -248,7 +278,11 @@ impl FakeState {
 
     fn read(&self, key: &Bytes, at: Timestamp) -> Option<Record> {
         let versions = self.rows.get(key)?;
-        versions.iter().rev().find(|(ts, _)| *ts <= at).and_then(|(_, record)| record.clone())
+        versions
+            .iter()
+            .rev()
+            .find(|(ts, _)| *ts <= at)
+            .and_then(|(_, record)| record.clone())
     }
 
     fn write(&mut self, id: Option<RequestId>, operation: &Operation) -> Result<Reply> {
@@ -258,7 +292,10 @@ impl FakeState {
             return convert::write_reply(operation, outcome.clone());
         }
         let ts = self.next_ts();
-        assert!(id.seen_ts < ts, "the id contains a timestamp from the future");
+        assert!(
+            id.seen_ts < ts,
+            "the id contains a timestamp from the future"
+        );
         let outcome = self.apply(ts, operation);
         self.effects += 1;
         self.outcomes.insert(id, outcome.clone());
@@ -284,33 +321,65 @@ impl FakeState {
         match operation {
             Operation::Put { key, value, .. } => {
                 let (version, create_ts) = self.set(ts, key, Some(value.clone()));
-                Outcome::Put { commit_ts: ts, version, create_ts }
+                Outcome::Put {
+                    commit_ts: ts,
+                    version,
+                    create_ts,
+                }
             }
             Operation::Delete { key } => {
                 let existed = self.read(key, ts).is_some();
                 self.set(ts, key, None);
-                Outcome::Deleted { commit_ts: ts, existed }
+                Outcome::Deleted {
+                    commit_ts: ts,
+                    existed,
+                }
             }
-            Operation::CompareAndSwap { key, expect, value, .. } => {
+            Operation::CompareAndSwap {
+                key, expect, value, ..
+            } => {
                 let current = self.read(key, ts);
                 if !is_met(expect, current.as_ref()) {
-                    return Outcome::NotMatched { commit_ts: ts, current };
+                    return Outcome::NotMatched {
+                        commit_ts: ts,
+                        current,
+                    };
                 }
                 let (version, create_ts) = self.set(ts, key, value.clone());
                 match value {
-                    Some(_) => Outcome::Put { commit_ts: ts, version, create_ts },
-                    None => Outcome::Deleted { commit_ts: ts, existed: current.is_some() },
+                    Some(_) => Outcome::Put {
+                        commit_ts: ts,
+                        version,
+                        create_ts,
+                    },
+                    None => Outcome::Deleted {
+                        commit_ts: ts,
+                        existed: current.is_some(),
+                    },
                 }
             }
             Operation::Add { key, delta, .. } => match self.add_to_counter(ts, key, *delta) {
-                Some(value) => Outcome::Added { commit_ts: ts, value },
+                Some(value) => Outcome::Added {
+                    commit_ts: ts,
+                    value,
+                },
                 None => Outcome::Refused(kvorum_types::Refusal::NotACounter { key: key.clone() }),
             },
-            Operation::Batch { conditions, then, otherwise } => {
-                let succeeded = conditions.iter().all(|c| is_met(&c.expect, self.read(&c.key, ts).as_ref()));
+            Operation::Batch {
+                conditions,
+                then,
+                otherwise,
+            } => {
+                let succeeded = conditions
+                    .iter()
+                    .all(|c| is_met(&c.expect, self.read(&c.key, ts).as_ref()));
                 let steps = if succeeded { then } else { otherwise };
                 let results = steps.iter().map(|step| self.step(ts, step)).collect();
-                Outcome::Batch { commit_ts: ts, succeeded, results }
+                Outcome::Batch {
+                    commit_ts: ts,
+                    succeeded,
+                    results,
+                }
             }
             Operation::Txn(_)
             | Operation::AdvanceSafePoint { .. }
@@ -329,7 +398,10 @@ impl FakeState {
 
     fn add_to_counter(&mut self, ts: Timestamp, key: &Bytes, delta: i64) -> Option<i64> {
         let old = match self.read(key, ts) {
-            Some(record) => std::str::from_utf8(&record.value).ok()?.parse::<i64>().ok()?,
+            Some(record) => std::str::from_utf8(&record.value)
+                .ok()?
+                .parse::<i64>()
+                .ok()?,
             None => 0,
         };
         self.set(ts, key, Some((old + delta).to_string().into()));
@@ -347,19 +419,31 @@ impl FakeState {
                 self.set(ts, key, None);
                 BatchResult::Delete { existed }
             }
-            BatchStep::Add { key, delta, .. } => {
-                BatchResult::Add { value: self.add_to_counter(ts, key, *delta).unwrap_or(0) }
-            }
-            BatchStep::Get { key } => BatchResult::Get { record: self.read(key, ts) },
+            BatchStep::Add { key, delta, .. } => BatchResult::Add {
+                value: self.add_to_counter(ts, key, *delta).unwrap_or(0),
+            },
+            BatchStep::Get { key } => BatchResult::Get {
+                record: self.read(key, ts),
+            },
         }
     }
 
     fn page(&mut self, node: NodeId, scan: ScanQuery) -> Result<Reply> {
         let reverse = scan.direction == Direction::Reverse;
-        let end = scan.range.end.clone().unwrap_or_else(|| Bytes::from_static(&[2]));
+        let end = scan
+            .range
+            .end
+            .clone()
+            .unwrap_or_else(|| Bytes::from_static(&[2]));
         let shard = if reverse {
-            let shard = self.shards.iter().rev().find(|shard| shard.descriptor.range.start < end);
-            let shard = shard.ok_or_else(|| Error::unavailable("no such shard"))?.clone();
+            let shard = self
+                .shards
+                .iter()
+                .rev()
+                .find(|shard| shard.descriptor.range.start < end);
+            let shard = shard
+                .ok_or_else(|| Error::unavailable("no such shard"))?
+                .clone();
             let first = shard.descriptor.range.start.clone();
             self.check_replica(node, &first)?;
             shard
@@ -368,21 +452,39 @@ impl FakeState {
         };
         self.pages += 1;
         let at = at_or(scan.at, || self.next_ts());
-        let range = scan.range.intersect(&shard.descriptor.range).expect("the shard holds a part of it");
-        let keys: Vec<Bytes> = self.rows.keys().filter(|key| range.contains(key)).cloned().collect();
-        let keys: Box<dyn Iterator<Item = Bytes>> =
-            if reverse { Box::new(keys.into_iter().rev()) } else { Box::new(keys.into_iter()) };
-        let mut reply = v1::ScanPageReply { at_ts: at.0, ..Default::default() };
+        let range = scan
+            .range
+            .intersect(&shard.descriptor.range)
+            .expect("the shard holds a part of it");
+        let keys: Vec<Bytes> = self
+            .rows
+            .keys()
+            .filter(|key| range.contains(key))
+            .cloned()
+            .collect();
+        let keys: Box<dyn Iterator<Item = Bytes>> = if reverse {
+            Box::new(keys.into_iter().rev())
+        } else {
+            Box::new(keys.into_iter())
+        };
+        let mut reply = v1::ScanPageReply {
+            at_ts: at.0,
+            ..Default::default()
+        };
         let mut bytes = 0;
         for key in keys {
-            let Some(mut record) = self.read(&key, at) else { continue };
+            let Some(mut record) = self.read(&key, at) else {
+                continue;
+            };
             if scan.keys_only {
                 record.value = Bytes::new();
             }
             bytes += (key.len() - 1 + record.value.len()) as u64;
             let count = reply.rows.len() as u64;
             reply.limited = scan.limit_rows.is_some_and(|limit| count >= limit)
-                || scan.limit_bytes.is_some_and(|limit| bytes > limit && count > 0);
+                || scan
+                    .limit_bytes
+                    .is_some_and(|limit| bytes > limit && count > 0);
             if reply.limited || reply.rows.len() == self.page_rows {
                 // The next page begins at this key. For a reverse scan, return the key's successor instead,
                 // because the end of a range is exclusive.
@@ -398,7 +500,10 @@ impl FakeState {
         reply.next = if reverse {
             (range.start > scan.range.start).then(|| strip_user(&range.start).expect("a user key"))
         } else {
-            range.end.filter(|own_end| *own_end < end).and_then(|own_end| strip_user(&own_end))
+            range
+                .end
+                .filter(|own_end| *own_end < end)
+                .and_then(|own_end| strip_user(&own_end))
         };
         Ok(Reply::ScanPage(reply))
     }
@@ -447,7 +552,10 @@ pub(super) fn shard(id: u64, start: Option<&str>, end: Option<&str>, leader: u64
         epoch: kvorum_types::Epoch(1),
         replicas: vec![NodeId(1), NodeId(2), NodeId(3)],
     };
-    FakeShard { descriptor, leader: NodeId(leader) }
+    FakeShard {
+        descriptor,
+        leader: NodeId(leader),
+    }
 }
 
 /// A cluster of three nodes. Its shards are split at "h" and "p" and led by nodes 1, 2 and 3.
@@ -469,15 +577,22 @@ impl FakeCluster {
         let state = Arc::new(Mutex::new(new_state()));
         let mut servers = Vec::new();
         for id in 1..=3 {
-            let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.expect("a free port");
+            let listener = tokio::net::TcpListener::bind("127.0.0.1:0")
+                .await
+                .expect("a free port");
             let addr = listener.local_addr().expect("bound").to_string();
             state.lock().addrs.insert(NodeId(id), addr);
-            let node = FakeNode { id: NodeId(id), state: Arc::clone(&state) };
+            let node = FakeNode {
+                id: NodeId(id),
+                state: Arc::clone(&state),
+            };
             let server = tonic::transport::Server::builder()
                 .add_service(KvServer::new(node.clone()).max_decoding_message_size(32 << 20))
                 .add_service(ClusterServer::new(node))
                 .serve_with_incoming(TcpIncoming::from(listener).with_nodelay(Some(true)));
-            servers.push(tokio::spawn(async move { server.await.expect("the fake node serves") }));
+            servers.push(tokio::spawn(async move {
+                server.await.expect("the fake node serves")
+            }));
         }
         Self { state, servers }
     }
@@ -487,11 +602,18 @@ impl FakeCluster {
     }
 
     pub(super) async fn client(&self) -> crate::Client {
-        crate::Client::connect([self.addr(1)]).await.expect("the fake cluster replies")
+        crate::Client::connect([self.addr(1)])
+            .await
+            .expect("the fake cluster replies")
     }
 
     pub(super) fn inject(&self, node: u64, faults: impl IntoIterator<Item = NodeFault>) {
-        self.state.lock().faults.entry(NodeId(node)).or_default().extend(faults);
+        self.state
+            .lock()
+            .faults
+            .entry(NodeId(node))
+            .or_default()
+            .extend(faults);
     }
 
     pub(super) fn inject_always(&self, fault: NodeFault) {
@@ -554,8 +676,15 @@ impl FakeNode {
             let mut unsent = Vec::new();
             let mut disconnect = false;
             for v1::SessionRequest { call, request } in message.requests {
-                match self.state.lock().serve(self.id, request.expect("a request")) {
-                    FakeReply::Reply(reply) => unsent.push(v1::SessionReply { call, reply: Some(*reply) }),
+                match self
+                    .state
+                    .lock()
+                    .serve(self.id, request.expect("a request"))
+                {
+                    FakeReply::Reply(reply) => unsent.push(v1::SessionReply {
+                        call,
+                        reply: Some(*reply),
+                    }),
                     FakeReply::None => {}
                     FakeReply::Disconnect => {
                         disconnect = true;
@@ -567,13 +696,19 @@ impl FakeNode {
             while !unsent.is_empty() {
                 let rest = unsent.split_off(unsent.len().min(8));
                 let batch = std::mem::replace(&mut unsent, rest);
-                if replies.send(Ok(v1::SessionReplies { replies: batch })).await.is_err() {
+                if replies
+                    .send(Ok(v1::SessionReplies { replies: batch }))
+                    .await
+                    .is_err()
+                {
                     return;
                 }
             }
             if disconnect {
                 // Sending fails if the client has already closed the stream. Ignore this error.
-                let _gone = replies.send(Err(Status::aborted("injected disconnect"))).await;
+                let _gone = replies
+                    .send(Err(Status::aborted("injected disconnect")))
+                    .await;
                 return;
             }
         }

@@ -65,7 +65,8 @@ impl Client {
     ) -> Result<Timestamp> {
         let key = Bytes::copy_from_slice(key.as_ref());
         let value = value.into();
-        let put = self.transact(|txn| std::future::ready(txn.put_with_lease(&key, value.clone(), lease)));
+        let put =
+            self.transact(|txn| std::future::ready(txn.put_with_lease(&key, value.clone(), lease)));
         Ok(put.await?.commit_ts)
     }
 }
@@ -86,7 +87,11 @@ impl Leases<'_> {
     ///
     /// `Invalid` if `ttl` is less than a second. `Unavailable` or `Undetermined` if the cluster doesn't reply in time.
     pub async fn grant(self, ttl: Duration) -> Result<Lease> {
-        self.client.connection.grant_lease(ttl).await.map(Lease::decode)
+        self.client
+            .connection
+            .grant_lease(ttl)
+            .await
+            .map(Lease::decode)
     }
 
     /// Restarts the time to live of a lease. Returns `None` if the lease doesn't exist or has expired.
@@ -95,7 +100,12 @@ impl Leases<'_> {
     ///
     /// `Denied` if the lease belongs to another user. `Unavailable` if the cluster doesn't reply in time.
     pub async fn keep_alive(self, id: LeaseId) -> Result<Option<Lease>> {
-        Ok(self.client.connection.keep_lease_alive(id.0).await?.map(Lease::decode))
+        Ok(self
+            .client
+            .connection
+            .keep_lease_alive(id.0)
+            .await?
+            .map(Lease::decode))
     }
 
     /// Keeps a lease alive until the future is dropped, renewing it three times per time to live.
@@ -132,6 +142,13 @@ impl Leases<'_> {
     /// `Unavailable` if the cluster doesn't reply in time.
     pub fn list(self) -> Listing<Lease> {
         let connection = self.client.connection.clone();
-        Listing::whole(async move { Ok(connection.leases().await?.into_iter().map(Lease::decode).collect()) })
+        Listing::whole(async move {
+            Ok(connection
+                .leases()
+                .await?
+                .into_iter()
+                .map(Lease::decode)
+                .collect())
+        })
     }
 }

@@ -93,8 +93,8 @@ use std::time::Duration;
 
 pub use builder::ClientBuilder;
 pub use changes::{
-    ChangeEvent, ChangeStream, Consumer, ConsumerStatus, Delivery, NamedConsumers, Oversized, Since,
-    SubscribeOptions,
+    ChangeEvent, ChangeStream, Consumer, ConsumerStatus, Delivery, NamedConsumers, Oversized,
+    Since, SubscribeOptions,
 };
 pub use cluster::{ClusterInfo, NodeCondition, NodeInfo, ShardInfo};
 pub use index::{
@@ -111,17 +111,20 @@ pub use kvorum_changelog::{Cursor, CursorState};
 pub use kvorum_load_balancer::{HedgeAfter, ReadPolicy};
 pub use kvorum_types::json::{JsonNumber, JsonObject, JsonValue};
 pub use kvorum_types::{
-    BatchResult, BeforeImage, Change, Changes, Conflict, ConflictReason, DuplicateValue, Expect, Expiry,
-    ReadAt, ReadInfo, ReadLevel, Record, ReplacedVersion, ReplicaRole, Timestamp,
+    BatchResult, BeforeImage, Change, Changes, Conflict, ConflictReason, DuplicateValue, Expect,
+    Expiry, ReadAt, ReadInfo, ReadLevel, Record, ReplacedVersion, ReplicaRole, Timestamp,
 };
 pub use lease::{Lease, Leases};
 pub use listing::Listing;
-pub use projection::{Projection, ProjectionBuilder, ProjectionHandle, ProjectionStatus, clear_prefix};
+pub use projection::{
+    Projection, ProjectionBuilder, ProjectionHandle, ProjectionStatus, clear_prefix,
+};
 
 pub use saga::countermeasures;
 pub use saga::{
-    SagaFilter, SagaHistoryEntry, SagaQueue, SagaSchedule, SagaScheduleStatus, SagaStart, SagaStarted,
-    SagaStepView, SagaTask, SagaTaskView, SagaView, SagaWorker, Sagas, StepResolution, Task, WorkerStats,
+    SagaFilter, SagaHistoryEntry, SagaQueue, SagaSchedule, SagaScheduleStatus, SagaStart,
+    SagaStarted, SagaStepView, SagaTask, SagaTaskView, SagaView, SagaWorker, Sagas, StepResolution,
+    Task, WorkerStats,
 };
 pub use table::{Table, TableClient, TableScan, TableTxn, TypedRecord};
 pub use transact::{CommitResult, Priority, TransactionBuilder, Txn, TxnScan};
@@ -199,19 +202,28 @@ impl Client {
     /// Returns a client whose calls fail if they take longer than `deadline`. The maximum is five minutes.
     /// With a deadline of zero, every call fails before anything is sent.
     pub fn with_deadline(&self, deadline: Duration) -> Self {
-        Self { connection: self.connection.with_deadline(deadline) }
+        Self {
+            connection: self.connection.with_deadline(deadline),
+        }
     }
 
     /// Returns a client whose calls must all finish by `moment`. Calls that begin later fail before anything
     /// is sent.
     pub fn with_deadline_at(&self, moment: std::time::Instant) -> Self {
-        Self { connection: self.connection.with_deadline_at(moment) }
+        Self {
+            connection: self.connection.with_deadline_at(moment),
+        }
     }
 
     /// Returns a client that uses `policy` to choose the replicas that serve its reads. The policy affects
     /// latency and load, never consistency.
     pub fn with_read_policy(&self, policy: ReadPolicy) -> Self {
-        Self { connection: Connection { policy, ..self.connection.clone() } }
+        Self {
+            connection: Connection {
+                policy,
+                ..self.connection.clone()
+            },
+        }
     }
 
     /// Returns the protocol-level connection, for kvorum's own crates.

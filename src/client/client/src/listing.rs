@@ -33,7 +33,9 @@ impl<T: Send + 'static> Listing<T> {
             }
         });
         let items = pages.map_ok(|page| stream::iter(page.into_iter().map(Ok::<T, Error>)));
-        Self { items: items.try_flatten().boxed() }
+        Self {
+            items: items.try_flatten().boxed(),
+        }
     }
 
     /// Creates a list that is read with one call.
@@ -75,6 +77,9 @@ mod tests {
             }
         });
         let items: Vec<Result<u8>> = listing.take(10).collect().await;
-        assert_eq!(items, [Ok(1), Ok(2), Ok(3), Err(Error::unavailable("down"))]);
+        assert_eq!(
+            items,
+            [Ok(1), Ok(2), Ok(3), Err(Error::unavailable("down"))]
+        );
     }
 }

@@ -35,7 +35,10 @@ impl WorkflowAction {
             payloads: Vec::new(),
             what: Some(what),
         };
-        Self { operation, validity: Ok(()) }
+        Self {
+            operation,
+            validity: Ok(()),
+        }
     }
 
     pub(crate) fn into_operation(self) -> Result<v1::WorkflowOperation> {
@@ -64,7 +67,11 @@ impl WorkflowAction {
         let options = options.into();
         Self::new(
             workflow_id.into(),
-            What::Start(v1::WorkflowStartOptions { workflow_type, task_queue, options }),
+            What::Start(v1::WorkflowStartOptions {
+                workflow_type,
+                task_queue,
+                options,
+            }),
         )
     }
 
@@ -76,7 +83,10 @@ impl WorkflowAction {
     /// Completes an activity. The commit fails with `Denied` if the attempt with this token is no longer running. So at
     /// most one transaction is committed for an activity, however often it is attempted.
     pub fn complete_activity(workflow_id: impl Into<String>, task_token: impl Into<Bytes>) -> Self {
-        Self::new(workflow_id.into(), What::CompleteActivity(task_token.into()))
+        Self::new(
+            workflow_id.into(),
+            What::CompleteActivity(task_token.into()),
+        )
     }
 
     /// Sets the namespace of the workflow. The default is `default`.
@@ -90,7 +100,10 @@ impl WorkflowAction {
     pub fn arg<T: Serialize + ?Sized>(self, value: &T) -> Self {
         match to_json(value) {
             Ok(json) => self.payload("json/plain", json),
-            Err(error) => Self { validity: Err(error), ..self },
+            Err(error) => Self {
+                validity: Err(error),
+                ..self
+            },
         }
     }
 
@@ -102,7 +115,10 @@ impl WorkflowAction {
 
     /// Adds an argument or a result in one of Temporal's encodings, such as `binary/plain`.
     pub fn payload(mut self, encoding: impl Into<String>, data: impl Into<Bytes>) -> Self {
-        self.operation.payloads.push(v1::WorkflowPayload { encoding: encoding.into(), data: data.into() });
+        self.operation.payloads.push(v1::WorkflowPayload {
+            encoding: encoding.into(),
+            data: data.into(),
+        });
         self
     }
 }
@@ -113,10 +129,22 @@ mod tests {
 
     #[test]
     fn arguments_are_serialized_and_a_failure_is_kept() {
-        let signal = WorkflowAction::signal("order", "paid").arg("a").arg(&[1, 2]);
+        let signal = WorkflowAction::signal("order", "paid")
+            .arg("a")
+            .arg(&[1, 2]);
         let payloads = signal.clone().into_operation().expect("valid").payloads;
-        assert_eq!(payloads.into_iter().map(|payload| payload.data).collect::<Vec<_>>(), ["\"a\"", "[1,2]"]);
+        assert_eq!(
+            payloads
+                .into_iter()
+                .map(|payload| payload.data)
+                .collect::<Vec<_>>(),
+            ["\"a\"", "[1,2]"]
+        );
         let tuple_keys = std::collections::BTreeMap::from([((1, 2), 3)]);
-        signal.arg(&tuple_keys).arg(&1).into_operation().expect_err("JSON has only string keys");
+        signal
+            .arg(&tuple_keys)
+            .arg(&1)
+            .into_operation()
+            .expect_err("JSON has only string keys");
     }
 }

@@ -9,7 +9,9 @@ use kvorum_routing::wrong_port::{explain, is_http1, reply_to_http1};
 /// Starts a server that replies to HTTP/1 requests with `status`, and closes all other connections.
 /// Returns its address.
 async fn http_port(status: &'static str) -> String {
-    let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.expect("a free port");
+    let listener = tokio::net::TcpListener::bind("127.0.0.1:0")
+        .await
+        .expect("a free port");
     let addr = listener.local_addr().expect("bound").to_string();
     tokio::spawn(async move {
         while let Ok((mut stream, _)) = listener.accept().await {
@@ -29,14 +31,36 @@ async fn http_port(status: &'static str) -> String {
 #[tokio::test]
 async fn connecting_to_the_http_port_fails_with_an_explanation() {
     let addr = http_port("404 Not Found").await;
-    let error = Client::connect([addr.clone()]).await.expect_err("the wrong port");
+    let error = Client::connect([addr.clone()])
+        .await
+        .expect_err("the wrong port");
     assert_eq!(error.kind, ErrorKind::Invalid, "{error}");
-    assert!(error.message.contains(&format!("the port at {addr} speaks HTTP, not gRPC")), "{error}");
+    assert!(
+        error
+            .message
+            .contains(&format!("the port at {addr} speaks HTTP, not gRPC")),
+        "{error}"
+    );
     let not_found = Error::invalid("grpc-status header missing, mapped from HTTP status code 404");
-    assert!(explain(&addr, not_found).await.message.contains("speaks HTTP, not gRPC"));
+    assert!(
+        explain(&addr, not_found)
+            .await
+            .message
+            .contains("speaks HTTP, not gRPC")
+    );
     let cluster = FakeCluster::start().await;
-    let client = Client::connect([addr.clone(), cluster.addr(1)]).await.expect("another endpoint is right");
-    assert_eq!(client.cluster().health(&addr).await.expect_err("the wrong port").kind, ErrorKind::Invalid);
+    let client = Client::connect([addr.clone(), cluster.addr(1)])
+        .await
+        .expect("another endpoint is right");
+    assert_eq!(
+        client
+            .cluster()
+            .health(&addr)
+            .await
+            .expect_err("the wrong port")
+            .kind,
+        ErrorKind::Invalid
+    );
 }
 
 async fn speaks_http1(addr: &str) -> bool {

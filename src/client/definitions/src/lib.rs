@@ -12,5 +12,8 @@ use kvorum_types::Error;
 
 /// Returns the error for a text that is none of the names of an enum.
 fn unknown_name(what: &str, text: &str, names: &[&str]) -> Error {
-    Error::invalid(format!("unknown {what} {text:?}: use one of {}", names.join(", ")))
+    Error::invalid(format!(
+        "unknown {what} {text:?}: use one of {}",
+        names.join(", ")
+    ))
 }

@@ -21,7 +21,11 @@ impl Balancer {
         let mut text = selection.to_string();
         for candidate in candidates {
             text += "\n  ";
-            text += &describe(candidate, self.nodes.get(&candidate.node).unwrap_or(&unknown), now_us);
+            text += &describe(
+                candidate,
+                self.nodes.get(&candidate.node).unwrap_or(&unknown),
+                now_us,
+            );
         }
         text
     }
@@ -32,8 +36,13 @@ fn describe(candidate: &Candidate, node: &NodeStats, now_us: u64) -> String {
         "node {}{}{}: {}, reads in flight: {} ({} from this client)",
         candidate.node,
         if candidate.is_leader { ", leader" } else { "" },
-        if candidate.is_same_zone { ", same zone" } else { "" },
-        node.latency_us(now_us).map_or("latency unknown".into(), |latency_us| ms(latency_us as u64)),
+        if candidate.is_same_zone {
+            ", same zone"
+        } else {
+            ""
+        },
+        node.latency_us(now_us)
+            .map_or("latency unknown".into(), |latency_us| ms(latency_us as u64)),
         node.decayed_queue(now_us).round(),
         node.in_flight
     );
@@ -47,9 +56,19 @@ fn describe(candidate: &Candidate, node: &NodeStats, now_us: u64) -> String {
         line += &format!(", avoided for {}", ms(node.avoided_until_us() - now_us));
     }
     if node.is_reported_slow(now_us) {
-        line += &format!(", reported as slow for another {}", ms(node.reported_slow_until_us - now_us));
+        line += &format!(
+            ", reported as slow for another {}",
+            ms(node.reported_slow_until_us - now_us)
+        );
     }
-    if let Some(Ejection { cause, since_us, good_probes, needed_probes, .. }) = node.ejected {
+    if let Some(Ejection {
+        cause,
+        since_us,
+        good_probes,
+        needed_probes,
+        ..
+    }) = node.ejected
+    {
         line += &format!(
             "; ejected {} ago because {cause}; readmitted after {needed_probes} good probes, {good_probes} so far",
             ms(now_us.saturating_sub(since_us))
@@ -66,11 +85,23 @@ impl fmt::Display for EjectionCause {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Failures(kind) => write!(f, "too many reads failed, the last one because {kind}"),
-            Self::Slow { latency_us, bound_us } => {
-                write!(f, "its latency of {} exceeded {}", ms(*latency_us), ms(*bound_us))
+            Self::Slow {
+                latency_us,
+                bound_us,
+            } => {
+                write!(
+                    f,
+                    "its latency of {} exceeded {}",
+                    ms(*latency_us),
+                    ms(*bound_us)
+                )
             }
             Self::Silent { waited_us } => {
-                write!(f, "it did not reply for {} while other nodes did", ms(*waited_us))
+                write!(
+                    f,
+                    "it did not reply for {} while other nodes did",
+                    ms(*waited_us)
+                )
             }
         }
     }
@@ -78,21 +109,35 @@ impl fmt::Display for EjectionCause {
 
 impl fmt::Display for Selection {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Self { node, probe, pool, rule } = *self;
+        let Self {
+            node,
+            probe,
+            pool,
+            rule,
+        } = *self;
         match rule {
             SelectionRule::OnlyCandidate if pool == CandidatePool::Leader => {
                 write!(f, "node {node}: the leader of the shard")?
             }
             SelectionRule::OnlyCandidate => write!(f, "node {node}: the only one of {pool}")?,
             SelectionRule::Random { other } => {
-                write!(f, "node {node}: chosen at random from {pool}; node {other} is not clearly better")?;
+                write!(
+                    f,
+                    "node {node}: chosen at random from {pool}; node {other} is not clearly better"
+                )?;
             }
             SelectionRule::Better { than, by } => {
-                write!(f, "node {node}: chosen from {pool}, because node {than} {by}")?;
+                write!(
+                    f,
+                    "node {node}: chosen from {pool}, because node {than} {by}"
+                )?;
             }
         }
         if let Some(probe) = probe {
-            write!(f, "; node {probe} gets a copy as a probe, because it was ejected")?;
+            write!(
+                f,
+                "; node {probe} gets a copy as a probe, because it was ejected"
+            )?;
         }
         Ok(())
     }

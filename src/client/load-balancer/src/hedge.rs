@@ -46,7 +46,14 @@ pub struct HedgeBudget {
 
 impl HedgeBudget {
     pub fn new(after: HedgeAfter, budget_percent: u32) -> Self {
-        Self { after, budget_percent, credit_percent: 0, counts: vec![0; BUCKETS], total: 0, auto_us: None }
+        Self {
+            after,
+            budget_percent,
+            credit_percent: 0,
+            counts: vec![0; BUCKETS],
+            total: 0,
+            auto_us: None,
+        }
     }
 
     /// Adds the credit that one read earns. This credit pays for hedged reads.
@@ -86,7 +93,9 @@ impl HedgeBudget {
 
     /// Spends the credit for one hedged read. Returns `false` if there is not enough credit.
     pub fn try_spend(&mut self) -> bool {
-        let Some(left) = self.credit_percent.checked_sub(100) else { return false };
+        let Some(left) = self.credit_percent.checked_sub(100) else {
+            return false;
+        };
         self.credit_percent = left;
         true
     }
@@ -108,7 +117,9 @@ fn bucket(latency_us: u64) -> usize {
     let latency_us = latency_us.max(BUCKETS_PER_OCTAVE);
     let octave = u64::from(latency_us.ilog2());
     let step = (latency_us >> (octave - 2)) - BUCKETS_PER_OCTAVE;
-    usize::try_from((octave - 2) * BUCKETS_PER_OCTAVE + step).unwrap_or(BUCKETS).min(BUCKETS - 1)
+    usize::try_from((octave - 2) * BUCKETS_PER_OCTAVE + step)
+        .unwrap_or(BUCKETS)
+        .min(BUCKETS - 1)
 }
 
 /// Returns the latency at the upper end of a histogram bucket.
@@ -140,8 +151,14 @@ mod tests {
         for latency_us in (0..2000).chain([1 << 20, 123_456_789]) {
             let bucket = bucket(latency_us);
             assert!(latency_us < upper_us(bucket), "{latency_us}");
-            assert!(bucket == 0 || latency_us >= upper_us(bucket - 1), "{latency_us}");
-            assert!(upper_us(bucket) <= latency_us.max(BUCKETS_PER_OCTAVE) * 5 / 4 + 1, "{latency_us}");
+            assert!(
+                bucket == 0 || latency_us >= upper_us(bucket - 1),
+                "{latency_us}"
+            );
+            assert!(
+                upper_us(bucket) <= latency_us.max(BUCKETS_PER_OCTAVE) * 5 / 4 + 1,
+                "{latency_us}"
+            );
         }
         assert_eq!(bucket(u64::MAX), BUCKETS - 1);
     }

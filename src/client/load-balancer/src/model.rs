@@ -112,9 +112,15 @@ impl SimServer {
     /// next pause.
     fn next_pause(&self, at_us: u64) -> (u64, u64) {
         let next = self.stalls.partition_point(|stall| stall.1 <= at_us);
-        let mut span = self.stalls.get(next).copied().unwrap_or((u64::MAX, u64::MAX));
+        let mut span = self
+            .stalls
+            .get(next)
+            .copied()
+            .unwrap_or((u64::MAX, u64::MAX));
         for disruption in &self.disruptions {
-            let DisruptionKind::Paused(pause_us) = disruption.kind else { continue };
+            let DisruptionKind::Paused(pause_us) = disruption.kind else {
+                continue;
+            };
             let mut start_us = at_us - at_us % (100 * MS);
             if start_us + pause_us <= at_us {
                 start_us += 100 * MS;
@@ -144,8 +150,13 @@ impl SimServer {
     fn accept(&mut self, now_us: u64, random: &mut SimRng) -> u64 {
         self.in_flight += 1;
         let work_us = self.service_us / 2 + random.next() % self.service_us;
-        let (worker, free_us) =
-            self.workers.iter().copied().enumerate().min_by_key(|(_, free_us)| *free_us).expect("workers");
+        let (worker, free_us) = self
+            .workers
+            .iter()
+            .copied()
+            .enumerate()
+            .min_by_key(|(_, free_us)| *free_us)
+            .expect("workers");
         let done_us = self.work(free_us.max(now_us + self.index_us), work_us);
         self.workers[worker] = done_us;
         done_us
@@ -220,7 +231,11 @@ impl ReadSimConfig {
     pub(super) fn new(clients: usize, load: ReadLoad, seconds: u64) -> Self {
         Self {
             seed: 1,
-            servers: vec![SimServer::new(true), SimServer::new(false), SimServer::new(false)],
+            servers: vec![
+                SimServer::new(true),
+                SimServer::new(false),
+                SimServer::new(false),
+            ],
             clients,
             load,
             policy: ReadPolicy::Balanced,
@@ -241,7 +256,11 @@ impl ReadSimConfig {
     ) -> Self {
         let from_us = seconds.start * SECOND;
         let to_us = seconds.end * SECOND;
-        self.servers[server].disruptions.push(Disruption { from_us, to_us, kind });
+        self.servers[server].disruptions.push(Disruption {
+            from_us,
+            to_us,
+            kind,
+        });
         self
     }
 
@@ -272,7 +291,9 @@ pub(super) struct ReadSimReport {
 impl ReadSimReport {
     fn sums(&self, of: &[Vec<u32>], seconds: std::ops::Range<u64>) -> Vec<f64> {
         let slots = &of[seconds.start as usize * 100..seconds.end as usize * 100];
-        (0..self.servers).map(|server| slots.iter().map(|slot| f64::from(slot[server])).sum()).collect()
+        (0..self.servers)
+            .map(|server| slots.iter().map(|slot| f64::from(slot[server])).sum())
+            .collect()
     }
 
     /// Returns each server's share of the reads in percent. Probes are included.
@@ -348,14 +369,22 @@ impl ReadSimulation {
             server.stall(
                 config.stalls_us,
                 end_us,
-                if config.stalls_together { &mut own } else { &mut random },
+                if config.stalls_together {
+                    &mut own
+                } else {
+                    &mut random
+                },
             );
         }
-        let candidates = config.servers.iter().enumerate().map(|(index, server)| Candidate {
-            node: node(index),
-            is_leader: server.is_leader,
-            is_same_zone: server.is_same_zone,
-        });
+        let candidates = config
+            .servers
+            .iter()
+            .enumerate()
+            .map(|(index, server)| Candidate {
+                node: node(index),
+                is_leader: server.is_leader,
+                is_same_zone: server.is_same_zone,
+            });
         let count = config.servers.len();
         let seconds = config.seconds as usize;
         let report = ReadSimReport {
@@ -424,10 +453,18 @@ impl ReadSimulation {
 
     fn ejected(&self) -> Vec<usize> {
         let is_ejected = |balancer: &&Balancer, server| {
-            balancer.nodes.get(&node(server)).is_some_and(|node| node.ejected.is_some())
+            balancer
+                .nodes
+                .get(&node(server))
+                .is_some_and(|node| node.ejected.is_some())
         };
         (0..self.config.servers.len())
-            .map(|server| self.balancers.iter().filter(|balancer| is_ejected(balancer, server)).count())
+            .map(|server| {
+                self.balancers
+                    .iter()
+                    .filter(|balancer| is_ejected(balancer, server))
+                    .count()
+            })
             .collect()
     }
 
@@ -440,19 +477,32 @@ impl ReadSimulation {
                 }
                 let begun_us = now_us;
                 let tried = Vec::new();
-                let read = SimRead { client, server: 0, begun_us, sent_us: now_us, tried, is_probe: false };
+                let read = SimRead {
+                    client,
+                    server: 0,
+                    begun_us,
+                    sent_us: now_us,
+                    tried,
+                    is_probe: false,
+                };
                 self.send(now_us, read);
             }
             SimEvent::Retry(read) => self.send(now_us, read),
             SimEvent::Arrive(read) => self.arrive(now_us, read),
             SimEvent::Done(read) => {
                 let server = &mut self.config.servers[read.server];
-                let load = if self.config.hints { server.in_flight as u32 } else { 0 };
+                let load = if self.config.hints {
+                    server.in_flight as u32
+                } else {
+                    0
+                };
                 server.in_flight -= 1;
                 let reply_us = now_us + server.rtt_us / 2;
                 self.at(reply_us, SimEvent::Reply(read, Ok(load)));
             }
-            SimEvent::Reply(read, result) if read.is_probe => self.probe_ended(now_us, &read, result),
+            SimEvent::Reply(read, result) if read.is_probe => {
+                self.probe_ended(now_us, &read, result)
+            }
             SimEvent::Reply(read, result) => self.replied(now_us, read, result),
         }
     }
@@ -462,18 +512,30 @@ impl ReadSimulation {
         let variant = self.config.variant;
         let balancer = &mut self.balancers[read.client];
         if variant == BalancerVariant::NoEjection {
-            balancer.nodes.values_mut().for_each(|node| node.ejected = None);
+            balancer
+                .nodes
+                .values_mut()
+                .for_each(|node| node.ejected = None);
         }
         let selection = balancer
-            .choose(self.config.policy, &self.candidates, &read.tried, now_us, random)
+            .choose(
+                self.config.policy,
+                &self.candidates,
+                &read.tried,
+                now_us,
+                random,
+            )
             .expect("there are candidates");
         let mut chosen = selection.node;
         let mut probe = selection.probe;
         match variant {
             BalancerVariant::LowestLatency => {
-                let latency = |node: NodeId| balancer.nodes[&node].latency_us(now_us).unwrap_or(0.0);
+                let latency =
+                    |node: NodeId| balancer.nodes[&node].latency_us(now_us).unwrap_or(0.0);
                 let best = self.candidates.iter().map(|candidate| candidate.node);
-                chosen = best.min_by(|a, b| latency(*a).total_cmp(&latency(*b))).expect("candidates");
+                chosen = best
+                    .min_by(|a, b| latency(*a).total_cmp(&latency(*b)))
+                    .expect("candidates");
             }
             BalancerVariant::Random => {
                 chosen = self.candidates[random as usize % self.candidates.len()].node;
@@ -489,7 +551,11 @@ impl ReadSimulation {
         read.server = chosen.0 as usize - 1;
         read.sent_us = now_us;
         if let Some(probe) = probe {
-            let copy = SimRead { server: probe.0 as usize - 1, is_probe: true, ..read.clone() };
+            let copy = SimRead {
+                server: probe.0 as usize - 1,
+                is_probe: true,
+                ..read.clone()
+            };
             self.dispatch(now_us, copy);
         }
         self.dispatch(now_us, read);
@@ -503,7 +569,10 @@ impl ReadSimulation {
     fn arrive(&mut self, now_us: u64, read: SimRead) {
         let slot = (now_us / (10 * MS)) as usize;
         let count = |slots: &mut Vec<Vec<u32>>| {
-            slots.get_mut(slot).into_iter().for_each(|slot| slot[read.server] += 1);
+            slots
+                .get_mut(slot)
+                .into_iter()
+                .for_each(|slot| slot[read.server] += 1);
         };
         count(&mut self.report.arrived);
         if !read.is_probe {
@@ -512,12 +581,18 @@ impl ReadSimulation {
         let server = &mut self.config.servers[read.server];
         let failure = match server.disruption(now_us) {
             Some(DisruptionKind::Failing(kind)) => Some(kind),
-            Some(DisruptionKind::Limited(most)) if server.in_flight >= most => Some(ReadFailure::Overloaded),
+            Some(DisruptionKind::Limited(most)) if server.in_flight >= most => {
+                Some(ReadFailure::Overloaded)
+            }
             _ => None,
         };
         match failure {
             Some(kind) => {
-                let wait_us = if kind == ReadFailure::NoReply { SECOND } else { server.rtt_us / 2 };
+                let wait_us = if kind == ReadFailure::NoReply {
+                    SECOND
+                } else {
+                    server.rtt_us / 2
+                };
                 self.at(now_us + wait_us, SimEvent::Reply(read, Err(kind)));
             }
             None => {
@@ -529,7 +604,10 @@ impl ReadSimulation {
 
     fn probe_ended(&mut self, now_us: u64, read: &SimRead, result: Result<u32, ReadFailure>) {
         let outcome = match result {
-            Ok(load) => ReadOutcome::Answered { latency_us: Some(now_us - read.sent_us), load },
+            Ok(load) => ReadOutcome::Answered {
+                latency_us: Some(now_us - read.sent_us),
+                load,
+            },
             Err(kind) => ReadOutcome::Failed(kind),
         };
         self.balancers[read.client].probe_ended(node(read.server), now_us, outcome);
@@ -543,7 +621,10 @@ impl ReadSimulation {
                 balancer.read_ended(
                     node(read.server),
                     now_us,
-                    ReadOutcome::Answered { latency_us: Some(now_us - read.sent_us), load },
+                    ReadOutcome::Answered {
+                        latency_us: Some(now_us - read.sent_us),
+                        load,
+                    },
                 );
                 // The reply contains the list of slow nodes from the time when the server sent the reply.
                 let server = &self.config.servers[read.server];
@@ -569,7 +650,10 @@ impl ReadSimulation {
                 if all {
                     read.tried.clear();
                 }
-                self.at(now_us + if all { 20 * MS } else { 0 }, SimEvent::Retry(read));
+                self.at(
+                    now_us + if all { 20 * MS } else { 0 },
+                    SimEvent::Retry(read),
+                );
             }
         }
     }

@@ -72,8 +72,11 @@ fn stalls(server: &SimServer, until_us: u64) -> Vec<(u64, u64)> {
 /// Returns the share of the last two seconds during which a server was paused, in thousandths.
 fn permille(stalls: &[(u64, u64)], now_us: u64) -> u64 {
     let first = stalls.partition_point(|stall| stall.0 + WINDOW_US < now_us);
-    let paused_us: u64 =
-        stalls[first..].iter().take_while(|stall| stall.0 <= now_us).map(|stall| stall.1).sum();
+    let paused_us: u64 = stalls[first..]
+        .iter()
+        .take_while(|stall| stall.0 <= now_us)
+        .map(|stall| stall.1)
+        .sum();
     paused_us.min(WINDOW_US) * 1_000 / WINDOW_US
 }
 
@@ -87,7 +90,12 @@ fn gossip(servers: &[SimServer], stalls: &[Vec<(u64, u64)>], until_us: u64) -> V
             let permille = permille(&stalls[from], sent_us);
             for (to, other) in servers.iter().enumerate().filter(|(to, _)| *to != from) {
                 let at_us = other.work(sent_us + server.rtt_us / 2 + LAG_US, 0);
-                messages.push(GossipMessage { at_us, from, to, permille });
+                messages.push(GossipMessage {
+                    at_us,
+                    from,
+                    to,
+                    permille,
+                });
             }
             due_us = sent_us + REPORT_INTERVAL_US;
         }
@@ -98,7 +106,10 @@ fn gossip(servers: &[SimServer], stalls: &[Vec<(u64, u64)>], until_us: u64) -> V
 
 /// Computes the nodes that each server reports as slow, from the start to the time `until_us`.
 pub(super) fn lists(servers: &[SimServer], until_us: u64) -> Vec<SlowNodeLists> {
-    let stalls: Vec<_> = servers.iter().map(|server| stalls(server, until_us)).collect();
+    let stalls: Vec<_> = servers
+        .iter()
+        .map(|server| stalls(server, until_us))
+        .collect();
     let mut known = vec![vec![0; servers.len()]; servers.len()];
     let mut lists: Vec<SlowNodeLists> = servers.iter().map(|_| SlowNodeLists(Vec::new())).collect();
     for report in gossip(servers, &stalls, until_us) {
@@ -116,7 +127,10 @@ pub(super) fn lists(servers: &[SimServer], until_us: u64) -> Vec<SlowNodeLists> 
 fn slow_among(known: &[u64]) -> Vec<NodeId> {
     let best = known.iter().copied().min().unwrap_or(0);
     let is_slow = |permille: &u64| *permille > SLOW_PERMILLE && best <= permille / MIN_FACTOR;
-    (0..known.len()).filter(|server| is_slow(&known[*server])).map(node).collect()
+    (0..known.len())
+        .filter(|server| is_slow(&known[*server]))
+        .map(node)
+        .collect()
 }
 
 #[cfg(test)]
@@ -127,8 +141,11 @@ mod tests {
     /// Returns three servers with random pauses. The second server is also paused for half of the time from
     /// second 8 to second 20.
     fn servers(seed: u64, stalls_us: u64) -> Vec<SimServer> {
-        let config =
-            ReadSimConfig::new(1, ReadLoad::Closed(1), 30).disrupt(1, 8..20, DisruptionKind::Paused(50 * MS));
+        let config = ReadSimConfig::new(1, ReadLoad::Closed(1), 30).disrupt(
+            1,
+            8..20,
+            DisruptionKind::Paused(50 * MS),
+        );
         let mut servers = config.servers;
         let mut random = SimRng(seed);
         for server in &mut servers {
@@ -140,7 +157,10 @@ mod tests {
     #[test]
     fn paused_servers_are_reported_as_slow_after_two_seconds_and_others_never() {
         for (seed, stalls_us) in (1..=12).flat_map(|seed| [(seed, SECOND), (seed, SECOND / 5)]) {
-            for (server, list) in lists(&servers(seed, stalls_us), 30 * SECOND).into_iter().enumerate() {
+            for (server, list) in lists(&servers(seed, stalls_us), 30 * SECOND)
+                .into_iter()
+                .enumerate()
+            {
                 let changes = list.0;
                 let nodes: Vec<_> = changes.iter().map(|(_, slow)| slow.clone()).collect();
                 assert_eq!(nodes, [vec![node(1)], vec![]], "{seed}");
@@ -149,7 +169,10 @@ mod tests {
                 let lag_us = if server == 1 { 0 } else { LAG_US };
                 for (time_us, begun_us) in [(from_us, 8 * SECOND), (to_us, 20 * SECOND)] {
                     let after_us = time_us - begun_us - lag_us;
-                    assert!((700 * MS..1_500 * MS).contains(&after_us), "{seed}, {server}: {after_us}");
+                    assert!(
+                        (700 * MS..1_500 * MS).contains(&after_us),
+                        "{seed}, {server}: {after_us}"
+                    );
                 }
             }
         }
@@ -162,7 +185,10 @@ mod tests {
         for server in &mut servers {
             server.disruptions = disruptions.clone();
         }
-        let listed: Vec<_> = lists(&servers, 30 * SECOND).into_iter().flat_map(|list| list.0).collect();
+        let listed: Vec<_> = lists(&servers, 30 * SECOND)
+            .into_iter()
+            .flat_map(|list| list.0)
+            .collect();
         assert!(listed.iter().all(|(_, slow)| slow.len() < 3), "{listed:?}");
     }
 }

@@ -25,7 +25,9 @@
 use std::ops::Range;
 
 use super::ReadFailure;
-use super::model::{BalancerVariant, DisruptionKind, MS, ReadLoad, ReadSimConfig, ReadSimReport, SECOND};
+use super::model::{
+    BalancerVariant, DisruptionKind, MS, ReadLoad, ReadSimConfig, ReadSimReport, SECOND,
+};
 use super::policy::ReadPolicy;
 
 /// The share of the reads that each healthy replica must get, in percent.
@@ -71,9 +73,10 @@ fn check(condition: bool, what: impl FnOnce() -> String) -> CheckResult {
 fn check_even_shares(report: &ReadSimReport, seconds: Range<u64>) -> CheckResult {
     for second in seconds {
         let shares = report.shares(second..second + 1);
-        check(shares.iter().all(|share| HEALTHY_SHARE.contains(share)), || {
-            format!("second {second}: {shares:.1?}")
-        })?;
+        check(
+            shares.iter().all(|share| HEALTHY_SHARE.contains(share)),
+            || format!("second {second}: {shares:.1?}"),
+        )?;
     }
     Ok(())
 }
@@ -102,7 +105,10 @@ fn check_bad_replica(
     for second in disruption.start + SETTLED_S..disruption.end {
         let shares = report.shares(second..second + 1);
         check(shares[1] < BAD_SHARE, || {
-            format!("second {second}: the bad replica has {:.1} % of the reads", shares[1])
+            format!(
+                "second {second}: the bad replica has {:.1} % of the reads",
+                shares[1]
+            )
         })?;
         let most = shares.iter().copied().fold(0.0, f64::max);
         check(most < 60.0, || format!("second {second}: {shares:.1?}"))?;
@@ -111,14 +117,22 @@ fn check_bad_replica(
     // value.
     let while_bad = report.percentile_us(99, disruption.start + SETTLED_S..disruption.end);
     let usual = baseline.percentile_us(99, 2..disruption.end);
-    check(while_bad <= 2 * usual, || format!("p99 {while_bad} us with a bad replica, {usual} us otherwise"))?;
+    check(while_bad <= 2 * usual, || {
+        format!("p99 {while_bad} us with a bad replica, {usual} us otherwise")
+    })?;
     let recovered = disruption.end + SETTLED_S..disruption.end + SETTLED_S + OBSERVED_S;
     let [usual, p99] = [baseline, report].map(|report| report.percentile_us(99, recovered.clone()));
-    check(p99 <= 2 * usual, || format!("p99 {p99} us after the recovery, {usual} us otherwise"))?;
+    check(p99 <= 2 * usual, || {
+        format!("p99 {p99} us after the recovery, {usual} us otherwise")
+    })?;
     let peak = report.peak_share(1, disruption.end..recovered.end);
-    check(peak < HEALTHY_SHARE.end, || format!("peak share after the recovery: {peak:.1} %"))?;
+    check(peak < HEALTHY_SHARE.end, || {
+        format!("peak share after the recovery: {peak:.1} %")
+    })?;
     let [usual, most] = [baseline, report].map(|report| report.most_in_10_ms(1..recovered.end));
-    check(most <= 2 * usual, || format!("at most {most} reads in 10 ms, {usual} if no replica is bad"))?;
+    check(most <= 2 * usual, || {
+        format!("at most {most} reads in 10 ms, {usual} if no replica is bad")
+    })?;
     check_even_shares(report, recovered)
 }
 
@@ -129,9 +143,14 @@ fn healthy(
     together: bool,
 ) -> ReadSimReport {
     let stalls_us = 200 * MS;
-    ReadSimConfig { hints, stalls_us, stalls_together: together, ..ReadSimConfig::new(clients, load, 15) }
-        .variant(variant)
-        .run()
+    ReadSimConfig {
+        hints,
+        stalls_us,
+        stalls_together: together,
+        ..ReadSimConfig::new(clients, load, 15)
+    }
+    .variant(variant)
+    .run()
 }
 
 /// Returns the seconds in which replica 1 is slow. This period is longer if there are few reads, so that the
@@ -152,9 +171,20 @@ fn run_with_slow_replica(
 ) -> [ReadSimReport; 2] {
     let disruption = disruption(load);
     let seconds = disruption.end + SETTLED_S + OBSERVED_S;
-    let config =
-        || ReadSimConfig { stalls_us, seed, ..ReadSimConfig::new(load.0, load.1, seconds) }.variant(variant);
-    [config().disrupt(1, disruption, DisruptionKind::Paused(50 * MS)).run(), config().run()]
+    let config = || {
+        ReadSimConfig {
+            stalls_us,
+            seed,
+            ..ReadSimConfig::new(load.0, load.1, seconds)
+        }
+        .variant(variant)
+    };
+    [
+        config()
+            .disrupt(1, disruption, DisruptionKind::Paused(50 * MS))
+            .run(),
+        config().run(),
+    ]
 }
 
 fn check_slow_replica(
@@ -169,12 +199,17 @@ fn check_slow_replica(
     // yet that the replica is slow, because they have received no reply since it was reported.
     let users = report.user_shares(disruption.start + SETTLED_S..disruption.end)[1];
     let result = check_bad_replica(&report, &baseline, disruption);
-    result.and_then(|()| check(users < 1.0, || format!("without probes, the slow replica has {users:.2} %")))
+    result.and_then(|()| {
+        check(users < 1.0, || {
+            format!("without probes, the slow replica has {users:.2} %")
+        })
+    })
 }
 
 fn test_all(variant: BalancerVariant, loads: &[(usize, ReadLoad)], scenarios: &[(u64, u64)]) {
-    for (load, scenario) in
-        loads.iter().flat_map(|load| scenarios.iter().map(move |scenario| (*load, *scenario)))
+    for (load, scenario) in loads
+        .iter()
+        .flat_map(|load| scenarios.iter().map(move |scenario| (*load, *scenario)))
     {
         check_slow_replica(variant, load, scenario)
             .unwrap_or_else(|wrong| panic!("{load:?} {scenario:?}: {wrong}"));
@@ -184,17 +219,24 @@ fn test_all(variant: BalancerVariant, loads: &[(usize, ReadLoad)], scenarios: &[
 #[test]
 #[ignore = "slow: run scripts/test --full"]
 fn healthy_replicas_share_the_load_evenly_in_every_second() {
-    for (load, hints, together) in CLOSED
-        .into_iter()
-        .chain(OPEN)
-        .flat_map(|load| [(true, true), (false, false)].map(|(hints, together)| (load, hints, together)))
-    {
+    for (load, hints, together) in CLOSED.into_iter().chain(OPEN).flat_map(|load| {
+        [(true, true), (false, false)].map(|(hints, together)| (load, hints, together))
+    }) {
         let report = healthy(BalancerVariant::Real, load, hints, together);
         check_even_shares(&report, 1..15)
             .unwrap_or_else(|wrong| panic!("{load:?} {hints} {together}: {wrong}"));
         // Clients that make few reads sometimes eject a healthy node by chance.
-        let ejected = report.ejected.iter().map(|pairs| pairs.iter().sum::<usize>()).max().unwrap();
-        let most = if matches!(load.1, ReadLoad::Open(_)) { load.0 / 8 } else { 0 };
+        let ejected = report
+            .ejected
+            .iter()
+            .map(|pairs| pairs.iter().sum::<usize>())
+            .max()
+            .unwrap();
+        let most = if matches!(load.1, ReadLoad::Open(_)) {
+            load.0 / 8
+        } else {
+            0
+        };
         assert!(ejected <= most, "{load:?}: {ejected} ejected");
     }
     let report = healthy(BalancerVariant::LowestLatency, CLOSED[2], true, false);
@@ -203,7 +245,12 @@ fn healthy_replicas_share_the_load_evenly_in_every_second() {
 
 #[test]
 fn healthy_replicas_share_the_load_evenly_beyond_saturation() {
-    let report = healthy(BalancerVariant::Real, (4, ReadLoad::Closed(256)), true, false);
+    let report = healthy(
+        BalancerVariant::Real,
+        (4, ReadLoad::Closed(256)),
+        true,
+        false,
+    );
     check_even_shares(&report, 1..15).unwrap();
     assert!(report.ejected.iter().flatten().all(|count| *count == 0));
 }
@@ -224,8 +271,9 @@ fn a_slow_replica_is_avoided_by_clients_with_few_reads() {
 #[test]
 #[ignore = "slow: run scripts/test --full"]
 fn a_slow_replica_is_avoided_with_every_seed() {
-    let scenarios: Vec<(u64, u64)> =
-        (1..=12).flat_map(|seed| [SECOND, SECOND / 5].map(|stalls_us| (stalls_us, seed))).collect();
+    let scenarios: Vec<(u64, u64)> = (1..=12)
+        .flat_map(|seed| [SECOND, SECOND / 5].map(|stalls_us| (stalls_us, seed)))
+        .collect();
     test_all(BalancerVariant::Real, &CLOSED, &scenarios);
     test_all(BalancerVariant::Real, &OPEN, &scenarios);
 }
@@ -269,14 +317,20 @@ fn a_slow_replica_is_avoided_beyond_saturation() {
 #[ignore = "slow: run scripts/test --full"]
 fn wrong_reports_by_one_node_do_not_starve_a_healthy_one() {
     let shares = |variant, (clients, load), faulty_reporter| {
-        let config =
-            ReadSimConfig { faulty_reporter: Some(faulty_reporter), ..ReadSimConfig::new(clients, load, 15) };
+        let config = ReadSimConfig {
+            faulty_reporter: Some(faulty_reporter),
+            ..ReadSimConfig::new(clients, load, 15)
+        };
         config.variant(variant).run().shares(5..15)
     };
     for load in [CLOSED[0], CLOSED[2], OPEN[0], OPEN[1], OPEN[2]] {
         // A client with one read per second acts on the latest report alone, and sometimes avoids the replica
         // that is wrongly reported as slow. This replica must still get more than 20 % of the reads.
-        let least = if load.0 == OPEN[2].0 { 20.0 } else { HEALTHY_SHARE.start };
+        let least = if load.0 == OPEN[2].0 {
+            20.0
+        } else {
+            HEALTHY_SHARE.start
+        };
         for faulty_reporter in [1, 2] {
             let shares = shares(BalancerVariant::Real, load, (faulty_reporter, vec![1]));
             assert!(
@@ -285,7 +339,10 @@ fn wrong_reports_by_one_node_do_not_starve_a_healthy_one() {
             );
         }
         let all = shares(BalancerVariant::Real, load, (2, vec![0, 1, 2]));
-        assert!(all.iter().all(|share| HEALTHY_SHARE.contains(share)), "{load:?}: {all:.1?}");
+        assert!(
+            all.iter().all(|share| HEALTHY_SHARE.contains(share)),
+            "{load:?}: {all:.1?}"
+        );
     }
     // If a faulty node reports all other nodes as slow, clients that make few reads send almost all reads to
     // the faulty node. Even then, it must not be overloaded.
@@ -295,7 +352,11 @@ fn wrong_reports_by_one_node_do_not_starve_a_healthy_one() {
     };
     let p99_us = config.run().percentile_us(99, 5..15);
     assert!(p99_us < 20 * MS, "{p99_us} us");
-    let starved = shares(BalancerVariant::IgnoresEmptyReports, CLOSED[2], (2, vec![1]));
+    let starved = shares(
+        BalancerVariant::IgnoresEmptyReports,
+        CLOSED[2],
+        (2, vec![1]),
+    );
     assert!(starved[1] < 1.0, "{starved:.1?}");
 }
 
@@ -324,18 +385,28 @@ fn ten_thousand_clients_do_not_overload_one_replica_at_once() {
 fn a_failing_replica_is_avoided_until_it_recovers() {
     for load in [(4, ReadLoad::Closed(8)), (2, ReadLoad::Closed(64)), OPEN[0]] {
         let baseline = ReadSimConfig::new(load.0, load.1, 23).run();
-        for kind in
-            [ReadFailure::Unreachable, ReadFailure::NoReply, ReadFailure::Stale, ReadFailure::Overloaded]
-        {
-            let report =
-                ReadSimConfig::new(load.0, load.1, 23).disrupt(1, 4..14, DisruptionKind::Failing(kind)).run();
+        for kind in [
+            ReadFailure::Unreachable,
+            ReadFailure::NoReply,
+            ReadFailure::Stale,
+            ReadFailure::Overloaded,
+        ] {
+            let report = ReadSimConfig::new(load.0, load.1, 23)
+                .disrupt(1, 4..14, DisruptionKind::Failing(kind))
+                .run();
             let result = check_bad_replica(&report, &baseline, 4..14);
             // A read at a replica that doesn't reply ends only after a timeout. Clients with few reads
             // occasionally still use this replica, so their latencies may fail the check.
             let is_expected = kind == ReadFailure::NoReply && matches!(load.1, ReadLoad::Open(_));
-            assert!(result.is_ok() || is_expected, "{load:?} {kind:?}: {result:?}");
+            assert!(
+                result.is_ok() || is_expected,
+                "{load:?} {kind:?}: {result:?}"
+            );
             let failed: u32 = report.failed[9..14].iter().sum();
-            assert!(failed as usize <= 2 * load.0, "{load:?} {kind:?}: {failed} attempts failed");
+            assert!(
+                failed as usize <= 2 * load.0,
+                "{load:?} {kind:?}: {failed} attempts failed"
+            );
         }
     }
 }
@@ -349,20 +420,33 @@ fn an_unreachable_replica_costs_at_most_a_second_attempt() {
     let [healthy, bad] = [2..8, 8..20].map(|seconds| report.percentile_us(99, seconds));
     assert!(bad <= 2 * healthy, "{healthy}, {bad}");
     let failed: u32 = report.failed[14..20].iter().sum();
-    assert!(failed < 6 * 2_500, "{failed} attempts failed, as if all clients still used the replica");
+    assert!(
+        failed < 6 * 2_500,
+        "{failed} attempts failed, as if all clients still used the replica"
+    );
     check_even_shares(&report, 25..28).unwrap();
 }
 
 #[test]
 #[ignore = "slow: run scripts/test --full"]
 fn an_overloaded_replica_serves_only_what_it_can() {
-    for load in [(64, ReadLoad::Closed(1)), (4, ReadLoad::Closed(8)), (2, ReadLoad::Closed(64))] {
+    for load in [
+        (64, ReadLoad::Closed(1)),
+        (4, ReadLoad::Closed(8)),
+        (2, ReadLoad::Closed(64)),
+    ] {
         let config = || ReadSimConfig::new(load.0, load.1, 23);
-        let [report, baseline] =
-            [config().disrupt(1, 4..14, DisruptionKind::Limited(2)).run(), config().run()];
-        check_bad_replica(&report, &baseline, 4..14).unwrap_or_else(|wrong| panic!("{load:?}: {wrong}"));
+        let [report, baseline] = [
+            config().disrupt(1, 4..14, DisruptionKind::Limited(2)).run(),
+            config().run(),
+        ];
+        check_bad_replica(&report, &baseline, 4..14)
+            .unwrap_or_else(|wrong| panic!("{load:?}: {wrong}"));
         let failed: u32 = report.failed[9..14].iter().sum();
-        assert!((failed as usize) < report.rate(9..14) * 5 / 50, "{load:?}: {failed} were rejected");
+        assert!(
+            (failed as usize) < report.rate(9..14) * 5 / 50,
+            "{load:?}: {failed} were rejected"
+        );
     }
 }
 
@@ -381,19 +465,32 @@ fn replicas_share_the_load_again_soon_after_all_have_failed() {
 #[test]
 fn a_distant_replica_serves_reads_only_if_the_others_are_not_faster() {
     let far = |policy, clients, load| {
-        let mut config = ReadSimConfig { policy, ..ReadSimConfig::new(clients, load, 15) };
+        let mut config = ReadSimConfig {
+            policy,
+            ..ReadSimConfig::new(clients, load, 15)
+        };
         config.servers[2].rtt_us = 16 * MS;
         config.servers[0].is_same_zone = true;
         config.servers[1].is_same_zone = true;
         config.run().user_shares(5..15)
     };
-    for (clients, load) in [(4, ReadLoad::Closed(1)), (4, ReadLoad::Closed(8)), (2, ReadLoad::Closed(64))] {
+    for (clients, load) in [
+        (4, ReadLoad::Closed(1)),
+        (4, ReadLoad::Closed(8)),
+        (2, ReadLoad::Closed(64)),
+    ] {
         for policy in [ReadPolicy::Balanced, ReadPolicy::Nearest] {
             let shares = far(policy, clients, load);
-            assert!(shares[2] < 1.0 && shares[0] < 55.0, "{load:?} {policy}: {shares:.1?}");
+            assert!(
+                shares[2] < 1.0 && shares[0] < 55.0,
+                "{load:?} {policy}: {shares:.1?}"
+            );
         }
     }
     let shares = far(ReadPolicy::Balanced, 4, ReadLoad::Closed(256));
-    assert!(shares.iter().all(|share| HEALTHY_SHARE.contains(share)), "{shares:.1?}");
+    assert!(
+        shares.iter().all(|share| HEALTHY_SHARE.contains(share)),
+        "{shares:.1?}"
+    );
     assert_eq!(far(ReadPolicy::Nearest, 4, ReadLoad::Closed(256))[2], 0.0);
 }

@@ -171,7 +171,11 @@ impl PeerStats {
     /// Returns the maximum latency at which a probe counts as good. This limit is based on the latency of
     /// another replica (`self`). It is lower if the probed node has less load (`load`) than that replica.
     fn probe_bound_us(&self, load: f64) -> f64 {
-        let share = if self.load > load { (load / self.load).max(MIN_LOAD_SHARE) } else { 1.0 };
+        let share = if self.load > load {
+            (load / self.load).max(MIN_LOAD_SHARE)
+        } else {
+            1.0
+        };
         outlier_bound(self.min_latency_us + (self.mean_latency_us - self.min_latency_us) * share)
     }
 }
@@ -185,7 +189,11 @@ pub(super) struct DecayingCount {
 
 impl DecayingCount {
     fn at(&self, now_us: u64) -> f64 {
-        decayed(self.count, now_us.saturating_sub(self.at_us), REPORT_HALF_LIFE_US)
+        decayed(
+            self.count,
+            now_us.saturating_sub(self.at_us),
+            REPORT_HALF_LIFE_US,
+        )
     }
 
     pub(super) fn add(&mut self, now_us: u64) -> f64 {
@@ -259,7 +267,11 @@ impl NodeStats {
         self.failure_ratio -= self.failure_ratio * FAILURE_RATIO_WEIGHT;
         if let Some(latency_us) = latency_us {
             self.record_reply(now_us, latency_us, load);
-            self.record_probe(now_us, now_us.saturating_sub(latency_us), Some((latency_us, load)));
+            self.record_probe(
+                now_us,
+                now_us.saturating_sub(latency_us),
+                Some((latency_us, load)),
+            );
         }
     }
 
@@ -289,7 +301,9 @@ impl NodeStats {
     }
 
     pub(super) fn probe_ended(&mut self, now_us: u64, outcome: ReadOutcome) {
-        let Some(sent_us) = self.probe_sent_us.take() else { return };
+        let Some(sent_us) = self.probe_sent_us.take() else {
+            return;
+        };
         match outcome {
             ReadOutcome::Answered { latency_us, load } => {
                 let latency_us = latency_us.unwrap_or(0);
@@ -308,7 +322,11 @@ impl NodeStats {
     fn record_reply(&mut self, now_us: u64, latency_us: u64, load: u32) {
         let load = f64::from(load);
         let before = self.decayed_load(now_us);
-        self.load = if load > before { load } else { (before + load) / 2.0 };
+        self.load = if load > before {
+            load
+        } else {
+            (before + load) / 2.0
+        };
         self.record_latency(now_us, latency_us);
     }
 
@@ -347,7 +365,11 @@ impl NodeStats {
     /// or is `None` if the read failed.
     fn record_probe(&mut self, now_us: u64, sent_us: u64, reply: Option<(u64, u32)>) {
         let peers = self.peers;
-        let Some(ejected) = self.ejected.as_mut().filter(|ejected| sent_us >= ejected.since_us) else {
+        let Some(ejected) = self
+            .ejected
+            .as_mut()
+            .filter(|ejected| sent_us >= ejected.since_us)
+        else {
             return;
         };
         let for_latency = ejected.is_for_latency();
@@ -357,8 +379,11 @@ impl NodeStats {
         };
         if reply.filter(is_good).is_none() {
             ejected.last_bad_us = now_us;
-            ejected.good_probes =
-                if for_latency { ejected.good_probes.saturating_sub(BAD_PROBE_PENALTY) } else { 0 };
+            ejected.good_probes = if for_latency {
+                ejected.good_probes.saturating_sub(BAD_PROBE_PENALTY)
+            } else {
+                0
+            };
             return;
         }
         // Good replies that arrive at almost the same time count as one probe.
@@ -381,7 +406,9 @@ impl NodeStats {
 
     pub(super) fn eject(&mut self, now_us: u64, cause: EjectionCause) {
         let forgotten = now_us.saturating_sub(self.readmitted_us) / LEVEL_DECAY_US;
-        let level = self.ejection_level.saturating_sub(u32::try_from(forgotten).unwrap_or(u32::MAX));
+        let level = self
+            .ejection_level
+            .saturating_sub(u32::try_from(forgotten).unwrap_or(u32::MAX));
         self.ejection_level = (level + 1).min(MAX_LEVEL);
         let needed_probes = match cause {
             EjectionCause::Failures(_) => 1 << (self.ejection_level - 1),
@@ -412,7 +439,11 @@ impl NodeStats {
             return;
         }
         let is_slow = self.slow_reports.at(now_us) > reports * SLOW_REPORT_SHARE;
-        self.reported_slow_until_us = if is_slow { self.last_slow_report_us + SLOW_REPORT_US } else { 0 };
+        self.reported_slow_until_us = if is_slow {
+            self.last_slow_report_us + SLOW_REPORT_US
+        } else {
+            0
+        };
     }
 
     pub(super) fn is_reported_slow(&self, now_us: u64) -> bool {
@@ -427,15 +458,28 @@ impl NodeStats {
     /// Returns this node's statistics for comparison with another replica. Returns `None` if the statistics
     /// are based on too few replies; see [`is_settled`](Self::is_settled).
     pub(super) fn as_peer(&self, now_us: u64) -> Option<PeerStats> {
-        let Self { mean_latency_us, min_latency_us, load, .. } = *self;
-        self.is_settled(now_us).then_some(PeerStats { mean_latency_us, min_latency_us, load })
+        let Self {
+            mean_latency_us,
+            min_latency_us,
+            load,
+            ..
+        } = *self;
+        self.is_settled(now_us).then_some(PeerStats {
+            mean_latency_us,
+            min_latency_us,
+            load,
+        })
     }
 
     /// Returns a reason to eject this node if it replies much more slowly than other nodes, or not at all.
     /// `peers_us` is the time of the last reply from any other replica.
     pub(super) fn outlier(&self, now_us: u64, peers_us: u64) -> Option<EjectionCause> {
         let bound_us = self.bound_us()?;
-        let slow = decayed(self.slow_replies, now_us.saturating_sub(self.last_slow_us), SLOW_HALF_LIFE_US);
+        let slow = decayed(
+            self.slow_replies,
+            now_us.saturating_sub(self.last_slow_us),
+            SLOW_HALF_LIFE_US,
+        );
         if slow >= SLOW_REPLIES_TO_EJECT && self.decayed_latency_us(now_us) > bound_us {
             return Some(EjectionCause::Slow {
                 latency_us: self.mean_latency_us as u64,
@@ -451,9 +495,14 @@ impl NodeStats {
     /// Returns whether this node is ejected and a probe is due. If so, records that a probe is in flight.
     /// When the probe has ended, call [`probe_ended`](Self::probe_ended).
     pub(super) fn take_probe(&mut self, now_us: u64, random: u64) -> bool {
-        let Some(ejected) = &self.ejected else { return false };
+        let Some(ejected) = &self.ejected else {
+            return false;
+        };
         self.reads_since_probe = self.reads_since_probe.saturating_add(1);
-        if self.probe_sent_us.is_some_and(|sent_us| now_us.saturating_sub(sent_us) < PROBE_TIMEOUT_US) {
+        if self
+            .probe_sent_us
+            .is_some_and(|sent_us| now_us.saturating_sub(sent_us) < PROBE_TIMEOUT_US)
+        {
             return false;
         }
         let interval_us = match ejected.cause {
@@ -488,18 +537,27 @@ impl NodeStats {
 
     /// Returns the mean latency. It is halved for every two seconds since the last reply.
     pub(super) fn decayed_latency_us(&self, now_us: u64) -> f64 {
-        decayed(self.mean_latency_us, now_us.saturating_sub(self.last_reply_us), HALF_LIFE_US)
+        decayed(
+            self.mean_latency_us,
+            now_us.saturating_sub(self.last_reply_us),
+            HALF_LIFE_US,
+        )
     }
 
     /// Returns how long reads have been in flight without any reply from this node, or 0 if no reads are in
     /// flight.
     pub(super) fn unanswered_us(&self, now_us: u64) -> u64 {
-        if self.in_flight == 0 { 0 } else { now_us.saturating_sub(self.unanswered_since_us) }
+        if self.in_flight == 0 {
+            0
+        } else {
+            now_us.saturating_sub(self.unanswered_since_us)
+        }
     }
 
     /// Returns whether the node has left reads unanswered for longer than a healthy node needs to reply.
     pub(super) fn is_overdue(&self, now_us: u64) -> bool {
-        self.bound_us().is_some_and(|bound| self.unanswered_us(now_us) as f64 > bound)
+        self.bound_us()
+            .is_some_and(|bound| self.unanswered_us(now_us) as f64 > bound)
     }
 
     /// Returns the time until which the node is avoided because of failures, or 0 if its last read succeeded.
@@ -522,7 +580,11 @@ impl NodeStats {
     }
 
     fn decayed_load(&self, now_us: u64) -> f64 {
-        decayed(self.load, now_us.saturating_sub(self.last_reply_us), HALF_LIFE_US)
+        decayed(
+            self.load,
+            now_us.saturating_sub(self.last_reply_us),
+            HALF_LIFE_US,
+        )
     }
 }
 

@@ -35,7 +35,9 @@ impl FromStr for ReadPolicy {
     fn from_str(text: &str) -> Result<Self> {
         Self::from_name(text).ok_or_else(|| {
             let names = Self::ALL.map(Self::name).join(", ");
-            Error::invalid(format!("unknown read policy {text:?}; expected one of {names}"))
+            Error::invalid(format!(
+                "unknown read policy {text:?}; expected one of {names}"
+            ))
         })
     }
 }

@@ -121,11 +121,22 @@ pub enum Criterion {
 }
 
 impl Criterion {
-    const ALL: [Self; 5] = [Self::Failures, Self::ReportedSlow, Self::Unanswered, Self::Latency, Self::Queue];
+    const ALL: [Self; 5] = [
+        Self::Failures,
+        Self::ReportedSlow,
+        Self::Unanswered,
+        Self::Latency,
+        Self::Queue,
+    ];
     /// The order of the criteria if most nodes are reported as slow. The queues are then compared before
     /// `ReportedSlow`. Otherwise, the few remaining nodes would be overloaded.
-    const MOSTLY_SLOW: [Self; 5] =
-        [Self::Failures, Self::Queue, Self::ReportedSlow, Self::Unanswered, Self::Latency];
+    const MOSTLY_SLOW: [Self; 5] = [
+        Self::Failures,
+        Self::Queue,
+        Self::ReportedSlow,
+        Self::Unanswered,
+        Self::Latency,
+    ];
 
     /// Returns whether `a` is clearly worse than `b` by this criterion.
     fn is_worse(self, a: &NodeStats, b: &NodeStats, now_us: u64) -> bool {
@@ -210,7 +221,12 @@ impl Balancer {
             && let Some(leader) = leader.filter(|leader| !tried.contains(&leader.node))
         {
             let rule = SelectionRule::OnlyCandidate;
-            return Some(Selection { node: leader.node, probe: None, pool: CandidatePool::Leader, rule });
+            return Some(Selection {
+                node: leader.node,
+                probe: None,
+                pool: CandidatePool::Leader,
+                rule,
+            });
         }
         self.eject_outliers(candidates, now_us);
         let (pool, nodes) = self.pool(policy, candidates, tried, now_us)?;
@@ -218,10 +234,22 @@ impl Balancer {
         let probe = if policy == ReadPolicy::Leader || !tried.is_empty() {
             None
         } else {
-            let mut others = candidates.iter().map(|candidate| candidate.node).filter(|other| *other != node);
-            others.find(|other| self.nodes.get_mut(other).is_some_and(|it| it.take_probe(now_us, random)))
+            let mut others = candidates
+                .iter()
+                .map(|candidate| candidate.node)
+                .filter(|other| *other != node);
+            others.find(|other| {
+                self.nodes
+                    .get_mut(other)
+                    .is_some_and(|it| it.take_probe(now_us, random))
+            })
         };
-        Some(Selection { node, probe, pool, rule })
+        Some(Selection {
+            node,
+            probe,
+            pool,
+            rule,
+        })
     }
 
     fn count_read(&mut self, now_us: u64) {
@@ -244,7 +272,9 @@ impl Balancer {
         for candidate in candidates {
             let (peers, peers_answered_us) = self.peers(candidates, candidate.node, now_us);
             let ejected = self.ejected_for_latency(candidates);
-            let Some(node) = self.nodes.get_mut(&candidate.node) else { continue };
+            let Some(node) = self.nodes.get_mut(&candidate.node) else {
+                continue;
+            };
             node.peers = peers.or(node.peers);
             if is_frequent
                 && node.ejected.is_none()
@@ -259,20 +289,35 @@ impl Balancer {
     /// Compares all candidates except `node` and the ejected ones. Returns the statistics of the candidate
     /// with the median latency, and the time of the last reply from any of them. If two candidates are in the
     /// middle, the faster one is the median.
-    fn peers(&self, candidates: &[Candidate], node: NodeId, now_us: u64) -> (Option<PeerStats>, u64) {
+    fn peers(
+        &self,
+        candidates: &[Candidate],
+        node: NodeId,
+        now_us: u64,
+    ) -> (Option<PeerStats>, u64) {
         let others = || {
             let others = candidates.iter().filter(move |other| other.node != node);
-            others.filter_map(|other| self.nodes.get(&other.node)).filter(|other| other.ejected.is_none())
+            others
+                .filter_map(|other| self.nodes.get(&other.node))
+                .filter(|other| other.ejected.is_none())
         };
-        let mut known: Vec<PeerStats> = others().filter_map(|other| other.as_peer(now_us)).collect();
+        let mut known: Vec<PeerStats> =
+            others().filter_map(|other| other.as_peer(now_us)).collect();
         known.sort_by(|a, b| a.mean_latency_us.total_cmp(&b.mean_latency_us));
         let middle = known.len().saturating_sub(1) / 2;
-        (known.get(middle).copied(), others().map(|other| other.last_reply_us).max().unwrap_or(0))
+        (
+            known.get(middle).copied(),
+            others().map(|other| other.last_reply_us).max().unwrap_or(0),
+        )
     }
 
     fn ejected_for_latency(&self, candidates: &[Candidate]) -> usize {
-        let ejections = candidates.iter().filter_map(|candidate| self.nodes.get(&candidate.node)?.ejected);
-        ejections.filter(|ejection| ejection.is_for_latency()).count()
+        let ejections = candidates
+            .iter()
+            .filter_map(|candidate| self.nodes.get(&candidate.node)?.ejected);
+        ejections
+            .filter(|ejection| ejection.is_for_latency())
+            .count()
     }
 
     /// Returns the first [`CandidatePool`] that is not empty, and its nodes.
@@ -288,7 +333,10 @@ impl Balancer {
         // different shards can together eject more.
         let too_many = self.ejected_for_latency(candidates) > candidates.len() / 2;
         let is_healthy = |candidate: &Candidate| {
-            let ejected = self.nodes.get(&candidate.node).and_then(|node| node.ejected.as_ref());
+            let ejected = self
+                .nodes
+                .get(&candidate.node)
+                .and_then(|node| node.ejected.as_ref());
             ejected.is_none_or(|ejected| too_many && ejected.is_for_latency())
         };
         let is_untried = |candidate: &Candidate| !tried.contains(&candidate.node);
@@ -296,13 +344,19 @@ impl Balancer {
         let is_good = |candidate: &Candidate| is_untried(candidate) && is_healthy(candidate);
         // If every healthy replica is reported as slow, stay in the client's zone, because the replicas in
         // other zones are slow too.
-        let any_fast = candidates.iter().any(|candidate| is_good(candidate) && is_fast(candidate));
+        let any_fast = candidates
+            .iter()
+            .any(|candidate| is_good(candidate) && is_fast(candidate));
         let is_near = |candidate: &Candidate| {
             let is_same_zone = policy == ReadPolicy::Nearest && candidate.is_same_zone;
             is_same_zone && is_good(candidate) && (is_fast(candidate) || !any_fast)
         };
         let members = |pool, is_member: &dyn Fn(&Candidate) -> bool| {
-            let nodes: Vec<_> = candidates.iter().filter(|it| is_member(it)).map(|it| it.node).collect();
+            let nodes: Vec<_> = candidates
+                .iter()
+                .filter(|it| is_member(it))
+                .map(|it| it.node)
+                .collect();
             (!nodes.is_empty()).then_some((pool, nodes))
         };
         members(CandidatePool::SameZone, &is_near)
@@ -321,15 +375,29 @@ impl Balancer {
         let first = pool[index];
         let others = || (1..pool.len()).map(|step| pool[(index + step) % pool.len()]);
         let fast = || others().filter(|node| !self.is_reported_slow(*node, now_us));
-        let second = low.checked_rem(fast().count()).and_then(|index| fast().nth(index));
-        let any = || low.checked_rem(others().count()).and_then(|index| others().nth(index));
-        let Some(second) = second.or_else(any) else { return Some((first, SelectionRule::OnlyCandidate)) };
+        let second = low
+            .checked_rem(fast().count())
+            .and_then(|index| fast().nth(index));
+        let any = || {
+            low.checked_rem(others().count())
+                .and_then(|index| others().nth(index))
+        };
+        let Some(second) = second.or_else(any) else {
+            return Some((first, SelectionRule::OnlyCandidate));
+        };
         let (Some(a), Some(b)) = (self.nodes.get(&first), self.nodes.get(&second)) else {
             return Some((first, SelectionRule::Random { other: second }));
         };
-        let slow = pool.iter().filter(|node| self.is_reported_slow(**node, now_us)).count();
+        let slow = pool
+            .iter()
+            .filter(|node| self.is_reported_slow(**node, now_us))
+            .count();
         let mostly_slow = slow > pool.len() / 2;
-        for by in if mostly_slow { Criterion::MOSTLY_SLOW } else { Criterion::ALL } {
+        for by in if mostly_slow {
+            Criterion::MOSTLY_SLOW
+        } else {
+            Criterion::ALL
+        } {
             if by.is_worse(a, b, now_us) {
                 return Some((second, SelectionRule::Better { than: first, by }));
             }
@@ -341,6 +409,8 @@ impl Balancer {
     }
 
     fn is_reported_slow(&self, node: NodeId, now_us: u64) -> bool {
-        self.nodes.get(&node).is_some_and(|node| node.is_reported_slow(now_us))
+        self.nodes
+            .get(&node)
+            .is_some_and(|node| node.is_reported_slow(now_us))
     }
 }

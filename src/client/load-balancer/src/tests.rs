@@ -14,7 +14,11 @@ const C: NodeId = NodeId(3);
 
 /// Three candidates. `A` is the leader; `A` and `B` are in the client's zone.
 fn three() -> [Candidate; 3] {
-    [A, B, C].map(|node| Candidate { node, is_leader: node == A, is_same_zone: node != C })
+    [A, B, C].map(|node| Candidate {
+        node,
+        is_leader: node == A,
+        is_same_zone: node != C,
+    })
 }
 
 /// Returns the random number with which the load balancer first draws the candidate with index `first`, and
@@ -24,13 +28,22 @@ fn random(first: u64, step: u64) -> u64 {
 }
 
 fn choose(balancer: &mut Balancer, now_us: u64, random: u64) -> Selection {
-    balancer.choose(ReadPolicy::Balanced, &three(), &[], now_us, random).expect("a candidate")
+    balancer
+        .choose(ReadPolicy::Balanced, &three(), &[], now_us, random)
+        .expect("a candidate")
 }
 
 /// Records a read at `node` that was answered at the time `now_us`.
 fn answer(balancer: &mut Balancer, node: NodeId, now_us: u64, latency_us: u64) {
     balancer.sent(node, now_us.saturating_sub(latency_us));
-    balancer.read_ended(node, now_us, ReadOutcome::Answered { latency_us: Some(latency_us), load: 0 });
+    balancer.read_ended(
+        node,
+        now_us,
+        ReadOutcome::Answered {
+            latency_us: Some(latency_us),
+            load: 0,
+        },
+    );
 }
 
 fn answer_all(balancer: &mut Balancer, nodes: &[NodeId], now_us: u64, latency_us: u64) {
@@ -65,14 +78,24 @@ fn read_on(balancer: &mut Balancer, from_us: u64, turns: u64, slow: &[NodeId]) -
             balancer.probe_ended(node, now_us, ReadOutcome::Cancelled { waited_us: 0 });
         }
         for node in [A, B, C] {
-            answer(balancer, node, now_us, if slow.contains(&node) { 40 * MS } else { MS });
+            answer(
+                balancer,
+                node,
+                now_us,
+                if slow.contains(&node) { 40 * MS } else { MS },
+            );
         }
     }
     from_us + turns * 10 * MS
 }
 
 fn ejected(balancer: &Balancer) -> Vec<NodeId> {
-    balancer.nodes.iter().filter(|(_, stats)| stats.ejected.is_some()).map(|(node, _)| *node).collect()
+    balancer
+        .nodes
+        .iter()
+        .filter(|(_, stats)| stats.ejected.is_some())
+        .map(|(node, _)| *node)
+        .collect()
 }
 
 /// Makes up to 20 reads, 10 ms apart, until one requests a probe. Returns the probed node and the time.
@@ -85,11 +108,18 @@ fn next_probe(balancer: &mut Balancer, from_us: u64) -> Option<(NodeId, u64)> {
 
 #[test]
 fn policies_have_names() {
-    for policy in [ReadPolicy::Leader, ReadPolicy::Balanced, ReadPolicy::Nearest] {
+    for policy in [
+        ReadPolicy::Leader,
+        ReadPolicy::Balanced,
+        ReadPolicy::Nearest,
+    ] {
         assert_eq!(policy.to_string().parse::<ReadPolicy>().unwrap(), policy);
     }
     let message = "fastest".parse::<ReadPolicy>().unwrap_err().message;
-    assert_eq!(message, "unknown read policy \"fastest\"; expected one of leader, balanced, nearest");
+    assert_eq!(
+        message,
+        "unknown read policy \"fastest\"; expected one of leader, balanced, nearest"
+    );
     assert_eq!(ReadPolicy::default(), ReadPolicy::Balanced);
 }
 
@@ -102,11 +132,23 @@ fn the_leader_policy_uses_other_replicas_only_if_necessary() {
             .map(|selection| (selection.node, selection.pool))
     };
     assert_eq!(ask(&three(), &[B, C], 0), Some((A, CandidatePool::Leader)));
-    assert_eq!(ask(&three(), &[A], random(0, 0)), Some((B, CandidatePool::Healthy)));
-    assert_eq!(ask(&three(), &[A], random(1, 0)), Some((C, CandidatePool::Healthy)));
+    assert_eq!(
+        ask(&three(), &[A], random(0, 0)),
+        Some((B, CandidatePool::Healthy))
+    );
+    assert_eq!(
+        ask(&three(), &[A], random(1, 0)),
+        Some((C, CandidatePool::Healthy))
+    );
     assert_eq!(ask(&three(), &[A, B], 0), Some((C, CandidatePool::Healthy)));
-    assert_eq!(ask(&three()[1..], &[], random(1, 0)), Some((C, CandidatePool::Healthy)));
-    assert_eq!(ask(&three(), &[A, B, C], random(2, 0)), Some((C, CandidatePool::HealthyTried)));
+    assert_eq!(
+        ask(&three()[1..], &[], random(1, 0)),
+        Some((C, CandidatePool::Healthy))
+    );
+    assert_eq!(
+        ask(&three(), &[A, B, C], random(2, 0)),
+        Some((C, CandidatePool::HealthyTried))
+    );
     assert_eq!(ask(&[], &[], 0), None);
 }
 
@@ -119,7 +161,15 @@ fn unknown_nodes_are_chosen_equally() {
             let other = NodeId((first + step + 1) % 3 + 1);
             let pool = CandidatePool::Healthy;
             let rule = SelectionRule::Random { other };
-            assert_eq!(selection, Selection { node: NodeId(first + 1), probe: None, pool, rule });
+            assert_eq!(
+                selection,
+                Selection {
+                    node: NodeId(first + 1),
+                    probe: None,
+                    pool,
+                    rule
+                }
+            );
         }
     }
 }
@@ -128,12 +178,23 @@ fn unknown_nodes_are_chosen_equally() {
 fn the_nearest_policy_leaves_the_zone_only_if_necessary() {
     let mut balancer = Balancer::default();
     let ask = |balancer: &mut Balancer, tried: &[NodeId], random| {
-        let selection = balancer.choose(ReadPolicy::Nearest, &three(), tried, 9, random).unwrap();
+        let selection = balancer
+            .choose(ReadPolicy::Nearest, &three(), tried, 9, random)
+            .unwrap();
         (selection.node, selection.pool)
     };
-    assert_eq!(ask(&mut balancer, &[], random(1, 0)), (B, CandidatePool::SameZone));
-    assert_eq!(ask(&mut balancer, &[], random(2, 0)), (A, CandidatePool::SameZone));
-    assert_eq!(ask(&mut balancer, &[A], random(0, 0)), (B, CandidatePool::SameZone));
+    assert_eq!(
+        ask(&mut balancer, &[], random(1, 0)),
+        (B, CandidatePool::SameZone)
+    );
+    assert_eq!(
+        ask(&mut balancer, &[], random(2, 0)),
+        (A, CandidatePool::SameZone)
+    );
+    assert_eq!(
+        ask(&mut balancer, &[A], random(0, 0)),
+        (B, CandidatePool::SameZone)
+    );
     assert_eq!(ask(&mut balancer, &[A, B], 0), (C, CandidatePool::Healthy));
     for node in [A, B] {
         (0..3).for_each(|_| fail(&mut balancer, node, 9, ReadFailure::NoReply));
@@ -147,15 +208,28 @@ fn failed_nodes_are_avoided_for_a_second_and_then_for_two() {
     choose(&mut balancer, 0, 0);
     fail(&mut balancer, A, 0, ReadFailure::Unreachable);
     let pool = CandidatePool::Healthy;
-    let better = SelectionRule::Better { than: A, by: Criterion::Failures };
+    let better = SelectionRule::Better {
+        than: A,
+        by: Criterion::Failures,
+    };
     let drawn = SelectionRule::Random { other: B };
     assert_eq!(
         choose(&mut balancer, SECOND - 1, random(0, 0)),
-        Selection { node: B, probe: None, pool, rule: better }
+        Selection {
+            node: B,
+            probe: None,
+            pool,
+            rule: better
+        }
     );
     assert_eq!(
         choose(&mut balancer, SECOND, random(0, 0)),
-        Selection { node: A, probe: None, pool, rule: drawn }
+        Selection {
+            node: A,
+            probe: None,
+            pool,
+            rule: drawn
+        }
     );
     fail(&mut balancer, A, SECOND, ReadFailure::Unreachable);
     assert_eq!(choose(&mut balancer, 3 * SECOND - 1, random(0, 0)).node, B);
@@ -177,7 +251,10 @@ fn three_failures_in_a_row_eject_a_node_until_probes_succeed() {
         }
         // A failed probe resets the number of good probes to zero. A cancelled probe has no effect.
         let failed = ReadOutcome::Failed(ReadFailure::NoReply);
-        let good = ReadOutcome::Answered { latency_us: Some(300 * MS), load: 0 };
+        let good = ReadOutcome::Answered {
+            latency_us: Some(300 * MS),
+            load: 0,
+        };
         let mut outcomes = vec![good; need - 1];
         outcomes.extend([ReadOutcome::Cancelled { waited_us: 0 }, failed]);
         outcomes.extend(vec![good; need]);
@@ -218,7 +295,10 @@ fn if_all_nodes_are_ejected_reads_serve_as_probes() {
     }
     assert_eq!(ejected(&balancer), [A, B, C]);
     let selection = choose(&mut balancer, now_us, random(1, 0));
-    assert_eq!((selection.node, selection.pool), (B, CandidatePool::Untried));
+    assert_eq!(
+        (selection.node, selection.pool),
+        (B, CandidatePool::Untried)
+    );
     answer(&mut balancer, B, now_us + 30 * MS, MS);
     let selection = choose(&mut balancer, now_us + 30 * MS, 0);
     assert_eq!(
@@ -233,14 +313,33 @@ fn a_node_with_an_overdue_reply_is_avoided() {
     choose(&mut balancer, 2 * SECOND, 0);
     balancer.sent(A, 2 * SECOND);
     // The reply of `A` is overdue after 6 ms: four times the usual latency of 1 ms, plus 2 ms.
-    assert_eq!(choose(&mut balancer, 2 * SECOND + 6 * MS, random(0, 0)).node, A);
+    assert_eq!(
+        choose(&mut balancer, 2 * SECOND + 6 * MS, random(0, 0)).node,
+        A
+    );
     let selection = choose(&mut balancer, 2 * SECOND + 6 * MS + 1, random(0, 0));
     assert_eq!(
         (selection.node, selection.rule),
-        (B, SelectionRule::Better { than: A, by: Criterion::Unanswered })
+        (
+            B,
+            SelectionRule::Better {
+                than: A,
+                by: Criterion::Unanswered
+            }
+        )
     );
-    balancer.read_ended(A, 2 * SECOND + 7 * MS, ReadOutcome::Answered { latency_us: Some(7 * MS), load: 0 });
-    assert_eq!(choose(&mut balancer, 2 * SECOND + 7 * MS, random(0, 0)).node, A);
+    balancer.read_ended(
+        A,
+        2 * SECOND + 7 * MS,
+        ReadOutcome::Answered {
+            latency_us: Some(7 * MS),
+            load: 0,
+        },
+    );
+    assert_eq!(
+        choose(&mut balancer, 2 * SECOND + 7 * MS, random(0, 0)).node,
+        A
+    );
 }
 
 #[test]
@@ -286,12 +385,24 @@ fn clients_with_few_reads_avoid_slow_nodes_without_ejecting_them() {
     let selection = choose(&mut balancer, now_us, random(1, 0));
     assert_eq!(
         (selection.node, selection.rule),
-        (C, SelectionRule::Better { than: B, by: Criterion::Latency })
+        (
+            C,
+            SelectionRule::Better {
+                than: B,
+                by: Criterion::Latency
+            }
+        )
     );
     // The recorded latency of `B` is halved every two seconds: from 40 ms to 5 ms after six seconds, which is
     // below the limit.
-    assert_eq!(choose(&mut balancer, now_us + 5 * SECOND, random(1, 0)).node, C);
-    assert_eq!(choose(&mut balancer, now_us + 6 * SECOND, random(1, 0)).node, B);
+    assert_eq!(
+        choose(&mut balancer, now_us + 5 * SECOND, random(1, 0)).node,
+        C
+    );
+    assert_eq!(
+        choose(&mut balancer, now_us + 6 * SECOND, random(1, 0)).node,
+        B
+    );
 }
 
 #[test]
@@ -308,11 +419,21 @@ fn slow_nodes_need_more_good_probes_after_each_ejection() {
             assert_eq!(probe, B);
             now_us = at_us + 2 * MS;
             answer_all(&mut balancer, &[A, C], now_us, MS);
-            balancer.probe_ended(B, now_us, ReadOutcome::Answered { latency_us: Some(2 * MS), load: 0 });
+            balancer.probe_ended(
+                B,
+                now_us,
+                ReadOutcome::Answered {
+                    latency_us: Some(2 * MS),
+                    load: 0,
+                },
+            );
             probes += 1;
         }
         // A node is also readmitted after three seconds without a bad probe.
-        assert!(probes == need || probes < need && now_us - began_us >= 3 * SECOND, "{probes}");
+        assert!(
+            probes == need || probes < need && now_us - began_us >= 3 * SECOND,
+            "{probes}"
+        );
         assert!(now_us - began_us < 4 * SECOND);
     }
     // After 95 seconds without an ejection, all earlier ejections are forgotten. So the next ejection
@@ -320,7 +441,12 @@ fn slow_nodes_need_more_good_probes_after_each_ejection() {
     now_us = read_on(&mut balancer, now_us, 9_500, &[]);
     now_us = read_on(&mut balancer, now_us, 30, &[B]);
     choose(&mut balancer, now_us, 0);
-    assert_eq!(balancer.nodes[&B].ejected.map(|ejection| ejection.needed_probes), Some(12));
+    assert_eq!(
+        balancer.nodes[&B]
+            .ejected
+            .map(|ejection| ejection.needed_probes),
+        Some(12)
+    );
 }
 
 #[test]
@@ -330,7 +456,14 @@ fn a_bad_probe_cancels_eight_good_ones() {
     let runs = [1, 1, 1, 1, 1, 1, 1, 1, 1, 40, 1].map(|latency_ms| {
         let (_, at_us) = next_probe(&mut balancer, now_us).expect("a probe");
         now_us = at_us + latency_ms * MS;
-        balancer.probe_ended(B, now_us, ReadOutcome::Answered { latency_us: Some(latency_ms * MS), load: 0 });
+        balancer.probe_ended(
+            B,
+            now_us,
+            ReadOutcome::Answered {
+                latency_us: Some(latency_ms * MS),
+                load: 0,
+            },
+        );
         choose(&mut balancer, now_us, 0);
         balancer.nodes[&B].ejected.expect("ejected").good_probes
     });
@@ -345,10 +478,9 @@ fn probes_are_rare_and_time_out() {
     let probes = (1..=1000).filter(|turn| {
         let now_us = now_us + turn * MS;
         let selection = choose(&mut balancer, now_us, turn * 7_919);
-        selection
-            .probe
-            .into_iter()
-            .for_each(|node| balancer.probe_ended(node, now_us, ReadOutcome::Cancelled { waited_us: 0 }));
+        selection.probe.into_iter().for_each(|node| {
+            balancer.probe_ended(node, now_us, ReadOutcome::Cancelled { waited_us: 0 })
+        });
         selection.probe.is_some()
     });
     let probes = probes.count();
@@ -360,7 +492,9 @@ fn probes_are_rare_and_time_out() {
     let later_us = at_us + 30 * SECOND;
     for (policy, tried) in [(ReadPolicy::Balanced, &[C][..]), (ReadPolicy::Leader, &[])] {
         assert_eq!(
-            balancer.choose(policy, &three(), tried, later_us, 0).and_then(|selection| selection.probe),
+            balancer
+                .choose(policy, &three(), tried, later_us, 0)
+                .and_then(|selection| selection.probe),
             None
         );
     }
@@ -385,7 +519,10 @@ fn a_readmitted_idle_node_does_not_turn_busy_ones_into_outliers() {
     (back..back + 90).for_each(|step| turn(&mut balancer, step * 10 * MS, 30, 1));
     assert!(ejected(&balancer).is_empty());
     let selection = choose(&mut balancer, (back + 90) * 10 * MS, random(0, 0));
-    assert_eq!((selection.node, selection.rule), (A, SelectionRule::Random { other: B }));
+    assert_eq!(
+        (selection.node, selection.rule),
+        (A, SelectionRule::Random { other: B })
+    );
 }
 
 #[test]
@@ -399,11 +536,24 @@ fn much_longer_queues_are_avoided() {
     let selection = choose(&mut balancer, 0, random(0, 0));
     assert_eq!(
         (selection.node, selection.rule),
-        (B, SelectionRule::Better { than: A, by: Criterion::Queue })
+        (
+            B,
+            SelectionRule::Better {
+                than: A,
+                by: Criterion::Queue
+            }
+        )
     );
     // The load that a node reports also affects the choice, but loses weight with time.
     balancer.sent(C, 0);
-    balancer.read_ended(C, 0, ReadOutcome::Answered { latency_us: Some(MS), load: 60 });
+    balancer.read_ended(
+        C,
+        0,
+        ReadOutcome::Answered {
+            latency_us: Some(MS),
+            load: 60,
+        },
+    );
     assert_eq!(choose(&mut balancer, 0, random(2, 0)).node, A);
     assert_eq!(choose(&mut balancer, 0, random(2, 1)).node, B);
     assert_eq!(choose(&mut balancer, 6 * SECOND, random(2, 1)).node, C);
@@ -422,7 +572,11 @@ fn the_waiting_time_of_cancelled_reads_counts_as_latency() {
     };
     let at_once = info(&mut balancer, now_us);
     assert_eq!(
-        (at_once.in_flight, at_once.unanswered_us(now_us), at_once.latency_us(now_us).map(|us| us as u64)),
+        (
+            at_once.in_flight,
+            at_once.unanswered_us(now_us),
+            at_once.latency_us(now_us).map(|us| us as u64)
+        ),
         (0, 0, Some(MS))
     );
     balancer.read_ended(A, now_us, ReadOutcome::Cancelled { waited_us: 0 });
@@ -430,7 +584,13 @@ fn the_waiting_time_of_cancelled_reads_counts_as_latency() {
     // The mean latency covers only about the last second, so a wait of half a second increases it
     // considerably.
     balancer.sent(A, now_us);
-    balancer.read_ended(A, now_us + SECOND / 2, ReadOutcome::Cancelled { waited_us: SECOND / 2 });
+    balancer.read_ended(
+        A,
+        now_us + SECOND / 2,
+        ReadOutcome::Cancelled {
+            waited_us: SECOND / 2,
+        },
+    );
     let now_us = now_us + SECOND / 2;
     assert!(info(&mut balancer, now_us).latency_us(now_us) > Some((100 * MS) as f64));
 }
@@ -461,7 +621,14 @@ fn nodes_that_left_the_map_are_forgotten() {
     balancer.sent(B, 2 * SECOND);
     balancer.retain(&[A, C]);
     assert_eq!(balancer.nodes.keys().copied().collect::<Vec<_>>(), [A, C]);
-    balancer.read_ended(B, 2 * SECOND, ReadOutcome::Answered { latency_us: Some(MS), load: 9 });
+    balancer.read_ended(
+        B,
+        2 * SECOND,
+        ReadOutcome::Answered {
+            latency_us: Some(MS),
+            load: 9,
+        },
+    );
     balancer.read_ended(B, 2 * SECOND, ReadOutcome::Failed(ReadFailure::NoReply));
     balancer.probe_ended(B, 2 * SECOND, ReadOutcome::Cancelled { waited_us: 0 });
     assert_eq!(balancer.nodes.len(), 2);
@@ -476,11 +643,20 @@ fn selections_can_be_explained() {
     let selection = choose(&mut balancer, now_us, random(1, 0));
     let text = balancer.explain(selection, &three(), now_us);
     let lines: Vec<&str> = text.lines().collect();
-    assert_eq!(lines[0], "node 1: chosen from the healthy replicas, because node 3 failed recently");
-    assert_eq!(lines[1], "  node 1, leader, same zone: 1.0 ms, reads in flight: 0 (0 from this client)");
+    assert_eq!(
+        lines[0],
+        "node 1: chosen from the healthy replicas, because node 3 failed recently"
+    );
+    assert_eq!(
+        lines[1],
+        "  node 1, leader, same zone: 1.0 ms, reads in flight: 0 (0 from this client)"
+    );
     assert!(lines[2].starts_with("  node 2, same zone: "), "{text}");
     assert!(lines[2].contains("; ejected "), "{text}");
-    assert!(lines[2].ends_with("exceeded 6.0 ms; readmitted after 12 good probes, 0 so far"), "{text}");
+    assert!(
+        lines[2].ends_with("exceeded 6.0 ms; readmitted after 12 good probes, 0 so far"),
+        "{text}"
+    );
     assert_eq!(
         lines[3],
         "  node 3: 1.0 ms, reads in flight: 0 (0 from this client), failures in a row: 1, avoided for 1000.0 \

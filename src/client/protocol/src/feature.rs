@@ -5,7 +5,8 @@
 
 use crate::v1::session_request::Request;
 use crate::v1::{
-    index_catalogue_request, index_version_request, lease_request, saga_catalogue_request, saga_request,
+    index_catalogue_request, index_version_request, lease_request, saga_catalogue_request,
+    saga_request,
 };
 use kvorum_types::TxnWrite;
 
@@ -43,7 +44,9 @@ pub fn of_write(write: &TxnWrite) -> Option<&'static str> {
 pub fn is_wait(request: &Request) -> bool {
     use saga_request::What::{Poll, Wait};
     match request {
-        Request::IndexVersion(it) => matches!(it.what, Some(index_version_request::What::ReachTs(_))),
+        Request::IndexVersion(it) => {
+            matches!(it.what, Some(index_version_request::What::ReachTs(_)))
+        }
         Request::Saga(it) => matches!(it.what, Some(Poll(_) | Wait(_))),
         other => matches!(other, Request::Feature(_)),
     }
@@ -55,7 +58,10 @@ pub fn effect(request: &Request) -> RequestEffect {
     use saga_request::What::{Get, History, List, Schedules, Wait};
     match request {
         Request::IndexVersion(it)
-            if matches!(it.what, Some(Query(_) | Lookup(_) | Dump(_) | DeadLettersFrom(_))) =>
+            if matches!(
+                it.what,
+                Some(Query(_) | Lookup(_) | Dump(_) | DeadLettersFrom(_))
+            ) =>
         {
             ReadsPage
         }
@@ -76,9 +82,9 @@ pub fn effect(request: &Request) -> RequestEffect {
         },
         Request::SagaCatalogue(it) => match &it.what {
             Some(saga_catalogue_request::What::Find(name)) if !name.is_empty() => Reads,
-            Some(saga_catalogue_request::What::Find(_) | saga_catalogue_request::What::Queues(_)) => {
-                ReadsPage
-            }
+            Some(
+                saga_catalogue_request::What::Find(_) | saga_catalogue_request::What::Queues(_),
+            ) => ReadsPage,
             _ => MayChange,
         },
         _ => MayChange,

@@ -9,7 +9,9 @@ pub const SHARED_OWNER: &str = "*";
 /// Checks that a lease can have this id.
 pub fn check_id(id: u64) -> Result<()> {
     match id {
-        0 => Err(Error::invalid("the lease id is 0, which means no lease: use the id of a granted lease")),
+        0 => Err(Error::invalid(
+            "the lease id is 0, which means no lease: use the id of a granted lease",
+        )),
         _ => Ok(()),
     }
 }
@@ -21,10 +23,14 @@ pub fn check_ttl(ttl_ms: u64) -> Result<()> {
     if (min..=max).contains(&ttl_ms) {
         return Ok(());
     }
-    Err(Error::invalid(format!("the time to live is {ttl_ms} ms, but must be from {min} to {max} ms")))
+    Err(Error::invalid(format!(
+        "the time to live is {ttl_ms} ms, but must be from {min} to {max} ms"
+    )))
 }
 
 /// Returns the error for a lease that doesn't exist.
 pub fn not_found(id: u64) -> Error {
-    Error::invalid(format!("lease {id} does not exist, or has expired. Nothing was done: grant a new lease"))
+    Error::invalid(format!(
+        "lease {id} does not exist, or has expired. Nothing was done: grant a new lease"
+    ))
 }

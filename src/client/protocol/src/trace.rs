@@ -47,5 +47,9 @@ pub fn set_parent(span: &Span, trace_parent: &str) {
 /// Returns the span that `create` creates if the current span is part of an exported trace. Otherwise, returns a
 /// disabled span.
 pub fn child(create: impl FnOnce() -> Span) -> Span {
-    if is_enabled() && !Span::current().is_none() { create() } else { Span::none() }
+    if is_enabled() && !Span::current().is_none() {
+        create()
+    } else {
+        Span::none()
+    }
 }

@@ -7,7 +7,9 @@ use std::time::Duration;
 use bytes::Bytes;
 
 use super::{convert, v1};
-use kvorum_types::{ClusterId, Error, KeyRange, ReadAt, RequestId, Result, Timestamp, is_valid_name, limits};
+use kvorum_types::{
+    ClusterId, Error, KeyRange, ReadAt, RequestId, Result, Timestamp, is_valid_name, limits,
+};
 
 /// Checks a user key: 1 to [`limits::MAX_KEY_BYTES`] bytes.
 pub fn key(key: &[u8]) -> Result<()> {
@@ -101,7 +103,11 @@ pub fn subscribed_ranges(ranges: &[KeyRange]) -> Result<Vec<KeyRange>> {
         )));
     }
     ranges.iter().try_for_each(non_empty_range)?;
-    Ok(if ranges.is_empty() { vec![KeyRange::all()] } else { KeyRange::merge(ranges.to_vec()) })
+    Ok(if ranges.is_empty() {
+        vec![KeyRange::all()]
+    } else {
+        KeyRange::merge(ranges.to_vec())
+    })
 }
 
 /// Checks the name of an object: 1 to [`limits::MAX_NAME_BYTES`] characters from a-z, 0-9, _ and -.
@@ -129,7 +135,10 @@ pub fn limit(name: &str, limit: Option<u64>) -> Result<()> {
 /// Checks the keys of a `GetMany` call: 1 to [`limits::MAX_GET_KEYS`] valid keys.
 pub fn keys(keys: &[Bytes]) -> Result<()> {
     if keys.is_empty() {
-        return Err(Error::invalid(format!("no keys to read: specify 1 to {} keys", limits::MAX_GET_KEYS)));
+        return Err(Error::invalid(format!(
+            "no keys to read: specify 1 to {} keys",
+            limits::MAX_GET_KEYS
+        )));
     }
     if keys.len() > limits::MAX_GET_KEYS {
         return Err(Error::invalid(format!(
@@ -217,7 +226,11 @@ pub struct RequestOptions {
 
 impl Default for RequestOptions {
     fn default() -> Self {
-        Self { cluster: None, deadline: Duration::from_millis(limits::DEFAULT_DEADLINE_MS), id: None }
+        Self {
+            cluster: None,
+            deadline: Duration::from_millis(limits::DEFAULT_DEADLINE_MS),
+            id: None,
+        }
     }
 }
 
@@ -244,7 +257,9 @@ impl RequestOptions {
 
 /// Validates a request header, and applies the default and maximum of the deadline.
 pub fn header(header: Option<&v1::Header>) -> Result<RequestOptions> {
-    let Some(header) = header else { return Ok(RequestOptions::default()) };
+    let Some(header) = header else {
+        return Ok(RequestOptions::default());
+    };
     let cluster = match header.cluster_id.as_str() {
         "" => None,
         text => Some(text.parse()?),
@@ -254,14 +269,20 @@ pub fn header(header: Option<&v1::Header>) -> Result<RequestOptions> {
         asked => asked.min(limits::MAX_DEADLINE_MS),
     };
     let id = header.request_id.as_ref().map(request_id).transpose()?;
-    Ok(RequestOptions { cluster, deadline: Duration::from_millis(deadline_ms), id })
+    Ok(RequestOptions {
+        cluster,
+        deadline: Duration::from_millis(deadline_ms),
+        id,
+    })
 }
 
 /// Checks a batch: at least one step, valid keys and values, and the limits on steps and size.
 pub fn batch(batch: &v1::BatchRequest) -> Result<()> {
     let steps = batch.then.len() + batch.otherwise.len();
     if steps == 0 {
-        return Err(Error::invalid("the batch has no steps: add at least one to `then` or `otherwise`"));
+        return Err(Error::invalid(
+            "the batch has no steps: add at least one to `then` or `otherwise`",
+        ));
     }
     let count = steps + batch.conditions.len();
     if count > limits::MAX_BATCH_STEPS {
@@ -316,7 +337,9 @@ fn step_bytes(step: &v1::Step) -> Result<usize> {
         Some(Step::Put(put)) => entry(&put.key, &put.value),
         Some(Step::Delete(of) | Step::Get(of)) => key(of).map(|()| of.len()),
         Some(Step::Add(add)) => key(&add.key).map(|()| add.key.len() + 8),
-        None => Err(Error::invalid("a step of the batch is empty: set one of put, delete, add, get")),
+        None => Err(Error::invalid(
+            "a step of the batch is empty: set one of put, delete, add, get",
+        )),
     }
 }
 
@@ -325,8 +348,9 @@ fn step_bytes(step: &v1::Step) -> Result<usize> {
 pub fn commit(commit: &v1::CommitRequest) -> Result<()> {
     start_timestamp(commit.start_ts)?;
     // Saga operations have their own limit, and also count as writes.
-    let sagas =
-        commit.saga_starts.len() + usize::from(commit.saga_step.is_some()) + commit.workflow_operations.len();
+    let sagas = commit.saga_starts.len()
+        + usize::from(commit.saga_step.is_some())
+        + commit.workflow_operations.len();
     if sagas > limits::MAX_TXN_SAGAS {
         return Err(Error::invalid(format!(
             "the transaction has {sagas} operations on sagas and workflows, but the limit is {}: split it",
@@ -363,8 +387,15 @@ pub fn commit(commit: &v1::CommitRequest) -> Result<()> {
     for range in commit.read_ranges.iter().chain(&commit.delete_ranges) {
         bytes += read_range(range)?;
     }
-    bytes += commit.saga_starts.iter().map(|start| start.id.len() + start.input.len()).sum::<usize>();
-    bytes += commit.saga_step.as_ref().map_or(0, |step| step.output.len());
+    bytes += commit
+        .saga_starts
+        .iter()
+        .map(|start| start.id.len() + start.input.len())
+        .sum::<usize>();
+    bytes += commit
+        .saga_step
+        .as_ref()
+        .map_or(0, |step| step.output.len());
     for operation in &commit.workflow_operations {
         bytes += workflow_operation(operation)?;
     }
@@ -447,7 +478,10 @@ pub fn commit_id(id: Option<RequestId>, start_ts: Timestamp) -> Result<RequestId
             )));
         }
     };
-    Ok(RequestId { seen_ts: start_ts, unique })
+    Ok(RequestId {
+        seen_ts: start_ts,
+        unique,
+    })
 }
 
 fn check_unique<'a>(seen: &mut HashSet<&'a Bytes>, key: &'a Bytes, what: &str) -> Result<()> {
@@ -486,7 +520,9 @@ fn write_bytes(write: &v1::Write) -> Result<(&Bytes, usize)> {
             Ok((&put.key, size_bytes))
         }
         Some(Write::Add(add)) => key(&add.key).map(|()| (&add.key, add.key.len() + 8)),
-        None => Err(Error::invalid("a write of the transaction is empty: set one of put, delete, add")),
+        None => Err(Error::invalid(
+            "a write of the transaction is empty: set one of put, delete, add",
+        )),
     }
 }
 

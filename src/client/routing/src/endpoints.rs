@@ -42,7 +42,10 @@ pub async fn choose_cluster(
     endpoints: &[Arc<str>],
     until: Instant,
 ) -> Result<ChosenCluster> {
-    let distinct = endpoints.iter().enumerate().filter(|(at, addr)| !endpoints[..*at].contains(addr));
+    let distinct = endpoints
+        .iter()
+        .enumerate()
+        .filter(|(at, addr)| !endpoints[..*at].contains(addr));
     let endpoints: Vec<Arc<str>> = distinct.map(|(_, addr)| addr.clone()).collect();
     let majority = endpoints.len() / 2 + 1;
     let mut rest = endpoints.iter();
@@ -56,8 +59,11 @@ pub async fn choose_cluster(
             requests.push(fetch_map(dialer, addr.clone(), until));
         }
         let has_asked_all = rest.as_slice().is_empty();
-        let hedge_delay =
-            if has_asked_all && !replies.cover(&endpoints) { STRANGER_TIMEOUT } else { HEDGE_DELAY };
+        let hedge_delay = if has_asked_all && !replies.cover(&endpoints) {
+            STRANGER_TIMEOUT
+        } else {
+            HEDGE_DELAY
+        };
         tokio::select! {
             reply = requests.next() => match reply {
                 Some((addr, Ok(map))) => replies.0.push((addr, map)),
@@ -74,7 +80,9 @@ pub async fn choose_cluster(
     if replies.0.is_empty() {
         return Err(no_map_error(failures));
     }
-    replies.0.sort_by_key(|(addr, _)| endpoints.iter().position(|endpoint| endpoint == addr));
+    replies
+        .0
+        .sort_by_key(|(addr, _)| endpoints.iter().position(|endpoint| endpoint == addr));
     replies.decide()
 }
 
@@ -83,26 +91,43 @@ struct EndpointReplies(Vec<(Arc<str>, GetMapReply)>);
 
 impl EndpointReplies {
     fn members(&self, cluster: &str) -> impl Iterator<Item = &Arc<str>> {
-        self.0.iter().filter(move |(_, map)| map.cluster_id == cluster).map(|(addr, _)| addr)
+        self.0
+            .iter()
+            .filter(move |(_, map)| map.cluster_id == cluster)
+            .map(|(addr, _)| addr)
     }
 
     fn most_votes(&self) -> usize {
-        self.0.iter().map(|(_, map)| self.members(&map.cluster_id).count()).max().unwrap_or(0)
+        self.0
+            .iter()
+            .map(|(_, map)| self.members(&map.cluster_id).count())
+            .max()
+            .unwrap_or(0)
     }
 
     fn winner(&self) -> Option<&GetMapReply> {
-        self.0.iter().map(|(_, map)| map).find(|map| 2 * self.members(&map.cluster_id).count() > self.0.len())
+        self.0
+            .iter()
+            .map(|(_, map)| map)
+            .find(|map| 2 * self.members(&map.cluster_id).count() > self.0.len())
     }
 
     /// Whether the winning cluster has enough nodes to account for all endpoints.
     fn cover(&self, endpoints: &[Arc<str>]) -> bool {
-        self.winner().is_some_and(|map| map.nodes.len() >= endpoints.len())
+        self.winner()
+            .is_some_and(|map| map.nodes.len() >= endpoints.len())
     }
 
     fn decide(&self) -> Result<ChosenCluster> {
-        let clusters: Vec<_> =
-            self.0.iter().map(|(addr, map)| format!("{addr}: {}", map.cluster_id)).collect();
-        let disagreement = format!("the endpoints belong to different clusters ({})", clusters.join("; "));
+        let clusters: Vec<_> = self
+            .0
+            .iter()
+            .map(|(addr, map)| format!("{addr}: {}", map.cluster_id))
+            .collect();
+        let disagreement = format!(
+            "the endpoints belong to different clusters ({})",
+            clusters.join("; ")
+        );
         let map = self.winner().ok_or_else(|| {
             Error::denied(format!(
                 "{disagreement}, and none of them has a majority. Nothing was done: correct the endpoints, or set the \
@@ -113,7 +138,10 @@ impl EndpointReplies {
         if endpoints.len() < self.0.len() {
             tracing::warn!("{disagreement}: using the cluster of the majority");
         }
-        Ok(ChosenCluster { map: map.clone(), endpoints })
+        Ok(ChosenCluster {
+            map: map.clone(),
+            endpoints,
+        })
     }
 }
 
@@ -137,11 +165,20 @@ pub async fn fetch_map(
 /// belong to another cluster, and `Invalid` if none of the addresses is the gRPC port of a node. Otherwise,
 /// it is `Unavailable`, and a retry may succeed.
 pub fn no_map_error(failures: Vec<(Arc<str>, Error)>) -> Error {
-    let all_are = |kind| !failures.is_empty() && failures.iter().all(|(_, error)| error.kind == kind);
-    let kind = [ErrorKind::Denied, ErrorKind::Invalid].into_iter().find(|kind| all_are(*kind));
+    let all_are =
+        |kind| !failures.is_empty() && failures.iter().all(|(_, error)| error.kind == kind);
+    let kind = [ErrorKind::Denied, ErrorKind::Invalid]
+        .into_iter()
+        .find(|kind| all_are(*kind));
     let kind = kind.unwrap_or(ErrorKind::Unavailable);
-    let details: Vec<_> = failures.iter().map(|(addr, error)| format!("{addr}: {error}")).collect();
-    Error::new(kind, format!("no node provided the shard map ({})", details.join("; ")))
+    let details: Vec<_> = failures
+        .iter()
+        .map(|(addr, error)| format!("{addr}: {error}"))
+        .collect();
+    Error::new(
+        kind,
+        format!("no node provided the shard map ({})", details.join("; ")),
+    )
 }
 
 #[cfg(test)]
@@ -163,9 +200,14 @@ mod tests {
         fn map(&self, addr: &str) -> BoxFuture<'static, Result<GetMapReply>> {
             let addr = addr.to_owned();
             Box::pin(async move {
-                let (cluster, delay_ms) = addr.split_once(':').ok_or_else(|| Error::unavailable("down"))?;
+                let (cluster, delay_ms) = addr
+                    .split_once(':')
+                    .ok_or_else(|| Error::unavailable("down"))?;
                 sleep(Duration::from_millis(delay_ms.parse().expect("a number"))).await;
-                Ok(GetMapReply { cluster_id: cluster.to_owned(), ..GetMapReply::default() })
+                Ok(GetMapReply {
+                    cluster_id: cluster.to_owned(),
+                    ..GetMapReply::default()
+                })
             })
         }
 
@@ -185,9 +227,16 @@ mod tests {
             ("down", Err(ErrorKind::Unavailable)),
         ] {
             let addresses: Vec<Arc<str>> = endpoints.split(' ').map(Arc::from).collect();
-            let chosen =
-                choose_cluster(&DelayedMaps, &addresses, Instant::now() + Duration::from_secs(60)).await;
-            let found = chosen.as_ref().map(|chosen| &*chosen.map.cluster_id).map_err(|error| error.kind);
+            let chosen = choose_cluster(
+                &DelayedMaps,
+                &addresses,
+                Instant::now() + Duration::from_secs(60),
+            )
+            .await;
+            let found = chosen
+                .as_ref()
+                .map(|chosen| &*chosen.map.cluster_id)
+                .map_err(|error| error.kind);
             assert_eq!(found, expected, "{endpoints}");
         }
     }

@@ -52,13 +52,20 @@ impl ConnectionState {
             if leader.is_some_and(|leader| leader != target.node && !tried.contains(&leader)) {
                 return;
             }
-            let is_silent = link.last_received().is_none_or(|at| at.elapsed() >= FIRST_CHECK);
+            let is_silent = link
+                .last_received()
+                .is_none_or(|at| at.elapsed() >= FIRST_CHECK);
             let expects_election = is_silent && began.elapsed() < ELECTION_TIME;
             if expects_election || Instant::now() >= next_slow_refresh {
                 next_slow_refresh = Instant::now() + SLOW_REFRESH_INTERVAL;
                 self.refresh_map(Some(target));
             }
-            sleep(if expects_election { CHECK_INTERVAL } else { 10 * CHECK_INTERVAL }).await;
+            sleep(if expects_election {
+                CHECK_INTERVAL
+            } else {
+                10 * CHECK_INTERVAL
+            })
+            .await;
         }
     }
 }

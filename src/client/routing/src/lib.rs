@@ -88,16 +88,25 @@ impl Deadline {
 
 impl Connection {
     pub fn with_deadline(&self, deadline: Duration) -> Self {
-        Self { deadline: Deadline::After(deadline), ..self.clone() }
+        Self {
+            deadline: Deadline::After(deadline),
+            ..self.clone()
+        }
     }
 
     pub fn with_deadline_at(&self, moment: std::time::Instant) -> Self {
-        Self { deadline: Deadline::At(moment.into()), ..self.clone() }
+        Self {
+            deadline: Deadline::At(moment.into()),
+            ..self.clone()
+        }
     }
 
     /// Returns a new timestamp, which is higher than every timestamp issued before the call.
     pub async fn timestamp(&self) -> Result<Timestamp> {
-        self.shared.timestamp(self.deadline.until()?).await.map(Timestamp)
+        self.shared
+            .timestamp(self.deadline.until()?)
+            .await
+            .map(Timestamp)
     }
 
     pub fn cluster(&self) -> Result<ClusterId> {
@@ -113,7 +122,11 @@ impl Connection {
     /// Returns the shard that contains a key, according to the cached shard map. Use this to group keys into
     /// batches, because a batch within one shard needs only one request.
     pub fn cached_shard(&self, key: &[u8]) -> Option<ShardId> {
-        self.shared.map.router().shard_of(key).map(|(shard, _)| shard)
+        self.shared
+            .map
+            .router()
+            .shard_of(key)
+            .map(|(shard, _)| shard)
     }
 
     /// Returns the cluster's id as 32 hexadecimal digits.
@@ -134,8 +147,14 @@ impl Connection {
         let map = &self.shared.map;
         let until = self.deadline.until()?;
         if let Some(node) = map.router().node_at(addr) {
-            let to = NodeAddress { cluster_id: map.cluster_id(), node, addr: addr.into() };
-            if let Ok(Ok(status)) = tokio::time::timeout_at(until, map.dialer().status_of(&to)).await {
+            let to = NodeAddress {
+                cluster_id: map.cluster_id(),
+                node,
+                addr: addr.into(),
+            };
+            if let Ok(Ok(status)) =
+                tokio::time::timeout_at(until, map.dialer().status_of(&to)).await
+            {
                 return Ok(status);
             }
         }
@@ -144,10 +163,15 @@ impl Connection {
 
     /// Returns the status of the node with the gRPC address `addr`.
     pub async fn status(&self, addr: &str) -> Result<v1::GetStatusReply> {
-        let reply =
-            tokio::time::timeout_at(self.deadline.until()?, self.shared.map.dialer().status(addr)).await;
+        let reply = tokio::time::timeout_at(
+            self.deadline.until()?,
+            self.shared.map.dialer().status(addr),
+        )
+        .await;
         reply.map_err(|_| {
-            Error::unavailable(format!("the node at {addr} did not reply before the deadline"))
+            Error::unavailable(format!(
+                "the node at {addr} did not reply before the deadline"
+            ))
         })?
     }
 }

@@ -80,7 +80,9 @@ impl ObservedTimestamp {
             Reply::Lease(lease) if fresh => self.record_write(lease.ts),
             Reply::Lease(lease) => lease.ts,
             Reply::Timestamp(timestamp) => timestamp.ts,
-            Reply::Get(get) => return self.observe(get.record.as_ref().map_or(0, |record| record.commit_ts)),
+            Reply::Get(get) => {
+                return self.observe(get.record.as_ref().map_or(0, |record| record.commit_ts));
+            }
             // Ignore the timestamp of a page without `read_info`. This timestamp may be copied from the
             // request, and the node has not checked that the cluster has already issued it.
             Reply::ChangesPage(page) => {
@@ -99,14 +101,22 @@ impl ObservedTimestamp {
             // lease.
             Reply::Saga(reply) => {
                 let newest = match &reply.what {
-                    Some(ReplyKind::Tasks(tasks)) => tasks.tasks.iter().map(|task| task.lease_ts).max(),
-                    Some(ReplyKind::Update(update)) => update.next_task.as_ref().map(|task| task.lease_ts),
+                    Some(ReplyKind::Tasks(tasks)) => {
+                        tasks.tasks.iter().map(|task| task.lease_ts).max()
+                    }
+                    Some(ReplyKind::Update(update)) => {
+                        update.next_task.as_ref().map(|task| task.lease_ts)
+                    }
                     _ => None,
                 };
                 return self.observe(newest.unwrap_or_default());
             }
         };
-        if fresh { self.observe_fresh(ts) } else { self.observe(ts) }
+        if fresh {
+            self.observe_fresh(ts)
+        } else {
+            self.observe(ts)
+        }
     }
 
     /// Records the commit timestamp of an acknowledged write, and returns it.
@@ -133,7 +143,10 @@ impl ObservedTimestamp {
 
     /// Creates the id of a new write.
     pub fn request_id(&self) -> RequestId {
-        RequestId { seen_ts: Timestamp(self.newest.load(Ordering::Relaxed)), unique: self.unique() }
+        RequestId {
+            seen_ts: Timestamp(self.newest.load(Ordering::Relaxed)),
+            unique: self.unique(),
+        }
     }
 
     /// Creates the unique part of an id: a counter, followed by random bits. If two ids of this client have
@@ -171,8 +184,17 @@ mod tests {
     #[test]
     fn the_timestamps_of_records_are_not_fresh() {
         let seen = ObservedTimestamp::default();
-        let record = v1::Record { commit_ts: 9, ..Default::default() };
-        seen.observe_reply(&Reply::Get(v1::GetReply { record: Some(record), read_info: None }), true);
+        let record = v1::Record {
+            commit_ts: 9,
+            ..Default::default()
+        };
+        seen.observe_reply(
+            &Reply::Get(v1::GetReply {
+                record: Some(record),
+                read_info: None,
+            }),
+            true,
+        );
         assert!(seen.is_stale());
         assert_eq!(seen.request_id().seen_ts, Timestamp(9));
         seen.observe_reply(&Reply::Timestamp(v1::TimestampReply { ts: 12 }), true);

@@ -39,7 +39,10 @@ impl PollDeadline {
     /// Returns how long the next poll may wait, at most `longest`. Returns `None` if there is no time for
     /// another poll.
     pub(crate) fn next_wait(&self, now: Instant, longest: Duration) -> Option<Duration> {
-        let left = self.until.saturating_duration_since(now).saturating_sub(self.reserve);
+        let left = self
+            .until
+            .saturating_duration_since(now)
+            .saturating_sub(self.reserve);
         (left >= MIN_WAIT).then(|| left.min(longest))
     }
 }
@@ -55,7 +58,14 @@ mod tests {
     #[test]
     fn every_wait_leaves_time_for_the_reply() {
         let began = Instant::now();
-        for (whole, reserve) in [(1, 0), (30, 15), (100, 20), (400, 40), (10_000, 250), (300_000, 250)] {
+        for (whole, reserve) in [
+            (1, 0),
+            (30, 15),
+            (100, 20),
+            (400, 40),
+            (10_000, 250),
+            (300_000, 250),
+        ] {
             let polling = PollDeadline::new(began, began + ms(whole));
             let mut now = began;
             while let Some(wait) = polling.next_wait(now, ms(4_000)) {
@@ -66,9 +76,18 @@ mod tests {
                     "{whole} ms: too little time left for the reply"
                 );
             }
-            assert!(began + ms(whole) - now <= ms(reserve + 1), "{whole} ms: gave up too early");
+            assert!(
+                began + ms(whole) - now <= ms(reserve + 1),
+                "{whole} ms: gave up too early"
+            );
         }
-        assert_eq!(PollDeadline::new(began, began).next_wait(began, ms(9)), None);
-        assert_eq!(PollDeadline::new(began, began + ms(5)).next_wait(began + ms(9), ms(9)), None);
+        assert_eq!(
+            PollDeadline::new(began, began).next_wait(began, ms(9)),
+            None
+        );
+        assert_eq!(
+            PollDeadline::new(began, began + ms(5)).next_wait(began + ms(9), ms(9)),
+            None
+        );
     }
 }

@@ -14,7 +14,9 @@ use tokio::time::{Instant, timeout_at};
 
 use crate::router::{Destination, RequestTarget};
 use crate::{ConnectionState, LinkError, ReadPolicy};
-use kvorum_load_balancer::{Balancer, Candidate, HedgeAfter, HedgeBudget, ReadFailure, ReadOutcome};
+use kvorum_load_balancer::{
+    Balancer, Candidate, HedgeAfter, HedgeBudget, ReadFailure, ReadOutcome,
+};
 use kvorum_protocol::v1;
 use kvorum_protocol::v1::index_version_reply::What;
 use kvorum_protocol::v1::session_reply::Reply;
@@ -51,7 +53,11 @@ impl ReplicaSelector {
     /// share of reads that are hedged, in percent.
     pub fn new(hedge: Option<(HedgeAfter, u32)>) -> Self {
         let budget = |(after, percent)| Mutex::new(HedgeBudget::new(after, percent));
-        Self { balancer: Mutex::default(), hedging: hedge.map(budget), began: Instant::now() }
+        Self {
+            balancer: Mutex::default(),
+            hedging: hedge.map(budget),
+            began: Instant::now(),
+        }
     }
 
     /// Removes the statistics of nodes that are not in `nodes`.
@@ -60,7 +66,9 @@ impl ReplicaSelector {
     }
 
     fn probe_ended(&self, node: NodeId, outcome: ReadOutcome) {
-        self.balancer.lock().probe_ended(node, self.now_us(), outcome);
+        self.balancer
+            .lock()
+            .probe_ended(node, self.now_us(), outcome);
     }
 
     fn now_us(&self) -> u64 {
@@ -86,7 +94,12 @@ impl<'a> InFlightRead<'a> {
         let mut balancer = replicas.balancer.lock();
         let sent_us = replicas.now_us();
         balancer.sent(node, sent_us);
-        Self { replicas, node, sent_us, reported: false }
+        Self {
+            replicas,
+            node,
+            sent_us,
+            reported: false,
+        }
     }
 
     fn ended(mut self, result: &LinkResult) {
@@ -107,8 +120,13 @@ impl Drop for InFlightRead<'_> {
     fn drop(&mut self) {
         if !self.reported {
             let now_us = self.replicas.now_us();
-            let outcome = ReadOutcome::Cancelled { waited_us: now_us.saturating_sub(self.sent_us) };
-            self.replicas.balancer.lock().read_ended(self.node, now_us, outcome);
+            let outcome = ReadOutcome::Cancelled {
+                waited_us: now_us.saturating_sub(self.sent_us),
+            };
+            self.replicas
+                .balancer
+                .lock()
+                .read_ended(self.node, now_us, outcome);
         }
     }
 }
@@ -117,14 +135,22 @@ impl Drop for InFlightRead<'_> {
 fn outcome_of(result: &LinkResult, took_us: u64) -> ReadOutcome {
     match result {
         Ok(Reply::Error(error)) => match ErrorKind::from_name(&error.kind) {
-            Some(ErrorKind::Unavailable) if error.overloaded => ReadOutcome::Failed(ReadFailure::Overloaded),
+            Some(ErrorKind::Unavailable) if error.overloaded => {
+                ReadOutcome::Failed(ReadFailure::Overloaded)
+            }
             Some(ErrorKind::Unavailable) => ReadOutcome::Failed(ReadFailure::Stale),
             // An invalid or misrouted request says nothing about the node.
             _ => ReadOutcome::Cancelled { waited_us: took_us },
         },
-        Ok(Reply::Get(_)) => ReadOutcome::Answered { latency_us: Some(took_us), load: load_report(result).0 },
+        Ok(Reply::Get(_)) => ReadOutcome::Answered {
+            latency_us: Some(took_us),
+            load: load_report(result).0,
+        },
         // Only the latencies of single-key gets can be compared.
-        Ok(_) => ReadOutcome::Answered { latency_us: None, load: load_report(result).0 },
+        Ok(_) => ReadOutcome::Answered {
+            latency_us: None,
+            load: load_report(result).0,
+        },
         Err(LinkError::NotSent(_)) => ReadOutcome::Failed(ReadFailure::Unreachable),
         Err(LinkError::Unknown(_)) => ReadOutcome::Failed(ReadFailure::NoReply),
     }
@@ -137,12 +163,16 @@ fn load_report(result: &LinkResult) -> (u32, &[u64]) {
         Ok(Reply::GetMany(many)) => many.read_info.first(),
         Ok(Reply::ScanPage(page)) => page.read_info.as_ref(),
         Ok(Reply::ChangesPage(page)) => page.read_info.as_ref(),
-        Ok(Reply::IndexVersion(v1::IndexVersionReply { what: Some(What::Page(page)) })) => {
+        Ok(Reply::IndexVersion(v1::IndexVersionReply {
+            what: Some(What::Page(page)),
+        })) => {
             return (page.load, &page.slow_nodes);
         }
         _ => None,
     };
-    read_info.map(|info| (info.load, info.slow_nodes.as_slice())).unwrap_or_default()
+    read_info
+        .map(|info| (info.load, info.slow_nodes.as_slice()))
+        .unwrap_or_default()
 }
 
 impl ConnectionState {
@@ -157,9 +187,19 @@ impl ConnectionState {
         let router = self.map.router();
         let candidates = router.candidates(destination, &self.zone);
         let replicas = candidates.len();
-        let chosen = |target, probe| Some(ChosenReplica { target, probe, replicas });
-        let preferred = candidates.iter().find(|it| Some(it.node) == reading.prefer.or(self.prefer));
-        if let Some(&Candidate { node, is_leader, .. }) = preferred
+        let chosen = |target, probe| {
+            Some(ChosenReplica {
+                target,
+                probe,
+                replicas,
+            })
+        };
+        let preferred = candidates
+            .iter()
+            .find(|it| Some(it.node) == reading.prefer.or(self.prefer));
+        if let Some(&Candidate {
+            node, is_leader, ..
+        }) = preferred
             && (is_leader || reading.policy != ReadPolicy::Leader)
             && !tried.contains(&node)
         {
@@ -168,10 +208,13 @@ impl ConnectionState {
         }
         let now_us = self.replicas.now_us();
         let mut balancer = self.replicas.balancer.lock();
-        let selection = balancer.choose(reading.policy, &candidates, tried, now_us, rand::random())?;
+        let selection =
+            balancer.choose(reading.policy, &candidates, tried, now_us, rand::random())?;
         reading.explain(|| balancer.explain(selection, &candidates, now_us));
         drop(balancer);
-        let probe = selection.probe.and_then(|node| router.target(destination, node));
+        let probe = selection
+            .probe
+            .and_then(|node| router.target(destination, node));
         chosen(router.target(destination, selection.node)?, probe)
     }
 
@@ -197,19 +240,31 @@ impl ConnectionState {
                 return (None, self.call_tracked(target, request, limit).await);
             };
             let mut first = Box::pin(self.call_tracked(target, request.clone(), limit));
-            if let Ok(result) = timeout_at(began + Duration::from_micros(wait_us), &mut first).await {
+            if let Ok(result) = timeout_at(began + Duration::from_micros(wait_us), &mut first).await
+            {
                 return (None, result);
             }
-            let second = ReadRouting { prefer: None, ..*reading };
+            let second = ReadRouting {
+                prefer: None,
+                ..*reading
+            };
             let other = self.choose_replica(destination, &second, &[target.node]);
-            let other = other.map(|other| other.target).filter(|other| other.node != target.node);
-            let Some(other) = other.filter(|_| budget.lock().try_spend()) else { return (None, first.await) };
+            let other = other
+                .map(|other| other.target)
+                .filter(|other| other.node != target.node);
+            let Some(other) = other.filter(|_| budget.lock().try_spend()) else {
+                return (None, first.await);
+            };
             reading.explain(|| {
-                format!("node {} is slow: sent a hedged read to node {}", target.node, other.node)
+                format!(
+                    "node {} is slow: sent a hedged read to node {}",
+                    target.node, other.node
+                )
             });
             let mut copy = Box::pin(self.call_tracked(&other, request, limit));
             // If one of the two requests fails, wait for the other request.
-            let has_failed = |result: &LinkResult| matches!(outcome_of(result, 0), ReadOutcome::Failed(_));
+            let has_failed =
+                |result: &LinkResult| matches!(outcome_of(result, 0), ReadOutcome::Failed(_));
             tokio::select! {
                 result = &mut first => if has_failed(&result) { (Some(other), copy.await) } else { (None, result) },
                 result = &mut copy => if has_failed(&result) { (None, first.await) } else { (Some(other), result) },
@@ -244,14 +299,20 @@ impl ConnectionState {
         build: &dyn Fn(Option<v1::Header>) -> Option<Request>,
     ) {
         let Some(request) = build(Some(self.header(None, PROBE_TIMEOUT))) else {
-            return self.replicas.probe_ended(target.node, ReadOutcome::Cancelled { waited_us: 0 });
+            return self
+                .replicas
+                .probe_ended(target.node, ReadOutcome::Cancelled { waited_us: 0 });
         };
         let shared = Arc::clone(self);
         let target = target.clone();
         tokio::spawn(async move {
             let sent = Instant::now();
-            let result = shared.call(&target, request, (sent + PROBE_TIMEOUT).into()).await;
-            shared.replicas.probe_ended(target.node, outcome_of(&result, as_us(sent.elapsed())));
+            let result = shared
+                .call(&target, request, (sent + PROBE_TIMEOUT).into())
+                .await;
+            shared
+                .replicas
+                .probe_ended(target.node, outcome_of(&result, as_us(sent.elapsed())));
         });
     }
 }

@@ -43,7 +43,8 @@ const FIRST_WRITE_ATTEMPT: Duration = Duration::from_millis(DEFAULT_DEADLINE_MS)
 
 /// A function that creates the request for each attempt, from the header and the target node. If it returns
 /// an error, the call fails without another attempt.
-pub type BuildRequest<'a> = &'a (dyn Fn(Option<v1::Header>, &RequestTarget) -> Result<Request> + Send + Sync);
+pub type BuildRequest<'a> =
+    &'a (dyn Fn(Option<v1::Header>, &RequestTarget) -> Result<Request> + Send + Sync);
 
 /// Returns the content of a reply's expected variant, or an error if the reply has another one.
 #[macro_export]
@@ -63,8 +64,16 @@ pub fn unexpected_reply() -> Error {
 
 impl Connection {
     /// Sends a request, and retries it until the client's deadline.
-    pub async fn send(&self, mode: SendMode<'_>, to: Destination<'_>, request: &Request) -> Result<Reply> {
-        self.send_with(mode, to, &|header, _| Ok(convert::with_header(request, header))).await
+    pub async fn send(
+        &self,
+        mode: SendMode<'_>,
+        to: Destination<'_>,
+        request: &Request,
+    ) -> Result<Reply> {
+        self.send_with(mode, to, &|header, _| {
+            Ok(convert::with_header(request, header))
+        })
+        .await
     }
 
     /// Like [`send`](Self::send), for a request that depends on its target, or that is built in place to save a copy.
@@ -74,12 +83,20 @@ impl Connection {
         to: Destination<'_>,
         build: BuildRequest<'_>,
     ) -> Result<Reply> {
-        self.shared.send(mode, to, build, self.deadline.until()?).await
+        self.shared
+            .send(mode, to, build, self.deadline.until()?)
+            .await
     }
 
     /// Returns the routing of an ordinary read.
     pub fn routing(&self) -> ReadRouting<'static> {
-        ReadRouting { policy: self.policy, prefer: None, route: None, is_long_poll: false, is_latest: false }
+        ReadRouting {
+            policy: self.policy,
+            prefer: None,
+            route: None,
+            is_long_poll: false,
+            is_latest: false,
+        }
     }
 }
 
@@ -107,12 +124,20 @@ impl ConnectionState {
             (Some(primary), _) => Destination::Key(primary),
             (None, Some(rows)) => Destination::Internal(rows),
             (None, None) => {
-                return Err(Error::invalid("the transaction has no writes, so it needs no commit"));
+                return Err(Error::invalid(
+                    "the transaction has no writes, so it needs no commit",
+                ));
             }
         };
-        let build =
-            |header, _: &RequestTarget| Ok(Request::Commit(v1::CommitRequest { header, ..commit.clone() }));
-        let reply = self.send(SendMode::Commit(id), destination, &build, until).await?;
+        let build = |header, _: &RequestTarget| {
+            Ok(Request::Commit(v1::CommitRequest {
+                header,
+                ..commit.clone()
+            }))
+        };
+        let reply = self
+            .send(SendMode::Commit(id), destination, &build, until)
+            .await?;
         Ok(Timestamp(expect_reply!(reply, Reply::Commit)?.commit_ts))
     }
 
@@ -142,7 +167,9 @@ impl ConnectionState {
             | SendMode::Unrepeatable => (None, None),
             SendMode::ReplicaRead(reading) => (None, Some(reading)),
             SendMode::Write => (Some(self.new_id(until).await?), None),
-            SendMode::IdempotentAs(id) | SendMode::WriteAs(id) | SendMode::Commit(id) => (Some(*id), None),
+            SendMode::IdempotentAs(id) | SendMode::WriteAs(id) | SendMode::Commit(id) => {
+                (Some(*id), None)
+            }
         };
         // A long poll is neither timed nor copied to other nodes.
         let timed_read = read.filter(|reading| !reading.is_long_poll);
@@ -156,7 +183,8 @@ impl ConnectionState {
             if !attempts.has_time(until.saturating_duration_since(now)) {
                 return Err(attempts.deadline_error());
             }
-            let Some(chosen) = self.select_node(destination, read, &tried, salt.wrapping_add(tried.len()))
+            let Some(chosen) =
+                self.select_node(destination, read, &tried, salt.wrapping_add(tried.len()))
             else {
                 self.refresh_map(None);
                 sleep_until((now + MAP_REFRESH_PAUSE).min(until)).await;
@@ -169,12 +197,17 @@ impl ConnectionState {
             };
             made += 1;
             if let Some(probe) = &chosen.probe {
-                self.send_probe(probe, &|header| timed_read.and_then(|_| build(header, probe).ok()));
+                self.send_probe(probe, &|header| {
+                    timed_read.and_then(|_| build(header, probe).ok())
+                });
             }
             let target = &chosen.target;
             let header = self.header(id, attempt_until - now);
             let request = build(Some(header), target).map_err(|e| attempts.final_error(e))?;
-            let limit = AttemptDeadline { soft: attempt_until, hard: until };
+            let limit = AttemptDeadline {
+                soft: attempt_until,
+                hard: until,
+            };
             let (hedged, result) = match (timed_read, &self.replicas.hedging) {
                 (None, _) if read.is_none() && leader_watch::is_short(&request) => {
                     let call = self.call(target, request, limit);
@@ -192,7 +225,8 @@ impl ConnectionState {
                 (None, _) => (None, self.call(target, request, limit).await),
                 (Some(_), None) => (None, self.call_tracked(target, request, limit).await),
                 (Some(reading), Some(budget)) => {
-                    let call = self.call_hedged(budget, target, reading, destination, request, limit);
+                    let call =
+                        self.call_hedged(budget, target, reading, destination, request, limit);
                     // Boxed because this future is large and rarely needed.
                     Box::pin(call).await
                 }
@@ -200,12 +234,18 @@ impl ConnectionState {
             let target = hedged.as_ref().unwrap_or(target);
             let failure = match self.classify(target, result) {
                 Ok(reply) => {
-                    self.observed.observe_reply(&reply, read.map_or(id.is_some(), |read| read.is_latest));
+                    self.observed
+                        .observe_reply(&reply, read.map_or(id.is_some(), |read| read.is_latest));
                     return Ok(reply);
                 }
                 Err(failure) => failure,
             };
-            tracing::debug!(node = target.node.0, addr = &*target.addr, ?failure, "an attempt failed");
+            tracing::debug!(
+                node = target.node.0,
+                addr = &*target.addr,
+                ?failure,
+                "an attempt failed"
+            );
             write_limit = next_write_limit(write_limit, now.elapsed());
             attempts.record_duration(now.elapsed());
             let is_overload = failure.error.overloaded;
@@ -243,7 +283,11 @@ impl ConnectionState {
     ) -> Option<ChosenReplica> {
         match read {
             Some(reading) => self.choose_replica(to, reading, tried),
-            None => Some(ChosenReplica { target: self.map.pick(to, tried, salt)?, probe: None, replicas: 0 }),
+            None => Some(ChosenReplica {
+                target: self.map.pick(to, tried, salt)?,
+                probe: None,
+                replicas: 0,
+            }),
         }
     }
 
@@ -270,16 +314,30 @@ impl ConnectionState {
 
     /// Returns the node's reply, or an [`AttemptFailure`] if there is no reply or if the reply is an error.
     /// If the error contains a hint about the shard or its leader, updates the cached map.
-    fn classify(&self, target: &RequestTarget, result: LinkResult) -> Result<Reply, AttemptFailure> {
+    fn classify(
+        &self,
+        target: &RequestTarget,
+        result: LinkResult,
+    ) -> Result<Reply, AttemptFailure> {
         let error = match result {
             Ok(Reply::Error(error)) => convert::error_from_proto(error),
             Ok(reply) => return Ok(reply),
-            Err(LinkError::NotSent(reason)) => Error::unavailable(format!("{}: {reason}", target.addr)),
-            Err(LinkError::Unknown(reason)) => Error::undetermined(format!("{}: {reason}", target.addr)),
+            Err(LinkError::NotSent(reason)) => {
+                Error::unavailable(format!("{}: {reason}", target.addr))
+            }
+            Err(LinkError::Unknown(reason)) => {
+                Error::undetermined(format!("{}: {reason}", target.addr))
+            }
         };
         let shard = target.shard.as_ref().map(|(id, _)| *id);
-        let names_leader = error.moved.as_ref().is_some_and(|moved| self.map.apply_hint(shard, moved));
-        Err(AttemptFailure { error, names_leader })
+        let names_leader = error
+            .moved
+            .as_ref()
+            .is_some_and(|moved| self.map.apply_hint(shard, moved));
+        Err(AttemptFailure {
+            error,
+            names_leader,
+        })
     }
 
     /// Updates the map and the list of tried nodes after a failure.
@@ -289,8 +347,10 @@ impl ConnectionState {
         failure: &AttemptFailure,
         tried: &mut Vec<NodeId>,
     ) {
-        let node_failed =
-            matches!(failure.error.kind, ErrorKind::Moved | ErrorKind::Unavailable | ErrorKind::Undetermined);
+        let node_failed = matches!(
+            failure.error.kind,
+            ErrorKind::Moved | ErrorKind::Unavailable | ErrorKind::Undetermined
+        );
         if failure.names_leader {
             // Allow all nodes again, because the new leader may be a node that was tried before its election.
             tried.clear();
@@ -330,12 +390,19 @@ impl ConnectionState {
 
     /// Returns a new timestamp, which is higher than every timestamp issued before.
     pub async fn timestamp(self: &Arc<Self>, until: Instant) -> Result<u64> {
-        let build = |header, _: &RequestTarget| Ok(Request::Timestamp(v1::TimestampRequest { header }));
+        let build =
+            |header, _: &RequestTarget| Ok(Request::Timestamp(v1::TimestampRequest { header }));
         // If the cached map doesn't contain the system shard, ask any node. That node gets the timestamp from
         // the leader of the system shard.
         let is_known = self.map.pick(Destination::System, &[], 0).is_some();
-        let destination = if is_known { Destination::System } else { Destination::Any };
-        let reply = self.send(SendMode::LeaderRead, destination, &build, until).await?;
+        let destination = if is_known {
+            Destination::System
+        } else {
+            Destination::Any
+        };
+        let reply = self
+            .send(SendMode::LeaderRead, destination, &build, until)
+            .await?;
         let ts = expect_reply!(reply, Reply::Timestamp)?.ts;
         self.observed.observe_fresh(ts);
         Ok(ts)
@@ -366,11 +433,24 @@ fn next_write_limit(limit: Duration, took: Duration) -> Duration {
 /// Returns the start of the first partition in which a commit writes saga rows, or `None` if it writes no
 /// saga rows.
 fn first_saga_key(commit: &v1::CommitRequest) -> Option<Bytes> {
-    let step = commit.saga_step.as_ref().and_then(|step| TaskToken::from_text(&step.token).ok());
-    let started = commit.saga_starts.iter().map(|start| keyspace::saga_partition(&start.id));
-    let workflows = commit.workflow_operations.iter().map(|it| keyspace::saga_partition(&it.workflow_id));
-    let partitions = started.chain(step.map(|(id, _)| keyspace::saga_partition(&id))).chain(workflows);
-    partitions.min().map(|partition| keyspace::saga_prefix(partition, 0).freeze())
+    let step = commit
+        .saga_step
+        .as_ref()
+        .and_then(|step| TaskToken::from_text(&step.token).ok());
+    let started = commit
+        .saga_starts
+        .iter()
+        .map(|start| keyspace::saga_partition(&start.id));
+    let workflows = commit
+        .workflow_operations
+        .iter()
+        .map(|it| keyspace::saga_partition(&it.workflow_id));
+    let partitions = started
+        .chain(step.map(|(id, _)| keyspace::saga_partition(&id)))
+        .chain(workflows);
+    partitions
+        .min()
+        .map(|partition| keyspace::saga_prefix(partition, 0).freeze())
 }
 
 fn written_key(write: &v1::Write) -> Option<&Bytes> {
@@ -389,8 +469,14 @@ mod tests {
     #[test]
     fn slow_attempts_double_the_time_limit() {
         let first = FIRST_WRITE_ATTEMPT;
-        assert!(first <= Duration::from_secs(10), "a dead node must not use up a long deadline");
+        assert!(
+            first <= Duration::from_secs(10),
+            "a dead node must not use up a long deadline"
+        );
         assert_eq!(next_write_limit(first, Duration::from_millis(5)), first);
-        assert_eq!(next_write_limit(first, first - Duration::from_millis(100)), 2 * first);
+        assert_eq!(
+            next_write_limit(first, first - Duration::from_millis(100)),
+            2 * first
+        );
     }
 }

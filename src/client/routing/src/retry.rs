@@ -103,7 +103,11 @@ impl<'a> RetryState<'a> {
     /// Returns whether there is enough time for another attempt. The first attempt is made even if only
     /// little time is left.
     pub fn has_time(&self, left: Duration) -> bool {
-        left >= if self.last.is_some() { self.min_retry_time } else { Duration::from_nanos(1) }
+        left >= if self.last.is_some() {
+            self.min_retry_time
+        } else {
+            Duration::from_nanos(1)
+        }
     }
 
     /// Records how long an attempt took. If the next attempt of a write were cut off by the deadline, its outcome would
@@ -111,14 +115,19 @@ impl<'a> RetryState<'a> {
     pub fn record_duration(&mut self, duration: Duration) {
         /// With this much time, a node can report that it has done nothing.
         const AMPLE_RETRY_TIME: Duration = Duration::from_millis(250);
-        if !matches!(self.mode, SendMode::LeaderRead | SendMode::ReplicaRead(_)) && self.no_reply.is_none() {
+        if !matches!(self.mode, SendMode::LeaderRead | SendMode::ReplicaRead(_))
+            && self.no_reply.is_none()
+        {
             self.min_retry_time = self.min_retry_time.max(duration.min(AMPLE_RETRY_TIME));
         }
     }
 
     /// Decides what to do after a failure. `jitter` is a random number from 0 to 1.
     pub fn on_failure(&mut self, failure: AttemptFailure, jitter: f64) -> RetryDecision {
-        let AttemptFailure { error, names_leader } = failure;
+        let AttemptFailure {
+            error,
+            names_leader,
+        } = failure;
         let decision = match self.decide(&error, names_leader, jitter) {
             // Add jitter to the node's recommendation too, so that rejected clients don't all return together.
             RetryDecision::After(pause) => {
@@ -134,10 +143,15 @@ impl<'a> RetryState<'a> {
     fn decide(&mut self, error: &Error, names_leader: bool, jitter: f64) -> RetryDecision {
         // A final conflict means that the transaction was aborted for good. This also settles the outcome of
         // earlier attempts without a reply: none of them has committed the transaction (rule R8).
-        let is_final = error.conflict.as_ref().is_some_and(|conflict| conflict.is_final);
+        let is_final = error
+            .conflict
+            .as_ref()
+            .is_some_and(|conflict| conflict.is_final);
         let may_renew = matches!(self.mode, SendMode::Write) && self.renewals < MAX_RENEWALS;
         match error.kind {
-            _ if is_final && (self.is_commit() || error.is_duplicate()) => RetryDecision::Fail(error.clone()),
+            _ if is_final && (self.is_commit() || error.is_duplicate()) => {
+                RetryDecision::Fail(error.clone())
+            }
             _ if error.disk_full => RetryDecision::Fail(self.final_error(error.clone())),
             // After a conflict, the whole transaction must run again. But if an earlier attempt got no reply,
             // the commit may have succeeded. To find out, send the same commit again.
@@ -148,7 +162,9 @@ impl<'a> RetryState<'a> {
                 self.hops += 1;
                 RetryDecision::Now
             }
-            ErrorKind::Moved | ErrorKind::Unavailable | ErrorKind::Conflict => self.back_off(jitter),
+            ErrorKind::Moved | ErrorKind::Unavailable | ErrorKind::Conflict => {
+                self.back_off(jitter)
+            }
             ErrorKind::Undetermined if matches!(self.mode, SendMode::Unrepeatable) => {
                 RetryDecision::Fail(Error::undetermined(format!(
                     "the change may or may not have taken effect ({}). It was not retried, because that could \
@@ -188,7 +204,8 @@ impl<'a> RetryState<'a> {
     }
 
     fn has_unknown_outcome(&self) -> bool {
-        self.no_reply.is_some() && !matches!(self.mode, SendMode::LeaderRead | SendMode::ReplicaRead(_))
+        self.no_reply.is_some()
+            && !matches!(self.mode, SendMode::LeaderRead | SendMode::ReplicaRead(_))
     }
 
     /// Returns the error for a call whose last attempt failed with `error`. This is `error` itself, or
@@ -200,17 +217,22 @@ impl<'a> RetryState<'a> {
             SendMode::Idempotent | SendMode::IdempotentFor(_) | SendMode::IdempotentAs(_)
         ) && !error.disk_full;
         match &self.no_reply {
-            Some(why) if self.has_unknown_outcome() && !holds_for_all => Error::undetermined(format!(
-                "the write may or may not have taken effect: one attempt got no reply ({why}), and a retry \
+            Some(why) if self.has_unknown_outcome() && !holds_for_all => {
+                Error::undetermined(format!(
+                    "the write may or may not have taken effect: one attempt got no reply ({why}), and a retry \
                  failed: {}. Read before you write again",
-                error.message
-            )),
+                    error.message
+                ))
+            }
             _ => error,
         }
     }
 
     pub fn deadline_error(&self) -> Error {
-        let last = self.last.as_ref().map_or("no attempt got a reply", |error| error.message.as_str());
+        let last = self
+            .last
+            .as_ref()
+            .map_or("no attempt got a reply", |error| error.message.as_str());
         match (&self.no_reply, &self.last) {
             (Some(why), _) if self.has_unknown_outcome() => Error::undetermined(format!(
                 "the write may or may not have taken effect: one attempt got no reply ({why}), and no retry \
@@ -243,25 +265,39 @@ mod tests {
     use super::*;
     use kvorum_types::{Conflict, ConflictReason, Moved};
 
-    const ID: RequestId = RequestId { seen_ts: kvorum_types::Timestamp(1), unique: 1 };
+    const ID: RequestId = RequestId {
+        seen_ts: kvorum_types::Timestamp(1),
+        unique: 1,
+    };
 
     fn error_reply(kind: ErrorKind) -> AttemptFailure {
-        AttemptFailure { error: Error::new(kind, "test"), names_leader: false }
+        AttemptFailure {
+            error: Error::new(kind, "test"),
+            names_leader: false,
+        }
     }
 
     fn no_reply() -> AttemptFailure {
-        AttemptFailure { error: Error::undetermined("the stream broke"), names_leader: false }
+        AttemptFailure {
+            error: Error::undetermined("the stream broke"),
+            names_leader: false,
+        }
     }
 
     #[test]
     fn only_a_few_hints_in_a_row_are_followed_immediately() {
         let mut attempts = RetryState::new(SendMode::Write);
-        let moved =
-            || AttemptFailure { error: Error::moved("elsewhere", Moved::default()), names_leader: true };
+        let moved = || AttemptFailure {
+            error: Error::moved("elsewhere", Moved::default()),
+            names_leader: true,
+        };
         for _ in 0..MAX_HOPS {
             assert_eq!(attempts.on_failure(moved(), 0.0), RetryDecision::Now);
         }
-        assert!(matches!(attempts.on_failure(moved(), 0.0), RetryDecision::After(_)));
+        assert!(matches!(
+            attempts.on_failure(moved(), 0.0),
+            RetryDecision::After(_)
+        ));
         assert_eq!(attempts.on_failure(moved(), 0.0), RetryDecision::Now);
         assert_eq!(attempts.deadline_error().kind, ErrorKind::Unavailable);
     }
@@ -270,10 +306,12 @@ mod tests {
     fn backoff_doubles_up_to_the_maximum() {
         let mut attempts = RetryState::new(SendMode::LeaderRead);
         let waits: Vec<_> = (0..8)
-            .map(|_| match attempts.on_failure(error_reply(ErrorKind::Unavailable), 1.0) {
-                RetryDecision::After(wait) => wait.as_millis(),
-                other => panic!("{other:?}"),
-            })
+            .map(
+                |_| match attempts.on_failure(error_reply(ErrorKind::Unavailable), 1.0) {
+                    RetryDecision::After(wait) => wait.as_millis(),
+                    other => panic!("{other:?}"),
+                },
+            )
             .collect();
         assert_eq!(waits, [8, 16, 32, 64, 128, 250, 250, 250]);
         assert_eq!(
@@ -288,7 +326,10 @@ mod tests {
         assert_eq!(attempts.deadline_error().kind, ErrorKind::Unavailable);
         attempts.on_failure(error_reply(ErrorKind::Unavailable), 0.5);
         assert_eq!(attempts.deadline_error().kind, ErrorKind::Unavailable);
-        assert!(matches!(attempts.on_failure(no_reply(), 0.5), RetryDecision::After(_)));
+        assert!(matches!(
+            attempts.on_failure(no_reply(), 0.5),
+            RetryDecision::After(_)
+        ));
         attempts.on_failure(error_reply(ErrorKind::Unavailable), 0.5);
         assert_eq!(attempts.deadline_error().kind, ErrorKind::Undetermined);
     }
@@ -298,7 +339,10 @@ mod tests {
         let mut attempts = RetryState::new(SendMode::Idempotent);
         attempts.on_failure(no_reply(), 0.5);
         assert_eq!(attempts.deadline_error().kind, ErrorKind::Undetermined);
-        let full = Error { disk_full: true, ..Error::unavailable("the disk is full") };
+        let full = Error {
+            disk_full: true,
+            ..Error::unavailable("the disk is full")
+        };
         assert_eq!(attempts.final_error(full).kind, ErrorKind::Undetermined);
         for kind in [ErrorKind::Invalid, ErrorKind::Denied] {
             let mut attempts = RetryState::new(SendMode::Idempotent);
@@ -311,11 +355,20 @@ mod tests {
     #[test]
     fn an_unrepeatable_write_is_retried_only_while_it_has_had_no_effect() {
         let mut attempts = RetryState::new(SendMode::Unrepeatable);
-        for kind in [ErrorKind::Unavailable, ErrorKind::Moved, ErrorKind::Conflict] {
-            assert!(matches!(attempts.on_failure(error_reply(kind), 0.5), RetryDecision::After(_)));
+        for kind in [
+            ErrorKind::Unavailable,
+            ErrorKind::Moved,
+            ErrorKind::Conflict,
+        ] {
+            assert!(matches!(
+                attempts.on_failure(error_reply(kind), 0.5),
+                RetryDecision::After(_)
+            ));
         }
         let decision = attempts.on_failure(no_reply(), 0.5);
-        assert!(matches!(decision, RetryDecision::Fail(error) if error.kind == ErrorKind::Undetermined));
+        assert!(
+            matches!(decision, RetryDecision::Fail(error) if error.kind == ErrorKind::Undetermined)
+        );
     }
 
     #[test]
@@ -324,7 +377,10 @@ mod tests {
         let mut attempts = RetryState::new(SendMode::IdempotentFor(window));
         attempts.on_failure(error_reply(ErrorKind::Unavailable), 0.5);
         assert_eq!(attempts.retry_window(), None);
-        assert!(matches!(attempts.on_failure(no_reply(), 0.5), RetryDecision::After(_)));
+        assert!(matches!(
+            attempts.on_failure(no_reply(), 0.5),
+            RetryDecision::After(_)
+        ));
         assert_eq!(attempts.retry_window(), Some(window));
         assert_eq!(attempts.deadline_error().kind, ErrorKind::Undetermined);
     }
@@ -337,7 +393,11 @@ mod tests {
         attempts.on_failure(error_reply(ErrorKind::Unavailable), 0.5);
         assert!(attempts.has_time(MIN_RETRY_TIME));
         assert!(!attempts.has_time(Duration::from_millis(1)));
-        assert_eq!(attempts.deadline_error().kind, ErrorKind::Unavailable, "the write was not made");
+        assert_eq!(
+            attempts.deadline_error().kind,
+            ErrorKind::Unavailable,
+            "the write was not made"
+        );
     }
 
     #[test]
@@ -353,7 +413,10 @@ mod tests {
     #[test]
     fn reads_are_never_undetermined() {
         let mut attempts = RetryState::new(SendMode::LeaderRead);
-        assert!(matches!(attempts.on_failure(no_reply(), 0.5), RetryDecision::After(_)));
+        assert!(matches!(
+            attempts.on_failure(no_reply(), 0.5),
+            RetryDecision::After(_)
+        ));
         assert_eq!(attempts.deadline_error().kind, ErrorKind::Unavailable);
         let decision = attempts.on_failure(error_reply(ErrorKind::TooOld), 0.5);
         assert!(matches!(decision, RetryDecision::Fail(error) if error.kind == ErrorKind::TooOld));
@@ -361,7 +424,8 @@ mod tests {
 
     #[test]
     fn external_ids_are_never_renewed() {
-        let decision = RetryState::new(SendMode::WriteAs(ID)).on_failure(error_reply(ErrorKind::TooOld), 0.5);
+        let decision =
+            RetryState::new(SendMode::WriteAs(ID)).on_failure(error_reply(ErrorKind::TooOld), 0.5);
         assert!(matches!(decision, RetryDecision::Fail(error) if error.kind == ErrorKind::TooOld));
     }
 
@@ -369,32 +433,53 @@ mod tests {
     fn outdated_ids_are_renewed_only_if_every_attempt_got_a_reply() {
         let mut first = RetryState::new(SendMode::Write);
         for _ in 0..MAX_RENEWALS {
-            assert_eq!(first.on_failure(error_reply(ErrorKind::TooOld), 0.5), RetryDecision::RenewId);
+            assert_eq!(
+                first.on_failure(error_reply(ErrorKind::TooOld), 0.5),
+                RetryDecision::RenewId
+            );
         }
         let last = first.on_failure(error_reply(ErrorKind::TooOld), 0.5);
         assert!(matches!(last, RetryDecision::Fail(error) if error.kind == ErrorKind::TooOld));
         let mut later = RetryState::new(SendMode::Write);
         later.on_failure(no_reply(), 0.5);
         let decision = later.on_failure(error_reply(ErrorKind::TooOld), 0.5);
-        assert!(matches!(decision, RetryDecision::Fail(error) if error.kind == ErrorKind::Undetermined));
+        assert!(
+            matches!(decision, RetryDecision::Fail(error) if error.kind == ErrorKind::Undetermined)
+        );
     }
 
     #[test]
     fn aborted_commits_are_retried_only_if_an_earlier_attempt_may_take_effect() {
         let conflict = |is_final| {
-            let conflict = Conflict { reason: ConflictReason::Locked, key: None, ts: None, is_final };
-            AttemptFailure { error: Error::conflict("locked", conflict), names_leader: false }
+            let conflict = Conflict {
+                reason: ConflictReason::Locked,
+                key: None,
+                ts: None,
+                is_final,
+            };
+            AttemptFailure {
+                error: Error::conflict("locked", conflict),
+                names_leader: false,
+            }
         };
         for is_final in [false, true] {
-            let decision = RetryState::new(SendMode::Commit(ID)).on_failure(conflict(is_final), 0.5);
-            assert!(matches!(decision, RetryDecision::Fail(error) if error.kind == ErrorKind::Conflict));
+            let decision =
+                RetryState::new(SendMode::Commit(ID)).on_failure(conflict(is_final), 0.5);
+            assert!(
+                matches!(decision, RetryDecision::Fail(error) if error.kind == ErrorKind::Conflict)
+            );
         }
         let mut attempts = RetryState::new(SendMode::Commit(ID));
         attempts.on_failure(no_reply(), 0.5);
-        assert!(matches!(attempts.on_failure(conflict(false), 0.5), RetryDecision::After(_)));
+        assert!(matches!(
+            attempts.on_failure(conflict(false), 0.5),
+            RetryDecision::After(_)
+        ));
         assert_eq!(attempts.deadline_error().kind, ErrorKind::Undetermined);
         let decision = attempts.on_failure(conflict(true), 0.5);
-        assert!(matches!(decision, RetryDecision::Fail(error) if error.kind == ErrorKind::Conflict));
+        assert!(
+            matches!(decision, RetryDecision::Fail(error) if error.kind == ErrorKind::Conflict)
+        );
         // After a conflict, a single-key write is retried until its deadline.
         assert!(matches!(
             RetryState::new(SendMode::Write).on_failure(conflict(false), 0.5),
@@ -404,11 +489,22 @@ mod tests {
 
     #[test]
     fn a_duplicate_settles_the_outcome_of_a_put_without_a_reply() {
-        let conflict = Conflict { reason: ConflictReason::Duplicate, key: None, ts: None, is_final: true };
+        let conflict = Conflict {
+            reason: ConflictReason::Duplicate,
+            key: None,
+            ts: None,
+            is_final: true,
+        };
         let error = Error::conflict("duplicate", conflict);
         let mut attempts = RetryState::new(SendMode::Write);
         attempts.on_failure(no_reply(), 0.5);
-        let decision = attempts.on_failure(AttemptFailure { error, names_leader: false }, 0.5);
+        let decision = attempts.on_failure(
+            AttemptFailure {
+                error,
+                names_leader: false,
+            },
+            0.5,
+        );
         assert!(matches!(decision, RetryDecision::Fail(error) if error.is_duplicate()));
     }
 
@@ -423,7 +519,9 @@ mod tests {
             let mut attempts = RetryState::new(SendMode::Write);
             attempts.on_failure(no_reply(), 0.5);
             let decision = attempts.on_failure(error_reply(kind), 0.5);
-            assert!(matches!(decision, RetryDecision::Fail(error) if error.kind == ErrorKind::Undetermined));
+            assert!(
+                matches!(decision, RetryDecision::Fail(error) if error.kind == ErrorKind::Undetermined)
+            );
         }
     }
 }

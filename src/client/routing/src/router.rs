@@ -46,7 +46,10 @@ pub struct RequestTarget {
 impl RequestTarget {
     /// Returns the part of a range of user keys that is in the target's shard, or the whole range if there is none.
     pub fn clip(&self, range: &KeyRange) -> KeyRange {
-        let part = self.shard.as_ref().and_then(|(_, shard)| convert::user_range_of(shard).intersect(range));
+        let part = self
+            .shard
+            .as_ref()
+            .and_then(|(_, shard)| convert::user_range_of(shard).intersect(range));
         part.unwrap_or_else(|| range.clone())
     }
 }
@@ -74,13 +77,19 @@ impl ShardRouter {
         let mut router = Self::default();
         // A node has no address while the others search for it.
         for node in map.nodes.iter().filter(|node| !node.grpc_addr.is_empty()) {
-            router.nodes.insert(NodeId(node.id), node.grpc_addr.as_str().into());
+            router
+                .nodes
+                .insert(NodeId(node.id), node.grpc_addr.as_str().into());
             if !node.zone.is_empty() {
-                router.zones.insert(NodeId(node.id), node.zone.as_str().into());
+                router
+                    .zones
+                    .insert(NodeId(node.id), node.zone.as_str().into());
             }
         }
         for placement in &map.shards {
-            let Some(shard) = placement.shard.clone() else { continue };
+            let Some(shard) = placement.shard.clone() else {
+                continue;
+            };
             let shard = convert::descriptor_from_proto(shard)?;
             let leader = match placement.leader {
                 0 => old.route(shard.id).and_then(|route| route.leader),
@@ -90,7 +99,8 @@ impl ShardRouter {
         }
         for route in &old.routes {
             let is_outdated = |new: &ShardRoute| new.shard.epoch < route.shard.epoch;
-            let overlaps = |new: &&ShardRoute| new.shard.range.intersect(&route.shard.range).is_some();
+            let overlaps =
+                |new: &&ShardRoute| new.shard.range.intersect(&route.shard.range).is_some();
             // After a split, some nodes don't know the new shard yet. Its epoch is higher than the old one of
             // the shard that was split.
             let is_newest = match router.route(route.shard.id) {
@@ -115,13 +125,20 @@ impl ShardRouter {
     /// Returns the replicas of the destination's shard, and marks the replicas in `zone`. Returns an empty
     /// list if the map doesn't contain the shard.
     pub fn candidates(&self, destination: Destination<'_>, zone: &str) -> Vec<Candidate> {
-        let Some(route) = self.locate(destination) else { return Vec::new() };
-        let known = route.shard.replicas.iter().filter(|node| self.nodes.contains_key(node));
+        let Some(route) = self.locate(destination) else {
+            return Vec::new();
+        };
+        let known = route
+            .shard
+            .replicas
+            .iter()
+            .filter(|node| self.nodes.contains_key(node));
         known
             .map(|node| Candidate {
                 node: *node,
                 is_leader: route.leader == Some(*node),
-                is_same_zone: !zone.is_empty() && self.zones.get(node).is_some_and(|other| **other == *zone),
+                is_same_zone: !zone.is_empty()
+                    && self.zones.get(node).is_some_and(|other| **other == *zone),
             })
             .collect()
     }
@@ -129,7 +146,9 @@ impl ShardRouter {
     /// Returns the target for a request to `node`, or `None` if the map doesn't contain the node.
     pub fn target(&self, destination: Destination<'_>, node: NodeId) -> Option<RequestTarget> {
         let addr = Arc::clone(self.nodes.get(&node)?);
-        let shard = self.locate(destination).map(|route| (route.shard.id, route.shard.range.clone()));
+        let shard = self
+            .locate(destination)
+            .map(|route| (route.shard.id, route.shard.range.clone()));
         Some(RequestTarget { node, addr, shard })
     }
 
@@ -139,7 +158,10 @@ impl ShardRouter {
 
     /// Returns the newest node that has advertised an address.
     pub fn node_at(&self, addr: &str) -> Option<NodeId> {
-        self.nodes.iter().rfind(|(_, known)| ***known == *addr).map(|(node, _)| *node)
+        self.nodes
+            .iter()
+            .rfind(|(_, known)| ***known == *addr)
+            .map(|(node, _)| *node)
     }
 
     pub fn addresses(&self) -> impl Iterator<Item = &Arc<str>> {
@@ -149,7 +171,8 @@ impl ShardRouter {
     /// Returns the shard that contains a user key, and the shard's range with keyspace bytes; `None` if the
     /// map doesn't contain the shard.
     pub fn shard_of(&self, key: &[u8]) -> Option<(ShardId, &KeyRange)> {
-        self.locate(Destination::Key(key)).map(|route| (route.shard.id, &route.shard.range))
+        self.locate(Destination::Key(key))
+            .map(|route| (route.shard.id, &route.shard.range))
     }
 
     /// Groups the keys at `positions`, so that each group is within the range of one [`RequestTarget`]. A key that belongs
@@ -160,7 +183,10 @@ impl ShardRouter {
         let mut alone = Vec::new();
         for position in positions {
             match self.shard_of(&keys[*position]) {
-                Some((shard, range)) => groups.entry((shard, &range.start)).or_default().push(*position),
+                Some((shard, range)) => groups
+                    .entry((shard, &range.start))
+                    .or_default()
+                    .push(*position),
                 None => alone.push(vec![*position]),
             }
         }
@@ -170,23 +196,42 @@ impl ShardRouter {
     /// Chooses the node for a request: the shard's leader, or another replica if the leader is unknown or in
     /// `tried`. If all replicas were tried, returns any of them. If several nodes are possible, the random
     /// number `salt` selects one of them. Returns `None` if the map doesn't contain the shard.
-    pub fn pick(&self, destination: Destination<'_>, tried: &[NodeId], salt: usize) -> Option<RequestTarget> {
+    pub fn pick(
+        &self,
+        destination: Destination<'_>,
+        tried: &[NodeId],
+        salt: usize,
+    ) -> Option<RequestTarget> {
         let route = match destination {
             Destination::Any => None,
             _ => Some(self.locate(destination)?),
         };
         let shard = route.map(|route| (route.shard.id, route.shard.range.clone()));
-        if let Some(leader) = route.and_then(|route| route.leader).filter(|leader| !tried.contains(leader))
+        if let Some(leader) = route
+            .and_then(|route| route.leader)
+            .filter(|leader| !tried.contains(leader))
             && let Some(addr) = self.nodes.get(&leader)
         {
-            return Some(RequestTarget { node: leader, addr: Arc::clone(addr), shard });
+            return Some(RequestTarget {
+                node: leader,
+                addr: Arc::clone(addr),
+                shard,
+            });
         }
         let mut known = route.map_or_else(|| self.nodes(), |route| route.shard.replicas.clone());
         known.retain(|node| self.nodes.contains_key(node));
-        let fresh: Vec<NodeId> = known.iter().copied().filter(|node| !tried.contains(node)).collect();
+        let fresh: Vec<NodeId> = known
+            .iter()
+            .copied()
+            .filter(|node| !tried.contains(node))
+            .collect();
         let among = if fresh.is_empty() { &known } else { &fresh };
         let node = *among.get(salt.checked_rem(among.len())?)?;
-        Some(RequestTarget { node, addr: Arc::clone(self.nodes.get(&node)?), shard })
+        Some(RequestTarget {
+            node,
+            addr: Arc::clone(self.nodes.get(&node)?),
+            shard,
+        })
     }
 
     /// Updates the map with the information that a node returned when it rejected a request for `shard`.
@@ -196,15 +241,24 @@ impl ShardRouter {
         // A shard with an empty range is being merged. Its keys may already belong to another shard.
         if let Some(hinted) = moved.shard.as_ref().filter(|shard| !shard.range.is_empty()) {
             about = Some(hinted.id);
-            let known = self.route(hinted.id).map(|route| (route.shard.epoch, route.leader));
+            let known = self
+                .route(hinted.id)
+                .map(|route| (route.shard.epoch, route.leader));
             if known.is_none_or(|(epoch, _)| epoch < hinted.epoch) {
                 let leader = known.and_then(|(_, leader)| leader);
-                self.insert(ShardRoute { shard: hinted.clone(), leader });
+                self.insert(ShardRoute {
+                    shard: hinted.clone(),
+                    leader,
+                });
             }
         }
-        let Some(hint) = &moved.leader else { return false };
+        let Some(hint) = &moved.leader else {
+            return false;
+        };
         self.nodes.insert(hint.node, hint.grpc_addr.as_str().into());
-        let Some(route) = about.and_then(|about| self.route_mut(about)) else { return false };
+        let Some(route) = about.and_then(|about| self.route_mut(about)) else {
+            return false;
+        };
         route.leader = Some(hint.node);
         true
     }
@@ -235,20 +289,29 @@ impl ShardRouter {
     /// Returns the user keys of all shards that overlap a range of user keys, and the number of these shards.
     pub fn covering_shards(&self, range: &KeyRange) -> (KeyRange, usize) {
         let KeyRange { start, end } = user_range(range);
-        let first = self.routes.partition_point(|route| route.shard.range.start <= start);
+        let first = self
+            .routes
+            .partition_point(|route| route.shard.range.start <= start);
         let (before, rest) = self.routes.split_at(first);
-        let inside =
-            rest.partition_point(|route| end.as_ref().is_none_or(|end| route.shard.range.start < *end));
+        let inside = rest.partition_point(|route| {
+            end.as_ref()
+                .is_none_or(|end| route.shard.range.start < *end)
+        });
         let start_of = |route: &ShardRoute| route.shard.range.start.clone();
-        let keys =
-            KeyRange::new(before.last().map(start_of).unwrap_or_default(), rest.get(inside).map(start_of));
+        let keys = KeyRange::new(
+            before.last().map(start_of).unwrap_or_default(),
+            rest.get(inside).map(start_of),
+        );
         (convert::user_range_of(&keys), 1 + inside)
     }
 
     /// Splits `range` at the shard boundaries in the map, and returns the start of each part. All keys
     /// include their keyspace byte.
     pub fn shard_starts(&self, range: &KeyRange) -> Vec<Bytes> {
-        let inside = self.routes.iter().filter_map(|route| route.shard.range.intersect(range));
+        let inside = self
+            .routes
+            .iter()
+            .filter_map(|route| route.shard.range.intersect(range));
         inside.map(|part| part.start).collect()
     }
 
@@ -264,7 +327,11 @@ impl ShardRouter {
         match destination {
             Destination::Key(key) => self.find(|bound| bound.split_first() <= Some((&USER, key))),
             Destination::Below(end) => {
-                let end = user_range(&KeyRange::new(Bytes::new(), end.map(Bytes::copy_from_slice))).end?;
+                let end = user_range(&KeyRange::new(
+                    Bytes::new(),
+                    end.map(Bytes::copy_from_slice),
+                ))
+                .end?;
                 self.find(|bound| *bound < end)
             }
             Destination::Internal(key) => self.find(|bound| *bound <= key),
@@ -276,8 +343,12 @@ impl ShardRouter {
     /// Returns the shard that contains a key. `is_reached` tells whether a bound is at or before this key.
     fn find(&self, is_reached: impl Fn(&Bytes) -> bool) -> Option<&ShardRoute> {
         // The shards are sorted by key. Only the last shard that starts at or before the key can contain it.
-        let count = self.routes.partition_point(|route| is_reached(&route.shard.range.start));
-        self.routes[..count].last().filter(|route| !route.shard.range.end.as_ref().is_some_and(&is_reached))
+        let count = self
+            .routes
+            .partition_point(|route| is_reached(&route.shard.range.start));
+        self.routes[..count]
+            .last()
+            .filter(|route| !route.shard.range.end.as_ref().is_some_and(&is_reached))
     }
 
     /// Inserts a shard. The new entry replaces the previous entry with the same id. The shard's range is
@@ -285,7 +356,11 @@ impl ShardRouter {
     fn insert(&mut self, new: ShardRoute) {
         let range = new.shard.range.clone();
         let mut routes = Vec::with_capacity(self.routes.len() + 1);
-        for route in self.routes.drain(..).filter(|route| route.shard.id != new.shard.id) {
+        for route in self
+            .routes
+            .drain(..)
+            .filter(|route| route.shard.id != new.shard.id)
+        {
             if route.shard.range.intersect(&range).is_none() {
                 routes.push(route);
                 continue;

@@ -39,7 +39,11 @@ pub struct MapCache {
 }
 
 impl MapCache {
-    pub fn new(dialer: Arc<dyn Dialer>, endpoints: Vec<Arc<str>>, expected: Option<ClusterId>) -> Self {
+    pub fn new(
+        dialer: Arc<dyn Dialer>,
+        endpoints: Vec<Arc<str>>,
+        expected: Option<ClusterId>,
+    ) -> Self {
         let cluster = expected.map_or_else(OnceLock::new, |expected| expected.to_string().into());
         Self {
             dialer,
@@ -69,13 +73,21 @@ impl MapCache {
         Arc::clone(&self.router.read())
     }
 
-    pub fn pick(&self, destination: Destination<'_>, tried: &[NodeId], salt: usize) -> Option<RequestTarget> {
+    pub fn pick(
+        &self,
+        destination: Destination<'_>,
+        tried: &[NodeId],
+        salt: usize,
+    ) -> Option<RequestTarget> {
         self.router.read().pick(destination, tried, salt)
     }
 
     pub fn link(&self, target: &RequestTarget) -> Arc<dyn Link> {
         let find = |links: &BTreeMap<NodeId, AddressedLink>| {
-            links.get(&target.node).filter(|(addr, _)| *addr == target.addr).map(|(_, link)| Arc::clone(link))
+            links
+                .get(&target.node)
+                .filter(|(addr, _)| *addr == target.addr)
+                .map(|(_, link)| Arc::clone(link))
         };
         if let Some(link) = find(&self.links.read()) {
             return link;
@@ -103,9 +115,13 @@ impl MapCache {
     pub async fn fetch_until(&self, until: Instant) -> Result<v1::GetMapReply> {
         // Retry only if there is enough time for another attempt. Otherwise, return the last error, because it is
         // more specific than a timeout.
-        let has_time = || Instant::now() + Backoff::REQUEST.ceiling(u32::MAX) + REFRESH_PAUSE < until;
+        let has_time =
+            || Instant::now() + Backoff::REQUEST.ceiling(u32::MAX) + REFRESH_PAUSE < until;
         Backoff::REQUEST
-            .retry(|| self.fetch(until), |error| error.kind == ErrorKind::Unavailable && has_time())
+            .retry(
+                || self.fetch(until),
+                |error| error.kind == ErrorKind::Unavailable && has_time(),
+            )
             .await
     }
 
@@ -115,14 +131,23 @@ impl MapCache {
     }
 
     /// Like [`fetch`](Self::fetch), but asks the node at the address `avoided` last.
-    async fn fetch_avoiding(&self, avoided: Option<&str>, until: Instant) -> Result<v1::GetMapReply> {
+    async fn fetch_avoiding(
+        &self,
+        avoided: Option<&str>,
+        until: Instant,
+    ) -> Result<v1::GetMapReply> {
         if self.cluster.get().is_none() {
-            let map = choose_cluster(self.dialer(), &self.endpoints, until).await?.map;
+            let map = choose_cluster(self.dialer(), &self.endpoints, until)
+                .await?
+                .map;
             return self.install(&map).map(|()| map);
         }
         let map = self.fetch_from_any(avoided, until).await;
-        let is_denied = map.as_ref().is_err_and(|error| error.kind == ErrorKind::Denied);
-        self.is_denied_everywhere.store(is_denied, Ordering::Relaxed);
+        let is_denied = map
+            .as_ref()
+            .is_err_and(|error| error.kind == ErrorKind::Denied);
+        self.is_denied_everywhere
+            .store(is_denied, Ordering::Relaxed);
         map
     }
 
@@ -133,7 +158,11 @@ impl MapCache {
     }
 
     /// Requests the map from one node after the other until one of them provides it.
-    async fn fetch_from_any(&self, avoided: Option<&str>, until: Instant) -> Result<v1::GetMapReply> {
+    async fn fetch_from_any(
+        &self,
+        avoided: Option<&str>,
+        until: Instant,
+    ) -> Result<v1::GetMapReply> {
         let mut candidates = self.candidates();
         candidates.sort_by_key(|addr| Some(&**addr) == avoided);
         let mut rest = candidates.into_iter().peekable();
@@ -182,7 +211,9 @@ impl MapCache {
         }
         let mut router = self.router.write();
         let new = ShardRouter::from_map(map, &router)?;
-        self.links.write().retain(|node, (addr, _)| new.address_of(*node) == Some(addr));
+        self.links
+            .write()
+            .retain(|node, (addr, _)| new.address_of(*node) == Some(addr));
         *router = Arc::new(new);
         Ok(())
     }
@@ -197,8 +228,10 @@ impl ConnectionState {
         let shared = Arc::clone(self);
         let avoided = suspect.map(|target| Arc::clone(&target.addr));
         tokio::spawn(async move {
-            if let Err(error) =
-                shared.map.fetch_avoiding(avoided.as_deref(), Instant::now() + REFRESH_TIMEOUT).await
+            if let Err(error) = shared
+                .map
+                .fetch_avoiding(avoided.as_deref(), Instant::now() + REFRESH_TIMEOUT)
+                .await
             {
                 tracing::debug!(%error, "the shard map could not be refreshed");
             }

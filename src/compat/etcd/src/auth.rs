@@ -27,23 +27,43 @@ async fn users_and_roles(call: &EtcdCall) -> Result<v1::ListAccessReply, Status>
 
 async fn find_user(call: &EtcdCall, name: &str) -> Result<v1::User, Status> {
     let users = users_and_roles(call).await?.users;
-    users.into_iter().find(|user| user.name == name).ok_or_else(errors::user_not_found)
+    users
+        .into_iter()
+        .find(|user| user.name == name)
+        .ok_or_else(errors::user_not_found)
 }
 
 async fn find_role(call: &EtcdCall, name: &str) -> Result<v1::Role, Status> {
     let roles = users_and_roles(call).await?.roles;
-    roles.into_iter().find(|role| role.name == name).ok_or_else(errors::role_not_found)
+    roles
+        .into_iter()
+        .find(|role| role.name == name)
+        .ok_or_else(errors::role_not_found)
 }
 
 async fn change(call: &EtcdCall, name: &str, what: What) -> Changed {
-    let request = v1::ChangeAccessRequest { name: name.into(), what: Some(what) };
-    call.admitted.node.change_access(&call.admitted.caller, request).await.or_status()?;
-    Ok(pb::AuthUserAddResponse { header: call.recent_header() })
+    let request = v1::ChangeAccessRequest {
+        name: name.into(),
+        what: Some(what),
+    };
+    call.admitted
+        .node
+        .change_access(&call.admitted.caller, request)
+        .await
+        .or_status()?;
+    Ok(pb::AuthUserAddResponse {
+        header: call.recent_header(),
+    })
 }
 
-pub async fn enable(call: &EtcdCall, _: pb::AuthEnableRequest) -> Result<pb::AuthEnableResponse, Status> {
+pub async fn enable(
+    call: &EtcdCall,
+    _: pb::AuthEnableRequest,
+) -> Result<pb::AuthEnableResponse, Status> {
     if call.admitted.node.uses_tls() {
-        Ok(pb::AuthEnableResponse { header: call.recent_header() })
+        Ok(pb::AuthEnableResponse {
+            header: call.recent_header(),
+        })
     } else {
         Err(Status::failed_precondition(
             "kvorum: users are checked only with TLS. Nothing was changed: restart the nodes with --tls-ca, --tls-cert and \
@@ -52,16 +72,29 @@ pub async fn enable(call: &EtcdCall, _: pb::AuthEnableRequest) -> Result<pb::Aut
     }
 }
 
-pub async fn disable(call: &EtcdCall, _: pb::AuthDisableRequest) -> Result<pb::AuthDisableResponse, Status> {
+pub async fn disable(
+    call: &EtcdCall,
+    _: pb::AuthDisableRequest,
+) -> Result<pb::AuthDisableResponse, Status> {
     if call.admitted.node.uses_tls() {
-        Err(Status::failed_precondition("kvorum: nodes with TLS always check users. Nothing was changed"))
+        Err(Status::failed_precondition(
+            "kvorum: nodes with TLS always check users. Nothing was changed",
+        ))
     } else {
-        Ok(pb::AuthDisableResponse { header: call.recent_header() })
+        Ok(pb::AuthDisableResponse {
+            header: call.recent_header(),
+        })
     }
 }
 
-pub async fn status(call: &EtcdCall, _: pb::AuthStatusRequest) -> Result<pb::AuthStatusResponse, Status> {
-    Ok(pb::AuthStatusResponse { header: call.recent_header(), enabled: call.admitted.node.uses_tls() })
+pub async fn status(
+    call: &EtcdCall,
+    _: pb::AuthStatusRequest,
+) -> Result<pb::AuthStatusResponse, Status> {
+    Ok(pb::AuthStatusResponse {
+        header: call.recent_header(),
+        enabled: call.admitted.node.uses_tls(),
+    })
 }
 
 pub async fn authenticate(
@@ -77,11 +110,20 @@ pub async fn authenticate(
         lifetime_s: 0,
         renew_on_use: true,
     };
-    match call.admitted.node.log_in(&call.admitted.caller, login).await {
-        Ok(reply) => Ok(pb::AuthenticateResponse { header: call.recent_header(), token: reply.token }),
-        Err(error) if error.kind == ErrorKind::Denied => {
-            Err(errors::with_details(errors::authentication_failed(), &error.message))
-        }
+    match call
+        .admitted
+        .node
+        .log_in(&call.admitted.caller, login)
+        .await
+    {
+        Ok(reply) => Ok(pb::AuthenticateResponse {
+            header: call.recent_header(),
+            token: reply.token,
+        }),
+        Err(error) if error.kind == ErrorKind::Denied => Err(errors::with_details(
+            errors::authentication_failed(),
+            &error.message,
+        )),
         Err(error) => Err(to_status(error)),
     }
 }
@@ -97,12 +139,24 @@ fn check_not_hashed(hashed_password: &str) -> Result<(), Status> {
 
 pub async fn user_add(call: &EtcdCall, request: pb::AuthUserAddRequest) -> Changed {
     check_not_hashed(&request.hashed_password)?;
-    if users_and_roles(call).await?.users.iter().any(|user| user.name == request.name) {
+    if users_and_roles(call)
+        .await?
+        .users
+        .iter()
+        .any(|user| user.name == request.name)
+    {
         return Err(errors::user_exists());
     }
     let has_password = request.options.is_none_or(|options| !options.no_password);
-    let password = if has_password { request.password } else { String::new() };
-    let user = v1::CreateUser { password, ..Default::default() };
+    let password = if has_password {
+        request.password
+    } else {
+        String::new()
+    };
+    let user = v1::CreateUser {
+        password,
+        ..Default::default()
+    };
     change(call, &request.name, What::CreateUser(user)).await
 }
 
@@ -111,15 +165,26 @@ pub async fn user_get(
     request: pb::AuthUserGetRequest,
 ) -> Result<pb::AuthUserGetResponse, Status> {
     let roles = find_user(call, &request.name).await?.roles;
-    Ok(pb::AuthUserGetResponse { header: call.recent_header(), roles })
+    Ok(pb::AuthUserGetResponse {
+        header: call.recent_header(),
+        roles,
+    })
 }
 
 pub async fn user_list(
     call: &EtcdCall,
     _: pb::AuthUserListRequest,
 ) -> Result<pb::AuthUserListResponse, Status> {
-    let users = users_and_roles(call).await?.users.into_iter().map(|user| user.name).collect();
-    Ok(pb::AuthUserListResponse { header: call.recent_header(), users })
+    let users = users_and_roles(call)
+        .await?
+        .users
+        .into_iter()
+        .map(|user| user.name)
+        .collect();
+    Ok(pb::AuthUserListResponse {
+        header: call.recent_header(),
+        users,
+    })
 }
 
 pub async fn user_delete(call: &EtcdCall, request: pb::AuthUserDeleteRequest) -> Changed {
@@ -127,7 +192,10 @@ pub async fn user_delete(call: &EtcdCall, request: pb::AuthUserDeleteRequest) ->
     change(call, &request.name, What::DropUser(true)).await
 }
 
-pub async fn user_change_password(call: &EtcdCall, request: pb::AuthUserChangePasswordRequest) -> Changed {
+pub async fn user_change_password(
+    call: &EtcdCall,
+    request: pb::AuthUserChangePasswordRequest,
+) -> Changed {
     check_not_hashed(&request.hashed_password)?;
     find_user(call, &request.name).await?;
     change(call, &request.name, What::SetPassword(request.password)).await
@@ -148,19 +216,32 @@ pub async fn user_grant_role(call: &EtcdCall, request: pb::AuthUserGrantRoleRequ
 }
 
 pub async fn user_revoke_role(call: &EtcdCall, request: pb::AuthUserRevokeRoleRequest) -> Changed {
-    if !find_user(call, &request.name).await?.roles.contains(&request.role) {
+    if !find_user(call, &request.name)
+        .await?
+        .roles
+        .contains(&request.role)
+    {
         return Err(errors::role_not_granted());
     }
     change(call, &request.name, What::RemoveRole(request.role)).await
 }
 
 pub async fn role_add(call: &EtcdCall, request: pb::AuthRoleAddRequest) -> Changed {
-    if users_and_roles(call).await?.roles.iter().any(|role| role.name == request.name) {
+    if users_and_roles(call)
+        .await?
+        .roles
+        .iter()
+        .any(|role| role.name == request.name)
+    {
         return Err(errors::role_exists());
     }
     let response = change(call, &request.name, What::CreateRole(true)).await?;
     if request.name == ROOT {
-        let everything = v1::Grant { level: "admin".into(), scope: "cluster".into(), target: Bytes::new() };
+        let everything = v1::Grant {
+            level: "admin".into(),
+            scope: "cluster".into(),
+            target: Bytes::new(),
+        };
         change(call, ROOT, What::Grant(everything)).await?;
     }
     Ok(response)
@@ -181,22 +262,45 @@ pub async fn role_get(
             _ => (Type::Readwrite, grant.keys()?),
         };
         let keys = keys.intersect(&visible)?;
-        let end = keys.end.as_ref().and_then(|end| call.prefix().strip(end)).unwrap_or(ZERO);
+        let end = keys
+            .end
+            .as_ref()
+            .and_then(|end| call.prefix().strip(end))
+            .unwrap_or(ZERO);
         let range_end = if is_single(&keys) { Bytes::new() } else { end };
-        Some(Permission { perm_type: kind.into(), key: call.prefix().strip(&keys.start)?, range_end })
+        Some(Permission {
+            perm_type: kind.into(),
+            key: call.prefix().strip(&keys.start)?,
+            range_end,
+        })
     };
-    let mut perm: Vec<_> =
-        find_role(call, &request.role).await?.grants.iter().filter_map(permission).collect();
+    let mut perm: Vec<_> = find_role(call, &request.role)
+        .await?
+        .grants
+        .iter()
+        .filter_map(permission)
+        .collect();
     perm.sort_by(|a, b| a.key.cmp(&b.key));
-    Ok(pb::AuthRoleGetResponse { header: call.recent_header(), perm })
+    Ok(pb::AuthRoleGetResponse {
+        header: call.recent_header(),
+        perm,
+    })
 }
 
 pub async fn role_list(
     call: &EtcdCall,
     _: pb::AuthRoleListRequest,
 ) -> Result<pb::AuthRoleListResponse, Status> {
-    let roles = users_and_roles(call).await?.roles.into_iter().map(|role| role.name).collect();
-    Ok(pb::AuthRoleListResponse { header: call.recent_header(), roles })
+    let roles = users_and_roles(call)
+        .await?
+        .roles
+        .into_iter()
+        .map(|role| role.name)
+        .collect();
+    Ok(pb::AuthRoleListResponse {
+        header: call.recent_header(),
+        roles,
+    })
 }
 
 pub async fn role_delete(call: &EtcdCall, request: pb::AuthRoleDeleteRequest) -> Changed {
@@ -205,29 +309,50 @@ pub async fn role_delete(call: &EtcdCall, request: pb::AuthRoleDeleteRequest) ->
 }
 
 fn parse(grant: &v1::Grant) -> Option<Grant> {
-    Grant::new(grant.level.parse().ok()?, grant.scope.parse().ok()?, grant.target.clone()).ok()
+    Grant::new(
+        grant.level.parse().ok()?,
+        grant.scope.parse().ok()?,
+        grant.target.clone(),
+    )
+    .ok()
 }
 
 /// Returns the stored keys of a permission, unless it has none.
 fn permitted_keys(call: &EtcdCall, key: &Bytes, range_end: &Bytes) -> Option<KeyRange> {
     let keys = selected(key, range_end).intersect(&all_keys())?;
-    Some(call.prefix().stored_range(&if keys == all_keys() { KeyRange::all() } else { keys }))
+    Some(call.prefix().stored_range(&if keys == all_keys() {
+        KeyRange::all()
+    } else {
+        keys
+    }))
 }
 
-pub async fn role_grant_permission(call: &EtcdCall, request: pb::AuthRoleGrantPermissionRequest) -> Changed {
-    let permission =
-        request.perm.ok_or_else(|| Status::invalid_argument("etcdserver: permission not given"))?;
+pub async fn role_grant_permission(
+    call: &EtcdCall,
+    request: pb::AuthRoleGrantPermissionRequest,
+) -> Changed {
+    let permission = request
+        .perm
+        .ok_or_else(|| Status::invalid_argument("etcdserver: permission not given"))?;
     find_role(call, &request.name).await?;
     let keys = permitted_keys(call, &permission.key, &permission.range_end)
         .ok_or_else(errors::invalid_permission)?;
     let kind = Type::try_from(permission.perm_type).map_err(|_| errors::invalid_permission())?;
-    let level = if kind == Type::Read { AccessLevel::Read } else { AccessLevel::Write };
+    let level = if kind == Type::Read {
+        AccessLevel::Read
+    } else {
+        AccessLevel::Write
+    };
     let (scope, target) = match kind {
         Type::Write => (GrantScope::WriteOnlyRange, Grant::range_target(&keys)),
         _ if keys == KeyRange::prefix(keys.start.clone()) => (GrantScope::Keys, keys.start),
         _ => (GrantScope::Range, Grant::range_target(&keys)),
     };
-    let grant = v1::Grant { level: level.name().into(), scope: scope.name().into(), target };
+    let grant = v1::Grant {
+        level: level.name().into(),
+        scope: scope.name().into(),
+        target,
+    };
     change(call, &request.name, What::Grant(grant)).await
 }
 
@@ -236,8 +361,18 @@ pub async fn role_revoke_permission(
     request: pb::AuthRoleRevokePermissionRequest,
 ) -> Changed {
     let keys = permitted_keys(call, &request.key, &request.range_end);
-    let is_meant =
-        |grant: &v1::Grant| keys.is_some() && parse(grant).is_some_and(|grant| grant.keys() == keys);
-    let grant = find_role(call, &request.role).await?.grants.into_iter().find(is_meant);
-    change(call, &request.role, What::Revoke(grant.ok_or_else(errors::permission_not_granted)?)).await
+    let is_meant = |grant: &v1::Grant| {
+        keys.is_some() && parse(grant).is_some_and(|grant| grant.keys() == keys)
+    };
+    let grant = find_role(call, &request.role)
+        .await?
+        .grants
+        .into_iter()
+        .find(is_meant);
+    change(
+        call,
+        &request.role,
+        What::Revoke(grant.ok_or_else(errors::permission_not_granted)?),
+    )
+    .await
 }

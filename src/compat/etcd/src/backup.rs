@@ -73,8 +73,10 @@ pub fn snapshot(call: EtcdCall, _: pb::SnapshotRequest) -> MessageStream<pb::Sna
 async fn begin(call: &EtcdCall) -> Result<Manifest, Status> {
     let client = &call.client;
     let ts = client.timestamp().await.or_status()?;
-    let restores =
-        client.connection().read_for_backup(&KeyRange::prefix(keyspace::RESTORE_PROGRESS), ts).await;
+    let restores = client
+        .connection()
+        .read_for_backup(&KeyRange::prefix(keyspace::RESTORE_PROGRESS), ts)
+        .await;
     if !restores.or_status()?.rows.is_empty() {
         return Err(Status::failed_precondition(
             "kvorum: the data is incomplete, because a restore or an import is unfinished: finish or abandon it first",
@@ -101,9 +103,15 @@ fn sections(prefix: &Bytes) -> Vec<(Section, KeyRange)> {
         return BackupKind::Full.sections();
     }
     vec![
-        (Section::System, KeyRange::single(keyspace::ACCESS_RULES.into())),
+        (
+            Section::System,
+            KeyRange::single(keyspace::ACCESS_RULES.into()),
+        ),
         (Section::System, keyspace::lease_records()),
-        (Section::Keys, keyspace::user_range(&KeyRange::prefix(prefix.clone()))),
+        (
+            Section::Keys,
+            keyspace::user_range(&KeyRange::prefix(prefix.clone())),
+        ),
     ]
 }
 
@@ -115,7 +123,12 @@ async fn next_file(
     range: &mut KeyRange,
 ) -> Result<Vec<u8>, Status> {
     call.check_keys(&[], &[]).await?;
-    let page = call.client.connection().read_for_backup(range, manifest.ts).await.or_status()?;
+    let page = call
+        .client
+        .connection()
+        .read_for_backup(range, manifest.ts)
+        .await
+        .or_status()?;
     range.start = page.next.or(range.end.clone()).unwrap_or_default();
     let id = manifest.id();
     let rows = page.rows;

@@ -46,13 +46,18 @@ pub struct EtcdApi {
 
 impl EtcdApi {
     /// Creates the API. All keys are stored with the prefix `prefix`.
-    pub fn new(gateway: &Arc<dyn GatewayNode>, node: Arc<dyn EtcdNode>, prefix: KeyPrefix) -> Arc<Self> {
+    pub fn new(
+        gateway: &Arc<dyn GatewayNode>,
+        node: Arc<dyn EtcdNode>,
+        prefix: KeyPrefix,
+    ) -> Arc<Self> {
         Arc::new(Self {
             alarms: AlarmCache::default(),
             hub: WatchHub::new(gateway.clone(), node.clone(), prefix.clone()),
             gets: GetBatcher::new(gateway.clone()),
             // A caller's share must hold the keys that were read, the response, and its encodings.
-            max_response_bytes: (gateway.memory().node_account().max_bytes() / 5).min(MAX_RESPONSE_BYTES),
+            max_response_bytes: (gateway.memory().node_account().max_bytes() / 5)
+                .min(MAX_RESPONSE_BYTES),
             node,
             prefix,
             cut_off_at: Mutex::default(),
@@ -79,7 +84,14 @@ impl EtcdCall {
         let memory = CallMemory::current();
         let json = admitted.head.http.extensions.get().cloned();
         let response_memory = Arc::new(Mutex::new(memory.reservation(Purpose::Responses)));
-        Ok(Self { api, admitted, client, json, memory, response_memory })
+        Ok(Self {
+            api,
+            admitted,
+            client,
+            json,
+            memory,
+            response_memory,
+        })
     }
 
     pub fn is_json(&self) -> bool {
@@ -93,7 +105,12 @@ impl EtcdCall {
     pub fn header(&self, revision: Timestamp) -> Option<ResponseHeader> {
         let (cluster_id, member_id, _) = self.api.node.identity();
         // Each shard has its own Raft term.
-        Some(ResponseHeader { cluster_id, member_id, revision: revision.0.cast_signed(), raft_term: 1 })
+        Some(ResponseHeader {
+            cluster_id,
+            member_id,
+            revision: revision.0.cast_signed(),
+            raft_term: 1,
+        })
     }
 
     /// Returns a header for calls that don't depend on keys. Its revision may be outdated.
@@ -115,13 +132,22 @@ impl EtcdCall {
     /// write doesn't include the permission to read.
     pub async fn check_keys(&self, reads: &[KeyRange], writes: &[KeyRange]) -> Result<(), Status> {
         let check = |user: &UserPermissions| {
-            if !reads.iter().all(|range| user.permissions.allows_range(AccessLevel::Read, range)) {
+            if !reads
+                .iter()
+                .all(|range| user.permissions.allows_range(AccessLevel::Read, range))
+            {
                 return Err(lacks(user, AccessLevel::Read, "the requested keys"));
             }
-            if !writes.iter().all(|range| user.permissions.allows_change(range)) {
+            if !writes
+                .iter()
+                .all(|range| user.permissions.allows_change(range))
+            {
                 return Err(lacks(user, AccessLevel::Write, "the requested keys"));
             }
-            self.admitted.route.rule.check(&self.admitted.caller.principal, user)
+            self.admitted
+                .route
+                .rule
+                .check(&self.admitted.caller.principal, user)
         };
         self.check(&check).await
     }
@@ -131,13 +157,21 @@ impl EtcdCall {
         &self,
         check: &(dyn Fn(&UserPermissions) -> kvorum_types::Result<()> + Sync),
     ) -> Result<(), Status> {
-        self.admitted.check(check).await.map_err(|rejection| to_status(rejection.into()))
+        self.admitted
+            .check(check)
+            .await
+            .map_err(|rejection| to_status(rejection.into()))
     }
 
     /// Checks that no activated alarm blocks a write.
     pub async fn check_alarms(&self, needs_space: bool) -> Result<(), Status> {
         let alarms = self.api.alarms.get(&*self.api.node).await;
-        let status = match alarms.iter().map(|(_, kind)| *kind).max().map(AlarmType::try_from) {
+        let status = match alarms
+            .iter()
+            .map(|(_, kind)| *kind)
+            .max()
+            .map(AlarmType::try_from)
+        {
             Some(Ok(AlarmType::Corrupt)) => errors::corrupt(),
             Some(_) if needs_space => errors::no_space(),
             _ => return Ok(()),
@@ -149,7 +183,8 @@ impl EtcdCall {
     }
 
     pub async fn check_read(&self, range: &KeyRange) -> Result<(), Status> {
-        self.check_keys(&[self.prefix().stored_range(range)], &[]).await
+        self.check_keys(&[self.prefix().stored_range(range)], &[])
+            .await
     }
 
     /// Runs work that may be long: see [`run_work`].
@@ -173,7 +208,9 @@ impl EtcdCall {
     /// Makes sure that there is memory for a next response of this size. Doesn't wait.
     pub fn reserve_response(&self, size_bytes: usize) -> Result<(), Status> {
         let mut memory = self.response_memory.lock();
-        let missing_bytes = self.encoding_bytes(size_bytes).saturating_sub(memory.size_bytes());
+        let missing_bytes = self
+            .encoding_bytes(size_bytes)
+            .saturating_sub(memory.size_bytes());
         memory.grow(missing_bytes).or_status()
     }
 
@@ -181,7 +218,9 @@ impl EtcdCall {
     /// the caller's share.
     pub fn overdraw_response(&self, size_bytes: usize) -> Result<(), Status> {
         let mut memory = self.response_memory.lock();
-        let missing_bytes = self.encoding_bytes(size_bytes).saturating_sub(memory.size_bytes());
+        let missing_bytes = self
+            .encoding_bytes(size_bytes)
+            .saturating_sub(memory.size_bytes());
         memory.overdraw(missing_bytes).or_status()
     }
 
@@ -192,7 +231,9 @@ impl EtcdCall {
         let mut memory = self.take_response_memory();
         if memory.size_bytes() < needed_bytes {
             memory.shrink_to(0);
-            Box::pin(memory.grow_within(needed_bytes, MEMORY_TIMEOUT)).await.or_status()?;
+            Box::pin(memory.grow_within(needed_bytes, MEMORY_TIMEOUT))
+                .await
+                .or_status()?;
         }
         memory.shrink_to(needed_bytes);
         self.add_response_memory(memory);

@@ -61,8 +61,14 @@ pub fn malformed(reason: impl std::fmt::Display) -> Status {
 
 /// Returns the error for a failure after a write. It must not claim that nothing was done.
 pub fn after_commit(status: &Status) -> Status {
-    let reason = details(status).split(". Nothing was done").next().unwrap_or_default();
-    with_details(timed_out(), &format!("the transaction was executed, but its response is lost: {reason}"))
+    let reason = details(status)
+        .split(". Nothing was done")
+        .next()
+        .unwrap_or_default();
+    with_details(
+        timed_out(),
+        &format!("the transaction was executed, but its response is lost: {reason}"),
+    )
 }
 
 /// Converts an error of kvorum.
@@ -70,7 +76,9 @@ pub fn to_status(error: Error) -> Status {
     let status = match error.kind {
         _ if error.overloaded => too_many_requests(),
         _ if error.disk_full => no_space(),
-        ErrorKind::Invalid => return Status::invalid_argument(format!("kvorum: {}", error.message)),
+        ErrorKind::Invalid => {
+            return Status::invalid_argument(format!("kvorum: {}", error.message));
+        }
         ErrorKind::Corrupt => return Status::data_loss(format!("kvorum: {}", error.message)),
         ErrorKind::TooOld => compacted(),
         ErrorKind::Denied => permission_denied(),
@@ -90,7 +98,11 @@ pub fn with_details(mut status: Status, details: &str) -> Status {
 
 /// Returns kvorum's own description of an error.
 pub fn details(status: &Status) -> &str {
-    status.metadata().get(DETAILS).and_then(|details| details.to_str().ok()).unwrap_or(status.message())
+    status
+        .metadata()
+        .get(DETAILS)
+        .and_then(|details| details.to_str().ok())
+        .unwrap_or(status.message())
 }
 
 /// Converts the errors of kvorum in a result.

@@ -33,7 +33,10 @@ pub struct GetBatcher {
 
 impl GetBatcher {
     pub fn new(node: Arc<dyn GatewayNode>) -> Arc<Self> {
-        Arc::new(Self { node, queue: Mutex::default() })
+        Arc::new(Self {
+            node,
+            queue: Mutex::default(),
+        })
     }
 
     /// Reads a stored key at a new timestamp, without checking permissions. Returns `None` if the batch has failed,
@@ -44,7 +47,10 @@ impl GetBatcher {
             tokio::spawn(self.clone().run());
             Vec::new()
         };
-        self.queue.lock().get_or_insert_with(start).push((key, sender));
+        self.queue
+            .lock()
+            .get_or_insert_with(start)
+            .push((key, sender));
         result.await.ok()
     }
 
@@ -59,9 +65,11 @@ impl GetBatcher {
                 std::mem::take(gets)
             };
             let batches = std::iter::from_fn(|| {
-                (!gets.is_empty()).then(|| self.read(gets.split_off(gets.len().saturating_sub(MAX_KEYS))))
+                (!gets.is_empty())
+                    .then(|| self.read(gets.split_off(gets.len().saturating_sub(MAX_KEYS))))
             });
-            let reads = futures::stream::iter(batches).for_each_concurrent(CONCURRENT_BATCHES, |read| read);
+            let reads =
+                futures::stream::iter(batches).for_each_concurrent(CONCURRENT_BATCHES, |read| read);
             // After a timeout, the callers notice that their senders were dropped.
             let _ = tokio::time::timeout(TIMEOUT, reads).await;
         }

@@ -25,7 +25,10 @@ pub async fn check_write(
     if !is_limited(call) {
         return Ok(None);
     }
-    let request = TxnRequest { success: vec![operation().into()], ..TxnRequest::default() };
+    let request = TxnRequest {
+        success: vec![operation().into()],
+        ..TxnRequest::default()
+    };
     Box::pin(authorize(call, &request)).await
 }
 
@@ -40,18 +43,30 @@ pub async fn check_txn(call: &EtcdCall, request: &TxnRequest) -> Result<Option<E
     if has_put || has_delete {
         call.check_alarms(has_put).await?;
     }
-    if is_limited(call) { Box::pin(authorize(call, request)).await } else { Ok(None) }
+    if is_limited(call) {
+        Box::pin(authorize(call, request)).await
+    } else {
+        Ok(None)
+    }
 }
 
 /// A compaction affects the history of all keys, so it needs the permission for all of them, or for the cluster.
 pub async fn check_compaction(call: &EtcdCall) -> Result<(), Status> {
     let rule = CallRoute::WRITE_CLUSTER.rule;
     let principal = &call.admitted.caller.principal;
-    call.check(&|user| if may_write_all(call, user) { Ok(()) } else { rule.check(principal, user) }).await
+    call.check(&|user| {
+        if may_write_all(call, user) {
+            Ok(())
+        } else {
+            rule.check(principal, user)
+        }
+    })
+    .await
 }
 
 fn may_write_all(call: &EtcdCall, user: &UserPermissions) -> bool {
-    user.permissions.allows_range(AccessLevel::Write, &call.prefix().stored_range(&all_keys()))
+    user.permissions
+        .allows_range(AccessLevel::Write, &call.prefix().stored_range(&all_keys()))
 }
 
 fn is_limited(call: &EtcdCall) -> bool {
@@ -76,12 +91,23 @@ async fn authorize(call: &EtcdCall, request: &TxnRequest) -> Result<Option<EtcdC
     for lease in leases {
         check_lease(call, lease).await?;
     }
-    if call.admitted.user.permissions.grants().iter().all(|grant| grant.scope != GrantScope::WriteOnlyRange) {
+    if call
+        .admitted
+        .user
+        .permissions
+        .grants()
+        .iter()
+        .all(|grant| grant.scope != GrantScope::WriteOnlyRange)
+    {
         return Ok(None);
     }
     let semantics::ReadWriteSet { reads, writes } = semantics::accessed_keys(request);
     let [reads, writes] = [[reads, returned].concat(), writes].map(|ranges| {
-        Vec::from_iter(KeyRange::merge(ranges).iter().map(|range| call.prefix().stored_range(range)))
+        Vec::from_iter(
+            KeyRange::merge(ranges)
+                .iter()
+                .map(|range| call.prefix().stored_range(range)),
+        )
     });
     call.check_keys(&reads, &writes).await?;
     let mut elevated = call.clone();
@@ -92,11 +118,25 @@ async fn authorize(call: &EtcdCall, request: &TxnRequest) -> Result<Option<EtcdC
 /// As in etcd, a user may add a key to another user's lease only with the permission to write its other keys.
 async fn check_lease(call: &EtcdCall, id: u64) -> Result<(), Status> {
     let client = call.admitted.node.client().await.or_status()?;
-    let found = client.connection().lease_request(id, What::GetWithKeys(false)).await.or_status()?.leases;
-    if found.iter().all(|lease| lease.owner == call.admitted.user.name) {
+    let found = client
+        .connection()
+        .lease_request(id, What::GetWithKeys(false))
+        .await
+        .or_status()?
+        .leases;
+    if found
+        .iter()
+        .all(|lease| lease.owner == call.admitted.user.name)
+    {
         return Ok(());
     }
-    let keys = client.connection().lease(id).await.or_status()?.unwrap_or_default().keys;
+    let keys = client
+        .connection()
+        .lease(id)
+        .await
+        .or_status()?
+        .unwrap_or_default()
+        .keys;
     let keys: Vec<KeyRange> = keys.into_iter().map(KeyRange::single).collect();
     call.check_keys(&[], &keys).await
 }

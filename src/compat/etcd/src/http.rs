@@ -21,8 +21,8 @@ use crate::methods::{DIALECT, METHODS};
 use crate::node::EtcdNode;
 use crate::{cluster, errors, json};
 use kvorum_gateway::{
-    CallHead, CallRoute, GatewayNode, GrpcApi, GrpcMethod, GrpcReplies, MessageStream, PortHandler, admit,
-    http_status,
+    CallHead, CallRoute, GatewayNode, GrpcApi, GrpcMethod, GrpcReplies, MessageStream, PortHandler,
+    admit, http_status,
 };
 use kvorum_memory::{CallMemory, Purpose};
 
@@ -44,14 +44,20 @@ impl PortHandler for EtcdPort {
         Some(&self.grpc.node)
     }
 
-    fn handle(self: Arc<Self>, mut head: Box<CallHead>, body: Body) -> BoxFuture<'static, Response<Body>> {
+    fn handle(
+        self: Arc<Self>,
+        mut head: Box<CallHead>,
+        body: Body,
+    ) -> BoxFuture<'static, Response<Body>> {
         convert_token(&mut head);
         let is_grpc = head.is_grpc();
         let origin = head.http.headers.get(header::ORIGIN).cloned();
         // By default, no web page can write to a node on the machine of its visitor.
-        let is_allowed = origin
-            .as_ref()
-            .is_none_or(|origin| self.origins.iter().any(|allowed| allowed == "*" || origin == allowed));
+        let is_allowed = origin.as_ref().is_none_or(|origin| {
+            self.origins
+                .iter()
+                .any(|allowed| allowed == "*" || origin == allowed)
+        });
         let checked = if is_allowed {
             self.leader.check(&head)
         } else {
@@ -71,7 +77,11 @@ impl PortHandler for EtcdPort {
             let (code, kind, body) = match served {
                 Ok(response) => response,
                 Err(status) if is_grpc => return status.into_http(),
-                Err(status) => (http_status(status.code()), JSON, Body::new(error_json(&status).to_string())),
+                Err(status) => (
+                    http_status(status.code()),
+                    JSON,
+                    Body::new(error_json(&status).to_string()),
+                ),
             };
             let mut response = Response::new(body);
             *response.status_mut() = code;
@@ -90,7 +100,9 @@ impl PortHandler for EtcdPort {
 
 /// etcd's clients send their token without a scheme, in the header `token` or `authorization`.
 fn convert_token(head: &mut CallHead) {
-    let Some(token) = head.header(&TOKEN).or(head.header(header::AUTHORIZATION)) else { return };
+    let Some(token) = head.header(&TOKEN).or(head.header(header::AUTHORIZATION)) else {
+        return;
+    };
     let token = Some(token.trim_start_matches("Bearer ")).filter(|token| !token.is_empty());
     match token.and_then(|token| HeaderValue::try_from(format!("Bearer {token}")).ok()) {
         Some(value) => head.http.headers.insert(header::AUTHORIZATION, value),
@@ -109,16 +121,34 @@ impl EtcdPort {
     ) -> Arc<Self> {
         let leader = LeaderMonitor::start(node.clone(), gateway.stopping().clone());
         let api = EtcdApi::new(&gateway, node, KeyPrefix(prefix));
-        let methods = METHODS.iter().map(|method| method.bind(api.clone())).chain(health);
+        let methods = METHODS
+            .iter()
+            .map(|method| method.bind(api.clone()))
+            .chain(health);
         let methods = methods.map(|method| leader.guard(method)).collect();
-        Arc::new(Self { api, leader, origins, grpc: GrpcApi::new(gateway, &DIALECT, methods) })
+        Arc::new(Self {
+            api,
+            leader,
+            origins,
+            grpc: GrpcApi::new(gateway, &DIALECT, methods),
+        })
     }
 
-    async fn serve_json(&self, mut head: Box<CallHead>, body: Body) -> Result<(StatusCode, Body), Status> {
+    async fn serve_json(
+        &self,
+        mut head: Box<CallHead>,
+        body: Body,
+    ) -> Result<(StatusCode, Body), Status> {
         let path = head.path();
-        let short = path.strip_prefix("/v3beta").or_else(|| path.strip_prefix("/v3")).unwrap_or_default();
-        let method = METHODS.iter().find(|method| method.json_paths.contains(&short));
-        let found = method.and_then(|method| Some((method.grpc_path, json::method(method.grpc_path)?)));
+        let short = path
+            .strip_prefix("/v3beta")
+            .or_else(|| path.strip_prefix("/v3"))
+            .unwrap_or_default();
+        let method = METHODS
+            .iter()
+            .find(|method| method.json_paths.contains(&short));
+        let found =
+            method.and_then(|method| Some((method.grpc_path, json::method(method.grpc_path)?)));
         let (path, descriptor) = found.ok_or_else(|| Status::not_found("Not Found"))?;
         if head.http.method != Method::POST {
             let error = error_json(&Status::unimplemented("Method Not Allowed"));
@@ -128,11 +158,26 @@ impl EtcdPort {
         // This makes `EtcdCall` encode the responses as JSON.
         head.http.extensions.insert(descriptor.clone());
         // Base64 and the names of fields make JSON larger than protobuf.
-        let requests = json::requests(descriptor, body, 2 * self.grpc.method(path)?.max_request_bytes);
-        Ok(match self.grpc.call(head, Body::new(StreamBody::new(requests.map_ok(Frame::data)))).await? {
-            GrpcReplies::One(json) => (StatusCode::OK, Body::new(Full::new(json))),
-            GrpcReplies::Stream(lines) | GrpcReplies::Pieces(lines) => (StatusCode::OK, json_lines(lines)),
-        })
+        let requests = json::requests(
+            descriptor,
+            body,
+            2 * self.grpc.method(path)?.max_request_bytes,
+        );
+        Ok(
+            match self
+                .grpc
+                .call(
+                    head,
+                    Body::new(StreamBody::new(requests.map_ok(Frame::data))),
+                )
+                .await?
+            {
+                GrpcReplies::One(json) => (StatusCode::OK, Body::new(Full::new(json))),
+                GrpcReplies::Stream(lines) | GrpcReplies::Pieces(lines) => {
+                    (StatusCode::OK, json_lines(lines))
+                }
+            },
+        )
     }
 
     /// Returns the status, the content type and the body.
@@ -146,26 +191,42 @@ impl EtcdPort {
         let (kind, (code, text)): (_, TextPage) = match (uri.path(), uri.path().split('/').nth(1)) {
             _ if head.http.method == Method::OPTIONS => (TEXT, (StatusCode::OK, String::new())),
             ("/version", _) => {
-                let versions = json!({ "etcdserver": cluster::VERSION, "etcdcluster": cluster::VERSION });
+                let versions =
+                    json!({ "etcdserver": cluster::VERSION, "etcdcluster": cluster::VERSION });
                 (JSON, (StatusCode::OK, versions.to_string()))
             }
             (_, Some("livez")) => {
                 // A node must not be restarted for lack of memory, or because it waits for its cluster.
-                CallMemory::current().open(node.memory().node_account().reservation(Purpose::Requests));
+                CallMemory::current()
+                    .open(node.memory().node_account().reservation(Purpose::Requests));
                 (TEXT, health::liveness(&uri, &node.status()))
             }
-            (_, Some("readyz")) => {
-                (TEXT, health::readiness(&self.admit(head, CallRoute::PUBLIC).await?).await)
+            (_, Some("readyz")) => (
+                TEXT,
+                health::readiness(&self.admit(head, CallRoute::PUBLIC).await?).await,
+            ),
+            ("/health", _) => (
+                JSON,
+                health::health(&self.admit(head, CallRoute::PUBLIC).await?).await,
+            ),
+            ("/metrics", _) => (
+                TEXT,
+                health::metrics(&self.admit(head, CallRoute::STATUS).await?).await?,
+            ),
+            _ => {
+                return self
+                    .serve_json(head, body)
+                    .await
+                    .map(|(code, body)| (code, JSON, body));
             }
-            ("/health", _) => (JSON, health::health(&self.admit(head, CallRoute::PUBLIC).await?).await),
-            ("/metrics", _) => (TEXT, health::metrics(&self.admit(head, CallRoute::STATUS).await?).await?),
-            _ => return self.serve_json(head, body).await.map(|(code, body)| (code, JSON, body)),
         };
         Ok((code, kind, Body::new(text)))
     }
 
     async fn admit(&self, head: Box<CallHead>, route: CallRoute) -> Result<EtcdCall, Status> {
-        let admitted = admit(&self.grpc.node, head, route).await.map_err(DIALECT.refused)?;
+        let admitted = admit(&self.grpc.node, head, route)
+            .await
+            .map_err(DIALECT.refused)?;
         EtcdCall::new(self.api.clone(), Arc::new(admitted)).await
     }
 }
@@ -184,9 +245,12 @@ fn json_lines(mut lines: MessageStream<Bytes>) -> Body {
 }
 
 fn error_json(status: &Status) -> serde_json::Value {
-    let mut json =
-        json!({ "error": status.message(), "code": status.code() as i32, "message": status.message() });
-    if let Some(details) = status.metadata().get(errors::DETAILS).and_then(|details| details.to_str().ok()) {
+    let mut json = json!({ "error": status.message(), "code": status.code() as i32, "message": status.message() });
+    if let Some(details) = status
+        .metadata()
+        .get(errors::DETAILS)
+        .and_then(|details| details.to_str().ok())
+    {
         json["kvorum_error"] = details.into();
     }
     json

@@ -35,11 +35,19 @@ pub struct KeyPrefix(pub Bytes);
 
 impl KeyPrefix {
     pub fn stored(&self, key: &Bytes) -> Bytes {
-        if self.0.is_empty() { key.clone() } else { [&self.0[..], key].concat().into() }
+        if self.0.is_empty() {
+            key.clone()
+        } else {
+            [&self.0[..], key].concat().into()
+        }
     }
 
     pub fn stored_range(&self, range: &KeyRange) -> KeyRange {
-        let end = range.end.as_ref().map(|end| self.stored(end)).or_else(|| prefix_end(&self.0));
+        let end = range
+            .end
+            .as_ref()
+            .map(|end| self.stored(end))
+            .or_else(|| prefix_end(&self.0));
         KeyRange::new(self.stored(&range.start), end)
     }
 
@@ -50,7 +58,9 @@ impl KeyPrefix {
 
     /// Removes the prefix, or returns `None` if the key doesn't have it.
     pub fn strip(&self, stored: &Bytes) -> Option<Bytes> {
-        stored.starts_with(&self.0).then(|| stored.slice(self.0.len()..))
+        stored
+            .starts_with(&self.0)
+            .then(|| stored.slice(self.0.len()..))
     }
 
     /// Converts a row that was read from a [`stored_range`](Self::stored_range).
@@ -74,10 +84,18 @@ pub fn memory_bytes(kv: &KeyValue) -> usize {
 /// Copies a key and its value. They are often slices of a much larger page, which they would keep in memory.
 pub fn detached(kv: &KeyValue) -> KeyValue {
     let mut value = Bytes::from([&kv.key[..], &kv.value].concat());
-    KeyValue { key: value.split_to(kv.key.len()), value, ..kv.clone() }
+    KeyValue {
+        key: value.split_to(kv.key.len()),
+        value,
+        ..kv.clone()
+    }
 }
 
 /// Returns the later of two ends of ranges. `None` is later than all keys.
 pub fn later_end<'a>(a: &'a Option<Bytes>, b: &'a Option<Bytes>) -> &'a Option<Bytes> {
-    if a.is_none() || (b.is_some() && a >= b) { a } else { b }
+    if a.is_none() || (b.is_some() && a >= b) {
+        a
+    } else {
+        b
+    }
 }

@@ -23,12 +23,15 @@ const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 /// the same time.
 const LEADER_TIMEOUT: Duration = Duration::from_secs(3);
 
-type CallHandler<R> =
-    Box<dyn Fn(Arc<AdmittedCall>, R) -> BoxFuture<'static, Result<GrpcReplies, Status>> + Send + Sync>;
+type CallHandler<R> = Box<
+    dyn Fn(Arc<AdmittedCall>, R) -> BoxFuture<'static, Result<GrpcReplies, Status>> + Send + Sync,
+>;
 
 pub fn is_required(head: &CallHead) -> bool {
     // The second name is that of the JSON gateway.
-    head.header("hasleader").or_else(|| head.header("grpc-metadata-hasleader")) == Some("true")
+    head.header("hasleader")
+        .or_else(|| head.header("grpc-metadata-hasleader"))
+        == Some("true")
 }
 
 /// Tracks whether the node has lost the leader of the system shard.
@@ -39,7 +42,10 @@ pub struct LeaderMonitor {
 
 impl LeaderMonitor {
     pub fn start(node: Arc<dyn EtcdNode>, stopping: CancellationToken) -> Arc<Self> {
-        let monitor = Arc::new(Self { node, is_lost: watch::Sender::new(false) });
+        let monitor = Arc::new(Self {
+            node,
+            is_lost: watch::Sender::new(false),
+        });
         task::spawn(stopping.run_until_cancelled_owned(monitor.clone().run()));
         monitor
     }
@@ -49,13 +55,15 @@ impl LeaderMonitor {
         let mut missing_since = None::<Instant>;
         loop {
             timer.tick().await;
-            missing_since = (!self.node.has_leader()).then(|| missing_since.unwrap_or_else(Instant::now));
+            missing_since =
+                (!self.node.has_leader()).then(|| missing_since.unwrap_or_else(Instant::now));
             self.set_lost(missing_since.is_some_and(|since| since.elapsed() >= LEADER_TIMEOUT));
         }
     }
 
     fn set_lost(&self, is_lost: bool) {
-        self.is_lost.send_if_modified(|was_lost| std::mem::replace(was_lost, is_lost) != is_lost);
+        self.is_lost
+            .send_if_modified(|was_lost| std::mem::replace(was_lost, is_lost) != is_lost);
     }
 
     /// Checks a new call. This must precede its admission, which waits for the cluster to check permissions.
@@ -74,7 +82,9 @@ impl LeaderMonitor {
     /// Makes the streams of a method end when the leader is lost, if their callers require one.
     pub fn guard(self: &Arc<Self>, mut method: GrpcMethod) -> GrpcMethod {
         method.handler = match method.handler {
-            MethodHandler::Single(handler) => MethodHandler::Single(self.clone().guard_handler(handler)),
+            MethodHandler::Single(handler) => {
+                MethodHandler::Single(self.clone().guard_handler(handler))
+            }
             MethodHandler::Streaming(handler) => {
                 MethodHandler::Streaming(self.clone().guard_handler(handler))
             }
@@ -88,15 +98,22 @@ impl LeaderMonitor {
                 return handler(call, request);
             }
             let is_lost = self.is_lost.subscribe();
-            handler(call, request).map_ok(move |replies| until_lost(replies, is_lost)).boxed()
+            handler(call, request)
+                .map_ok(move |replies| until_lost(replies, is_lost))
+                .boxed()
         })
     }
 }
 
 fn until_lost(replies: GrpcReplies, mut is_lost: watch::Receiver<bool>) -> GrpcReplies {
-    let GrpcReplies::Stream(replies) = replies else { return replies };
+    let GrpcReplies::Stream(replies) = replies else {
+        return replies;
+    };
     let ended = async move {
-        is_lost.wait_for(|is_lost| *is_lost).await.map_or_else(|_| errors::stopped(), |_| lost())
+        is_lost
+            .wait_for(|is_lost| *is_lost)
+            .await
+            .map_or_else(|_| errors::stopped(), |_| lost())
     };
     let mut replies = replies.take_until(ended.boxed());
     GrpcReplies::Stream(Box::pin(async_stream::stream! {

@@ -35,7 +35,12 @@ async fn send(
         revoke_prefix: call.prefix().0.clone(),
         ..Default::default()
     };
-    let mut reply = call.client.connection().send_lease_request(request).await.or_status()?;
+    let mut reply = call
+        .client
+        .connection()
+        .send_lease_request(request)
+        .await
+        .or_status()?;
     Ok((reply.leases.pop(), call.header(Timestamp(reply.ts))))
 }
 
@@ -52,9 +57,19 @@ pub async fn grant(
     }
     call.check_alarms(true).await?;
     let ttl = request.ttl.max(MIN_TTL_S);
-    let (lease, header) = send(call, request.id, What::GrantTtlMs(ttl.cast_unsigned() * 1000)).await?;
+    let (lease, header) = send(
+        call,
+        request.id,
+        What::GrantTtlMs(ttl.cast_unsigned() * 1000),
+    )
+    .await?;
     let id = lease.ok_or_else(errors::lease_exists)?.id.cast_signed();
-    Ok(pb::LeaseGrantResponse { header, id, ttl, error: String::new() })
+    Ok(pb::LeaseGrantResponse {
+        header,
+        id,
+        ttl,
+        error: String::new(),
+    })
 }
 
 pub async fn revoke(
@@ -63,7 +78,9 @@ pub async fn revoke(
 ) -> Result<pb::LeaseRevokeResponse, Status> {
     call.check_alarms(false).await?;
     let (lease, header) = send(call, request.id, What::Revoke(true)).await?;
-    lease.map(|_| pb::LeaseRevokeResponse { header }).ok_or_else(errors::lease_not_found)
+    lease
+        .map(|_| pb::LeaseRevokeResponse { header })
+        .ok_or_else(errors::lease_not_found)
 }
 
 pub fn keep_alive(
@@ -75,10 +92,17 @@ pub fn keep_alive(
         async move {
             let id = request?.id;
             call.check_keys(&[], &[]).await?;
-            let memory = call.memory.reserve_within(Purpose::Streams, RENEWAL_BYTES, MEMORY_TIMEOUT).await;
+            let memory = call
+                .memory
+                .reserve_within(Purpose::Streams, RENEWAL_BYTES, MEMORY_TIMEOUT)
+                .await;
             let _memory = memory.or_status()?;
             let (lease, header) = Box::pin(send(&call, id, What::KeepAlive(true))).await?;
-            Ok(pb::LeaseKeepAliveResponse { header, id, ttl: lease.map_or(0, |lease| seconds(lease.ttl_ms)) })
+            Ok(pb::LeaseKeepAliveResponse {
+                header,
+                id,
+                ttl: lease.map_or(0, |lease| seconds(lease.ttl_ms)),
+            })
         }
     };
     requests.map(renew).buffered(CONCURRENT_RENEWALS).boxed()
@@ -89,11 +113,28 @@ pub async fn time_to_live(
     request: pb::LeaseTimeToLiveRequest,
 ) -> Result<pb::LeaseTimeToLiveResponse, Status> {
     let (lease, header) = send(call, request.id, What::GetWithKeys(request.keys)).await?;
-    let missing =
-        pb::LeaseTimeToLiveResponse { header, id: request.id, ttl: -1, granted_ttl: 0, keys: Vec::new() };
-    let Some(lease) = lease else { return Ok(missing) };
-    call.reserve_response(lease.keys.iter().map(|key| size_of_val(key) + key.len()).sum())?;
-    let keys = lease.keys.iter().filter_map(|key| call.prefix().strip(key)).collect();
+    let missing = pb::LeaseTimeToLiveResponse {
+        header,
+        id: request.id,
+        ttl: -1,
+        granted_ttl: 0,
+        keys: Vec::new(),
+    };
+    let Some(lease) = lease else {
+        return Ok(missing);
+    };
+    call.reserve_response(
+        lease
+            .keys
+            .iter()
+            .map(|key| size_of_val(key) + key.len())
+            .sum(),
+    )?;
+    let keys = lease
+        .keys
+        .iter()
+        .filter_map(|key| call.prefix().strip(key))
+        .collect();
     Ok(pb::LeaseTimeToLiveResponse {
         ttl: seconds(lease.remaining_ms),
         granted_ttl: seconds(lease.ttl_ms),
@@ -102,9 +143,26 @@ pub async fn time_to_live(
     })
 }
 
-pub async fn leases(call: &EtcdCall, _: pb::LeaseLeasesRequest) -> Result<pb::LeaseLeasesResponse, Status> {
-    let reply = call.client.connection().lease_request(0, What::List(true)).await.or_status()?;
+pub async fn leases(
+    call: &EtcdCall,
+    _: pb::LeaseLeasesRequest,
+) -> Result<pb::LeaseLeasesResponse, Status> {
+    let reply = call
+        .client
+        .connection()
+        .lease_request(0, What::List(true))
+        .await
+        .or_status()?;
     call.reserve_response(reply.leases.len() * LISTED_LEASE_BYTES)?;
-    let leases = reply.leases.iter().map(|lease| pb::LeaseStatus { id: lease.id.cast_signed() }).collect();
-    Ok(pb::LeaseLeasesResponse { header: call.header(Timestamp(reply.ts)), leases })
+    let leases = reply
+        .leases
+        .iter()
+        .map(|lease| pb::LeaseStatus {
+            id: lease.id.cast_signed(),
+        })
+        .collect();
+    Ok(pb::LeaseLeasesResponse {
+        header: call.header(Timestamp(reply.ts)),
+        leases,
+    })
 }

@@ -24,7 +24,9 @@ use crate::pb::request_op::Request;
 use crate::pb::response_op::Response;
 use crate::pb::watch_create_request::FilterType;
 use crate::pb::watch_request::RequestUnion;
-use crate::pb::{self, KeyValue, LeaderKey, RangeRequest, ResponseHeader, TxnRequest, WatchCreateRequest};
+use crate::pb::{
+    self, KeyValue, LeaderKey, RangeRequest, ResponseHeader, TxnRequest, WatchCreateRequest,
+};
 use crate::{errors, lease, range, txn, watch};
 use kvorum_gateway::MessageStream;
 
@@ -34,7 +36,11 @@ const DEFAULT_TTL_S: i64 = 60;
 /// Returns the request for all contenders of `name`.
 fn contenders(name: &[u8]) -> RangeRequest {
     let [key, range_end] = [b"/", b"0"].map(|last| Bytes::from([name, last].concat()));
-    RangeRequest { key, range_end, ..RangeRequest::default() }
+    RangeRequest {
+        key,
+        range_end,
+        ..RangeRequest::default()
+    }
 }
 
 /// Returns the request for the oldest or the newest contender, without its value.
@@ -49,13 +55,21 @@ fn by_age(name: &[u8], order: SortOrder) -> RangeRequest {
 }
 
 fn get(key: &Bytes) -> Request {
-    Request::RequestRange(RangeRequest { key: key.clone(), ..RangeRequest::default() })
+    Request::RequestRange(RangeRequest {
+        key: key.clone(),
+        ..RangeRequest::default()
+    })
 }
 
 fn put(leader: &LeaderKey, value: Bytes) -> Request {
     let key = leader.key.clone();
     let lease = leader.lease;
-    Request::RequestPut(pb::PutRequest { key, value, lease, ..Default::default() })
+    Request::RequestPut(pb::PutRequest {
+        key,
+        value,
+        lease,
+        ..Default::default()
+    })
 }
 
 /// Returns a transaction that executes `then` if the key was created at the revision `leader.rev`.
@@ -67,7 +81,11 @@ fn if_created(leader: &LeaderKey, then: Request) -> TxnRequest {
         target_union: Some(TargetUnion::CreateRevision(leader.rev)),
         range_end: Bytes::new(),
     };
-    TxnRequest { compare: vec![compare], success: vec![then.into()], failure: Vec::new() }
+    TxnRequest {
+        compare: vec![compare],
+        success: vec![then.into()],
+        failure: Vec::new(),
+    }
 }
 
 fn first_key(response: pb::TxnResponse) -> Option<KeyValue> {
@@ -84,12 +102,26 @@ fn revision(header: Option<ResponseHeader>) -> i64 {
 /// Converts NOT_FOUND to UNKNOWN, as etcd's lock and election services do. Other codes are kept, because they tell
 /// clients to retry or to log in.
 fn unknown(status: Status) -> Status {
-    if status.code() == Code::NotFound { Status::unknown(status.message()) } else { status }
+    if status.code() == Code::NotFound {
+        Status::unknown(status.message())
+    } else {
+        status
+    }
 }
 
-fn watch_all(call: &EtcdCall, watchers: Vec<WatchCreateRequest>) -> MessageStream<pb::WatchResponse> {
-    let request = |create| Ok(pb::WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) });
-    watch::watch(call.clone(), futures::stream::iter(watchers.into_iter().map(request)).boxed())
+fn watch_all(
+    call: &EtcdCall,
+    watchers: Vec<WatchCreateRequest>,
+) -> MessageStream<pb::WatchResponse> {
+    let request = |create| {
+        Ok(pb::WatchRequest {
+            request_union: Some(RequestUnion::CreateRequest(create)),
+        })
+    };
+    watch::watch(
+        call.clone(),
+        futures::stream::iter(watchers.into_iter().map(request)).boxed(),
+    )
 }
 
 /// Waits until the caller is the oldest contender. If the caller gives up, its key is deleted.
@@ -105,7 +137,9 @@ async fn acquire(
     // Run in a separate task, which can clean up after the call was cancelled.
     let contend = tokio::spawn(kvorum_memory::inherit(async move {
         let (own, is_new) = enqueue(&call, name, lease, value).await?;
-        let waited = abandoned.run_until_cancelled(wait_for_predecessors(&call, &own)).await;
+        let waited = abandoned
+            .run_until_cancelled(wait_for_predecessors(&call, &own))
+            .await;
         match waited.unwrap_or_else(|| Err(errors::stopped())) {
             Ok(header) => Ok((own, header)),
             Err(status) => {
@@ -117,7 +151,10 @@ async fn acquire(
             }
         }
     }));
-    contend.await.map_err(|_| errors::stopped())?.map_err(unknown)
+    contend
+        .await
+        .map_err(|_| errors::stopped())?
+        .map_err(unknown)
 }
 
 /// Creates the key of a contender, unless it exists. A `value` replaces the value of an existing key. Also returns
@@ -134,40 +171,94 @@ async fn enqueue(
     let keys = [keys];
     call.check_keys(&keys, &keys).await?;
     let lease = match lease {
-        0 => lease::grant(call, pb::LeaseGrantRequest { ttl: DEFAULT_TTL_S, id: 0 }).await?.id,
+        0 => {
+            lease::grant(
+                call,
+                pb::LeaseGrantRequest {
+                    ttl: DEFAULT_TTL_S,
+                    id: 0,
+                },
+            )
+            .await?
+            .id
+        }
         lease => lease,
     };
-    let suffix = format!("{}{:x}", if lease < 0 { "-" } else { "" }, lease.unsigned_abs());
-    let mut own =
-        LeaderKey { key: [&request.key[..], suffix.as_bytes()].concat().into(), name, rev: 0, lease };
+    let suffix = format!(
+        "{}{:x}",
+        if lease < 0 { "-" } else { "" },
+        lease.unsigned_abs()
+    );
+    let mut own = LeaderKey {
+        key: [&request.key[..], suffix.as_bytes()].concat().into(),
+        name,
+        rev: 0,
+        lease,
+    };
     let create = if_created(&own, put(&own, value.clone().unwrap_or_default()));
-    let response = txn::txn(call, TxnRequest { failure: vec![get(&own.key).into()], ..create }).await?;
+    let response = txn::txn(
+        call,
+        TxnRequest {
+            failure: vec![get(&own.key).into()],
+            ..create
+        },
+    )
+    .await?;
     own.rev = revision(response.header);
     let is_new = response.succeeded;
     if let Some(existing) = first_key(response) {
         own.rev = existing.create_revision;
         if let Some(value) = value.filter(|value| *value != existing.value) {
-            proclaim(call, pb::ProclaimRequest { leader: Some(own.clone()), value }).await?;
+            proclaim(
+                call,
+                pb::ProclaimRequest {
+                    leader: Some(own.clone()),
+                    value,
+                },
+            )
+            .await?;
         }
     }
     Ok((own, is_new))
 }
 
-async fn wait_for_predecessors(call: &EtcdCall, own: &LeaderKey) -> Result<Option<ResponseHeader>, Status> {
+async fn wait_for_predecessors(
+    call: &EtcdCall,
+    own: &LeaderKey,
+) -> Result<Option<ResponseHeader>, Status> {
     loop {
-        let before =
-            RangeRequest { max_create_revision: own.rev - 1, ..by_age(&own.name, SortOrder::Descend) };
-        let pb::RangeResponse { header, mut kvs, .. } = range::range(call, before).await?;
+        let before = RangeRequest {
+            max_create_revision: own.rev - 1,
+            ..by_age(&own.name, SortOrder::Descend)
+        };
+        let pb::RangeResponse {
+            header, mut kvs, ..
+        } = range::range(call, before).await?;
         // If the caller's key still exists, it also existed at the revision of `header`.
-        let own_key = RangeRequest { key: own.key.clone(), keys_only: true, ..RangeRequest::default() };
-        if range::range(call, own_key).await?.kvs.pop().is_none_or(|kv| kv.create_revision != own.rev) {
+        let own_key = RangeRequest {
+            key: own.key.clone(),
+            keys_only: true,
+            ..RangeRequest::default()
+        };
+        if range::range(call, own_key)
+            .await?
+            .kvs
+            .pop()
+            .is_none_or(|kv| kv.create_revision != own.rev)
+        {
             return Err(Status::unknown("mutex: session is expired"));
         }
-        let Some(before) = kvs.pop() else { return Ok(header) };
+        let Some(before) = kvs.pop() else {
+            return Ok(header);
+        };
         let start_revision = revision(header) + 1;
         let filters = vec![FilterType::Noput.into()];
-        let deletion =
-            |key| WatchCreateRequest { key, start_revision, filters: filters.clone(), ..Default::default() };
+        let deletion = |key| WatchCreateRequest {
+            key,
+            start_revision,
+            filters: filters.clone(),
+            ..Default::default()
+        };
         let mut responses = watch_all(call, vec![deletion(before.key), deletion(own.key.clone())]);
         while let Some(response) = responses.next().await.transpose()? {
             if !response.cancel_reason.is_empty() {
@@ -181,56 +272,117 @@ async fn wait_for_predecessors(call: &EtcdCall, own: &LeaderKey) -> Result<Optio
 }
 
 async fn release(call: &EtcdCall, own: &LeaderKey) -> Result<Option<ResponseHeader>, Status> {
-    let delete = pb::DeleteRangeRequest { key: own.key.clone(), ..Default::default() };
-    Ok(txn::txn(call, if_created(own, Request::RequestDeleteRange(delete))).await?.header)
+    let delete = pb::DeleteRangeRequest {
+        key: own.key.clone(),
+        ..Default::default()
+    };
+    Ok(
+        txn::txn(call, if_created(own, Request::RequestDeleteRange(delete)))
+            .await?
+            .header,
+    )
 }
 
 pub async fn lock(call: &EtcdCall, request: pb::LockRequest) -> Result<pb::LockResponse, Status> {
     let (own, header) = acquire(call, request.name, request.lease, None).await?;
-    Ok(pb::LockResponse { header, key: own.key })
+    Ok(pb::LockResponse {
+        header,
+        key: own.key,
+    })
 }
 
-pub async fn unlock(call: &EtcdCall, request: pb::UnlockRequest) -> Result<pb::UnlockResponse, Status> {
-    let delete = pb::DeleteRangeRequest { key: request.key, ..Default::default() };
-    Ok(pb::UnlockResponse { header: txn::delete_range(call, delete).await?.header })
+pub async fn unlock(
+    call: &EtcdCall,
+    request: pb::UnlockRequest,
+) -> Result<pb::UnlockResponse, Status> {
+    let delete = pb::DeleteRangeRequest {
+        key: request.key,
+        ..Default::default()
+    };
+    Ok(pb::UnlockResponse {
+        header: txn::delete_range(call, delete).await?.header,
+    })
 }
 
-pub async fn campaign(call: &EtcdCall, request: pb::CampaignRequest) -> Result<pb::CampaignResponse, Status> {
+pub async fn campaign(
+    call: &EtcdCall,
+    request: pb::CampaignRequest,
+) -> Result<pb::CampaignResponse, Status> {
     let (own, header) = acquire(call, request.name, request.lease, Some(request.value)).await?;
-    Ok(pb::CampaignResponse { header, leader: Some(own) })
+    Ok(pb::CampaignResponse {
+        header,
+        leader: Some(own),
+    })
 }
 
 fn required(leader: Option<LeaderKey>) -> Result<LeaderKey, Status> {
     leader.ok_or_else(|| Status::unknown(r#""leader" field must be provided"#))
 }
 
-pub async fn proclaim(call: &EtcdCall, request: pb::ProclaimRequest) -> Result<pb::ProclaimResponse, Status> {
+pub async fn proclaim(
+    call: &EtcdCall,
+    request: pb::ProclaimRequest,
+) -> Result<pb::ProclaimResponse, Status> {
     let leader = required(request.leader)?;
-    match txn::txn(call, if_created(&leader, put(&leader, request.value))).await.map_err(unknown)? {
-        response if response.succeeded => Ok(pb::ProclaimResponse { header: response.header }),
+    match txn::txn(call, if_created(&leader, put(&leader, request.value)))
+        .await
+        .map_err(unknown)?
+    {
+        response if response.succeeded => Ok(pb::ProclaimResponse {
+            header: response.header,
+        }),
         _ => Err(Status::unknown("election: not leader")),
     }
 }
 
-pub async fn resign(call: &EtcdCall, request: pb::ResignRequest) -> Result<pb::ResignResponse, Status> {
-    Ok(pb::ResignResponse { header: release(call, &required(request.leader)?).await? })
+pub async fn resign(
+    call: &EtcdCall,
+    request: pb::ResignRequest,
+) -> Result<pb::ResignResponse, Status> {
+    Ok(pb::ResignResponse {
+        header: release(call, &required(request.leader)?).await?,
+    })
 }
 
-pub async fn leader(call: &EtcdCall, request: pb::LeaderRequest) -> Result<pb::LeaderResponse, Status> {
+pub async fn leader(
+    call: &EtcdCall,
+    request: pb::LeaderRequest,
+) -> Result<pb::LeaderResponse, Status> {
     let found = leader_at(call, &request.name, 0).await?;
-    if found.kv.is_some() { Ok(found) } else { Err(Status::unknown("election: no leader")) }
+    if found.kv.is_some() {
+        Ok(found)
+    } else {
+        Err(Status::unknown("election: no leader"))
+    }
 }
 
 /// Returns the oldest candidate at a revision, or now if it is 0. Reads the value of no other candidate.
 async fn leader_at(call: &EtcdCall, name: &[u8], at: i64) -> Result<pb::LeaderResponse, Status> {
-    let mut oldest =
-        range::range(call, RangeRequest { revision: at, ..by_age(name, SortOrder::Ascend) }).await?;
-    let header = if at > 0 { call.header(timestamp(at)) } else { oldest.header };
+    let mut oldest = range::range(
+        call,
+        RangeRequest {
+            revision: at,
+            ..by_age(name, SortOrder::Ascend)
+        },
+    )
+    .await?;
+    let header = if at > 0 {
+        call.header(timestamp(at))
+    } else {
+        oldest.header
+    };
     let Some(KeyValue { key, .. }) = oldest.kvs.pop() else {
         return Ok(pb::LeaderResponse { header, kv: None });
     };
-    let with_value = RangeRequest { key, revision: revision(header), ..RangeRequest::default() };
-    Ok(pb::LeaderResponse { header, kv: range::range(call, with_value).await?.kvs.pop() })
+    let with_value = RangeRequest {
+        key,
+        revision: revision(header),
+        ..RangeRequest::default()
+    };
+    Ok(pb::LeaderResponse {
+        header,
+        kv: range::range(call, with_value).await?.kvs.pop(),
+    })
 }
 
 /// Reports each new leader, and each new value of the leader. While there is a leader, only its key is watched.

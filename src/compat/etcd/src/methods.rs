@@ -12,8 +12,8 @@ use crate::call::{EtcdApi, EtcdCall};
 use crate::errors::{self, OrStatus};
 use crate::{auth, backup, cluster, lease, locks, pb, range, semantics, txn, watch};
 use kvorum_gateway::{
-    CallRoute, CredentialProblem, GrpcDialect, GrpcMethod, GrpcReplies, MessageStream, MethodHandler,
-    Rejection,
+    CallRoute, CredentialProblem, GrpcDialect, GrpcMethod, GrpcReplies, MessageStream,
+    MethodHandler, Rejection,
 };
 use kvorum_memory::Purpose;
 
@@ -67,26 +67,45 @@ pub struct EtcdMethod {
 impl EtcdMethod {
     pub(crate) fn bind(&self, api: Arc<EtcdApi>) -> GrpcMethod {
         let handler = match self.handler {
-            EtcdHandler::Single(handler) => MethodHandler::Single(Box::new(move |admitted, request| {
-                let api = api.clone();
-                Box::pin(async move { handler(&EtcdCall::new(api, admitted).await?, request).await })
-            })),
-            EtcdHandler::Duplex(handler) => MethodHandler::Streaming(Box::new(move |admitted, requests| {
-                let api = api.clone();
-                let requests = requests.into_stream(&admitted.head.connection);
-                Box::pin(async move { Ok(handler(EtcdCall::new(api, admitted).await?, requests?)) })
-            })),
+            EtcdHandler::Single(handler) => {
+                MethodHandler::Single(Box::new(move |admitted, request| {
+                    let api = api.clone();
+                    Box::pin(
+                        async move { handler(&EtcdCall::new(api, admitted).await?, request).await },
+                    )
+                }))
+            }
+            EtcdHandler::Duplex(handler) => {
+                MethodHandler::Streaming(Box::new(move |admitted, requests| {
+                    let api = api.clone();
+                    let requests = requests.into_stream(&admitted.head.connection);
+                    Box::pin(
+                        async move { Ok(handler(EtcdCall::new(api, admitted).await?, requests?)) },
+                    )
+                }))
+            }
         };
         let max_request_bytes = match handler {
             MethodHandler::Single(_) => MAX_REQUEST_BYTES,
             MethodHandler::Streaming(_) => MAX_STREAMED_BYTES,
         };
-        GrpcMethod { path: self.grpc_path.to_owned(), route: self.route, max_request_bytes, handler }
+        GrpcMethod {
+            path: self.grpc_path.to_owned(),
+            route: self.route,
+            max_request_bytes,
+            handler,
+        }
     }
 }
 
-async fn decode<T: Message + Default + 'static>(call: &EtcdCall, message: Bytes) -> Result<T, Status> {
-    call.work(message.len(), || T::decode(message).map_err(errors::malformed)).await
+async fn decode<T: Message + Default + 'static>(
+    call: &EtcdCall,
+    message: Bytes,
+) -> Result<T, Status> {
+    call.work(message.len(), || {
+        T::decode(message).map_err(errors::malformed)
+    })
+    .await
 }
 
 /// Decodes a transaction. It is the only request with a list of messages, which need far more memory than their encoding.
@@ -132,7 +151,10 @@ macro_rules! responses {
     ($handler:path) => {
         EtcdHandler::Single(|call, request| {
             Box::pin(async move {
-                Ok(encode_all(call.clone(), $handler(call.clone(), decode(call, request).await?)))
+                Ok(encode_all(
+                    call.clone(),
+                    $handler(call.clone(), decode(call, request).await?),
+                ))
             })
         })
     };
@@ -142,7 +164,8 @@ macro_rules! responses {
 macro_rules! duplex {
     ($handler:path) => {
         EtcdHandler::Duplex(|call, requests| {
-            let requests = requests.map(|request| Message::decode(request?).map_err(errors::malformed));
+            let requests =
+                requests.map(|request| Message::decode(request?).map_err(errors::malformed));
             encode_all(call.clone(), $handler(call, requests.boxed()))
         })
     };
@@ -152,7 +175,10 @@ macro_rules! unsupported {
     ($advice:literal) => {
         EtcdHandler::Single(|_, _| {
             Box::pin(async {
-                Err(Status::unimplemented(concat!("kvorum: this call is not supported: ", $advice)))
+                Err(Status::unimplemented(concat!(
+                    "kvorum: this call is not supported: ",
+                    $advice
+                )))
             })
         })
     };
@@ -165,9 +191,11 @@ const WATCH: EtcdHandler = EtcdHandler::Duplex(|call, requests| {
     let requests = requests.map(|request| Message::decode(request?).map_err(errors::malformed));
     GrpcReplies::Stream(watch::frames(call, requests.boxed()))
 });
-const MEMBERS: EtcdHandler =
-    unsupported!("add nodes with `kvorum serve --join`, and remove them with `kvorum cluster decommission`");
-const MOVE_LEADER: EtcdHandler = unsupported!("each shard has its own leader: see `kvorum cluster --help`");
+const MEMBERS: EtcdHandler = unsupported!(
+    "add nodes with `kvorum serve --join`, and remove them with `kvorum cluster decommission`"
+);
+const MOVE_LEADER: EtcdHandler =
+    unsupported!("each shard has its own leader: see `kvorum cluster --help`");
 const DOWNGRADE: EtcdHandler =
     unsupported!("to keep a downgrade possible, start the nodes with --max-cluster-version");
 
@@ -259,7 +287,16 @@ mod tests {
     #[test]
     fn every_method_of_the_protos_is_in_the_table() {
         let pool = DescriptorPool::decode(pb::DESCRIPTORS).expect("descriptors");
-        assert_eq!(pool.services().map(|service| service.methods().len()).sum::<usize>(), METHODS.len());
-        assert!(METHODS.iter().all(|method| crate::json::method(method.grpc_path).is_some()));
+        assert_eq!(
+            pool.services()
+                .map(|service| service.methods().len())
+                .sum::<usize>(),
+            METHODS.len()
+        );
+        assert!(
+            METHODS
+                .iter()
+                .all(|method| crate::json::method(method.grpc_path).is_some())
+        );
     }
 }

@@ -111,8 +111,11 @@ impl AlarmCache {
         if self.is_outdated(needed_at) {
             let began = Instant::now();
             let read = timeout(ALARM_DELAY / 2, read_alarms(node)).await;
-            match read.unwrap_or_else(|_| Err(Error::unavailable("the system shard has not replied in time")))
-            {
+            match read.unwrap_or_else(|_| {
+                Err(Error::unavailable(
+                    "the system shard has not replied in time",
+                ))
+            }) {
                 Ok(alarms) => *self.current.write() = (alarms, Some(began + ALARM_DELAY)),
                 Err(error) => {
                     tracing::warn!(%error, "can't read etcd's alarms; using the last known ones");

@@ -23,12 +23,18 @@ impl RangeEndpoint {
 }
 
 fn endpoints(range: KeyRange) -> Range<RangeEndpoint> {
-    RangeEndpoint::Key(range.start)..range.end.map_or(RangeEndpoint::Infinity, RangeEndpoint::Key)
+    RangeEndpoint::Key(range.start)
+        ..range
+            .end
+            .map_or(RangeEndpoint::Infinity, RangeEndpoint::Key)
 }
 
 /// Returns `None` for a range that begins after all keys.
 fn key_range(range: &Range<RangeEndpoint>) -> Option<KeyRange> {
-    Some(KeyRange { start: range.start.key()?, end: range.end.key() })
+    Some(KeyRange {
+        start: range.start.key()?,
+        end: range.end.key(),
+    })
 }
 
 /// A set of keys, stored as ranges that neither overlap nor touch.
@@ -50,7 +56,10 @@ impl RangeSet {
 
     /// Returns the parts of a range that are not in the set.
     pub fn missing_in(&self, range: &KeyRange) -> Vec<KeyRange> {
-        self.0.gaps(&endpoints(range.clone())).filter_map(|gap| key_range(&gap)).collect()
+        self.0
+            .gaps(&endpoints(range.clone()))
+            .filter_map(|gap| key_range(&gap))
+            .collect()
     }
 
     pub fn range_count(&self) -> usize {

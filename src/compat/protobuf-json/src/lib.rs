@@ -63,12 +63,22 @@ impl<'m> WireJson<'m> {
     pub fn new(message: MessageDescriptor, bytes: &'m [u8], names: FieldNames) -> Self {
         let kind = Kind::Message(message);
         let value = WireValue { number: 0, bytes };
-        Self { kind, value, depth: 0, names, shorthand: None, has_base64_formatter: false }
+        Self {
+            kind,
+            value,
+            depth: 0,
+            names,
+            shorthand: None,
+            has_base64_formatter: false,
+        }
     }
 
     #[must_use]
     pub fn with_shorthand(self, shorthand: FindShorthand) -> Self {
-        Self { shorthand: Some(shorthand), ..self }
+        Self {
+            shorthand: Some(shorthand),
+            ..self
+        }
     }
 
     /// Appends the compact JSON to `text`.
@@ -84,37 +94,63 @@ impl<'m> WireJson<'m> {
         Ok(counter.0 + base64_bytes)
     }
 
-    fn write_with(&self, writer: impl io::Write, formatter: impl Formatter) -> serde_json::Result<()> {
-        let value = Self { kind: self.kind.clone(), has_base64_formatter: true, ..*self };
+    fn write_with(
+        &self,
+        writer: impl io::Write,
+        formatter: impl Formatter,
+    ) -> serde_json::Result<()> {
+        let value = Self {
+            kind: self.kind.clone(),
+            has_base64_formatter: true,
+            ..*self
+        };
         let mut json = serde_json::Serializer::with_formatter(writer, formatter);
         value.serialize(&mut json)
     }
 
     fn nested(&self, kind: Kind, value: WireValue<'m>) -> Self {
-        Self { kind, value, depth: self.depth + 1, ..*self }
+        Self {
+            kind,
+            value,
+            depth: self.depth + 1,
+            ..*self
+        }
     }
 
-    fn write_message<S: Serializer>(&self, message: &MessageDescriptor, json: S) -> Result<S::Ok, S::Error> {
+    fn write_message<S: Serializer>(
+        &self,
+        message: &MessageDescriptor,
+        json: S,
+    ) -> Result<S::Ok, S::Error> {
         let name = message.full_name();
         let bytes = self.value.bytes;
         match self.shorthand.and_then(|find| find(message, bytes)) {
             Some(Shorthand::Json(short)) => return short.serialize(json),
             Some(Shorthand::Field(field)) => {
-                return WireJsonField { parent: self, field: &field, encoded: bytes }.serialize(json);
+                return WireJsonField {
+                    parent: self,
+                    field: &field,
+                    encoded: bytes,
+                }
+                .serialize(json);
             }
             None => {}
         }
         let is_any = name == "google.protobuf.Any";
         if is_well_known(message) && !is_any {
-            return DynamicMessage::decode(message.clone(), bytes).map_err(S::Error::custom)?.serialize(json);
+            return DynamicMessage::decode(message.clone(), bytes)
+                .map_err(S::Error::custom)?
+                .serialize(json);
         }
         let mut object = json.serialize_map(None)?;
         if is_any {
             let url = String::from_utf8_lossy(value_of(bytes, 1).bytes);
             let content = value_of(bytes, 2);
             object.serialize_entry("@type", &url)?;
-            let inner =
-                url.rsplit('/').next().and_then(|name| message.parent_pool().get_message_by_name(name));
+            let inner = url
+                .rsplit('/')
+                .next()
+                .and_then(|name| message.parent_pool().get_message_by_name(name));
             match inner.filter(|inner| !is_well_known(inner)) {
                 Some(inner) => self.write_fields(&inner, content.bytes, &mut object)?,
                 None => object.serialize_entry("value", &self.nested(Kind::Bytes, content))?,
@@ -133,7 +169,8 @@ impl<'m> WireJson<'m> {
     ) -> Result<(), M::Error> {
         while !rest.is_empty() {
             let start = rest;
-            let (tag, _) = next_field(&mut rest).ok_or_else(|| M::Error::custom("a message is malformed"))?;
+            let (tag, _) =
+                next_field(&mut rest).ok_or_else(|| M::Error::custom("a message is malformed"))?;
             let mut ahead = rest;
             while next_field(&mut ahead).is_some_and(|next| next.0 == tag) {
                 rest = ahead;
@@ -144,7 +181,14 @@ impl<'m> WireJson<'m> {
                     FieldNames::Proto => field.name(),
                     FieldNames::CamelCase => field.json_name(),
                 };
-                object.serialize_entry(name, &WireJsonField { parent: self, field: &field, encoded })?;
+                object.serialize_entry(
+                    name,
+                    &WireJsonField {
+                        parent: self,
+                        field: &field,
+                        encoded,
+                    },
+                )?;
             }
         }
         Ok(())
@@ -156,7 +200,9 @@ impl Serialize for WireJson<'_> {
         let WireValue { number, bytes } = self.value;
         let zigzag = (number >> 1).cast_signed() ^ -(number & 1).cast_signed();
         match &self.kind {
-            _ if self.depth > MAX_DEPTH => Err(S::Error::custom("the messages are nested too deeply")),
+            _ if self.depth > MAX_DEPTH => {
+                Err(S::Error::custom("the messages are nested too deeply"))
+            }
             Kind::Message(message) => self.write_message(message, json),
             Kind::String => json.serialize_str(&String::from_utf8_lossy(bytes)),
             Kind::Bytes if self.has_base64_formatter => json.serialize_bytes(bytes),
@@ -187,13 +233,21 @@ struct WireJsonField<'p, 'm> {
 
 impl Serialize for WireJsonField<'_, '_> {
     fn serialize<S: Serializer>(&self, json: S) -> Result<S::Ok, S::Error> {
-        let Self { parent, field, encoded } = *self;
+        let Self {
+            parent,
+            field,
+            encoded,
+        } = *self;
         let values = values_of(encoded, field.number());
         match field.kind() {
             Kind::Message(entry) if field.is_map() => json.collect_map(values.map(|pair| {
-                let part =
-                    |part: FieldDescriptor| parent.nested(part.kind(), value_of(pair.bytes, part.number()));
-                (part(entry.map_entry_key_field()), part(entry.map_entry_value_field()))
+                let part = |part: FieldDescriptor| {
+                    parent.nested(part.kind(), value_of(pair.bytes, part.number()))
+                };
+                (
+                    part(entry.map_entry_key_field()),
+                    part(entry.map_entry_value_field()),
+                )
             })),
             kind if field.is_packed() => {
                 let mut packed = value_of(encoded, field.number()).bytes;
@@ -203,7 +257,9 @@ impl Serialize for WireJsonField<'_, '_> {
             kind if field.is_list() => {
                 json.collect_seq(values.map(|value| parent.nested(kind.clone(), value)))
             }
-            kind => parent.nested(kind, value_of(encoded, field.number())).serialize(json),
+            kind => parent
+                .nested(kind, value_of(encoded, field.number()))
+                .serialize(json),
         }
     }
 }

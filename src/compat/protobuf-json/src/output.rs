@@ -10,8 +10,16 @@ use serde_json::ser::Formatter;
 pub struct Base64Formatter;
 
 impl Formatter for Base64Formatter {
-    fn write_byte_array<W: ?Sized + Write>(&mut self, writer: &mut W, bytes: &[u8]) -> io::Result<()> {
-        write!(writer, "\"{}\"", Base64Display::new(bytes, &BASE64_STANDARD))
+    fn write_byte_array<W: ?Sized + Write>(
+        &mut self,
+        writer: &mut W,
+        bytes: &[u8],
+    ) -> io::Result<()> {
+        write!(
+            writer,
+            "\"{}\"",
+            Base64Display::new(bytes, &BASE64_STANDARD)
+        )
     }
 }
 
@@ -19,7 +27,11 @@ impl Formatter for Base64Formatter {
 pub struct Base64Counter<'c>(pub &'c mut usize);
 
 impl Formatter for Base64Counter<'_> {
-    fn write_byte_array<W: ?Sized + Write>(&mut self, _writer: &mut W, bytes: &[u8]) -> io::Result<()> {
+    fn write_byte_array<W: ?Sized + Write>(
+        &mut self,
+        _writer: &mut W,
+        bytes: &[u8],
+    ) -> io::Result<()> {
         *self.0 += bytes.len().div_ceil(3) * 4 + 2;
         Ok(())
     }

@@ -16,7 +16,10 @@ pub fn next_value<'m>(wire_type: WireType, rest: &mut &'m [u8]) -> Option<WireVa
         WireType::ThirtyTwoBit => u32::from_le_bytes(rest.split_off(..4)?.try_into().ok()?).into(),
         WireType::LengthDelimited => {
             let length = usize::try_from(decode_varint(rest).ok()?).ok()?;
-            return Some(WireValue { number: 0, bytes: rest.split_off(..length)? });
+            return Some(WireValue {
+                number: 0,
+                bytes: rest.split_off(..length)?,
+            });
         }
         WireType::StartGroup | WireType::EndGroup => return None,
     };

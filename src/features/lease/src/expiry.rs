@@ -44,7 +44,10 @@ impl LeaseFeature {
 
     /// Returns a value that changes with each write to the system shard, or `None` if this node doesn't lead it.
     fn led_version(&self) -> Option<Timestamp> {
-        let system = self.system().ok().filter(|system| system.group().leadership().token().is_some())?;
+        let system = self
+            .system()
+            .ok()
+            .filter(|system| system.group().leadership().token().is_some())?;
         Some(system.group().state().closed)
     }
 
@@ -53,13 +56,17 @@ impl LeaseFeature {
     }
 
     async fn is_restoring(&self) -> Result<bool> {
-        Ok(!self.local_rows(KeyRange::single(keyspace::RESTORE_PROGRESS.into()), 1).await?.is_empty())
+        Ok(!self
+            .local_rows(KeyRange::single(keyspace::RESTORE_PROGRESS.into()), 1)
+            .await?
+            .is_empty())
     }
 
     /// No lease expires during a restore, because its client can't renew it yet.
     async fn may_expire(&self) -> bool {
         let is_restoring = self.is_restoring().await;
-        is_restoring.inspect_err(|error| tracing::debug!(%error, "can't check for a restore; retrying"))
+        is_restoring
+            .inspect_err(|error| tracing::debug!(%error, "can't check for a restore; retrying"))
             == Ok(false)
     }
 
@@ -80,14 +87,18 @@ impl LeaseFeature {
             if is_due {
                 match self.start_timers().await {
                     Ok(()) => last = Some((epoch, version, Instant::now())),
-                    Err(error) => tracing::debug!(%error, "can't start the timers of the leases; retrying"),
+                    Err(error) => {
+                        tracing::debug!(%error, "can't start the timers of the leases; retrying")
+                    }
                 }
             }
         }
     }
 
     async fn start_timers(&self) -> Result<()> {
-        let records = self.local_rows(keyspace::lease_records(), usize::MAX).await?;
+        let records = self
+            .local_rows(keyspace::lease_records(), usize::MAX)
+            .await?;
         if records.is_empty() {
             return Ok(());
         }
@@ -95,7 +106,9 @@ impl LeaseFeature {
         for (key, value) in records {
             let id = keyspace::lease_of_record(&key)
                 .ok_or_else(|| Error::corrupt("a lease has a malformed key"))?;
-            term.timers.lock().track(id, &decode(&value)?, term.now_ms());
+            term.timers
+                .lock()
+                .track(id, &decode(&value)?, term.now_ms());
             tokio::task::consume_budget().await;
         }
         Ok(())
@@ -119,7 +132,9 @@ impl LeaseFeature {
                 continue;
             }
             while ending.len() < MAX_CONCURRENT_EXPIRIES {
-                let Some(lease) = term.timers.lock().next_expired(term.now_ms()) else { break };
+                let Some(lease) = term.timers.lock().next_expired(term.now_ms()) else {
+                    break;
+                };
                 ending.push(self.delete_expired(term.clone(), lease));
             }
         }
@@ -128,9 +143,18 @@ impl LeaseFeature {
     async fn delete_expired(&self, term: Arc<LessorTerm>, (id, grant): LeaseInstance) {
         let delete = async {
             let client = self.node.client.get().await?;
-            let ended =
-                self.rows(&client).end(id, DeletionReason::Expired { grant, epoch: term.epoch }).await;
-            if ended.is_err() && self.rows(&client).read(id, ReadAt::Latest).await?.epoch != Some(term.epoch)
+            let ended = self
+                .rows(&client)
+                .end(
+                    id,
+                    DeletionReason::Expired {
+                        grant,
+                        epoch: term.epoch,
+                    },
+                )
+                .await;
+            if ended.is_err()
+                && self.rows(&client).read(id, ReadAt::Latest).await?.epoch != Some(term.epoch)
             {
                 self.resign(&term);
             }
@@ -140,7 +164,9 @@ impl LeaseFeature {
             Ok(_) => term.timers.lock().forget((id, grant)),
             Err(error) => {
                 tracing::debug!(lease = id, %error, "can't delete an expired lease; retrying");
-                term.timers.lock().retry_at((id, grant), term.now_ms() + TICK.as_millis() as u64);
+                term.timers
+                    .lock()
+                    .retry_at((id, grant), term.now_ms() + TICK.as_millis() as u64);
             }
         }
     }
@@ -155,10 +181,13 @@ impl LeaseFeature {
             if version.is_some() && version != swept {
                 match self.sweep_once().await {
                     Ok(()) => swept = version,
-                    Err(error) => tracing::debug!(%error, "can't check the attachments of leases; retrying"),
+                    Err(error) => {
+                        tracing::debug!(%error, "can't check the attachments of leases; retrying")
+                    }
                 }
             }
-            pause = (began.elapsed() * SWEEP_PAUSE_FACTOR).clamp(SWEEP_INTERVAL, SWEEP_INTERVAL * 30);
+            pause =
+                (began.elapsed() * SWEEP_PAUSE_FACTOR).clamp(SWEEP_INTERVAL, SWEEP_INTERVAL * 30);
         }
     }
 
@@ -171,7 +200,10 @@ impl LeaseFeature {
         let client = self.node.client.get().await?;
         loop {
             let at = self.node.rows.now().await?;
-            let (attachments, next) = self.rows(&client).attachments(&range, at, &mut None).await?;
+            let (attachments, next) = self
+                .rows(&client)
+                .attachments(&range, at, &mut None)
+                .await?;
             // A restore may write the keys before their leases.
             if self.is_restoring().await? {
                 return Ok(());
@@ -179,7 +211,9 @@ impl LeaseFeature {
             self.rows(&client).prune(&attachments, at).await?;
             for of_lease in attachments.chunk_by(|a, b| a.lease == b.lease) {
                 // This does nothing if the lease has a record.
-                self.rows(&client).end(of_lease[0].lease, DeletionReason::Orphaned).await?;
+                self.rows(&client)
+                    .end(of_lease[0].lease, DeletionReason::Orphaned)
+                    .await?;
             }
             let Some(next) = next else { return Ok(()) };
             range.start = next;

@@ -15,8 +15,8 @@ use kvorum_protocol::{convert, lease, v1, validate};
 use kvorum_replica::replica::Replica;
 use kvorum_types::codec::{self, keyspace};
 use kvorum_types::{
-    Error, ErrorKind, Expect, Expiry, KeyRange, Operation, Outcome, ReadAt, RequestId, Result, Timestamp,
-    limits,
+    Error, ErrorKind, Expect, Expiry, KeyRange, Operation, Outcome, ReadAt, RequestId, Result,
+    Timestamp, limits,
 };
 
 /// The time during which this node keeps the leases. It ends with the leader term.
@@ -49,7 +49,10 @@ impl LeaseFeature {
 
     /// Returns the current term, if this node has already taken over.
     pub(super) fn current_term(&self) -> Option<Arc<LessorTerm>> {
-        let leadership = self.system().ok().and_then(|system| system.group().leadership().token());
+        let leadership = self
+            .system()
+            .ok()
+            .and_then(|system| system.group().leadership().token());
         let mut term = self.term.lock();
         term.take_if(|term| Some(term.leadership) != leadership);
         term.clone()
@@ -60,8 +63,9 @@ impl LeaseFeature {
         if let Some(term) = self.current_term() {
             return Ok(term);
         }
-        let _alone =
-            tokio::time::timeout_at(deadline, self.taking_over.lock()).await.map_err(|_| not_lessor())?;
+        let _alone = tokio::time::timeout_at(deadline, self.taking_over.lock())
+            .await
+            .map_err(|_| not_lessor())?;
         if let Some(term) = self.current_term() {
             return Ok(term);
         }
@@ -72,21 +76,30 @@ impl LeaseFeature {
             value: codec::encode(&epoch).into(),
             expiry: Expiry::Never,
         };
-        let id = RequestId { seen_ts: self.node.rows.now().await?, unique: epoch };
+        let id = RequestId {
+            seen_ts: self.node.rows.now().await?,
+            unique: epoch,
+        };
         match self.system()?.execute(id, &put, deadline).await {
             Ok(Outcome::Put { .. }) => {}
             // The caller's request has not had an effect, even if the outcome of this write is unknown.
             _ => return Err(not_lessor()),
         }
-        let term =
-            Arc::new(LessorTerm { leadership, epoch, began: Instant::now(), timers: Mutex::default() });
+        let term = Arc::new(LessorTerm {
+            leadership,
+            epoch,
+            began: Instant::now(),
+            timers: Mutex::default(),
+        });
         *self.term.lock() = Some(term.clone());
         Ok(term)
     }
 
     /// Ends a term, because another epoch has been written.
     pub(super) fn resign(&self, term: &LessorTerm) {
-        self.term.lock().take_if(|current| current.epoch == term.epoch);
+        self.term
+            .lock()
+            .take_if(|current| current.epoch == term.epoch);
     }
 
     /// Handles a request. `request_id` identifies the attempts of a grant.
@@ -98,16 +111,29 @@ impl LeaseFeature {
     ) -> Result<v1::LeaseReply> {
         let client = &self.node.client_until(deadline).await?;
         let what = request.what.ok_or_else(|| {
-            Error::invalid("the lease request is empty: set one of its operations, such as keep_alive")
+            Error::invalid(
+                "the lease request is empty: set one of its operations, such as keep_alive",
+            )
         })?;
         let id = request.id;
-        let rows = LeaseRows { rows: &self.node.rows, limits: &self.limits, client, deadline };
+        let rows = LeaseRows {
+            rows: &self.node.rows,
+            limits: &self.limits,
+            client,
+            deadline,
+        };
         if !matches!(what, What::List(_)) {
             lease::check_id(id)?;
         }
         let call = async || {
             let term = self.take_over(deadline).await?;
-            Ok::<_, Error>(LessorCall { lessor: self, term, rows: &rows, id, user: &request.user })
+            Ok::<_, Error>(LessorCall {
+                lessor: self,
+                term,
+                rows: &rows,
+                id,
+                user: &request.user,
+            })
         };
         match what {
             What::GrantTtlMs(ttl_ms) => {
@@ -119,10 +145,18 @@ impl LeaseFeature {
             What::GetWithKeys(with_keys) => call().await?.get(with_keys).await,
             What::List(_) => call().await?.list().await,
             What::ExistsAtTs(at) => {
-                let lease = rows.read(id, ReadAt::Snapshot(validate::timestamp("exists_at_ts", at)?)).await?;
+                let lease = rows
+                    .read(
+                        id,
+                        ReadAt::Snapshot(validate::timestamp("exists_at_ts", at)?),
+                    )
+                    .await?;
                 let found = lease.record.filter(|record| !record.is_ending);
                 Ok(reply(
-                    found.map(|_| v1::Lease { id, ..v1::Lease::default() }),
+                    found.map(|_| v1::Lease {
+                        id,
+                        ..v1::Lease::default()
+                    }),
                     lease.changed_at.unwrap_or(lease.at),
                 ))
             }
@@ -147,7 +181,14 @@ impl LessorCall<'_> {
         };
         let is_full = self.term.timers.lock().count() >= limits::MAX_LEASES;
         // If the lease exists, this may be a retry, which must return the outcome of the first attempt.
-        if is_full && self.rows.read(self.id, ReadAt::Latest).await?.record.is_none() {
+        if is_full
+            && self
+                .rows
+                .read(self.id, ReadAt::Latest)
+                .await?
+                .record
+                .is_none()
+        {
             return Err(Error::invalid(format!(
                 "the cluster already has {} leases, which is the limit. Nothing was done: revoke leases, or let several \
                  keys share one",
@@ -155,19 +196,43 @@ impl LessorCall<'_> {
             )));
         }
         let is_anonymous = self.user.is_empty() && !self.lessor.node.security.uses_tls();
-        let owner = if is_anonymous { lease::SHARED_OWNER } else { self.user };
-        let record = LeaseRecord { ttl_ms, owner: owner.into(), grant: request_id.unique, is_ending: false };
+        let owner = if is_anonymous {
+            lease::SHARED_OWNER
+        } else {
+            self.user
+        };
+        let record = LeaseRecord {
+            ttl_ms,
+            owner: owner.into(),
+            grant: request_id.unique,
+            is_ending: false,
+        };
         let key = keyspace::lease_record(self.id);
         let value = Some(codec::encode(&record).into());
-        let create = Operation::CompareAndSwap { key, expect: Expect::Absent, value, expiry: Expiry::Never };
-        match self.lessor.system()?.execute(request_id, &create, self.rows.deadline).await? {
+        let create = Operation::CompareAndSwap {
+            key,
+            expect: Expect::Absent,
+            value,
+            expiry: Expiry::Never,
+        };
+        match self
+            .lessor
+            .system()?
+            .execute(request_id, &create, self.rows.deadline)
+            .await?
+        {
             Outcome::Put { commit_ts, .. } => {
-                self.term.timers.lock().renew(self.id, &record, self.term.now_ms());
+                self.term
+                    .timers
+                    .lock()
+                    .renew(self.id, &record, self.term.now_ms());
                 Ok(reply(Some(describe(self.id, &record, ttl_ms)), commit_ts))
             }
             Outcome::NotMatched { commit_ts, .. } => Ok(reply(None, commit_ts)),
             Outcome::Refused(refusal) => Err(convert::refusal_to_error(&refusal)),
-            _ => Err(Error::invalid("the request id was used before: generate a new id for each grant")),
+            _ => Err(Error::invalid(
+                "the request id was used before: generate a new id for each grant",
+            )),
         }
     }
 
@@ -207,8 +272,14 @@ impl LessorCall<'_> {
     async fn keep_alive(&self) -> Result<v1::LeaseReply> {
         loop {
             let LeaseSnapshot { at, record, .. } = self.read().await?;
-            let Some(record) = record else { return Ok(reply(None, at)) };
-            let renewal = self.term.timers.lock().renew(self.id, &record, self.term.now_ms());
+            let Some(record) = record else {
+                return Ok(reply(None, at));
+            };
+            let renewal = self
+                .term
+                .timers
+                .lock()
+                .renew(self.id, &record, self.term.now_ms());
             match renewal {
                 LeaseRenewal::Renewed => {
                     return Ok(reply(Some(describe(self.id, &record, record.ttl_ms)), at));
@@ -225,9 +296,22 @@ impl LessorCall<'_> {
             0 => ReadAt::Latest,
             at => ReadAt::Snapshot(validate::timestamp("revoke_at_ts", at)?),
         };
-        let LeaseSnapshot { at, record, .. } = self.check_owner(self.rows.read(self.id, at).await?)?;
-        let Some(record) = record else { return Ok(reply(None, at)) };
-        match self.rows.end(self.id, DeletionReason::Revoked { grant: record.grant, protected }).await {
+        let LeaseSnapshot { at, record, .. } =
+            self.check_owner(self.rows.read(self.id, at).await?)?;
+        let Some(record) = record else {
+            return Ok(reply(None, at));
+        };
+        match self
+            .rows
+            .end(
+                self.id,
+                DeletionReason::Revoked {
+                    grant: record.grant,
+                    protected,
+                },
+            )
+            .await
+        {
             Ok(ended) => {
                 self.term.timers.lock().forget((self.id, record.grant));
                 Ok(reply(Some(describe(self.id, &record, 0)), ended))
@@ -251,10 +335,24 @@ impl LessorCall<'_> {
         while let Some(range) = rest {
             let (attachments, next) = self.rows.attachments(&range, at, &mut permit).await?;
             kvorum_memory::charge(
-                attachments.iter().map(|one| 2 * one.key.len() + size_of::<Bytes>()).sum(),
+                attachments
+                    .iter()
+                    .map(|one| 2 * one.key.len() + size_of::<Bytes>())
+                    .sum(),
             )?;
-            lease.keys.extend(attachments.into_iter().filter(|one| one.is_current).map(|one| one.key));
-            if lease.keys.iter().map(|key: &Bytes| key.len() + 3).sum::<usize>() > limits::MAX_GET_BYTES {
+            lease.keys.extend(
+                attachments
+                    .into_iter()
+                    .filter(|one| one.is_current)
+                    .map(|one| one.key),
+            );
+            if lease
+                .keys
+                .iter()
+                .map(|key: &Bytes| key.len() + 3)
+                .sum::<usize>()
+                > limits::MAX_GET_BYTES
+            {
                 return Err(Error::invalid(format!(
                     "the keys of lease {} can't be listed, because their total size exceeds {} bytes",
                     self.id,
@@ -272,7 +370,12 @@ impl LessorCall<'_> {
         let range = keyspace::lease_records();
         let mut leases = Vec::new();
         let mut from = Some(range.start.clone());
-        while let Some(rows) = self.rows.rows.next(&range, &mut from, ReadAt::Snapshot(at), within).await? {
+        while let Some(rows) = self
+            .rows
+            .rows
+            .next(&range, &mut from, ReadAt::Snapshot(at), within)
+            .await?
+        {
             let listed = leases.len();
             for (key, row) in rows {
                 let record = decode(&row.value)?;
@@ -286,7 +389,11 @@ impl LessorCall<'_> {
 
     /// Describes a lease, unless it has expired.
     fn running(&self, id: u64, record: &LeaseRecord) -> Option<v1::Lease> {
-        let remaining_ms = self.term.timers.lock().track(id, record, self.term.now_ms())?;
+        let remaining_ms = self
+            .term
+            .timers
+            .lock()
+            .track(id, record, self.term.now_ms())?;
         Some(describe(id, record, remaining_ms))
     }
 }
@@ -308,9 +415,18 @@ fn protected_attachments(request: &v1::LeaseRequest) -> Result<Vec<KeyRange>> {
 }
 
 fn describe(id: u64, record: &LeaseRecord, remaining_ms: u64) -> v1::Lease {
-    v1::Lease { id, ttl_ms: record.ttl_ms, remaining_ms, owner: record.owner.clone(), keys: Vec::new() }
+    v1::Lease {
+        id,
+        ttl_ms: record.ttl_ms,
+        remaining_ms,
+        owner: record.owner.clone(),
+        keys: Vec::new(),
+    }
 }
 
 fn reply(lease: Option<v1::Lease>, at: Timestamp) -> v1::LeaseReply {
-    v1::LeaseReply { leases: lease.into_iter().collect(), ts: at.0 }
+    v1::LeaseReply {
+        leases: lease.into_iter().collect(),
+        ts: at.0,
+    }
 }

@@ -51,7 +51,10 @@ pub use lessor::LeaseFeature;
 async fn missing_lease_error(client: &kvorum_client::Client, lease: u64, at: Timestamp) -> Error {
     let current = async {
         let now = client.timestamp().await?;
-        client.connection().lease_request(lease, What::ExistsAtTs(now.0)).await
+        client
+            .connection()
+            .lease_request(lease, What::ExistsAtTs(now.0))
+            .await
     };
     match current.await {
         Ok(reply) if !reply.leases.is_empty() => Error::invalid(format!(
@@ -65,7 +68,12 @@ async fn missing_lease_error(client: &kvorum_client::Client, lease: u64, at: Tim
 
 impl Feature for LeaseFeature {
     fn new(node: Arc<FeatureContext>) -> Self {
-        Self { node, term: Default::default(), taking_over: Default::default(), limits: Default::default() }
+        Self {
+            node,
+            term: Default::default(),
+            taking_over: Default::default(),
+            limits: Default::default(),
+        }
     }
 
     fn methods() -> Vec<kvorum_gateway::GrpcMethod> {
@@ -92,16 +100,33 @@ impl Feature for LeaseFeature {
         request: &'a mut Request,
     ) -> BoxFuture<'a, Result<()>> {
         Box::pin(async move {
-            let Request::Lease(request) = request else { return check.unrestricted() };
+            let Request::Lease(request) = request else {
+                return check.unrestricted();
+            };
             // The lessor checks that the lease belongs to this user.
             request.user = check.user.name.clone();
             if matches!(request.what, Some(What::Revoke(_))) {
-                request.revoke_ranges =
-                    check.user.permissions.changeable().iter().cloned().map(range_to_proto).collect();
+                request.revoke_ranges = check
+                    .user
+                    .permissions
+                    .changeable()
+                    .iter()
+                    .cloned()
+                    .map(range_to_proto)
+                    .collect();
             }
-            let is_read =
-                matches!(request.what, Some(What::GetWithKeys(_) | What::List(_) | What::ExistsAtTs(_)));
-            check.any_in(if is_read { AccessLevel::Read } else { AccessLevel::Write }, GrantScope::Keys)
+            let is_read = matches!(
+                request.what,
+                Some(What::GetWithKeys(_) | What::List(_) | What::ExistsAtTs(_))
+            );
+            check.any_in(
+                if is_read {
+                    AccessLevel::Read
+                } else {
+                    AccessLevel::Write
+                },
+                GrantScope::Keys,
+            )
         })
     }
 
@@ -112,12 +137,17 @@ impl Feature for LeaseFeature {
         deadline: Instant,
     ) -> BoxFuture<'_, Result<Reply>> {
         Box::pin(async move {
-            let Request::Lease(request) = request else { return Err(unknown_request(self.name())) };
+            let Request::Lease(request) = request else {
+                return Err(unknown_request(self.name()));
+            };
             // Too many reads must not prevent renewals, because the leases would expire.
             let _guard = self.node.in_flight.begin_wait()?;
             self.node.rows.system()?.check_leads()?;
             if matches!(request.what, Some(What::GrantTtlMs(_))) {
-                self.node.rows.check_space(&keyspace::lease_record(request.id)).await?;
+                self.node
+                    .rows
+                    .check_space(&keyspace::lease_record(request.id))
+                    .await?;
             }
             self.serve(request, id, deadline).await.map(Reply::Lease)
         })
@@ -126,7 +156,9 @@ impl Feature for LeaseFeature {
     fn filter_reply(&self, permissions: &Permissions, reply: &mut Reply) {
         let Reply::Lease(reply) = reply else { return };
         for lease in &mut reply.leases {
-            lease.keys.retain(|key| permissions.allows_key(AccessLevel::Read, key));
+            lease
+                .keys
+                .retain(|key| permissions.allows_key(AccessLevel::Read, key));
         }
     }
 
@@ -136,25 +168,38 @@ impl Feature for LeaseFeature {
     /// # Errors
     ///
     /// `Invalid` if a lease doesn't exist at the start timestamp, or at a later `lease_ts`. All attempts of a commit get the same result.
-    fn before_commit(&self, mut commit: TxnCommit, deadline: Instant) -> BoxFuture<'_, Result<TxnCommit>> {
+    fn before_commit(
+        &self,
+        mut commit: TxnCommit,
+        deadline: Instant,
+    ) -> BoxFuture<'_, Result<TxnCommit>> {
         Box::pin(async move {
             let client = self.node.client_until(deadline).await?;
             let mut leases = BTreeMap::new();
             for write in &commit.part.writes {
-                if let TxnWrite::LeasedPut { lease, lease_ts, .. } = write {
+                if let TxnWrite::LeasedPut {
+                    lease, lease_ts, ..
+                } = write
+                {
                     let at = leases.entry(*lease).or_insert(commit.start_ts());
                     *at = lease_ts.unwrap_or_default().max(*at);
                 }
             }
             for (lease, at) in leases {
-                let reply = client.connection().lease_request(lease, What::ExistsAtTs(at.0)).await?;
+                let reply = client
+                    .connection()
+                    .lease_request(lease, What::ExistsAtTs(at.0))
+                    .await?;
                 if reply.leases.is_empty() {
                     return Err(missing_lease_error(&client, lease, at).await);
                 }
                 let key = keyspace::lease_record(lease);
                 if at > commit.start_ts() {
                     let expect = Expect::CommitTs(Timestamp(reply.ts));
-                    commit.part.conditions.push(Condition { key: key.clone(), expect });
+                    commit.part.conditions.push(Condition {
+                        key: key.clone(),
+                        expect,
+                    });
                 }
                 commit.part.reads.push(key);
             }
@@ -164,9 +209,18 @@ impl Feature for LeaseFeature {
     }
 
     /// Adds the attachments to rows from a backup. If their leases don't exist, the lessor later deletes these keys.
-    fn before_restore(&self, mut commit: TxnCommit, _deadline: Instant) -> BoxFuture<'_, Result<TxnCommit>> {
+    fn before_restore(
+        &self,
+        mut commit: TxnCommit,
+        _deadline: Instant,
+    ) -> BoxFuture<'_, Result<TxnCommit>> {
         Box::pin(async move {
-            if commit.part.writes.iter().all(|write| write.lease().is_none()) {
+            if commit
+                .part
+                .writes
+                .iter()
+                .all(|write| write.lease().is_none())
+            {
                 return Ok(commit);
             }
             add_attachments(&mut commit.part);

@@ -30,7 +30,10 @@ pub struct LeaseLimits {
 
 impl Default for LeaseLimits {
     fn default() -> Self {
-        Self { large_leases: FairSemaphore::new(2), key_reads: FairSemaphore::new(16) }
+        Self {
+            large_leases: FairSemaphore::new(2),
+            key_reads: FairSemaphore::new(16),
+        }
     }
 }
 
@@ -81,13 +84,24 @@ pub struct LeaseRows<'a> {
 
 impl LeaseRows<'_> {
     pub async fn read(&self, id: u64, at: ReadAt) -> Result<LeaseSnapshot> {
-        let keys = [keyspace::lease_record(id), Bytes::from_static(keyspace::LESSOR_EPOCH)];
+        let keys = [
+            keyspace::lease_record(id),
+            Bytes::from_static(keyspace::LESSOR_EPOCH),
+        ];
         let (at, mut records) = self.rows.read(&keys, at, self.deadline).await?;
-        let epoch = records.pop().flatten().map(|epoch| codec::decode(&epoch.value, "the lessor"));
+        let epoch = records
+            .pop()
+            .flatten()
+            .map(|epoch| codec::decode(&epoch.value, "the lessor"));
         let stored = records.pop().flatten();
         let changed_at = stored.as_ref().map(|record| record.commit_ts);
         let record = stored.map(|record| decode(&record.value));
-        Ok(LeaseSnapshot { at, changed_at, record: record.transpose()?, epoch: epoch.transpose()? })
+        Ok(LeaseSnapshot {
+            at,
+            changed_at,
+            record: record.transpose()?,
+            epoch: epoch.transpose()?,
+        })
     }
 
     async fn wait_for_permit(&self, semaphore: &FairSemaphore) -> Result<FairPermit> {
@@ -115,13 +129,24 @@ impl LeaseRows<'_> {
             let rest = KeyRange::new(start, range.end.clone());
             let page = self
                 .rows
-                .page(rest, Direction::Forward, ReadAt::Snapshot(at), max_rows, self.deadline)
+                .page(
+                    rest,
+                    Direction::Forward,
+                    ReadAt::Snapshot(at),
+                    max_rows,
+                    self.deadline,
+                )
                 .await?;
             for (row, _) in &page.rows {
-                let (lease, key) = keyspace::parse_attachment(row)
-                    .ok_or_else(|| Error::corrupt("an attachment of a lease has a malformed key"))?;
+                let (lease, key) = keyspace::parse_attachment(row).ok_or_else(|| {
+                    Error::corrupt("an attachment of a lease has a malformed key")
+                })?;
                 size_bytes += row.len();
-                found.push(Attachment { lease, key, is_current: false });
+                found.push(Attachment {
+                    lease,
+                    key,
+                    is_current: false,
+                });
             }
             next = page.next;
             if permit.is_none() && (found.len() >= FEW_KEYS || size_bytes > FEW_KEY_BYTES) {
@@ -140,18 +165,30 @@ impl LeaseRows<'_> {
                 break;
             }
         }
-        let unchecked = found.get(checked).map(|first| keyspace::attachment(first.lease, &first.key));
+        let unchecked = found
+            .get(checked)
+            .map(|first| keyspace::attachment(first.lease, &first.key));
         found.truncate(checked);
         Ok((found, unchecked.or(next)))
     }
 
     /// Finds out whether the first attachments are current. Returns how many were checked.
     async fn check_first(&self, attachments: &mut [Attachment], at: Timestamp) -> Result<usize> {
-        let keys: Vec<Bytes> = attachments.iter().take(CHECKED_KEYS).map(|first| first.key.clone()).collect();
+        let keys: Vec<Bytes> = attachments
+            .iter()
+            .take(CHECKED_KEYS)
+            .map(|first| first.key.clone())
+            .collect();
         let _permit = self.wait_for_permit(&self.limits.key_reads).await?;
-        let records = self.client.connection().get_first_at(&keys, at, limits::MAX_VALUE_BYTES - 1).await?;
+        let records = self
+            .client
+            .connection()
+            .get_first_at(&keys, at, limits::MAX_VALUE_BYTES - 1)
+            .await?;
         for (attachment, record) in attachments.iter_mut().zip(&records) {
-            attachment.is_current = record.as_ref().is_some_and(|record| record.lease == attachment.lease);
+            attachment.is_current = record
+                .as_ref()
+                .is_some_and(|record| record.lease == attachment.lease);
         }
         Ok(records.len())
     }
@@ -165,12 +202,17 @@ impl LeaseRows<'_> {
         let mut permit = None;
         loop {
             let lease = self.read(id, ReadAt::Latest).await?;
-            let mut part = TxnPart { reads: vec![keyspace::lease_record(id)], ..TxnPart::default() };
+            let mut part = TxnPart {
+                reads: vec![keyspace::lease_record(id)],
+                ..TxnPart::default()
+            };
             match (cause, &lease.record) {
                 (DeletionReason::Orphaned, None) => {}
                 (DeletionReason::Revoked { grant, .. }, Some(record))
                     if record.grant == grant && record.is_ending => {}
-                (DeletionReason::Revoked { grant, protected }, Some(record)) if record.grant == grant => {
+                (DeletionReason::Revoked { grant, protected }, Some(record))
+                    if record.grant == grant =>
+                {
                     self.check_unused(protected, lease.at, &mut permit).await?;
                     // The commit fails if a protected key is attached in the meantime.
                     part.ranges = if protected.len() < limits::MAX_TXN_RANGES {
@@ -179,7 +221,9 @@ impl LeaseRows<'_> {
                         vec![KeyRange::prefix(keyspace::attachment(id, b""))]
                     };
                 }
-                (DeletionReason::Expired { grant, epoch }, Some(record)) if record.grant == grant => {
+                (DeletionReason::Expired { grant, epoch }, Some(record))
+                    if record.grant == grant =>
+                {
                     if lease.epoch != Some(epoch) {
                         return Err(not_lessor());
                     }
@@ -187,20 +231,33 @@ impl LeaseRows<'_> {
                 }
                 _ => return Ok(lease.at),
             }
-            let only_marks = had_conflict && lease.record.as_ref().is_some_and(|record| !record.is_ending);
-            let is_last = !only_marks && self.delete_keys(id, lease.at, &mut part, &mut permit).await?;
+            let only_marks = had_conflict
+                && lease
+                    .record
+                    .as_ref()
+                    .is_some_and(|record| !record.is_ending);
+            let is_last = !only_marks
+                && self
+                    .delete_keys(id, lease.at, &mut part, &mut permit)
+                    .await?;
             let key = keyspace::lease_record(id);
             part.writes.push(match lease.record.filter(|_| !is_last) {
                 Some(record) => TxnWrite::Put {
                     key,
-                    value: codec::encode(&LeaseRecord { is_ending: true, ..record }).into(),
+                    value: codec::encode(&LeaseRecord {
+                        is_ending: true,
+                        ..record
+                    })
+                    .into(),
                 },
                 None => TxnWrite::Delete { key },
             });
             match self.rows.commit_part(lease.at, part, self.deadline).await {
                 Ok(commit_ts) if is_last => return Ok(commit_ts),
                 Ok(_) => {}
-                Err(error) if error.kind == ErrorKind::Conflict && Instant::now() < self.deadline => {
+                Err(error)
+                    if error.kind == ErrorKind::Conflict && Instant::now() < self.deadline =>
+                {
                     had_conflict = true
                 }
                 Err(error) => return Err(error),
@@ -239,11 +296,18 @@ impl LeaseRows<'_> {
     ) -> Result<bool> {
         let range = KeyRange::prefix(keyspace::attachment(id, b""));
         let (attachments, next) = self.attachments(&range, at, permit).await?;
-        for Attachment { key, is_current, .. } in attachments {
-            part.writes.push(TxnWrite::Delete { key: keyspace::attachment(id, &key) });
+        for Attachment {
+            key, is_current, ..
+        } in attachments
+        {
+            part.writes.push(TxnWrite::Delete {
+                key: keyspace::attachment(id, &key),
+            });
             if is_current {
                 part.reads.push(keyspace::user_key(&key));
-                part.writes.push(TxnWrite::Delete { key: keyspace::user_key(&key) });
+                part.writes.push(TxnWrite::Delete {
+                    key: keyspace::user_key(&key),
+                });
             }
         }
         part.ranges = vec![range];
@@ -252,13 +316,20 @@ impl LeaseRows<'_> {
 
     /// Deletes those of the attachments whose keys no longer had the lease at the timestamp `at`.
     pub async fn prune(&self, attachments: &[Attachment], at: Timestamp) -> Result<()> {
-        let outdated = attachments.iter().filter(|attachment| !attachment.is_current);
+        let outdated = attachments
+            .iter()
+            .filter(|attachment| !attachment.is_current);
         // If a key is attached again in the meantime, its row changes, and the transaction is aborted.
-        let rows: Vec<Bytes> = outdated.map(|old| keyspace::attachment(old.lease, &old.key)).collect();
+        let rows: Vec<Bytes> = outdated
+            .map(|old| keyspace::attachment(old.lease, &old.key))
+            .collect();
         if rows.is_empty() {
             return Ok(());
         }
-        let writes = rows.iter().map(|row| TxnWrite::Delete { key: row.clone() }).collect();
+        let writes = rows
+            .iter()
+            .map(|row| TxnWrite::Delete { key: row.clone() })
+            .collect();
         match self.rows.commit(at, rows, writes, self.deadline).await {
             Err(error) if error.kind != ErrorKind::Conflict => Err(error),
             // After a conflict, the rows are left for the next time.

@@ -14,37 +14,74 @@ pub fn methods() -> Vec<GrpcMethod> {
             let id = request_id(request.header.as_ref())?;
             let client = call.client_for(request.header).await?;
             match id {
-                Some(id) => client.connection().grant_lease_once(request.ttl_ms, id).await,
-                None => client.connection().grant_lease(Duration::from_millis(request.ttl_ms)).await,
+                Some(id) => {
+                    client
+                        .connection()
+                        .grant_lease_once(request.ttl_ms, id)
+                        .await
+                }
+                None => {
+                    client
+                        .connection()
+                        .grant_lease(Duration::from_millis(request.ttl_ms))
+                        .await
+                }
             }
         })
         .unary("KeepAlive", |call, request: v1::LeaseRef| async move {
-            let lease =
-                call.client_for(request.header).await?.connection().keep_lease_alive(request.id).await?;
+            let lease = call
+                .client_for(request.header)
+                .await?
+                .connection()
+                .keep_lease_alive(request.id)
+                .await?;
             lease.ok_or_else(|| not_found(request.id))
         })
         .unary("Revoke", |call, request: v1::LeaseRef| async move {
-            let revoked =
-                call.client_for(request.header).await?.connection().revoke_lease(request.id).await?;
-            Ok(v1::CommitReply { commit_ts: revoked.ok_or_else(|| not_found(request.id))?.0 })
+            let revoked = call
+                .client_for(request.header)
+                .await?
+                .connection()
+                .revoke_lease(request.id)
+                .await?;
+            Ok(v1::CommitReply {
+                commit_ts: revoked.ok_or_else(|| not_found(request.id))?.0,
+            })
         })
         .unary("GetLease", |call, request: v1::LeaseRef| async move {
             let client = call.client_for(request.header).await?;
-            client.connection().lease(request.id).await?.ok_or_else(|| not_found(request.id))
+            client
+                .connection()
+                .lease(request.id)
+                .await?
+                .ok_or_else(|| not_found(request.id))
         })
-        .unary("ListLeases", |call, request: v1::ListLeasesRequest| async move {
-            call.client_for(request.header).await?.connection().lease_request(0, What::List(true)).await
-        })
-        .unary("PutWithLease", |call, request: v1::PutWithLeaseRequest| async move {
-            refuse_request_id(
-                request.header.as_ref(),
-                "use `Kv.Commit` with a `leased_put` if you need to retry",
-            )?;
-            let put = required(request.put, "put")?;
-            let client = call.client_for(request.header).await?;
-            Ok(v1::CommitReply {
-                commit_ts: client.put_with_lease(put.key, put.value, LeaseId(put.lease)).await?.0,
-            })
-        })
+        .unary(
+            "ListLeases",
+            |call, request: v1::ListLeasesRequest| async move {
+                call.client_for(request.header)
+                    .await?
+                    .connection()
+                    .lease_request(0, What::List(true))
+                    .await
+            },
+        )
+        .unary(
+            "PutWithLease",
+            |call, request: v1::PutWithLeaseRequest| async move {
+                refuse_request_id(
+                    request.header.as_ref(),
+                    "use `Kv.Commit` with a `leased_put` if you need to retry",
+                )?;
+                let put = required(request.put, "put")?;
+                let client = call.client_for(request.header).await?;
+                Ok(v1::CommitReply {
+                    commit_ts: client
+                        .put_with_lease(put.key, put.value, LeaseId(put.lease))
+                        .await?
+                        .0,
+                })
+            },
+        )
         .finish()
 }

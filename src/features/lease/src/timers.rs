@@ -38,7 +38,10 @@ pub type LeaseInstance = (u64, u128);
 pub fn add_attachments(part: &mut TxnPart) {
     let attachment = |write: &TxnWrite| {
         let key = keyspace::attachment(write.lease()?, &keyspace::strip_user(write.key())?);
-        Some(TxnWrite::Put { key, value: bytes::Bytes::new() })
+        Some(TxnWrite::Put {
+            key,
+            value: bytes::Bytes::new(),
+        })
     };
     let attachments: Vec<_> = part.writes.iter().filter_map(attachment).collect();
     part.writes.extend(attachments);
@@ -88,12 +91,18 @@ impl LeaseTimers {
             return LeaseRenewal::Expired;
         }
         self.set((id, record.grant), now_ms + record.ttl_ms, false);
-        if was_known { LeaseRenewal::Renewed } else { LeaseRenewal::Started }
+        if was_known {
+            LeaseRenewal::Renewed
+        } else {
+            LeaseRenewal::Started
+        }
     }
 
     /// Whether the deadline of a lease has passed.
     pub fn has_due(&self, now_ms: u64) -> bool {
-        self.queue.first().is_some_and(|(deadline_ms, _)| *deadline_ms <= now_ms)
+        self.queue
+            .first()
+            .is_some_and(|(deadline_ms, _)| *deadline_ms <= now_ms)
     }
 
     /// Returns a lease whose deadline has passed. It can no longer be renewed. The caller must delete the lease, and
@@ -103,7 +112,13 @@ impl LeaseTimers {
             return None;
         }
         let (deadline_ms, lease) = self.queue.pop_first()?;
-        self.timers.insert(lease, LeaseTimer { deadline_ms, has_expired: true });
+        self.timers.insert(
+            lease,
+            LeaseTimer {
+                deadline_ms,
+                has_expired: true,
+            },
+        );
         Some(lease)
     }
 
@@ -125,7 +140,10 @@ impl LeaseTimers {
 
     fn set(&mut self, lease: LeaseInstance, deadline_ms: u64, has_expired: bool) -> LeaseTimer {
         self.forget(lease);
-        let timer = LeaseTimer { deadline_ms, has_expired };
+        let timer = LeaseTimer {
+            deadline_ms,
+            has_expired,
+        };
         self.timers.insert(lease, timer);
         self.queue.insert((deadline_ms, lease));
         timer
@@ -137,7 +155,12 @@ mod tests {
     use super::*;
 
     fn record(grant: u128) -> LeaseRecord {
-        LeaseRecord { ttl_ms: 10, owner: String::new(), grant, is_ending: false }
+        LeaseRecord {
+            ttl_ms: 10,
+            owner: String::new(),
+            grant,
+            is_ending: false,
+        }
     }
 
     #[test]
@@ -159,18 +182,34 @@ mod tests {
         assert_eq!(timers.renew(1, &record(7), 11), LeaseRenewal::Expired);
         timers.retry_at((1, 7), 20);
         assert_eq!(timers.renew(1, &record(7), 12), LeaseRenewal::Expired);
-        assert_eq!((timers.next_expired(19), timers.next_expired(20)), (None, Some((1, 7))));
+        assert_eq!(
+            (timers.next_expired(19), timers.next_expired(20)),
+            (None, Some((1, 7)))
+        );
         // A new lease with the same id is not affected.
         assert_eq!(timers.renew(1, &record(8), 21), LeaseRenewal::Started);
         timers.forget((1, 7));
-        assert_eq!((timers.count(), timers.track(1, &record(8), 22)), (1, Some(9)));
+        assert_eq!(
+            (timers.count(), timers.track(1, &record(8), 22)),
+            (1, Some(9))
+        );
     }
 
     #[test]
     fn a_lease_that_is_ending_is_due_immediately() {
         let mut timers = LeaseTimers::default();
         timers.track(1, &record(7), 0);
-        assert_eq!(timers.track(1, &LeaseRecord { is_ending: true, ..record(7) }, 3), None);
+        assert_eq!(
+            timers.track(
+                1,
+                &LeaseRecord {
+                    is_ending: true,
+                    ..record(7)
+                },
+                3
+            ),
+            None
+        );
         assert_eq!(timers.next_expired(3), Some((1, 7)));
     }
 }

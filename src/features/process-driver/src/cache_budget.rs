@@ -37,14 +37,20 @@ impl CacheBudget {
     pub fn work_memory(&self, kind: WorkKind) -> WorkMemory {
         // The node's own account has no limit.
         let call = CallMemory::current();
-        let account = call.account().filter(|account| account.id() != self.node_account_id);
+        let account = call
+            .account()
+            .filter(|account| account.id() != self.node_account_id);
         WorkMemory::new(kind, account.unwrap_or(&self.background))
     }
 
     /// Returns a reservation for an object that counts as empty so far. If the object was just read, `loaded` is the memory for
     /// this. It is kept until the first `CacheReservation::resize`.
     pub fn reservation(&self, loaded: Option<WorkMemory>) -> CacheReservation {
-        CacheReservation { budget: self.clone(), size_bytes: 0, loaded }
+        CacheReservation {
+            budget: self.clone(),
+            size_bytes: 0,
+            loaded,
+        }
     }
 }
 
@@ -63,7 +69,8 @@ impl CacheReservation {
         self.loaded = None;
         let mut used = self.budget.used.lock();
         let others_bytes = used.size_bytes() - self.size_bytes;
-        let fits = size_bytes <= SMALL_OBJECT_BYTES || others_bytes + size_bytes <= self.budget.max_bytes;
+        let fits =
+            size_bytes <= SMALL_OBJECT_BYTES || others_bytes + size_bytes <= self.budget.max_bytes;
         self.size_bytes = if fits { size_bytes } else { 0 };
         used.force_size(others_bytes + self.size_bytes);
         fits

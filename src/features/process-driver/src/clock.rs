@@ -23,7 +23,10 @@ pub struct EngineClock {
 impl EngineClock {
     /// Creates a clock. The clock shows a wrong time until [`observe`](Self::observe) is called.
     /// `reached_unix_ms` returns the time that has been reached if a timestamp was issued.
-    pub fn new(skips: bool, reached_unix_ms: impl Fn(Timestamp) -> u64 + Send + Sync + 'static) -> Self {
+    pub fn new(
+        skips: bool,
+        reached_unix_ms: impl Fn(Timestamp) -> u64 + Send + Sync + 'static,
+    ) -> Self {
         Self {
             started: Instant::now(),
             base_ms: Arc::default(),
@@ -49,7 +52,8 @@ impl EngineClock {
     /// Advances the clock to a time in milliseconds since 1970. Does nothing if the clock is already past
     /// that time.
     pub fn advance_to(&self, at_ms: u64) {
-        self.base_ms.fetch_max(at_ms.saturating_sub(self.elapsed_ms()), Ordering::Relaxed);
+        self.base_ms
+            .fetch_max(at_ms.saturating_sub(self.elapsed_ms()), Ordering::Relaxed);
     }
 
     /// Whether the clock jumps to the next timer when the engine is idle.

@@ -47,7 +47,10 @@ impl CommitGroups {
             self.busy_until = Some(now + BUSY_PERIOD);
         }
         self.busy_until.filter(|until| now < *until)?;
-        self.group_at = self.group_at.filter(|at| now < *at).or(Some(now + self.delay));
+        self.group_at = self
+            .group_at
+            .filter(|at| now < *at)
+            .or(Some(now + self.delay));
         self.group_at
     }
 }
@@ -63,7 +66,11 @@ impl Drop for GroupMember<'_> {
 
 impl GroupCommit {
     /// While the shard is busy, waits up to `max_delay` for other commits. `step` is `None` for a new process.
-    pub async fn join(&self, step: Option<Duration>, max_delay: Duration) -> Option<GroupMember<'_>> {
+    pub async fn join(
+        &self,
+        step: Option<Duration>,
+        max_delay: Duration,
+    ) -> Option<GroupMember<'_>> {
         if max_delay.is_zero() {
             return None;
         }
@@ -95,7 +102,10 @@ mod tests {
         let times = [0, 0, 0, 1, 4, 5].map(|at_ms| join(&mut groups, at_ms));
         assert_eq!(times, [None, None, None, Some(5), Some(5), Some(9)]);
         groups.in_progress = 0;
-        assert_eq!([50, 105].map(|at_ms| join(&mut groups, at_ms)), [Some(54), None]);
+        assert_eq!(
+            [50, 105].map(|at_ms| join(&mut groups, at_ms)),
+            [Some(54), None]
+        );
     }
 
     #[test]

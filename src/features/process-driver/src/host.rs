@@ -22,7 +22,9 @@ use kvorum_memory::{CallMemory, FairSemaphore};
 use kvorum_platform::{AlignedTimer, task};
 use kvorum_replica::replica::Replica;
 use kvorum_types::codec::keyspace::saga_range;
-use kvorum_types::{Direction, Error, KeyRange, ReadAt, Record, Result, ShardId, Timestamp, TxnWrite};
+use kvorum_types::{
+    Direction, Error, KeyRange, ReadAt, Record, Result, ShardId, Timestamp, TxnWrite,
+};
 
 /// How often engines are started and stopped. A request also starts the engine that it needs.
 const LEADERSHIP_INTERVAL: Duration = Duration::from_millis(250);
@@ -61,16 +63,27 @@ pub struct EngineHost<E: ProcessEngine> {
 }
 
 fn engine_key(replica: &Replica) -> (ShardId, KeyRange) {
-    (replica.group().id(), replica.group().state().descriptor.range.clone())
+    (
+        replica.group().id(),
+        replica.group().state().descriptor.range.clone(),
+    )
 }
 
 impl<E: ProcessEngine> EngineHost<E> {
     pub fn new(node: Arc<FeatureContext>, create: Box<EngineFactory<E>>) -> Self {
         let caches = node.shared.get_or_create(|| CacheBudget::new(&node.memory));
         let timestamps = node.member.timestamps.clone();
-        let clock =
-            EngineClock::new(node.config.skips_saga_waits, move |ts| timestamps.reached(ts).unix_ms());
-        Self { node, clock, caches, client: OnceLock::new(), create, running: LeaderTasks::default() }
+        let clock = EngineClock::new(node.config.skips_saga_waits, move |ts| {
+            timestamps.reached(ts).unix_ms()
+        });
+        Self {
+            node,
+            clock,
+            caches,
+            client: OnceLock::new(),
+            create,
+            running: LeaderTasks::default(),
+        }
     }
 
     /// Returns a client that sends its requests to this node first.
@@ -79,7 +92,9 @@ impl<E: ProcessEngine> EngineHost<E> {
     ///
     /// `Unavailable` until the node is a running member of a cluster and knows the time.
     pub fn client(&self) -> Result<&Client> {
-        self.client.get().ok_or_else(|| Error::unavailable("the node is starting; try again"))
+        self.client
+            .get()
+            .ok_or_else(|| Error::unavailable("the node is starting; try again"))
     }
 
     /// Returns the engine of the shard that contains `key`, and starts it if necessary.
@@ -100,10 +115,17 @@ impl<E: ProcessEngine> EngineHost<E> {
         let hosted = self.running.start(key.clone(), Some(token), || {
             let rows = self.node.rows.clone();
             let pages = FairSemaphore::new(MAX_CONCURRENT_PAGES);
-            let store =
-                Arc::new(LedShardStore { rows, client: client.clone(), replica: replica.clone(), pages });
-            let driver =
-                Driver::new(EngineShard { store, keys: key.1 }, self.clock.clone(), self.caches.clone());
+            let store = Arc::new(LedShardStore {
+                rows,
+                client: client.clone(),
+                replica: replica.clone(),
+                pages,
+            });
+            let driver = Driver::new(
+                EngineShard { store, keys: key.1 },
+                self.clock.clone(),
+                self.caches.clone(),
+            );
             let engine = driver.attach((self.create)(driver.clone(), client.clone()));
             let running = task::spawn(driver.clone().run());
             (Arc::new(HostedEngine { engine, driver }), vec![running])
@@ -112,7 +134,11 @@ impl<E: ProcessEngine> EngineHost<E> {
     }
 
     pub fn drivers(&self) -> Vec<Arc<Driver<E>>> {
-        self.running.all().iter().map(|hosted| hosted.driver.clone()).collect()
+        self.running
+            .all()
+            .iter()
+            .map(|hosted| hosted.driver.clone())
+            .collect()
     }
 
     /// Starts and stops engines as this node gains and loses the leadership of shards, until the node stops. `gauges`
@@ -124,7 +150,8 @@ impl<E: ProcessEngine> EngineHost<E> {
                 every.tick().await;
                 // Engines need the cluster's time first, since deadlines are computed from it.
                 if self.client.get().is_none()
-                    && let (Ok(client), Ok(now)) = (self.node.client.get().await, self.node.rows.now().await)
+                    && let (Ok(client), Ok(now)) =
+                        (self.node.client.get().await, self.node.rows.now().await)
                 {
                     self.clock.observe(now);
                     self.client.get_or_init(|| client);
@@ -133,7 +160,11 @@ impl<E: ProcessEngine> EngineHost<E> {
                 led.retain(|replica| self.engine_on(replica).is_ok());
                 let led: Vec<_> = led.iter().map(|replica| engine_key(replica)).collect();
                 self.running.retain(|key| led.contains(key));
-                let counts: Vec<_> = self.drivers().iter().map(|driver| driver.counts()).collect();
+                let counts: Vec<_> = self
+                    .drivers()
+                    .iter()
+                    .map(|driver| driver.counts())
+                    .collect();
                 for (index, name) in gauges.into_iter().enumerate() {
                     metrics::gauge!(name)
                         .set(counts.iter().map(|counts| counts[index]).sum::<usize>() as f64);
@@ -146,7 +177,11 @@ impl<E: ProcessEngine> EngineHost<E> {
 
     /// Prepares for a transaction with rows from a backup. `writes` must be sorted.
     pub fn before_restore(&self, writes: &[TxnWrite]) -> Result<()> {
-        if let Some(key) = writes.first().map(TxnWrite::key).filter(|key| saga_range().contains(key)) {
+        if let Some(key) = writes
+            .first()
+            .map(TxnWrite::key)
+            .filter(|key| saga_range().contains(key))
+        {
             // The engine must not see incomplete processes. Its successor waits until the restore has finished.
             let shard = self.node.rows.containing(key)?.group().id();
             self.running.retain(|(id, _)| *id != shard);
@@ -171,7 +206,11 @@ impl ShardStore for LedShardStore {
         Box::pin(async move {
             let recent = self.rows.recent(MAX_RECENT_AGE).await?;
             let closed = self.replica.closed_ts();
-            Ok(if recent.ms() <= closed.ms() + MAX_CLOSED_LAG_MS { closed } else { recent })
+            Ok(if recent.ms() <= closed.ms() + MAX_CLOSED_LAG_MS {
+                closed
+            } else {
+                recent
+            })
         })
     }
 
@@ -192,8 +231,16 @@ impl ShardStore for LedShardStore {
         Box::pin(async move {
             let _permit = self.pages.acquire(&CallMemory::current()).await;
             let deadline = Instant::now() + TIMEOUT;
-            let page =
-                self.rows.page(range, Direction::Forward, ReadAt::Snapshot(at), max_rows, deadline).await?;
+            let page = self
+                .rows
+                .page(
+                    range,
+                    Direction::Forward,
+                    ReadAt::Snapshot(at),
+                    max_rows,
+                    deadline,
+                )
+                .await?;
             Ok((page.rows, page.next))
         })
     }
@@ -204,13 +251,19 @@ impl ShardStore for LedShardStore {
         reads: Vec<Bytes>,
         writes: Vec<TxnWrite>,
     ) -> BoxFuture<'_, Result<Timestamp>> {
-        Box::pin(async move { self.rows.commit(start, reads, writes, Instant::now() + TIMEOUT).await })
+        Box::pin(async move {
+            self.rows
+                .commit(start, reads, writes, Instant::now() + TIMEOUT)
+                .await
+        })
     }
 
     fn subscribe(&self, filter: fn(&[u8]) -> bool) -> BoxStream<'static, (Bytes, bool)> {
         let mut changes = self.replica.group().replica().subscribe_to_keys(filter);
         let changes = futures::stream::poll_fn(move |context| changes.poll_recv(context));
-        changes.map(|change| (change.key, change.is_deleted)).boxed()
+        changes
+            .map(|change| (change.key, change.is_deleted))
+            .boxed()
     }
 
     fn is_restoring(&self) -> BoxFuture<'_, Result<bool>> {

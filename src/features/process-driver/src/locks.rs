@@ -25,7 +25,12 @@ impl<T> ObjectLocks<T> {
             let held = self.0.lock().entry(key.clone()).or_default().clone();
             let guard = held.clone().lock_owned().await;
             // The object may have been evicted, and replaced, while this call waited for its lock.
-            if self.0.lock().get(key).is_some_and(|now| Arc::ptr_eq(now, &held)) {
+            if self
+                .0
+                .lock()
+                .get(key)
+                .is_some_and(|now| Arc::ptr_eq(now, &held))
+            {
                 return guard;
             }
         }
@@ -39,10 +44,13 @@ impl<T> ObjectLocks<T> {
     /// Removes the objects that are not locked, unless `keep` returns true.
     pub fn retain(&self, keep: impl Fn(&T) -> bool) {
         let is_kept = |slot: &AsyncMutex<Option<T>>| {
-            slot.try_lock().is_ok_and(|object| object.as_ref().is_some_and(&keep))
+            slot.try_lock()
+                .is_ok_and(|object| object.as_ref().is_some_and(&keep))
         };
         // Each task that holds or awaits a lock also has a reference to it.
-        self.0.lock().retain(|_, slot| Arc::strong_count(slot) > 1 || is_kept(slot));
+        self.0
+            .lock()
+            .retain(|_, slot| Arc::strong_count(slot) > 1 || is_kept(slot));
     }
 
     pub fn count(&self) -> usize {
@@ -50,6 +58,9 @@ impl<T> ObjectLocks<T> {
     }
 
     pub fn is_any_locked(&self) -> bool {
-        self.0.lock().values().any(|slot| Arc::strong_count(slot) > 1)
+        self.0
+            .lock()
+            .values()
+            .any(|slot| Arc::strong_count(slot) > 1)
     }
 }

@@ -36,7 +36,9 @@ impl OwnWrites {
     /// Records that a change of a head was applied. Returns whether this driver made the change.
     pub fn arrived(&self, key: &Bytes) -> bool {
         let mut writes = self.0.lock();
-        let Some(count) = writes.get_mut(key) else { return false };
+        let Some(count) = writes.get_mut(key) else {
+            return false;
+        };
         *count -= 1;
         if *count == 0 {
             writes.remove(key);
@@ -57,7 +59,10 @@ mod tests {
         writes.begin(&"a".into());
         assert!(!writes.arrived(&"b".into()) && writes.arrived(&"a".into()));
         writes.failed(&"a".into());
-        assert!(!writes.arrived(&"a".into()), "the second write failed, so another writer made this change");
+        assert!(
+            !writes.arrived(&"a".into()),
+            "the second write failed, so another writer made this change"
+        );
         assert!(writes.0.lock().is_empty());
     }
 }

@@ -93,7 +93,8 @@ impl<M> WaitingPoll<M> {
     }
 
     fn has_capacity(&self, size_bytes: u64) -> bool {
-        self.taken == 0 || (self.taken < self.max_tasks && self.taken_bytes + size_bytes <= MAX_BATCH_BYTES)
+        self.taken == 0
+            || (self.taken < self.max_tasks && self.taken_bytes + size_bytes <= MAX_BATCH_BYTES)
     }
 }
 
@@ -105,7 +106,10 @@ pub struct Pollers<M> {
 
 impl<M> Default for Pollers<M> {
     fn default() -> Self {
-        Self { polls: VecDeque::new(), last_id: 0 }
+        Self {
+            polls: VecDeque::new(),
+            last_id: 0,
+        }
     }
 }
 
@@ -133,7 +137,10 @@ impl<M> Pollers<M> {
     /// Returns a worker for a task of the given size. Workers take turns. A poll ends if it has no memory for the task.
     pub fn take(&mut self, queue: &str, size_bytes: u64) -> Option<Poller<M>> {
         loop {
-            let position = self.polls.iter().position(|poll| poll.has_capacity(size_bytes))?;
+            let position = self
+                .polls
+                .iter()
+                .position(|poll| poll.has_capacity(size_bytes))?;
             let mut poll = self.polls.remove(position)?;
             if poll.send.is_closed() || poll.take(size_bytes).is_err() {
                 continue;
@@ -141,7 +148,13 @@ impl<M> Pollers<M> {
             let queue = queue.to_owned();
             let worker = poll.worker.clone();
             let send = poll.send.clone();
-            let poller = Poller { queue, worker, poll: poll.id, size_bytes, send };
+            let poller = Poller {
+                queue,
+                worker,
+                poll: poll.id,
+                size_bytes,
+                send,
+            };
             self.polls.push_back(poll);
             return Some(poller);
         }
@@ -187,13 +200,20 @@ mod tests {
     use super::*;
 
     fn workers(pollers: &mut Pollers<()>, count: usize) -> Vec<String> {
-        (0..count).filter_map(|_| pollers.take("q", 1)).map(|poller| poller.worker).collect()
+        (0..count)
+            .filter_map(|_| pollers.take("q", 1))
+            .map(|poller| poller.worker)
+            .collect()
     }
 
     #[test]
     fn workers_take_turns_until_their_polls_are_full() {
         let mut pollers = Pollers::default();
-        let _polls = [pollers.wait("a", 3), pollers.wait("b", 1), pollers.wait("c", 2)];
+        let _polls = [
+            pollers.wait("a", 3),
+            pollers.wait("b", 1),
+            pollers.wait("c", 2),
+        ];
         assert_eq!(workers(&mut pollers, 9), ["a", "b", "c", "a", "c", "a"]);
     }
 
@@ -201,7 +221,9 @@ mod tests {
     fn a_large_task_is_sent_alone() {
         let mut pollers = Pollers::default();
         let _poll = pollers.wait("a", 9);
-        let large = pollers.take("q", 2 * MAX_BATCH_BYTES).expect("no other task");
+        let large = pollers
+            .take("q", 2 * MAX_BATCH_BYTES)
+            .expect("no other task");
         assert!(pollers.take("q", 1).is_none());
         pollers.give_back(&large);
         assert_eq!(workers(&mut pollers, 2), ["a", "a"]);
@@ -211,7 +233,8 @@ mod tests {
     async fn an_ended_poll_receives_only_the_tasks_that_are_being_dispatched() {
         let mut pollers = Pollers::default();
         let mut polled = pollers.wait("a", 9);
-        let [first, second, third] = [1, 1, 1].map(|size| pollers.take("q", size).expect("there is room"));
+        let [first, second, third] =
+            [1, 1, 1].map(|size| pollers.take("q", size).expect("there is room"));
         first.send.send(()).expect("the poll waits");
         pollers.end(&polled);
         assert!(pollers.take("q", 1).is_none());

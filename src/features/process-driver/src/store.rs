@@ -71,9 +71,13 @@ impl dyn ShardStore {
         at: Timestamp,
         max_rows: usize,
     ) -> Result<Option<StoredRows>> {
-        let Some(rest) = range.take() else { return Ok(None) };
+        let Some(rest) = range.take() else {
+            return Ok(None);
+        };
         let (rows, next) = self.page(rest.clone(), at, max_rows).await?;
-        *range = next.filter(|next| rest.contains(next)).map(|next| KeyRange::new(next, rest.end));
+        *range = next
+            .filter(|next| rest.contains(next))
+            .map(|next| KeyRange::new(next, rest.end));
         Ok(Some(rows))
     }
 
@@ -89,10 +93,14 @@ impl dyn ShardStore {
         let mut writes = Vec::new();
         for range in ranges {
             let mut rest = Some(range.clone());
-            while let Some(rows) = self.next_page(&mut rest, at, DELETIONS_PER_TXN - writes.len()).await? {
+            while let Some(rows) = self
+                .next_page(&mut rest, at, DELETIONS_PER_TXN - writes.len())
+                .await?
+            {
                 writes.extend(rows.into_iter().map(|(key, _)| TxnWrite::Delete { key }));
                 if writes.len() >= DELETIONS_PER_TXN {
-                    self.commit(at, guards.to_vec(), std::mem::take(&mut writes)).await?;
+                    self.commit(at, guards.to_vec(), std::mem::take(&mut writes))
+                        .await?;
                 }
             }
         }
@@ -114,12 +122,17 @@ pub struct EngineShard {
 impl EngineShard {
     /// Returns the range of a list's rows in each partition.
     pub(crate) fn ranges(&self, list: &[u8]) -> Vec<KeyRange> {
-        self.partitions().map(|partition| KeyRange::prefix(row_key(partition as u8, list, &[]))).collect()
+        self.partitions()
+            .map(|partition| KeyRange::prefix(row_key(partition as u8, list, &[])))
+            .collect()
     }
 
     pub fn partitions(&self) -> Range<u16> {
-        let mut own = (0..=u8::MAX).filter(|partition| self.keys.contains(&saga_prefix(*partition, 0)));
+        let mut own =
+            (0..=u8::MAX).filter(|partition| self.keys.contains(&saga_prefix(*partition, 0)));
         let first = own.next().map(u16::from);
-        first.map_or(0..0, |first| first..own.next_back().map_or(first, u16::from) + 1)
+        first.map_or(0..0, |first| {
+            first..own.next_back().map_or(first, u16::from) + 1
+        })
     }
 }

@@ -33,13 +33,23 @@ pub struct ProcessTimer {
 impl ProcessTimer {
     /// For a process with undelivered messages, which a new leader must load at once.
     pub fn urgent(due_ms: Option<u64>) -> Self {
-        Self { due_ms: due_ms.unwrap_or(u64::MAX), stored_ms: 0 }
+        Self {
+            due_ms: due_ms.unwrap_or(u64::MAX),
+            stored_ms: 0,
+        }
     }
 
     /// `is_timeout` is true while a worker runs a task, whose result is going to replace the timer.
     pub fn at(due_ms: u64, is_timeout: bool) -> Self {
-        let early_ms = if is_timeout { due_ms % TIMEOUT_PRECISION_MS } else { 0 };
-        Self { due_ms, stored_ms: due_ms - early_ms }
+        let early_ms = if is_timeout {
+            due_ms % TIMEOUT_PRECISION_MS
+        } else {
+            0
+        };
+        Self {
+            due_ms,
+            stored_ms: due_ms - early_ms,
+        }
     }
 }
 
@@ -68,20 +78,36 @@ pub struct ReadyTask {
 
 impl ReadyTask {
     pub fn queues(&self) -> impl Iterator<Item = &str> {
-        self.preferred_queue.as_deref().into_iter().chain([&*self.queue])
+        self.preferred_queue
+            .as_deref()
+            .into_iter()
+            .chain([&*self.queue])
     }
 
     pub(crate) fn subqueue(&self) -> Subqueue {
-        if self.finish_tag.is_some() { Subqueue::Keyed } else { Subqueue::Unkeyed }
+        if self.finish_tag.is_some() {
+            Subqueue::Keyed
+        } else {
+            Subqueue::Unkeyed
+        }
     }
 
     pub(crate) fn position(&self, process: &[u8], number: u64) -> Bytes {
-        let keyed = self
-            .finish_tag
-            .map(|finish_tag| [finish_tag.number, self.ready_ms, finish_tag.key_hash].map(u64::to_be_bytes));
+        let keyed = self.finish_tag.map(|finish_tag| {
+            [finish_tag.number, self.ready_ms, finish_tag.key_hash].map(u64::to_be_bytes)
+        });
         let unkeyed = self.ready_ms.to_be_bytes();
-        let order = keyed.as_ref().map_or(&unkeyed[..], |fields| fields.as_flattened());
-        [&[!self.priority][..], order, name(process), &number.to_be_bytes()].concat().into()
+        let order = keyed
+            .as_ref()
+            .map_or(&unkeyed[..], |fields| fields.as_flattened());
+        [
+            &[!self.priority][..],
+            order,
+            name(process),
+            &number.to_be_bytes(),
+        ]
+        .concat()
+        .into()
     }
 }
 
@@ -110,7 +136,13 @@ impl Subqueue {
         let mut field = || rest.try_get_u64().ok();
         let (ready_ms, finish_tag) = match (self, field()?) {
             (Self::Unkeyed, ready_ms) => (ready_ms, None),
-            (Self::Keyed, number) => (field()?, Some(FinishTag { number, key_hash: field()? })),
+            (Self::Keyed, number) => (
+                field()?,
+                Some(FinishTag {
+                    number,
+                    key_hash: field()?,
+                }),
+            ),
         };
         let (name, number) = rest.split_last_chunk()?;
         Some(TaskPosition {
@@ -124,7 +156,10 @@ impl Subqueue {
 
     /// Narrows the range of all tasks of a partition to those with a fairness key.
     pub fn keyed_part(tasks: KeyRange) -> KeyRange {
-        KeyRange::new([&tasks.start[..], &KEYED_FLAG.to_be_bytes()].concat(), tasks.end)
+        KeyRange::new(
+            [&tasks.start[..], &KEYED_FLAG.to_be_bytes()].concat(),
+            tasks.end,
+        )
     }
 }
 
@@ -132,7 +167,11 @@ impl Subqueue {
 pub fn parse_task_key(key: &[u8]) -> Option<(&str, TaskPosition<'_>)> {
     let mut rest = key.get(3..)?;
     let length = rest.try_get_u16().ok()?;
-    let subqueue = if length < KEYED_FLAG { Subqueue::Unkeyed } else { Subqueue::Keyed };
+    let subqueue = if length < KEYED_FLAG {
+        Subqueue::Unkeyed
+    } else {
+        Subqueue::Keyed
+    };
     let (queue, position) = rest.split_at_checked(usize::from(length & !KEYED_FLAG))?;
     Some((str::from_utf8(queue).ok()?, subqueue.parse(position)?))
 }
@@ -143,7 +182,9 @@ pub fn timer_position(process: &[u8], at_ms: u64) -> Bytes {
 
 /// Returns the time and the name of the process at a position. The empty position has the time 0.
 pub fn parse_timer(position: &[u8]) -> (u64, &[u8]) {
-    position.split_first_chunk().map_or((0, &[]), |(at_ms, name)| (u64::from_be_bytes(*at_ms), name))
+    position
+        .split_first_chunk()
+        .map_or((0, &[]), |(at_ms, name)| (u64::from_be_bytes(*at_ms), name))
 }
 
 pub fn partition(process: &[u8]) -> u8 {
@@ -173,7 +214,10 @@ pub struct ProcessRows {
 impl ProcessRows {
     /// Returns both possible keys of a head. At most one of the rows exists.
     pub fn head_keys(self, process: &Bytes) -> Vec<Bytes> {
-        vec![process.clone(), row_key(partition(process), &[self.closed], name(process))]
+        vec![
+            process.clone(),
+            row_key(partition(process), &[self.closed], name(process)),
+        ]
     }
 
     pub fn is_head(self, key: &[u8]) -> bool {
@@ -181,12 +225,21 @@ impl ProcessRows {
     }
 
     pub(crate) fn timer_key(self, process: &[u8], at_ms: u64) -> Bytes {
-        row_key(partition(process), &[self.timer], &timer_position(process, at_ms))
+        row_key(
+            partition(process),
+            &[self.timer],
+            &timer_position(process, at_ms),
+        )
     }
 
     pub(crate) fn queue_list(self, queue: &str, subqueue: Subqueue) -> Vec<u8> {
         // Requests with names of more than 1,000 bytes are rejected.
-        let length = queue.len() as u16 | if subqueue == Subqueue::Keyed { KEYED_FLAG } else { 0 };
+        let length = queue.len() as u16
+            | if subqueue == Subqueue::Keyed {
+                KEYED_FLAG
+            } else {
+                0
+            };
         [&[self.task][..], &length.to_be_bytes(), queue.as_bytes()].concat()
     }
 
@@ -200,9 +253,15 @@ impl ProcessRows {
     ) {
         let [old, new] =
             [(old, new), (new, old)].map(|(own, other)| self.differing_rows(process, own, other));
-        writes
-            .extend(old.into_keys().filter(|key| !new.contains_key(key)).map(|key| TxnWrite::Delete { key }));
-        writes.extend(new.into_iter().map(|(key, value)| TxnWrite::Put { key, value }));
+        writes.extend(
+            old.into_keys()
+                .filter(|key| !new.contains_key(key))
+                .map(|key| TxnWrite::Delete { key }),
+        );
+        writes.extend(
+            new.into_iter()
+                .map(|(key, value)| TxnWrite::Put { key, value }),
+        );
     }
 
     /// Returns the rows for the entries of `own` that `other` doesn't have.
@@ -216,7 +275,10 @@ impl ProcessRows {
         if let Some(at_ms) = own.timer_ms.filter(|_| own.timer_ms != other.timer_ms) {
             rows.insert(self.timer_key(process, at_ms), Bytes::new());
         }
-        for (number, task) in own.tasks.iter().filter(|(number, task)| other.tasks.get(number) != Some(task))
+        for (number, task) in own
+            .tasks
+            .iter()
+            .filter(|(number, task)| other.tasks.get(number) != Some(task))
         {
             let key = row_key(
                 partition(process),
@@ -237,15 +299,29 @@ pub struct IndexEntries {
 }
 
 impl IndexEntries {
-    pub fn new(timer: Option<ProcessTimer>, tasks: impl IntoIterator<Item = (u64, ReadyTask)>) -> Self {
-        Self { timer_ms: timer.map(|timer| timer.stored_ms), tasks: tasks.into_iter().collect() }
+    pub fn new(
+        timer: Option<ProcessTimer>,
+        tasks: impl IntoIterator<Item = (u64, ReadyTask)>,
+    ) -> Self {
+        Self {
+            timer_ms: timer.map(|timer| timer.stored_ms),
+            tasks: tasks.into_iter().collect(),
+        }
     }
 
     /// Removes and returns the timer and the given tasks. `None` stands for all tasks.
     pub(crate) fn take(&mut self, numbers: Option<&[u64]>) -> Self {
-        let Some(numbers) = numbers else { return std::mem::take(self) };
-        let tasks = numbers.iter().filter_map(|number| self.tasks.remove_entry(number)).collect();
-        Self { timer_ms: self.timer_ms.take(), tasks }
+        let Some(numbers) = numbers else {
+            return std::mem::take(self);
+        };
+        let tasks = numbers
+            .iter()
+            .filter_map(|number| self.tasks.remove_entry(number))
+            .collect();
+        Self {
+            timer_ms: self.timer_ms.take(),
+            tasks,
+        }
     }
 
     /// The inverse of [`take`](Self::take).

@@ -45,8 +45,13 @@ struct TimersState {
 
 impl TimersState {
     fn first_ms(&self) -> u64 {
-        let stored_ms = self.stored.lower_bound().map_or(u64::MAX, |position| parse_timer(position).0);
-        self.transient.first().map_or(stored_ms, |(at_ms, _)| stored_ms.min(*at_ms))
+        let stored_ms = self
+            .stored
+            .lower_bound()
+            .map_or(u64::MAX, |position| parse_timer(position).0);
+        self.transient
+            .first()
+            .map_or(stored_ms, |(at_ms, _)| stored_ms.min(*at_ms))
     }
 
     fn set(&mut self, key: &Bytes, due_ms: Option<u64>) {
@@ -63,9 +68,16 @@ impl TimersState {
 impl Timers {
     /// Returns the timers in the rows of `timer_kind`. They belong to the keys of `head_kind` with the same names.
     pub fn stored(shard: &EngineShard, timer_kind: u8, head_kind: u8) -> Self {
-        let state =
-            TimersState { stored: PrefetchWindow::unread(shard.partitions()), ..TimersState::default() };
-        Self { timer_kind, head_kind, inner: Mutex::new(state), earlier: Notify::new() }
+        let state = TimersState {
+            stored: PrefetchWindow::unread(shard.partitions()),
+            ..TimersState::default()
+        };
+        Self {
+            timer_kind,
+            head_kind,
+            inner: Mutex::new(state),
+            earlier: Notify::new(),
+        }
     }
 
     fn change(&self, change: impl FnOnce(&mut TimersState)) {
@@ -91,7 +103,11 @@ impl Timers {
                 inner.stored.remove(&timer_position(key, from_ms));
             }
             if let Some(to_ms) = to_ms {
-                let entry = WindowEntry { partition: partition(key), size_bytes: 0, is_stored: true };
+                let entry = WindowEntry {
+                    partition: partition(key),
+                    size_bytes: 0,
+                    is_stored: true,
+                };
                 inner.stored.insert(timer_position(key, to_ms), entry);
             }
         });
@@ -116,7 +132,11 @@ impl Timers {
     }
 
     /// Removes a due timer from memory, and returns the key of its process. Only one task may call this.
-    pub async fn pop_due(&self, store: &dyn ShardStore, clock: &EngineClock) -> Result<Option<Bytes>> {
+    pub async fn pop_due(
+        &self,
+        store: &dyn ShardStore,
+        clock: &EngineClock,
+    ) -> Result<Option<Bytes>> {
         loop {
             let now_ms = clock.now_ms();
             let cursors = {
@@ -124,9 +144,16 @@ impl Timers {
                 if inner.first_ms() > now_ms {
                     return Ok(None);
                 }
-                let until_ms = if inner.transient.len() < MANY_TRANSIENT { inner.first_ms() } else { now_ms };
-                if let Some((_, key)) =
-                    inner.transient.first().filter(|(at_ms, _)| *at_ms <= until_ms).cloned()
+                let until_ms = if inner.transient.len() < MANY_TRANSIENT {
+                    inner.first_ms()
+                } else {
+                    now_ms
+                };
+                if let Some((_, key)) = inner
+                    .transient
+                    .first()
+                    .filter(|(at_ms, _)| *at_ms <= until_ms)
+                    .cloned()
                 {
                     inner.set(&key, None);
                     return Ok(Some(key));
@@ -135,11 +162,13 @@ impl Timers {
                     let (_, name) = parse_timer(&position);
                     return Ok(Some(row_key(entry.partition, &[self.head_kind], name)));
                 }
-                inner.stored.begin_read(|cursor| parse_timer(cursor).0 <= now_ms)
+                inner
+                    .stored
+                    .begin_read(|cursor| parse_timer(cursor).0 <= now_ms)
             };
             // A clock that skips would jump to the end of a limited read.
-            let first_end =
-                (!clock.skips()).then(|| Bytes::copy_from_slice(&(now_ms + FIRST_READ_MS).to_be_bytes()));
+            let first_end = (!clock.skips())
+                .then(|| Bytes::copy_from_slice(&(now_ms + FIRST_READ_MS).to_be_bytes()));
             let pages = read_pages(store, &[self.timer_kind], cursors, first_end.as_ref()).await?;
             self.change(|inner| inner.stored.finish_read(pages));
         }
@@ -148,15 +177,20 @@ impl Timers {
     /// Like [`pop_due`](Self::pop_due), but waits until a timer is due.
     pub(crate) async fn next_due(&self, store: &dyn ShardStore, clock: &EngineClock) -> Bytes {
         loop {
-            if let Some(due) =
-                Backoff::BACKGROUND.until_ok("read the next timers", || self.pop_due(store, clock)).await
+            if let Some(due) = Backoff::BACKGROUND
+                .until_ok("read the next timers", || self.pop_due(store, clock))
+                .await
             {
                 return due;
             }
             match self.first_ms() {
                 Some(_) if clock.skips() => tokio::time::sleep(TICK).await,
                 Some(first_ms) => {
-                    _ = timeout(clock.until(first_ms).clamp(TICK, MAX_SLEEP), self.earlier.notified()).await
+                    _ = timeout(
+                        clock.until(first_ms).clamp(TICK, MAX_SLEEP),
+                        self.earlier.notified(),
+                    )
+                    .await
                 }
                 None => self.earlier.notified().await,
             }

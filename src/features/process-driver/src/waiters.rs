@@ -20,7 +20,10 @@ pub struct WaitDeadline {
 impl WaitDeadline {
     /// Returns the output of `future`, or `None` at the time limit.
     pub async fn wait<T>(&self, future: impl Future<Output = T>) -> Result<Option<T>> {
-        let waited = self.cancelled.run_until_cancelled(tokio::time::timeout_at(self.until, future)).await;
+        let waited = self
+            .cancelled
+            .run_until_cancelled(tokio::time::timeout_at(self.until, future))
+            .await;
         waited.map(Result::ok).ok_or_else(stopped)
     }
 }
@@ -57,8 +60,15 @@ impl<N: Clone> ChangeWaiters<N> {
             .lock()
             .entry(key.clone())
             .or_default()
-            .push(ChangeWaiter { wants_only_close, notices: sender });
-        ChangeSubscription { waiters: self, key, notices }
+            .push(ChangeWaiter {
+                wants_only_close,
+                notices: sender,
+            });
+        ChangeSubscription {
+            waiters: self,
+            key,
+            notices,
+        }
     }
 
     /// `is_closing` is true if the process has closed, or may have closed.
@@ -81,7 +91,9 @@ impl<N> ChangeSubscription<'_, N> {
     pub async fn next(&mut self, limit: &WaitDeadline) -> Result<Vec<N>> {
         let mut notices = Vec::new();
         if Instant::now() < limit.until {
-            limit.wait(self.notices.recv_many(&mut notices, usize::MAX)).await?;
+            limit
+                .wait(self.notices.recv_many(&mut notices, usize::MAX))
+                .await?;
         }
         Ok(notices)
     }

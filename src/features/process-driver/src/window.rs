@@ -59,20 +59,32 @@ pub struct PrefetchWindow {
 }
 
 fn entry_bytes(position: &[u8], entry: WindowEntry) -> usize {
-    if entry.is_stored { position.len() + ENTRY_OVERHEAD_BYTES } else { 0 }
+    if entry.is_stored {
+        position.len() + ENTRY_OVERHEAD_BYTES
+    } else {
+        0
+    }
 }
 
 fn lower(cursors: &mut PartitionCursors, partition: u8, position: &Bytes) {
-    if cursors.get(&partition).is_none_or(|cursor| position < cursor) {
+    if cursors
+        .get(&partition)
+        .is_none_or(|cursor| position < cursor)
+    {
         cursors.insert(partition, position.clone());
     }
 }
 
 impl PrefetchWindow {
     pub fn unread(partitions: Range<u16>) -> Self {
-        let cursors =
-            PartitionCursors::from_iter(partitions.map(|partition| (partition as u8, Bytes::new())));
-        Self { first_cursor: cursors.values().min().cloned(), cursors: Arc::new(cursors), ..Self::default() }
+        let cursors = PartitionCursors::from_iter(
+            partitions.map(|partition| (partition as u8, Bytes::new())),
+        );
+        Self {
+            first_cursor: cursors.values().min().cloned(),
+            cursors: Arc::new(cursors),
+            ..Self::default()
+        }
     }
 
     fn change_cursors(&mut self, change: impl FnOnce(&mut PartitionCursors)) {
@@ -96,24 +108,34 @@ impl PrefetchWindow {
     }
 
     pub fn remove(&mut self, position: &[u8]) {
-        self.size_bytes -= self.entries.remove(position).map_or(0, |entry| entry_bytes(position, entry));
+        self.size_bytes -= self
+            .entries
+            .remove(position)
+            .map_or(0, |entry| entry_bytes(position, entry));
     }
 
     /// Returns the first entry of the list. `None` if the list is empty, or must be read.
     pub fn first(&self) -> Option<(&Bytes, WindowEntry)> {
         let (position, entry) = self.entries.first_key_value()?;
-        self.first_cursor.as_ref().is_none_or(|cursor| position < cursor).then_some((position, *entry))
+        self.first_cursor
+            .as_ref()
+            .is_none_or(|cursor| position < cursor)
+            .then_some((position, *entry))
     }
 
     pub fn pop(&mut self) -> Option<(Bytes, WindowEntry)> {
-        let (position, entry) = self.first().map(|(position, entry)| (position.clone(), entry))?;
+        let (position, entry) = self
+            .first()
+            .map(|(position, entry)| (position.clone(), entry))?;
         self.remove(&position);
         Some((position, entry))
     }
 
     /// Returns a position before which the list has no entries, or `None` if it is known to be empty.
     pub fn lower_bound(&self) -> Option<&Bytes> {
-        self.first().map(|(position, _)| position).or(self.first_cursor.as_ref())
+        self.first()
+            .map(|(position, _)| position)
+            .or(self.first_cursor.as_ref())
     }
 
     /// Whether all entries are in memory.
@@ -131,7 +153,10 @@ impl PrefetchWindow {
     }
 
     pub fn stored_positions(&self) -> impl Iterator<Item = &Bytes> {
-        self.entries.iter().filter(|(_, entry)| entry.is_stored).map(|(position, _)| position)
+        self.entries
+            .iter()
+            .filter(|(_, entry)| entry.is_stored)
+            .map(|(position, _)| position)
     }
 
     pub fn size_bytes(&self) -> usize {
@@ -140,13 +165,23 @@ impl PrefetchWindow {
 
     /// Drops the later half of the entries from memory.
     pub fn halve(&mut self) {
-        let later = self.entries.iter().skip(self.entries.len() / 2).filter(|(_, entry)| entry.is_stored);
-        let later: Vec<_> = later.map(|(position, entry)| (position.clone(), entry.partition)).collect();
+        let later = self
+            .entries
+            .iter()
+            .skip(self.entries.len() / 2)
+            .filter(|(_, entry)| entry.is_stored);
+        let later: Vec<_> = later
+            .map(|(position, entry)| (position.clone(), entry.partition))
+            .collect();
         for (position, partition) in later {
             self.remove(&position);
             lower(&mut self.dropped, partition, &position);
             // This check saves a copy of the initial cursors.
-            if self.cursors.get(&partition).is_none_or(|cursor| position < cursor) {
+            if self
+                .cursors
+                .get(&partition)
+                .is_none_or(|cursor| position < cursor)
+            {
                 self.change_cursors(|_| {});
             }
         }
@@ -158,17 +193,33 @@ impl PrefetchWindow {
         self.dropped.clear();
         let first = self.entries.keys().next();
         let mut cursors: Vec<_> = self.cursors.iter().collect();
-        cursors.retain(|(_, cursor)| first.is_none_or(|first| *cursor <= first) && is_needed(cursor));
+        cursors
+            .retain(|(_, cursor)| first.is_none_or(|first| *cursor <= first) && is_needed(cursor));
         cursors.sort_by_key(|(_, cursor)| *cursor);
         cursors.truncate(CONCURRENT_PAGES);
-        cursors.into_iter().map(|(partition, cursor)| (*partition, cursor.clone())).collect()
+        cursors
+            .into_iter()
+            .map(|(partition, cursor)| (*partition, cursor.clone()))
+            .collect()
     }
 
     pub fn finish_read(&mut self, pages: Vec<WindowPage>) {
-        for WindowPage { partition, entries, next } in pages {
+        for WindowPage {
+            partition,
+            entries,
+            next,
+        } in pages
+        {
             for (position, size_bytes) in entries {
                 if !self.entries.contains_key(&position) {
-                    self.insert(position, WindowEntry { partition, size_bytes, is_stored: true });
+                    self.insert(
+                        position,
+                        WindowEntry {
+                            partition,
+                            size_bytes,
+                            is_stored: true,
+                        },
+                    );
                 }
             }
             self.change_cursors(|cursors| {
@@ -192,13 +243,30 @@ pub async fn read_pages(
         // A copy doesn't keep the whole page in memory.
         let position = |key: &[u8]| Bytes::copy_from_slice(&key[all.start.len()..]);
         let end = first_end.filter(|_| cursor.is_empty());
-        let end_key = end.map(|end| row_key(partition, list, end)).or(all.end.clone());
-        let (rows, next) =
-            store.page(KeyRange::new(row_key(partition, list, &cursor), end_key), at, PAGE_ROWS).await?;
+        let end_key = end
+            .map(|end| row_key(partition, list, end))
+            .or(all.end.clone());
+        let (rows, next) = store
+            .page(
+                KeyRange::new(row_key(partition, list, &cursor), end_key),
+                at,
+                PAGE_ROWS,
+            )
+            .await?;
         let size_bytes = |value: &[u8]| value.try_into().map_or(0, u64::from_be_bytes);
-        let entries = rows.iter().map(|(key, row)| (position(key), size_bytes(&row.value))).collect();
-        let next = next.filter(|next| all.contains(next)).map(|next| position(&next)).or(end.cloned());
-        Ok(WindowPage { partition, entries, next })
+        let entries = rows
+            .iter()
+            .map(|(key, row)| (position(key), size_bytes(&row.value)))
+            .collect();
+        let next = next
+            .filter(|next| all.contains(next))
+            .map(|next| position(&next))
+            .or(end.cloned());
+        Ok(WindowPage {
+            partition,
+            entries,
+            next,
+        })
     };
     try_join_all(cursors.into_iter().map(read)).await
 }
@@ -211,7 +279,14 @@ mod tests {
     fn an_entry_that_is_dropped_during_a_read_is_read_again() {
         let mut window = PrefetchWindow::unread(0..1);
         window.begin_read(|_| true);
-        window.insert("b".into(), WindowEntry { partition: 0, size_bytes: 0, is_stored: true });
+        window.insert(
+            "b".into(),
+            WindowEntry {
+                partition: 0,
+                size_bytes: 0,
+                is_stored: true,
+            },
+        );
         window.halve();
         window.finish_read(vec![WindowPage {
             partition: 0,

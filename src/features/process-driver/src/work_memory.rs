@@ -42,7 +42,12 @@ pub struct WorkMemory {
 impl WorkMemory {
     pub(crate) fn new(kind: WorkKind, account: &MemoryAccount) -> Self {
         let reserved = account.reservation(Purpose::Results);
-        Self { kind, reserved, needed_bytes: 0, is_refused: false }
+        Self {
+            kind,
+            reserved,
+            needed_bytes: 0,
+            is_refused: false,
+        }
     }
 
     /// Counts `size_bytes` in addition.
@@ -53,7 +58,8 @@ impl WorkMemory {
     pub fn add(&mut self, size_bytes: usize) -> Result<()> {
         self.needed_bytes += size_bytes;
         let missing_bytes = self.needed_bytes.saturating_sub(self.reserved.size_bytes());
-        let added = if self.kind == WorkKind::Transition || self.needed_bytes <= SMALL_OBJECT_BYTES {
+        let added = if self.kind == WorkKind::Transition || self.needed_bytes <= SMALL_OBJECT_BYTES
+        {
             self.reserved.overdraw(missing_bytes)
         } else {
             self.reserved.grow(missing_bytes)
@@ -73,7 +79,11 @@ impl WorkMemory {
         }
         let needed_bytes = std::mem::take(&mut self.needed_bytes);
         self.reserved.shrink_to(0);
-        Box::pin(self.reserved.grow_within(needed_bytes + needed_bytes.min(MAX_EXTRA_BYTES), TIMEOUT)).await
+        Box::pin(
+            self.reserved
+                .grow_within(needed_bytes + needed_bytes.min(MAX_EXTRA_BYTES), TIMEOUT),
+        )
+        .await
     }
 }
 
@@ -90,11 +100,14 @@ mod tests {
     async fn refused_work_waits_without_memory_and_transitions_go_first() {
         let limit = MemoryLimit::new(64 * MIB);
         let account = limit.connection_account();
-        let [mut first, mut second] = [(); 2].map(|()| WorkMemory::new(WorkKind::Coordination, &account));
+        let [mut first, mut second] =
+            [(); 2].map(|()| WorkMemory::new(WorkKind::Coordination, &account));
         first.add(30 * MIB).expect("fits");
         second.add(MIB).expect("fits");
         let error = second.add(3 * MIB).expect_err("over the share");
-        WorkMemory::new(WorkKind::Transition, &account).add(3 * MIB).expect("may exceed the share");
+        WorkMemory::new(WorkKind::Transition, &account)
+            .add(3 * MIB)
+            .expect("may exceed the share");
         let mut wait = Box::pin(second.wait_after(error));
         assert!((&mut wait).now_or_never().is_none());
         assert_eq!(limit.used_bytes(Purpose::Results), 30 * MIB);
@@ -102,6 +115,11 @@ mod tests {
         wait.await.expect("the memory is free");
         second.add(5 * MIB).expect("reserved already");
         assert_eq!(limit.used_bytes(Purpose::Results), 8 * MIB);
-        assert!(second.wait_after(Error::corrupt("another cause")).await.is_err());
+        assert!(
+            second
+                .wait_after(Error::corrupt("another cause"))
+                .await
+                .is_err()
+        );
     }
 }

@@ -57,16 +57,30 @@ impl Envelope {
                 let ts = transaction.commit_ts;
                 let count = transaction.changes.len() as u64;
                 let changes = transaction.changes.iter().zip(1..);
-                changes.map(|(one, order)| self.wrap(change(name, ts, one, order, order == count))).collect()
+                changes
+                    .map(|(one, order)| self.wrap(change(name, ts, one, order, order == count)))
+                    .collect()
             }
             ChangeEvent::Progress(_) => Vec::new(),
         }
     }
 
     pub(crate) fn message(self, name: &str, event: &SinkEvent) -> String {
-        let Change { key, value, original_ts, expiry, .. } = &event.change;
+        let Change {
+            key,
+            value,
+            original_ts,
+            expiry,
+            ..
+        } = &event.change;
         let payload = if event.snapshot {
-            snapshot_row(name, original_ts.unwrap_or(event.ts), key, value.as_deref(), *expiry)
+            snapshot_row(
+                name,
+                original_ts.unwrap_or(event.ts),
+                key,
+                value.as_deref(),
+                *expiry,
+            )
         } else {
             change(name, event.ts, &event.change, event.index + 1, event.last)
         };
@@ -93,7 +107,13 @@ fn payload(op: &str, name: &str, ts: Timestamp) -> Value {
     json!({ "op": op, "before": null, "after": null, "ts_ms": ts_ms, "source": source, "transaction": null })
 }
 
-fn snapshot_row(name: &str, ts: Timestamp, key: &[u8], value: Option<&[u8]>, expiry: Expiry) -> Value {
+fn snapshot_row(
+    name: &str,
+    ts: Timestamp,
+    key: &[u8],
+    value: Option<&[u8]>,
+    expiry: Expiry,
+) -> Value {
     let mut payload = payload("r", name, ts);
     payload["after"] = row(key, value);
     if let Some(unix_ms) = expiry.unix_ms() {
@@ -116,7 +136,11 @@ fn change(name: &str, ts: Timestamp, change: &Change, order: u64, is_last: bool)
         before if op == "d" || *before == BeforeImage::TooLarge => row(&change.key, None),
         _ => Value::Null,
     };
-    payload["after"] = change.value.as_deref().map(|value| row(&change.key, Some(value))).into();
+    payload["after"] = change
+        .value
+        .as_deref()
+        .map(|value| row(&change.key, Some(value)))
+        .into();
     if change.is_expiry() {
         payload["source"]["expired"] = true.into();
     } else if let Some(unix_ms) = change.expiry.unix_ms() {
@@ -143,7 +167,8 @@ fn row(key: &[u8], value: Option<&[u8]>) -> Value {
 
 /// Returns the envelope's schema in the format of Kafka Connect's `JsonConverter`.
 fn schema() -> Value {
-    let field = |&(name, kind): &(&str, &str)| json!({ "field": name, "type": kind, "optional": true });
+    let field =
+        |&(name, kind): &(&str, &str)| json!({ "field": name, "type": kind, "optional": true });
     let structure = |name: &str, schema: &str, fields: &[(&str, &str)]| {
         let fields: Value = fields.iter().map(field).collect();
         json!({ "field": name, "type": "struct", "name": schema, "optional": true, "fields": fields })
@@ -164,7 +189,11 @@ fn schema() -> Value {
         ("last_in_transaction", "boolean"),
         ("expired", "boolean"),
     ];
-    let transaction = [("id", "string"), ("total_order", "int64"), ("data_collection_order", "int64")];
+    let transaction = [
+        ("id", "string"),
+        ("total_order", "int64"),
+        ("data_collection_order", "int64"),
+    ];
     let fields = [
         structure("before", "kvorum.Value", &row),
         structure("after", "kvorum.Value", &row),
@@ -216,8 +245,12 @@ mod tests {
 
     #[test]
     fn bytes_are_base64() {
-        let expected = json!({ "key": "k\\xff", "key_bytes": "a/8=", "value": null, "value_bytes": "/g==" });
-        assert_eq!(event(Some(b"\xfe"), 1, BeforeImage::NotRequested)["after"], expected);
+        let expected =
+            json!({ "key": "k\\xff", "key_bytes": "a/8=", "value": null, "value_bytes": "/g==" });
+        assert_eq!(
+            event(Some(b"\xfe"), 1, BeforeImage::NotRequested)["after"],
+            expected
+        );
     }
 
     fn check_schema(schema: &Value, value: &Value) {
@@ -225,7 +258,10 @@ mod tests {
             ("struct", Value::Object(object)) => {
                 for (name, value) in object {
                     let mut fields = schema["fields"].as_array().unwrap().iter();
-                    check_schema(fields.find(|field| field["field"] == *name).expect(name), value);
+                    check_schema(
+                        fields.find(|field| field["field"] == *name).expect(name),
+                        value,
+                    );
                 }
             }
             (_, Value::Null) | ("string" | "bytes", Value::String(_)) => {}
@@ -237,11 +273,23 @@ mod tests {
     #[test]
     fn the_schema_is_an_envelope_and_describes_every_field() {
         let update = event(Some(b"\xfe"), 2, BeforeImage::Value("v".into()));
-        for payload in
-            [update, snapshot_row("shop", Timestamp(7), b"k", Some(b"v"), Expiry::At { unix_ms: 9 })]
-        {
+        for payload in [
+            update,
+            snapshot_row(
+                "shop",
+                Timestamp(7),
+                b"k",
+                Some(b"v"),
+                Expiry::At { unix_ms: 9 },
+            ),
+        ] {
             let wrapped = Envelope::DebeziumSchema.wrap(payload);
-            assert!(wrapped["schema"]["name"].as_str().unwrap().ends_with(".Envelope"));
+            assert!(
+                wrapped["schema"]["name"]
+                    .as_str()
+                    .unwrap()
+                    .ends_with(".Envelope")
+            );
             check_schema(&wrapped["schema"], &wrapped["payload"]);
         }
     }

@@ -8,11 +8,16 @@ use kvorum_types::{Error, ErrorKind};
 pub const SECRET_HINT: &str = "set --to-secret-file or KVORUM_TO_SECRET";
 
 pub fn malformed_url(error: &(dyn StdError + 'static)) -> Error {
-    Error::invalid(format!("the target's URL is malformed: {}", describe(error)))
+    Error::invalid(format!(
+        "the target's URL is malformed: {}",
+        describe(error)
+    ))
 }
 
 pub fn password_in_url() -> Error {
-    Error::invalid(format!("the target's URL contains a password: remove it, and {SECRET_HINT}"))
+    Error::invalid(format!(
+        "the target's URL contains a password: remove it, and {SECRET_HINT}"
+    ))
 }
 
 pub fn not_open() -> Error {
@@ -36,7 +41,9 @@ pub fn connection_failed(target: &str, error: &(dyn StdError + 'static)) -> Erro
                 | Alert::CertificateRequired
                 | Alert::UnknownCA,
             ),
-        ) => Error::denied(format!("{message}. Check the host name, --to-tls-ca and --to-tls-cert")),
+        ) => Error::denied(format!(
+            "{message}. Check the host name, --to-tls-ca and --to-tls-cert"
+        )),
         _ => Error::unavailable(message),
     }
 }

@@ -65,8 +65,13 @@ impl Options {
             ("--before-images", self.before_images, has_messages),
             ("--to-tls-ca", self.tls.is_some(), scheme != "http"),
         ];
-        match settings.into_iter().find(|&(_, is_set, applies)| is_set && !applies) {
-            Some((name, ..)) => Err(Error::invalid(format!("{name} doesn't apply to {scheme}:// targets"))),
+        match settings
+            .into_iter()
+            .find(|&(_, is_set, applies)| is_set && !applies)
+        {
+            Some((name, ..)) => Err(Error::invalid(format!(
+                "{name} doesn't apply to {scheme}:// targets"
+            ))),
             None => Ok(()),
         }
     }
@@ -116,7 +121,11 @@ pub fn open(url: &str, options: Options) -> Result<Box<dyn Target>> {
 
 fn parse_url(text: &str) -> Result<Url> {
     let url = Url::parse(text).map_err(|error| errors::malformed_url(&error))?;
-    if url.password().is_some() { Err(errors::password_in_url()) } else { Ok(url) }
+    if url.password().is_some() {
+        Err(errors::password_in_url())
+    } else {
+        Ok(url)
+    }
 }
 
 /// Returns a key as `kvorum scan` prints it. Different keys have different texts.
@@ -130,7 +139,10 @@ mod tests {
 
     #[test]
     fn secrets_in_urls_are_never_shown() {
-        let options = Options { secret: Some(format!("whsec_{}", "A".repeat(32))), ..Options::default() };
+        let options = Options {
+            secret: Some(format!("whsec_{}", "A".repeat(32))),
+            ..Options::default()
+        };
         for url in [
             "postgres://ada:hunter2@db/shop",
             "postgres://ada@db/shop?password=hunter2",
@@ -144,14 +156,28 @@ mod tests {
             assert!(!error.message.contains("hunter2"), "{error}");
         }
         for url in ["https://host/hunter2?token=hunter2", "nats://hunter2@host"] {
-            assert!(!open(url, options.clone()).unwrap().describe().contains("hunter2"));
+            assert!(
+                !open(url, options.clone())
+                    .unwrap()
+                    .describe()
+                    .contains("hunter2")
+            );
         }
     }
 
     #[test]
     fn options_of_other_targets_are_rejected() {
-        let options = Options { stream: Some("orders".into()), ..Options::default() };
+        let options = Options {
+            stream: Some("orders".into()),
+            ..Options::default()
+        };
         assert!(open("nats://host", options.clone()).is_ok());
-        assert!(open("postgres://host", options).err().unwrap().message.contains("--stream"));
+        assert!(
+            open("postgres://host", options)
+                .err()
+                .unwrap()
+                .message
+                .contains("--stream")
+        );
     }
 }

@@ -58,7 +58,11 @@ struct Session {
 impl Nats {
     pub fn new(urls: &str, options: Options) -> Result<Self> {
         let servers = urls.split(',').map(parse_server).collect::<Result<_>>()?;
-        if let Some(subject) = options.subject.as_ref().filter(|subject| !subject.split('.').all(is_token)) {
+        if let Some(subject) = options
+            .subject
+            .as_ref()
+            .filter(|subject| !subject.split('.').all(is_token))
+        {
             return Err(Error::invalid(format!(
                 "invalid subject {subject:?}: use words of letters, digits, _ and -, separated by dots"
             )));
@@ -68,7 +72,11 @@ impl Nats {
                 "invalid stream name {stream:?}: use letters, digits, _ and -"
             )));
         }
-        Ok(Self { servers, options, session: None })
+        Ok(Self {
+            servers,
+            options,
+            session: None,
+        })
     }
 
     async fn connect(&self, sink: &SinkInfo) -> Result<Session> {
@@ -88,26 +96,42 @@ impl Nats {
                 }
                 std::future::ready(())
             });
-        let needs_tls = self.options.tls.is_some() || self.servers.iter().any(ServerAddr::tls_required);
-        let options = if needs_tls { options.require_tls(true) } else { options.tls_optional() };
-        let options =
-            match (self.servers.iter().find_map(ServerAddr::username), self.options.secret.clone()) {
-                (Some(user), Some(password)) => options
-                    .user_and_password(percent_decode_str(user).decode_utf8_lossy().into_owned(), password),
-                (None, Some(token)) => options.token(token),
-                (_, None) => options,
-            };
-        let client = options.connect(self.servers.clone()).await.map_err(|error| match error.kind() {
-            ConnectErrorKind::AuthorizationViolation => Error::denied(format!(
-                "NATS rejects the credentials: check the user in the URL, and {SECRET_HINT}"
-            )),
-            ConnectErrorKind::Tls => Error::denied(format!("can't connect to NATS: {error}")),
-            _ => errors::connection_failed("NATS", &error),
-        })?;
+        let needs_tls =
+            self.options.tls.is_some() || self.servers.iter().any(ServerAddr::tls_required);
+        let options = if needs_tls {
+            options.require_tls(true)
+        } else {
+            options.tls_optional()
+        };
+        let options = match (
+            self.servers.iter().find_map(ServerAddr::username),
+            self.options.secret.clone(),
+        ) {
+            (Some(user), Some(password)) => options.user_and_password(
+                percent_decode_str(user).decode_utf8_lossy().into_owned(),
+                password,
+            ),
+            (None, Some(token)) => options.token(token),
+            (_, None) => options,
+        };
+        let client = options
+            .connect(self.servers.clone())
+            .await
+            .map_err(|error| match error.kind() {
+                ConnectErrorKind::AuthorizationViolation => Error::denied(format!(
+                    "NATS rejects the credentials: check the user in the URL, and {SECRET_HINT}"
+                )),
+                ConnectErrorKind::Tls => Error::denied(format!("can't connect to NATS: {error}")),
+                _ => errors::connection_failed("NATS", &error),
+            })?;
         let server_version = client.server_info().version;
         let mut jetstream = jetstream::new(client);
         jetstream.set_timeout(REQUEST_TIMEOUT);
-        let subject = self.options.subject.clone().unwrap_or_else(|| format!("kvorum.{}", sink.name));
+        let subject = self
+            .options
+            .subject
+            .clone()
+            .unwrap_or_else(|| format!("kvorum.{}", sink.name));
         let stream = self.options.stream.as_ref().unwrap_or(&sink.name);
         let fingerprint = destination::fingerprint(&format!("{stream} {subject}"));
         Ok(Session {
@@ -133,30 +157,47 @@ fn parse_server(text: &str) -> Result<ServerAddr> {
 }
 
 fn is_token(text: &str) -> bool {
-    !text.is_empty() && text.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"_-".contains(&byte))
+    !text.is_empty()
+        && text
+            .bytes()
+            .all(|byte| byte.is_ascii_alphanumeric() || b"_-".contains(&byte))
 }
 
 impl Session {
     async fn find_stream(&self, name: &str) -> Result<Option<Stream>> {
-        self.jetstream.get_stream(name).await.map(Some).or_else(|error| match error.kind() {
-            GetStreamErrorKind::JetStream(cause) if cause.error_code() == ErrorCode::STREAM_NOT_FOUND => {
-                Ok(None)
-            }
-            _ => Err(self.error(&error)),
-        })
+        self.jetstream
+            .get_stream(name)
+            .await
+            .map(Some)
+            .or_else(|error| match error.kind() {
+                GetStreamErrorKind::JetStream(cause)
+                    if cause.error_code() == ErrorCode::STREAM_NOT_FOUND =>
+                {
+                    Ok(None)
+                }
+                _ => Err(self.error(&error)),
+            })
     }
 
     async fn create_stream(&self, name: &str, num_replicas: usize) -> Result<Stream> {
         let subjects = vec![self.subject.clone()];
-        let config = Config { name: name.to_owned(), subjects, num_replicas, ..Config::default() };
-        self.jetstream.create_stream(config).await.map_err(|error| match error.kind() {
-            CreateStreamErrorKind::JetStream(cause)
-                if cause.code() != 503 && cause.error_code() != ErrorCode::CLUSTER_NO_PEERS =>
-            {
-                Error::invalid(format!("NATS can't create the stream {name}: {cause}"))
-            }
-            _ => self.error(&error),
-        })
+        let config = Config {
+            name: name.to_owned(),
+            subjects,
+            num_replicas,
+            ..Config::default()
+        };
+        self.jetstream
+            .create_stream(config)
+            .await
+            .map_err(|error| match error.kind() {
+                CreateStreamErrorKind::JetStream(cause)
+                    if cause.code() != 503 && cause.error_code() != ErrorCode::CLUSTER_NO_PEERS =>
+                {
+                    Error::invalid(format!("NATS can't create the stream {name}: {cause}"))
+                }
+                _ => self.error(&error),
+            })
     }
 
     /// Rejects streams that wouldn't store the messages, or would lose them unexpectedly.
@@ -186,10 +227,14 @@ impl Session {
     async fn last_position(&self, stream: &Stream, sink: &SinkInfo) -> Result<Option<Position>> {
         let last = match stream.get_last_raw_message_by_subject(&self.subject).await {
             Ok(last) => last,
-            Err(error) if error.kind() == LastRawMessageErrorKind::NoMessageFound => return Ok(None),
+            Err(error) if error.kind() == LastRawMessageErrorKind::NoMessageFound => {
+                return Ok(None);
+            }
             Err(error) => return Err(self.error(&error)),
         };
-        let Some(header) = last.headers.get(POSITION_HEADER) else { return Ok(None) };
+        let Some(header) = last.headers.get(POSITION_HEADER) else {
+            return Ok(None);
+        };
         if let Some(cluster) = Position::cluster_of(header.as_str())
             && cluster != sink.cluster.to_string()
             && !sink.rebuild
@@ -216,11 +261,16 @@ impl Session {
 
     async fn publish(&mut self, message: PublishMessage) -> Result<(), PublishError> {
         let message = message.expected_last_sequence(self.last_sequence);
-        let sent = self.jetstream.send_publish(self.subject.clone(), message).await?;
+        let sent = self
+            .jetstream
+            .send_publish(self.subject.clone(), message)
+            .await?;
         let acknowledgement = sent.await?;
         // Older replicated servers report a duplicate of a mere proposal, which an election can still discard.
         if acknowledgement.sequence == 0 {
-            let cause = std::io::Error::other("an earlier attempt to publish the message is not stored yet");
+            let cause = std::io::Error::other(
+                "an earlier attempt to publish the message is not stored yet",
+            );
             return Err(PublishError::with_source(PublishErrorKind::Other, cause));
         }
         if !acknowledgement.duplicate {
@@ -231,11 +281,14 @@ impl Session {
 
     fn error(&self, error: &(dyn StdError + 'static)) -> Error {
         if let Some(violation) = self.violation.get() {
-            return Error::denied(format!("NATS reports: {violation}. Grant this permission to the user"));
+            return Error::denied(format!(
+                "NATS reports: {violation}. Grant this permission to the user"
+            ));
         }
         if error_code(error) == Some(ErrorCode::STREAM_WRONG_LAST_SEQUENCE) {
-            let message =
-                format!("the stream was changed by an earlier attempt or another publisher: {error}");
+            let message = format!(
+                "the stream was changed by an earlier attempt or another publisher: {error}"
+            );
             return Error::new(ErrorKind::Conflict, message);
         }
         errors::connection_failed("NATS JetStream", error)
@@ -243,7 +296,10 @@ impl Session {
 }
 
 fn error_code(error: &(dyn StdError + 'static)) -> Option<ErrorCode> {
-    error.source()?.downcast_ref().map(jetstream::Error::error_code)
+    error
+        .source()?
+        .downcast_ref()
+        .map(jetstream::Error::error_code)
 }
 
 fn is_too_large(error: &PublishError) -> bool {
@@ -254,7 +310,10 @@ fn is_too_large(error: &PublishError) -> bool {
 #[async_trait]
 impl Target for Nats {
     fn describe(&self) -> String {
-        self.servers.iter().map(|server| format!("nats://{}:{}", server.host(), server.port())).join(",")
+        self.servers
+            .iter()
+            .map(|server| format!("nats://{}:{}", server.host(), server.port()))
+            .join(",")
     }
 
     fn options(&self) -> TargetOptions {
@@ -269,22 +328,36 @@ impl Target for Nats {
         self.session = None;
         let mut session = self.connect(sink).await?;
         let name = self.options.stream.as_ref().unwrap_or(&sink.name);
-        let sequence =
-            destination::check(&sink.receipt, &session.fingerprint, "--to, --stream or --subject")?;
+        let sequence = destination::check(
+            &sink.receipt,
+            &session.fingerprint,
+            "--to, --stream or --subject",
+        )?;
         let acknowledged = sequence.try_into().map_or(0, u64::from_be_bytes);
         let stream = match session.find_stream(name).await? {
             Some(stream) => stream,
             None if acknowledged == 0 => {
-                session.create_stream(name, self.options.stream_replicas.unwrap_or(1)).await?
+                session
+                    .create_stream(name, self.options.stream_replicas.unwrap_or(1))
+                    .await?
             }
-            None => return Err(errors::needs_rebuild(format!("the stream {name} no longer exists"))),
+            None => {
+                return Err(errors::needs_rebuild(format!(
+                    "the stream {name} no longer exists"
+                )));
+            }
         };
         let info = stream.cached_info();
         session.check_config(&info.config)?;
         if info.config.num_replicas > 1
-            && info.cluster.as_ref().is_some_and(|cluster| cluster.leader.is_none())
+            && info
+                .cluster
+                .as_ref()
+                .is_some_and(|cluster| cluster.leader.is_none())
         {
-            return Err(Error::unavailable(format!("the stream {name} has no leader")));
+            return Err(Error::unavailable(format!(
+                "the stream {name} has no leader"
+            )));
         }
         session.last_sequence = info.state.last_sequence;
         if session.last_sequence < acknowledged {
@@ -320,7 +393,9 @@ impl Target for Nats {
                     .payload(envelope.message(&batch.sink().name, event).into());
                 match session.publish(message).await {
                     Ok(()) => {}
-                    Err(error) if is_too_large(&error) => batch.refuse(event, &error.to_string()).await?,
+                    Err(error) if is_too_large(&error) => {
+                        batch.refuse(event, &error.to_string()).await?
+                    }
                     Err(error) => return Err(session.error(&error)),
                 }
             }
@@ -329,7 +404,11 @@ impl Target for Nats {
     }
 
     async fn clear(&mut self, batch: &SinkBatch<'_>) -> Result<()> {
-        let body = self.options.envelope.unwrap_or_default().truncation(&batch.sink().name, batch.ts());
+        let body = self
+            .options
+            .envelope
+            .unwrap_or_default()
+            .truncation(&batch.sink().name, batch.ts());
         let session = self.session.as_mut().ok_or_else(errors::not_open)?;
         session.stored = None;
         let message = PublishMessage::build()
@@ -343,7 +422,12 @@ impl Target for Nats {
     fn receipt(&self) -> Bytes {
         self.session
             .iter()
-            .flat_map(|session| session.fingerprint.into_iter().chain(session.last_sequence.to_be_bytes()))
+            .flat_map(|session| {
+                session
+                    .fingerprint
+                    .into_iter()
+                    .chain(session.last_sequence.to_be_bytes())
+            })
             .collect()
     }
 }

@@ -13,11 +13,18 @@ pub struct Position {
 
 impl Position {
     pub fn of(event: &SinkEvent) -> Self {
-        Self { ts: event.ts.0, snapshot: event.snapshot, index: event.index }
+        Self {
+            ts: event.ts.0,
+            snapshot: event.snapshot,
+            index: event.index,
+        }
     }
 
     pub fn encode(self, sink: &SinkInfo) -> String {
-        format!("{} {} {} {} {}", sink.cluster, sink.name, self.ts, self.snapshot, self.index)
+        format!(
+            "{} {} {} {} {}",
+            sink.cluster, sink.name, self.ts, self.snapshot, self.index
+        )
     }
 
     /// Returns the text for a truncation event, which has a source but no position.
@@ -32,10 +39,16 @@ impl Position {
 
     /// Returns `None` unless the text is a position of this sink and cluster.
     pub fn decode(text: &str, sink: &SinkInfo) -> Option<Self> {
-        let mut words = text.strip_prefix(&format!("{} {} ", sink.cluster, sink.name))?.split(' ');
+        let mut words = text
+            .strip_prefix(&format!("{} {} ", sink.cluster, sink.name))?
+            .split(' ');
         let ts = words.next()?;
         let snapshot = words.next()?;
         let index = words.next()?;
-        Some(Self { ts: ts.parse().ok()?, snapshot: snapshot.parse().ok()?, index: index.parse().ok()? })
+        Some(Self {
+            ts: ts.parse().ok()?,
+            snapshot: snapshot.parse().ok()?,
+            index: index.parse().ok()?,
+        })
     }
 }

@@ -42,7 +42,11 @@ pub struct Webhook {
 impl Webhook {
     pub fn new(url: &str, options: Options) -> Result<Self> {
         let url = parse_url(url)?;
-        let secrets = options.secret.as_deref().unwrap_or_default().split_whitespace();
+        let secrets = options
+            .secret
+            .as_deref()
+            .unwrap_or_default()
+            .split_whitespace();
         let signers: Option<Vec<Signer>> = secrets.map(signer).collect();
         let signers = signers.filter(|signers| !signers.is_empty()).ok_or_else(|| {
             Error::invalid(format!(
@@ -50,17 +54,33 @@ impl Webhook {
                  create one with `echo whsec_$(openssl rand -base64 32)`, and {SECRET_HINT}"
             ))
         })?;
-        Ok(Self { url, options, signers, client: None, delivered: None })
+        Ok(Self {
+            url,
+            options,
+            signers,
+            client: None,
+            delivered: None,
+        })
     }
 
     async fn post(&self, sink: &SinkInfo, id: &str, body: String) -> Result<Response> {
         // Receivers reject old timestamps, so each attempt has its own signature.
-        let now_s = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default().as_secs() as i64;
-        let signatures: Result<Vec<_>, _> =
-            self.signers.iter().map(|signer| signer.sign(id, now_s, body.as_bytes())).collect();
-        let signatures =
-            signatures.map_err(|error| Error::invalid(format!("can't sign the event {id}: {error}")))?;
-        let request = self.client.as_ref().ok_or_else(errors::not_open)?.post(self.url.clone());
+        let now_s = SystemTime::UNIX_EPOCH
+            .elapsed()
+            .unwrap_or_default()
+            .as_secs() as i64;
+        let signatures: Result<Vec<_>, _> = self
+            .signers
+            .iter()
+            .map(|signer| signer.sign(id, now_s, body.as_bytes()))
+            .collect();
+        let signatures = signatures
+            .map_err(|error| Error::invalid(format!("can't sign the event {id}: {error}")))?;
+        let request = self
+            .client
+            .as_ref()
+            .ok_or_else(errors::not_open)?
+            .post(self.url.clone());
         let request = request
             .header(CONTENT_TYPE, "application/json")
             .header(CLUSTER_HEADER, sink.cluster.to_string())
@@ -68,8 +88,8 @@ impl Webhook {
             .header(HEADER_WEBHOOK_TIMESTAMP, now_s)
             .header(HEADER_WEBHOOK_SIGNATURE, signatures.join(" "));
         let response = request.body(body).send().await;
-        let mut response =
-            response.map_err(|error| errors::connection_failed("the webhook", &error.without_url()))?;
+        let mut response = response
+            .map_err(|error| errors::connection_failed("the webhook", &error.without_url()))?;
         // Only the status counts. The body is read so that the connection can be reused.
         let mut read_bytes = 0;
         while read_bytes < MAX_RESPONSE_BYTES
@@ -82,7 +102,9 @@ impl Webhook {
 }
 
 fn signer(secret: &str) -> Option<Signer> {
-    let key = BASE64_STANDARD.decode(secret.strip_prefix("whsec_").unwrap_or(secret)).ok();
+    let key = BASE64_STANDARD
+        .decode(secret.strip_prefix("whsec_").unwrap_or(secret))
+        .ok();
     Signer::from_bytes(key.filter(|key| key.len() >= MIN_SECRET_BYTES)?).ok()
 }
 
@@ -90,11 +112,15 @@ fn check_status(response: &Response, event: &str) -> Result<()> {
     let message = format!("the webhook answered {} for {event}", response.status());
     match response.status().as_u16() {
         200..=299 => Ok(()),
-        401 | 403 => Err(Error::denied(format!("{message}: check the signing secret"))),
+        401 | 403 => Err(Error::denied(format!(
+            "{message}: check the signing secret"
+        ))),
         // Proxies answer 404 while a service is being deployed.
         404 | 408 | 409 | 425 | 429 | 500..=599 => {
-            let seconds =
-                response.headers().get(RETRY_AFTER).and_then(|value| value.to_str().ok()?.parse().ok());
+            let seconds = response
+                .headers()
+                .get(RETRY_AFTER)
+                .and_then(|value| value.to_str().ok()?.parse().ok());
             let pause = Duration::from_secs(seconds.unwrap_or(0)).min(MAX_RETRY_AFTER);
             Err(Error::unavailable(message).retry_after(pause))
         }
@@ -129,7 +155,10 @@ impl Target for Webhook {
             .timeout(REQUEST_TIMEOUT)
             .build()
             .map_err(|error| {
-                Error::invalid(format!("can't set up HTTP: {}", error_chain::describe(&error)))
+                Error::invalid(format!(
+                    "can't set up HTTP: {}",
+                    error_chain::describe(&error)
+                ))
             })?;
         self.client = Some(client);
         Ok(TargetState::Untracked)
@@ -150,9 +179,17 @@ impl Target for Webhook {
                     response.status(),
                     StatusCode::PAYLOAD_TOO_LARGE | StatusCode::UNPROCESSABLE_ENTITY
                 ) {
-                    batch.refuse(event, &format!("the webhook answered {}", response.status())).await?;
+                    batch
+                        .refuse(
+                            event,
+                            &format!("the webhook answered {}", response.status()),
+                        )
+                        .await?;
                 } else {
-                    check_status(&response, &format!("the key {}", printable(&event.change.key)))?;
+                    check_status(
+                        &response,
+                        &format!("the key {}", printable(&event.change.key)),
+                    )?;
                 }
                 self.delivered = position;
             }
@@ -162,8 +199,15 @@ impl Target for Webhook {
 
     async fn clear(&mut self, batch: &SinkBatch<'_>) -> Result<()> {
         self.delivered = None;
-        let body = self.options.envelope.unwrap_or_default().truncation(&batch.sink().name, batch.ts());
-        check_status(&self.post(batch.sink(), &batch.id(), body).await?, "the truncation event")
+        let body = self
+            .options
+            .envelope
+            .unwrap_or_default()
+            .truncation(&batch.sink().name, batch.ts());
+        check_status(
+            &self.post(batch.sink(), &batch.id(), body).await?,
+            "the truncation event",
+        )
     }
 
     fn receipt(&self) -> Bytes {
@@ -181,7 +225,9 @@ mod tests {
     #[test]
     fn the_signature_is_the_hmac_of_the_id_the_timestamp_and_the_body() {
         let signer = signer(&format!("whsec_{}", "A".repeat(32))).unwrap();
-        let signature = signer.sign("shop-7-c0", 1_700_000_000, br#"{"op":"c"}"#).unwrap();
+        let signature = signer
+            .sign("shop-7-c0", 1_700_000_000, br#"{"op":"c"}"#)
+            .unwrap();
         assert_eq!(signature, "v1,IMecepBCiNBAXUh77RK/aOoAjdmoBcui/AuLkDXQISg=");
     }
 }

@@ -29,8 +29,11 @@ impl FromStr for AccessLevel {
     type Err = Error;
 
     fn from_str(text: &str) -> Result<Self> {
-        Self::from_name(text)
-            .ok_or_else(|| Error::invalid(format!("unknown level {text:?}; expected read, write or admin")))
+        Self::from_name(text).ok_or_else(|| {
+            Error::invalid(format!(
+                "unknown level {text:?}; expected read, write or admin"
+            ))
+        })
     }
 }
 
@@ -68,7 +71,10 @@ kvorum_types::named_enum! {
 impl GrantScope {
     /// Whether grants in this scope apply to keys.
     pub const fn has_keys(self) -> bool {
-        matches!(self, Self::Keys | Self::Tuple | Self::Range | Self::WriteOnlyRange)
+        matches!(
+            self,
+            Self::Keys | Self::Tuple | Self::Range | Self::WriteOnlyRange
+        )
     }
 
     /// Whether grants in this scope have a target.
@@ -109,15 +115,21 @@ impl Grant {
     pub fn new(level: AccessLevel, scope: GrantScope, target: Bytes) -> Result<Self> {
         let problem = match scope {
             GrantScope::Keys | GrantScope::Tuple if target.len() > limits::MAX_KEY_BYTES => {
-                format!("the prefix has {} bytes, but the limit is {}", target.len(), limits::MAX_KEY_BYTES)
+                format!(
+                    "the prefix has {} bytes, but the limit is {}",
+                    target.len(),
+                    limits::MAX_KEY_BYTES
+                )
             }
             GrantScope::Tuple if target.is_empty() || tuple::decode(&target).is_err() => {
                 "expected a tuple with at least one element, such as (\"orders\", 17)".to_owned()
             }
-            GrantScope::Range | GrantScope::WriteOnlyRange if parse_range(&target).is_none() => format!(
-                "expected KEY, START.. or START..END with START before END. A key has at most {} bytes",
-                limits::MAX_KEY_BYTES
-            ),
+            GrantScope::Range | GrantScope::WriteOnlyRange if parse_range(&target).is_none() => {
+                format!(
+                    "expected KEY, START.. or START..END with START before END. A key has at most {} bytes",
+                    limits::MAX_KEY_BYTES
+                )
+            }
             GrantScope::WriteOnlyRange if level != AccessLevel::Write => {
                 format!("the scope {} has only the level write", scope.name())
             }
@@ -132,7 +144,13 @@ impl Grant {
                     limits::MAX_NAME_BYTES
                 )
             }
-            _ => return Ok(Self { level, scope, target }),
+            _ => {
+                return Ok(Self {
+                    level,
+                    scope,
+                    target,
+                });
+            }
         };
         Err(Error::invalid(format!("invalid grant: {problem}")))
     }
@@ -167,13 +185,18 @@ impl Grant {
 
 fn parse_range(target: &[u8]) -> Option<KeyRange> {
     let key = |text: &str| percent_decode(text.as_bytes()).collect::<Bytes>();
-    let text = std::str::from_utf8(target).ok().filter(|text| !text.is_empty())?;
+    let text = std::str::from_utf8(target)
+        .ok()
+        .filter(|text| !text.is_empty())?;
     let range = match text.split_once("..") {
         None => KeyRange::single(key(text)),
         Some((start, end)) => KeyRange::new(key(start), (!end.is_empty()).then(|| key(end))),
     };
     let fits = range.start.len() <= limits::MAX_KEY_BYTES
-        && range.end.as_ref().is_none_or(|end| end.len() <= limits::MAX_KEY_BYTES + 1);
+        && range
+            .end
+            .as_ref()
+            .is_none_or(|end| end.len() <= limits::MAX_KEY_BYTES + 1);
     (fits && !range.is_empty()).then_some(range)
 }
 
@@ -203,16 +226,23 @@ mod tests {
     #[test]
     fn the_target_of_a_range_represents_it_exactly() {
         let keys = [&b"%2E"[..], b"a.", b"a.\0", b"a..b", b"\xff"].map(Bytes::from_static);
-        for (start, end) in keys.iter().flat_map(|start| (0..=keys.len()).map(move |end| (start, end))) {
+        for (start, end) in keys
+            .iter()
+            .flat_map(|start| (0..=keys.len()).map(move |end| (start, end)))
+        {
             let range = KeyRange::new(start.clone(), keys.get(end).cloned());
-            assert_eq!(parse_range(&Grant::range_target(&range)), (!range.is_empty()).then_some(range));
+            assert_eq!(
+                parse_range(&Grant::range_target(&range)),
+                (!range.is_empty()).then_some(range)
+            );
         }
     }
 
     #[test]
     fn targets_must_fit_their_scope() {
-        let is_valid =
-            |scope, target: &'static str| Grant::new(AccessLevel::Read, scope, target.into()).is_ok();
+        let is_valid = |scope, target: &'static str| {
+            Grant::new(AccessLevel::Read, scope, target.into()).is_ok()
+        };
         assert!(is_valid(GrantScope::Keys, "") && is_valid(GrantScope::Keys, "a b*c"));
         assert!(is_valid(GrantScope::Saga, "*") && is_valid(GrantScope::Saga, "Trip.v2*"));
         assert!(!is_valid(GrantScope::Saga, "") && !is_valid(GrantScope::Index, "a*b"));

@@ -18,6 +18,6 @@ mod rules;
 pub use grant::{AccessLevel, Grant, GrantScope};
 pub use permissions::Permissions;
 pub use rules::{
-    AccessChange, AccessRules, NODE_USER, NameCollisions, ROOT_USER, TokenKey, UserQuota, UserRecord,
-    check_user_name,
+    AccessChange, AccessRules, NODE_USER, NameCollisions, ROOT_USER, TokenKey, UserQuota,
+    UserRecord, check_user_name,
 };

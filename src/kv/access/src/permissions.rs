@@ -25,7 +25,9 @@ impl Permissions {
         let ranges = |level: AccessLevel| {
             let ranges = grants.iter().filter_map(|grant| match grant.scope {
                 _ if is_unrestricted => Some(KeyRange::all()),
-                GrantScope::Keys | GrantScope::Tuple | GrantScope::Range if grant.level >= level => {
+                GrantScope::Keys | GrantScope::Tuple | GrantScope::Range
+                    if grant.level >= level =>
+                {
                     grant.keys()
                 }
                 GrantScope::Backup if level == AccessLevel::Read => Some(KeyRange::all()),
@@ -35,16 +37,32 @@ impl Permissions {
         };
         let readable = ranges(AccessLevel::Read);
         let writable = ranges(AccessLevel::Write);
-        let write_only = grants.iter().filter(|grant| grant.scope == GrantScope::WriteOnlyRange);
-        let changeable =
-            KeyRange::merge(write_only.filter_map(Grant::keys).chain(writable.clone()).collect());
-        Self { grants, is_unrestricted, readable, writable, changeable }
+        let write_only = grants
+            .iter()
+            .filter(|grant| grant.scope == GrantScope::WriteOnlyRange);
+        let changeable = KeyRange::merge(
+            write_only
+                .filter_map(Grant::keys)
+                .chain(writable.clone())
+                .collect(),
+        );
+        Self {
+            grants,
+            is_unrestricted,
+            readable,
+            writable,
+            changeable,
+        }
     }
 
     /// The permissions of an administrator of the cluster.
     pub fn unrestricted() -> Self {
         let target = bytes::Bytes::new();
-        Self::new(vec![Grant { level: AccessLevel::Admin, scope: GrantScope::Cluster, target }])
+        Self::new(vec![Grant {
+            level: AccessLevel::Admin,
+            scope: GrantScope::Cluster,
+            target,
+        }])
     }
 
     /// The grants from which these permissions were combined.
@@ -67,7 +85,11 @@ impl Permissions {
     }
 
     fn ranges(&self, level: AccessLevel) -> &[KeyRange] {
-        if level == AccessLevel::Read { &self.readable } else { &self.writable }
+        if level == AccessLevel::Read {
+            &self.readable
+        } else {
+            &self.writable
+        }
     }
 
     /// The keys that the user may write, but not necessarily read.
@@ -97,15 +119,27 @@ impl Permissions {
             || (scope == GrantScope::Keys && self.grants.iter().any(is_for_keys))
     }
 
-    fn has_grant(&self, level: AccessLevel, scope: GrantScope, applies: impl Fn(&Grant) -> bool) -> bool {
+    fn has_grant(
+        &self,
+        level: AccessLevel,
+        scope: GrantScope,
+        applies: impl Fn(&Grant) -> bool,
+    ) -> bool {
         self.is_unrestricted
-            || self.grants.iter().any(|grant| grant.scope == scope && grant.level >= level && applies(grant))
+            || self
+                .grants
+                .iter()
+                .any(|grant| grant.scope == scope && grant.level >= level && applies(grant))
     }
 }
 
 /// Returns the last of the sorted ranges that starts at or before `key`.
 fn range_at<'a>(ranges: &'a [KeyRange], key: &[u8]) -> Option<&'a KeyRange> {
-    ranges.get(ranges.partition_point(|range| range.start.as_ref() <= key).checked_sub(1)?)
+    ranges.get(
+        ranges
+            .partition_point(|range| range.start.as_ref() <= key)
+            .checked_sub(1)?,
+    )
 }
 
 #[cfg(test)]
@@ -118,8 +152,11 @@ mod tests {
     use super::*;
 
     fn permissions(grants: &[(AccessLevel, GrantScope, &'static str)]) -> Permissions {
-        let grant =
-            |&(level, scope, target): &(_, _, &'static str)| Grant { level, scope, target: target.into() };
+        let grant = |&(level, scope, target): &(_, _, &'static str)| Grant {
+            level,
+            scope,
+            target: target.into(),
+        };
         Permissions::new(grants.iter().map(grant).collect())
     }
 
@@ -127,9 +164,15 @@ mod tests {
     fn a_range_is_allowed_only_if_all_its_keys_are() {
         let user = permissions(&[(Read, Keys, "a"), (Write, Keys, "b"), (Read, Keys, "d/")]);
         let range = |start: &'static str, end: &'static str| KeyRange::new(start, Some(end.into()));
-        assert!(user.allows_range(Read, &range("a5", "c")), "adjacent prefixes cover the range together");
+        assert!(
+            user.allows_range(Read, &range("a5", "c")),
+            "adjacent prefixes cover the range together"
+        );
         assert!(!user.allows_range(Write, &range("a5", "c")));
-        assert!(!user.allows_range(Read, &range("b", "d/5")), "the keys that begin with c are missing");
+        assert!(
+            !user.allows_range(Read, &range("b", "d/5")),
+            "the keys that begin with c are missing"
+        );
         assert!(!user.allows_range(Read, &KeyRange::new("d/", None)));
         assert!(!user.allows_range(Read, &KeyRange::all()));
     }

@@ -125,11 +125,18 @@ impl AccessRules {
         for (name, grants) in restored.roles {
             let mut free = name.clone();
             let mut number = 1;
-            while self.roles.get(&free).is_some_and(|existing| *existing != grants) {
+            while self
+                .roles
+                .get(&free)
+                .is_some_and(|existing| *existing != grants)
+            {
                 number += 1;
                 let suffix = format!("-{number}");
-                free =
-                    name.chars().take(limits::MAX_NAME_BYTES - suffix.len()).chain(suffix.chars()).collect();
+                free = name
+                    .chars()
+                    .take(limits::MAX_NAME_BYTES - suffix.len())
+                    .chain(suffix.chars())
+                    .collect();
             }
             if free != name {
                 collisions.renamed_roles.insert(name, free.clone());
@@ -169,7 +176,11 @@ impl AccessRules {
                 self.roles.insert(name.to_owned(), grants);
                 self.user(name)?.roles.insert(name.to_owned());
             }
-            AccessChange::DropUser => drop(self.users.remove(name).ok_or_else(|| missing("user", name))?),
+            AccessChange::DropUser => drop(
+                self.users
+                    .remove(name)
+                    .ok_or_else(|| missing("user", name))?,
+            ),
             AccessChange::SetPassword(hash, key) => {
                 let user = self.user(name)?;
                 (user.password_hash, user.token_key) = (hash, key);
@@ -180,10 +191,16 @@ impl AccessRules {
             }
             AccessChange::RemoveRole(role) => {
                 if !self.user(name)?.roles.remove(&role) {
-                    return Err(Error::invalid(format!("user {name} does not have the role {role:?}")));
+                    return Err(Error::invalid(format!(
+                        "user {name} does not have the role {role:?}"
+                    )));
                 }
             }
-            AccessChange::SetQuota { connections, requests_per_s, memory_mib } => {
+            AccessChange::SetQuota {
+                connections,
+                requests_per_s,
+                memory_mib,
+            } => {
                 let quota = &mut self.user(name)?.quota;
                 quota.connections = connections.unwrap_or(quota.connections);
                 quota.requests_per_s = requests_per_s.unwrap_or(quota.requests_per_s);
@@ -195,8 +212,12 @@ impl AccessRules {
                 self.roles.insert(name.to_owned(), Vec::new());
             }
             AccessChange::DropRole => {
-                self.roles.remove(name).ok_or_else(|| missing("role", name))?;
-                self.users.values_mut().for_each(|user| user.roles.retain(|role| role != name));
+                self.roles
+                    .remove(name)
+                    .ok_or_else(|| missing("role", name))?;
+                self.users
+                    .values_mut()
+                    .for_each(|user| user.roles.retain(|role| role != name));
             }
             AccessChange::Grant(grant) => {
                 self.revoke(name, &grant)?;
@@ -216,10 +237,14 @@ impl AccessRules {
     fn create_user(&mut self, name: &str, user: UserRecord) -> Result<()> {
         check_user_name(name)?;
         if name == ROOT_USER {
-            return Err(Error::invalid("the user root is built in: choose another name"));
+            return Err(Error::invalid(
+                "the user root is built in: choose another name",
+            ));
         }
         check_new("user", name, &self.users)?;
-        user.roles.iter().try_for_each(|role| self.role(role).map(drop))?;
+        user.roles
+            .iter()
+            .try_for_each(|role| self.role(role).map(drop))?;
         self.users.insert(name.to_owned(), user);
         Ok(())
     }
@@ -237,17 +262,26 @@ impl AccessRules {
     }
 
     fn user(&mut self, name: &str) -> Result<&mut UserRecord> {
-        self.users.get_mut(name).ok_or_else(|| missing("user", name))
+        self.users
+            .get_mut(name)
+            .ok_or_else(|| missing("user", name))
     }
 
     fn role(&mut self, name: &str) -> Result<&mut Vec<Grant>> {
-        self.roles.get_mut(name).ok_or_else(|| missing("role", name))
+        self.roles
+            .get_mut(name)
+            .ok_or_else(|| missing("role", name))
     }
 
     /// Combines the grants of a user's roles.
     pub fn permissions(&self, user: &UserRecord) -> Permissions {
         Permissions::new(
-            user.roles.iter().filter_map(|role| self.roles.get(role)).flatten().cloned().collect(),
+            user.roles
+                .iter()
+                .filter_map(|role| self.roles.get(role))
+                .flatten()
+                .cloned()
+                .collect(),
         )
     }
 }
@@ -259,7 +293,9 @@ impl AccessRules {
 /// `Invalid` if the name is malformed, or reserved for nodes.
 pub fn check_user_name(name: &str) -> Result<()> {
     if name == NODE_USER {
-        return Err(Error::invalid("the name node is reserved for nodes: choose another user name"));
+        return Err(Error::invalid(
+            "the name node is reserved for nodes: choose another user name",
+        ));
     }
     check_name("user", name)
 }
@@ -272,21 +308,27 @@ fn check_name(kind: &str, name: &str) -> Result<()> {
     }
     Err(Error::invalid(format!(
         "{:?} is not a valid {kind} name: use 1 to {} letters, digits or characters from _-.:@",
-        name.chars().take(2 * limits::MAX_NAME_BYTES).collect::<String>(),
+        name.chars()
+            .take(2 * limits::MAX_NAME_BYTES)
+            .collect::<String>(),
         limits::MAX_NAME_BYTES
     )))
 }
 
 fn check_new<T>(kind: &str, name: &str, existing: &BTreeMap<String, T>) -> Result<()> {
     if existing.contains_key(name) {
-        Err(Error::invalid(format!("{kind} {name} already exists, and was not changed")))
+        Err(Error::invalid(format!(
+            "{kind} {name} already exists, and was not changed"
+        )))
     } else {
         Ok(())
     }
 }
 
 fn missing(kind: &str, name: &str) -> Error {
-    Error::invalid(format!("there is no {kind} {name:?}. Nothing was changed: see `kvorum {kind} list`"))
+    Error::invalid(format!(
+        "there is no {kind} {name:?}. Nothing was changed: see `kvorum {kind} list`"
+    ))
 }
 
 #[cfg(test)]
@@ -295,14 +337,24 @@ mod tests {
     use crate::{AccessLevel, GrantScope};
 
     fn keys(level: AccessLevel, prefix: &[u8]) -> Grant {
-        Grant { level, scope: GrantScope::Keys, target: prefix.to_vec().into() }
+        Grant {
+            level,
+            scope: GrantScope::Keys,
+            target: prefix.to_vec().into(),
+        }
     }
 
     fn with_ada() -> AccessRules {
-        let ada = UserRecord { roles: ["shop".to_owned()].into(), ..UserRecord::default() };
+        let ada = UserRecord {
+            roles: ["shop".to_owned()].into(),
+            ..UserRecord::default()
+        };
         let changes = [
             ("shop", AccessChange::CreateRole),
-            ("shop", AccessChange::Grant(keys(AccessLevel::Write, b"order/"))),
+            (
+                "shop",
+                AccessChange::Grant(keys(AccessLevel::Write, b"order/")),
+            ),
             ("ada", AccessChange::CreateUser(ada)),
         ];
         let numbered = (1..).zip(changes);
@@ -312,7 +364,9 @@ mod tests {
     }
 
     fn may_write(rules: &AccessRules) -> bool {
-        rules.permissions(&rules.users["ada"]).allows_key(AccessLevel::Write, b"order/1")
+        rules
+            .permissions(&rules.users["ada"])
+            .allows_key(AccessLevel::Write, b"order/1")
     }
 
     #[test]
@@ -322,14 +376,25 @@ mod tests {
         let rules = rules.apply(4, "shop", AccessChange::DropRole).unwrap();
         let rules = rules.apply(5, "shop", AccessChange::CreateRole).unwrap();
         assert!(!may_write(
-            &rules.apply(6, "shop", AccessChange::Grant(keys(AccessLevel::Write, b""))).unwrap()
+            &rules
+                .apply(
+                    6,
+                    "shop",
+                    AccessChange::Grant(keys(AccessLevel::Write, b""))
+                )
+                .unwrap()
         ));
     }
 
     #[test]
     fn a_grant_replaces_the_level_but_a_late_retry_does_not() {
-        let rules =
-            with_ada().apply(4, "shop", AccessChange::Grant(keys(AccessLevel::Read, b"order/"))).unwrap();
+        let rules = with_ada()
+            .apply(
+                4,
+                "shop",
+                AccessChange::Grant(keys(AccessLevel::Read, b"order/")),
+            )
+            .unwrap();
         assert!(!may_write(&rules));
         let retry = AccessChange::Grant(keys(AccessLevel::Write, b"order/"));
         assert!(!may_write(&rules.apply(2, "shop", retry).unwrap()));
@@ -343,12 +408,28 @@ mod tests {
             ("node", create(), "reserved"),
             ("ada l", create(), "not a valid user name"),
             ("ada", create(), "already exists"),
-            ("shop", AccessChange::CreateUserWithRole(UserRecord::default(), Vec::new()), "already exists"),
+            (
+                "shop",
+                AccessChange::CreateUserWithRole(UserRecord::default(), Vec::new()),
+                "already exists",
+            ),
             ("bob", AccessChange::DropUser, "no user"),
             ("ada", AccessChange::AddRole("bank".into()), "no role"),
-            ("ada", AccessChange::RemoveRole("bank".into()), "does not have"),
-            ("shop", AccessChange::Revoke(keys(AccessLevel::Read, b"order")), "no grant"),
-            ("shop", AccessChange::Grant(keys(AccessLevel::Read, &[0; MAX_RULES_BYTES])), "limit"),
+            (
+                "ada",
+                AccessChange::RemoveRole("bank".into()),
+                "does not have",
+            ),
+            (
+                "shop",
+                AccessChange::Revoke(keys(AccessLevel::Read, b"order")),
+                "no grant",
+            ),
+            (
+                "shop",
+                AccessChange::Grant(keys(AccessLevel::Read, &[0; MAX_RULES_BYTES])),
+                "limit",
+            ),
         ] {
             let error = with_ada().apply(9, name, change).expect_err(reason);
             assert!(error.message.contains(reason), "{error}");

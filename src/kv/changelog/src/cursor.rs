@@ -66,7 +66,11 @@ impl Cursor {
     /// Creates a cursor for a subscription to these ranges. Only the covered keys matter, not how they are
     /// divided: `a..c` gives the same cursor as `a..b` and `b..c`.
     pub fn new(cluster: ClusterId, ranges: &[KeyRange], state: CursorState) -> Self {
-        Self { cluster, ranges_digest: digest(ranges), state }
+        Self {
+            cluster,
+            ranges_digest: digest(ranges),
+            state,
+        }
     }
 
     /// Returns a copy of the cursor with another state. This is cheaper than [`new`](Self::new) if the
@@ -166,7 +170,9 @@ impl Cursor {
                  use the newer version that created it, or start without a cursor"
             )));
         }
-        let cursor = Self::decode_body(&mut input).filter(|_| input.is_empty()).ok_or_else(damaged)?;
+        let cursor = Self::decode_body(&mut input)
+            .filter(|_| input.is_empty())
+            .ok_or_else(damaged)?;
         cursor.check_limits()?;
         Ok(cursor)
     }
@@ -178,10 +184,17 @@ impl Cursor {
         let ts = Timestamp(ordered::take_u64(input)?);
         let state = match *state {
             STREAMING => CursorState::Streaming { after: ts },
-            SCANNING => CursorState::Scanning { at: ts, next: ordered::take_bytes(input)? },
+            SCANNING => CursorState::Scanning {
+                at: ts,
+                next: ordered::take_bytes(input)?,
+            },
             _ => return None,
         };
-        Some(Self { cluster, ranges_digest, state })
+        Some(Self {
+            cluster,
+            ranges_digest,
+            state,
+        })
     }
 
     /// Checks that the decoded values are within their limits. A valid checksum does not guarantee this,
@@ -245,5 +258,7 @@ fn digest(ranges: &[KeyRange]) -> u64 {
 fn hash(bytes: &[u8]) -> u64 {
     const OFFSET: u64 = 0xcbf2_9ce4_8422_2325;
     const PRIME: u64 = 0x0000_0100_0000_01b3;
-    bytes.iter().fold(OFFSET, |hash, byte| (hash ^ u64::from(*byte)).wrapping_mul(PRIME))
+    bytes.iter().fold(OFFSET, |hash, byte| {
+        (hash ^ u64::from(*byte)).wrapping_mul(PRIME)
+    })
 }

@@ -52,21 +52,37 @@ impl ChangelogMerger {
     /// `Invalid` if the ranges contain no keys.
     pub fn new(subscribed: Vec<KeyRange>, after: Timestamp) -> Result<Self> {
         let given = subscribed.len();
-        let progress = |range| RangeProgress { range, position: after, epoch: None, buffered: 0 };
-        let ranges: Vec<RangeProgress> = KeyRange::merge(subscribed).into_iter().map(progress).collect();
+        let progress = |range| RangeProgress {
+            range,
+            position: after,
+            epoch: None,
+            buffered: 0,
+        };
+        let ranges: Vec<RangeProgress> = KeyRange::merge(subscribed)
+            .into_iter()
+            .map(progress)
+            .collect();
         if ranges.is_empty() {
             return Err(Error::invalid(format!(
                 "the {given} subscribed ranges contain no keys: specify at least one whose end is after its \
                  start"
             )));
         }
-        Ok(Self { ranges, watermark: after, pending: BTreeMap::new(), max_changes: None })
+        Ok(Self {
+            ranges,
+            watermark: after,
+            pending: BTreeMap::new(),
+            max_changes: None,
+        })
     }
 
     /// Limits the memory for one transaction. If it has more changes than this, or more than
     /// [`MAX_TXN_BYTES`](limits::MAX_TXN_BYTES) of keys and values, it is *omitted*: delivered without any changes.
     pub fn with_max_changes(self, max_changes: Option<usize>) -> Self {
-        Self { max_changes, ..self }
+        Self {
+            max_changes,
+            ..self
+        }
     }
 
     /// Buffers the new changes of a page. Ignores changes that are already known, and changes of keys that
@@ -90,13 +106,21 @@ impl ChangelogMerger {
         }
         // The other parts of an omitted transaction are not needed, and no other transaction has its timestamp.
         if self.pending.get(&page.through).is_some_and(Vec::is_empty) {
-            for progress in self.ranges.iter_mut().filter(|progress| progress.position == page.through.prev())
+            for progress in self
+                .ranges
+                .iter_mut()
+                .filter(|progress| progress.position == page.through.prev())
             {
                 progress.position = page.through;
             }
         }
         self.merge_ranges();
-        self.watermark = self.ranges.iter().map(|progress| progress.position).min().unwrap_or(self.watermark);
+        self.watermark = self
+            .ranges
+            .iter()
+            .map(|progress| progress.position)
+            .min()
+            .unwrap_or(self.watermark);
         Ok(!advancing.is_empty())
     }
 
@@ -107,9 +131,15 @@ impl ChangelogMerger {
 
     /// Removes and returns the next transaction at or below the watermark, with all its changes to subscribed
     /// keys. Returns `None` if there is no such transaction yet.
-    #[expect(clippy::should_implement_trait, reason = "`None` does not mean the end, unlike for an iterator")]
+    #[expect(
+        clippy::should_implement_trait,
+        reason = "`None` does not mean the end, unlike for an iterator"
+    )]
     pub fn next(&mut self) -> Option<Changes> {
-        let first = self.pending.first_entry().filter(|first| *first.key() <= self.watermark)?;
+        let first = self
+            .pending
+            .first_entry()
+            .filter(|first| *first.key() <= self.watermark)?;
         let (commit_ts, mut changes) = first.remove_entry();
         changes.sort_unstable_by(|a, b| a.key.cmp(&b.key));
         self.uncount(&changes);
@@ -117,10 +147,15 @@ impl ChangelogMerger {
     }
 
     fn omit_if_too_large(&mut self, commit_ts: Timestamp) {
-        let Some(max_changes) = self.max_changes else { return };
-        let Some(changes) = self.pending.get_mut(&commit_ts) else { return };
-        let sizes =
-            changes.iter().map(|change| change.key.len() + change.value.as_ref().map_or(0, Bytes::len));
+        let Some(max_changes) = self.max_changes else {
+            return;
+        };
+        let Some(changes) = self.pending.get_mut(&commit_ts) else {
+            return;
+        };
+        let sizes = changes
+            .iter()
+            .map(|change| change.key.len() + change.value.as_ref().map_or(0, Bytes::len));
         if changes.len() > max_changes || sizes.sum::<usize>() > limits::MAX_TXN_BYTES {
             let omitted = std::mem::take(changes);
             self.uncount(&omitted);
@@ -158,13 +193,17 @@ impl ChangelogMerger {
     /// at the watermark then have no buffered changes, so no range ever buffers more than `limit` bytes plus
     /// one page.
     pub fn next_requests(&self, limit: usize) -> Vec<ChangelogRequest> {
-        let is_requested =
-            |progress: &&RangeProgress| progress.position == self.watermark || progress.buffered <= limit;
+        let is_requested = |progress: &&RangeProgress| {
+            progress.position == self.watermark || progress.buffered <= limit
+        };
         let mut requests: Vec<ChangelogRequest> = self
             .ranges
             .iter()
             .filter(is_requested)
-            .map(|progress| ChangelogRequest { range: progress.range.clone(), after: progress.position })
+            .map(|progress| ChangelogRequest {
+                range: progress.range.clone(),
+                after: progress.position,
+            })
             .collect();
         requests.sort_by_key(|request| request.after);
         requests
@@ -183,8 +222,10 @@ impl ChangelogMerger {
     }
 
     fn find(&self, key: &[u8]) -> Option<usize> {
-        let index =
-            self.ranges.partition_point(|progress| progress.range.start.as_ref() <= key).checked_sub(1)?;
+        let index = self
+            .ranges
+            .partition_point(|progress| progress.range.start.as_ref() <= key)
+            .checked_sub(1)?;
         self.ranges[index].range.contains(key).then_some(index)
     }
 
@@ -194,7 +235,11 @@ impl ChangelogMerger {
     fn split_at_page(&mut self, page: &ChangelogPage) -> Vec<usize> {
         let mut advancing = Vec::new();
         let mut index = self.ranges.partition_point(|progress| {
-            progress.range.end.as_ref().is_some_and(|end| *end <= page.range.start)
+            progress
+                .range
+                .end
+                .as_ref()
+                .is_some_and(|end| *end <= page.range.start)
         });
         while let Some(progress) = self.ranges.get(index)
             && let Some(overlap) = progress.range.intersect(&page.range)
@@ -228,8 +273,10 @@ impl ChangelogMerger {
         right.range.start = at.clone();
         if right.buffered > 0 {
             let changes = self.pending.values().flatten();
-            right.buffered =
-                changes.filter(|change| right.range.contains(&change.key)).map(buffered_bytes).sum();
+            right.buffered = changes
+                .filter(|change| right.range.contains(&change.key))
+                .map(buffered_bytes)
+                .sum();
         }
         let left = &mut self.ranges[index];
         left.range.end = Some(at.clone());
@@ -255,9 +302,13 @@ impl ChangelogMerger {
     /// Buffers a change of a page. `advancing` contains the indices of the parts that the page advances. A
     /// change is ignored if its key is in none of these parts, or if it is already known.
     fn buffer(&mut self, advancing: &[usize], commit_ts: Timestamp, change: Change) {
-        let Some(index) = self.find(&change.key) else { return };
+        let Some(index) = self.find(&change.key) else {
+            return;
+        };
         let is_omitted = self.pending.get(&commit_ts).is_some_and(Vec::is_empty);
-        if is_omitted || advancing.binary_search(&index).is_err() || commit_ts <= self.ranges[index].position
+        if is_omitted
+            || advancing.binary_search(&index).is_err()
+            || commit_ts <= self.ranges[index].position
         {
             return;
         }
@@ -273,29 +324,51 @@ fn buffered_bytes(change: &Change) -> usize {
 #[cfg(test)]
 impl ChangelogMerger {
     pub(super) fn assert_sound(&self, subscribed: &[KeyRange]) {
-        let key_ranges: Vec<KeyRange> = self.ranges.iter().map(|progress| progress.range.clone()).collect();
-        assert!(
-            key_ranges.windows(2).all(|pair| pair[0].end.as_ref().is_some_and(|end| *end <= pair[1].start))
-        );
+        let key_ranges: Vec<KeyRange> = self
+            .ranges
+            .iter()
+            .map(|progress| progress.range.clone())
+            .collect();
+        assert!(key_ranges.windows(2).all(|pair| {
+            pair[0]
+                .end
+                .as_ref()
+                .is_some_and(|end| *end <= pair[1].start)
+        }));
         assert_eq!(
             KeyRange::merge(key_ranges),
             KeyRange::merge(subscribed.to_vec()),
             "the parts cover the subscribed keys"
         );
-        assert_eq!(Some(self.watermark), self.ranges.iter().map(|progress| progress.position).min());
+        assert_eq!(
+            Some(self.watermark),
+            self.ranges.iter().map(|progress| progress.position).min()
+        );
         for progress in &self.ranges {
-            let held =
-                self.pending.iter().flat_map(|(ts, changes)| changes.iter().map(move |change| (ts, change)));
-            let held: Vec<_> = held.filter(|(_, change)| progress.range.contains(&change.key)).collect();
+            let held = self
+                .pending
+                .iter()
+                .flat_map(|(ts, changes)| changes.iter().map(move |change| (ts, change)));
+            let held: Vec<_> = held
+                .filter(|(_, change)| progress.range.contains(&change.key))
+                .collect();
             assert_eq!(
-                held.iter().map(|(_, change)| buffered_bytes(change)).sum::<usize>(),
+                held.iter()
+                    .map(|(_, change)| buffered_bytes(change))
+                    .sum::<usize>(),
                 progress.buffered,
                 "{progress:?}"
             );
-            assert!(held.iter().all(|(ts, _)| **ts <= progress.position), "{progress:?}");
+            assert!(
+                held.iter().all(|(ts, _)| **ts <= progress.position),
+                "{progress:?}"
+            );
         }
         let outside = |change: &Change| self.find(&change.key).is_none();
-        assert!(!self.pending.values().flatten().any(outside), "only subscribed keys are buffered");
+        assert!(
+            !self.pending.values().flatten().any(outside),
+            "only subscribed keys are buffered"
+        );
         assert!(self.pending.values().all(|changes| !changes.is_empty()));
     }
 }

@@ -55,13 +55,18 @@ impl ChangelogPage {
     /// or lie outside the page.
     pub(super) fn check(&self) -> Result<()> {
         if self.range.is_empty() {
-            return Err(self.corrupt("covers no keys: the end of its range must be after the start"));
+            return Err(
+                self.corrupt("covers no keys: the end of its range must be after the start")
+            );
         }
         if self.through < self.after {
             return Err(self.corrupt("ends before it starts"));
         }
         if self.through > Timestamp::MAX {
-            return Err(self.corrupt(&format!("ends after the largest timestamp, {}", Timestamp::MAX)));
+            return Err(self.corrupt(&format!(
+                "ends after the largest timestamp, {}",
+                Timestamp::MAX
+            )));
         }
         let mut previous = None;
         for transaction in &self.transactions {

@@ -107,7 +107,13 @@ impl ProtectedTimestamps {
     /// # Errors
     ///
     /// `Invalid` if the owner is malformed. `Unavailable` if its kind has too many protections.
-    pub fn protect(&mut self, owner: &str, ts: Timestamp, expires: Timestamp, now: Timestamp) -> Result<()> {
+    pub fn protect(
+        &mut self,
+        owner: &str,
+        ts: Timestamp,
+        expires: Timestamp,
+        now: Timestamp,
+    ) -> Result<()> {
         let Some(kind) = OwnerKind::of(owner) else {
             return Err(Error::invalid(format!(
                 "the owner of a protection must have at most {MAX_OWNER_BYTES} printable characters, and begin with \
@@ -121,7 +127,10 @@ impl ProtectedTimestamps {
             old.expires = old.expires.max(expires);
             return Ok(());
         }
-        let others = self.0.keys().filter(|other| *other != owner && OwnerKind::of(other) == Some(kind));
+        let others = self
+            .0
+            .keys()
+            .filter(|other| *other != owner && OwnerKind::of(other) == Some(kind));
         if others.count() >= MAX_PER_KIND {
             return Err(Error::unavailable(format!(
                 "the cluster already has {MAX_PER_KIND} protected timestamps of the kind {}, which is the limit. Nothing \
@@ -129,13 +138,23 @@ impl ProtectedTimestamps {
                 kind.name()
             )));
         }
-        self.0.insert(owner.to_owned(), Protection { ts, expires, is_revoked: false, gap: None });
+        self.0.insert(
+            owner.to_owned(),
+            Protection {
+                ts,
+                expires,
+                is_revoked: false,
+                gap: None,
+            },
+        );
         Ok(())
     }
 
     /// Renews a protection if it exists. A revoked one becomes active only if it moves forward.
     pub fn advance(&mut self, owner: &str, ts: Timestamp, expires: Timestamp) {
-        let Some(protection) = self.0.get_mut(owner) else { return };
+        let Some(protection) = self.0.get_mut(owner) else {
+            return;
+        };
         protection.expires = expires;
         if ts > protection.ts {
             protection.ts = ts;
@@ -145,32 +164,48 @@ impl ProtectedTimestamps {
 
     pub fn record_gap(&mut self, owner: &str, after: Timestamp, before: Timestamp, now: Timestamp) {
         if let Some(protection) = self.0.get_mut(owner) {
-            protection.gap = Some(RecordedGap { after, before, recorded: now });
+            protection.gap = Some(RecordedGap {
+                after,
+                before,
+                recorded: now,
+            });
         }
     }
 
     /// Deletes a protection, unless later work of the same owner has moved it past `through`.
     pub fn release(&mut self, owner: &str, through: Timestamp) {
-        if self.0.get(owner).is_some_and(|protection| protection.ts <= through) {
+        if self
+            .0
+            .get(owner)
+            .is_some_and(|protection| protection.ts <= through)
+        {
             self.0.remove(owner);
         }
     }
 
     /// Revokes all protections at or before a timestamp.
     pub fn revoke(&mut self, through: Timestamp) {
-        for protection in self.0.values_mut().filter(|protection| protection.ts <= through) {
+        for protection in self
+            .0
+            .values_mut()
+            .filter(|protection| protection.ts <= through)
+        {
             protection.is_revoked = true;
         }
     }
 
     /// Deletes the expired protections. Those of schedules stay, so that their gaps are reported.
     pub fn remove_expired(&mut self, now: Timestamp) {
-        self.0.retain(|owner, protection| protection.expires > now || is_schedule(owner));
+        self.0
+            .retain(|owner, protection| protection.expires > now || is_schedule(owner));
     }
 
     /// Returns the timestamp of the oldest active protection.
     pub fn oldest(&self, now: Timestamp) -> Option<Timestamp> {
-        let active = self.0.values().filter(|protection| protection.state(now) == ProtectionState::Active);
+        let active = self
+            .0
+            .values()
+            .filter(|protection| protection.state(now) == ProtectionState::Active);
         active.map(|protection| protection.ts).min()
     }
 
@@ -179,11 +214,19 @@ impl ProtectedTimestamps {
         let mut gaps = Vec::new();
         for (owner, protection) in self.0.iter().filter(|(owner, _)| is_schedule(owner)) {
             if protection.ts < truncated {
-                gaps.push(ScheduleGap { owner: owner.clone(), after: protection.ts, before: None });
+                gaps.push(ScheduleGap {
+                    owner: owner.clone(),
+                    after: protection.ts,
+                    before: None,
+                });
             } else if let Some(gap) = protection.gap
                 && now.ms() < gap.recorded.ms() + GAP_REPORT_MS
             {
-                gaps.push(ScheduleGap { owner: owner.clone(), after: gap.after, before: Some(gap.before) });
+                gaps.push(ScheduleGap {
+                    owner: owner.clone(),
+                    after: gap.after,
+                    before: Some(gap.before),
+                });
             }
         }
         gaps
@@ -234,7 +277,10 @@ mod tests {
             all.advance(&owner, Timestamp(11), EXPIRY);
             assert_eq!(all.oldest(NOW), Some(Timestamp(11)));
             all.remove_expired(EXPIRY);
-            assert_eq!(all.by_owner().contains_key(&owner), kind == OwnerKind::Schedule);
+            assert_eq!(
+                all.by_owner().contains_key(&owner),
+                kind == OwnerKind::Schedule
+            );
         }
     }
 
@@ -246,13 +292,19 @@ mod tests {
         all.advance("schedule/a", Timestamp(40), EXPIRY);
         all.record_gap("schedule/a", Timestamp(10), Timestamp(40), NOW);
         assert_eq!(all.gaps(Timestamp(11), NOW)[0].before, Some(Timestamp(40)));
-        assert_eq!(all.gaps(Timestamp(11), Timestamp::from_ms(GAP_REPORT_MS)), []);
+        assert_eq!(
+            all.gaps(Timestamp(11), Timestamp::from_ms(GAP_REPORT_MS)),
+            []
+        );
     }
 
     #[test]
     fn owners_are_limited_in_size_and_for_each_kind_in_number() {
         let mut all = ProtectedTimestamps::default();
-        let mut protect = |owner: &str| all.protect(owner, NOW, EXPIRY, NOW).map_err(|error| error.kind);
+        let mut protect = |owner: &str| {
+            all.protect(owner, NOW, EXPIRY, NOW)
+                .map_err(|error| error.kind)
+        };
         for number in 0..MAX_PER_KIND {
             assert_eq!(protect(&format!("sink/{number}")), Ok(()));
         }

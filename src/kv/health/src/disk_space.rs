@@ -50,7 +50,9 @@ pub struct DiskUsage {
 impl DiskUsage {
     /// The space that the node can use. Resizing the reserve doesn't change it.
     pub fn spare_bytes(self) -> u64 {
-        self.free_bytes.saturating_add(self.reserve_bytes).saturating_sub(self.unapplied_bytes)
+        self.free_bytes
+            .saturating_add(self.reserve_bytes)
+            .saturating_sub(self.unapplied_bytes)
     }
 
     /// The free space that is left when all entries have been applied.
@@ -72,7 +74,8 @@ impl DiskUsage {
 
     /// The disk is full below this spare space.
     pub fn limit_bytes(self) -> u64 {
-        self.min_free_bytes.unwrap_or((self.total_bytes / 5).min(2048 * MIB))
+        self.min_free_bytes
+            .unwrap_or((self.total_bytes / 5).min(2048 * MIB))
     }
 
     /// Whether the node should leave all writes to the other replicas where possible.
@@ -82,16 +85,27 @@ impl DiskUsage {
 
     /// A full disk accepts writes again from this spare space.
     pub fn resume_bytes(self) -> u64 {
-        let needed_bytes =
-            if self.missing_bytes > 0 { self.spare_bytes().saturating_add(self.missing_bytes) } else { 0 };
-        self.limit_bytes().saturating_add(self.limit_bytes() / 8).max(needed_bytes)
+        let needed_bytes = if self.missing_bytes > 0 {
+            self.spare_bytes().saturating_add(self.missing_bytes)
+        } else {
+            0
+        };
+        self.limit_bytes()
+            .saturating_add(self.limit_bytes() / 8)
+            .max(needed_bytes)
     }
 
     /// Returns the level of a disk that had the level `before`.
     pub fn level(self, before: DiskLevel) -> DiskLevel {
-        let full_bytes = if before == DiskLevel::Full { self.resume_bytes() } else { self.limit_bytes() };
-        let low_bytes = (self.total_bytes / 10)
-            .clamp((self.limit_bytes() / 2).saturating_mul(3), self.limit_bytes().saturating_mul(5));
+        let full_bytes = if before == DiskLevel::Full {
+            self.resume_bytes()
+        } else {
+            self.limit_bytes()
+        };
+        let low_bytes = (self.total_bytes / 10).clamp(
+            (self.limit_bytes() / 2).saturating_mul(3),
+            self.limit_bytes().saturating_mul(5),
+        );
         match self.spare_bytes() {
             spare if spare < full_bytes || self.missing_bytes > 0 => DiskLevel::Full,
             spare if spare < low_bytes => DiskLevel::Low,
@@ -101,7 +115,10 @@ impl DiskUsage {
 
     /// Returns the size that the reserve of a running node should have. It grows with the node's data.
     pub fn wanted_reserve_bytes(self, level: DiskLevel, data_bytes: u64) -> u64 {
-        let whole = (data_bytes + 1).next_multiple_of(16 * MIB).min(256 * MIB).min(self.limit_bytes() / 2);
+        let whole = (data_bytes + 1)
+            .next_multiple_of(16 * MIB)
+            .min(256 * MIB)
+            .min(self.limit_bytes() / 2);
         match level {
             DiskLevel::Full => START_RESERVE_BYTES.min(self.reserve_bytes),
             DiskLevel::Normal | DiskLevel::Low => whole,
@@ -116,12 +133,19 @@ impl DiskUsage {
     /// The size that the history of protected timestamps may have. It thus takes at most a third of the space that
     /// would otherwise be spare, and none on a disk that is low on space.
     pub fn protected_bytes(self) -> u64 {
-        if self.level(DiskLevel::Normal) == DiskLevel::Normal { self.spare_bytes() / 2 } else { 0 }
+        if self.level(DiskLevel::Normal) == DiskLevel::Normal {
+            self.spare_bytes() / 2
+        } else {
+            0
+        }
     }
 
     /// Whether deleting old versions of this size helps enough to justify the loss of the changelog.
     pub fn is_worth_discarding(self, old_bytes: u64) -> bool {
-        let missing_bytes = self.resume_bytes().checked_sub(self.spare_bytes()).unwrap_or(u64::MAX);
+        let missing_bytes = self
+            .resume_bytes()
+            .checked_sub(self.spare_bytes())
+            .unwrap_or(u64::MAX);
         old_bytes > (missing_bytes / 2).min(self.spare_bytes() / 4).max(MIB)
     }
 }
@@ -138,7 +162,11 @@ pub enum SpaceNeed {
 /// Returns the need of a write. Administration is always possible, and indexes must follow the deletions, so
 /// their keys have none. The deletion of a workflow also writes to the index of its list.
 fn need(key: &Bytes, deletes: bool) -> Option<(&Bytes, SpaceNeed)> {
-    let need = if deletes { SpaceNeed::Temporary } else { SpaceNeed::Lasting };
+    let need = if deletes {
+        SpaceNeed::Temporary
+    } else {
+        SpaceNeed::Lasting
+    };
     match key[..] {
         [keyspace::SAGA, _, keyspace::WORKFLOW_LIST_INDEX, ..] => Some((key, SpaceNeed::Temporary)),
         [keyspace::USER | keyspace::SAGA, ..] => Some((key, need)),
@@ -148,20 +176,32 @@ fn need(key: &Bytes, deletes: bool) -> Option<(&Bytes, SpaceNeed)> {
 
 /// Returns the keys at which a transaction needs space.
 pub fn needs_of_writes(writes: &[TxnWrite]) -> Vec<(&Bytes, SpaceNeed)> {
-    writes.iter().filter_map(|write| need(write.key(), write.is_delete())).collect()
+    writes
+        .iter()
+        .filter_map(|write| need(write.key(), write.is_delete()))
+        .collect()
 }
 
 /// Returns the keys at which a command outside of a transaction may need space.
 pub fn needs_of_command(operation: &Operation) -> Vec<(&Bytes, SpaceNeed)> {
     match operation {
-        Operation::Delete { key } | Operation::CompareAndSwap { key, value: None, .. } => {
-            need(key, true).into_iter().collect()
-        }
-        Operation::Batch { then, otherwise, .. } => {
+        Operation::Delete { key }
+        | Operation::CompareAndSwap {
+            key, value: None, ..
+        } => need(key, true).into_iter().collect(),
+        Operation::Batch {
+            then, otherwise, ..
+        } => {
             let writes = then.iter().chain(otherwise).filter(|step| !step.is_get());
-            writes.filter_map(|step| need(step.key(), matches!(step, BatchStep::Delete { .. }))).collect()
+            writes
+                .filter_map(|step| need(step.key(), matches!(step, BatchStep::Delete { .. })))
+                .collect()
         }
-        other => other.written_keys().into_iter().filter_map(|key| need(key, false)).collect(),
+        other => other
+            .written_keys()
+            .into_iter()
+            .filter_map(|key| need(key, false))
+            .collect(),
     }
 }
 
@@ -180,18 +220,38 @@ mod tests {
             missing_bytes: 0,
             min_free_bytes: None,
         });
-        assert_eq!((idle.level(Normal), idle.replication_bytes(0)), (Normal, 44 * MIB));
-        assert_eq!((behind.level(Normal), behind.replication_bytes(60 * MIB)), (Full, 10 * MIB));
-        assert_eq!((idle.margin_bytes(0), behind.margin_bytes(60 * MIB)), (12 * MIB, 5 * MIB));
-        let refusing = DiskUsage { missing_bytes: MIB, ..idle };
-        assert_eq!((refusing.level(Normal), refusing.resume_bytes()), (Full, 61 * MIB));
+        assert_eq!(
+            (idle.level(Normal), idle.replication_bytes(0)),
+            (Normal, 44 * MIB)
+        );
+        assert_eq!(
+            (behind.level(Normal), behind.replication_bytes(60 * MIB)),
+            (Full, 10 * MIB)
+        );
+        assert_eq!(
+            (idle.margin_bytes(0), behind.margin_bytes(60 * MIB)),
+            (12 * MIB, 5 * MIB)
+        );
+        let refusing = DiskUsage {
+            missing_bytes: MIB,
+            ..idle
+        };
+        assert_eq!(
+            (refusing.level(Normal), refusing.resume_bytes()),
+            (Full, 61 * MIB)
+        );
     }
 
     #[test]
     fn a_full_disk_needs_more_than_the_limit_to_accept_writes_again() {
         let mut level = Normal;
-        for (spare_mib, expected) in [(10_240, Normal), (2048, Low), (2047, Full), (2303, Full), (2304, Low)]
-        {
+        for (spare_mib, expected) in [
+            (10_240, Normal),
+            (2048, Low),
+            (2047, Full),
+            (2303, Full),
+            (2304, Low),
+        ] {
             let free_bytes = (spare_mib - 256) * MIB;
             level = DiskUsage {
                 total_bytes: 100 << 30,

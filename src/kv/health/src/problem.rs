@@ -87,7 +87,10 @@ problem_kinds! {
 impl ProblemKind {
     /// The address of the runbook on the web.
     pub fn runbook_url(self) -> String {
-        format!("https://github.com/kvorum/kvorum/blob/main/docs/runbooks/{}.md", self.runbook())
+        format!(
+            "https://github.com/kvorum/kvorum/blob/main/docs/runbooks/{}.md",
+            self.runbook()
+        )
     }
 }
 
@@ -107,12 +110,20 @@ pub struct Problem {
 impl Problem {
     /// Creates a problem of a whole node.
     pub fn new(kind: ProblemKind, message: impl Into<String>, fix: impl Into<String>) -> Self {
-        Self { kind, shard: None, message: message.into(), fix: fix.into() }
+        Self {
+            kind,
+            shard: None,
+            message: message.into(),
+            fix: fix.into(),
+        }
     }
 
     /// Limits the problem to one shard.
     #[must_use]
     pub fn of_shard(self, shard: ShardId) -> Self {
-        Self { shard: Some(shard), ..self }
+        Self {
+            shard: Some(shard),
+            ..self
+        }
     }
 }

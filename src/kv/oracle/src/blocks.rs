@@ -38,7 +38,11 @@ impl Oracle {
     /// Read `ceiling` only after the new leader has applied an entry of its own term. Otherwise, the last
     /// raise by an earlier leader may be missing.
     pub fn new(ceiling: Timestamp) -> Self {
-        Self { last: ceiling, ceiling, required: Timestamp::ZERO }
+        Self {
+            last: ceiling,
+            ceiling,
+            required: Timestamp::ZERO,
+        }
     }
 
     /// Allocates a block of `count` consecutive timestamps that are not below `now`, and returns the first one.
@@ -49,7 +53,9 @@ impl Oracle {
     /// [`CeilingTooLow`] if the block would exceed the ceiling. In this case, nothing is allocated.
     pub fn allocate(&mut self, now: PhysicalMs, count: u64) -> Result<Timestamp, CeilingTooLow> {
         let first = self.next(now);
-        let Some(more) = count.checked_sub(1) else { return Ok(first) };
+        let Some(more) = count.checked_sub(1) else {
+            return Ok(first);
+        };
         let last = Timestamp(first.0.saturating_add(more));
         if last > self.ceiling {
             let at_least = last.min(MAX_CEILING);
@@ -108,7 +114,11 @@ pub fn cluster_start(first_ceiling: Timestamp) -> Timestamp {
 
 /// Returns the first timestamp of a millisecond, or zero if the time is too large for a timestamp.
 fn physical(now: PhysicalMs) -> Timestamp {
-    if now.0 < MAX_CEILING.ms() { Timestamp::from_ms(now.0) } else { Timestamp::ZERO }
+    if now.0 < MAX_CEILING.ms() {
+        Timestamp::from_ms(now.0)
+    } else {
+        Timestamp::ZERO
+    }
 }
 
 fn ahead(ts: Timestamp, ms: u64) -> Timestamp {

@@ -48,7 +48,11 @@ impl PhysicalClock {
     /// with.
     pub fn new(wall_unix_ms: u64, monotonic_ms: u64) -> Self {
         let start = (PhysicalMs::from_unix_ms(wall_unix_ms).0, monotonic_ms);
-        Self { start, last: start, ignoring: false }
+        Self {
+            start,
+            last: start,
+            ignoring: false,
+        }
     }
 
     pub fn read(&mut self, wall_unix_ms: u64, monotonic_ms: u64) -> ClockReading {
@@ -59,11 +63,18 @@ impl PhysicalClock {
         let expected = time_at(self.last, monotonic_ms).max(since_start);
         let jump = wall.saturating_sub(expected);
         let ignored = jump > MAX_JUMP_MS;
-        let now = if ignored { expected } else { wall.max(since_start) };
+        let now = if ignored {
+            expected
+        } else {
+            wall.max(since_start)
+        };
         let ignored_jump_ms = (ignored && !self.ignoring).then_some(jump);
         self.ignoring = ignored;
         self.last = (now, monotonic_ms.max(self.last.1));
-        ClockReading { now: PhysicalMs(now), ignored_jump_ms }
+        ClockReading {
+            now: PhysicalMs(now),
+            ignored_jump_ms,
+        }
     }
 }
 

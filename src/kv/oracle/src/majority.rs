@@ -50,14 +50,22 @@ pub struct ClockComparison {
 
 impl ClockComparison {
     /// Compares the clocks of a cluster that has `nodes` nodes, including those without a sample.
-    pub fn new(own: ClockSample, others: impl IntoIterator<Item = ClockSample>, nodes: usize) -> Self {
+    pub fn new(
+        own: ClockSample,
+        others: impl IntoIterator<Item = ClockSample>,
+        nodes: usize,
+    ) -> Self {
         let mut walls_unix_ms = Vec::with_capacity(nodes);
         let mut steady_ms = 0;
         let mut earliest_ms = u64::MAX;
         for sample in others.into_iter().chain([own]) {
             walls_unix_ms.push(sample.wall_unix_ms);
             earliest_ms = earliest_ms.min(sample.steady_ms);
-            if PhysicalMs::from_unix_ms(sample.wall_unix_ms).0.abs_diff(sample.steady_ms) <= MAX_JUMP_MS {
+            if PhysicalMs::from_unix_ms(sample.wall_unix_ms)
+                .0
+                .abs_diff(sample.steady_ms)
+                <= MAX_JUMP_MS
+            {
                 steady_ms = steady_ms.max(sample.steady_ms);
             }
         }
@@ -99,14 +107,21 @@ impl ClockComparison {
     /// Returns the median of the wall clocks, or `None` if there are other nodes, but none of their clocks is known.
     /// Of two clocks in the middle, chooses the one that is closer to the time in the cluster's timestamps.
     pub fn median_unix_ms(&self, cluster_unix_ms: u64) -> Option<u64> {
-        let middle = [self.clocks() / 2, (self.clocks() - 1) / 2].map(|rank| self.walls_unix_ms[rank]);
-        let median = middle.into_iter().min_by_key(|wall| wall.abs_diff(cluster_unix_ms));
+        let middle =
+            [self.clocks() / 2, (self.clocks() - 1) / 2].map(|rank| self.walls_unix_ms[rank]);
+        let median = middle
+            .into_iter()
+            .min_by_key(|wall| wall.abs_diff(cluster_unix_ms));
         median.filter(|_| self.clocks() > 1 || self.nodes == 1)
     }
 
     /// Returns how far this node's clock is ahead of the [median](Self::median_unix_ms). Negative if it is behind.
     pub fn offset_ms(&self, cluster_unix_ms: u64) -> Option<i64> {
-        Some(self.own_unix_ms.wrapping_sub(self.median_unix_ms(cluster_unix_ms)?).cast_signed())
+        Some(
+            self.own_unix_ms
+                .wrapping_sub(self.median_unix_ms(cluster_unix_ms)?)
+                .cast_signed(),
+        )
     }
 }
 
@@ -118,7 +133,10 @@ mod tests {
     const HOUR_MS: u64 = 3_600_000;
 
     fn at(hour: u64) -> ClockSample {
-        ClockSample { wall_unix_ms: Timestamp::UNIX_OFFSET_MS + hour * HOUR_MS, steady_ms: hour * HOUR_MS }
+        ClockSample {
+            wall_unix_ms: Timestamp::UNIX_OFFSET_MS + hour * HOUR_MS,
+            steady_ms: hour * HOUR_MS,
+        }
     }
 
     fn compare(hours: &[u64], nodes: usize) -> ClockComparison {
@@ -145,22 +163,43 @@ mod tests {
                 expected,
                 "{hours:?} of {nodes}"
             );
-            assert_eq!(comparison.is_conclusive(), is_conclusive, "{hours:?} of {nodes}");
+            assert_eq!(
+                comparison.is_conclusive(),
+                is_conclusive,
+                "{hours:?} of {nodes}"
+            );
         }
     }
 
     #[test]
     fn a_large_jump_counts_only_if_a_clock_that_has_not_jumped_confirms_it() {
-        let jumped = ClockSample { steady_ms: at(12).steady_ms, ..at(18) };
-        let time = |third| ClockComparison::new(jumped, [jumped, third], 3).cautious_time().0 / HOUR_MS;
-        let started_ahead = ClockSample { steady_ms: at(99).steady_ms, ..at(18) };
-        assert_eq!([jumped, started_ahead, at(12), at(18)].map(time), [12, 12, 12, 18]);
+        let jumped = ClockSample {
+            steady_ms: at(12).steady_ms,
+            ..at(18)
+        };
+        let time = |third| {
+            ClockComparison::new(jumped, [jumped, third], 3)
+                .cautious_time()
+                .0
+                / HOUR_MS
+        };
+        let started_ahead = ClockSample {
+            steady_ms: at(99).steady_ms,
+            ..at(18)
+        };
+        assert_eq!(
+            [jumped, started_ahead, at(12), at(18)].map(time),
+            [12, 12, 12, 18]
+        );
     }
 
     #[test]
     fn the_time_of_the_cluster_decides_only_a_tie() {
-        let offset =
-            |hours| compare(hours, 3).offset_ms(at(12).wall_unix_ms).map(|ms| ms / HOUR_MS.cast_signed());
+        let offset = |hours| {
+            compare(hours, 3)
+                .offset_ms(at(12).wall_unix_ms)
+                .map(|ms| ms / HOUR_MS.cast_signed())
+        };
         assert_eq!(offset(&[12]), None);
         assert_eq!(offset(&[12, 6]), Some(0));
         assert_eq!(offset(&[12, 18]), Some(0));

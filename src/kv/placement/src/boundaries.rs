@@ -26,7 +26,11 @@ const MAX_SHARDS_PER_NODE: usize = 2;
 
 /// Compares the number of shards that automatic splits have added with its limit.
 fn compare_with_limit(cluster: &ClusterLoad<'_>, view: &ClusterView) -> std::cmp::Ordering {
-    let added = view.shards.iter().filter(|shard| shard.is_automatic).count();
+    let added = view
+        .shards
+        .iter()
+        .filter(|shard| shard.is_automatic)
+        .count();
     added.cmp(&(MAX_SHARDS_PER_NODE * cluster.staying_nodes))
 }
 
@@ -38,12 +42,21 @@ pub(super) fn load_splits(
 ) -> Vec<PlacementDecision> {
     let nodes = cluster.available().count();
     // The load of both parts is unknown for some seconds after a split.
-    let loaded = view.shards.iter().filter(|shard| shard.is_loaded() || shard.awaits_load());
-    let loaded: usize = loaded.map(|shard| 1 + usize::from(shard.is_splitting)).sum();
+    let loaded = view
+        .shards
+        .iter()
+        .filter(|shard| shard.is_loaded() || shard.awaits_load());
+    let loaded: usize = loaded
+        .map(|shard| 1 + usize::from(shard.is_splitting))
+        .sum();
     let mut shards = shards.to_vec();
     shards.sort_by_key(|shard| (Reverse((shard.busy_percent, shard.reads_per_s)), shard.id));
     let splits = shards.into_iter().filter_map(|shard| {
-        let PlacementShard { busy_percent, reads_per_s, .. } = *shard;
+        let PlacementShard {
+            busy_percent,
+            reads_per_s,
+            ..
+        } = *shard;
         let reason = if busy_percent > MAX_BUSY_PERCENT {
             PlacementReason::ShardLoad { busy_percent }
         } else if reads_per_s > MAX_READS_PER_S && nodes > shard.voters.len() {
@@ -51,26 +64,43 @@ pub(super) fn load_splits(
         } else {
             return None;
         };
-        Some(PlacementDecision { shard: shard.id, action: PlacementAction::Split, reason })
+        Some(PlacementDecision {
+            shard: shard.id,
+            action: PlacementAction::Split,
+            reason,
+        })
     });
     splits.take(nodes.saturating_sub(loaded)).collect()
 }
 
 /// Splits a shard that exceeds the limit of the policy, or that is much larger than a share. A node then has
 /// replicas of several shards, which different nodes can rebuild.
-pub(super) fn size_split(cluster: &ClusterLoad<'_>, shard: &PlacementShard) -> Option<PlacementDecision> {
+pub(super) fn size_split(
+    cluster: &ClusterLoad<'_>,
+    shard: &PlacementShard,
+) -> Option<PlacementDecision> {
     let bytes = shard.bytes;
     let max_bytes = cluster.policy.max_shard_bytes;
     let (percent, reason) = if bytes > max_bytes {
         (50, PlacementReason::ShardSize { bytes, max_bytes })
     } else {
-        let share_bytes = cluster.sizes.exceeded_share(shard).filter(|_| cluster.knows_sizes)?;
+        let share_bytes = cluster
+            .sizes
+            .exceeded_share(shard)
+            .filter(|_| cluster.knows_sizes)?;
         // Both parts get a whole number of shares.
         let shares = (bytes + share_bytes / 2) / share_bytes;
-        (shares / 2 * 100 / shares, PlacementReason::ShardShare { bytes, share_bytes })
+        (
+            shares / 2 * 100 / shares,
+            PlacementReason::ShardShare { bytes, share_bytes },
+        )
     };
     let action = PlacementAction::SplitData { percent };
-    shard.can_split.then_some(PlacementDecision { shard: shard.id, action, reason })
+    shard.can_split.then_some(PlacementDecision {
+        shard: shard.id,
+        action,
+        reason,
+    })
 }
 
 /// Splits off a slice that the next plan can move. Must be called only if no whole shard can move.
@@ -83,40 +113,67 @@ pub(super) fn slice(
         return None;
     }
     let min_bytes = cluster.sizes.min_slice_bytes();
-    let shards = || shards.iter().copied().filter(|shard| shard.can_split && shard.bytes > min_bytes);
+    let shards = || {
+        shards
+            .iter()
+            .copied()
+            .filter(|shard| shard.can_split && shard.bytes > min_bytes)
+    };
     let split = |shard: &PlacementShard, percent, reason| PlacementDecision {
         shard: shard.id,
         action: PlacementAction::SplitData { percent },
         reason,
     };
     // A replica may have to move although no disk has space for all of it.
-    let necessary = shards().filter(|shard| shard.bytes >= 2 * min_bytes).find_map(|shard| {
-        let percent = (min_bytes * 100).div_ceil(shard.bytes);
-        let change = |shard: &PlacementShard| RULES.iter().find_map(|rule| rule(cluster, shard));
-        let change = change(&shard.part(percent)).filter(|_| change(shard).is_none())?;
-        Some(split(shard, percent, change.reason))
-    });
+    let necessary = shards()
+        .filter(|shard| shard.bytes >= 2 * min_bytes)
+        .find_map(|shard| {
+            let percent = (min_bytes * 100).div_ceil(shard.bytes);
+            let change =
+                |shard: &PlacementShard| RULES.iter().find_map(|rule| rule(cluster, shard));
+            let change = change(&shard.part(percent)).filter(|_| change(shard).is_none())?;
+            Some(split(shard, percent, change.reason))
+        });
     let balancing = shards().filter_map(|shard| {
-        let (gap_bytes, _) = replicas::even_out(cluster, &shard.part(min_bytes * 100 / shard.bytes))?;
+        let (gap_bytes, _) =
+            replicas::even_out(cluster, &shard.part(min_bytes * 100 / shard.bytes))?;
         // Aim below half of the gap, because the leader may enlarge the slice to keep related keys together.
         let percent = (gap_bytes * 40 / shard.bytes).clamp(1, 66);
         let (_, change) = replicas::even_out(cluster, &shard.part(percent))?;
         let [left, right] = matching_neighbours(view, shard, &change);
-        let decision = split(shard, if right { 100 - percent } else { percent }, change.reason);
+        let decision = split(
+            shard,
+            if right { 100 - percent } else { percent },
+            change.reason,
+        );
         (gap_bytes >= 2 * min_bytes).then_some(((gap_bytes, left || right, shard.bytes), decision))
     });
-    necessary.or_else(|| balancing.max_by_key(|(rank, _)| *rank).map(|(_, decision)| decision))
+    necessary.or_else(|| {
+        balancing
+            .max_by_key(|(rank, _)| *rank)
+            .map(|(_, decision)| decision)
+    })
 }
 
 /// Returns whether the shard could be merged with its left and its right neighbour after the change.
-fn matching_neighbours(view: &ClusterView, shard: &PlacementShard, change: &ReplicaChange) -> [bool; 2] {
+fn matching_neighbours(
+    view: &ClusterView,
+    shard: &PlacementShard,
+    change: &ReplicaChange,
+) -> [bool; 2] {
     let matches = |other: &PlacementShard| {
         let staying = shard.voters.iter().filter(|id| Some(**id) != change.remove);
-        staying.chain(&change.add).all(|id| other.voters.contains(id))
+        staying
+            .chain(&change.add)
+            .all(|id| other.voters.contains(id))
     };
     [
-        view.shards.iter().any(|left| shard.merge_into == Some(left.id) && matches(left)),
-        view.shards.iter().any(|right| right.merge_into == Some(shard.id) && matches(right)),
+        view.shards
+            .iter()
+            .any(|left| shard.merge_into == Some(left.id) && matches(left)),
+        view.shards
+            .iter()
+            .any(|right| right.merge_into == Some(shard.id) && matches(right)),
     ]
 }
 
@@ -140,22 +197,51 @@ pub(super) fn next_merge<'a>(
     let is_healthy = |shard: &&PlacementShard| {
         shard.diverged.is_empty() && shard.voters.iter().all(|id| cluster.replies(*id))
     };
-    let shards: BTreeMap<_, _> = shards.iter().copied().filter(is_healthy).map(|it| (it.id, it)).collect();
+    let shards: BTreeMap<_, _> = shards
+        .iter()
+        .copied()
+        .filter(is_healthy)
+        .map(|it| (it.id, it))
+        .collect();
     let merges = shards.values().filter_map(|&right| {
-        let left = *shards.get(&right.merge_into?).filter(|left| fit_together(cluster, left, right))?;
+        let left = *shards
+            .get(&right.merge_into?)
+            .filter(|left| fit_together(cluster, left, right))?;
         let weight = |shard| cluster.sizes.weight(shard);
-        let (small, large) = if weight(left) < weight(right) { (left, right) } else { (right, left) };
+        let (small, large) = if weight(left) < weight(right) {
+            (left, right)
+        } else {
+            (right, left)
+        };
         let is_urgent = is_crowded || cluster.sizes.is_tiny(left) || cluster.sizes.is_tiny(right);
-        let copies = large.voters.iter().filter(|id| !small.voters.contains(id)).count() as u64;
+        let copies = large
+            .voters
+            .iter()
+            .filter(|id| !small.voters.contains(id))
+            .count() as u64;
         let alignment = match copies {
             0 => None,
             _ if is_urgent => Some((small, replicas::align(cluster, small, large)?)),
             _ => return None,
         };
         // Other shards can be merged while the load of the last result is measured.
-        let must_wait = copies == 0 && (left.requests_per_s.is_none() || right.requests_per_s.is_none());
-        let rank = (!is_urgent, copies * weight(small), must_wait, left.bytes + right.bytes);
-        Some((rank, Merge { left, right, alignment, is_urgent }))
+        let must_wait =
+            copies == 0 && (left.requests_per_s.is_none() || right.requests_per_s.is_none());
+        let rank = (
+            !is_urgent,
+            copies * weight(small),
+            must_wait,
+            left.bytes + right.bytes,
+        );
+        Some((
+            rank,
+            Merge {
+                left,
+                right,
+                alignment,
+                is_urgent,
+            },
+        ))
     });
     merges.min_by_key(|(rank, _)| *rank).map(|(_, merge)| merge)
 }

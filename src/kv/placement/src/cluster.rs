@@ -5,7 +5,9 @@ use std::collections::BTreeMap;
 use super::disk::{self, FULL_PERCENT};
 use super::proximity::OracleProximity;
 use super::sizes::SizeLimits;
-use super::{ClusterView, OperatorState, PlacementNode, PlacementPolicy, PlacementReason, PlacementShard};
+use super::{
+    ClusterView, OperatorState, PlacementNode, PlacementPolicy, PlacementReason, PlacementShard,
+};
 use kvorum_types::NodeId;
 
 /// A node and its load. Planned changes count as if they were already complete.
@@ -81,7 +83,11 @@ impl<'a> ClusterLoad<'a> {
             )
         };
         let mut nodes: BTreeMap<NodeId, NodeLoad<'a>> = view.nodes.iter().map(load).collect();
-        let staying_nodes = view.nodes.iter().filter(|node| why_replace(node, policy).is_none()).count();
+        let staying_nodes = view
+            .nodes
+            .iter()
+            .filter(|node| why_replace(node, policy).is_none())
+            .count();
         let sizes = SizeLimits::new(view, policy, staying_nodes);
         for shard in &view.shards {
             for id in shard.voters.iter().chain(&shard.learners) {
@@ -97,7 +103,14 @@ impl<'a> ClusterLoad<'a> {
             .shards
             .iter()
             .all(|shard| shard.is_stalled || (shard.leader.is_some() && !shard.is_splitting));
-        Self { nodes, policy, proximity: OracleProximity::new(view), sizes, staying_nodes, knows_sizes }
+        Self {
+            nodes,
+            policy,
+            proximity: OracleProximity::new(view),
+            sizes,
+            staying_nodes,
+            knows_sizes,
+        }
     }
 
     /// Returns the number of replicas that each shard should have. At least 1, even if the policy is invalid.
@@ -123,7 +136,9 @@ impl<'a> ClusterLoad<'a> {
     /// Returns whether the node replies. A node whose data is marked as lost may still reply, and even lead
     /// shards.
     pub(super) fn replies(&self, id: NodeId) -> bool {
-        self.nodes.get(&id).is_some_and(|load| load.node.down_ms.is_none())
+        self.nodes
+            .get(&id)
+            .is_some_and(|load| load.node.down_ms.is_none())
     }
 
     /// Returns whether the node replies and is not lost.
@@ -138,7 +153,10 @@ impl<'a> ClusterLoad<'a> {
 
     /// Returns the nodes that can receive replicas and leaderships.
     pub(super) fn available(&self) -> impl Iterator<Item = NodeId> {
-        self.nodes.values().filter(|load| load.is_available()).map(|load| load.node.id)
+        self.nodes
+            .values()
+            .filter(|load| load.is_available())
+            .map(|load| load.node.id)
     }
 
     pub(super) fn state(&self, id: NodeId) -> Option<OperatorState> {
@@ -159,11 +177,12 @@ impl<'a> ClusterLoad<'a> {
 
     /// Returns the weight of a node that could become a voter of the shard, without its learner.
     pub(super) fn other_weight(&self, id: NodeId, shard: &PlacementShard) -> u64 {
-        self.weight(id).saturating_sub(if shard.learners.contains(&id) {
-            self.sizes.weight(shard)
-        } else {
-            0
-        })
+        self.weight(id)
+            .saturating_sub(if shard.learners.contains(&id) {
+                self.sizes.weight(shard)
+            } else {
+                0
+            })
     }
 
     pub(super) fn loaded_replicas(&self, id: NodeId) -> usize {
@@ -173,7 +192,10 @@ impl<'a> ClusterLoad<'a> {
     /// Returns whether an optional move can add a replica of the shard to the node.
     pub(super) fn accepts(&self, id: NodeId, shard: &PlacementShard) -> bool {
         shard.failed.is_none_or(|failed| failed.add != Some(id))
-            && self.nodes.get(&id).is_some_and(|load| load.can_receive(shard, disk::BALANCE_PERCENT))
+            && self
+                .nodes
+                .get(&id)
+                .is_some_and(|load| load.can_receive(shard, disk::BALANCE_PERCENT))
     }
 
     pub(super) fn replicas(&self, id: NodeId) -> usize {
@@ -196,15 +218,25 @@ impl<'a> ClusterLoad<'a> {
 
     /// Returns how full the node's disk is, as a percentage of its capacity.
     pub(super) fn disk_percent(&self, id: NodeId) -> u64 {
-        self.nodes.get(&id).map_or(0, |load| disk::percent(load.node, load.store_bytes))
+        self.nodes
+            .get(&id)
+            .map_or(0, |load| disk::percent(load.node, load.store_bytes))
     }
 
     /// Returns whether `from` would still be at least as full as `to` after the move, counting only shard data.
     pub(super) fn stays_fuller(&self, from: NodeId, to: NodeId, shard: &PlacementShard) -> bool {
-        let (Some(from), Some(to)) = (self.nodes.get(&from), self.nodes.get(&to)) else { return false };
-        let added_bytes = if shard.learners.contains(&to.node.id) { 0 } else { shard.replica_bytes() };
-        disk::percent(from.node, from.shard_bytes.saturating_sub(shard.replica_bytes()))
-            >= disk::percent(to.node, to.shard_bytes + added_bytes)
+        let (Some(from), Some(to)) = (self.nodes.get(&from), self.nodes.get(&to)) else {
+            return false;
+        };
+        let added_bytes = if shard.learners.contains(&to.node.id) {
+            0
+        } else {
+            shard.replica_bytes()
+        };
+        disk::percent(
+            from.node,
+            from.shard_bytes.saturating_sub(shard.replica_bytes()),
+        ) >= disk::percent(to.node, to.shard_bytes + added_bytes)
     }
 
     /// Returns a voter of the shard, other than `id` and `leaving`, that is in the same zone as `id`.
@@ -215,15 +247,27 @@ impl<'a> ClusterLoad<'a> {
         leaving: Option<NodeId>,
     ) -> Option<NodeId> {
         let node = self.nodes.get(&id)?;
-        let others = shard.voters.iter().filter(|voter| **voter != id && Some(**voter) != leaving);
+        let others = shard
+            .voters
+            .iter()
+            .filter(|voter| **voter != id && Some(**voter) != leaving);
         let mut others = others.filter_map(|voter| self.nodes.get(voter));
-        others.find(|other| other.is_in_same_zone(node)).map(|other| other.node.id)
+        others
+            .find(|other| other.is_in_same_zone(node))
+            .map(|other| other.node.id)
     }
 
     /// Returns the nodes that keep their replica of the shard, or that could receive a new one.
     pub(super) fn usable_nodes(&self, shard: &PlacementShard) -> impl Iterator<Item = NodeId> {
-        let staying = shard.voters.iter().copied().filter(|id| self.why_replace(*id).is_none());
-        let others = self.nodes.values().filter(|load| load.can_receive(shard, FULL_PERCENT));
+        let staying = shard
+            .voters
+            .iter()
+            .copied()
+            .filter(|id| self.why_replace(*id).is_none());
+        let others = self
+            .nodes
+            .values()
+            .filter(|load| load.can_receive(shard, FULL_PERCENT));
         staying.chain(others.map(|load| load.node.id))
     }
 
@@ -235,7 +279,11 @@ impl<'a> ClusterLoad<'a> {
     /// 2. The zone of the node has no other replica of the shard.
     /// 3. The node is the learner of an interrupted change, so it already has some of the data.
     /// 4. The node has the least data.
-    pub(super) fn best_candidate(&self, shard: &PlacementShard, leaving: Option<NodeId>) -> Option<NodeId> {
+    pub(super) fn best_candidate(
+        &self,
+        shard: &PlacementShard,
+        leaving: Option<NodeId>,
+    ) -> Option<NodeId> {
         self.best_candidate_below(FULL_PERCENT, shard, leaving)
     }
 
@@ -249,11 +297,22 @@ impl<'a> ClusterLoad<'a> {
     ) -> Option<NodeId> {
         let is_candidate = |load: &&NodeLoad<'_>| load.can_receive(shard, max_percent);
         let best = self.nodes.values().filter(is_candidate).min_by_key(|load| {
-            let shares_zone = self.voter_in_same_zone(load.node.id, shard, leaving).is_some();
+            let shares_zone = self
+                .voter_in_same_zone(load.node.id, shard, leaving)
+                .is_some();
             let is_learner = shard.learners.contains(&load.node.id);
             let weight = self.other_weight(load.node.id, shard);
-            let has_failed = shard.failed.is_some_and(|failed| failed.add == Some(load.node.id));
-            (has_failed, shares_zone, !is_learner, weight, load.store_bytes, load.node.id)
+            let has_failed = shard
+                .failed
+                .is_some_and(|failed| failed.add == Some(load.node.id));
+            (
+                has_failed,
+                shares_zone,
+                !is_learner,
+                weight,
+                load.store_bytes,
+                load.node.id,
+            )
         });
         best.map(|load| load.node.id)
     }
@@ -261,10 +320,19 @@ impl<'a> ClusterLoad<'a> {
     /// Returns the best new leader for the shard. Voters on active nodes come first. Among them, the node
     /// that leads the fewest shards is chosen.
     pub(super) fn best_leader(&self, shard: &PlacementShard) -> Option<NodeId> {
-        let others = shard.voters.iter().copied().filter(|id| shard.leader != Some(*id));
-        others
-            .filter(|id| self.is_alive(*id))
-            .min_by_key(|id| (shard.diverged.contains(id), !self.is_available(*id), self.leaders(*id), *id))
+        let others = shard
+            .voters
+            .iter()
+            .copied()
+            .filter(|id| shard.leader != Some(*id));
+        others.filter(|id| self.is_alive(*id)).min_by_key(|id| {
+            (
+                shard.diverged.contains(id),
+                !self.is_available(*id),
+                self.leaders(*id),
+                *id,
+            )
+        })
     }
 
     /// Updates the loads after a change of replicas was planned.
@@ -283,7 +351,9 @@ impl<'a> ClusterLoad<'a> {
         if let Some(load) = remove.and_then(|id| self.nodes.get_mut(&id)) {
             load.replicas = load.replicas.saturating_sub(1);
             load.weight = load.weight.saturating_sub(self.sizes.weight(shard));
-            load.loaded_replicas = load.loaded_replicas.saturating_sub(usize::from(shard.is_loaded()));
+            load.loaded_replicas = load
+                .loaded_replicas
+                .saturating_sub(usize::from(shard.is_loaded()));
             load.shard_bytes = load.shard_bytes.saturating_sub(shard.replica_bytes());
             load.store_bytes = load.store_bytes.saturating_sub(shard.replica_bytes());
         }
@@ -300,14 +370,19 @@ impl<'a> ClusterLoad<'a> {
     }
 }
 
-pub(super) fn why_replace(node: &PlacementNode, policy: &PlacementPolicy) -> Option<PlacementReason> {
+pub(super) fn why_replace(
+    node: &PlacementNode,
+    policy: &PlacementPolicy,
+) -> Option<PlacementReason> {
     let id = node.id;
     match (node.state, node.down_ms) {
         (OperatorState::Lost, _) => Some(PlacementReason::NodeLost { node: id }),
         (_, Some(down_ms)) if down_ms > policy.grace_ms => {
             Some(PlacementReason::NodeDown { node: id, down_ms })
         }
-        (OperatorState::Decommissioning, _) => Some(PlacementReason::NodeDecommissioning { node: id }),
+        (OperatorState::Decommissioning, _) => {
+            Some(PlacementReason::NodeDecommissioning { node: id })
+        }
         (OperatorState::Active | OperatorState::Draining, _) => None,
     }
 }

@@ -50,19 +50,31 @@ pub enum PlacementAction {
 impl fmt::Display for PlacementAction {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::ChangeReplicas { add: Some(add), remove: Some(remove) } => {
+            Self::ChangeReplicas {
+                add: Some(add),
+                remove: Some(remove),
+            } => {
                 write!(f, "move a replica from node {remove} to node {add}")
             }
-            Self::ChangeReplicas { add: Some(add), remove: None } => write!(f, "add a replica on node {add}"),
-            Self::ChangeReplicas { add: None, remove: Some(remove) } => {
+            Self::ChangeReplicas {
+                add: Some(add),
+                remove: None,
+            } => write!(f, "add a replica on node {add}"),
+            Self::ChangeReplicas {
+                add: None,
+                remove: Some(remove),
+            } => {
                 write!(f, "remove the replica on node {remove}")
             }
-            Self::ChangeReplicas { add: None, remove: None } => {
-                f.write_str("complete the interrupted change of replicas")
-            }
+            Self::ChangeReplicas {
+                add: None,
+                remove: None,
+            } => f.write_str("complete the interrupted change of replicas"),
             Self::TransferLeader { to } => write!(f, "transfer the leadership to node {to}"),
             Self::Split | Self::SplitData { percent: 50 } => f.write_str("split the shard in two"),
-            Self::SplitData { percent } => write!(f, "split the shard after {percent} % of its data"),
+            Self::SplitData { percent } => {
+                write!(f, "split the shard after {percent} % of its data")
+            }
             Self::Merge { into } => write!(f, "merge the shard into shard {into}"),
         }
     }
@@ -73,7 +85,10 @@ impl fmt::Display for PlacementAction {
 /// Before a leader's replica can be removed, another node must become the leader. The transfer has the same
 /// reason as the removal.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, derive_more::Display)]
-#[expect(missing_docs, reason = "the names and the printed sentences describe the fields")]
+#[expect(
+    missing_docs,
+    reason = "the names and the printed sentences describe the fields"
+)]
 pub enum PlacementReason {
     /// A change of replicas was interrupted, and continues.
     #[display("an earlier change of the replicas was interrupted")]
@@ -111,20 +126,42 @@ pub enum PlacementReason {
     DiskAlmostFull { node: NodeId, percent: u64 },
     /// A node has at least two replicas more than another one.
     #[display("node {from} has {from_replicas} replicas, but node {to} has {to_replicas}")]
-    UnevenReplicas { from: NodeId, from_replicas: usize, to: NodeId, to_replicas: usize },
+    UnevenReplicas {
+        from: NodeId,
+        from_replicas: usize,
+        to: NodeId,
+        to_replicas: usize,
+    },
     /// A node stores much more than another one.
     #[display("node {from} stores {} MiB, but node {to} stores {} MiB", from_bytes >> 20, to_bytes >> 20)]
-    UnevenData { from: NodeId, from_bytes: u64, to: NodeId, to_bytes: u64 },
-    #[display("node {leader} leads several busy shards, but node {to} has no replica of any busy shard")]
+    UnevenData {
+        from: NodeId,
+        from_bytes: u64,
+        to: NodeId,
+        to_bytes: u64,
+    },
+    #[display(
+        "node {leader} leads several busy shards, but node {to} has no replica of any busy shard"
+    )]
     IdleNode { leader: NodeId, to: NodeId },
     /// A node leads many more shards than another one.
     #[display("node {from} leads {from_leaders} shards, but node {to} leads {to_leaders}")]
-    UnevenLeaders { from: NodeId, from_leaders: usize, to: NodeId, to_leaders: usize },
+    UnevenLeaders {
+        from: NodeId,
+        from_leaders: usize,
+        to: NodeId,
+        to_leaders: usize,
+    },
     /// The leaders on one node receive many more requests than those on another node.
     #[display(
         "the leaders on node {from} receive {from_per_s} requests/s, but those on node {to} receive {to_per_s}"
     )]
-    UnevenLoad { from: NodeId, from_per_s: u64, to: NodeId, to_per_s: u64 },
+    UnevenLoad {
+        from: NodeId,
+        from_per_s: u64,
+        to: NodeId,
+        to_per_s: u64,
+    },
     /// The shard is larger than the policy allows.
     #[display("its size is {} MiB, but the limit is {} MiB", bytes.div_ceil(1 << 20), max_bytes >> 20)]
     ShardSize { bytes: u64, max_bytes: u64 },

@@ -10,12 +10,22 @@ use kvorum_types::{Error, NodeId, Result};
 /// # Errors
 ///
 /// `Invalid` if there are not enough other nodes, or if the node is not registered.
-pub fn check_decommission(view: &ClusterView, policy: &PlacementPolicy, node: NodeId) -> Result<()> {
+pub fn check_decommission(
+    view: &ClusterView,
+    policy: &PlacementPolicy,
+    node: NodeId,
+) -> Result<()> {
     let cluster = ClusterLoad::new(view, policy);
     if cluster.state(node).is_none() {
-        return Err(Error::invalid(format!("node {node} is not registered in the cluster: check the id")));
+        return Err(Error::invalid(format!(
+            "node {node} is not registered in the cluster: check the id"
+        )));
     }
-    for shard in view.shards.iter().filter(|shard| shard.voters.contains(&node)) {
+    for shard in view
+        .shards
+        .iter()
+        .filter(|shard| shard.voters.contains(&node))
+    {
         let remaining = cluster.usable_nodes(shard).filter(|id| *id != node).count();
         let needed = cluster.needed_replicas(shard);
         if remaining < needed {

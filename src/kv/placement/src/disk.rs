@@ -27,13 +27,19 @@ const INSTALL_BYTES: u64 = 128 << 20;
 
 /// Returns the space that a node needs to receive a replica.
 fn needed_bytes(node: &PlacementNode, shard: &PlacementShard) -> u64 {
-    let log_bytes = node.capacity_bytes.map_or(LOG_BYTES, |capacity| LOG_BYTES.min(capacity / 10));
-    shard.replica_bytes().saturating_add(shard.replica_bytes().min(INSTALL_BYTES) + log_bytes)
+    let log_bytes = node
+        .capacity_bytes
+        .map_or(LOG_BYTES, |capacity| LOG_BYTES.min(capacity / 10));
+    shard
+        .replica_bytes()
+        .saturating_add(shard.replica_bytes().min(INSTALL_BYTES) + log_bytes)
 }
 
 /// Returns `bytes` as a percentage of the node's capacity, rounded up. 0 if the capacity is unknown.
 pub(super) fn percent(node: &PlacementNode, bytes: u64) -> u64 {
-    node.capacity_bytes.map_or(0, |capacity| bytes.saturating_mul(100).div_ceil(capacity.max(1)))
+    node.capacity_bytes.map_or(0, |capacity| {
+        bytes.saturating_mul(100).div_ceil(capacity.max(1))
+    })
 }
 
 /// Returns how full a node with `store_bytes` of data would be while it receives a replica, as a percentage.
@@ -70,17 +76,35 @@ pub(super) fn space_obstacle(node: &PlacementNode, shard: &PlacementShard) -> Op
 }
 
 /// Returns why a replica on `node` would fit nowhere if this node started again without data.
-pub fn rebuild_obstacle(view: &super::view::ClusterView, node: kvorum_types::NodeId) -> Option<String> {
-    let mut emptied = PlacementNode { store_bytes: 0, ..view.nodes.iter().find(|it| it.id == node)?.clone() };
-    let mut others: Vec<_> = view.nodes.iter().filter(|other| other.accepts_replicas()).cloned().collect();
-    let mut shards: Vec<_> = view.shards.iter().filter(|shard| shard.voters.contains(&node)).collect();
+pub fn rebuild_obstacle(
+    view: &super::view::ClusterView,
+    node: kvorum_types::NodeId,
+) -> Option<String> {
+    let mut emptied = PlacementNode {
+        store_bytes: 0,
+        ..view.nodes.iter().find(|it| it.id == node)?.clone()
+    };
+    let mut others: Vec<_> = view
+        .nodes
+        .iter()
+        .filter(|other| other.accepts_replicas())
+        .cloned()
+        .collect();
+    let mut shards: Vec<_> = view
+        .shards
+        .iter()
+        .filter(|shard| shard.voters.contains(&node))
+        .collect();
     // In the worst order, the largest replica arrives last.
     shards.sort_by_key(|shard| shard.replica_bytes());
     for shard in shards {
         let fits = |other: &&mut PlacementNode| {
             !shard.voters.contains(&other.id) && space_obstacle(other, shard).is_none()
         };
-        match (space_obstacle(&emptied, shard), others.iter_mut().find(fits)) {
+        match (
+            space_obstacle(&emptied, shard),
+            others.iter_mut().find(fits),
+        ) {
             (None, _) => emptied.store_bytes += shard.replica_bytes(),
             (Some(_), Some(other)) => other.store_bytes += shard.replica_bytes(),
             (Some(obstacle), None) => {

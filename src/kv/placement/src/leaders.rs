@@ -41,21 +41,36 @@ pub(super) fn balance<'a>(
     }
     let mut transfers = Transfers::new();
     for shard in shards {
-        let Some(leader) = shard.leader.filter(|leader| cluster.is_available(*leader)) else { continue };
+        let Some(leader) = shard.leader.filter(|leader| cluster.is_available(*leader)) else {
+            continue;
+        };
         for voter in successors(cluster, shard) {
-            transfers.entry(leader).or_default().entry(voter).or_insert(shard);
+            transfers
+                .entry(leader)
+                .or_default()
+                .entry(voter)
+                .or_insert(shard);
         }
     }
-    let chains = nodes.iter().filter_map(|from| shortest_chain(cluster, &transfers, *from, difference));
+    let chains = nodes
+        .iter()
+        .filter_map(|from| shortest_chain(cluster, &transfers, *from, difference));
     chains.min_by_key(|chain| chain.transfers.len())
 }
 
 /// Returns the nodes that can take over the leadership of a shard.
 fn successors(cluster: &ClusterLoad<'_>, shard: &PlacementShard) -> impl Iterator<Item = NodeId> {
     let can_lead = |id: &NodeId| {
-        cluster.is_available(*id) && !shard.diverged.contains(id) && cluster.proximity.allows(shard, *id)
+        cluster.is_available(*id)
+            && !shard.diverged.contains(id)
+            && cluster.proximity.allows(shard, *id)
     };
-    shard.voters.iter().copied().filter(|id| shard.leader != Some(*id)).filter(can_lead)
+    shard
+        .voters
+        .iter()
+        .copied()
+        .filter(|id| shard.leader != Some(*id))
+        .filter(can_lead)
 }
 
 /// Returns a new leader near the timestamp oracle, if the shard's leader is far from it.
@@ -67,7 +82,13 @@ pub(super) fn near_oracle(
     let round_trip_ms = cluster.proximity.long_round_trip_ms(node)?;
     let near = successors(cluster, shard).filter(|id| cluster.proximity.is_near(*id));
     let to = near.min_by_key(|id| (cluster.leaders(*id), *id))?;
-    Some((to, PlacementReason::FarFromOracle { node, round_trip_ms }))
+    Some((
+        to,
+        PlacementReason::FarFromOracle {
+            node,
+            round_trip_ms,
+        },
+    ))
 }
 
 /// Returns transfers that move requests from the busiest node to another one, or `None` if no transfer would
@@ -95,7 +116,10 @@ pub(super) fn balance_load<'a>(
     let rate = |shard: &PlacementShard| shard.requests_per_s.unwrap_or(0);
     let chain_to = |to: NodeId, to_per_s: u64| {
         let possible = |leader, next| {
-            let led = movable.iter().copied().filter(move |shard| shard.leader == Some(leader));
+            let led = movable
+                .iter()
+                .copied()
+                .filter(move |shard| shard.leader == Some(leader));
             led.filter(move |shard| successors(cluster, shard).any(|id| id == next))
         };
         let exchanged = if cluster.leaders(from) > cluster.leaders(to) {
@@ -105,17 +129,30 @@ pub(super) fn balance_load<'a>(
         };
         // Ideally, half of the gap moves. Require that the gap shrinks at least by half.
         let gap = from_per_s - to_per_s;
-        let gap_after = |shard| gap.abs_diff(2 * rate(shard).saturating_sub(exchanged.map_or(0, rate)));
+        let gap_after =
+            |shard| gap.abs_diff(2 * rate(shard).saturating_sub(exchanged.map_or(0, rate)));
         let busy = possible(from, to).min_by_key(|shard| gap_after(shard))?;
-        let transfers = [(busy, to)].into_iter().chain(exchanged.map(|shard| (shard, from))).collect();
-        let reason = PlacementReason::UnevenLoad { from, from_per_s, to, to_per_s };
+        let transfers = [(busy, to)]
+            .into_iter()
+            .chain(exchanged.map(|shard| (shard, from)))
+            .collect();
+        let reason = PlacementReason::UnevenLoad {
+            from,
+            from_per_s,
+            to,
+            to_per_s,
+        };
         (gap_after(busy) <= gap / 2).then_some(LeaderChain { transfers, reason })
     };
     let is_much_lower = |load: u64| from_per_s - load >= MIN_LOAD_GAP_PER_S.max(from_per_s / 3);
-    let mut targets: Vec<(NodeId, u64)> =
-        loads.into_iter().filter(|(_, load)| is_much_lower(*load)).collect();
+    let mut targets: Vec<(NodeId, u64)> = loads
+        .into_iter()
+        .filter(|(_, load)| is_much_lower(*load))
+        .collect();
     targets.sort_by_key(|(id, load)| (*load, *id));
-    targets.into_iter().find_map(|(to, to_per_s)| chain_to(to, to_per_s))
+    targets
+        .into_iter()
+        .find_map(|(to, to_per_s)| chain_to(to, to_per_s))
 }
 
 /// Returns how many more shards a node must lead than another one before a leadership is transferred.
@@ -151,8 +188,15 @@ fn shortest_chain<'a>(
         if let Some(to) = targets.min_by_key(|to| (cluster.leaders(*to), *to)) {
             let from_leaders = cluster.leaders(from);
             let to_leaders = cluster.leaders(to);
-            let reason = PlacementReason::UnevenLeaders { from, from_leaders, to, to_leaders };
-            return chains.remove(&to).map(|transfers| LeaderChain { transfers, reason });
+            let reason = PlacementReason::UnevenLeaders {
+                from,
+                from_leaders,
+                to,
+                to_leaders,
+            };
+            return chains
+                .remove(&to)
+                .map(|transfers| LeaderChain { transfers, reason });
         }
         ends = next;
     }

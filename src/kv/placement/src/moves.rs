@@ -22,12 +22,20 @@ pub struct PlannedMove {
 }
 
 /// Returns whether the last move of a shard has begun, and has been neither completed nor given up.
-pub fn is_move_unfinished(view: &ClusterView, policy: &PlacementPolicy, shard: &PlacementShard) -> bool {
-    let Some(PlannedMove { add, .. }) = shard.last_move else { return false };
+pub fn is_move_unfinished(
+    view: &ClusterView,
+    policy: &PlacementPolicy,
+    shard: &PlacementShard,
+) -> bool {
+    let Some(PlannedMove { add, .. }) = shard.last_move else {
+        return false;
+    };
     if shard.is_joint {
         return true;
     }
-    let Some(receiver) = view.nodes.iter().find(|node| node.id == add) else { return false };
+    let Some(receiver) = view.nodes.iter().find(|node| node.id == add) else {
+        return false;
+    };
     let wait_ms = MIN_WAIT_MS + WAIT_MS_PER_MIB * (shard.replica_bytes() >> 20);
     shard.learners.contains(&add)
         && shard.failed.is_none_or(|failed| failed.add != Some(add))
@@ -36,11 +44,18 @@ pub fn is_move_unfinished(view: &ClusterView, policy: &PlacementPolicy, shard: &
 }
 
 /// Returns the rest of an unfinished move, or `None` while its receiver is down.
-pub(super) fn continuation(cluster: &ClusterLoad<'_>, shard: &PlacementShard) -> Option<ReplicaChange> {
+pub(super) fn continuation(
+    cluster: &ClusterLoad<'_>,
+    shard: &PlacementShard,
+) -> Option<ReplicaChange> {
     let PlannedMove { add, remove } = shard.last_move?;
     let reason = PlacementReason::InterruptedChange;
     if shard.is_joint {
-        return Some(ReplicaChange { add: None, remove: None, reason });
+        return Some(ReplicaChange {
+            add: None,
+            remove: None,
+            reason,
+        });
     }
     if !cluster.is_alive(add) {
         return None;
@@ -52,5 +67,9 @@ pub(super) fn continuation(cluster: &ClusterLoad<'_>, shard: &PlacementShard) ->
     {
         return Some(repair);
     }
-    Some(ReplicaChange { add: Some(add), remove: remove.filter(|node| shard.voters.contains(node)), reason })
+    Some(ReplicaChange {
+        add: Some(add),
+        remove: remove.filter(|node| shard.voters.contains(node)),
+        reason,
+    })
 }

@@ -8,8 +8,8 @@ use super::leaders;
 use super::moves::{continuation, is_move_unfinished};
 use super::replicas::{RULES, ReplicaChange, even_out, share_load};
 use super::{
-    ClusterView, OperatorState, PlacementAction, PlacementDecision, PlacementPolicy, PlacementReason,
-    PlacementShard,
+    ClusterView, OperatorState, PlacementAction, PlacementDecision, PlacementPolicy,
+    PlacementReason, PlacementShard,
 };
 use kvorum_types::limits::MAX_SHARDS;
 use kvorum_types::{NodeId, ShardId};
@@ -35,7 +35,10 @@ pub fn plan(view: &ClusterView, policy: &PlacementPolicy) -> Vec<PlacementDecisi
     let is_active = policy.max_moves > 0;
     let merge = boundaries::next_merge(&planner.cluster, view, &planner.stable_shards())
         .filter(|_| is_active && planner.cluster.knows_sizes);
-    if let Some(merge) = merge.as_ref().filter(|merge| merge.is_urgent && planner.is_idle(view)) {
+    if let Some(merge) = merge
+        .as_ref()
+        .filter(|merge| merge.is_urgent && planner.is_idle(view))
+    {
         planner.merge(merge);
         return planner.decisions;
     }
@@ -58,7 +61,10 @@ pub fn plan(view: &ClusterView, policy: &PlacementPolicy) -> Vec<PlacementDecisi
 /// Like [`plan`], for an operator who wants to balance the cluster now. Moves replicas and leaders even if
 /// automatic changes are paused, or if the driver has just started. Doesn't split or merge shards.
 pub fn plan_rebalance(view: &ClusterView, policy: &PlacementPolicy) -> Vec<PlacementDecision> {
-    let policy = PlacementPolicy { max_moves: policy.max_moves.max(1), ..*policy };
+    let policy = PlacementPolicy {
+        max_moves: policy.max_moves.max(1),
+        ..*policy
+    };
     let mut planner = Planner::new(view, &policy);
     planner.change_replicas();
     planner.balance_replicas();
@@ -86,7 +92,13 @@ struct Planner<'a> {
 impl<'a> Planner<'a> {
     fn new(view: &'a ClusterView, policy: &'a PlacementPolicy) -> Self {
         let cluster = ClusterLoad::new(view, policy);
-        let alive = |shard: &PlacementShard| shard.voters.iter().filter(|id| cluster.is_alive(**id)).count();
+        let alive = |shard: &PlacementShard| {
+            shard
+                .voters
+                .iter()
+                .filter(|id| cluster.is_alive(**id))
+                .count()
+        };
         // In joint consensus, the leader needs a majority of the old voters and a majority of the new voters.
         // Together, these can be fewer nodes than a majority of all voters. So don't require a majority of
         // all voters here.
@@ -97,12 +109,24 @@ impl<'a> Planner<'a> {
                 && (shard.is_joint || alive(shard) >= majority(shard.voters.len()))
         };
         let mut shards: Vec<&PlacementShard> = view.shards.iter().filter(can_change).collect();
-        shards.sort_by_key(|shard| (alive(shard).saturating_sub(majority(shard.voters.len())), shard.id));
-        let moving = view.shards.iter().filter(|shard| is_move_unfinished(view, policy, shard));
+        shards.sort_by_key(|shard| {
+            (
+                alive(shard).saturating_sub(majority(shard.voters.len())),
+                shard.id,
+            )
+        });
+        let moving = view
+            .shards
+            .iter()
+            .filter(|shard| is_move_unfinished(view, policy, shard));
         Self {
             shards,
             moving: moving.map(|shard| shard.id).collect(),
-            changes: view.shards.iter().filter(|shard| shard.is_changing && !shard.is_splitting).count(),
+            changes: view
+                .shards
+                .iter()
+                .filter(|shard| shard.is_changing && !shard.is_splitting)
+                .count(),
             max_changes: policy.max_moves as usize,
             transfers: 0,
             decisions: Vec::new(),
@@ -111,8 +135,10 @@ impl<'a> Planner<'a> {
     }
 
     fn change_replicas(&mut self) {
-        let (interrupted, others): (Vec<&PlacementShard>, Vec<_>) =
-            self.shards.iter().partition(|shard| self.moving.contains(&shard.id));
+        let (interrupted, others): (Vec<&PlacementShard>, Vec<_>) = self
+            .shards
+            .iter()
+            .partition(|shard| self.moving.contains(&shard.id));
         for shard in interrupted {
             // Pausing the driver doesn't stop the moves that have begun.
             if self.changes < self.max_changes.max(1)
@@ -127,7 +153,8 @@ impl<'a> Planner<'a> {
                 if self.changes >= self.max_changes {
                     return;
                 }
-                let change = rule(&self.cluster, shard).filter(|change| self.is_possible(shard, change));
+                let change =
+                    rule(&self.cluster, shard).filter(|change| self.is_possible(shard, change));
                 if let Some(change) = change {
                     self.change(shard, &change);
                 }
@@ -141,11 +168,21 @@ impl<'a> Planner<'a> {
         let mut splits = boundaries::load_splits(&self.cluster, view, &shards);
         shards.retain(|shard| splits.iter().all(|split| split.shard != shard.id));
         shards.sort_by_key(|shard| (Reverse(shard.bytes), shard.id));
-        splits.extend(shards.iter().filter_map(|shard| boundaries::size_split(&self.cluster, shard)));
-        let running = view.shards.iter().filter(|shard| shard.is_splitting).count();
+        splits.extend(
+            shards
+                .iter()
+                .filter_map(|shard| boundaries::size_split(&self.cluster, shard)),
+        );
+        let running = view
+            .shards
+            .iter()
+            .filter(|shard| shard.is_splitting)
+            .count();
         let allowed = match self.max_changes {
             0 => 0,
-            _ => MAX_SPLITS.min(MAX_SHARDS.saturating_sub(view.shards.len())).saturating_sub(running),
+            _ => MAX_SPLITS
+                .min(MAX_SHARDS.saturating_sub(view.shards.len()))
+                .saturating_sub(running),
         };
         splits.truncate(allowed);
         self.cluster.knows_sizes &= splits.is_empty();
@@ -156,20 +193,31 @@ impl<'a> Planner<'a> {
     fn split_slice(&mut self, view: &ClusterView) {
         let running = view.shards.iter().filter(|shard| !shard.is_stalled).count();
         if self.is_idle(view) && self.shards.len() == running && view.shards.len() < MAX_SHARDS {
-            self.decisions.extend(boundaries::slice(&self.cluster, view, &self.stable_shards()));
+            self.decisions.extend(boundaries::slice(
+                &self.cluster,
+                view,
+                &self.stable_shards(),
+            ));
         }
     }
 
     /// Plans the next step of a merge, as soon as the load of both shards is known.
     fn merge(&mut self, merge: &Merge<'_>) {
-        let Merge { left, right, alignment, .. } = *merge;
+        let Merge {
+            left,
+            right,
+            alignment,
+            ..
+        } = *merge;
         if left.requests_per_s.is_none() || right.requests_per_s.is_none() {
             return;
         }
         if let Some((shard, change)) = alignment {
             self.change(shard, &change);
         } else {
-            let reason = PlacementReason::UnneededBoundary { bytes: left.bytes + right.bytes };
+            let reason = PlacementReason::UnneededBoundary {
+                bytes: left.bytes + right.bytes,
+            };
             self.decide(right.id, PlacementAction::Merge { into: left.id }, reason);
         }
     }
@@ -182,7 +230,9 @@ impl<'a> Planner<'a> {
         let mut loaded = self.stable_shards();
         loaded.retain(|shard| shard.is_loaded());
         loaded.sort_by_key(|shard| shard.bytes);
-        let next = loaded.iter().find_map(|shard| Some((*shard, share_load(&self.cluster, shard, &loaded)?)));
+        let next = loaded
+            .iter()
+            .find_map(|shard| Some((*shard, share_load(&self.cluster, shard, &loaded)?)));
         if let Some((shard, change)) = next {
             self.change(shard, &change);
         }
@@ -196,18 +246,33 @@ impl<'a> Planner<'a> {
         }
         while self.changes < self.max_changes {
             let cluster = &self.cluster;
-            let least = cluster.available().map(|id| cluster.weight(id)).min().unwrap_or(0);
+            let least = cluster
+                .available()
+                .map(|id| cluster.weight(id))
+                .min()
+                .unwrap_or(0);
             let shards = self.shards.iter().filter(|shard| {
-                let mut gaps = shard.voters.iter().map(|id| cluster.weight(*id).saturating_sub(least));
+                let mut gaps = shard
+                    .voters
+                    .iter()
+                    .map(|id| cluster.weight(*id).saturating_sub(least));
                 gaps.any(|gap_bytes| cluster.sizes.is_worth_moving(shard, gap_bytes))
             });
             let moves = shards.filter_map(|shard| Some((*shard, even_out(&self.cluster, shard)?)));
             let moves = moves.filter(|(shard, (_, change))| self.is_possible(shard, change));
             let best = moves.min_by_key(|(shard, (gap_bytes, change))| {
                 let gap_after = gap_bytes.abs_diff(2 * cluster.sizes.weight(shard));
-                (Reverse(*gap_bytes), change.remove == shard.leader, gap_after, shard.bytes, shard.id)
+                (
+                    Reverse(*gap_bytes),
+                    change.remove == shard.leader,
+                    gap_after,
+                    shard.bytes,
+                    shard.id,
+                )
             });
-            let Some((shard, (_, change))) = best else { return };
+            let Some((shard, (_, change))) = best else {
+                return;
+            };
             self.change(shard, &change);
         }
     }
@@ -220,11 +285,16 @@ impl<'a> Planner<'a> {
                 _ if shard.diverged.contains(&leader) => {
                     Some(PlacementReason::ReplicaDiverged { node: leader })
                 }
-                Some(OperatorState::Draining) => Some(PlacementReason::NodeDraining { node: leader }),
+                Some(OperatorState::Draining) => {
+                    Some(PlacementReason::NodeDraining { node: leader })
+                }
                 _ => self.cluster.why_replace(leader),
             };
             if let Some(reason) = reason
-                && let Some(to) = self.cluster.best_leader(shard).filter(|to| self.cluster.is_available(*to))
+                && let Some(to) = self
+                    .cluster
+                    .best_leader(shard)
+                    .filter(|to| self.cluster.is_available(*to))
             {
                 self.transfer(shard, to, reason);
             }
@@ -261,7 +331,9 @@ impl<'a> Planner<'a> {
             return;
         }
         let shards = self.free_shards();
-        let Some(chain) = leaders::balance_load(&self.cluster, &view.shards, &shards) else { return };
+        let Some(chain) = leaders::balance_load(&self.cluster, &view.shards, &shards) else {
+            return;
+        };
         for (shard, to) in chain.transfers {
             self.transfer(shard, to, chain.reason);
         }
@@ -275,29 +347,49 @@ impl<'a> Planner<'a> {
     }
 
     fn decide(&mut self, shard: ShardId, action: PlacementAction, reason: PlacementReason) {
-        self.decisions.push(PlacementDecision { shard, action, reason });
+        self.decisions.push(PlacementDecision {
+            shard,
+            action,
+            reason,
+        });
     }
 
     /// Returns the shards that have no decision yet, and are not in joint consensus.
     fn free_shards(&self) -> Vec<&'a PlacementShard> {
-        self.shards.iter().copied().filter(|shard| self.is_undecided(shard) && !shard.is_joint).collect()
+        self.shards
+            .iter()
+            .copied()
+            .filter(|shard| self.is_undecided(shard) && !shard.is_joint)
+            .collect()
     }
 
     /// Returns the free shards without learners. Only these can be split and merged.
     fn stable_shards(&self) -> Vec<&'a PlacementShard> {
-        self.free_shards().into_iter().filter(|shard| shard.learners.is_empty()).collect()
+        self.free_shards()
+            .into_iter()
+            .filter(|shard| shard.learners.is_empty())
+            .collect()
     }
 
     fn is_undecided(&self, shard: &PlacementShard) -> bool {
-        self.decisions.iter().all(|decision| decision.shard != shard.id)
+        self.decisions
+            .iter()
+            .all(|decision| decision.shard != shard.id)
     }
 
     /// Returns whether the change can begin now: the shard has no other decision, a majority of the new
     /// voters is alive, and the limit of leadership transfers is not exceeded.
     fn is_possible(&self, shard: &PlacementShard, change: &ReplicaChange) -> bool {
-        let staying = shard.voters.iter().copied().filter(|id| Some(*id) != change.remove);
+        let staying = shard
+            .voters
+            .iter()
+            .copied()
+            .filter(|id| Some(*id) != change.remove);
         let voters: Vec<NodeId> = staying.chain(change.add).collect();
-        let alive = voters.iter().filter(|id| self.cluster.is_alive(**id)).count();
+        let alive = voters
+            .iter()
+            .filter(|id| self.cluster.is_alive(**id))
+            .count();
         self.is_undecided(shard)
             && (shard.is_joint || alive >= majority(voters.len()))
             && (self.transfers < MAX_TRANSFERS || !needs_transfer(shard, change))
@@ -306,11 +398,19 @@ impl<'a> Planner<'a> {
     /// Plans a change of replicas. If the change removes the leader, only plans the transfer of the
     /// leadership. The next plan then contains the change.
     fn change(&mut self, shard: &PlacementShard, change: &ReplicaChange) {
-        let ReplicaChange { add, remove, reason } = *change;
+        let ReplicaChange {
+            add,
+            remove,
+            reason,
+        } = *change;
         self.changes += 1;
         self.cluster.change_replicas(shard, add, remove);
         if !needs_transfer(shard, change) {
-            self.decide(shard.id, PlacementAction::ChangeReplicas { add, remove }, reason);
+            self.decide(
+                shard.id,
+                PlacementAction::ChangeReplicas { add, remove },
+                reason,
+            );
         } else if let Some(to) = self.cluster.best_leader(shard) {
             self.transfer(shard, to, reason);
         }

@@ -27,7 +27,12 @@ pub struct PlacementPolicy {
 
 impl Default for PlacementPolicy {
     fn default() -> Self {
-        Self { replicas: 3, grace_ms: 300_000, max_moves: 2, max_shard_bytes: 256 << 30 }
+        Self {
+            replicas: 3,
+            grace_ms: 300_000,
+            max_moves: 2,
+            max_shard_bytes: 256 << 30,
+        }
     }
 }
 

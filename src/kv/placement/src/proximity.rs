@@ -37,36 +37,60 @@ pub(super) struct OracleProximity {
 
 impl OracleProximity {
     pub(super) fn new(view: &ClusterView) -> Self {
-        let round_trips_ms: BTreeMap<NodeId, u64> =
-            view.nodes.iter().filter_map(|node| Some((node.id, node.oracle_round_trip_ms?))).collect();
-        let is_far = |id: NodeId| round_trips_ms.get(&id).is_some_and(|ms| *ms >= FAR_ROUND_TRIP_MS);
+        let round_trips_ms: BTreeMap<NodeId, u64> = view
+            .nodes
+            .iter()
+            .filter_map(|node| Some((node.id, node.oracle_round_trip_ms?)))
+            .collect();
+        let is_far = |id: NodeId| {
+            round_trips_ms
+                .get(&id)
+                .is_some_and(|ms| *ms >= FAR_ROUND_TRIP_MS)
+        };
         let has_far_nodes = round_trips_ms.keys().any(|id| is_far(*id));
-        let requests_per_s: u64 = view.shards.iter().filter_map(|shard| shard.requests_per_s).sum();
+        let requests_per_s: u64 = view
+            .shards
+            .iter()
+            .filter_map(|shard| shard.requests_per_s)
+            .sum();
         let busy_percent: u64 = view.shards.iter().map(|shard| shard.busy_percent).sum();
         let writes_per_s: u64 = view.shards.iter().map(|shard| shard.writes_per_s).sum();
         let fits = |per_s: u64, factor: u64| {
             per_s <= MAX_REQUESTS_PER_S / factor && busy_percent <= MAX_TOTAL_BUSY_PERCENT / factor
         };
         // The load of a shard is unknown for some seconds after its leader has moved away because of this load.
-        let is_unmeasured =
-            |shard: &PlacementShard| shard.requests_per_s.is_none() && shard.leader.is_some_and(is_far);
-        let attracts_leaders = fits(requests_per_s, HEADROOM) && !view.shards.iter().any(is_unmeasured);
-        Self { round_trips_ms, has_far_nodes, keeps_leaders: fits(writes_per_s, 1), attracts_leaders }
+        let is_unmeasured = |shard: &PlacementShard| {
+            shard.requests_per_s.is_none() && shard.leader.is_some_and(is_far)
+        };
+        let attracts_leaders =
+            fits(requests_per_s, HEADROOM) && !view.shards.iter().any(is_unmeasured);
+        Self {
+            round_trips_ms,
+            has_far_nodes,
+            keeps_leaders: fits(writes_per_s, 1),
+            attracts_leaders,
+        }
     }
 
     /// Returns the round trip between a node and the oracle, if it is known to be long.
     pub(super) fn long_round_trip_ms(&self, id: NodeId) -> Option<u64> {
-        self.round_trips_ms.get(&id).copied().filter(|ms| *ms >= FAR_ROUND_TRIP_MS)
+        self.round_trips_ms
+            .get(&id)
+            .copied()
+            .filter(|ms| *ms >= FAR_ROUND_TRIP_MS)
     }
 
     pub(super) fn is_near(&self, id: NodeId) -> bool {
-        self.round_trips_ms.get(&id).is_some_and(|ms| *ms < FAR_ROUND_TRIP_MS)
+        self.round_trips_ms
+            .get(&id)
+            .is_some_and(|ms| *ms < FAR_ROUND_TRIP_MS)
     }
 
     /// Returns whether balancing may move the leadership of a shard to the node `to`. The oracle itself stays, because
     /// all other leaders would have to follow it.
     pub(super) fn allows(&self, shard: &PlacementShard, to: NodeId) -> bool {
-        let stays_near = || self.keeps_leaders && shard.leader.is_some_and(|leader| self.is_near(leader));
+        let stays_near =
+            || self.keeps_leaders && shard.leader.is_some_and(|leader| self.is_near(leader));
         !self.has_far_nodes || (shard.id != ShardId::SYSTEM && (self.is_near(to) || !stays_near()))
     }
 }

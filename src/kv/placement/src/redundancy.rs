@@ -40,7 +40,11 @@ pub struct UnderReplicatedShard {
 /// Returns the number of replicas that each shard should have. With too few nodes, this is the largest odd number that is
 /// possible.
 pub fn wanted_replicas(configured: usize, nodes: usize) -> usize {
-    if nodes < configured { nodes.saturating_sub(1) | 1 } else { configured }
+    if nodes < configured {
+        nodes.saturating_sub(1) | 1
+    } else {
+        configured
+    }
 }
 
 /// Returns how many of a shard's serving replicas can fail. This is also 0 if the shard has no majority.
@@ -62,9 +66,15 @@ impl Redundancy {
             .iter()
             .filter(|it| matches!(it.state, OperatorState::Active | OperatorState::Draining));
         let wanted = wanted_replicas(policy.replicas as usize, staying.count());
-        let serving =
-            |shard: &PlacementShard| shard.voters.iter().filter(|voter| serves(**voter, shard.id)).count();
-        let tolerated = |shard: &PlacementShard| tolerated_failures(shard.voters.len(), serving(shard));
+        let serving = |shard: &PlacementShard| {
+            shard
+                .voters
+                .iter()
+                .filter(|voter| serves(**voter, shard.id))
+                .count()
+        };
+        let tolerated =
+            |shard: &PlacementShard| tolerated_failures(shard.voters.len(), serving(shard));
         let under_replicated = view.shards.iter().find_map(|shard| {
             let id = shard.id;
             let count = serving(shard);
@@ -76,11 +86,19 @@ impl Redundancy {
         });
         // Without a leader, the voters of a shard may be outdated.
         let led = view.shards.iter().filter(|shard| shard.leader.is_some());
-        let owed = led.clone().filter(|shard| shard.voters.contains(&node) && !serves(node, shard.id));
+        let owed = led
+            .clone()
+            .filter(|shard| shard.voters.contains(&node) && !serves(node, shard.id));
         // If shards have too few voters, no voter is to blame. One node answers for them, so that the others stay ready.
-        let thin = led.clone().filter(|shard| wanted >= 3 && shard.voters.len() < 3 + shard.diverged.len());
+        let thin = led
+            .clone()
+            .filter(|shard| wanted >= 3 && shard.voters.len() < 3 + shard.diverged.len());
         let awaited = thin.filter_map(|shard| {
-            shard.diverged.first().copied().or(candidates(view, shard).map(|it| it.id).max())
+            shard
+                .diverged
+                .first()
+                .copied()
+                .or(candidates(view, shard).map(|it| it.id).max())
         });
         Self {
             tolerated_failures: view.shards.iter().map(tolerated).min().unwrap_or(0),
@@ -93,24 +111,42 @@ impl Redundancy {
     }
 }
 
-fn candidates<'p>(view: &'p ClusterView, shard: &PlacementShard) -> impl Iterator<Item = &'p PlacementNode> {
-    view.nodes.iter().filter(|node| node.accepts_replicas() && !shard.voters.contains(&node.id))
+fn candidates<'p>(
+    view: &'p ClusterView,
+    shard: &PlacementShard,
+) -> impl Iterator<Item = &'p PlacementNode> {
+    view.nodes
+        .iter()
+        .filter(|node| node.accepts_replicas() && !shard.voters.contains(&node.id))
 }
 
-fn obstacle(view: &ClusterView, policy: &PlacementPolicy, shard: &PlacementShard) -> Option<String> {
+fn obstacle(
+    view: &ClusterView,
+    policy: &PlacementPolicy,
+    shard: &PlacementShard,
+) -> Option<String> {
     if shard.is_changing || shard.leader.is_none() {
         return None;
     }
     if policy.max_moves == 0 {
-        return Some("changes of replicas are paused: run `kvorum cluster settings --max-moves 2`".into());
+        return Some(
+            "changes of replicas are paused: run `kvorum cluster settings --max-moves 2`".into(),
+        );
     }
-    let too_full: Option<Vec<_>> = candidates(view, shard).map(|node| space_obstacle(node, shard)).collect();
+    let too_full: Option<Vec<_>> = candidates(view, shard)
+        .map(|node| space_obstacle(node, shard))
+        .collect();
     if let Some(reason) = too_full.and_then(|mut reasons| reasons.pop()) {
         return Some(format!("{reason}: enlarge its disk, or add a node"));
     }
-    let down = view.nodes.iter().filter(|node| node.down_ms.is_some() && node.state != OperatorState::Lost);
+    let down = view
+        .nodes
+        .iter()
+        .filter(|node| node.down_ms.is_some() && node.state != OperatorState::Lost);
     let id = down.max_by_key(|node| shard.voters.contains(&node.id))?.id;
-    Some(format!("start node {id}. If it is gone for good, run `kvorum cluster mark-lost {id}`"))
+    Some(format!(
+        "start node {id}. If it is gone for good, run `kvorum cluster mark-lost {id}`"
+    ))
 }
 
 #[cfg(test)]
@@ -121,7 +157,8 @@ mod tests {
     /// that has replaced node 5.
     #[test]
     fn if_no_node_lacks_anything_any_node_can_be_stopped() {
-        let ids = |bits: u64| Vec::from_iter((1..=5).filter(|id| bits >> (id - 1) & 1 == 1).map(NodeId));
+        let ids =
+            |bits: u64| Vec::from_iter((1..=5).filter(|id| bits >> (id - 1) & 1 == 1).map(NodeId));
         let node = |id| PlacementNode {
             id: NodeId(id),
             down_ms: (id == 5).then_some(0),
@@ -131,21 +168,32 @@ mod tests {
         for (voters, serving) in
             (1..32).flat_map(|voters| (0..16).map(move |it| (ids(voters), ids(voters & it))))
         {
-            let shard =
-                PlacementShard { leader: Some(voters[0]), ..PlacementShard::new(ShardId(1), voters.clone()) };
-            let view =
-                ClusterView { nodes: (1..=5).map(node).collect(), shards: vec![shard], ..Default::default() };
+            let shard = PlacementShard {
+                leader: Some(voters[0]),
+                ..PlacementShard::new(ShardId(1), voters.clone())
+            };
+            let view = ClusterView {
+                nodes: (1..=5).map(node).collect(),
+                shards: vec![shard],
+                ..Default::default()
+            };
             let assess = |id| {
-                Redundancy::assess(&view, &PlacementPolicy::default(), id, |it, _| serving.contains(&it))
+                Redundancy::assess(&view, &PlacementPolicy::default(), id, |it, _| {
+                    serving.contains(&it)
+                })
             };
             let is_new_node = |id| id == NodeId(4) && voters.contains(&NodeId(5));
             let is_ready = |id| {
                 assess(id).owed.is_empty()
-                    && !((is_new_node(id) || assess(id).is_awaited) && assess(id).under_replicated.is_some())
+                    && !((is_new_node(id) || assess(id).is_awaited)
+                        && assess(id).under_replicated.is_some())
             };
             let survives = 2 * serving.len().saturating_sub(1) > voters.len();
             assert_eq!(assess(NodeId(1)).tolerated_failures > 0, survives);
-            assert!(serving.iter().all(|id| is_ready(*id) || is_new_node(*id)), "{serving:?} of {voters:?}");
+            assert!(
+                serving.iter().all(|id| is_ready(*id) || is_new_node(*id)),
+                "{serving:?} of {voters:?}"
+            );
             if ids(15).into_iter().all(is_ready) {
                 assert!(survives, "{serving:?} of {voters:?}");
                 complete += 1;

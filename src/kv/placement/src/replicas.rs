@@ -36,7 +36,10 @@ pub(super) const RULES: [ReplicaRule; 10] = [
 ];
 
 /// Returns the change that a shard needs apart from an interrupted one.
-pub(super) fn next_repair(cluster: &ClusterLoad<'_>, shard: &PlacementShard) -> Option<ReplicaChange> {
+pub(super) fn next_repair(
+    cluster: &ClusterLoad<'_>,
+    shard: &PlacementShard,
+) -> Option<ReplicaChange> {
     RULES[1..].iter().find_map(|rule| rule(cluster, shard))
 }
 
@@ -44,46 +47,82 @@ pub(super) fn next_repair(cluster: &ClusterLoad<'_>, shard: &PlacementShard) -> 
 ///
 /// The interrupted change may have left a learner. If the shard needs a new replica on the learner's node,
 /// the learner becomes a voter. Otherwise, it is removed.
-fn complete_interrupted(cluster: &ClusterLoad<'_>, shard: &PlacementShard) -> Option<ReplicaChange> {
+fn complete_interrupted(
+    cluster: &ClusterLoad<'_>,
+    shard: &PlacementShard,
+) -> Option<ReplicaChange> {
     if shard.is_joint {
-        return Some(ReplicaChange { add: None, remove: None, reason: PlacementReason::InterruptedChange });
+        return Some(ReplicaChange {
+            add: None,
+            remove: None,
+            reason: PlacementReason::InterruptedChange,
+        });
     }
     let learner = *shard.learners.first()?;
-    let next = next_repair(cluster, shard).or_else(|| even_out(cluster, shard).map(|(_, change)| change));
-    let promotion = next.filter(|change| change.add.is_some_and(|add| shard.learners.contains(&add)));
+    let next =
+        next_repair(cluster, shard).or_else(|| even_out(cluster, shard).map(|(_, change)| change));
+    let promotion =
+        next.filter(|change| change.add.is_some_and(|add| shard.learners.contains(&add)));
     let reason = PlacementReason::UnneededLearner { node: learner };
-    Some(promotion.unwrap_or(ReplicaChange { add: None, remove: Some(learner), reason }))
+    Some(promotion.unwrap_or(ReplicaChange {
+        add: None,
+        remove: Some(learner),
+        reason,
+    }))
 }
 
 fn replace_lost(cluster: &ClusterLoad<'_>, shard: &PlacementShard) -> Option<ReplicaChange> {
     replace(cluster, shard, |reason| {
-        matches!(reason, PlacementReason::NodeLost { .. } | PlacementReason::NodeNotRegistered { .. })
+        matches!(
+            reason,
+            PlacementReason::NodeLost { .. } | PlacementReason::NodeNotRegistered { .. }
+        )
     })
 }
 
 /// Replaces a replica that differs from the others. If there is no other node for the new replica, only
 /// removes the old one. [`add_missing`] then adds a new replica on the same node.
 fn replace_diverged(cluster: &ClusterLoad<'_>, shard: &PlacementShard) -> Option<ReplicaChange> {
-    let diverged = shard.voters.iter().copied().filter(|id| shard.diverged.contains(id));
+    let diverged = shard
+        .voters
+        .iter()
+        .copied()
+        .filter(|id| shard.diverged.contains(id));
     let node = diverged.min_by_key(|id| (shard.leader == Some(*id), *id))?;
     let reason = PlacementReason::ReplicaDiverged { node };
     let add = cluster.best_candidate(shard, Some(node));
-    (shard.voters.len() > 1).then_some(ReplicaChange { add, remove: Some(node), reason })
+    (shard.voters.len() > 1).then_some(ReplicaChange {
+        add,
+        remove: Some(node),
+        reason,
+    })
 }
 
 /// Like [`replace_diverged`], for a replica that takes the space for its own snapshot.
 fn replace_crowded(cluster: &ClusterLoad<'_>, shard: &PlacementShard) -> Option<ReplicaChange> {
-    let node =
-        shard.voters.iter().copied().find(|id| shard.crowded.contains(id) && shard.leader != Some(*id))?;
+    let node = shard
+        .voters
+        .iter()
+        .copied()
+        .find(|id| shard.crowded.contains(id) && shard.leader != Some(*id))?;
     let add = cluster.best_candidate(shard, Some(node));
-    Some(ReplicaChange { add, remove: Some(node), reason: PlacementReason::ReplicaCrowded { node } })
+    Some(ReplicaChange {
+        add,
+        remove: Some(node),
+        reason: PlacementReason::ReplicaCrowded { node },
+    })
 }
 
 fn replace_down(cluster: &ClusterLoad<'_>, shard: &PlacementShard) -> Option<ReplicaChange> {
-    replace(cluster, shard, |reason| matches!(reason, PlacementReason::NodeDown { .. }))
+    replace(cluster, shard, |reason| {
+        matches!(reason, PlacementReason::NodeDown { .. })
+    })
 }
 
-fn replace_decommissioning(cluster: &ClusterLoad<'_>, shard: &PlacementShard) -> Option<ReplicaChange> {
+fn replace_decommissioning(
+    cluster: &ClusterLoad<'_>,
+    shard: &PlacementShard,
+) -> Option<ReplicaChange> {
     replace(cluster, shard, is_decommissioning)
 }
 
@@ -97,15 +136,25 @@ fn replace(
     shard: &PlacementShard,
     is_due: fn(&PlacementReason) -> bool,
 ) -> Option<ReplicaChange> {
-    let due = shard.voters.iter().filter_map(|id| Some((*id, cluster.why_replace(*id).filter(is_due)?)));
+    let due = shard
+        .voters
+        .iter()
+        .filter_map(|id| Some((*id, cluster.why_replace(*id).filter(is_due)?)));
     // Replace the leader's replica last, because this requires a transfer of the leadership.
     let (node, reason) = due.min_by_key(|(id, _)| (shard.leader == Some(*id), *id))?;
-    let removal = ReplicaChange { add: None, remove: Some(node), reason };
+    let removal = ReplicaChange {
+        add: None,
+        remove: Some(node),
+        reason,
+    };
     if shard.voters.len() > cluster.wanted_replicas() {
         return Some(removal);
     }
     if let Some(add) = cluster.best_candidate(shard, Some(node)) {
-        return Some(ReplicaChange { add: Some(add), ..removal });
+        return Some(ReplicaChange {
+            add: Some(add),
+            ..removal
+        });
     }
     let is_better = if is_decommissioning(&reason) {
         cluster.needed_replicas(shard) < shard.voters.len()
@@ -123,7 +172,11 @@ fn replace(
 /// voters is dead and removed, the shard still needs two. The dead voter therefore stays: if the node
 /// returns, the shard has three replicas again.
 fn is_better_without_dead(cluster: &ClusterLoad<'_>, shard: &PlacementShard) -> bool {
-    let is_dead = |id: &&NodeId| cluster.why_replace(**id).is_some_and(|reason| !is_decommissioning(&reason));
+    let is_dead = |id: &&NodeId| {
+        cluster
+            .why_replace(**id)
+            .is_some_and(|reason| !is_decommissioning(&reason))
+    };
     let dead = shard.voters.iter().filter(is_dead).count();
     majority(shard.voters.len() - dead) < majority(shard.voters.len())
 }
@@ -137,11 +190,19 @@ fn add_missing(cluster: &ClusterLoad<'_>, shard: &PlacementShard) -> Option<Repl
     if actual >= cluster.wanted_replicas() {
         return None;
     }
-    let wanted =
-        super::redundancy::wanted_replicas(cluster.wanted_replicas(), cluster.usable_nodes(shard).count());
-    let add = cluster.best_candidate(shard, None).filter(|_| actual < wanted)?;
+    let wanted = super::redundancy::wanted_replicas(
+        cluster.wanted_replicas(),
+        cluster.usable_nodes(shard).count(),
+    );
+    let add = cluster
+        .best_candidate(shard, None)
+        .filter(|_| actual < wanted)?;
     let reason = PlacementReason::ReplicaCount { actual, wanted };
-    Some(ReplicaChange { add: Some(add), remove: None, reason })
+    Some(ReplicaChange {
+        add: Some(add),
+        remove: None,
+        reason,
+    })
 }
 
 /// Removes a replica if there are too many. Prefers a replica that is down. If there is none, keeps the
@@ -157,35 +218,58 @@ fn remove_surplus(cluster: &ClusterLoad<'_>, shard: &PlacementShard) -> Option<R
         let is_leader = shard.leader == Some(*id);
         let shares_zone = cluster.voter_in_same_zone(*id, shard, None).is_some();
         let load = (cluster.weight(*id), cluster.store_bytes(*id));
-        (cluster.is_alive(*id), is_leader, !shares_zone, Reverse(load), *id)
+        (
+            cluster.is_alive(*id),
+            is_leader,
+            !shares_zone,
+            Reverse(load),
+            *id,
+        )
     });
-    Some(ReplicaChange { add: None, remove, reason: PlacementReason::ReplicaCount { actual, wanted } })
+    Some(ReplicaChange {
+        add: None,
+        remove,
+        reason: PlacementReason::ReplicaCount { actual, wanted },
+    })
 }
 
 /// Moves one of two replicas in the same zone to a zone without a replica.
 fn spread_over_zones(cluster: &ClusterLoad<'_>, shard: &PlacementShard) -> Option<ReplicaChange> {
     let pairs = movable_voters(cluster, shard)
         .filter_map(|id| Some((id, cluster.voter_in_same_zone(id, shard, None)?)));
-    let (node, other) =
-        pairs.min_by_key(|(id, _)| (shard.leader == Some(*id), Reverse(cluster.weight(*id)), *id))?;
+    let (node, other) = pairs
+        .min_by_key(|(id, _)| (shard.leader == Some(*id), Reverse(cluster.weight(*id)), *id))?;
     let add = cluster.best_candidate(shard, Some(node))?;
     let is_new_zone = cluster.voter_in_same_zone(add, shard, Some(node)).is_none();
     let reason = PlacementReason::SharedZone { node, other };
-    is_new_zone.then_some(ReplicaChange { add: Some(add), remove: Some(node), reason })
+    is_new_zone.then_some(ReplicaChange {
+        add: Some(add),
+        remove: Some(node),
+        reason,
+    })
 }
 
 /// Moves a replica away from a node whose disk is almost full.
 fn relieve_disks(cluster: &ClusterLoad<'_>, shard: &PlacementShard) -> Option<ReplicaChange> {
     let is_almost_full =
         |id: &NodeId| shard.replica_bytes() > 0 && cluster.disk_percent(*id) > RELIEVE_PERCENT;
-    movable_voters(cluster, shard).filter(is_almost_full).find_map(|node| {
-        // A node frees the space of a removed replica only after some time. Without this check, the node would
-        // lose all of its replicas in the meantime.
-        let to =
-            balancing_target(cluster, shard, node).filter(|to| cluster.stays_fuller(node, *to, shard))?;
-        let reason = PlacementReason::DiskAlmostFull { node, percent: cluster.disk_percent(node) };
-        Some(ReplicaChange { add: Some(to), remove: Some(node), reason })
-    })
+    movable_voters(cluster, shard)
+        .filter(is_almost_full)
+        .find_map(|node| {
+            // A node frees the space of a removed replica only after some time. Without this check, the node would
+            // lose all of its replicas in the meantime.
+            let to = balancing_target(cluster, shard, node)
+                .filter(|to| cluster.stays_fuller(node, *to, shard))?;
+            let reason = PlacementReason::DiskAlmostFull {
+                node,
+                percent: cluster.disk_percent(node),
+            };
+            Some(ReplicaChange {
+                add: Some(to),
+                remove: Some(node),
+                reason,
+            })
+        })
 }
 
 /// Returns the best target for an optional move of the replica on `from`. Skips nodes that would exceed
@@ -193,40 +277,70 @@ fn relieve_disks(cluster: &ClusterLoad<'_>, shard: &PlacementShard) -> Option<Re
 ///
 /// The move never increases the number of replicas that share a zone, so [`spread_over_zones`] never reverses
 /// it.
-fn balancing_target(cluster: &ClusterLoad<'_>, shard: &PlacementShard, from: NodeId) -> Option<NodeId> {
+fn balancing_target(
+    cluster: &ClusterLoad<'_>,
+    shard: &PlacementShard,
+    from: NodeId,
+) -> Option<NodeId> {
     let to = cluster.best_candidate_below(BALANCE_PERCENT, shard, Some(from))?;
     keeps_zones(cluster, shard, from, to).then_some(to)
 }
 
-fn keeps_zones(cluster: &ClusterLoad<'_>, shard: &PlacementShard, from: NodeId, to: NodeId) -> bool {
+fn keeps_zones(
+    cluster: &ClusterLoad<'_>,
+    shard: &PlacementShard,
+    from: NodeId,
+    to: NodeId,
+) -> bool {
     cluster.voter_in_same_zone(to, shard, Some(from)).is_none()
         || cluster.voter_in_same_zone(from, shard, None).is_some()
 }
 
 /// Moves a replica to a node with much less data. Also returns the difference between the weights of the nodes.
 /// A small shard moves only to a node that has at least two replicas fewer.
-pub(super) fn even_out(cluster: &ClusterLoad<'_>, shard: &PlacementShard) -> Option<(u64, ReplicaChange)> {
+pub(super) fn even_out(
+    cluster: &ClusterLoad<'_>,
+    shard: &PlacementShard,
+) -> Option<(u64, ReplicaChange)> {
     let moves = movable_voters(cluster, shard).filter_map(|from| {
         let to = balancing_target(cluster, shard, from)?;
         let from_bytes = cluster.weight(from);
         let to_bytes = cluster.other_weight(to, shard);
         let gap_bytes = from_bytes.saturating_sub(to_bytes);
         // `share_load` would reverse such a move.
-        let gathers_load =
-            shard.is_loaded() && cluster.loaded_replicas(from) == 1 && cluster.loaded_replicas(to) > 0;
+        let gathers_load = shard.is_loaded()
+            && cluster.loaded_replicas(from) == 1
+            && cluster.loaded_replicas(to) > 0;
         if gathers_load || !cluster.sizes.is_worth_moving(shard, gap_bytes) {
             return None;
         }
         let from_replicas = cluster.replicas(from);
         let to_replicas = cluster.other_replicas(to, shard);
         let reason = if shard.bytes > cluster.sizes.resolution_bytes {
-            PlacementReason::UnevenData { from, from_bytes, to, to_bytes }
+            PlacementReason::UnevenData {
+                from,
+                from_bytes,
+                to,
+                to_bytes,
+            }
         } else if from_replicas >= to_replicas + 2 {
-            PlacementReason::UnevenReplicas { from, from_replicas, to, to_replicas }
+            PlacementReason::UnevenReplicas {
+                from,
+                from_replicas,
+                to,
+                to_replicas,
+            }
         } else {
             return None;
         };
-        Some((gap_bytes, ReplicaChange { add: Some(to), remove: Some(from), reason }))
+        Some((
+            gap_bytes,
+            ReplicaChange {
+                add: Some(to),
+                remove: Some(from),
+                reason,
+            },
+        ))
     });
     moves.min_by_key(|(gap_bytes, change)| (Reverse(*gap_bytes), change.remove == shard.leader))
 }
@@ -239,11 +353,14 @@ pub(super) fn share_load(
     loaded: &[&PlacementShard],
 ) -> Option<ReplicaChange> {
     let leader = shard.leader?;
-    loaded.iter().find(|other| other.id != shard.id && other.leader == shard.leader)?;
+    loaded
+        .iter()
+        .find(|other| other.id != shard.id && other.leader == shard.leader)?;
     let is_idle = |id: &NodeId| cluster.loaded_replicas(*id) == 0 && cluster.accepts(*id, shard);
     let targets: Vec<NodeId> = cluster.available().filter(is_idle).collect();
     // A new leader would have to measure the load again, so the leader's replica stays.
-    let can_leave = |id| (id != leader || shard.voters.len() == 1) && cluster.loaded_replicas(id) > 1;
+    let can_leave =
+        |id| (id != leader || shard.voters.len() == 1) && cluster.loaded_replicas(id) > 1;
     let (from, to) = best_move(cluster, shard, can_leave, &targets)?;
     Some(ReplicaChange {
         add: Some(to),
@@ -258,13 +375,28 @@ pub(super) fn align(
     shard: &PlacementShard,
     neighbour: &PlacementShard,
 ) -> Option<ReplicaChange> {
-    let targets: Vec<NodeId> =
-        neighbour.voters.iter().copied().filter(|id| !shard.voters.contains(id)).collect();
+    let targets: Vec<NodeId> = neighbour
+        .voters
+        .iter()
+        .copied()
+        .filter(|id| !shard.voters.contains(id))
+        .collect();
     let is_possible = targets.iter().all(|id| cluster.accepts(*id, shard))
         && shard.voters.iter().all(|id| cluster.is_available(*id));
-    let (from, to) = best_move(cluster, shard, |id| !neighbour.voters.contains(&id), &targets)?;
-    let reason = PlacementReason::Alignment { neighbour: neighbour.id };
-    is_possible.then_some(ReplicaChange { add: Some(to), remove: Some(from), reason })
+    let (from, to) = best_move(
+        cluster,
+        shard,
+        |id| !neighbour.voters.contains(&id),
+        &targets,
+    )?;
+    let reason = PlacementReason::Alignment {
+        neighbour: neighbour.id,
+    };
+    is_possible.then_some(ReplicaChange {
+        add: Some(to),
+        remove: Some(from),
+        reason,
+    })
 }
 
 /// Returns a voter that can leave, and the target that replaces it.
@@ -279,7 +411,11 @@ fn best_move(
         .flat_map(|from| targets.iter().map(move |to| (from, *to)))
         .filter(|&(from, to)| keeps_zones(cluster, shard, from, to))
         .min_by_key(|&(from, to)| {
-            (shard.leader == Some(from), Reverse(cluster.weight(from)), cluster.weight(to))
+            (
+                shard.leader == Some(from),
+                Reverse(cluster.weight(from)),
+                cluster.weight(to),
+            )
         })
 }
 
@@ -289,9 +425,19 @@ fn best_move(
 /// Before the leader's replica moves, another voter must become the leader. This voter must be on an active
 /// node, because draining nodes receive no leaderships. If there is no such voter, the leader's replica can't
 /// move, unless it is the shard's only voter.
-fn movable_voters(cluster: &ClusterLoad<'_>, shard: &PlacementShard) -> impl Iterator<Item = NodeId> {
+fn movable_voters(
+    cluster: &ClusterLoad<'_>,
+    shard: &PlacementShard,
+) -> impl Iterator<Item = NodeId> {
     let all_alive = shard.voters.iter().all(|id| cluster.is_alive(*id));
-    let has_successor = cluster.best_leader(shard).is_none_or(|id| cluster.is_available(id));
+    let has_successor = cluster
+        .best_leader(shard)
+        .is_none_or(|id| cluster.is_available(id));
     let can_move = move |id: &NodeId| all_alive && (has_successor || shard.leader != Some(*id));
-    shard.voters.iter().copied().filter(|id| cluster.is_available(*id)).filter(can_move)
+    shard
+        .voters
+        .iter()
+        .copied()
+        .filter(|id| cluster.is_available(*id))
+        .filter(can_move)
 }

@@ -52,12 +52,15 @@ impl SizeLimits {
 
     /// Returns the size of a share if the shard is so much larger that it should be split.
     pub(super) fn exceeded_share(&self, shard: &PlacementShard) -> Option<u64> {
-        self.share_bytes.filter(|share_bytes| shard.bytes > share_bytes * SPLIT_PERCENT / 100)
+        self.share_bytes
+            .filter(|share_bytes| shard.bytes > share_bytes * SPLIT_PERCENT / 100)
     }
 
     pub(super) fn allows_merge(&self, bytes: u64) -> bool {
         bytes < self.max_shard_bytes / 4
-            && self.share_bytes.is_none_or(|share_bytes| bytes < share_bytes * MERGE_PERCENT / 100)
+            && self
+                .share_bytes
+                .is_none_or(|share_bytes| bytes < share_bytes * MERGE_PERCENT / 100)
     }
 
     /// Returns whether a replica should move between two nodes whose weights differ by `gap_bytes`. A move that

@@ -14,16 +14,19 @@ pub fn stop_obstacle(
     serves: impl Fn(NodeId, ShardId) -> bool,
 ) -> Option<String> {
     let why_not_counted = |voter: NodeId, shard: ShardId| {
-        let known = view.nodes.iter().find(|known| known.id == voter && known.down_ms.is_none());
+        let known = view
+            .nodes
+            .iter()
+            .find(|known| known.id == voter && known.down_ms.is_none());
         match known.map(|known| known.state) {
             None => Some(format!("node {voter} is down")),
             Some(OperatorState::Lost) => Some(format!("node {voter} is lost")),
             Some(_) if !serves(voter, shard) => {
                 Some(format!("the replica on node {voter} is not up to date"))
             }
-            Some(OperatorState::Draining) => {
-                Some(format!("node {voter} is draining (`kvorum cluster activate {voter}` ends this)"))
-            }
+            Some(OperatorState::Draining) => Some(format!(
+                "node {voter} is draining (`kvorum cluster activate {voter}` ends this)"
+            )),
             Some(OperatorState::Active | OperatorState::Decommissioning) => None,
         }
     };
@@ -37,14 +40,21 @@ pub fn stop_obstacle(
             return Some(format!("the replicas of shard {id} are being changed"));
         }
         let others = shard.voters.iter().filter(|voter| **voter != node);
-        let mut reasons: Vec<String> = others.filter_map(|voter| why_not_counted(*voter, id)).collect();
+        let mut reasons: Vec<String> = others
+            .filter_map(|voter| why_not_counted(*voter, id))
+            .collect();
         let left = voters - 1 - reasons.len();
         let needed = majority(voters);
-        reasons
-            .insert(0, format!("shard {id} needs {needed} of its {voters} replicas, but would have {left}"));
+        reasons.insert(
+            0,
+            format!("shard {id} needs {needed} of its {voters} replicas, but would have {left}"),
+        );
         (left < needed).then(|| reasons.join("; "))
     };
-    view.shards.iter().filter(|shard| shard.voters.contains(&node)).find_map(obstacle)
+    view.shards
+        .iter()
+        .filter(|shard| shard.voters.contains(&node))
+        .find_map(obstacle)
 }
 
 #[cfg(test)]
@@ -55,17 +65,26 @@ mod tests {
     fn view(nodes: u64) -> ClusterView {
         let ids: Vec<NodeId> = (1..=nodes).map(NodeId).collect();
         ClusterView {
-            nodes: ids.iter().map(|&id| PlacementNode { id, ..PlacementNode::default() }).collect(),
-            shards: vec![PlacementShard { leader: Some(NodeId(1)), ..PlacementShard::new(ShardId(7), ids) }],
+            nodes: ids
+                .iter()
+                .map(|&id| PlacementNode {
+                    id,
+                    ..PlacementNode::default()
+                })
+                .collect(),
+            shards: vec![PlacementShard {
+                leader: Some(NodeId(1)),
+                ..PlacementShard::new(ShardId(7), ids)
+            }],
             ..ClusterView::default()
         }
     }
 
     #[test]
     fn a_replica_that_is_behind_does_not_count() {
-        let obstacle = |nodes, node| stop_obstacle(&view(nodes), NodeId(node), |voter, _| voter != NodeId(3));
-        let expected =
-            "shard 7 needs 2 of its 3 replicas, but would have 1; the replica on node 3 is not up to date";
+        let obstacle =
+            |nodes, node| stop_obstacle(&view(nodes), NodeId(node), |voter, _| voter != NodeId(3));
+        let expected = "shard 7 needs 2 of its 3 replicas, but would have 1; the replica on node 3 is not up to date";
         assert_eq!(obstacle(3, 2).as_deref(), Some(expected));
         assert_eq!(obstacle(3, 3), None);
         assert_eq!(obstacle(5, 2), None);

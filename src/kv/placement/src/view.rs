@@ -149,11 +149,19 @@ impl PlacementShard {
 
     /// Returns the shard as it would be with a percentage of its data.
     pub(super) fn part(&self, percent: u64) -> Self {
-        Self { bytes: self.bytes * percent / 100, old_bytes: self.old_bytes * percent / 100, ..self.clone() }
+        Self {
+            bytes: self.bytes * percent / 100,
+            old_bytes: self.old_bytes * percent / 100,
+            ..self.clone()
+        }
     }
 
     /// Creates a shard whose leader has not reported anything.
     pub fn new(id: ShardId, voters: Vec<NodeId>) -> Self {
-        Self { id, voters, ..Self::default() }
+        Self {
+            id,
+            voters,
+            ..Self::default()
+        }
     }
 }

@@ -70,11 +70,14 @@ impl ShardEntry {
             Self::Writes(change, rows) => {
                 let packed = rows.pack();
                 let packed_head = packed.as_ref().map(|packed| packed.head);
-                let mut buffer = codec::encode(&EntryHead::Writes(Cow::Borrowed(change), packed_head));
+                let mut buffer =
+                    codec::encode(&EntryHead::Writes(Cow::Borrowed(change), packed_head));
                 rows.encode_into(packed, &mut buffer);
                 buffer.into()
             }
-            Self::RaiseCeiling { ceiling } => codec::encode(&EntryHead::RaiseCeiling(*ceiling)).into(),
+            Self::RaiseCeiling { ceiling } => {
+                codec::encode(&EntryHead::RaiseCeiling(*ceiling)).into()
+            }
         }
     }
 }
@@ -125,18 +128,27 @@ pub fn apply(
     let applied = match head {
         EntryHead::Writes(change, packed) => {
             if change.base != state.version() && !bugs::on(Bug::EntryAppliedOnWrongState) {
-                return Ok(AppliedEntry { is_ignored: true, ..AppliedEntry::default() });
+                return Ok(AppliedEntry {
+                    is_ignored: true,
+                    ..AppliedEntry::default()
+                });
             }
             let mut rows = payload.slice(used..);
             let mut has_diverged = false;
             if let Some(packed) = packed {
-                has_diverged = entry_rows::unpack(packed, &mut rows, stored, batch)? == StagedValues::Differ;
+                has_diverged =
+                    entry_rows::unpack(packed, &mut rows, stored, batch)? == StagedValues::Differ;
             }
             batch.append_encoded(rows)?;
-            AppliedEntry { has_diverged, ..change_state(state, change.into_owned()) }
+            AppliedEntry {
+                has_diverged,
+                ..change_state(state, change.into_owned())
+            }
         }
         EntryHead::RaiseCeiling(_) if used < payload.len() => {
-            return Err(Error::corrupt("the entry has extra bytes after the ceiling"));
+            return Err(Error::corrupt(
+                "the entry has extra bytes after the ceiling",
+            ));
         }
         EntryHead::RaiseCeiling(ceiling) => {
             raise_ceiling(state, batch, ceiling);
@@ -148,12 +160,28 @@ pub fn apply(
 }
 
 fn change_state(state: &mut ShardState, change: StateChange) -> AppliedEntry {
-    let StateChange { closed, counts, changes, garbage, new_shards, absorbed, .. } = change;
+    let StateChange {
+        closed,
+        counts,
+        changes,
+        garbage,
+        new_shards,
+        absorbed,
+        ..
+    } = change;
     if let Some(new) = change.state {
-        *state = ShardState { ceiling: state.ceiling, checksum: state.checksum, ..new };
+        *state = ShardState {
+            ceiling: state.ceiling,
+            checksum: state.checksum,
+            ..new
+        };
     }
     (state.closed, state.counts, state.changes, state.garbage) = (closed, counts, changes, garbage);
-    AppliedEntry { new_shards, absorbed, ..AppliedEntry::default() }
+    AppliedEntry {
+        new_shards,
+        absorbed,
+        ..AppliedEntry::default()
+    }
 }
 
 /// Raises the ceiling: the highest timestamp that the timestamp oracle may allocate. Has no effect if the new
@@ -166,10 +194,19 @@ fn raise_ceiling(state: &mut ShardState, batch: &mut WriteBatch, ceiling: Timest
         return;
     }
     if state.ceiling == Timestamp::ZERO {
-        state.history_start = state.history_start.max(kvorum_oracle::cluster_start(ceiling));
+        state.history_start = state
+            .history_start
+            .max(kvorum_oracle::cluster_start(ceiling));
     }
     state.ceiling = ceiling;
-    let no_request = RequestId { seen_ts: Timestamp::ZERO, unique: 0 };
+    let no_request = RequestId {
+        seen_ts: Timestamp::ZERO,
+        unique: 0,
+    };
     let version = Version::put(None, state.closed, no_request, ceiling.to_string().into());
-    mvcc::overwrite(batch, &Bytes::from_static(keyspace::TIMESTAMP_CEILING), &version);
+    mvcc::overwrite(
+        batch,
+        &Bytes::from_static(keyspace::TIMESTAMP_CEILING),
+        &version,
+    );
 }

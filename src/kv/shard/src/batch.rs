@@ -26,13 +26,19 @@ impl BatchBody<'_> {
     /// at this key.
     fn routing_key(&self) -> Option<&Bytes> {
         let conditions = self.conditions.iter().map(|condition| &condition.key);
-        conditions.chain(self.then.iter().chain(self.otherwise).map(BatchStep::key)).min()
+        conditions
+            .chain(self.then.iter().chain(self.otherwise).map(BatchStep::key))
+            .min()
     }
 
     /// Returns whether any step in either branch writes. The outcome of such a batch is recorded, even if the
     /// first attempt only reads. Otherwise, a retry could choose the other branch, and write after all.
     fn writes(&self) -> bool {
-        !self.then.iter().chain(self.otherwise).all(BatchStep::is_get)
+        !self
+            .then
+            .iter()
+            .chain(self.otherwise)
+            .all(BatchStep::is_get)
     }
 
     fn steps(&self, succeeded: bool) -> &[BatchStep] {
@@ -45,8 +51,16 @@ impl BatchBody<'_> {
 pub(super) fn run(context: &mut CommandContext<'_, '_>, body: BatchBody<'_>) -> Result<Outcome> {
     // The outcome of a read-only batch is not recorded: a retry can execute the batch again.
     let routing_key = body.routing_key().filter(|_| body.writes());
-    match routing_key.map(|key| outcome::recorded(context, key)).transpose()?.flatten() {
-        Some(Outcome::Batch { commit_ts, succeeded, .. }) => {
+    match routing_key
+        .map(|key| outcome::recorded(context, key))
+        .transpose()?
+        .flatten()
+    {
+        Some(Outcome::Batch {
+            commit_ts,
+            succeeded,
+            ..
+        }) => {
             return repeat(context, commit_ts, body, succeeded);
         }
         Some(first) => return Ok(first),
@@ -55,10 +69,12 @@ pub(super) fn run(context: &mut CommandContext<'_, '_>, body: BatchBody<'_>) -> 
     let outcome = execute(context, body)?;
     // A refusal because of a lock is not recorded: the command is retried when the lock is released (rule R9 in
     // docs/architecture/rules.md).
-    Ok(match routing_key.filter(|_| !matches!(outcome, Outcome::Refused(Refusal::Locked(_)))) {
-        Some(key) => outcome::record(context, key, outcome),
-        None => outcome,
-    })
+    Ok(
+        match routing_key.filter(|_| !matches!(outcome, Outcome::Refused(Refusal::Locked(_)))) {
+            Some(key) => outcome::record(context, key, outcome),
+            None => outcome,
+        },
+    )
 }
 
 /// Computes the results of an earlier attempt again, from the versions before its timestamp.
@@ -74,10 +90,16 @@ fn repeat(
     let steps = body.steps(succeeded);
     let mut stored = StoredVersions::new();
     for step in steps {
-        read_once(&mut stored, step.key(), |key| mvcc::at(context.view(), key, commit_ts.prev()))?;
+        read_once(&mut stored, step.key(), |key| {
+            mvcc::at(context.view(), key, commit_ts.prev())
+        })?;
     }
     Ok(match execute_steps(context, commit_ts, &stored, steps)? {
-        Ok((_, results)) => Outcome::Batch { commit_ts, succeeded, results },
+        Ok((_, results)) => Outcome::Batch {
+            commit_ts,
+            succeeded,
+            results,
+        },
         // The client has used the same id for another batch.
         Err(refusal) => Outcome::Refused(refusal),
     })
@@ -106,7 +128,11 @@ fn execute(context: &mut CommandContext<'_, '_>, body: BatchBody<'_>) -> Result<
     }
     let steps = body.steps(succeeded);
     for step in steps {
-        let access = if step.is_get() { Access::Read(step.key()) } else { Access::Write(step.key()) };
+        let access = if step.is_get() {
+            Access::Read(step.key())
+        } else {
+            Access::Write(step.key())
+        };
         if let Some(lock) = lock::find_conflict(context, access)? {
             return Ok(Outcome::Refused(Refusal::Locked(lock)));
         }
@@ -117,17 +143,30 @@ fn execute(context: &mut CommandContext<'_, '_>, body: BatchBody<'_>) -> Result<
         Err(refusal) => return Ok(Outcome::Refused(refusal)),
     };
     if executor.writes_value(|key| context.state.constraints.covers(key)) {
-        return Ok(Outcome::Refused(Refusal::Constrained { at: context.timestamp, succeeded }));
+        return Ok(Outcome::Refused(Refusal::Constrained {
+            at: context.timestamp,
+            succeeded,
+        }));
     }
     for (key, record) in executor.written() {
         let previous = stored.remove(&key).flatten();
         let version = match record {
-            Some(Record { value, commit_ts, create_ts, version: number, expiry, .. }) => Version {
+            Some(Record {
+                value,
+                commit_ts,
+                create_ts,
+                version: number,
+                expiry,
+                ..
+            }) => Version {
                 create_ts,
                 number,
                 ..Version::put(None, commit_ts, context.id, value).with_expiry(expiry)
             },
-            None if previous.as_ref().is_some_and(|row| row.version.exists_at(context.timestamp)) => {
+            None if previous
+                .as_ref()
+                .is_some_and(|row| row.version.exists_at(context.timestamp)) =>
+            {
                 Version::tombstone(context.timestamp, context.id)
             }
             // The key did not exist before the batch, and still does not exist.
@@ -135,7 +174,11 @@ fn execute(context: &mut CommandContext<'_, '_>, body: BatchBody<'_>) -> Result<
         };
         context.write(&key, previous, &version)?;
     }
-    Ok(Outcome::Batch { commit_ts: context.timestamp, succeeded, results })
+    Ok(Outcome::Batch {
+        commit_ts: context.timestamp,
+        succeeded,
+        results,
+    })
 }
 
 /// The versions of the keys in a batch, before the batch.
@@ -160,7 +203,10 @@ fn execute_steps(
     steps: &[BatchStep],
 ) -> Result<Result<(BatchExecutor, Vec<BatchResult>), Refusal>> {
     let record = |row: &VersionRow| {
-        Some(Record { value: row.inline_value().cloned().unwrap_or_default(), ..row.record_without_value()? })
+        Some(Record {
+            value: row.inline_value().cloned().unwrap_or_default(),
+            ..row.record_without_value()?
+        })
     };
     let records = stored.iter().map(|(key, row)| {
         let existing = row.as_ref().filter(|row| row.version.exists_at(commit_ts));
@@ -170,9 +216,12 @@ fn execute_steps(
     let mut results = Vec::with_capacity(steps.len());
     for step in steps {
         if let BatchStep::Get { key } = step
-            && let (Some(value), Some(Some(row))) = (executor.stored_value_mut(key), stored.get(key))
+            && let (Some(value), Some(Some(row))) =
+                (executor.stored_value_mut(key), stored.get(key))
         {
-            context.meter.count(BudgetKind::ReturnedBytes, row.value_bytes())?;
+            context
+                .meter
+                .count(BudgetKind::ReturnedBytes, row.value_bytes())?;
             if value.len() != row.value_bytes() {
                 *value = row.load(context.view(), key)?.value.unwrap_or_default();
             }

@@ -79,7 +79,11 @@ impl CommandBudget {
 
     /// Returns the budget for the next attempt.
     pub fn larger(self) -> Self {
-        Self::for_bytes(if self.is_small() { MIN_LARGER_BYTES } else { self.written_bytes * 8 })
+        Self::for_bytes(if self.is_small() {
+            MIN_LARGER_BYTES
+        } else {
+            self.written_bytes * 8
+        })
     }
 
     fn for_bytes(written_bytes: usize) -> Self {
@@ -105,7 +109,12 @@ impl CommandBudget {
 
     /// Returns this budget without limits, for commands that must never be refused.
     pub(super) fn unlimited(self) -> Self {
-        Self { read_rows: usize::MAX, read_bytes: usize::MAX, written_bytes: usize::MAX, ..self }
+        Self {
+            read_rows: usize::MAX,
+            read_bytes: usize::MAX,
+            written_bytes: usize::MAX,
+            ..self
+        }
     }
 
     fn of(self, kind: BudgetKind) -> usize {
@@ -175,7 +184,10 @@ impl<'v> CommandMeter<'v> {
         if used <= self.budget().of(kind) {
             return Ok(());
         }
-        Err(self.interrupt(Interruption::OverBudget(BudgetExceeded { kind, amount: used as u64 })))
+        Err(self.interrupt(Interruption::OverBudget(BudgetExceeded {
+            kind,
+            amount: used as u64,
+        })))
     }
 
     /// Returns an error that stops the evaluation. The evaluator replaces it, so no client receives it.
@@ -203,14 +215,19 @@ impl<'v> CommandMeter<'v> {
 
     fn note_error(&self, error: &Error) {
         if !is_not_cached(error) {
-            self.engine_error.borrow_mut().get_or_insert_with(|| error.clone());
+            self.engine_error
+                .borrow_mut()
+                .get_or_insert_with(|| error.clone());
         }
     }
 }
 
 impl View for CommandMeter<'_> {
     fn get(&self, family: Family, key: &[u8]) -> Result<Option<Bytes>> {
-        let value = self.view.get(family, key).inspect_err(|error| self.note_error(error))?;
+        let value = self
+            .view
+            .get(family, key)
+            .inspect_err(|error| self.note_error(error))?;
         self.count_row(value.as_ref().map_or(0, Bytes::len))?;
         Ok(value)
     }

@@ -24,8 +24,8 @@ use kvorum_rows::shard_history::{self, InheritedHistory};
 use kvorum_types::bugs::{self, Bug};
 use kvorum_types::codec::keyspace;
 use kvorum_types::{
-    BeforeImage, Change, Changes, Direction, Error, Expiry, KeyRange, Lock, Record, ReplacedVersion, Result,
-    ShardId, Timestamp, limits,
+    BeforeImage, Change, Changes, Direction, Error, Expiry, KeyRange, Lock, Record,
+    ReplacedVersion, Result, ShardId, Timestamp, limits,
 };
 
 /// The maximum size of a changelog row without the changed key.
@@ -44,10 +44,15 @@ pub(super) fn write_rows(state: &mut ShardState, overlay: &mut Overlay<'_>) -> R
     let entries = overlay.batch().entries();
     let written = entries.len();
     // All new keys and values share one buffer.
-    let sizes = entries.iter().filter_map(logged_version).map(|(key, _)| key.len() + MAX_ROW_OVERHEAD_BYTES);
+    let sizes = entries
+        .iter()
+        .filter_map(logged_version)
+        .map(|(key, _)| key.len() + MAX_ROW_OVERHEAD_BYTES);
     let mut buffer = BytesMut::with_capacity(sizes.sum());
     for position in 0..written {
-        let Some((key, raw)) = logged_version(&overlay.batch().entries()[position]) else { continue };
+        let Some((key, raw)) = logged_version(&overlay.batch().entries()[position]) else {
+            continue;
+        };
         let version = VersionSummary::of(raw)?;
         state.changes.entries += 1;
         state.changes.size_bytes += (key.len() + version.stored_bytes) as u64;
@@ -55,7 +60,11 @@ pub(super) fn write_rows(state: &mut ShardState, overlay: &mut Overlay<'_>) -> R
         let row = buffer.split().freeze();
         // This conversion never fails, because a value is much shorter than 4 GiB.
         let value_bytes = u32::try_from(version.value_bytes).unwrap_or(u32::MAX);
-        ChangelogValue { totals: state.changes, value_bytes }.encode_into(&mut buffer);
+        ChangelogValue {
+            totals: state.changes,
+            value_bytes,
+        }
+        .encode_into(&mut buffer);
         overlay.put(Family::Changelog, row, buffer.split().freeze());
     }
     Ok(())
@@ -63,7 +72,9 @@ pub(super) fn write_rows(state: &mut ShardState, overlay: &mut Overlay<'_>) -> R
 
 /// Returns the key and the encoded version if a write needs a changelog row.
 fn logged_version(entry: &BatchEntry) -> Option<(&Bytes, &Bytes)> {
-    let BatchEntry::Put(Family::Current, key, raw) = entry else { return None };
+    let BatchEntry::Put(Family::Current, key, raw) = entry else {
+        return None;
+    };
     (!matches!(key.first(), Some(&keyspace::INDEX | &keyspace::SAGA))).then_some((key, raw))
 }
 
@@ -73,13 +84,19 @@ pub(super) fn changelogs(
     state: &ShardState,
     through: Timestamp,
 ) -> impl Iterator<Item = InheritedHistory> + '_ {
-    let own = InheritedHistory { shard: state.descriptor.id, through, totals: state.changes };
+    let own = InheritedHistory {
+        shard: state.descriptor.id,
+        through,
+        totals: state.changes,
+    };
     state.inherited.iter().copied().chain([own])
 }
 
 /// Merges scans of several changelogs by commit timestamp and key. Some rows may contain keys that belong to another
 /// shard since a split.
-fn merge_scans<'v>(scans: impl Iterator<Item = RowIter<'v>>) -> impl Iterator<Item = Result<KeyValue>> {
+fn merge_scans<'v>(
+    scans: impl Iterator<Item = RowIter<'v>>,
+) -> impl Iterator<Item = Result<KeyValue>> {
     scans.kmerge_by(|a: &Result<KeyValue>, b: &Result<KeyValue>| match (a, b) {
         // The commit timestamp and the key follow the 8 bytes of the shard id.
         (Ok((a, _)), Ok((b, _))) => a.get(8..) < b.get(8..),
@@ -162,7 +179,8 @@ impl ChangesPagePlan {
     pub fn new(view: &dyn View, state: &ShardState, request: &ChangesRequest) -> Result<Self> {
         let mut through = request.up_to;
         let oldest = lock::oldest_write_lock(view, state.counts, &request.range)?;
-        let blocked_by = oldest.filter(|lock| lock.prepare_ts <= through && !bugs::on(Bug::ChangesPastLocks));
+        let blocked_by =
+            oldest.filter(|lock| lock.prepare_ts <= through && !bugs::on(Bug::ChangesPastLocks));
         if let Some(lock) = &blocked_by {
             through = lock.prepare_ts.prev();
         }
@@ -170,7 +188,13 @@ impl ChangesPagePlan {
         // missed: if the lock's transaction was committed at or below `after`, the snapshot contains its changes.
         // If it is committed above `after`, a later page contains them.
         let through = through.max(request.after);
-        let mut plan = Self { transactions: Vec::new(), size_bytes: 0, through, rest: None, blocked_by };
+        let mut plan = Self {
+            transactions: Vec::new(),
+            size_bytes: 0,
+            through,
+            rest: None,
+            blocked_by,
+        };
         // The timestamp of the last row, and the end and size of the page without the transaction of that row.
         let mut last = request.after;
         let mut complete = (request.after, 0);
@@ -225,24 +249,40 @@ impl ChangesPagePlan {
         let mut keys = Vec::new();
         let mut size_bytes = 0;
         let mut rest = None;
-        let scans = changelogs(state, commit_ts).filter(|log| log.through >= commit_ts).map(|log| {
-            let end = shard_history::between(log.shard, commit_ts.prev(), commit_ts).end;
-            let rows = KeyRange::new(shard_history::key(log.shard, commit_ts, &range.start), end);
-            view.scan(Family::Changelog, &rows, Direction::Forward)
-        });
+        let scans = changelogs(state, commit_ts)
+            .filter(|log| log.through >= commit_ts)
+            .map(|log| {
+                let end = shard_history::between(log.shard, commit_ts.prev(), commit_ts).end;
+                let rows =
+                    KeyRange::new(shard_history::key(log.shard, commit_ts, &range.start), end);
+                view.scan(Family::Changelog, &rows, Direction::Forward)
+            });
         for row in merge_scans(scans) {
             let (row, value) = row?;
             let (shard, _, key) = shard_history::parse_key(&row)?;
             let new_bytes = size_bytes + change_bytes(&key, &value)?;
-            if !range.contains(&key) || keys.len() >= limits::MAX_TXN_KEYS || new_bytes > MAX_PART_BYTES {
+            if !range.contains(&key)
+                || keys.len() >= limits::MAX_TXN_KEYS
+                || new_bytes > MAX_PART_BYTES
+            {
                 rest = range.contains(&key).then_some(key);
                 break;
             }
             size_bytes = new_bytes;
             keys.push((key, shard));
         }
-        let transactions = if keys.is_empty() { Vec::new() } else { vec![(commit_ts, keys)] };
-        Ok(Self { blocked_by: None, transactions, size_bytes, through: commit_ts, rest })
+        let transactions = if keys.is_empty() {
+            Vec::new()
+        } else {
+            vec![(commit_ts, keys)]
+        };
+        Ok(Self {
+            blocked_by: None,
+            transactions,
+            size_bytes,
+            through: commit_ts,
+            rest,
+        })
     }
 
     /// Whether the page has no changes.
@@ -256,7 +296,9 @@ impl ChangesPagePlan {
             _ if !request.before_images => self.size_bytes,
             0 => 0,
             1 => self.size_bytes + request.max_before_bytes,
-            _ => request.max_bytes.saturating_add(self.size_bytes + request.max_before_bytes),
+            _ => request
+                .max_bytes
+                .saturating_add(self.size_bytes + request.max_before_bytes),
         }
     }
 
@@ -271,7 +313,10 @@ impl ChangesPagePlan {
     ///
     /// Errors of the storage engine; `Corrupt` if rows are invalid.
     pub fn read_values(self, view: &dyn View, request: &ChangesRequest) -> Result<ChangesPage> {
-        let empty = |&(commit_ts, _): &(Timestamp, _)| Changes { commit_ts, changes: Vec::new() };
+        let empty = |&(commit_ts, _): &(Timestamp, _)| Changes {
+            commit_ts,
+            changes: Vec::new(),
+        };
         let mut transactions: Vec<Changes> = self.transactions.iter().map(empty).collect();
         let mut through = self.through;
         let mut before_bytes = 0;
@@ -284,38 +329,59 @@ impl ChangesPagePlan {
             }
             transaction.changes = keys.iter().map(change_without_values).collect();
             if request.before_images {
-                before_bytes += add_before_images(view, transaction, keys, request.max_before_bytes)?;
+                before_bytes +=
+                    add_before_images(view, transaction, keys, request.max_before_bytes)?;
             }
             for (change, (key, shard)) in transaction.changes.iter_mut().zip(keys) {
-                if let Some((previous, previous_ts)) = last_changes.insert(key, (change, *commit_ts)) {
+                if let Some((previous, previous_ts)) =
+                    last_changes.insert(key, (change, *commit_ts))
+                {
                     let version = mvcc::superseded_at(view, *shard, key, *commit_ts)?;
                     set_value(view, previous, previous_ts, version)?;
                 }
             }
         }
         for (key, (change, commit_ts)) in last_changes {
-            set_value(view, change, commit_ts, mvcc::committed_at(view, key, commit_ts)?)?;
+            set_value(
+                view,
+                change,
+                commit_ts,
+                mvcc::committed_at(view, key, commit_ts)?,
+            )?;
         }
         transactions.retain(|transaction| transaction.commit_ts <= through);
         for (transaction, (_, keys)) in transactions.iter_mut().zip(&self.transactions) {
             explain_deletions(view, transaction, keys)?;
         }
         transactions.retain(|transaction| !transaction.changes.is_empty());
-        Ok(ChangesPage { transactions, through, rest: self.rest })
+        Ok(ChangesPage {
+            transactions,
+            through,
+            rest: self.rest,
+        })
     }
 }
 
 /// Marks the deletions of expired keys, and removes those of missing keys. A transaction writes a tombstone even for
 /// a missing key (rule R6), but that is not a change.
 fn explain_deletions(view: &dyn View, transaction: &mut Changes, keys: &[LoggedKey]) -> Result<()> {
-    if transaction.changes.iter().all(|change| change.value.is_some()) {
+    if transaction
+        .changes
+        .iter()
+        .all(|change| change.value.is_some())
+    {
         return Ok(());
     }
     let commit_ts = transaction.commit_ts;
-    for (mut change, (key, shard)) in std::mem::take(&mut transaction.changes).into_iter().zip(keys) {
+    for (mut change, (key, shard)) in std::mem::take(&mut transaction.changes)
+        .into_iter()
+        .zip(keys)
+    {
         if change.value.is_none() {
             let superseded = mvcc::superseded_at(view, *shard, key, commit_ts)?;
-            let Some(deleted) = superseded.filter(|row| row.version.value.is_some()) else { continue };
+            let Some(deleted) = superseded.filter(|row| row.version.value.is_some()) else {
+                continue;
+            };
             if !deleted.version.exists_at(commit_ts) {
                 change.expiry = deleted.version.expiry();
             }
@@ -327,7 +393,9 @@ fn explain_deletions(view: &dyn View, transaction: &mut Changes, keys: &[LoggedK
 
 /// Returns the encoded size of the change in a row of the changelog, without the previous value.
 fn change_bytes(key: &[u8], row_value: &[u8]) -> Result<usize> {
-    Ok(key.len() + ChangelogValue::decode(row_value)?.value_bytes as usize + limits::CHANGE_OVERHEAD_BYTES)
+    Ok(key.len()
+        + ChangelogValue::decode(row_value)?.value_bytes as usize
+        + limits::CHANGE_OVERHEAD_BYTES)
 }
 
 fn change_without_values((key, _): &LoggedKey) -> Change {
@@ -361,7 +429,8 @@ fn set_value(
     change.original_ts = version.original_ts;
     change.expiry = version.expiry();
     change.lease = version.lease.unwrap_or_default();
-    (change.value, change.create_ts, change.version) = (version.value, version.create_ts, version.number);
+    (change.value, change.create_ts, change.version) =
+        (version.value, version.create_ts, version.number);
     Ok(())
 }
 
@@ -376,17 +445,35 @@ fn add_before_images(
     let mut size_bytes = 0;
     for (change, (key, shard)) in transaction.changes.iter_mut().zip(keys) {
         let superseded = mvcc::superseded_at(view, *shard, key, transaction.commit_ts)?;
-        let record = superseded.as_ref().and_then(VersionRow::record_without_value);
-        change.replaced =
-            record.as_ref().map(|&Record { commit_ts, create_ts, version, lease, expiry, .. }| {
-                ReplacedVersion { commit_ts, create_ts, version, lease, expiry }
-            });
+        let record = superseded
+            .as_ref()
+            .and_then(VersionRow::record_without_value);
+        change.replaced = record.as_ref().map(
+            |&Record {
+                 commit_ts,
+                 create_ts,
+                 version,
+                 lease,
+                 expiry,
+                 ..
+             }| {
+                ReplacedVersion {
+                    commit_ts,
+                    create_ts,
+                    version,
+                    lease,
+                    expiry,
+                }
+            },
+        );
         change.before = match superseded {
             None => BeforeImage::Absent,
             Some(row) if size_bytes + row.value_bytes() > max_bytes => BeforeImage::TooLarge,
             Some(row) => {
                 size_bytes += row.value_bytes();
-                row.load(view, &change.key)?.value.map_or(BeforeImage::Absent, BeforeImage::Value)
+                row.load(view, &change.key)?
+                    .value
+                    .map_or(BeforeImage::Absent, BeforeImage::Value)
             }
         };
     }
@@ -404,9 +491,14 @@ fn add_before_images(
 /// Errors of the storage engine; `Corrupt` if rows are malformed.
 pub fn count_changes_after(view: &dyn View, state: &ShardState, after: Timestamp) -> Result<u64> {
     let mut count = 0;
-    for changelog in changelogs(state, Timestamp::MAX).filter(|changelog| changelog.through > after) {
+    for changelog in changelogs(state, Timestamp::MAX).filter(|changelog| changelog.through > after)
+    {
         if let Some(row) = rows_of(view, changelog, after, Timestamp::MAX).next() {
-            count += changelog.totals.since(ChangelogValue::decode(&row?.1)?.totals).entries + 1;
+            count += changelog
+                .totals
+                .since(ChangelogValue::decode(&row?.1)?.totals)
+                .entries
+                + 1;
         }
     }
     Ok(count)
@@ -430,7 +522,9 @@ pub fn change_bytes_after(
     for changelog in changelogs(state, state.closed).filter(|changelog| changelog.through > after) {
         let mut size_bytes = 0;
         for row in rows_of(view, changelog, after, state.closed).take(COMPARED_ROWS) {
-            let later = changelog.totals.since(ChangelogValue::decode(&row?.1)?.totals);
+            let later = changelog
+                .totals
+                .since(ChangelogValue::decode(&row?.1)?.totals);
             size_bytes = later.size_bytes.max(size_bytes);
         }
         sizes.insert(changelog.shard, size_bytes);
@@ -445,19 +539,30 @@ pub fn change_bytes_after(
 /// # Errors
 ///
 /// Errors of the storage engine; `Corrupt` if rows are malformed.
-pub fn truncation_point(view: &dyn View, state: &ShardState, max_bytes: u64) -> Result<Option<Timestamp>> {
+pub fn truncation_point(
+    view: &dyn View,
+    state: &ShardState,
+    max_bytes: u64,
+) -> Result<Option<Timestamp>> {
     let fits = |after: Timestamp| -> Result<(bool, Option<Timestamp>)> {
         let mut kept = 0;
         let mut first = None;
-        for changelog in changelogs(state, state.closed).filter(|changelog| changelog.through > after) {
+        for changelog in
+            changelogs(state, state.closed).filter(|changelog| changelog.through > after)
+        {
             // For each row, compute the size of all changes that were written to this changelog after it. The
             // result is too small if the row was written late, because its transaction held locks for a long
             // time. So use the largest result of several rows.
             let mut size_bytes = 0;
-            for (number, row) in rows_of(view, changelog, after, state.closed).take(COMPARED_ROWS).enumerate()
+            for (number, row) in rows_of(view, changelog, after, state.closed)
+                .take(COMPARED_ROWS)
+                .enumerate()
             {
                 let (key, value) = row?;
-                let later = changelog.totals.since(ChangelogValue::decode(&value)?.totals).size_bytes;
+                let later = changelog
+                    .totals
+                    .since(ChangelogValue::decode(&value)?.totals)
+                    .size_bytes;
                 size_bytes = later.max(size_bytes);
                 if number == 0 {
                     let commit_ts = shard_history::parse_key(&key)?.1;
@@ -466,7 +571,10 @@ pub fn truncation_point(view: &dyn View, state: &ShardState, max_bytes: u64) -> 
             }
             kept += size_bytes;
         }
-        Ok((kept <= max_bytes && (max_bytes > 0 || first.is_none()), first))
+        Ok((
+            kept <= max_bytes && (max_bytes > 0 || first.is_none()),
+            first,
+        ))
     };
     if fits(state.truncated)?.0 {
         return Ok(None);

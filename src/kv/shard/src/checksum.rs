@@ -29,10 +29,13 @@ pub fn checksum_rows(view: &dyn View, state: &ShardState) -> Result<RowsChecksum
     let mut hash = Xxh3::new();
     let mut rows = 0;
     // Each node deletes large values at its own pace. They are hashed together with their versions instead.
-    for family in
-        Family::SHARD_DATA.into_iter().filter(|family| !matches!(family, Family::Value | Family::Garbage))
+    for family in Family::SHARD_DATA
+        .into_iter()
+        .filter(|family| !matches!(family, Family::Value | Family::Garbage))
     {
-        let of_shard = state.spans().needed_rows(view, family, state.gc_watermark())?;
+        let of_shard = state
+            .spans()
+            .needed_rows(view, family, state.gc_watermark())?;
         for row in of_shard.iter().flat_map(|part| part.scan(view)) {
             let (key, value) = row?;
             if gc::may_drop(family, &key, &value, state.gc_watermark().of(family)) {
@@ -52,7 +55,10 @@ pub fn checksum_rows(view: &dyn View, state: &ShardState) -> Result<RowsChecksum
             rows += 1;
         }
     }
-    Ok(RowsChecksum { rows, hash: hash.digest() })
+    Ok(RowsChecksum {
+        rows,
+        hash: hash.digest(),
+    })
 }
 
 /// Returns the checksum of all records that existed in `range` at the timestamp `at`. Unlike with
@@ -69,14 +75,21 @@ pub fn checksum_at(
     at: Timestamp,
     mut after_page: impl FnMut(),
 ) -> Result<RowsChecksum> {
-    let mut request = PageRequest { with_expired: true, ..PageRequest::new(range, at) };
+    let mut request = PageRequest {
+        with_expired: true,
+        ..PageRequest::new(range, at)
+    };
     let mut hash = Xxh3::new();
     let mut rows = 0;
     loop {
         // All remaining locks are above `at`. With the default `TxnCounts`, the scan doesn't search for them.
-        let page = scan_page(view, TxnCounts::default(), &request, &ResolvedTxns::new())?.unlocked()?;
+        let page =
+            scan_page(view, TxnCounts::default(), &request, &ResolvedTxns::new())?.unlocked()?;
         // The timestamp ceiling is the only row that is overwritten without keeping the old version.
-        let versioned = page.rows.iter().filter(|(key, _)| key != keyspace::TIMESTAMP_CEILING);
+        let versioned = page
+            .rows
+            .iter()
+            .filter(|(key, _)| key != keyspace::TIMESTAMP_CEILING);
         for (key, record) in versioned {
             update_bytes(&mut hash, key);
             update_bytes(&mut hash, &record.value);
@@ -88,7 +101,12 @@ pub fn checksum_at(
         after_page();
         match page.next {
             Some(next) => request = request.rest(next),
-            None => return Ok(RowsChecksum { rows, hash: hash.digest() }),
+            None => {
+                return Ok(RowsChecksum {
+                    rows,
+                    hash: hash.digest(),
+                });
+            }
         }
     }
 }

@@ -16,7 +16,9 @@ use kvorum_types::{
 
 /// Returns whether an operation may change other fields of the [`ShardState`](super::ShardState) than its counts.
 pub(super) fn changes_shard(operation: &Operation) -> bool {
-    use Operation::{Absorb, AdvanceSafePoint, DiscardHistory, Freeze, SetConstraint, Split, Unfreeze};
+    use Operation::{
+        Absorb, AdvanceSafePoint, DiscardHistory, Freeze, SetConstraint, Split, Unfreeze,
+    };
     matches!(
         operation,
         AdvanceSafePoint { .. }
@@ -32,45 +34,75 @@ pub(super) fn changes_shard(operation: &Operation) -> bool {
 /// Returns whether an operation is refused if it exceeds the largest budget. The other operations complete
 /// transactions or maintain the shard. Their work is limited by the locks of commands that were accepted.
 pub(super) fn may_refuse(operation: &Operation) -> bool {
-    matches!(operation, Operation::CompareAndSwap { .. } | Operation::Batch { .. })
-        || operation.txn_part().is_some()
+    matches!(
+        operation,
+        Operation::CompareAndSwap { .. } | Operation::Batch { .. }
+    ) || operation.txn_part().is_some()
 }
 
 /// Executes a command. After an error, the caller must undo its changes to the context.
-pub(super) fn execute(context: &mut CommandContext<'_, '_>, operation: &Operation) -> Result<Outcome> {
+pub(super) fn execute(
+    context: &mut CommandContext<'_, '_>,
+    operation: &Operation,
+) -> Result<Outcome> {
     if let Some(refusal) = check_admissible(context, operation) {
         return Ok(Outcome::Refused(refusal));
     }
     match operation {
         Operation::Put { key, value, expiry } => single::put(context, key, value, *expiry),
         Operation::Delete { key } => single::delete(context, key),
-        Operation::CompareAndSwap { key, expect, value, expiry } => {
-            single::compare_and_swap(context, key, expect, value.as_ref(), *expiry)
-        }
+        Operation::CompareAndSwap {
+            key,
+            expect,
+            value,
+            expiry,
+        } => single::compare_and_swap(context, key, expect, value.as_ref(), *expiry),
         Operation::Add { key, delta, expiry } => counter::add(context, key, *delta, *expiry),
-        Operation::Batch { conditions, then, otherwise } => {
-            batch::run(context, batch::BatchBody { conditions, then, otherwise })
+        Operation::Batch {
+            conditions,
+            then,
+            otherwise,
+        } => batch::run(
+            context,
+            batch::BatchBody {
+                conditions,
+                then,
+                otherwise,
+            },
+        ),
+        Operation::Expire { keys, now_unix_ms } => {
+            expiry::delete_expired(context, keys, *now_unix_ms)
         }
-        Operation::Expire { keys, now_unix_ms } => expiry::delete_expired(context, keys, *now_unix_ms),
         Operation::Txn(command) => run_txn(context, command),
         Operation::Cleanup(_) => unreachable!("the evaluator executes each item as a command"),
         // Repeating this command is harmless, so there is no need to look for an earlier attempt.
-        Operation::AdvanceSafePoint { safe_point, truncated, is_urgent } => {
-            gc::advance_safe_point(context, *safe_point, *truncated, *is_urgent)
-        }
-        Operation::Split { at, child, by_operator } => split::split(context, at, *child, *by_operator),
+        Operation::AdvanceSafePoint {
+            safe_point,
+            truncated,
+            is_urgent,
+        } => gc::advance_safe_point(context, *safe_point, *truncated, *is_urgent),
+        Operation::Split {
+            at,
+            child,
+            by_operator,
+        } => split::split(context, at, *child, *by_operator),
         Operation::Freeze { into } => Ok(merge::freeze(context.state, context.timestamp, *into)),
         Operation::Unfreeze { frozen_at } => Ok(merge::unfreeze(context.state, *frozen_at)),
         Operation::Absorb { state } => merge::absorb(context, state),
         Operation::DiscardHistory => {
             context.state.discard_history(context.timestamp);
-            Ok(Outcome::HistoryDiscarded { range: context.range().clone() })
+            Ok(Outcome::HistoryDiscarded {
+                range: context.range().clone(),
+            })
         }
         Operation::SetConstraint(constraint) => set_constraint(context, constraint),
     }
 }
 
-fn set_constraint(context: &mut CommandContext<'_, '_>, constraint: &WriteConstraint) -> Result<Outcome> {
+fn set_constraint(
+    context: &mut CommandContext<'_, '_>,
+    constraint: &WriteConstraint,
+) -> Result<Outcome> {
     let constraints = &mut context.state.constraints;
     constraints.expire(context.timestamp);
     if !constraints.has_capacity_for(constraint) {
@@ -88,19 +120,31 @@ fn set_constraint(context: &mut CommandContext<'_, '_>, constraint: &WriteConstr
 fn run_txn(context: &mut CommandContext<'_, '_>, command: &TxnCommand) -> Result<Outcome> {
     match command {
         TxnCommand::Commit { primary, part } => commit::commit(context, primary, part, None),
-        TxnCommand::Prepare { primary, part, listed } => {
-            prepare::prepare(context, primary, part, listed.as_deref())
-        }
-        TxnCommand::Decide { primary, commit_ts, spans } => {
-            decide::decide(context, primary, *commit_ts, spans)
-        }
-        TxnCommand::Abort { primary, certain, spans } => decide::abort(context, primary, *certain, spans),
+        TxnCommand::Prepare {
+            primary,
+            part,
+            listed,
+        } => prepare::prepare(context, primary, part, listed.as_deref()),
+        TxnCommand::Decide {
+            primary,
+            commit_ts,
+            spans,
+        } => decide::decide(context, primary, *commit_ts, spans),
+        TxnCommand::Abort {
+            primary,
+            certain,
+            spans,
+        } => decide::abort(context, primary, *certain, spans),
         TxnCommand::WriteRollbackMarker { key } => rollback_marker::write(context, key),
-        TxnCommand::ResolveLocks { span, decision } => resolve::resolve_locks(context, span, *decision),
-        TxnCommand::Forget { primary } => decide::forget(context, primary),
-        TxnCommand::CommitPrimary { primary, part, prepared } => {
-            commit::commit(context, primary, part, Some(prepared))
+        TxnCommand::ResolveLocks { span, decision } => {
+            resolve::resolve_locks(context, span, *decision)
         }
+        TxnCommand::Forget { primary } => decide::forget(context, primary),
+        TxnCommand::CommitPrimary {
+            primary,
+            part,
+            prepared,
+        } => commit::commit(context, primary, part, Some(prepared)),
     }
 }
 
@@ -123,7 +167,9 @@ fn check_admissible(context: &CommandContext<'_, '_>, operation: &Operation) -> 
     // To find an earlier attempt, a retry searches only the timestamps above `seen_ts`. An attempt must
     // therefore never write at or below `seen_ts`.
     if context.id.seen_ts >= context.timestamp {
-        return Some(Refusal::FutureId { seen_ts: context.id.seen_ts });
+        return Some(Refusal::FutureId {
+            seen_ts: context.id.seen_ts,
+        });
     }
     match operation {
         // Don't refuse these commands for their age here. Commits and prepares check their age later, after
@@ -147,12 +193,17 @@ fn in_range(range: &KeyRange, operation: &Operation) -> bool {
     if !operation.keys().into_iter().all(|key| range.contains(key)) {
         return false;
     }
-    let (Operation::Txn(command), Some(part)) = (operation, operation.txn_part()) else { return true };
+    let (Operation::Txn(command), Some(part)) = (operation, operation.txn_part()) else {
+        return true;
+    };
     let writes = |key: &[u8]| part.writes.iter().any(|write| write.key() == key);
     let is_well_formed = match command {
-        TxnCommand::Prepare { primary, listed, .. } => {
+        TxnCommand::Prepare {
+            primary, listed, ..
+        } => {
             // A prepare has either deletions, or reads and writes.
-            let has_one_kind = part.deletions.is_empty() == (part.has_reads() || !part.writes.is_empty());
+            let has_one_kind =
+                part.deletions.is_empty() == (part.has_reads() || !part.writes.is_empty());
             // A STAGING record requires a write lock on the primary key.
             has_one_kind && (listed.is_none() || writes(primary))
         }
@@ -161,7 +212,10 @@ fn in_range(range: &KeyRange, operation: &Operation) -> bool {
         TxnCommand::CommitPrimary { primary, .. } => part.deletions.is_empty() && writes(primary),
         _ => part.deletions.is_empty(),
     };
-    is_well_formed && part.all_ranges().all(|read| !read.is_empty() && range.covers(read))
+    is_well_formed
+        && part
+            .all_ranges()
+            .all(|read| !read.is_empty() && range.covers(read))
 }
 
 /// Returns the commit timestamp or prepare timestamp that a command contains, if any. It was allocated before
@@ -169,7 +223,10 @@ fn in_range(range: &KeyRange, operation: &Operation) -> bool {
 fn earlier_ts_in(command: &TxnCommand) -> Option<Timestamp> {
     match command {
         TxnCommand::Decide { commit_ts, .. } => Some(*commit_ts),
-        TxnCommand::ResolveLocks { decision: Decision::Committed { commit_ts }, .. } => Some(*commit_ts),
+        TxnCommand::ResolveLocks {
+            decision: Decision::Committed { commit_ts },
+            ..
+        } => Some(*commit_ts),
         TxnCommand::CommitPrimary { prepared, .. } => Some(prepared.after),
         _ => None,
     }

@@ -35,7 +35,9 @@ struct InstalledConstraint {
 
 impl InstalledConstraint {
     fn affects(&self, writes: &[TxnWrite]) -> bool {
-        writes.iter().any(|write| !write.is_delete() && self.constraint.range.contains(write.key()))
+        writes
+            .iter()
+            .any(|write| !write.is_delete() && self.constraint.range.contains(write.key()))
     }
 }
 
@@ -55,7 +57,9 @@ impl WriteConstraints {
 
     /// Returns whether a key is constrained, or was constrained during the lifetime of a request id.
     pub fn has_covered(&self, key: &[u8]) -> bool {
-        self.0.iter().any(|installed| installed.constraint.range.contains(key))
+        self.0
+            .iter()
+            .any(|installed| installed.constraint.range.contains(key))
     }
 
     /// Returns whether only transactions may write values to a key.
@@ -67,11 +71,13 @@ impl WriteConstraints {
 
     /// Returns the rules that may apply to a transaction.
     pub fn rules_for(&self, start_ts: Timestamp, writes: &[TxnWrite]) -> Vec<Bytes> {
-        let current = self
-            .0
-            .iter()
-            .filter(|held| held.constraint.stage != ConstraintStage::Ended || start_ts < held.since);
-        current.filter(|held| held.affects(writes)).map(|held| held.constraint.rule.clone()).collect()
+        let current = self.0.iter().filter(|held| {
+            held.constraint.stage != ConstraintStage::Ended || start_ts < held.since
+        });
+        current
+            .filter(|held| held.affects(writes))
+            .map(|held| held.constraint.rule.clone())
+            .collect()
     }
 
     /// Returns whether a rule for these writes may have begun or ended after `start_ts`.
@@ -84,13 +90,24 @@ impl WriteConstraints {
     }
 
     pub(super) fn has_capacity_for(&self, constraint: &WriteConstraint) -> bool {
-        self.0.len() < MAX_CONSTRAINTS || self.0.iter().any(|held| held.constraint.rule == constraint.rule)
+        self.0.len() < MAX_CONSTRAINTS
+            || self
+                .0
+                .iter()
+                .any(|held| held.constraint.rule == constraint.rule)
     }
 
     /// Adds a constraint, or advances its stage. Returns since when the constraint has had its stage.
     pub(super) fn install(&mut self, constraint: &WriteConstraint, now: Timestamp) -> Timestamp {
-        let new = InstalledConstraint { constraint: constraint.clone(), since: now };
-        match self.0.iter_mut().find(|held| held.constraint.rule == constraint.rule) {
+        let new = InstalledConstraint {
+            constraint: constraint.clone(),
+            since: now,
+        };
+        match self
+            .0
+            .iter_mut()
+            .find(|held| held.constraint.rule == constraint.rule)
+        {
             Some(held) if held.constraint.stage >= constraint.stage => return held.since,
             Some(held) => *held = new,
             None => self.0.push(new),
@@ -108,15 +125,24 @@ impl WriteConstraints {
 
     /// Returns the constraints for a new shard that begins at `start`.
     pub(super) fn starting_at(&self, start: &Bytes) -> Self {
-        let needed =
-            self.0.iter().filter(|held| held.constraint.range.end.as_ref().is_none_or(|end| end > start));
+        let needed = self.0.iter().filter(|held| {
+            held.constraint
+                .range
+                .end
+                .as_ref()
+                .is_none_or(|end| end > start)
+        });
         Self(needed.cloned().collect())
     }
 
     /// Adds the constraints of an absorbed shard. If the stages differ, some keys reach the later one only `now`.
     pub(super) fn absorb(&mut self, other: &Self, now: Timestamp) {
         for theirs in &other.0 {
-            match self.0.iter_mut().find(|ours| ours.constraint.rule == theirs.constraint.rule) {
+            match self
+                .0
+                .iter_mut()
+                .find(|ours| ours.constraint.rule == theirs.constraint.rule)
+            {
                 Some(ours) if ours.constraint.stage == theirs.constraint.stage => {
                     ours.since = ours.since.max(theirs.since)
                 }

@@ -10,8 +10,8 @@ use super::range_validation::RangeValidation;
 use kvorum_rows::engine::{Overlay, View};
 use kvorum_rows::mvcc::{self, Version, VersionRow};
 use kvorum_types::{
-    BudgetExceeded, BudgetKind, Error, KeyRange, Refusal, RequestId, Result, ShardId, Timestamp, TxnId,
-    limits,
+    BudgetExceeded, BudgetKind, Error, KeyRange, Refusal, RequestId, Result, ShardId, Timestamp,
+    TxnId, limits,
 };
 
 /// The shards that the commands of a batch have created and absorbed.
@@ -87,16 +87,50 @@ impl CommandContext<'_, '_> {
     }
 
     /// Returns the version of a key that an earlier attempt of the command wrote.
-    pub fn own_version(&self, key: &[u8], current: Option<&VersionRow>) -> Result<Option<VersionRow>> {
-        mvcc::written_by(self.view(), self.state.histories(), key, current, self.id, self.state.safe_point)
+    pub fn own_version(
+        &self,
+        key: &[u8],
+        current: Option<&VersionRow>,
+    ) -> Result<Option<VersionRow>> {
+        mvcc::written_by(
+            self.view(),
+            self.state.histories(),
+            key,
+            current,
+            self.id,
+            self.state.safe_point,
+        )
     }
 
-    pub fn write(&mut self, key: &Bytes, current: Option<VersionRow>, version: &Version) -> Result<()> {
-        assert!(self.range().contains(key), "a shard writes only its own keys");
-        assert_eq!(version.id, self.id, "rule R8: a retry recognises the version by its id");
-        assert!(version.commit_ts > self.id.seen_ts, "rule R8: a retry searches only above its id");
-        assert!(version.commit_ts <= self.timestamp, "a commit timestamp has been issued");
-        mvcc::write(self.overlay, self.state.descriptor.id, key, current, version)
+    pub fn write(
+        &mut self,
+        key: &Bytes,
+        current: Option<VersionRow>,
+        version: &Version,
+    ) -> Result<()> {
+        assert!(
+            self.range().contains(key),
+            "a shard writes only its own keys"
+        );
+        assert_eq!(
+            version.id, self.id,
+            "rule R8: a retry recognises the version by its id"
+        );
+        assert!(
+            version.commit_ts > self.id.seen_ts,
+            "rule R8: a retry searches only above its id"
+        );
+        assert!(
+            version.commit_ts <= self.timestamp,
+            "a commit timestamp has been issued"
+        );
+        mvcc::write(
+            self.overlay,
+            self.state.descriptor.id,
+            key,
+            current,
+            version,
+        )
     }
 
     /// Returns a refusal if the request id is too old for a write (rule R7). Garbage collection may then have
@@ -116,7 +150,8 @@ impl CommandContext<'_, '_> {
     /// Stops the command if it has exceeded its budget for written rows.
     pub fn check_written(&self) -> Result<()> {
         if self.written_bytes() > self.meter.budget().written_bytes {
-            self.meter.count(BudgetKind::WrittenBytes, self.written_bytes())?;
+            self.meter
+                .count(BudgetKind::WrittenBytes, self.written_bytes())?;
         }
         Ok(())
     }

@@ -64,19 +64,32 @@ pub struct CountedSpans {
 impl CountedSpans {
     /// Returns the spans that lie completely within a range, in key order.
     pub fn within(&self, range: &KeyRange) -> Vec<CountedSpan> {
-        let spans = self.by_start.range(range.start.clone()..).map(|(_, span)| span);
-        spans.take_while(|span| range.covers(&span.range)).cloned().collect()
+        let spans = self
+            .by_start
+            .range(range.start.clone()..)
+            .map(|(_, span)| span);
+        spans
+            .take_while(|span| range.covers(&span.range))
+            .cloned()
+            .collect()
     }
 
     /// Adds a span, and removes those that it overlaps.
     pub fn insert(&mut self, span: CountedSpan) {
-        if let Some(same) = self.by_start.get_mut(&span.range.start).filter(|old| old.range == span.range) {
+        if let Some(same) = self
+            .by_start
+            .get_mut(&span.range.start)
+            .filter(|old| old.range == span.range)
+        {
             same.at = span.at;
             same.keys = span.keys;
             same.first_expiry = span.first_expiry;
             return;
         }
-        while let Some(old) = self.last_overlap(&span.range).and_then(|start| self.by_start.remove(&start)) {
+        while let Some(old) = self
+            .last_overlap(&span.range)
+            .and_then(|start| self.by_start.remove(&start))
+        {
             self.size_bytes -= old.size_bytes();
         }
         // The last spans are removed first, because a split moves their keys to another shard.
@@ -89,7 +102,8 @@ impl CountedSpans {
         // A key can be a slice of a much larger buffer.
         let end = span.range.end.as_deref().map(Bytes::copy_from_slice);
         let range = KeyRange::new(Bytes::copy_from_slice(&span.range.start), end);
-        self.by_start.insert(range.start.clone(), CountedSpan { range, ..span });
+        self.by_start
+            .insert(range.start.clone(), CountedSpan { range, ..span });
     }
 
     fn last_overlap(&self, range: &KeyRange) -> Option<Bytes> {
@@ -132,18 +146,32 @@ impl KeyCounter<'_> {
     /// # Errors
     ///
     /// Errors of the storage engine; `Corrupt` if a row is malformed.
-    pub fn count(&self, range: &KeyRange, known: Vec<CountedSpan>) -> Result<(CountPage, Vec<CountedSpan>)> {
+    pub fn count(
+        &self,
+        range: &KeyRange,
+        known: Vec<CountedSpan>,
+    ) -> Result<(CountPage, Vec<CountedSpan>)> {
         let mut has_news = known.iter().any(|span| span.at != self.at);
         let mut known = self.correct(known)?.into_iter().peekable();
-        let mut page = CountPage { next: Some(range.start.clone()), ..CountPage::default() };
+        let mut page = CountPage {
+            next: Some(range.start.clone()),
+            ..CountPage::default()
+        };
         let mut spans = Vec::new();
         let mut scanned_keys = 0;
         let mut expired_keys = 0;
-        while let Some(start) = page.next.clone().filter(|_| scanned_keys < MAX_SCANNED_KEYS) {
+        while let Some(start) = page
+            .next
+            .clone()
+            .filter(|_| scanned_keys < MAX_SCANNED_KEYS)
+        {
             let (span, is_kept) = match known.next_if(|span| span.range.start == start) {
                 Some(span) => (span, true),
                 None => {
-                    let end = known.peek().map(|span| span.range.start.clone()).or(range.end.clone());
+                    let end = known
+                        .peek()
+                        .map(|span| span.range.start.clone())
+                        .or(range.end.clone());
                     let found = match self.scan(KeyRange::new(start.clone(), end.clone()))? {
                         ReadAttempt::Read(found) => found,
                         ReadAttempt::Locked(locks) => {
@@ -155,28 +183,51 @@ impl KeyCounter<'_> {
                     let keys = found.rows.len();
                     // A scan that ends early, for example after many tombstones, has done the work of a whole page.
                     let ended_early = is_full && keys < self.span_keys;
-                    scanned_keys += if ended_early { MAX_SCANNED_KEYS } else { self.span_keys };
+                    scanned_keys += if ended_early {
+                        MAX_SCANNED_KEYS
+                    } else {
+                        self.span_keys
+                    };
                     // A few keys at the edge of the range must not replace the span that contains them.
                     let is_kept = is_full || (start != range.start && end != range.end);
                     has_news |= is_kept;
                     let range = KeyRange::new(start, found.next.or(end));
-                    let expiries = found.rows.iter().filter_map(|(_, record)| record.expiry.timestamp());
+                    let expiries = found
+                        .rows
+                        .iter()
+                        .filter_map(|(_, record)| record.expiry.timestamp());
                     let passed = expiries.clone().filter(|expires_at| *expires_at <= self.at);
                     expired_keys += passed.clone().count() as u64;
                     page.last_expiry = page.last_expiry.max(passed.max());
                     (
-                        CountedSpan { range, at: self.at, keys: keys as u64, first_expiry: expiries.min() },
+                        CountedSpan {
+                            range,
+                            at: self.at,
+                            keys: keys as u64,
+                            first_expiry: expiries.min(),
+                        },
                         is_kept,
                     )
                 }
             };
             page.keys += span.keys;
-            page.next = span.range.end.clone().filter(|_| span.range.end != range.end);
+            page.next = span
+                .range
+                .end
+                .clone()
+                .filter(|_| span.range.end != range.end);
             spans.extend(is_kept.then_some(span));
         }
         page.keys -= expired_keys;
         spans.extend(known);
-        Ok((page, if has_news { self.join_small(spans) } else { Vec::new() }))
+        Ok((
+            page,
+            if has_news {
+                self.join_small(spans)
+            } else {
+                Vec::new()
+            },
+        ))
     }
 
     fn scan(&self, range: KeyRange) -> Result<ReadAttempt<ScanPage>> {
@@ -213,7 +264,10 @@ impl KeyCounter<'_> {
         let mut spans = Vec::with_capacity(known.len());
         self.add_unlocked(&known, &mut spans)?;
         let last_write = self.state.garbage.last_write.max(self.state.range_since);
-        for span in spans.iter_mut().filter(|span| span.at.min(self.at) >= last_write) {
+        for span in spans
+            .iter_mut()
+            .filter(|span| span.at.min(self.at) >= last_write)
+        {
             span.at = self.at;
         }
         // A change costs about as much as scanning two keys.
@@ -221,7 +275,12 @@ impl KeyCounter<'_> {
         let changes_after = |at| count_changes_after(self.view, self.state, at);
         let mut oldest = self.at;
         let mut newest = self.at;
-        for at in spans.iter().map(|span| span.at).filter(|at| *at != self.at).collect::<BTreeSet<_>>() {
+        for at in spans
+            .iter()
+            .map(|span| span.at)
+            .filter(|at| *at != self.at)
+            .collect::<BTreeSet<_>>()
+        {
             if at.min(self.at) >= self.complete_after
                 && !(oldest..=newest).contains(&at)
                 && changes_after(at)?.abs_diff(changes_after(self.at)?) <= max_changes
@@ -238,17 +297,26 @@ impl KeyCounter<'_> {
         // A span that has grown is divided, so that the edges of ranges remain cheap.
         spans.retain(|span| span.keys <= 2 * self.span_keys as u64);
         spans.retain(|span| span.first_expiry.is_none_or(|first| first > self.at));
-        Ok(spans.into_iter().map(|span| CountedSpan { at: self.at, ..span }).collect())
+        Ok(spans
+            .into_iter()
+            .map(|span| CountedSpan {
+                at: self.at,
+                ..span
+            })
+            .collect())
     }
 
     /// Leaves out the spans with locks whose transactions could still add rows to the needed part of the history.
     fn add_unlocked(&self, spans: &[CountedSpan], unlocked: &mut Vec<CountedSpan>) -> Result<()> {
-        let (Some(first), Some(last)) = (spans.first(), spans.last()) else { return Ok(()) };
+        let (Some(first), Some(last)) = (spans.first(), spans.last()) else {
+            return Ok(());
+        };
         let range = KeyRange::new(first.range.start.clone(), last.range.end.clone());
-        let oldest =
-            lock::oldest_write_lock(self.view, self.state.counts, &range)?.map(|lock| lock.prepare_ts);
-        let is_unlocked =
-            |span: &CountedSpan| span.at == self.at || oldest.is_none_or(|ts| ts > span.at.max(self.at));
+        let oldest = lock::oldest_write_lock(self.view, self.state.counts, &range)?
+            .map(|lock| lock.prepare_ts);
+        let is_unlocked = |span: &CountedSpan| {
+            span.at == self.at || oldest.is_none_or(|ts| ts > span.at.max(self.at))
+        };
         if spans.iter().all(is_unlocked) {
             unlocked.extend_from_slice(spans);
         } else if spans.len() > 1 {
@@ -267,7 +335,9 @@ impl KeyCounter<'_> {
             let (row, value) = row?;
             let (_, ts, key) = shard_history::parse_key(&row)?;
             let end = spans.partition_point(|span| span.range.start <= key);
-            let Some(span) = spans[..end].last_mut() else { continue };
+            let Some(span) = spans[..end].last_mut() else {
+                continue;
+            };
             if !span.range.contains(&key) || (ts <= span.at) == (ts <= self.at) {
                 continue;
             }
@@ -277,13 +347,16 @@ impl KeyCounter<'_> {
             }
             let is_value = if is_written {
                 // The changelog doesn't distinguish deletions from empty values.
-                ChangelogValue::decode(&value)?.value_bytes > 0 || mvcc::at(self.view, &key, ts)?.is_some()
+                ChangelogValue::decode(&value)?.value_bytes > 0
+                    || mvcc::at(self.view, &key, ts)?.is_some()
             } else {
                 !mvcc::is_tombstone(&value)?
             };
             if is_value {
                 // The number may be negative until both families have been applied.
-                span.keys = span.keys.wrapping_add_signed(if is_written == (ts <= self.at) { 1 } else { -1 });
+                span.keys = span
+                    .keys
+                    .wrapping_add_signed(if is_written == (ts <= self.at) { 1 } else { -1 });
             }
         }
         Ok(())

@@ -11,8 +11,16 @@ use kvorum_types::{Expiry, Outcome, Refusal, Result};
 
 /// Returns the value of a counter with the existing version `row` after adding `delta`. A large value is not read, because
 /// it can't be a counter.
-pub(super) fn stored_sum(key: &Bytes, row: Option<&VersionRow>, delta: i64) -> Result<i64, Refusal> {
-    sum(key, row.map(|row| row.inline_value().map_or(&[][..], |value| value)), delta)
+pub(super) fn stored_sum(
+    key: &Bytes,
+    row: Option<&VersionRow>,
+    delta: i64,
+) -> Result<i64, Refusal> {
+    sum(
+        key,
+        row.map(|row| row.inline_value().map_or(&[][..], |value| value)),
+        delta,
+    )
 }
 
 /// Adds to a counter. A missing key counts as 0. If the value is not a number or the sum overflows, this
@@ -41,10 +49,12 @@ pub(super) fn add(
     let existing = context.existing(current.as_ref())?;
     let expiry = expiry::of_row(existing).or(expiry);
     match stored_sum(key, existing, delta) {
-        Ok(value) => Ok(match single::write(context, key, current, Some(&text(value)), expiry)? {
-            Outcome::Put { commit_ts, .. } => Outcome::Added { commit_ts, value },
-            refused => refused,
-        }),
+        Ok(value) => Ok(
+            match single::write(context, key, current, Some(&text(value)), expiry)? {
+                Outcome::Put { commit_ts, .. } => Outcome::Added { commit_ts, value },
+                refused => refused,
+            },
+        ),
         Err(refusal) => Ok(outcome::record(context, key, Outcome::Refused(refusal))),
     }
 }

@@ -90,8 +90,14 @@ impl EntryRows {
     /// Returns the packed rows, or `None` if all rows are plain.
     pub(super) fn pack(&self) -> Option<PackedRows> {
         let entries = self.written.batch().entries();
-        let txn_rows = entries.iter().map(row_of).filter(|(family, _)| is_txn_family(*family));
-        let txn_rows_bytes: usize = txn_rows.clone().map(|(_, row)| rows::encoded_bytes(row)).sum();
+        let txn_rows = entries
+            .iter()
+            .map(row_of)
+            .filter(|(family, _)| is_txn_family(*family));
+        let txn_rows_bytes: usize = txn_rows
+            .clone()
+            .map(|(_, row)| rows::encoded_bytes(row))
+            .sum();
         if txn_rows_bytes == 0 || txn_rows_bytes > MAX_PACKED_TXN_ROWS_BYTES {
             return None;
         }
@@ -131,7 +137,9 @@ impl EntryRows {
         let mut staged = self.staged.iter().peekable();
         let mut plain = Vec::new();
         for (position, entry) in self.written.batch().entries().iter().enumerate() {
-            let is_staged = staged.next_if(|staged| staged.position == position).is_some();
+            let is_staged = staged
+                .next_if(|staged| staged.position == position)
+                .is_some();
             let (family, row) = row_of(entry);
             if !is_staged && !is_txn_family(family) {
                 plain.push((family, row));
@@ -183,17 +191,29 @@ pub(super) fn unpack(
         return Err(malformed());
     }
     let values = staged_values(&headers, stored, batch)?;
-    let values_hash = values.iter().fold(0, |hash, value| xxh3_64_with_seed(value, hash));
+    let values_hash = values
+        .iter()
+        .fold(0, |hash, value| xxh3_64_with_seed(value, hash));
 
     let mut unpacked = Vec::with_capacity(head.unpacked_bytes() + SEGMENT_MARGIN_BYTES);
-    let versions: Vec<Vec<u8>> =
-        headers.iter().zip(&values).map(|(version, value)| [version.header, &value[..]].concat()).collect();
+    let versions: Vec<Vec<u8>> = headers
+        .iter()
+        .zip(&values)
+        .map(|(version, value)| [version.header, &value[..]].concat())
+        .collect();
     let writes = headers.iter().zip(&versions);
-    encode_writes(writes.map(|(it, version)| (Family::Current, (it.key, Some(&version[..])))), &mut unpacked);
+    encode_writes(
+        writes.map(|(it, version)| (Family::Current, (it.key, Some(&version[..])))),
+        &mut unpacked,
+    );
     unpacked.extend_from_slice(txn_rows);
     batch.append_encoded(unpacked.into())?;
 
-    Ok(if values_hash == head.values_hash { StagedValues::Found } else { StagedValues::Differ })
+    Ok(if values_hash == head.values_hash {
+        StagedValues::Found
+    } else {
+        StagedValues::Differ
+    })
 }
 
 /// Room for the header of the segment with the versions.

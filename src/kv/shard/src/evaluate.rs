@@ -38,8 +38,8 @@ use kvorum_rows::engine::{BatchEntry, Family, LayeredView, Overlay, View, Writte
 use kvorum_rows::mvcc::RecentRequests;
 use kvorum_types::bugs::{self, Bug};
 use kvorum_types::{
-    BudgetExceeded, BudgetKind, Error, KeyRange, Operation, Outcome, Refusal, Result, Timestamp, TxnListItem,
-    TxnOutcome,
+    BudgetExceeded, BudgetKind, Error, KeyRange, Operation, Outcome, Refusal, Result, Timestamp,
+    TxnListItem, TxnOutcome,
 };
 
 /// Once the small commands of a batch have read or written this much, the remaining ones are deferred. The same
@@ -84,7 +84,8 @@ pub struct EvaluatedBatch {
 
 /// Calls its second argument, which executes the command at the given position in the batch. With such a function,
 /// a driver can turn panics into errors.
-pub type CommandWrapper<'a> = &'a dyn Fn(usize, &mut dyn FnMut() -> Result<Outcome>) -> Result<Outcome>;
+pub type CommandWrapper<'a> =
+    &'a dyn Fn(usize, &mut dyn FnMut() -> Result<Outcome>) -> Result<Outcome>;
 
 /// The leader's state between two batches.
 #[derive(Default)]
@@ -109,7 +110,10 @@ struct LeaderCaches {
 impl Evaluator {
     /// Forgets all pending entries.
     pub fn reset(&mut self) {
-        *self = Self { term: self.term, ..Self::default() };
+        *self = Self {
+            term: self.term,
+            ..Self::default()
+        };
     }
 
     /// Frees the memory of the entries that the replica has applied.
@@ -136,12 +140,21 @@ impl Evaluator {
         let commands: Vec<&ShardCommand> = commands.iter().map(Borrow::borrow).collect();
         let base = self.base_state(term, applied);
         let Some(closed) = last_timestamp(&base, &commands) else {
-            let refused = Outcome::Refused(Refusal::StaleTimestamp { closed: base.closed });
+            let refused = Outcome::Refused(Refusal::StaleTimestamp {
+                closed: base.closed,
+            });
             let results = vec![CommandResult::Outcome(refused); commands.len()];
-            return Ok(EvaluatedBatch { entry: None, results, read_rows: 0, engine_error: None });
+            return Ok(EvaluatedBatch {
+                entry: None,
+                results,
+                read_rows: 0,
+                engine_error: None,
+            });
         };
-        let layered =
-            LayeredView { base: view, layers: self.pending.iter().map(|(_, rows)| &**rows).collect() };
+        let layered = LayeredView {
+            base: view,
+            layers: self.pending.iter().map(|(_, rows)| &**rows).collect(),
+        };
         let mut requests = self
             .caches
             .requests
@@ -149,7 +162,10 @@ impl Evaluator {
             .unwrap_or_else(|| RecentRequests::new(base.descriptor.id, base.closed));
         let filtered = requests.filter(&layered);
         let meter = CommandMeter::new(&filtered);
-        let keys: usize = commands.iter().map(|command| command.operation.key_count()).sum();
+        let keys: usize = commands
+            .iter()
+            .map(|command| command.operation.key_count())
+            .sum();
         let mut batch = BatchEvaluation {
             overlay: Overlay::new(&meter).with_capacity(keys.min(MAX_EXPECTED_KEYS)),
             meter: &meter,
@@ -162,11 +178,20 @@ impl Evaluator {
         };
         let run = |(position, command)| batch.run(command, &|execute| wrapper(position, execute));
         let results = commands.into_iter().enumerate().map(run).collect();
-        let BatchEvaluation { mut overlay, mut state, mut shards, staged, read_rows, .. } = batch;
+        let BatchEvaluation {
+            mut overlay,
+            mut state,
+            mut shards,
+            staged,
+            read_rows,
+            ..
+        } = batch;
         let counted = state.garbage;
         state.garbage.count(overlay.batch(), closed)?;
         for child in &mut shards.new_shards {
-            child.garbage.inherit(state.garbage.since(counted), child.closed);
+            child
+                .garbage
+                .inherit(state.garbage.since(counted), child.closed);
         }
         changes::write_rows(&mut state, &mut overlay)?;
         let rows = Arc::new(overlay.into_rows());
@@ -179,9 +204,20 @@ impl Evaluator {
             let change = state_change(&base, &state, shards);
             self.pending.push_back((closed, rows.clone()));
             self.head = Some(state);
-            ShardEntry::Writes(Box::new(change), EntryRows { written: rows, staged })
+            ShardEntry::Writes(
+                Box::new(change),
+                EntryRows {
+                    written: rows,
+                    staged,
+                },
+            )
         });
-        Ok(EvaluatedBatch { entry, results, read_rows, engine_error })
+        Ok(EvaluatedBatch {
+            entry,
+            results,
+            read_rows,
+            engine_error,
+        })
     }
 
     /// Returns the state on which the next batch is evaluated.
@@ -203,16 +239,42 @@ impl Evaluator {
 /// Returns the timestamp of the last command, or `None` if a timestamp is not above the previous one. All timestamps
 /// of a batch are assigned together, so if one of them is wrong, none can be trusted.
 fn last_timestamp(state: &ShardState, commands: &[&ShardCommand]) -> Option<Timestamp> {
-    let next = |last, command: &ShardCommand| (command.timestamp > last).then_some(command.timestamp);
+    let next =
+        |last, command: &ShardCommand| (command.timestamp > last).then_some(command.timestamp);
     commands.iter().copied().try_fold(state.closed, next)
 }
 
 fn state_change(base: &ShardState, new: &ShardState, shards: ShardChanges) -> StateChange {
-    let ShardState { closed, counts, changes, garbage, .. } = *new;
-    let has_other_changes = *new != ShardState { closed, counts, changes, garbage, ..base.clone() };
+    let ShardState {
+        closed,
+        counts,
+        changes,
+        garbage,
+        ..
+    } = *new;
+    let has_other_changes = *new
+        != ShardState {
+            closed,
+            counts,
+            changes,
+            garbage,
+            ..base.clone()
+        };
     let state = has_other_changes.then(|| new.clone());
-    let ShardChanges { new_shards, absorbed } = shards;
-    StateChange { base: base.version(), closed, counts, changes, garbage, state, new_shards, absorbed }
+    let ShardChanges {
+        new_shards,
+        absorbed,
+    } = shards;
+    StateChange {
+        base: base.version(),
+        closed,
+        counts,
+        changes,
+        garbage,
+        state,
+        new_shards,
+        absorbed,
+    }
 }
 
 type BoundWrapper<'a> = &'a dyn Fn(&mut dyn FnMut() -> Result<Outcome>) -> Result<Outcome>;
@@ -237,17 +299,29 @@ impl BatchEvaluation<'_> {
             return CommandResult::Deferred;
         }
         if let Operation::Cleanup(items) = &command.operation {
-            return CommandResult::Outcome(Outcome::Cleanup(self.run_cleanup(command, items, wrapper)));
+            return CommandResult::Outcome(Outcome::Cleanup(
+                self.run_cleanup(command, items, wrapper),
+            ));
         }
         let result = self.attempt(command, None, wrapper);
-        let [rows, read, written] = [BudgetKind::ReadRows, BudgetKind::ReadBytes, BudgetKind::WrittenBytes]
-            .map(|kind| self.meter.used(kind));
+        let [rows, read, written] = [
+            BudgetKind::ReadRows,
+            BudgetKind::ReadBytes,
+            BudgetKind::WrittenBytes,
+        ]
+        .map(|kind| self.meter.used(kind));
         self.work_bytes[lane] += written.max(read + rows * ROW_COST_BYTES);
         self.read_rows += rows;
         let result = match (result, self.meter.interruption()) {
-            (Err(_), Some(Interruption::NeedsRangeValidation)) => return CommandResult::NeedsRangeValidation,
-            (Err(_), Some(_)) if !command.budget.is_largest() => return CommandResult::NeedsLargerBudget,
-            (Err(_), Some(Interruption::OverBudget(excess))) => self.attempt(command, Some(excess), wrapper),
+            (Err(_), Some(Interruption::NeedsRangeValidation)) => {
+                return CommandResult::NeedsRangeValidation;
+            }
+            (Err(_), Some(_)) if !command.budget.is_largest() => {
+                return CommandResult::NeedsLargerBudget;
+            }
+            (Err(_), Some(Interruption::OverBudget(excess))) => {
+                self.attempt(command, Some(excess), wrapper)
+            }
             (result, _) => result,
         };
         result.map_or_else(CommandResult::Failed, CommandResult::Outcome)
@@ -267,14 +341,25 @@ impl BatchEvaluation<'_> {
                 outcomes.push(None);
                 continue;
             }
-            let txn = if bugs::on(Bug::CleanupUsesFirstId) { items[0].txn } else { item.txn };
-            let command = ShardCommand::new(txn, list.timestamp, Operation::Txn(item.command.clone()));
-            let result = self.run(&ShardCommand { budget: list.budget, ..command }, wrapper);
+            let txn = if bugs::on(Bug::CleanupUsesFirstId) {
+                items[0].txn
+            } else {
+                item.txn
+            };
+            let command =
+                ShardCommand::new(txn, list.timestamp, Operation::Txn(item.command.clone()));
+            let result = self.run(
+                &ShardCommand {
+                    budget: list.budget,
+                    ..command
+                },
+                wrapper,
+            );
             outcomes.push(match result {
                 CommandResult::Outcome(Outcome::Txn(outcome)) => Some(outcome),
-                _ if bugs::on(Bug::CleanupHidesRefusal) => {
-                    Some(TxnOutcome::LocksResolved { covered: KeyRange::all() })
-                }
+                _ if bugs::on(Bug::CleanupHidesRefusal) => Some(TxnOutcome::LocksResolved {
+                    covered: KeyRange::all(),
+                }),
                 _ => None,
             });
         }
@@ -291,10 +376,11 @@ impl BatchEvaluation<'_> {
         let first = self.overlay.batch().entries().len();
         let counts = self.state.counts;
         // Other commands change only the counts.
-        let saved =
-            command::changes_shard(&command.operation).then(|| (self.state.clone(), self.shards.clone()));
+        let saved = command::changes_shard(&command.operation)
+            .then(|| (self.state.clone(), self.shards.clone()));
         let result = wrapper(&mut || self.execute(command, excess)).and_then(|outcome| {
-            self.update_caches(first, &outcome).inspect_err(|_| *self.caches = LeaderCaches::default())?;
+            self.update_caches(first, &outcome)
+                .inspect_err(|_| *self.caches = LeaderCaches::default())?;
             Ok(outcome)
         });
         if result.is_err() {
@@ -308,19 +394,35 @@ impl BatchEvaluation<'_> {
         result
     }
 
-    fn execute(&mut self, command: &ShardCommand, excess: Option<BudgetExceeded>) -> Result<Outcome> {
-        let ShardCommand { operation, budget, validation, .. } = command;
+    fn execute(
+        &mut self,
+        command: &ShardCommand,
+        excess: Option<BudgetExceeded>,
+    ) -> Result<Outcome> {
+        let ShardCommand {
+            operation,
+            budget,
+            validation,
+            ..
+        } = command;
         self.meter.start(budget.unlimited());
         let range_locks = match &mut self.caches.range_locks {
             Some(known) => known,
-            unknown if !self.state.counts.has_locked_ranges() => unknown.insert(RangeLocks::default()),
+            unknown if !self.state.counts.has_locked_ranges() => {
+                unknown.insert(RangeLocks::default())
+            }
             unknown => unknown.insert(RangeLocks::load(&self.overlay, self.state.stored_range())?),
         };
         if let Some(validation) = validation {
             self.caches.validations.register(validation);
         }
-        let is_limited = excess.is_none() && (!budget.is_largest() || command::may_refuse(operation));
-        self.meter.start(if is_limited { *budget } else { budget.unlimited() });
+        let is_limited =
+            excess.is_none() && (!budget.is_largest() || command::may_refuse(operation));
+        self.meter.start(if is_limited {
+            *budget
+        } else {
+            budget.unlimited()
+        });
         let first = self.overlay.batch().entries().len();
         let mut context = CommandContext {
             id: command.id,
@@ -340,10 +442,12 @@ impl BatchEvaluation<'_> {
         };
         let outcome = command::execute(&mut context, operation)?;
         invariants::check_command(&context, operation, &outcome)?;
-        let changelog_bytes = context.overlay.batch().entries()[first..].iter().map(|entry| match entry {
-            BatchEntry::Put(Family::Current, key, _) => key.len() + CHANGELOG_ROW_BYTES,
-            _ => 0,
-        });
+        let changelog_bytes = context.overlay.batch().entries()[first..]
+            .iter()
+            .map(|entry| match entry {
+                BatchEntry::Put(Family::Current, key, _) => key.len() + CHANGELOG_ROW_BYTES,
+                _ => 0,
+            });
         let written_bytes = context.written_bytes() + changelog_bytes.sum::<usize>();
         self.meter.count(BudgetKind::WrittenBytes, written_bytes)?;
         Ok(outcome)
@@ -351,7 +455,10 @@ impl BatchEvaluation<'_> {
 
     /// `first` is the position of the command's first write.
     fn update_caches(&mut self, first: usize, outcome: &Outcome) -> Result<()> {
-        if matches!(outcome, Outcome::Split { .. } | Outcome::Frozen { .. } | Outcome::Absorbed { .. }) {
+        if matches!(
+            outcome,
+            Outcome::Split { .. } | Outcome::Frozen { .. } | Outcome::Absorbed { .. }
+        ) {
             // Another shard has or had some of the keys.
             *self.caches = LeaderCaches::default();
         }

@@ -22,7 +22,9 @@ pub(super) fn delete_expired(
     let mut blocking_lock = None;
     for key in keys {
         let current = context.current(key)?;
-        let has_expired = of_row(current.as_ref()).unix_ms().is_some_and(|unix_ms| unix_ms <= now_unix_ms);
+        let has_expired = of_row(current.as_ref())
+            .unix_ms()
+            .is_some_and(|unix_ms| unix_ms <= now_unix_ms);
         if !has_expired {
             continue;
         }
@@ -46,5 +48,7 @@ pub(super) fn of_row(row: Option<&VersionRow>) -> Expiry {
 
 /// Returns the timestamp at which a key expires, unless it had already expired at a transaction's `start_ts`.
 pub(super) fn after_start(expiry: Expiry, start_ts: Timestamp) -> Option<Timestamp> {
-    expiry.timestamp().filter(|expires_at| *expires_at > start_ts)
+    expiry
+        .timestamp()
+        .filter(|expires_at| *expires_at > start_ts)
 }

@@ -43,13 +43,20 @@ impl GarbageTotals {
 
     /// Returns the totals of each shard after a split.
     pub(super) fn half(self) -> Self {
-        Self { deleted_bytes: self.deleted_bytes / 2, overwritten_bytes: self.overwritten_bytes / 2, ..self }
+        Self {
+            deleted_bytes: self.deleted_bytes / 2,
+            overwritten_bytes: self.overwritten_bytes / 2,
+            ..self
+        }
     }
 
     /// Adds the garbage of the batch that has split this shard off. All of it may be in this shard.
     pub(super) fn inherit(&mut self, added: Self, split_ts: Timestamp) {
         if added.deleted_bytes + added.overwritten_bytes > 0 {
-            *self = self.plus(Self { last_write: split_ts, ..added });
+            *self = self.plus(Self {
+                last_write: split_ts,
+                ..added
+            });
         }
     }
 
@@ -66,7 +73,9 @@ impl GarbageTotals {
     pub fn since(self, earlier: Self) -> Self {
         Self {
             deleted_bytes: self.deleted_bytes.saturating_sub(earlier.deleted_bytes),
-            overwritten_bytes: self.overwritten_bytes.saturating_sub(earlier.overwritten_bytes),
+            overwritten_bytes: self
+                .overwritten_bytes
+                .saturating_sub(earlier.overwritten_bytes),
             ..self
         }
     }

@@ -27,11 +27,20 @@ pub(super) fn advance_safe_point(
     let timestamp = context.timestamp;
     let resolved = oldest.map_or(timestamp, |lock| lock.prepare_ts.prev());
     let usual = Timestamp::from_ms(timestamp.ms().saturating_sub(limits::RETENTION_MS));
-    state.safe_point = state.safe_point.max(wanted.min(if is_urgent { resolved } else { usual }));
-    state.truncated = state.truncated.max(truncated.min(resolved)).max(state.safe_point);
-    state.inherited.retain(|history| history.through > state.safe_point);
+    state.safe_point = state
+        .safe_point
+        .max(wanted.min(if is_urgent { resolved } else { usual }));
+    state.truncated = state
+        .truncated
+        .max(truncated.min(resolved))
+        .max(state.safe_point);
+    state
+        .inherited
+        .retain(|history| history.through > state.safe_point);
     state.constraints.expire(timestamp);
-    Ok(Outcome::SafePoint { safe_point: state.safe_point })
+    Ok(Outcome::SafePoint {
+        safe_point: state.safe_point,
+    })
 }
 
 /// Returns whether a replica may remove a row. `gc_watermark` is the timestamp in

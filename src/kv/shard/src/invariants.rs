@@ -12,7 +12,10 @@ pub(super) fn check_command(
     operation: &Operation,
     outcome: &Outcome,
 ) -> Result<()> {
-    assert!(context.timestamp > context.state.closed, "rule R1: a command is above the closed timestamp");
+    assert!(
+        context.timestamp > context.state.closed,
+        "rule R1: a command is above the closed timestamp"
+    );
     check_state(context.state);
     if let Operation::Txn(command) = operation {
         check_txn_outcome(context, command, outcome)?;
@@ -23,8 +26,14 @@ pub(super) fn check_command(
 fn check_state(state: &ShardState) {
     let counts = state.counts;
     let counted_locks = counts.read_locks + counts.range_locks + counts.deletion_locks;
-    assert!(counted_locks <= counts.locks, "each lock has one kind: {counts:?}");
-    assert!(state.safe_point <= state.truncated, "changes are truncated before their versions are deleted");
+    assert!(
+        counted_locks <= counts.locks,
+        "each lock has one kind: {counts:?}"
+    );
+    assert!(
+        state.safe_point <= state.truncated,
+        "changes are truncated before their versions are deleted"
+    );
 }
 
 /// Only commands that abort a transaction read a row here.
@@ -44,20 +53,34 @@ fn check_txn_outcome(
         }
         (WriteRollbackMarker { key }, Outcome::Txn(TxnOutcome::RollbackMarkerWritten)) => {
             let is_prevented = context.too_old().is_some() || record::own(context, key)?.is_some();
-            assert!(is_prevented, "rule R5: after a rollback marker, the key can't be prepared");
+            assert!(
+                is_prevented,
+                "rule R5: after a rollback marker, the key can't be prepared"
+            );
         }
         (Abort { primary, .. }, Outcome::Txn(TxnOutcome::Aborted { .. })) => {
-            let has_written = context.current(primary)?.is_some_and(|row| row.version.id == context.id);
-            assert!(!has_written, "rule R6: a transaction that has written its primary key is committed");
+            let has_written = context
+                .current(primary)?
+                .is_some_and(|row| row.version.id == context.id);
+            assert!(
+                !has_written,
+                "rule R6: a transaction that has written its primary key is committed"
+            );
         }
         (
             Commit { primary, .. } | CommitPrimary { primary, .. },
             Outcome::Txn(TxnOutcome::Aborted { .. }),
         ) => {
-            assert!(record::own(context, primary)?.is_some(), "rule R8: a retry finds the abort");
+            assert!(
+                record::own(context, primary)?.is_some(),
+                "rule R8: a retry finds the abort"
+            );
         }
         (_, Outcome::Txn(TxnOutcome::Committed { commit_ts })) => {
-            assert!(*commit_ts <= context.timestamp, "a commit timestamp has been issued");
+            assert!(
+                *commit_ts <= context.timestamp,
+                "a commit timestamp has been issued"
+            );
         }
         _ => {}
     }

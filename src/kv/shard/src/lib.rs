@@ -60,7 +60,8 @@ mod tests;
 pub use apply::{AppliedEntry, ShardEntry, StateChange, applied_bytes, apply};
 pub use budget::CommandBudget;
 pub use changes::{
-    ChangesPage, ChangesPagePlan, ChangesRequest, change_bytes_after, count_changes_after, truncation_point,
+    ChangesPage, ChangesPagePlan, ChangesRequest, change_bytes_after, count_changes_after,
+    truncation_point,
 };
 pub use checksum::{RowsChecksum, checksum_at, checksum_rows};
 pub use command::ShardCommand;
@@ -71,14 +72,16 @@ pub use evaluate::{CommandResult, CommandWrapper, EvaluatedBatch, Evaluator};
 pub use garbage::GarbageTotals;
 pub use gc::may_drop;
 pub use participant::status::{
-    CommittedRecords, UnfinishedTxn, expired_locks, locked_at, resolved_ts, txn_status, unfinished_txns,
+    CommittedRecords, UnfinishedTxn, expired_locks, locked_at, resolved_ts, txn_status,
+    unfinished_txns,
 };
 pub use range_validation::RangeValidation;
 pub use ranges::parts::{PART_BYTES, SizeEstimator, parts};
 pub use ranges::salvage::{OwnershipProof, RangeCopy, SalvagedTxns, end_open_txns, newest_copies};
 pub use ranges::split_key::{request_span, split_key_for_load, split_key_for_size};
 pub use read::{
-    MAX_EXAMINED_ROWS, MAX_PAGE_LOCKS, MAX_SHORT_PAGE_ROWS, PageRequest, ReadAttempt, ResolvedTxns, ScanPage,
-    TxnVisibility, check_in_history, check_readable, read_key, scan_page, scan_short_page,
+    MAX_EXAMINED_ROWS, MAX_PAGE_LOCKS, MAX_SHORT_PAGE_ROWS, PageRequest, ReadAttempt, ResolvedTxns,
+    ScanPage, TxnVisibility, check_in_history, check_readable, read_key, scan_page,
+    scan_short_page,
 };
 pub use state::{FrozenShard, ShardState, StateVersion, TxnCounts};

@@ -23,17 +23,33 @@ use kvorum_types::{Outcome, Result};
 
 /// Returns the outcome that an earlier attempt recorded. The outcome is stored at `routing_key`, the smallest
 /// key of the operation, which is the same for all attempts.
-pub(super) fn recorded(context: &CommandContext<'_, '_>, routing_key: &[u8]) -> Result<Option<Outcome>> {
+pub(super) fn recorded(
+    context: &CommandContext<'_, '_>,
+    routing_key: &[u8],
+) -> Result<Option<Outcome>> {
     Ok(record::own(context, routing_key)?.map(TxnRow::outcome))
 }
 
 /// Records an outcome without its values, and returns it.
-pub(super) fn record(context: &mut CommandContext<'_, '_>, routing_key: &[u8], outcome: Outcome) -> Outcome {
+pub(super) fn record(
+    context: &mut CommandContext<'_, '_>,
+    routing_key: &[u8],
+    outcome: Outcome,
+) -> Outcome {
     let without_values = match outcome {
-        Outcome::NotMatched { commit_ts, .. } => Outcome::NotMatched { commit_ts, current: None },
-        Outcome::Batch { commit_ts, succeeded, .. } => {
-            Outcome::Batch { commit_ts, succeeded, results: Vec::new() }
-        }
+        Outcome::NotMatched { commit_ts, .. } => Outcome::NotMatched {
+            commit_ts,
+            current: None,
+        },
+        Outcome::Batch {
+            commit_ts,
+            succeeded,
+            ..
+        } => Outcome::Batch {
+            commit_ts,
+            succeeded,
+            results: Vec::new(),
+        },
         ref outcome => outcome.clone(),
     };
     record::put(context, routing_key, &TxnRow::Outcome(without_values));
@@ -44,7 +60,14 @@ pub(super) fn record(context: &mut CommandContext<'_, '_>, routing_key: &[u8], o
 pub(super) fn of_version<V>(version: &Version<V>) -> Outcome {
     let commit_ts = version.commit_ts;
     match version.value {
-        Some(_) => Outcome::Put { commit_ts, version: version.number, create_ts: version.create_ts },
-        None => Outcome::Deleted { commit_ts, existed: true },
+        Some(_) => Outcome::Put {
+            commit_ts,
+            version: version.number,
+            create_ts: version.create_ts,
+        },
+        None => Outcome::Deleted {
+            commit_ts,
+            existed: true,
+        },
     }
 }

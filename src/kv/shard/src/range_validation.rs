@@ -60,9 +60,14 @@ pub(super) fn validate_rows(
         if number == max_rows {
             return Ok(ValidationProgress::Paused(key));
         }
-        let VersionSummary { commit_ts, expiry, .. } = VersionSummary::of(&raw)?;
+        let VersionSummary {
+            commit_ts, expiry, ..
+        } = VersionSummary::of(&raw)?;
         if commit_ts > start_ts {
-            return Ok(ValidationProgress::Changed(AbortReason::Changed { key, commit_ts }));
+            return Ok(ValidationProgress::Changed(AbortReason::Changed {
+                key,
+                commit_ts,
+            }));
         }
         *expires_at = Timestamp::earlier(*expires_at, after_start(expiry, start_ts));
     }
@@ -74,7 +79,12 @@ impl RangeValidation {
     /// transaction's command. The evaluator stops checking writes for it when it is dropped.
     pub fn new(ranges: &[KeyRange], start_ts: Timestamp) -> Arc<Self> {
         let progress = Mutex::new(ValidationProgress::Paused(Bytes::new()));
-        Arc::new(Self { ranges: ranges.to_vec(), start_ts, progress, expires_at: Mutex::default() })
+        Arc::new(Self {
+            ranges: ranges.to_vec(),
+            start_ts,
+            progress,
+            expires_at: Mutex::default(),
+        })
     }
 
     /// Reads the next `max_rows` rows, and returns whether the validation is complete. `view` must contain all entries
@@ -84,9 +94,18 @@ impl RangeValidation {
     ///
     /// Errors of the storage engine; `Corrupt` if a row is malformed.
     pub fn read_page(&self, view: &dyn View, max_rows: usize) -> Result<bool> {
-        let ValidationProgress::Paused(next) = self.progress() else { return Ok(true) };
+        let ValidationProgress::Paused(next) = self.progress() else {
+            return Ok(true);
+        };
         let mut expires_at = None;
-        let step = validate_rows(view, &self.ranges, &next, self.start_ts, max_rows, &mut expires_at)?;
+        let step = validate_rows(
+            view,
+            &self.ranges,
+            &next,
+            self.start_ts,
+            max_rows,
+            &mut expires_at,
+        )?;
         self.record_expiry(expires_at);
         Ok(self.record(step))
     }
@@ -115,8 +134,13 @@ impl RangeValidation {
 
     fn on_write(&self, key: &Bytes, raw: &Bytes) -> Result<()> {
         let after = self.ranges.partition_point(|range| range.start <= key);
-        if after.checked_sub(1).is_some_and(|place| self.ranges[place].contains(key)) {
-            let VersionSummary { commit_ts, expiry, .. } = VersionSummary::of(raw)?;
+        if after
+            .checked_sub(1)
+            .is_some_and(|place| self.ranges[place].contains(key))
+        {
+            let VersionSummary {
+                commit_ts, expiry, ..
+            } = VersionSummary::of(raw)?;
             self.record_expiry(after_start(expiry, self.start_ts));
             if commit_ts > self.start_ts {
                 self.record(ValidationProgress::Changed(AbortReason::Changed {
@@ -150,6 +174,9 @@ impl ActiveValidations {
         if bugs::on(Bug::ValidationMissesLaterWrites) {
             return Ok(());
         }
-        self.0.iter().filter_map(Weak::upgrade).try_for_each(|validation| validation.on_write(key, raw))
+        self.0
+            .iter()
+            .filter_map(Weak::upgrade)
+            .try_for_each(|validation| validation.on_write(key, raw))
     }
 }

@@ -23,7 +23,9 @@ use super::participant::lock_row::{LockKind, StagedMetadata, StoredLock};
 use super::{ShardState, TxnCounts};
 use kvorum_rows::engine::View;
 use kvorum_rows::mvcc::{self, VersionRow};
-use kvorum_types::{Direction, Error, ErrorKind, KeyRange, Lock, Record, Result, Timestamp, TxnId, limits};
+use kvorum_types::{
+    Direction, Error, ErrorKind, KeyRange, Lock, Record, Result, Timestamp, TxnId, limits,
+};
 
 /// The maximum number of keys that are examined for one page. A page may therefore end early, possibly
 /// without rows, if it contains many deleted keys or keys that were written after its timestamp.
@@ -67,10 +69,14 @@ impl<T> ReadAttempt<T> {
         let txn = match self {
             Self::Read(rows) => return Ok(rows),
             Self::Locked(locks) => {
-                locks.first().ok_or_else(|| Error::corrupt("a locked page has no locks: report this"))?.txn
+                locks
+                    .first()
+                    .ok_or_else(|| Error::corrupt("a locked page has no locks: report this"))?
+                    .txn
             }
         };
-        let message = format!("transaction {txn}, which is being committed, has locked the key: retry");
+        let message =
+            format!("transaction {txn}, which is being committed, has locked the key: retry");
         Err(Error::new(ErrorKind::Conflict, message))
     }
 }
@@ -135,7 +141,11 @@ pub fn read_key(
         row.as_ref().is_none_or(|row| row.version.commit_ts <= at),
         "rule R2: a snapshot has no later version"
     );
-    let held = if counts.write_locks() > 0 { lock::write_lock(view, key)? } else { None };
+    let held = if counts.write_locks() > 0 {
+        lock::write_lock(view, key)?
+    } else {
+        None
+    };
     let held = match held {
         None if counts.deletion_locks > 0 && row.is_some() => {
             lock::deletions(view, counts, &KeyRange::single(Bytes::copy_from_slice(key)))?.pop()
@@ -175,9 +185,14 @@ impl LockEffect {
             Self::Deleted => Ok(None),
             Self::Unresolved(lock) => Err(lock),
             // The staged value will replace `row`: no other version can be written while the key is locked.
-            Self::Committed { txn, commit_ts, value, metadata } => {
-                Ok(metadata.version(row.as_ref(), commit_ts, txn, value).into_record())
-            }
+            Self::Committed {
+                txn,
+                commit_ts,
+                value,
+                metadata,
+            } => Ok(metadata
+                .version(row.as_ref(), commit_ts, txn, value)
+                .into_record()),
         })
     }
 }
@@ -199,7 +214,12 @@ fn lock_effect(held: StoredLock, at: Timestamp, resolved: &ResolvedTxns) -> Lock
         (LockKind::Write { value, metadata }, Some(&TxnVisibility::Committed { commit_ts }))
             if (held.prepare_ts..=at).contains(&commit_ts) =>
         {
-            LockEffect::Committed { txn: held.txn, commit_ts, value: value.clone(), metadata: *metadata }
+            LockEffect::Committed {
+                txn: held.txn,
+                commit_ts,
+                value: value.clone(),
+                metadata: *metadata,
+            }
         }
         (_, Some(_)) => LockEffect::Ignored,
     }
@@ -245,10 +265,19 @@ impl PageRequest {
     /// Returns the request for the next page. `next` is the [`ScanPage::next`] that this request returned.
     pub fn rest(&self, next: Bytes) -> Self {
         let range = match self.direction {
-            Direction::Forward => KeyRange { start: next, end: self.range.end.clone() },
-            Direction::Reverse => KeyRange { start: self.range.start.clone(), end: Some(next) },
+            Direction::Forward => KeyRange {
+                start: next,
+                end: self.range.end.clone(),
+            },
+            Direction::Reverse => KeyRange {
+                start: self.range.start.clone(),
+                end: Some(next),
+            },
         };
-        Self { range, ..self.clone() }
+        Self {
+            range,
+            ..self.clone()
+        }
     }
 }
 
@@ -296,7 +325,10 @@ pub fn scan_short_page(
     if counts.locks > MAX_SHORT_PAGE_ROWS as u64 {
         return Ok(None);
     }
-    let short = PageRequest { max_bytes: request.max_bytes.min(MAX_SHORT_PAGE_BYTES), ..request.clone() };
+    let short = PageRequest {
+        max_bytes: request.max_bytes.min(MAX_SHORT_PAGE_BYTES),
+        ..request.clone()
+    };
     let attempt = scan_page_examining(view, counts, &short, resolved, MAX_SHORT_PAGE_ROWS)?;
     let ends_early = matches!(&attempt, ReadAttempt::Read(page) if page.next.is_some() && page.rows.len() < request.max_rows);
     Ok((!ends_early).then_some(attempt))
@@ -310,7 +342,9 @@ pub(super) fn scan_page_examining(
     max_examined: usize,
 ) -> Result<ReadAttempt<ScanPage>> {
     if request.max_rows == 0 {
-        return Err(Error::invalid("the page size is 0 rows: it must be at least 1"));
+        return Err(Error::invalid(
+            "the page size is 0 rows: it must be at least 1",
+        ));
     }
     let max_rows = request.max_rows.min(limits::MAX_PAGE_ROWS);
     let max_bytes = request.max_bytes.min(limits::MAX_PAGE_BYTES);
@@ -332,7 +366,9 @@ pub(super) fn scan_page_examining(
             // continues below the last key that was examined.
             page.next = match request.direction {
                 Direction::Forward => Some(key),
-                Direction::Reverse => skipped.or_else(|| page.rows.last().map(|(key, _)| key.clone())),
+                Direction::Reverse => {
+                    skipped.or_else(|| page.rows.last().map(|(key, _)| key.clone()))
+                }
             };
             break;
         }
@@ -377,7 +413,11 @@ pub(super) fn scan_page_examining(
         }
         skipped = Some(key);
     }
-    Ok(if locks.is_empty() { ReadAttempt::Read(page) } else { ReadAttempt::Locked(locks) })
+    Ok(if locks.is_empty() {
+        ReadAttempt::Read(page)
+    } else {
+        ReadAttempt::Locked(locks)
+    })
 }
 
 /// A key with its encoded version at the read timestamp, and the effect of its lock unless the read ignores it.
@@ -412,18 +452,26 @@ fn examine<'v>(
     let with_deletion = move |(key, row, effect): ExaminedKey| {
         let last = deletions[..deletions.partition_point(|held| held.key <= key)].last();
         let covering = last.filter(|held| row.is_some() && held.range().contains(&key));
-        (key, row, covering.map_or(effect, |held| effect_of(held.clone())))
+        (
+            key,
+            row,
+            covering.map_or(effect, |held| effect_of(held.clone())),
+        )
     };
-    let merged = versions.merge_join_by(locks, move |version, lock| match (version, lock, direction) {
-        (Err(_), ..) => Ordering::Less,
-        (_, Err(_), _) => Ordering::Greater,
-        (Ok((key, ..)), Ok((locked, _)), Direction::Forward) => key.cmp(locked),
-        (Ok((key, ..)), Ok((locked, _)), Direction::Reverse) => locked.cmp(key),
+    let merged = versions.merge_join_by(locks, move |version, lock| {
+        match (version, lock, direction) {
+            (Err(_), ..) => Ordering::Less,
+            (_, Err(_), _) => Ordering::Greater,
+            (Ok((key, ..)), Ok((locked, _)), Direction::Forward) => key.cmp(locked),
+            (Ok((key, ..)), Ok((locked, _)), Direction::Reverse) => locked.cmp(key),
+        }
     });
     let keys = merged.map(|found| match found {
         EitherOrBoth::Left(version) => version,
         EitherOrBoth::Right(lock) => lock.map(|(key, effect)| (key, None, effect)),
-        EitherOrBoth::Both(version, lock) => version.and_then(|(key, row, _)| Ok((key, row, lock?.1))),
+        EitherOrBoth::Both(version, lock) => {
+            version.and_then(|(key, row, _)| Ok((key, row, lock?.1)))
+        }
     });
     Box::new(keys.map_ok(with_deletion))
 }

@@ -90,9 +90,18 @@ pub(super) fn compare_and_swap(
         KeyCheck::Ready(current) => current,
     };
     if let Some(excess) = context.excess {
-        return Ok(outcome::record(context, key, Outcome::Refused(Refusal::OverBudget(excess))));
+        return Ok(outcome::record(
+            context,
+            key,
+            Outcome::Refused(Refusal::OverBudget(excess)),
+        ));
     }
-    if !matches(context.view(), key, context.existing(current.as_ref())?, expect)? {
+    if !matches(
+        context.view(),
+        key,
+        context.existing(current.as_ref())?,
+        expect,
+    )? {
         let not_matched = not_matched(context, key, current, context.timestamp)?;
         if bugs::on(Bug::RefusalNotRecorded) {
             return Ok(not_matched);
@@ -112,7 +121,8 @@ pub(super) fn matches(
 ) -> Result<bool> {
     Ok(match (expect, row) {
         (Expect::Value(value) | Expect::PermanentValue(value), Some(row)) => {
-            row.value_bytes() == value.len() && expect.matches(row.load(view, key)?.into_record().as_ref())
+            row.value_bytes() == value.len()
+                && expect.matches(row.load(view, key)?.into_record().as_ref())
         }
         _ => expect.matches(row.and_then(VersionRow::record_without_value).as_ref()),
     })
@@ -126,8 +136,15 @@ fn not_matched(
     commit_ts: Timestamp,
 ) -> Result<Outcome> {
     let row = row.filter(|row| row.version.exists_at(commit_ts));
-    let Some(row) = row else { return Ok(Outcome::NotMatched { commit_ts, current: None }) };
-    context.meter.count(BudgetKind::ReturnedBytes, row.value_bytes())?;
+    let Some(row) = row else {
+        return Ok(Outcome::NotMatched {
+            commit_ts,
+            current: None,
+        });
+    };
+    context
+        .meter
+        .count(BudgetKind::ReturnedBytes, row.value_bytes())?;
     let current = row.load(context.view(), key)?.into_record();
     Ok(Outcome::NotMatched { commit_ts, current })
 }
@@ -141,17 +158,27 @@ pub(super) fn write(
 ) -> Result<Outcome> {
     let version = match value {
         Some(_) if context.state.constraints.covers(key) => {
-            let constrained = Refusal::Constrained { at: context.timestamp, succeeded: true };
+            let constrained = Refusal::Constrained {
+                at: context.timestamp,
+                succeeded: true,
+            };
             return Ok(outcome::record(context, key, Outcome::Refused(constrained)));
         }
-        Some(value) => {
-            Version::put(current.as_ref(), context.timestamp, context.id, value.clone()).with_expiry(expiry)
-        }
+        Some(value) => Version::put(
+            current.as_ref(),
+            context.timestamp,
+            context.id,
+            value.clone(),
+        )
+        .with_expiry(expiry),
         None if context.existing(current.as_ref())?.is_some() => {
             Version::tombstone(context.timestamp, context.id)
         }
         None => {
-            let absent = Outcome::Deleted { commit_ts: context.timestamp, existed: false };
+            let absent = Outcome::Deleted {
+                commit_ts: context.timestamp,
+                existed: false,
+            };
             return Ok(outcome::record(context, key, absent));
         }
     };

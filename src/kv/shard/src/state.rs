@@ -44,7 +44,8 @@ impl TxnCounts {
 
     /// Returns the number of write locks, including deletion locks. Only they affect reads.
     pub fn write_locks(&self) -> u64 {
-        self.locks.saturating_sub(self.read_locks + self.range_locks)
+        self.locks
+            .saturating_sub(self.read_locks + self.range_locks)
     }
 }
 
@@ -130,12 +131,17 @@ impl ShardState {
     /// Returns the range of the rows that a replica stores. This is the range of the shard, unless the shard
     /// is frozen.
     pub fn stored_range(&self) -> &KeyRange {
-        self.frozen.as_ref().map_or(&self.descriptor.range, |frozen| &frozen.range)
+        self.frozen
+            .as_ref()
+            .map_or(&self.descriptor.range, |frozen| &frozen.range)
     }
 
     /// Returns the histories that contain the shard's old versions and changes.
     pub fn histories(&self) -> ShardHistories<'_> {
-        ShardHistories { own: self.descriptor.id, inherited: &self.inherited }
+        ShardHistories {
+            own: self.descriptor.id,
+            inherited: &self.inherited,
+        }
     }
 
     /// Returns the parts of the store in which a replica with this state may have rows.
@@ -150,7 +156,10 @@ impl ShardState {
 
     /// Returns the timestamps up to which rows may be removed, once this state is durable.
     pub fn gc_watermark(&self) -> GcWatermark {
-        GcWatermark { safe_point: self.safe_point, truncated: self.truncated }
+        GcWatermark {
+            safe_point: self.safe_point,
+            truncated: self.truncated,
+        }
     }
 
     /// Returns which rows must be kept, once this state is durable.

@@ -15,7 +15,9 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 
-use kvorum_types::{AbortReason, CommitWindow, KeyRange, Outcome, Refusal, Timestamp, TxnCommand, TxnStatus};
+use kvorum_types::{
+    AbortReason, CommitWindow, KeyRange, Outcome, Refusal, Timestamp, TxnCommand, TxnStatus,
+};
 
 /// The number of a call to a shard. It is unique within one state machine.
 pub type CallId = u32;
@@ -62,9 +64,9 @@ impl TxnAction {
     /// Returns the number of the call, or `None` if the action sends no request.
     pub fn call(&self) -> Option<CallId> {
         match self {
-            Self::Send { call, .. } | Self::QueryStatus { call, .. } | Self::QueryLock { call, .. } => {
-                Some(*call)
-            }
+            Self::Send { call, .. }
+            | Self::QueryStatus { call, .. }
+            | Self::QueryLock { call, .. } => Some(*call),
             Self::Acknowledge(_) | Self::Done => None,
         }
     }
@@ -143,12 +145,30 @@ impl PendingCalls {
         let action = action(self.next);
         self.next += 1;
         actions.push(action.clone());
-        self.pending.insert(call, PendingCall { action, failed: false });
+        self.pending.insert(
+            call,
+            PendingCall {
+                action,
+                failed: false,
+            },
+        );
         call
     }
 
-    pub(super) fn send(&mut self, to: &Bytes, command: TxnCommand, actions: &mut Vec<TxnAction>) -> CallId {
-        self.start(|call| TxnAction::Send { call, to: to.clone(), command }, actions)
+    pub(super) fn send(
+        &mut self,
+        to: &Bytes,
+        command: TxnCommand,
+        actions: &mut Vec<TxnAction>,
+    ) -> CallId {
+        self.start(
+            |call| TxnAction::Send {
+                call,
+                to: to.clone(),
+                command,
+            },
+            actions,
+        )
     }
 
     pub(super) fn get(&self, call: CallId) -> Option<&TxnAction> {
@@ -180,7 +200,11 @@ impl PendingCalls {
     }
 
     /// Handles failures and resends, and drops replies to calls that are not pending. Returns all other events.
-    pub(super) fn intercept(&mut self, event: TxnEvent, actions: &mut Vec<TxnAction>) -> Option<TxnEvent> {
+    pub(super) fn intercept(
+        &mut self,
+        event: TxnEvent,
+        actions: &mut Vec<TxnAction>,
+    ) -> Option<TxnEvent> {
         match event {
             TxnEvent::Failed { call } => self.mark_failed(call),
             TxnEvent::Resend => {

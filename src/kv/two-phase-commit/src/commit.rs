@@ -66,7 +66,13 @@ impl TxnCommit {
     /// Validates the transaction. It must contain a write and stay within all limits. The same key must not
     /// be read twice or written twice, and no range may be empty or reversed.
     fn check(&self, max: &TxnLimits) -> Result<()> {
-        let TxnPart { reads, ranges, writes, deletions, .. } = &self.part;
+        let TxnPart {
+            reads,
+            ranges,
+            writes,
+            deletions,
+            ..
+        } = &self.part;
         if writes.is_empty() {
             return Err(Error::invalid(
                 "the transaction has no writes: a read-only transaction needs no commit",
@@ -92,7 +98,9 @@ impl TxnCommit {
             .iter()
             .chain(writes.iter().map(TxnWrite::key))
             .try_for_each(|key| check_key(key, max.key_bytes))?;
-        writes.iter().try_for_each(|write| check_value(write, max.value_bytes))?;
+        writes
+            .iter()
+            .try_for_each(|write| check_value(write, max.value_bytes))?;
         self.part.all_ranges().try_for_each(check_range)?;
         check_not_deleted(writes, deletions)?;
         check_size(&self.part, max.bytes)?;
@@ -118,7 +126,9 @@ impl TxnCommit {
     fn normalise_within(mut self, max: &TxnLimits) -> Result<Self> {
         self.check(max)?;
         self.part.reads.sort_unstable();
-        self.part.writes.sort_unstable_by(|a, b| a.key().cmp(b.key()));
+        self.part
+            .writes
+            .sort_unstable_by(|a, b| a.key().cmp(b.key()));
         self.part.ranges = KeyRange::merge(std::mem::take(&mut self.part.ranges));
         self.part.deletions = KeyRange::merge(std::mem::take(&mut self.part.deletions));
         Ok(self)
@@ -129,7 +139,10 @@ impl TxnCommit {
     /// there are no writes, which [`normalise`](Self::normalise) rejects.
     pub fn primary(&self) -> Option<&Bytes> {
         let added = self.part.writes.iter().filter(|write| is_addition(write));
-        added.map(TxnWrite::key).min().or_else(|| self.first_written())
+        added
+            .map(TxnWrite::key)
+            .min()
+            .or_else(|| self.first_written())
     }
 
     /// Returns the smallest written key. Clients send the commit to the leader of its shard.
@@ -180,7 +193,9 @@ fn check_key(key: &[u8], max_bytes: usize) -> Result<()> {
 }
 
 fn check_value(write: &TxnWrite, max_bytes: usize) -> Result<()> {
-    let Some(value) = write.value().filter(|value| value.len() > max_bytes) else { return Ok(()) };
+    let Some(value) = write.value().filter(|value| value.len() > max_bytes) else {
+        return Ok(());
+    };
     Err(Error::invalid(format!(
         "the transaction writes a value of {} bytes to the key {}, over the limit of {max_bytes}: split it \
          over several keys",
@@ -191,7 +206,10 @@ fn check_value(write: &TxnWrite, max_bytes: usize) -> Result<()> {
 
 fn check_range(range: &KeyRange) -> Result<()> {
     // A bound may be one byte longer than a key, so that a range can end directly after the longest key.
-    let longest = range.start.len().max(range.end.as_ref().map_or(0, Bytes::len));
+    let longest = range
+        .start
+        .len()
+        .max(range.end.as_ref().map_or(0, Bytes::len));
     if longest > MAX_INTERNAL_KEY_BYTES + 1 {
         return Err(Error::invalid(format!(
             "a range that the transaction read has a bound of {longest} bytes, over the limit of {}: no key \
@@ -208,7 +226,11 @@ fn check_range(range: &KeyRange) -> Result<()> {
         return Err(Error::invalid(format!(
             "a range that the transaction read is {}: it begins at {} and ends before {}; remove or correct \
              it",
-            if *end == range.start { "empty" } else { "reversed" },
+            if *end == range.start {
+                "empty"
+            } else {
+                "reversed"
+            },
             display_key(&range.start),
             display_key(end)
         )));
@@ -235,7 +257,11 @@ fn check_once<'k>(how: &str, keys: impl Iterator<Item = &'k Bytes>) -> Result<()
         Some(pair) => Err(Error::invalid(format!(
             "the key {} is {how} twice in the same transaction: include it once{}",
             display_key(pair[0]),
-            if how == "written" { ", with its final value" } else { "" }
+            if how == "written" {
+                ", with its final value"
+            } else {
+                ""
+            }
         ))),
     }
 }
@@ -245,8 +271,11 @@ fn check_not_deleted(writes: &[TxnWrite], deletions: &[KeyRange]) -> Result<()> 
         return Ok(());
     }
     let deleted = KeyRange::merge(deletions.to_vec());
-    match writes.iter().find(|write| !KeyRange::single(write.key().clone()).overlapping(&deleted).is_empty())
-    {
+    match writes.iter().find(|write| {
+        !KeyRange::single(write.key().clone())
+            .overlapping(&deleted)
+            .is_empty()
+    }) {
         None => Ok(()),
         Some(write) => Err(Error::invalid(format!(
             "the transaction writes the key {} in a range that it deletes: delete the ranges before and after this key",
@@ -273,44 +302,139 @@ mod tests {
     }
 
     fn put(key: impl Into<Bytes>) -> TxnWrite {
-        TxnWrite::Put { key: key.into(), value: "v".into() }
+        TxnWrite::Put {
+            key: key.into(),
+            value: "v".into(),
+        }
     }
 
     fn commit(part: TxnPart) -> TxnCommit {
-        TxnCommit { id: TxnId { seen_ts: Timestamp(10), unique: 1 }, part }
+        TxnCommit {
+            id: TxnId {
+                seen_ts: Timestamp(10),
+                unique: 1,
+            },
+            part,
+        }
     }
 
     fn refused(part: TxnPart, what: &str) {
         let error = commit(part).normalise().expect_err(what);
         assert_eq!(error.kind, ErrorKind::Invalid);
-        assert!(error.message.contains(what), "{} should say {what:?}", error.message);
+        assert!(
+            error.message.contains(what),
+            "{} should say {what:?}",
+            error.message
+        );
     }
 
     #[test]
     fn invalid_transactions_are_rejected() {
-        let good = || TxnPart { writes: vec![put("\x01a")], ..TxnPart::default() };
+        let good = || TxnPart {
+            writes: vec![put("\x01a")],
+            ..TxnPart::default()
+        };
         commit(good()).normalise().expect("within all limits");
-        refused(TxnPart { writes: Vec::new(), ..good() }, "has no writes");
-        refused(TxnPart { writes: vec![put("\x01a"), put("\x01a")], ..good() }, "written twice");
-        refused(TxnPart { reads: vec!["\x01b".into(), "\x01b".into()], ..good() }, "read twice");
-        refused(TxnPart { ranges: vec![range("\x01b", "\x01b")], ..good() }, "is empty");
-        refused(TxnPart { ranges: vec![range("\x01c", "\x01b")], ..good() }, "is reversed");
-        refused(TxnPart { deletions: vec![range("\x01a", "\x01b")], ..good() }, "range that it deletes");
-        refused(TxnPart { ranges: vec![KeyRange::all()], ..good() }, "keyspace byte");
-        refused(TxnPart { reads: vec![Bytes::new()], ..good() }, "keyspace byte");
         refused(
-            TxnPart { reads: vec![vec![1; limits::MAX_KEY_BYTES + 2].into()], ..good() },
+            TxnPart {
+                writes: Vec::new(),
+                ..good()
+            },
+            "has no writes",
+        );
+        refused(
+            TxnPart {
+                writes: vec![put("\x01a"), put("\x01a")],
+                ..good()
+            },
+            "written twice",
+        );
+        refused(
+            TxnPart {
+                reads: vec!["\x01b".into(), "\x01b".into()],
+                ..good()
+            },
+            "read twice",
+        );
+        refused(
+            TxnPart {
+                ranges: vec![range("\x01b", "\x01b")],
+                ..good()
+            },
+            "is empty",
+        );
+        refused(
+            TxnPart {
+                ranges: vec![range("\x01c", "\x01b")],
+                ..good()
+            },
+            "is reversed",
+        );
+        refused(
+            TxnPart {
+                deletions: vec![range("\x01a", "\x01b")],
+                ..good()
+            },
+            "range that it deletes",
+        );
+        refused(
+            TxnPart {
+                ranges: vec![KeyRange::all()],
+                ..good()
+            },
+            "keyspace byte",
+        );
+        refused(
+            TxnPart {
+                reads: vec![Bytes::new()],
+                ..good()
+            },
+            "keyspace byte",
+        );
+        refused(
+            TxnPart {
+                reads: vec![vec![1; limits::MAX_KEY_BYTES + 2].into()],
+                ..good()
+            },
             "limit of 4097",
         );
-        let keys = |count: u32| (0..count).map(|n| Bytes::from(format!("\x01{n}"))).collect();
-        refused(TxnPart { reads: keys(10_000), ..good() }, "limit of 10000");
+        let keys = |count: u32| {
+            (0..count)
+                .map(|n| Bytes::from(format!("\x01{n}")))
+                .collect()
+        };
+        refused(
+            TxnPart {
+                reads: keys(10_000),
+                ..good()
+            },
+            "limit of 10000",
+        );
         let ranges = vec![range("\x01b", "\x01c"); limits::MAX_TXN_RANGES + 1];
         refused(TxnPart { ranges, ..good() }, "limit of 1000");
         let value = Bytes::from(vec![0; limits::MAX_VALUE_BYTES + 1]);
-        refused(TxnPart { writes: vec![TxnWrite::Put { key: "\x01a".into(), value }], ..good() }, "2097152");
+        refused(
+            TxnPart {
+                writes: vec![TxnWrite::Put {
+                    key: "\x01a".into(),
+                    value,
+                }],
+                ..good()
+            },
+            "2097152",
+        );
         let value = Bytes::from(vec![0; limits::MAX_VALUE_BYTES]);
-        let put = |n: u32| TxnWrite::Put { key: format!("\x01{n}").into(), value: value.clone() };
-        refused(TxnPart { writes: (0..17).map(put).collect(), ..good() }, "limit of 16777216");
+        let put = |n: u32| TxnWrite::Put {
+            key: format!("\x01{n}").into(),
+            value: value.clone(),
+        };
+        refused(
+            TxnPart {
+                writes: (0..17).map(put).collect(),
+                ..good()
+            },
+            "limit of 16777216",
+        );
     }
 
     #[test]
@@ -328,7 +452,10 @@ mod tests {
         };
         let commit = commit(part).normalise().expect("a valid transaction");
         assert_eq!(commit.part.reads, ["\x01b", "\x01d"].map(Bytes::from));
-        assert_eq!(commit.part.ranges, [range("\x01a", "\x01e"), range("\x01m", "\x01p")]);
+        assert_eq!(
+            commit.part.ranges,
+            [range("\x01a", "\x01e"), range("\x01m", "\x01p")]
+        );
         assert_eq!(commit.primary(), Some(&Bytes::from("\x01y")));
     }
 
@@ -339,11 +466,38 @@ mod tests {
             (0..count).map(|n| put(key(n))).collect::<Vec<_>>()
         };
         let path = |part| commit(part).path();
-        let small = TxnPart { writes: writes(limits::MAX_LISTED_KEYS, 4), ..TxnPart::default() };
+        let small = TxnPart {
+            writes: writes(limits::MAX_LISTED_KEYS, 4),
+            ..TxnPart::default()
+        };
         assert_eq!(path(small.clone()), CommitPath::Parallel);
-        assert_eq!(path(TxnPart { reads: vec!["\x02".into()], ..small.clone() }), CommitPath::PrimaryLast);
-        assert_eq!(path(TxnPart { reads: vec!["\x010000".into()], ..small.clone() }), CommitPath::Parallel);
-        assert_eq!(path(TxnPart { writes: writes(64, 300), ..TxnPart::default() }), CommitPath::PrimaryLast);
-        assert_eq!(path(TxnPart { ranges: vec![range("\x01a", "\x01b")], ..small }), CommitPath::PrimaryLast);
+        assert_eq!(
+            path(TxnPart {
+                reads: vec!["\x02".into()],
+                ..small.clone()
+            }),
+            CommitPath::PrimaryLast
+        );
+        assert_eq!(
+            path(TxnPart {
+                reads: vec!["\x010000".into()],
+                ..small.clone()
+            }),
+            CommitPath::Parallel
+        );
+        assert_eq!(
+            path(TxnPart {
+                writes: writes(64, 300),
+                ..TxnPart::default()
+            }),
+            CommitPath::PrimaryLast
+        );
+        assert_eq!(
+            path(TxnPart {
+                ranges: vec![range("\x01a", "\x01b")],
+                ..small
+            }),
+            CommitPath::PrimaryLast
+        );
     }
 }

@@ -25,7 +25,8 @@ use super::actions::{CallId, PendingCalls, TxnAction, TxnEvent, TxnResult};
 use super::shard_ranges::ShardRanges;
 use kvorum_types::bugs::{self, Bug};
 use kvorum_types::{
-    AbortReason, CommitWindow, Decision, KeyRange, Outcome, Timestamp, TxnCommand, TxnOutcome, TxnStatus,
+    AbortReason, CommitWindow, Decision, KeyRange, Outcome, Timestamp, TxnCommand, TxnOutcome,
+    TxnStatus,
 };
 
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
@@ -93,7 +94,11 @@ pub(super) fn narrow(so_far: Option<CommitWindow>, mut window: CommitWindow) -> 
 impl Completion {
     /// Creates a completion that knows no locks yet.
     pub(super) fn new(primary: Bytes, shards: &[KeyRange]) -> Self {
-        Self { primary, shards: ShardRanges::new(shards), ..Self::default() }
+        Self {
+            primary,
+            shards: ShardRanges::new(shards),
+            ..Self::default()
+        }
     }
 
     /// Returns whether the completion has started. After that, the completion handles all events.
@@ -129,7 +134,11 @@ impl Completion {
         self.stage = CompletionStage::Deciding;
         let primary = self.primary.clone();
         let spans = self.lock_spans.clone();
-        let command = TxnCommand::Decide { primary, commit_ts, spans };
+        let command = TxnCommand::Decide {
+            primary,
+            commit_ts,
+            spans,
+        };
         self.calls.send(&self.primary, command, actions);
         if bugs::on(Bug::ResolveBeforeCommitted) {
             self.resolve_locks(Decision::Committed { commit_ts }, actions);
@@ -143,7 +152,15 @@ impl Completion {
         self.stage = CompletionStage::Aborting;
         let primary = self.primary.clone();
         let spans = self.lock_spans.clone();
-        self.calls.send(&self.primary, TxnCommand::Abort { primary, certain, spans }, actions);
+        self.calls.send(
+            &self.primary,
+            TxnCommand::Abort {
+                primary,
+                certain,
+                spans,
+            },
+            actions,
+        );
     }
 
     /// Sends a `WriteRollbackMarker` command for each key that the STAGING record lists. The command writes a rollback
@@ -156,7 +173,11 @@ impl Completion {
         }
         self.stage = CompletionStage::Marking { window: None };
         for key in listed {
-            self.calls.send(key, TxnCommand::WriteRollbackMarker { key: key.clone() }, actions);
+            self.calls.send(
+                key,
+                TxnCommand::WriteRollbackMarker { key: key.clone() },
+                actions,
+            );
         }
     }
 
@@ -167,13 +188,20 @@ impl Completion {
         } else {
             self.calls.clear();
             self.stage = CompletionStage::LocatingLocks { commit_ts };
-            let query = |call| TxnAction::QueryStatus { call, primary: self.primary.clone(), at: None };
+            let query = |call| TxnAction::QueryStatus {
+                call,
+                primary: self.primary.clone(),
+                at: None,
+            };
             self.calls.start(query, actions);
         }
     }
 
     pub(super) fn on_aborted(&mut self, reason: AbortReason, actions: &mut Vec<TxnAction>) {
-        let result = self.abort_result.clone().unwrap_or(TxnResult::Aborted { reason });
+        let result = self
+            .abort_result
+            .clone()
+            .unwrap_or(TxnResult::Aborted { reason });
         self.acknowledge(result, actions);
         self.release_locks(Decision::Aborted, actions);
     }
@@ -191,7 +219,10 @@ impl Completion {
 
     fn resolve_locks(&mut self, decision: Decision, actions: &mut Vec<TxnAction>) {
         let split = |spans: &[KeyRange]| -> Vec<KeyRange> {
-            spans.iter().flat_map(|span| self.shards.split_range(span)).collect()
+            spans
+                .iter()
+                .flat_map(|span| self.shards.split_range(span))
+                .collect()
         };
         let spans = if decision == Decision::Aborted {
             let mut spans = split(&self.lock_spans);
@@ -200,19 +231,30 @@ impl Completion {
             [spans, split(&self.deletions)].concat()
         } else {
             // The locks of a prepare must be released in the order of their keys, so spans must not overlap.
-            split(&KeyRange::merge([&self.lock_spans[..], &self.deletions[..]].concat()))
+            split(&KeyRange::merge(
+                [&self.lock_spans[..], &self.deletions[..]].concat(),
+            ))
         };
         self.resolve_spans(spans, decision, actions);
     }
 
-    fn resolve_spans(&mut self, spans: Vec<KeyRange>, decision: Decision, actions: &mut Vec<TxnAction>) {
+    fn resolve_spans(
+        &mut self,
+        spans: Vec<KeyRange>,
+        decision: Decision,
+        actions: &mut Vec<TxnAction>,
+    ) {
         assert_eq!(
             self.stage,
             CompletionStage::ReleasingLocks(decision),
             "rule R4: the decision is stored first"
         );
         for span in spans {
-            self.calls.send(&span.start.clone(), TxnCommand::ResolveLocks { span, decision }, actions);
+            self.calls.send(
+                &span.start.clone(),
+                TxnCommand::ResolveLocks { span, decision },
+                actions,
+            );
         }
     }
 
@@ -230,16 +272,21 @@ impl Completion {
     }
 
     fn delete_record(&mut self, actions: &mut Vec<TxnAction>) -> CallId {
-        assert!(self.all_spans_known && self.calls.is_empty(), "rule R7: the record outlives all locks");
+        assert!(
+            self.all_spans_known && self.calls.is_empty(),
+            "rule R7: the record outlives all locks"
+        );
         let primary = self.primary.clone();
-        self.calls.send(&self.primary, TxnCommand::Forget { primary }, actions)
+        self.calls
+            .send(&self.primary, TxnCommand::Forget { primary }, actions)
     }
 
     pub(super) fn handle(&mut self, event: TxnEvent, actions: &mut Vec<TxnAction>) {
         match self.calls.intercept(event, actions) {
-            Some(TxnEvent::Outcome { call, outcome: Outcome::Txn(outcome) }) => {
-                self.on_outcome(call, outcome, actions)
-            }
+            Some(TxnEvent::Outcome {
+                call,
+                outcome: Outcome::Txn(outcome),
+            }) => self.on_outcome(call, outcome, actions),
             // The shard refused the command, because a key is outside its range or because the log entry
             // was rejected. In both cases, the command had no effect and is repeated.
             Some(TxnEvent::Outcome { call, .. }) => self.calls.mark_failed(call),
@@ -260,11 +307,21 @@ impl Completion {
             (Deciding | Aborting | Marking { .. }, TxnOutcome::Committed { commit_ts }) => {
                 self.on_committed(commit_ts, actions);
             }
-            (Deciding, TxnOutcome::Decided { commit_ts, mut covered }) => {
+            (
+                Deciding,
+                TxnOutcome::Decided {
+                    commit_ts,
+                    mut covered,
+                },
+            ) => {
                 if bugs::on(Bug::DecideCoversOldShard) {
                     covered = self.shards.shard_of(&self.primary);
                 }
-                self.lock_spans = self.lock_spans.iter().flat_map(|span| span.without([&covered])).collect();
+                self.lock_spans = self
+                    .lock_spans
+                    .iter()
+                    .flat_map(|span| span.without([&covered]))
+                    .collect();
                 self.on_committed(commit_ts, actions);
             }
             (Deciding, TxnOutcome::Aborted { reason }) => self.on_aborted(reason, actions),
@@ -283,7 +340,9 @@ impl Completion {
             (Aborting, TxnOutcome::StillStaging { listed }) => self.write_markers(&listed, actions),
             (Marking { window: so_far }, TxnOutcome::StillLocked(window)) => {
                 let window = narrow(*so_far, window);
-                self.stage = Marking { window: Some(window) };
+                self.stage = Marking {
+                    window: Some(window),
+                };
                 self.calls.remove(call);
                 if !self.calls.is_empty() {
                     return;
@@ -333,8 +392,10 @@ impl Completion {
         parts_of: impl FnOnce(&ShardRanges, &KeyRange) -> Vec<KeyRange>,
         actions: &mut Vec<TxnAction>,
     ) {
-        let Some(TxnAction::Send { command: TxnCommand::ResolveLocks { span, decision }, .. }) =
-            self.calls.get(call)
+        let Some(TxnAction::Send {
+            command: TxnCommand::ResolveLocks { span, decision },
+            ..
+        }) = self.calls.get(call)
         else {
             return self.calls.mark_failed(call);
         };

@@ -25,8 +25,8 @@ use super::completion::{self, Completion};
 use super::shard_ranges::ShardRanges;
 use kvorum_types::bugs::{self, Bug};
 use kvorum_types::{
-    AbortReason, CommitWindow, KeyRange, Lock, Outcome, PreparedShards, Refusal, Timestamp, TxnCommand,
-    TxnOutcome, TxnPart,
+    AbortReason, CommitWindow, KeyRange, Lock, Outcome, PreparedShards, Refusal, Timestamp,
+    TxnCommand, TxnOutcome, TxnPart,
 };
 
 /// The progress of a commit until the transaction is committed or must be aborted. The [`Completion`] handles
@@ -73,21 +73,44 @@ impl Coordinator {
     /// Starts a commit, which must have been normalised with [`TxnCommit::normalise`]. `shards` are the known
     /// ranges of the shards, which may be out of date.
     pub fn start(mut commit: TxnCommit, shards: &[KeyRange]) -> (Self, Vec<TxnAction>) {
-        let primary = commit.primary().expect("a normalised transaction writes a key").clone();
+        let primary = commit
+            .primary()
+            .expect("a normalised transaction writes a key")
+            .clone();
         let mut completion = Completion::new(primary.clone(), shards);
         let path = commit.path();
-        let deleted = TxnPart { deletions: std::mem::take(&mut commit.part.deletions), ..TxnPart::default() };
+        let deleted = TxnPart {
+            deletions: std::mem::take(&mut commit.part.deletions),
+            ..TxnPart::default()
+        };
         let after_deletions = (!deleted.is_empty()).then(|| Box::new(commit.part.clone()));
-        let parts = completion.shards.split_part(if deleted.is_empty() { &commit.part } else { &deleted });
+        let parts = completion.shards.split_part(if deleted.is_empty() {
+            &commit.part
+        } else {
+            &deleted
+        });
         let is_one_command = parts.len() == 1 && deleted.is_empty();
         let mut actions = Vec::new();
         completion.deletions = deleted.deletions;
         let only_call = is_one_command.then(|| {
-            let command = TxnCommand::Commit { primary: primary.clone(), part: commit.part.clone() };
+            let command = TxnCommand::Commit {
+                primary: primary.clone(),
+                part: commit.part.clone(),
+            };
             completion.calls.send(&primary, command, &mut actions)
         });
-        let participants = Participants { only_call, after_deletions, ..Participants::default() };
-        let mut coordinator = Self { commit, path, participants, blocked_by: None, completion };
+        let participants = Participants {
+            only_call,
+            after_deletions,
+            ..Participants::default()
+        };
+        let mut coordinator = Self {
+            commit,
+            path,
+            participants,
+            blocked_by: None,
+            completion,
+        };
         if !is_one_command {
             coordinator.send_prepares(parts, &mut actions);
         }
@@ -118,7 +141,10 @@ impl Coordinator {
         }
         match self.completion.calls.intercept(event, actions) {
             // The command has reached its time limit while it waited for a lock. It is sent again, and continues to wait.
-            Some(TxnEvent::Outcome { call, outcome: Outcome::Refused(Refusal::Locked(lock)) }) => {
+            Some(TxnEvent::Outcome {
+                call,
+                outcome: Outcome::Refused(Refusal::Locked(lock)),
+            }) => {
                 self.blocked_by = Some(lock);
                 self.completion.calls.mark_failed(call);
             }
@@ -168,15 +194,24 @@ impl Coordinator {
                 }
                 // The shard that refused the prepare holds no locks to release, because it locks either all
                 // keys of its part or none.
-                let span =
-                    self.participants.prepared.get(&call).and_then(|participant| participant.part.span());
+                let span = self
+                    .participants
+                    .prepared
+                    .get(&call)
+                    .and_then(|participant| participant.part.span());
                 self.completion.unlocked.extend(span);
                 self.abort(true, TxnResult::Aborted { reason }, actions);
             }
             // An earlier attempt of this prepare may have succeeded, so the transaction may be committed in
             // spite of this refusal. `false` makes the abort check this first.
             Outcome::Refused(Refusal::TooOld { .. }) => {
-                self.abort(false, TxnResult::Aborted { reason: AbortReason::RolledBack }, actions);
+                self.abort(
+                    false,
+                    TxnResult::Aborted {
+                        reason: AbortReason::RolledBack,
+                    },
+                    actions,
+                );
             }
             Outcome::Refused(refusal @ Refusal::FutureId { .. }) => {
                 self.abort(false, TxnResult::Refused(refusal), actions);
@@ -195,7 +230,9 @@ impl Coordinator {
 
     fn continue_if_prepared(&mut self, actions: &mut Vec<TxnAction>) {
         let prepared = self.participants.prepared.values();
-        let windows = prepared.map(|participant| participant.window).collect::<Option<Vec<_>>>();
+        let windows = prepared
+            .map(|participant| participant.window)
+            .collect::<Option<Vec<_>>>();
         let Some(windows) = windows else { return };
         if let Some(rest) = self.participants.after_deletions.take() {
             let parts = self.completion.shards.split_part(&rest);
@@ -203,13 +240,21 @@ impl Coordinator {
             return self.continue_if_prepared(actions);
         }
 
-        let window = windows.iter().fold(None, |so_far, window| Some(completion::narrow(so_far, *window)));
+        let window = windows.iter().fold(None, |so_far, window| {
+            Some(completion::narrow(so_far, *window))
+        });
         if let Some(last) = self.participants.last.clone() {
             return self.commit_primary(last, window.and_then(|window| window.expires_at), actions);
         }
         let Some(window) = window else { return };
         if let Some(at) = window.missed_expiry() {
-            return self.abort(true, TxnResult::Aborted { reason: AbortReason::Expired { at } }, actions);
+            return self.abort(
+                true,
+                TxnResult::Aborted {
+                    reason: AbortReason::Expired { at },
+                },
+                actions,
+            );
         }
 
         let commit_ts = window.prepare_ts;
@@ -218,12 +263,18 @@ impl Coordinator {
             "rule R4: a commit follows all its prepares"
         );
         self.completion.set_lock_spans(self.lock_spans());
-        self.completion.acknowledge(TxnResult::Committed { commit_ts }, actions);
+        self.completion
+            .acknowledge(TxnResult::Committed { commit_ts }, actions);
         self.completion.decide(commit_ts, actions);
     }
 
     /// Commits the transaction in the shard of the primary key, after all other shards have been prepared.
-    fn commit_primary(&mut self, part: TxnPart, expires_at: Option<Timestamp>, actions: &mut Vec<TxnAction>) {
+    fn commit_primary(
+        &mut self,
+        part: TxnPart,
+        expires_at: Option<Timestamp>,
+        actions: &mut Vec<TxnAction>,
+    ) {
         // The shard of the primary key checks whether an earlier attempt has already committed the
         // transaction. For this, it searches the versions that are newer than `after`: the latest prepare
         // timestamp of the participants with writes. If the commit were older than one of these prepares, the
@@ -232,17 +283,29 @@ impl Coordinator {
         // Participants that only read are ignored, because their prepares can be newer than the commit. This
         // happens if their keys were in the primary key's shard at the time of the commit, and were split off
         // later. The commit wrote nothing at these keys, so the prepare in the new shard can't find it.
-        let writers =
-            self.participants.prepared.values().filter(|participant| !participant.part.writes.is_empty());
-        let after = writers.filter_map(|participant| Some(participant.window?.prepare_ts)).max();
+        let writers = self
+            .participants
+            .prepared
+            .values()
+            .filter(|participant| !participant.part.writes.is_empty());
+        let after = writers
+            .filter_map(|participant| Some(participant.window?.prepare_ts))
+            .max();
         let after = after.unwrap_or(self.commit.start_ts());
         let prepared = PreparedShards {
             after,
             expires_at,
             spans: [self.lock_spans(), self.completion.deletions.clone()].concat(),
         };
-        let command = TxnCommand::CommitPrimary { primary: self.completion.primary.clone(), part, prepared };
-        let call = self.completion.calls.send(&self.completion.primary, command, actions);
+        let command = TxnCommand::CommitPrimary {
+            primary: self.completion.primary.clone(),
+            part,
+            prepared,
+        };
+        let call = self
+            .completion
+            .calls
+            .send(&self.completion.primary, command, actions);
         self.participants.last_call = Some(call);
     }
 
@@ -262,25 +325,42 @@ impl Coordinator {
         }
         // An earlier attempt may have locked the parts that this one has not sent yet (rule R7).
         let unsent = self.participants.after_deletions.as_deref();
-        let unsent = unsent.map(|rest| self.completion.shards.split_part(rest)).unwrap_or_default();
-        let sent = self.participants.prepared.values().map(|participant| &participant.part);
+        let unsent = unsent
+            .map(|rest| self.completion.shards.split_part(rest))
+            .unwrap_or_default();
+        let sent = self
+            .participants
+            .prepared
+            .values()
+            .map(|participant| &participant.part);
         sent.chain(&unsent).filter_map(TxnPart::span).collect()
     }
 
     fn send_prepares(&mut self, parts: Vec<TxnPart>, actions: &mut Vec<TxnAction>) {
         for part in parts {
-            let has_primary = part.writes.iter().any(|write| *write.key() == self.completion.primary);
+            let has_primary = part
+                .writes
+                .iter()
+                .any(|write| *write.key() == self.completion.primary);
             if has_primary && self.path == CommitPath::PrimaryLast {
                 self.participants.last = Some(part);
                 continue;
             }
             let listed = has_primary.then(|| self.commit.part.keys());
-            let to = part.first_key().or(part.all_ranges().next().map(|range| &range.start)).cloned();
+            let to = part
+                .first_key()
+                .or(part.all_ranges().next().map(|range| &range.start))
+                .cloned();
             let to = to.expect("each part has a key or a range");
-            let command =
-                TxnCommand::Prepare { primary: self.completion.primary.clone(), part: part.clone(), listed };
+            let command = TxnCommand::Prepare {
+                primary: self.completion.primary.clone(),
+                part: part.clone(),
+                listed,
+            };
             let call = self.completion.calls.send(&to, command, actions);
-            self.participants.prepared.insert(call, ParticipantState { part, window: None });
+            self.participants
+                .prepared
+                .insert(call, ParticipantState { part, window: None });
         }
     }
 
@@ -293,7 +373,13 @@ impl Coordinator {
     /// If the whole part still belongs to one shard, the call waits for the next [`TxnEvent::Resend`]. If it
     /// were sent immediately, a wrong shard map could cause an endless loop.
     fn on_moved(&mut self, call: CallId, shards: &[KeyRange], actions: &mut Vec<TxnAction>) {
-        let Participants { only_call, prepared, last, last_call, .. } = &mut self.participants;
+        let Participants {
+            only_call,
+            prepared,
+            last,
+            last_call,
+            ..
+        } = &mut self.participants;
         let part = match (&*last, prepared.get(&call)) {
             _ if *only_call == Some(call) => &self.commit.part,
             (Some(last), _) if *last_call == Some(call) => last,
@@ -315,9 +401,13 @@ impl Coordinator {
     /// Aborts the undecided transaction because the client's deadline is near. The ABORTED record at the
     /// primary key ensures that commands still in transit have no effect.
     fn give_up(&mut self, actions: &mut Vec<TxnAction>) {
-        let reason = self.blocked_by.clone().map_or(AbortReason::RolledBack, AbortReason::Locked);
+        let reason = self
+            .blocked_by
+            .clone()
+            .map_or(AbortReason::RolledBack, AbortReason::Locked);
         if bugs::on(Bug::GiveUpWithoutMarker) && self.participants.only_call.is_some() {
-            self.completion.acknowledge(TxnResult::Aborted { reason }, actions);
+            self.completion
+                .acknowledge(TxnResult::Aborted { reason }, actions);
             return self.completion.finish(actions);
         }
         self.abort(false, TxnResult::Aborted { reason }, actions);

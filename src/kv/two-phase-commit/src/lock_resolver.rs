@@ -73,7 +73,13 @@ impl LockResolver {
         assert!(lock.prepare_ts <= at, "rule R3: a read ignores later locks");
         let stage = ResolverStage::QueryingStatus { again: false };
         let calls = PendingCalls::default();
-        let mut resolver = Self { txn: lock.txn, primary: lock.primary.clone(), at, stage, calls };
+        let mut resolver = Self {
+            txn: lock.txn,
+            primary: lock.primary.clone(),
+            at,
+            stage,
+            calls,
+        };
         let mut actions = Vec::new();
         resolver.query_status(false, &mut actions);
         (resolver, actions)
@@ -93,11 +99,17 @@ impl LockResolver {
     /// Handles an event, and appends the resulting actions to `actions`. Returns the result when it is known.
     /// Later events are ignored.
     #[must_use]
-    pub fn handle(&mut self, event: TxnEvent, actions: &mut Vec<TxnAction>) -> Option<LockResolution> {
+    pub fn handle(
+        &mut self,
+        event: TxnEvent,
+        actions: &mut Vec<TxnAction>,
+    ) -> Option<LockResolution> {
         match self.calls.intercept(event, actions)? {
             TxnEvent::Status { status, .. } => self.on_status(status, actions),
             TxnEvent::LockStatus { call, window } => {
-                let ResolverStage::CheckingListedKeys { so_far } = &mut self.stage else { return None };
+                let ResolverStage::CheckingListedKeys { so_far } = &mut self.stage else {
+                    return None;
+                };
                 let Some(window) = window else {
                     self.query_status(true, actions);
                     return None;
@@ -110,7 +122,12 @@ impl LockResolver {
                 if window.missed_expiry().is_some() {
                     return self.finish(TxnVisibility::NotVisible, false);
                 }
-                self.finish(TxnVisibility::Committed { commit_ts: window.prepare_ts }, false)
+                self.finish(
+                    TxnVisibility::Committed {
+                        commit_ts: window.prepare_ts,
+                    },
+                    false,
+                )
             }
             TxnEvent::Moved { call, .. } => {
                 self.calls.mark_failed(call);
@@ -123,12 +140,22 @@ impl LockResolver {
     fn query_status(&mut self, again: bool, actions: &mut Vec<TxnAction>) {
         self.calls.clear();
         self.stage = ResolverStage::QueryingStatus { again };
-        let query = |call| TxnAction::QueryStatus { call, primary: self.primary.clone(), at: Some(self.at) };
+        let query = |call| TxnAction::QueryStatus {
+            call,
+            primary: self.primary.clone(),
+            at: Some(self.at),
+        };
         self.calls.start(query, actions);
     }
 
-    fn on_status(&mut self, status: TxnStatus, actions: &mut Vec<TxnAction>) -> Option<LockResolution> {
-        let ResolverStage::QueryingStatus { again } = self.stage else { return None };
+    fn on_status(
+        &mut self,
+        status: TxnStatus,
+        actions: &mut Vec<TxnAction>,
+    ) -> Option<LockResolution> {
+        let ResolverStage::QueryingStatus { again } = self.stage else {
+            return None;
+        };
         match status {
             TxnStatus::Committed { commit_ts, .. } => {
                 self.finish(TxnVisibility::Committed { commit_ts }, false)
@@ -148,7 +175,14 @@ impl LockResolver {
                 self.calls.clear();
                 self.stage = ResolverStage::CheckingListedKeys { so_far: None };
                 for key in listed {
-                    self.calls.start(|call| TxnAction::QueryLock { call, key, at: Some(self.at) }, actions);
+                    self.calls.start(
+                        |call| TxnAction::QueryLock {
+                            call,
+                            key,
+                            at: Some(self.at),
+                        },
+                        actions,
+                    );
                 }
                 None
             }
@@ -158,6 +192,9 @@ impl LockResolver {
     fn finish(&mut self, visibility: TxnVisibility, confirm: bool) -> Option<LockResolution> {
         self.calls.clear();
         self.stage = ResolverStage::Done;
-        Some(LockResolution { visibility, confirm })
+        Some(LockResolution {
+            visibility,
+            confirm,
+        })
     }
 }

@@ -35,11 +35,23 @@ impl Recovery {
     /// STAGING record lists. Any other locks remain until another recovery finds them.
     pub fn start(lock: &Lock, shards: &[KeyRange]) -> (Self, Vec<TxnAction>) {
         let mut completion = Completion::new(lock.primary.clone(), shards);
-        completion.lock_spans.push(completion.shards.shard_of(&lock.key));
+        completion
+            .lock_spans
+            .push(completion.shards.shard_of(&lock.key));
         let mut actions = Vec::new();
-        let query = |call| TxnAction::QueryStatus { call, primary: lock.primary.clone(), at: None };
+        let query = |call| TxnAction::QueryStatus {
+            call,
+            primary: lock.primary.clone(),
+            at: None,
+        };
         completion.calls.start(query, &mut actions);
-        (Self { locked_key: lock.key.clone(), completion }, actions)
+        (
+            Self {
+                locked_key: lock.key.clone(),
+                completion,
+            },
+            actions,
+        )
     }
 
     /// Resumes the completion of a committed transaction after a new leader has found its COMMITTED record
@@ -54,7 +66,13 @@ impl Recovery {
         completion.set_lock_spans(spans);
         let mut actions = Vec::new();
         completion.on_committed(commit_ts, &mut actions);
-        (Self { locked_key: primary, completion }, actions)
+        (
+            Self {
+                locked_key: primary,
+                completion,
+            },
+            actions,
+        )
     }
 
     /// Returns whether the driver must send [`TxnEvent::Resend`] to repeat failed calls. Check this after
@@ -79,7 +97,9 @@ impl Recovery {
             // The lock still exists. The transaction may have been committed since its status was
             // queried. In that case, the record or the version at the primary key proves the commit,
             // and the shard refuses the abort.
-            Some(TxnEvent::LockStatus { window: Some(_), .. }) => self.completion.abort(false, actions),
+            Some(TxnEvent::LockStatus {
+                window: Some(_), ..
+            }) => self.completion.abort(false, actions),
             Some(TxnEvent::LockStatus { window: None, .. }) => self.completion.finish(actions),
             Some(moved @ TxnEvent::Moved { .. }) => self.completion.handle(moved, actions),
             _ => {}
@@ -92,8 +112,11 @@ impl Recovery {
                 // If `spans` is empty, the record no longer exists, and only the version at the primary key
                 // proves the commit.
                 if spans.is_empty() {
-                    self.completion.acknowledge(TxnResult::Committed { commit_ts }, actions);
-                    return self.completion.release_locks(Decision::Committed { commit_ts }, actions);
+                    self.completion
+                        .acknowledge(TxnResult::Committed { commit_ts }, actions);
+                    return self
+                        .completion
+                        .release_locks(Decision::Committed { commit_ts }, actions);
                 }
                 self.completion.set_lock_spans(spans);
                 self.completion.on_committed(commit_ts, actions);
@@ -107,7 +130,11 @@ impl Recovery {
             // lock still exists.
             TxnStatus::Missing => {
                 self.completion.calls.clear();
-                let query = |call| TxnAction::QueryLock { call, key: self.locked_key.clone(), at: None };
+                let query = |call| TxnAction::QueryLock {
+                    call,
+                    key: self.locked_key.clone(),
+                    at: None,
+                };
                 self.completion.calls.start(query, actions);
             }
         }

@@ -31,7 +31,10 @@ impl ShardRanges {
             if range.start > from {
                 ranges.push(KeyRange::new(from.clone(), Some(range.start.clone())));
             }
-            ranges.push(KeyRange::new(range.start.clone().max(from), range.end.clone()));
+            ranges.push(KeyRange::new(
+                range.start.clone().max(from),
+                range.end.clone(),
+            ));
             next.clone_from(&range.end);
         }
         ranges.extend(next.map(|from| KeyRange::new(from, None)));
@@ -39,22 +42,39 @@ impl ShardRanges {
     }
 
     pub(super) fn split_part(&self, part: &TxnPart) -> Vec<TxnPart> {
-        self.0.iter().map(|range| part.within(range)).filter(|part| !part.is_empty()).collect()
+        self.0
+            .iter()
+            .map(|range| part.within(range))
+            .filter(|part| !part.is_empty())
+            .collect()
     }
 
     pub(super) fn split_range(&self, span: &KeyRange) -> Vec<KeyRange> {
-        self.0.iter().filter_map(|range| range.intersect(span)).collect()
+        self.0
+            .iter()
+            .filter_map(|range| range.intersect(span))
+            .collect()
     }
 
     /// Returns one range for each shard that holds any of the keys: the smallest range that contains the keys
     /// in that shard.
     pub(super) fn spans_of_keys(&self, keys: &[Bytes]) -> Vec<KeyRange> {
-        let part = TxnPart { reads: keys.to_vec(), ..TxnPart::default() };
-        self.split_part(&part).iter().filter_map(TxnPart::span).collect()
+        let part = TxnPart {
+            reads: keys.to_vec(),
+            ..TxnPart::default()
+        };
+        self.split_part(&part)
+            .iter()
+            .filter_map(TxnPart::span)
+            .collect()
     }
 
     pub(super) fn shard_of(&self, key: &[u8]) -> KeyRange {
-        self.0.iter().find(|range| range.contains(key)).cloned().expect("the ranges cover all keys")
+        self.0
+            .iter()
+            .find(|range| range.contains(key))
+            .cloned()
+            .expect("the ranges cover all keys")
     }
 }
 
@@ -70,10 +90,21 @@ mod tests {
     fn every_key_is_in_one_range_even_if_the_shard_map_is_inconsistent() {
         let ranges = |shards: &[KeyRange]| ShardRanges::new(shards).0;
         assert_eq!(ranges(&[]), [range("", "")]);
-        assert_eq!(ranges(&[range("m", ""), range("", "m")]), [range("", "m"), range("m", "")]);
-        assert_eq!(ranges(&[range("b", "d")]), [range("", "b"), range("b", "d"), range("d", "")]);
         assert_eq!(
-            ranges(&[range("", "m"), range("c", "d"), range("k", "p"), range("x", "x")]),
+            ranges(&[range("m", ""), range("", "m")]),
+            [range("", "m"), range("m", "")]
+        );
+        assert_eq!(
+            ranges(&[range("b", "d")]),
+            [range("", "b"), range("b", "d"), range("d", "")]
+        );
+        assert_eq!(
+            ranges(&[
+                range("", "m"),
+                range("c", "d"),
+                range("k", "p"),
+                range("x", "x")
+            ]),
             [range("", "m"), range("m", "p"), range("p", "")]
         );
     }
@@ -86,8 +117,17 @@ mod tests {
         assert_eq!(subtract(&span, &range("", "")), []);
         assert_eq!(subtract(&span, &range("c", "f")), [range("f", "p")]);
         assert_eq!(subtract(&span, &range("f", "")), [range("c", "f")]);
-        assert_eq!(subtract(&span, &range("f", "g")), [range("c", "f"), range("g", "p")]);
-        assert_eq!(subtract(&span, &range("x", "")), std::slice::from_ref(&span));
-        assert_eq!(subtract(&range("c", ""), &range("c", "x")), [range("x", "")]);
+        assert_eq!(
+            subtract(&span, &range("f", "g")),
+            [range("c", "f"), range("g", "p")]
+        );
+        assert_eq!(
+            subtract(&span, &range("x", "")),
+            std::slice::from_ref(&span)
+        );
+        assert_eq!(
+            subtract(&range("c", ""), &range("c", "x")),
+            [range("x", "")]
+        );
     }
 }

@@ -25,11 +25,16 @@ pub async fn run(core: Weak<NodeLifecycle>, stopping: CancellationToken) {
     let mut reported = HashSet::new();
     let has_consumers = SystemCache::default();
     while let Some(core) = next_tick(&mut timer, &core, &stopping).await {
-        let consumers = consumers(&core, &has_consumers).await.unwrap_or_else(|error| {
-            tracing::debug!(%error, "can't read the lag of the consumers; retrying");
-            Vec::new()
-        });
-        let names: HashSet<String> = consumers.iter().map(|consumer| consumer.record.name.clone()).collect();
+        let consumers = consumers(&core, &has_consumers)
+            .await
+            .unwrap_or_else(|error| {
+                tracing::debug!(%error, "can't read the lag of the consumers; retrying");
+                Vec::new()
+            });
+        let names: HashSet<String> = consumers
+            .iter()
+            .map(|consumer| consumer.record.name.clone())
+            .collect();
         if let Ok(member) = core.member() {
             for consumer in &consumers {
                 report(&member.lag, consumer);
@@ -44,7 +49,10 @@ pub async fn run(core: Weak<NodeLifecycle>, stopping: CancellationToken) {
 }
 
 /// Returns all consumers if this node leads the system shard, otherwise an empty list.
-async fn consumers(core: &NodeLifecycle, has_consumers: &SystemCache<bool>) -> Result<Vec<LaggingConsumer>> {
+async fn consumers(
+    core: &NodeLifecycle,
+    has_consumers: &SystemCache<bool>,
+) -> Result<Vec<LaggingConsumer>> {
     let Some(member) = core.member().ok().filter(|member| member.leads_system()) else {
         return Ok(Vec::new());
     };
@@ -65,11 +73,21 @@ fn report(history: &LagHistory, consumer: &LaggingConsumer) {
         // The consumer has missed changes that are no longer in the changelog.
         f64::INFINITY
     } else {
-        consumer.lag_entries.map_or(f64::NAN, |entries| entries as f64)
+        consumer
+            .lag_entries
+            .map_or(f64::NAN, |entries| entries as f64)
     };
     set(&consumer.record.name, seconds, entries);
-    set_sink(&consumer.record.name, consumer.record.sink.as_ref().map(SinkReport::from_proto));
-    history.record(LagSource::Consumer(consumer.record.name.clone()), now_unix_ms(), seconds, entries);
+    set_sink(
+        &consumer.record.name,
+        consumer.record.sink.as_ref().map(SinkReport::from_proto),
+    );
+    history.record(
+        LagSource::Consumer(consumer.record.name.clone()),
+        now_unix_ms(),
+        seconds,
+        entries,
+    );
 }
 
 fn set(name: &str, seconds: f64, entries: f64) {
@@ -79,8 +97,15 @@ fn set(name: &str, seconds: f64, entries: f64) {
 
 fn set_sink(name: &str, sink: Option<SinkReport>) {
     let [up, error_code, dead_letters] = sink.map_or([f64::NAN; 3], |sink| {
-        let error_code = sink.error.as_ref().map_or(0, |error| error.kind.exit_code());
-        [f64::from(sink.is_up()), f64::from(error_code), sink.dead_letters as f64]
+        let error_code = sink
+            .error
+            .as_ref()
+            .map_or(0, |error| error.kind.exit_code());
+        [
+            f64::from(sink.is_up()),
+            f64::from(error_code),
+            sink.dead_letters as f64,
+        ]
     });
     metrics::gauge!("kvorum_sink_up", "consumer" => name.to_owned()).set(up);
     metrics::gauge!("kvorum_sink_error_code", "consumer" => name.to_owned()).set(error_code);

@@ -12,7 +12,9 @@ use serde::{Deserialize, Serialize};
 
 use kvorum_multiraft::{DiskSegments, SegmentLog, StoredVersion};
 use kvorum_platform::fs::{OpenMode, file_system};
-use kvorum_types::{ClusterId, ClusterVersion, Error, ErrorKind, NodeId, Result, StoreId, SupportedVersions};
+use kvorum_types::{
+    ClusterId, ClusterVersion, Error, ErrorKind, NodeId, Result, StoreId, SupportedVersions,
+};
 
 /// The field `format` in all releases. Development builds wrote numbers up to 14, and refuse any other number.
 const RELEASE_FORMAT: u32 = 100;
@@ -71,10 +73,17 @@ impl IdentityFile {
 ///
 /// The errors of [`read`]. `Unavailable` if the directory is not writable.
 pub fn open(data_dir: &Path, supported: SupportedVersions) -> Result<Identity> {
-    create_dir_durably(data_dir).map_err(|error| io_error("create the data directory", data_dir, &error))?;
-    let new = || Identity { store_id: StoreId(rand::random()), membership: None, version: supported.min };
+    create_dir_durably(data_dir)
+        .map_err(|error| io_error("create the data directory", data_dir, &error))?;
+    let new = || Identity {
+        store_id: StoreId(rand::random()),
+        membership: None,
+        version: supported.min,
+    };
     let identity = read(data_dir, supported)?.unwrap_or_else(new);
-    if [FILE_NAME, COPY_NAME].iter().any(|name| read_file(&data_dir.join(name)) != Ok(Some(identity.clone())))
+    if [FILE_NAME, COPY_NAME]
+        .iter()
+        .any(|name| read_file(&data_dir.join(name)) != Ok(Some(identity.clone())))
     {
         write(data_dir, &identity)?;
     }
@@ -86,7 +95,15 @@ pub fn stored_version(data_dir: &Path, supported: SupportedVersions) -> Result<S
     let identity = open(data_dir, supported)?;
     let data_dir = data_dir.to_owned();
     let stored = identity.version;
-    let store = move |version| write(&data_dir, &Identity { version, ..identity.clone() });
+    let store = move |version| {
+        write(
+            &data_dir,
+            &Identity {
+                version,
+                ..identity.clone()
+            },
+        )
+    };
     Ok(StoredVersion::new(stored, supported, store))
 }
 
@@ -120,8 +137,11 @@ pub fn read(data_dir: &Path, supported: SupportedVersions) -> Result<Option<Iden
     let original = read_file(&path);
     let copy = read_file(&copy_path).ok().flatten();
     let member = copy.as_ref().filter(|copy| copy.membership.is_some());
-    let has_data =
-        || [store_dir(data_dir), log_dir(data_dir)].iter().any(|part| file_system().contains(part));
+    let has_data = || {
+        [store_dir(data_dir), log_dir(data_dir)]
+            .iter()
+            .any(|part| file_system().contains(part))
+    };
     let has_run = || SegmentLog::is_used(&DiskSegments::read_only(&log_dir(data_dir)));
     let damage = match original {
         Ok(None) if copy.is_some() || has_data() => {
@@ -132,12 +152,19 @@ pub fn read(data_dir: &Path, supported: SupportedVersions) -> Result<Option<Iden
                 (copy.store_id, copy.membership) != (identity.store_id, identity.membership)
             }) || (identity.membership.is_none() && has_run()?) =>
         {
-            format!("{} is older than the data beside it, or belongs to another node", path.display())
+            format!(
+                "{} is older than the data beside it, or belongs to another node",
+                path.display()
+            )
         }
         Ok(Some(identity)) => {
             // The versions differ after a crash between the two writes, or if one file was put back.
-            let version = member.map_or(identity.version, |copy| copy.version.max(identity.version));
-            return Ok(Some(Identity { version, ..identity }));
+            let version =
+                member.map_or(identity.version, |copy| copy.version.max(identity.version));
+            return Ok(Some(Identity {
+                version,
+                ..identity
+            }));
         }
         Err(error) if error.kind == ErrorKind::Corrupt && copy.is_some() => error.message,
         result => return result,
@@ -157,13 +184,17 @@ pub fn read(data_dir: &Path, supported: SupportedVersions) -> Result<Option<Iden
 }
 
 fn read_file(path: &Path) -> Result<Option<Identity>> {
-    read_if_exists(path)?.map(|bytes| parse(&bytes, path)).transpose()
+    read_if_exists(path)?
+        .map(|bytes| parse(&bytes, path))
+        .transpose()
 }
 
 pub fn read_if_exists(path: &Path) -> Result<Option<Vec<u8>>> {
     match file_system().read(path) {
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(None),
-        read => read.map(Some).map_err(|error| io_error("read", path, &error)),
+        read => read
+            .map(Some)
+            .map_err(|error| io_error("read", path, &error)),
     }
 }
 
@@ -180,10 +211,13 @@ pub fn log_dir(data_dir: &Path) -> PathBuf {
 fn parse(bytes: &[u8], path: &Path) -> Result<Identity> {
     let text = String::from_utf8_lossy(bytes);
     let damaged = |why: String| Error::corrupt(format!("{} is damaged: {why}", path.display()));
-    let stored: IdentityFile = serde_json::from_str(&text).map_err(|error| damaged(error.to_string()))?;
+    let stored: IdentityFile =
+        serde_json::from_str(&text).map_err(|error| damaged(error.to_string()))?;
     let version = match stored.cluster_version {
         Some(version) => version,
-        None if stored.format == RELEASE_FORMAT => return Err(damaged("it has no cluster_version".into())),
+        None if stored.format == RELEASE_FORMAT => {
+            return Err(damaged("it has no cluster_version".into()));
+        }
         None => {
             return Err(Error::denied(format!(
                 "{} was written by a development build from before the first release (data format {}). Nothing was \
@@ -196,16 +230,32 @@ fn parse(bytes: &[u8], path: &Path) -> Result<Identity> {
     if stored.checksum != stored.expected_checksum() {
         return Err(damaged("its checksum is wrong".into()));
     }
-    let store_id = stored.store_id.parse().map_err(|error: Error| damaged(error.message))?;
+    let store_id = stored
+        .store_id
+        .parse()
+        .map_err(|error: Error| damaged(error.message))?;
     let membership = match (stored.cluster_id, stored.node_id) {
         (None, None) => None,
         (Some(cluster_id), Some(node_id)) if node_id > 0 => {
-            let cluster_id = cluster_id.parse().map_err(|error: Error| damaged(error.message))?;
-            Some(Membership { cluster_id, node_id: NodeId(node_id) })
+            let cluster_id = cluster_id
+                .parse()
+                .map_err(|error: Error| damaged(error.message))?;
+            Some(Membership {
+                cluster_id,
+                node_id: NodeId(node_id),
+            })
         }
-        _ => return Err(damaged("it must have both cluster_id and node_id (above 0), or neither".into())),
+        _ => {
+            return Err(damaged(
+                "it must have both cluster_id and node_id (above 0), or neither".into(),
+            ));
+        }
     };
-    Ok(Identity { store_id, membership, version })
+    Ok(Identity {
+        store_id,
+        membership,
+        version,
+    })
 }
 
 /// Writes the identity durably.
@@ -214,13 +264,20 @@ pub fn write(data_dir: &Path, identity: &Identity) -> Result<()> {
         format: RELEASE_FORMAT,
         cluster_version: Some(identity.version),
         store_id: identity.store_id.to_string(),
-        cluster_id: identity.membership.map(|membership| membership.cluster_id.to_string()),
+        cluster_id: identity
+            .membership
+            .map(|membership| membership.cluster_id.to_string()),
         node_id: identity.membership.map(|membership| membership.node_id.0),
         written_by: env!("CARGO_PKG_VERSION").to_string(),
         checksum: String::new(),
     };
-    let stored = IdentityFile { checksum: stored.expected_checksum(), ..stored };
-    [FILE_NAME, COPY_NAME].into_iter().try_for_each(|name| write_atomically(data_dir, name, &stored))
+    let stored = IdentityFile {
+        checksum: stored.expected_checksum(),
+        ..stored
+    };
+    [FILE_NAME, COPY_NAME]
+        .into_iter()
+        .try_for_each(|name| write_atomically(data_dir, name, &stored))
 }
 
 /// Replaces a JSON file atomically and durably.
@@ -229,7 +286,10 @@ pub fn write_atomically<T: Serialize>(directory: &Path, name: &str, content: &T)
     let temporary = directory.join(format!("{name}.new"));
     let written = || -> std::io::Result<()> {
         let file = file_system().open(&temporary, OpenMode::Truncate)?;
-        file.write_all_at((serde_json::to_string_pretty(content)? + "\n").as_bytes(), 0)?;
+        file.write_all_at(
+            (serde_json::to_string_pretty(content)? + "\n").as_bytes(),
+            0,
+        )?;
         file.sync_all()?;
         file_system().rename(&temporary, &path)?;
         file_system().sync_dir(directory)
@@ -264,7 +324,10 @@ mod tests {
     use super::*;
 
     fn member() -> Membership {
-        Membership { cluster_id: ClusterId(7), node_id: NodeId(3) }
+        Membership {
+            cluster_id: ClusterId(7),
+            node_id: NodeId(3),
+        }
     }
 
     #[test]
@@ -272,24 +335,46 @@ mod tests {
         let directory = tempfile::tempdir().expect("a directory");
         let first = open(directory.path(), SupportedVersions::ALL).expect("created");
         assert_eq!(first.membership, None);
-        assert_eq!(open(directory.path(), SupportedVersions::ALL).expect("read"), first);
-        let joined = Identity { membership: Some(member()), ..first };
+        assert_eq!(
+            open(directory.path(), SupportedVersions::ALL).expect("read"),
+            first
+        );
+        let joined = Identity {
+            membership: Some(member()),
+            ..first
+        };
         write(directory.path(), &joined).expect("written");
         fs::create_dir(store_dir(directory.path())).expect("a store");
-        assert_eq!(open(directory.path(), SupportedVersions::ALL).expect("read"), joined);
+        assert_eq!(
+            open(directory.path(), SupportedVersions::ALL).expect("read"),
+            joined
+        );
     }
 
     #[test]
     fn damaged_and_incomplete_directories_are_rejected() {
         let directory = tempfile::tempdir().expect("a directory");
         let identity = open(directory.path(), SupportedVersions::ALL).expect("created");
-        write(directory.path(), &Identity { membership: Some(member()), ..identity }).expect("written");
+        write(
+            directory.path(),
+            &Identity {
+                membership: Some(member()),
+                ..identity
+            },
+        )
+        .expect("written");
         let intact = fs::read(directory.path().join(FILE_NAME)).expect("read");
         for bit in 0..8 * intact.len() {
             let mut flipped = intact.clone();
             flipped[bit / 8] ^= 1 << (bit % 8);
             match parse(&flipped, directory.path()) {
-                Ok(parsed) => assert_eq!(parsed, Identity { membership: Some(member()), ..identity }),
+                Ok(parsed) => assert_eq!(
+                    parsed,
+                    Identity {
+                        membership: Some(member()),
+                        ..identity
+                    }
+                ),
                 Err(error) => assert_eq!(error.kind, ErrorKind::Corrupt, "{error}"),
             }
         }
@@ -300,7 +385,8 @@ mod tests {
 
         fs::remove_file(&path).expect("removed");
         fs::create_dir(store_dir(directory.path())).expect("a store");
-        let error = open(directory.path(), SupportedVersions::ALL).expect_err("node.json is missing");
+        let error =
+            open(directory.path(), SupportedVersions::ALL).expect_err("node.json is missing");
         assert!(error.message.contains("no node.json"), "{error}");
     }
 
@@ -308,9 +394,19 @@ mod tests {
     fn the_version_only_rises_and_excludes_programs_that_are_too_old_or_too_new() {
         let directory = tempfile::tempdir().expect("a directory");
         let path = directory.path();
-        let versions = |min, max| SupportedVersions { min: ClusterVersion(min), max: ClusterVersion(max) };
+        let versions = |min, max| SupportedVersions {
+            min: ClusterVersion(min),
+            max: ClusterVersion(max),
+        };
         let identity = open(path, versions(1, 3)).expect("created");
-        write(path, &Identity { membership: Some(member()), ..identity }).expect("written");
+        write(
+            path,
+            &Identity {
+                membership: Some(member()),
+                ..identity
+            },
+        )
+        .expect("written");
         let first = fs::read(path.join(FILE_NAME)).expect("read");
         let stored = stored_version(path, versions(1, 3)).expect("opened");
         stored.raise(ClusterVersion(4)).expect_err("not supported");
@@ -320,17 +416,20 @@ mod tests {
 
         let error = open(path, versions(4, 5)).expect_err("too new");
         assert!(
-            error.message.contains("has version 3, but this program supports only cluster versions from 4")
+            error
+                .message
+                .contains("has version 3, but this program supports only cluster versions from 4")
         );
         for outdated in [FILE_NAME, COPY_NAME] {
             fs::write(path.join(outdated), &first).expect("written");
             let error = open(path, versions(1, 2)).expect_err("too old");
-            assert!(
-                error
-                    .message
-                    .contains("has version 3, but this program supports only cluster versions up to 2")
+            assert!(error.message.contains(
+                "has version 3, but this program supports only cluster versions up to 2"
+            ));
+            assert_eq!(
+                open(path, versions(1, 5)).expect("opened").version,
+                ClusterVersion(3)
             );
-            assert_eq!(open(path, versions(1, 5)).expect("opened").version, ClusterVersion(3));
         }
     }
 

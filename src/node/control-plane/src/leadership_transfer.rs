@@ -19,7 +19,10 @@ const TOTAL_TIMEOUT: Duration = Duration::from_millis(1500);
 /// For each shard that this node leads, transfers the leadership to another voter, which must be alive and up
 /// to date.
 pub async fn transfer_all(multiraft: &MultiRaft) {
-    let led = multiraft.groups().into_iter().filter(|group| group.leadership().token().is_some());
+    let led = multiraft
+        .groups()
+        .into_iter()
+        .filter(|group| group.leadership().token().is_some());
     let all = join_all(led.map(transfer));
     match tokio::time::timeout(TOTAL_TIMEOUT, all).await {
         Ok(results) => {
@@ -38,11 +41,17 @@ async fn transfer(group: Arc<Group>) -> bool {
     voters.retain(|voter| *voter != group.node());
     let first = group.id().0 as usize % voters.len().max(1);
     voters.rotate_left(first);
-    transfer_to_any(&group, voters, TRANSFER_TIMEOUT).await.is_ok()
+    transfer_to_any(&group, voters, TRANSFER_TIMEOUT)
+        .await
+        .is_ok()
 }
 
 /// Tries the voters in turn until one accepts the leadership within `timeout`.
-pub async fn transfer_to_any(group: &Arc<Group>, voters: Vec<NodeId>, timeout: Duration) -> Result<()> {
+pub async fn transfer_to_any(
+    group: &Arc<Group>,
+    voters: Vec<NodeId>,
+    timeout: Duration,
+) -> Result<()> {
     Candidates { nodes: voters, limit: CallTimeout::Each(timeout), follow_hints: false }
         .try_each("the group has no voter that could take over the leadership", |to, timeout| async move {
             group.transfer_leader(to, timeout).await.inspect_err(

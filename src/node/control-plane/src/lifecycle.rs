@@ -49,7 +49,8 @@ const CLOSE_TIMEOUT: Duration = Duration::from_secs(30);
 const CLOSE_POLL_INTERVAL: Duration = Duration::from_millis(2);
 
 /// Returns the metrics and the log of the process. The argument is the current status of the node.
-pub type DiagnosticsSource = Box<dyn Fn(&v1::GetStatusReply) -> v1::GetDiagnosticsReply + Send + Sync>;
+pub type DiagnosticsSource =
+    Box<dyn Fn(&v1::GetStatusReply) -> v1::GetDiagnosticsReply + Send + Sync>;
 
 /// The state that all services of a node share.
 pub struct NodeLifecycle {
@@ -87,7 +88,9 @@ impl NodeLifecycle {
         own: NodeRecord,
     ) -> Arc<Self> {
         Arc::new(Self {
-            memory: Arc::new(MemoryLimit::new(MemoryBudget::new(config.memory_mib).calls_bytes)),
+            memory: Arc::new(MemoryLimit::new(
+                MemoryBudget::new(config.memory_mib).calls_bytes,
+            )),
             diagnostics: OnceLock::new(),
             config,
             features,
@@ -113,8 +116,13 @@ impl NodeLifecycle {
         match self.membership.get().copied() {
             Some(membership) => self.run(membership, Vec::new()).await,
             None if self.config.join.is_empty() => {
-                self.adopt(BootstrapPlan::single(self.own.clone()).own_assignment(self.own.store)?).await?;
-                self.member()?.multiraft().peers().identity_conflicts().record_founding();
+                self.adopt(BootstrapPlan::single(self.own.clone()).own_assignment(self.own.store)?)
+                    .await?;
+                self.member()?
+                    .multiraft()
+                    .peers()
+                    .identity_conflicts()
+                    .record_founding();
                 Ok(())
             }
             None => {
@@ -179,7 +187,11 @@ impl NodeLifecycle {
     }
 
     pub fn status(&self) -> v1::GetStatusReply {
-        let state = if self.stopping.is_cancelled() { "stopping" } else { "waiting" };
+        let state = if self.stopping.is_cancelled() {
+            "stopping"
+        } else {
+            "waiting"
+        };
         let mut status = v1::GetStatusReply {
             node: Some(convert::node_to_proto(&self.record())),
             state: state.to_string(),
@@ -189,10 +201,14 @@ impl NodeLifecycle {
         };
         match self.member() {
             Ok(member) => status::add_member(&member, &mut status),
-            Err(_) => status.problems.push(status::not_member(self.stopping.is_cancelled())),
+            Err(_) => status
+                .problems
+                .push(status::not_member(self.stopping.is_cancelled())),
         }
         let warnings = self.security.problems(kvorum_platform::wall_time());
-        status.problems.extend(warnings.into_iter().map(convert::problem_to_proto));
+        status
+            .problems
+            .extend(warnings.into_iter().map(convert::problem_to_proto));
         status
     }
 
@@ -202,14 +218,18 @@ impl NodeLifecycle {
         let record = self.record();
         let membership = self.membership.get();
         internal::ProbeReply {
-            cluster_id: membership.map(|membership| membership.cluster_id.to_string()).unwrap_or_default(),
+            cluster_id: membership
+                .map(|membership| membership.cluster_id.to_string())
+                .unwrap_or_default(),
             node_id: membership.map_or(0, |membership| membership.node_id.0),
             store_id: record.store.to_string(),
             version: record.version,
             grpc_addr: record.grpc_addr,
             http_addr: record.http_addr,
             zone: record.zone,
-            cluster_version: self.member().map_or(0, |member| member.multiraft().version().get().0),
+            cluster_version: self
+                .member()
+                .map_or(0, |member| member.multiraft().version().get().0),
             min_cluster_version: self.config.supported_versions().min.0,
             max_cluster_version: self.config.supported_versions().max.0,
             process_id: raft::process_id(),
@@ -235,8 +255,13 @@ impl NodeLifecycle {
                     membership.cluster_id, membership.node_id
                 )));
             }
-            let plan =
-                bootstrap::plan(&self.security.connector, &self.config.data_dir, &self.own, &request).await?;
+            let plan = bootstrap::plan(
+                &self.security.connector,
+                &self.config.data_dir,
+                &self.own,
+                &request,
+            )
+            .await?;
             bootstrap::assign_others(&self.security.connector, &plan, self.own.store).await?;
             plan
         };
@@ -254,8 +279,15 @@ impl NodeLifecycle {
         let deadline = Instant::now() + ELECTION_TIMEOUT;
         let replicas = (init.replicas != 0).then_some(init.replicas);
         let max_moves = init.max_moves;
-        let what = Some(What::Settings(v1::PlacementSettings { replicas, max_moves, ..Default::default() }));
-        let request = Protobuf(v1::ChangePlacementRequest { what, dry_run: false });
+        let what = Some(What::Settings(v1::PlacementSettings {
+            replicas,
+            max_moves,
+            ..Default::default()
+        }));
+        let request = Protobuf(v1::ChangePlacementRequest {
+            what,
+            dry_run: false,
+        });
         let store = || member.call_system_leader(placement::CHANGE_PLACEMENT, &request);
         Backoff::REQUEST.retry(store, |_| Instant::now() < deadline).await.map(drop).map_err(|error| {
             Error::unavailable(format!(
@@ -270,8 +302,12 @@ impl NodeLifecycle {
         let deadline = Instant::now() + ELECTION_TIMEOUT;
         for group in member.multiraft().groups() {
             let mut leadership = group.watch_leadership();
-            let has_leader = leadership.wait_for(|now| now.token().is_some() || now.other_leader().is_some());
-            if !matches!(tokio::time::timeout_at(deadline, has_leader).await, Ok(Ok(_))) {
+            let has_leader =
+                leadership.wait_for(|now| now.token().is_some() || now.other_leader().is_some());
+            if !matches!(
+                tokio::time::timeout_at(deadline, has_leader).await,
+                Ok(Ok(_))
+            ) {
                 return Err(Error::unavailable(format!(
                     "the cluster is bootstrapped, but shard {} has no leader after {} s: see `kvorum status`",
                     group.id(),
@@ -311,7 +347,10 @@ impl NodeLifecycle {
     }
 
     async fn become_member(self: &Arc<Self>, assignment: NodeAssignment) -> Result<()> {
-        let new = Membership { cluster_id: assignment.cluster, node_id: assignment.node };
+        let new = Membership {
+            cluster_id: assignment.cluster,
+            node_id: assignment.node,
+        };
         match self.membership.get().copied() {
             Some(membership) if membership != new => {
                 return Err(Error::denied(format!(
@@ -323,11 +362,18 @@ impl NodeLifecycle {
             // An earlier call stored the membership, but could not start the node. Try to start it again.
             Some(_) => {}
             None => {
-                self.config.supported_versions().check("this node", "the cluster", assignment.version)?;
+                self.config.supported_versions().check(
+                    "this node",
+                    "the cluster",
+                    assignment.version,
+                )?;
                 self.create_replicas(&assignment)?;
                 reached("first_replicas_created");
-                let identity =
-                    Identity { store_id: self.own.store, membership: Some(new), version: assignment.version };
+                let identity = Identity {
+                    store_id: self.own.store,
+                    membership: Some(new),
+                    version: assignment.version,
+                };
                 identity::write(&self.config.data_dir, &identity)?;
                 self.membership.get_or_init(|| new);
             }
@@ -347,30 +393,57 @@ impl NodeLifecycle {
         raft::create_groups(&*self.store.engine, &assignment.shards)?;
         // Store the peers before the identity: a member without peers could not find its cluster after a
         // restart.
-        let others: Vec<NodeRecord> =
-            assignment.peers.iter().filter(|peer| peer.id != assignment.node).cloned().collect();
+        let others: Vec<NodeRecord> = assignment
+            .peers
+            .iter()
+            .filter(|peer| peer.id != assignment.node)
+            .cloned()
+            .collect();
         raft::AddressBook::open(self.store.engine.clone(), assignment.node, &others)?;
         placement::redundancy::set_new_node(&*self.store.engine, assignment.shards.is_empty())
     }
 
     async fn run(self: &Arc<Self>, membership: Membership, peers: Vec<NodeRecord>) -> Result<()> {
-        let record = NodeRecord { id: membership.node_id, ..self.own.clone() };
-        addresses::claim(&self.security.connector, &self.config, &self.store.engine, &record).await?;
-        let peers = peers.into_iter().filter(|peer| peer.id != record.id).collect();
+        let record = NodeRecord {
+            id: membership.node_id,
+            ..self.own.clone()
+        };
+        addresses::claim(
+            &self.security.connector,
+            &self.config,
+            &self.store.engine,
+            &record,
+        )
+        .await?;
+        let peers = peers
+            .into_iter()
+            .filter(|peer| peer.id != record.id)
+            .collect();
         let node: Weak<dyn LocalNode> = Arc::<Self>::downgrade(self);
         let others = GrpcDialer::with_connector(self.security.connector.clone(), None);
         let own_addr = self.own.grpc_addr.clone();
-        let dialer =
-            Arc::new(NodeDialer { node, own_addr, own_id: record.id, others, memory: self.memory.clone() });
+        let dialer = Arc::new(NodeDialer {
+            node,
+            own_addr,
+            own_id: record.id,
+            others,
+            memory: self.memory.clone(),
+        });
         let resources = NodeResources {
             dialer,
             security: self.security.clone(),
             features: self.features,
             memory: self.memory.clone(),
         };
-        let running =
-            RunningMember::start(&self.store, membership.cluster_id, record, peers, &self.config, resources)
-                .await?;
+        let running = RunningMember::start(
+            &self.store,
+            membership.cluster_id,
+            record,
+            peers,
+            &self.config,
+            resources,
+        )
+        .await?;
         tracing::info!(cluster = %membership.cluster_id, node = %membership.node_id, "the node is a member \
                                                                                       of its cluster");
         self.member.send_replace(Some(running.clone()));
@@ -420,16 +493,30 @@ impl NodeLifecycle {
             return Ok(false);
         }
         if node.cluster_version == 0 {
-            return Err(Error::unavailable(format!("the node at {addr} is starting or stopping")));
+            return Err(Error::unavailable(format!(
+                "the node at {addr} is starting or stopping"
+            )));
         }
         let cluster = node.cluster_id.parse()?;
         let version = ClusterVersion(node.cluster_version);
         peer_client::check_version(addr, &node, version)?;
-        self.config.supported_versions().check("this node", "the cluster", version)?;
-        let reply = peer_client::join(&self.security.connector, addr, &self.own, version, false).await?;
-        let peers = reply.peers.into_iter().map(peer_client::peer_from_proto).collect::<Result<Vec<_>>>()?;
-        let assignment =
-            NodeAssignment { version, cluster, node: NodeId(reply.node_id), peers, shards: Vec::new() };
+        self.config
+            .supported_versions()
+            .check("this node", "the cluster", version)?;
+        let reply =
+            peer_client::join(&self.security.connector, addr, &self.own, version, false).await?;
+        let peers = reply
+            .peers
+            .into_iter()
+            .map(peer_client::peer_from_proto)
+            .collect::<Result<Vec<_>>>()?;
+        let assignment = NodeAssignment {
+            version,
+            cluster,
+            node: NodeId(reply.node_id),
+            peers,
+            shards: Vec::new(),
+        };
         self.adopt(assignment).await?;
         Ok(true)
     }
@@ -437,7 +524,12 @@ impl NodeLifecycle {
     /// Waits until the node can't continue, and returns the reason; see `Node::failed` in `kvorum-server`.
     pub async fn failed(&self) -> Error {
         let mut member = self.member.subscribe();
-        let joined = async { member.wait_for(Option::is_some).await.map(|member| member.clone()) };
+        let joined = async {
+            member
+                .wait_for(Option::is_some)
+                .await
+                .map(|member| member.clone())
+        };
         let joined = tokio::select! {
             biased;
             joined = joined => joined,
@@ -527,7 +619,9 @@ impl NodeLifecycle {
 impl LocalNode for NodeLifecycle {
     fn running(&self) -> Result<Arc<RunningMember>> {
         if self.stopping.is_cancelled() {
-            return Err(Error::unavailable("the node is stopping: retry on another node"));
+            return Err(Error::unavailable(
+                "the node is stopping: retry on another node",
+            ));
         }
         self.member.borrow().clone().ok_or_else(|| {
             Error::unavailable(format!(

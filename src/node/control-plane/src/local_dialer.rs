@@ -48,9 +48,15 @@ fn stopped() -> Error {
 impl Dialer for NodeDialer {
     fn link(&self, to: &NodeAddress) -> Arc<dyn Link> {
         if to.node == self.own_id {
-            Arc::new(InProcessLink { node: self.node.clone(), memory: self.memory.clone() })
+            Arc::new(InProcessLink {
+                node: self.node.clone(),
+                memory: self.memory.clone(),
+            })
         } else {
-            Arc::new(RemoteLink { link: self.others.link(to), memory: self.memory.clone() })
+            Arc::new(RemoteLink {
+                link: self.others.link(to),
+                memory: self.memory.clone(),
+            })
         }
     }
 
@@ -74,7 +80,10 @@ impl Dialer for NodeDialer {
 /// Returns the memory for the reply to a request of the current task. The request may wait for it for half of its time.
 fn reply_memory(limit: &MemoryLimit, request: &Request, deadline: Instant) -> ReplyMemory {
     let memory_timeout = deadline.saturating_duration_since(Instant::now()) / 2;
-    match (CallMemory::current().account(), gate::delegated_user(&Caller::THIS_NODE, request)) {
+    match (
+        CallMemory::current().account(),
+        gate::delegated_user(&Caller::THIS_NODE, request),
+    ) {
         (Some(account), _) => ReplyMemory::new(account, memory_timeout),
         (None, Some(user)) => ReplyMemory::new(&limit.user_account(user), memory_timeout),
         (None, None) => ReplyMemory::new(limit.node_account(), memory_timeout),
@@ -87,15 +96,23 @@ struct InProcessLink {
 }
 
 impl Link for InProcessLink {
-    fn call(&self, request: Request, limit: AttemptDeadline) -> BoxFuture<'static, Result<Reply, LinkError>> {
+    fn call(
+        &self,
+        request: Request,
+        limit: AttemptDeadline,
+    ) -> BoxFuture<'static, Result<Reply, LinkError>> {
         let node = self.node.clone();
         let mut memory = reply_memory(&self.memory, &request, limit.soft);
         let request = Box::new(request);
         Box::pin(async move {
             let running = running(&node).map_err(|error| LinkError::NotSent(error.message))?;
-            let reply =
-                timeout_at(limit.soft, running.gate.call(&Caller::THIS_NODE, request, &mut memory)).await;
-            let mut reply = reply.map_err(|_| LinkError::Unknown("no reply within the deadline".into()))?;
+            let reply = timeout_at(
+                limit.soft,
+                running.gate.call(&Caller::THIS_NODE, request, &mut memory),
+            )
+            .await;
+            let mut reply =
+                reply.map_err(|_| LinkError::Unknown("no reply within the deadline".into()))?;
             memory.hand_over(&mut reply);
             Ok(reply)
         })
@@ -108,7 +125,11 @@ struct RemoteLink {
 }
 
 impl Link for RemoteLink {
-    fn call(&self, request: Request, limit: AttemptDeadline) -> BoxFuture<'static, Result<Reply, LinkError>> {
+    fn call(
+        &self,
+        request: Request,
+        limit: AttemptDeadline,
+    ) -> BoxFuture<'static, Result<Reply, LinkError>> {
         let link = self.link.clone();
         let mut memory = reply_memory(&self.memory, &request, limit.soft);
         Box::pin(async move {
@@ -117,7 +138,8 @@ impl Link for RemoteLink {
                 Ok(()) => memory.settle(estimate, link.call(request, limit).await?),
                 Err(error) => Err(error),
             };
-            let mut reply = reply.unwrap_or_else(|error| Reply::Error(convert::error_to_proto(&error)));
+            let mut reply =
+                reply.unwrap_or_else(|error| Reply::Error(convert::error_to_proto(&error)));
             memory.hand_over(&mut reply);
             Ok(reply)
         })

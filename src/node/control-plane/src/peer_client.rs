@@ -17,8 +17,14 @@ const PROBE_TIMEOUT: Duration = Duration::from_secs(3);
 const ADOPT_TIMEOUT: Duration = Duration::from_secs(20);
 const JOIN_TIMEOUT: Duration = Duration::from_secs(10);
 
-async fn connect(connector: &Connector, addr: &str, timeout: Duration) -> Result<NodeClient<Channel>> {
-    let endpoint = Connector::endpoint(addr)?.connect_timeout(CONNECT_TIMEOUT).timeout(timeout);
+async fn connect(
+    connector: &Connector,
+    addr: &str,
+    timeout: Duration,
+) -> Result<NodeClient<Channel>> {
+    let endpoint = Connector::endpoint(addr)?
+        .connect_timeout(CONNECT_TIMEOUT)
+        .timeout(timeout);
     let channel = connector.connect(&endpoint).await.map_err(|error| {
         Error::new(
             error.kind,
@@ -34,7 +40,11 @@ pub async fn probe(connector: &Connector, addr: &str) -> Result<ProbeReply> {
 }
 
 /// Like [`probe`], with a request that describes the caller.
-pub async fn probe_with(connector: &Connector, addr: &str, request: ProbeRequest) -> Result<ProbeReply> {
+pub async fn probe_with(
+    connector: &Connector,
+    addr: &str,
+    request: ProbeRequest,
+) -> Result<ProbeReply> {
     let mut client = connect(connector, addr, PROBE_TIMEOUT).await?;
     let reply = client.probe(request).await;
     reply.map(tonic::Response::into_inner).map_err(|status| match std::error::Error::source(&status) {
@@ -51,14 +61,19 @@ pub async fn probe_with(connector: &Connector, addr: &str, request: ProbeRequest
 /// Checks that the node at `addr` supports `version`, and is not a development build.
 pub fn check_version(addr: &str, reply: &ProbeReply, version: ClusterVersion) -> Result<()> {
     let node = format!("the node at {addr}");
-    let supported = SupportedVersions::sent_by(&node, reply.min_cluster_version, reply.max_cluster_version)?;
+    let supported =
+        SupportedVersions::sent_by(&node, reply.min_cluster_version, reply.max_cluster_version)?;
     supported.check(&node, "the cluster", version)
 }
 
 /// Sends a node its assignment in a new cluster.
 pub async fn adopt(connector: &Connector, addr: &str, assignment: AdoptRequest) -> Result<()> {
     let mut client = connect(connector, addr, ADOPT_TIMEOUT).await?;
-    client.adopt(assignment).await.map(|_| ()).map_err(|status| convert::error_from_status(&status))
+    client
+        .adopt(assignment)
+        .await
+        .map(|_| ())
+        .map_err(|status| convert::error_from_status(&status))
 }
 
 /// Registers a new node with the cluster member at `addr`, which returns the ID of the new node. Set
@@ -71,16 +86,28 @@ pub async fn join(
     forwarded: bool,
 ) -> Result<JoinReply> {
     let mut client = connect(connector, addr, JOIN_TIMEOUT).await?;
-    let request = JoinRequest { node: Some(peer_to_proto(node)), forwarded, cluster_version: version.0 };
+    let request = JoinRequest {
+        node: Some(peer_to_proto(node)),
+        forwarded,
+        cluster_version: version.0,
+    };
     let reply = client.join(request).await;
-    reply.map(tonic::Response::into_inner).map_err(|status| convert::error_from_status(&status))
+    reply
+        .map(tonic::Response::into_inner)
+        .map_err(|status| convert::error_from_status(&status))
 }
 
 /// Asks the cluster of the node at `addr` to mark `node` as lost.
 pub async fn retire(connector: &Connector, addr: &str, node: &NodeRecord) -> Result<()> {
     let mut client = connect(connector, addr, JOIN_TIMEOUT).await?;
-    let reply = client.retire(RetireRequest { node: Some(peer_to_proto(node)) }).await;
-    reply.map(drop).map_err(|status| convert::error_from_status(&status))
+    let reply = client
+        .retire(RetireRequest {
+            node: Some(peer_to_proto(node)),
+        })
+        .await;
+    reply
+        .map(drop)
+        .map_err(|status| convert::error_from_status(&status))
 }
 
 pub fn peer_to_proto(record: &NodeRecord) -> Peer {

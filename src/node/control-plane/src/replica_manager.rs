@@ -28,8 +28,16 @@ pub struct ReplicaManager {
 }
 
 impl ReplicaManager {
-    pub fn new(member: &Arc<Member>, oracle: Arc<OracleClient>, context: ReplicaContext) -> Arc<Self> {
-        Arc::new(Self { member: member.clone(), oracle, context })
+    pub fn new(
+        member: &Arc<Member>,
+        oracle: Arc<OracleClient>,
+        context: ReplicaContext,
+    ) -> Arc<Self> {
+        Arc::new(Self {
+            member: member.clone(),
+            oracle,
+            context,
+        })
     }
 
     /// Starts all replicas that are stored on this node.
@@ -80,7 +88,12 @@ impl ReplicaManager {
         self.member.replicas().remove(shard);
         // Protect the rows of the merged shard before forgetting the old one. `remove_absorbed` syncs these
         // states.
-        let groups = self.member.multiraft().all_groups().into_iter().filter(|group| group.id() != shard);
+        let groups = self
+            .member
+            .multiraft()
+            .all_groups()
+            .into_iter()
+            .filter(|group| group.id() != shard);
         let states: Vec<_> = groups.map(|group| (group.id(), group.state())).collect();
         self.member.multiraft().remove_absorbed(shard).await?;
         for (other, state) in states {
@@ -114,7 +127,12 @@ impl ReplicaManager {
     /// [`MultiRaft::create_empty_replica`](kvorum_multiraft::MultiRaft::create_empty_replica). Errors of the store.
     pub async fn create(self: &Arc<Self>, shard: ShardId, range: KeyRange) -> Result<()> {
         let _guard = self.member.replica_changes.lock().await;
-        if let Some(existing) = self.member.multiraft().all_groups().iter().find(|group| group.id() == shard)
+        if let Some(existing) = self
+            .member
+            .multiraft()
+            .all_groups()
+            .iter()
+            .find(|group| group.id() == shard)
         {
             if existing.replica().has_diverged() || existing.is_crowded() {
                 return Err(Error::unavailable(format!(
@@ -124,7 +142,11 @@ impl ReplicaManager {
             return Ok(());
         }
         self.context.gc_watermarks.protect_new(shard);
-        let created = self.member.multiraft().create_empty_replica(shard, range).await;
+        let created = self
+            .member
+            .multiraft()
+            .create_empty_replica(shard, range)
+            .await;
         let group = created.inspect_err(|_| self.context.gc_watermarks.forget(shard))?;
         tracing::info!(%shard, "created an empty replica");
         self.start(group);
@@ -143,11 +165,25 @@ impl ReplicaManager {
         is_removed: impl Fn() -> BoxFuture<'static, Result<Option<RemovalVote>>> + Send + Sync,
     ) -> Result<()> {
         let _guard = self.member.replica_changes.lock().await;
-        let find = || self.member.multiraft().all_groups().into_iter().find(|group| group.id() == shard);
+        let find = || {
+            self.member
+                .multiraft()
+                .all_groups()
+                .into_iter()
+                .find(|group| group.id() == shard)
+        };
         let Some(before) = find() else { return Ok(()) };
-        let removed = self.member.multiraft().remove_replica(shard, is_removed).await.map(drop);
+        let removed = self
+            .member
+            .multiraft()
+            .remove_replica(shard, is_removed)
+            .await
+            .map(drop);
         let after = find();
-        if after.as_ref().is_some_and(|after| Arc::ptr_eq(&before, after)) {
+        if after
+            .as_ref()
+            .is_some_and(|after| Arc::ptr_eq(&before, after))
+        {
             return removed;
         }
         // The replica has stopped. It was either removed, or started again.
@@ -174,10 +210,17 @@ impl ReplicaManager {
         task::spawn(async move {
             loop {
                 tokio::time::sleep(DATA_CHECK_INTERVAL).await;
-                let Some(manager) = manager.upgrade() else { return };
+                let Some(manager) = manager.upgrade() else {
+                    return;
+                };
                 let _guard = manager.member.replica_changes.lock().await;
                 // Stop waiting if the replica was removed in the meantime.
-                if !manager.member.multiraft().all_groups().iter().any(|running| Arc::ptr_eq(running, &group))
+                if !manager
+                    .member
+                    .multiraft()
+                    .all_groups()
+                    .iter()
+                    .any(|running| Arc::ptr_eq(running, &group))
                 {
                     return;
                 }
@@ -191,12 +234,22 @@ impl ReplicaManager {
     fn serve(&self, group: Arc<Group>) {
         // Another task may already have started the replica. Don't start it again: a second `Replica` would
         // have its own read barrier, so its reads wouldn't wait for the writes of the first one.
-        if self.member.replicas().of(group.id()).is_some_and(|replica| Arc::ptr_eq(replica.group(), &group)) {
+        if self
+            .member
+            .replicas()
+            .of(group.id())
+            .is_some_and(|replica| Arc::ptr_eq(replica.group(), &group))
+        {
             return;
         }
         if group.id() == ShardId::SYSTEM {
-            self.oracle.set_local(Some(OracleServer::start(group.clone(), self.member.clocks.clone())));
+            self.oracle.set_local(Some(OracleServer::start(
+                group.clone(),
+                self.member.clocks.clone(),
+            )));
         }
-        self.member.replicas().add(Arc::new(Replica::start(group, self.context.clone())));
+        self.member
+            .replicas()
+            .add(Arc::new(Replica::start(group, self.context.clone())));
     }
 }

@@ -75,10 +75,17 @@ impl RunningMember {
         record: NodeRecord,
         peers: Vec<NodeRecord>,
         config: &NodeConfig,
-        NodeResources { dialer, security, features, memory }: NodeResources,
+        NodeResources {
+            dialer,
+            security,
+            features,
+            memory,
+        }: NodeResources,
     ) -> Result<Arc<Self>> {
-        let version =
-            Arc::new(crate::identity::stored_version(&config.data_dir, config.supported_versions())?);
+        let version = Arc::new(crate::identity::stored_version(
+            &config.data_dir,
+            config.supported_versions(),
+        )?);
         let is_new_node = redundancy::is_new_node(&**engine)?;
         let gc_watermarks = GcWatermarks::new(shard::may_drop);
         engine.gc().set_policy(gc_watermarks.clone());
@@ -90,7 +97,10 @@ impl RunningMember {
             cluster,
             node: record.clone(),
             peers,
-            timing: Timing { log_caches_bytes, ..config.timing.clone() },
+            timing: Timing {
+                log_caches_bytes,
+                ..config.timing.clone()
+            },
             version,
             connector: security.connector.clone(),
         })
@@ -120,12 +130,24 @@ impl RunningMember {
         let placement = Placement::new(&node, replicas.clone());
         let compactor = Compactor::new(engine.clone(), gc_watermarks);
         let rows = Arc::new(node.rows.clone());
-        let running =
-            Self { member, oracle, rows, replicas, placement, compactor, gate, delegated_clients, stopping };
+        let running = Self {
+            member,
+            oracle,
+            rows,
+            replicas,
+            placement,
+            compactor,
+            gate,
+            delegated_clients,
+            stopping,
+        };
         running.answer_peer_calls();
         // Measure the disk before the replicas receive entries.
-        let monitor =
-            if config.in_memory { None } else { Some(DiskMonitor::start(&running.member, config).await) };
+        let monitor = if config.in_memory {
+            None
+        } else {
+            Some(DiskMonitor::start(&running.member, config).await)
+        };
         let opened = running.replicas.open_all().await;
         if let Err(error) = opened.and_then(|()| rebuild::attach(config, engine, &running.member)) {
             // Otherwise, the `MultiRaft` would keep running, and the next attempt would share the store with it.
@@ -142,7 +164,10 @@ impl RunningMember {
         running.spawn(expediter);
         running.spawn(txn_driver::run_driver(running.rows.router.clone()));
         running.spawn(expiry::run(Arc::downgrade(&running.member), engine.clone()));
-        running.spawn(redundancy::run(Arc::downgrade(&running.member), engine.clone()));
+        running.spawn(redundancy::run(
+            Arc::downgrade(&running.member),
+            engine.clone(),
+        ));
         Ok(Arc::new(running))
     }
 
@@ -155,12 +180,24 @@ impl RunningMember {
         self.spawn(backup::watch_records(member.clone()));
         task::spawn(own_record::run(member.clone(), stopping.clone()));
         if !config.in_memory {
-            self.spawn(self.compactor.clone().run(member.clone(), gc::gc_interval(config.changelog)));
+            self.spawn(
+                self.compactor
+                    .clone()
+                    .run(member.clone(), gc::gc_interval(config.changelog)),
+            );
         }
         self.spawn(disk_reclaim::run(member.clone(), self.compactor.clone()));
-        task::spawn(gc::run(member.clone(), self.compactor.clone(), config.changelog, stopping.clone()));
+        task::spawn(gc::run(
+            member.clone(),
+            self.compactor.clone(),
+            config.changelog,
+            stopping.clone(),
+        ));
         self.spawn(stall_detector::run(self.member.health.clone()));
-        task::spawn(closed_timestamp_updates::run(member.clone(), stopping.clone()));
+        task::spawn(closed_timestamp_updates::run(
+            member.clone(),
+            stopping.clone(),
+        ));
         self.placement.start_tasks(stopping);
         task::spawn(txn_driver::run_recovery(member, rows.router.clone()));
     }
@@ -185,7 +222,8 @@ impl RunningMember {
         let mut new = Vec::new();
         for group in self.member.multiraft().groups() {
             let status = group.status();
-            let is_first = group.state().descriptor.replicas.first() == Some(&self.member.record.id);
+            let is_first =
+                group.state().descriptor.replicas.first() == Some(&self.member.record.id);
             if group.members().voters.len() == 1 {
                 elect(&group).await;
             } else if is_first && status.term == 0 {
@@ -204,16 +242,26 @@ impl RunningMember {
     fn answer_peer_calls(&self) {
         let mut handlers = CallHandlers::default();
         let member = &self.member;
-        handlers.add(calls::ALLOCATE_TIMESTAMPS, &self.oracle, OracleClient::answer);
+        handlers.add(
+            calls::ALLOCATE_TIMESTAMPS,
+            &self.oracle,
+            OracleClient::answer,
+        );
         handlers.add(calls::GET_MAP, member, cluster_map::answer);
-        handlers.add(calls::SYSTEM_OPERATION, member, |member, (id, operation)| async move {
-            member.execute_here(id, operation).await
-        });
+        handlers.add(
+            calls::SYSTEM_OPERATION,
+            member,
+            |member, (id, operation)| async move { member.execute_here(id, operation).await },
+        );
         handlers.add(txn_driver::CALL, member, txn_driver::answer);
         handlers.add(txn_driver::LIST_CALL, member, txn_driver::answer);
         handlers.add(txn_driver::WAITING_CALL, member, txn_driver::answer);
         handlers.add(read_index::CALL, member.replicas(), read_index::answer);
-        handlers.add(closed_timestamp_updates::CALL, member, closed_timestamp_updates::answer);
+        handlers.add(
+            closed_timestamp_updates::CALL,
+            member,
+            closed_timestamp_updates::answer,
+        );
         handlers.add(access::GET_RULES, &self.rows, access::answer_get);
         handlers.add(access::CHANGE_RULES, &self.rows, access::answer_change);
         handlers.add(disk_monitor::CALL, member, disk_monitor::answer);
@@ -257,7 +305,9 @@ fn replica_context(
     ReplicaContext {
         round_trips: member.clocks.round_trips().clone(),
         timestamps: member.timestamps.clone(),
-        row_allowance: ByteSemaphore::new(MemoryBudget::new(config.memory_mib).limit_bytes as u64 / 16),
+        row_allowance: ByteSemaphore::new(
+            MemoryBudget::new(config.memory_mib).limit_bytes as u64 / 16,
+        ),
         gc_watermarks,
         blocking_locks,
         key_reads: Arc::default(),

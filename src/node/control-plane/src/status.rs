@@ -15,7 +15,9 @@ use kvorum_types::bugs::{self, Bug};
 
 /// Whether a node that belongs to a cluster can serve requests.
 pub fn is_serving(member: &Member) -> bool {
-    problems(member).iter().all(|problem| problem.kind.severity() == Severity::Warning)
+    problems(member)
+        .iter()
+        .all(|problem| problem.kind.severity() == Severity::Warning)
 }
 
 /// Returns all problems of a node that belongs to a cluster, worst first. This function doesn't block.
@@ -39,34 +41,54 @@ pub fn problems(member: &Member) -> Vec<Problem> {
 fn problems_of_replicas(member: &Member) -> Vec<Problem> {
     if member.is_removed() {
         let fix = "stop the node (`systemctl stop kvorum`), and delete its data directory";
-        let removed = Problem::new(ProblemKind::NotMember, "the node was removed from its cluster", fix);
+        let removed = Problem::new(
+            ProblemKind::NotMember,
+            "the node was removed from its cluster",
+            fix,
+        );
         return vec![rebuild::reason_to_keep_data(member).unwrap_or(removed)];
     }
     let health = member.multiraft().health();
     let rebuild = member.rebuild.lock();
     let damage = health.damage.as_ref().map(|damage| {
         let mut problem = replica_problems::of_damage(member.record.id, damage);
-        if let Some(obstacle) = rebuild.obstacle.as_ref().filter(|_| problem.kind != ProblemKind::Forked) {
-            problem.fix =
-                format!("the node can't be rebuilt yet: {obstacle}. `kvorum status` shows the other nodes");
+        if let Some(obstacle) = rebuild
+            .obstacle
+            .as_ref()
+            .filter(|_| problem.kind != ProblemKind::Forked)
+        {
+            problem.fix = format!(
+                "the node can't be rebuilt yet: {obstacle}. `kvorum status` shows the other nodes"
+            );
         }
         problem
     });
     let mut unfinished = rebuild.unfinished.clone();
     let replicas = replica_problems::describe(&health);
     // Without a quorum or with damaged data, the node is not ready anyway, and can't catch up.
-    let has_cause = damage.is_some() || replicas.iter().any(|problem| problem.kind == ProblemKind::NoQuorum);
+    let has_cause = damage.is_some()
+        || replicas
+            .iter()
+            .any(|problem| problem.kind == ProblemKind::NoQuorum);
     let missing = redundancy::problem(member).filter(|_| !has_cause);
     if let (Some(unfinished), Some(missing)) = (&mut unfinished, &missing) {
         unfinished.fix.clone_from(&missing.fix);
     }
-    damage.into_iter().chain(unfinished).chain(replicas).chain(missing).collect()
+    damage
+        .into_iter()
+        .chain(unfinished)
+        .chain(replicas)
+        .chain(missing)
+        .collect()
 }
 
 /// Returns the problem of a node that is stopping, or waits for its cluster.
 pub fn not_member(is_stopping: bool) -> v1::NodeProblem {
     let (message, fix) = if is_stopping {
-        ("the node is stopping", "when it has stopped, run `systemctl start kvorum`")
+        (
+            "the node is stopping",
+            "when it has stopped, run `systemctl start kvorum`",
+        )
     } else {
         (
             "the node doesn't belong to a cluster yet",
@@ -83,7 +105,10 @@ pub fn add_member(member: &Member, status: &mut v1::GetStatusReply) {
     let disk = member.disk.own().usage;
     status.disk_free_bytes = disk.map(|disk| disk.spare_bytes());
     status.disk_total_bytes = disk.map(|disk| disk.total_bytes);
-    status.problems = problems(member).into_iter().map(convert::problem_to_proto).collect();
+    status.problems = problems(member)
+        .into_iter()
+        .map(convert::problem_to_proto)
+        .collect();
     status.tolerated_failures = redundancy::tolerated_failures(member);
     status.safe_to_stop = redundancy::check_stop(member).map(|checked| checked.is_ok());
     status.backup_age_ms = backup_age_ms(member);
@@ -91,7 +116,11 @@ pub fn add_member(member: &Member, status: &mut v1::GetStatusReply) {
     let serving = member.multiraft().serving_shards();
     for group in member.multiraft().groups() {
         let replica = member.replicas().of(group.id());
-        status.replicas.push(replica_status(&group, replica.as_deref(), serving.contains(&group.id())));
+        status.replicas.push(replica_status(
+            &group,
+            replica.as_deref(),
+            serving.contains(&group.id()),
+        ));
     }
     let state = match status.problems.iter().all(|problem| problem.is_warning) {
         _ if member.is_removed() => "removed",
@@ -113,14 +142,21 @@ fn replica_status(group: &Group, reads: Option<&Replica>, serving: bool) -> v1::
     let closed = reads.map_or(state.closed, Replica::closed_ts);
     let leads = group.leadership().token().is_some();
     // A frozen shard has an empty range. Show the range of its rows instead.
-    let shard = ShardDescriptor { range: state.stored_range().clone(), ..state.descriptor.clone() };
+    let shard = ShardDescriptor {
+        range: state.stored_range().clone(),
+        ..state.descriptor.clone()
+    };
     v1::ReplicaStatus {
         shard: Some(convert::descriptor_to_proto(&shard)),
         // A new leader serves requests only after it has applied an entry of its own term. Until then, show
         // it as a candidate.
-        role: if status.role == Role::Leader && !leads { Role::Candidate } else { status.role }
-            .name()
-            .to_string(),
+        role: if status.role == Role::Leader && !leads {
+            Role::Candidate
+        } else {
+            status.role
+        }
+        .name()
+        .to_string(),
         term: status.term,
         leader: status.leader.map_or(0, |leader| leader.0),
         last_log_index: status.last_log_index,

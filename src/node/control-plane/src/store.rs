@@ -28,7 +28,11 @@ pub struct OpenStore {
 pub async fn open(config: &NodeConfig, is_member: bool, max_open_files: u32) -> Result<OpenStore> {
     if config.in_memory {
         let log = Arc::new(MemorySegments::default());
-        return Ok(OpenStore { engine: Arc::new(MemoryEngine::new()), log, is_open: Weak::new() });
+        return Ok(OpenStore {
+            engine: Arc::new(MemoryEngine::new()),
+            log,
+            is_open: Weak::new(),
+        });
     }
     kvorum_member::disk_space::check_writable(&config.data_dir)?;
     // The engine locks the data directory, so open the engine first.
@@ -41,7 +45,11 @@ pub async fn open(config: &NodeConfig, is_member: bool, max_open_files: u32) -> 
         None => open_engine(config, &directory, is_member, max_open_files).await?,
     };
     let log = Arc::new(DiskSegments::open(&identity::log_dir(&config.data_dir))?);
-    Ok(OpenStore { engine, log, is_open })
+    Ok(OpenStore {
+        engine,
+        log,
+        is_open,
+    })
 }
 
 fn missing(directory: &Path) -> Error {
@@ -54,7 +62,11 @@ fn missing(directory: &Path) -> Error {
 /// Checks that the store of a member exists, and that RocksDB would find all of its table files.
 #[cfg(feature = "rocksdb")]
 pub(crate) fn check_files(directory: &Path) -> Result<()> {
-    if kvorum_rocksdb::check_manifest(directory)? { Ok(()) } else { Err(missing(directory)) }
+    if kvorum_rocksdb::check_manifest(directory)? {
+        Ok(())
+    } else {
+        Err(missing(directory))
+    }
 }
 
 /// Adds the next step to the error of a data directory that a node can't use.
@@ -62,23 +74,34 @@ pub fn with_advice(data_dir: &Path, error: Error) -> Error {
     let directory = data_dir.display();
     let advice = match error.kind {
         ErrorKind::Corrupt => {
-            format!("Keep the directory: `kvorum doctor --data '{directory}'` shows what can be saved")
+            format!(
+                "Keep the directory: `kvorum doctor --data '{directory}'` shows what can be saved"
+            )
         }
         ErrorKind::Unavailable if error.message.contains("Permission denied") => {
             format!("Let the user of the node read and write {directory} and everything in it")
         }
         _ => return error,
     };
-    Error { message: format!("{}. {advice}", error.message), ..error }
+    Error {
+        message: format!("{}. {advice}", error.message),
+        ..error
+    }
 }
 
 /// Makes all earlier writes durable, by syncing an empty batch.
 pub async fn sync(engine: &SharedEngine) -> Result<()> {
     let engine = engine.clone();
-    task::run_blocking("syncing the store", move || engine.write(WriteBatch::new(), Durability::Synced)).await
+    task::run_blocking("syncing the store", move || {
+        engine.write(WriteBatch::new(), Durability::Synced)
+    })
+    .await
 }
 
-fn open_simulated(simulator: &dyn kvorum_platform::Simulator, directory: &Path) -> Result<SharedEngine> {
+fn open_simulated(
+    simulator: &dyn kvorum_platform::Simulator,
+    directory: &Path,
+) -> Result<SharedEngine> {
     let engine = simulator
         .open_engine(directory)
         .map_err(|error| Error::unavailable(format!("can't open the store: {error}")))?;
@@ -96,7 +119,9 @@ async fn open_engine(
 
     let plan = kvorum_member::memory_budget::MemoryBudget::new(config.memory_mib);
     let disk = kvorum_member::disk_space::measure(&config.data_dir, None);
-    let file_bytes = disk.map_or(RocksOptions::default().file_bytes, |disk| disk.table_file_bytes());
+    let file_bytes = disk.map_or(RocksOptions::default().file_bytes, |disk| {
+        disk.table_file_bytes()
+    });
     let options = RocksOptions {
         block_cache_bytes: plan.block_cache_bytes,
         // The buffers must fit on a disk that has just become full.
@@ -112,15 +137,20 @@ async fn open_engine(
         }
         RocksEngine::open(&directory, &options)
     };
-    let engine = task::spawn_blocking(open)
-        .await
-        .map_err(|error| Error::corrupt(format!("the thread that opens the store failed: {error}")))??;
+    let engine = task::spawn_blocking(open).await.map_err(|error| {
+        Error::corrupt(format!("the thread that opens the store failed: {error}"))
+    })??;
     let is_open = engine.open_marker();
     Ok((Arc::new(engine), is_open))
 }
 
 #[cfg(not(feature = "rocksdb"))]
-async fn open_engine(_: &NodeConfig, directory: &Path, _: bool, _: u32) -> Result<(SharedEngine, Weak<()>)> {
+async fn open_engine(
+    _: &NodeConfig,
+    directory: &Path,
+    _: bool,
+    _: u32,
+) -> Result<(SharedEngine, Weak<()>)> {
     Err(Error::invalid(format!(
         "can't open the store at {}: this program was built without RocksDB; enable the feature `server` of \
          kvorum",

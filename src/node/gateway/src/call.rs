@@ -49,7 +49,11 @@ pub trait GatewayNode: Send + Sync + 'static {
     fn audit(&self) -> &AuditLog;
 
     /// Verifies a token.
-    fn authenticate<'a>(&'a self, token: &'a str, age: RulesFreshness) -> BoxFuture<'a, Result<Principal>>;
+    fn authenticate<'a>(
+        &'a self,
+        token: &'a str,
+        age: RulesFreshness,
+    ) -> BoxFuture<'a, Result<Principal>>;
     /// Returns the current rights. Fails with `Denied` if the user or the token is no longer valid.
     fn rights<'a>(
         &'a self,
@@ -98,7 +102,10 @@ impl CallHead {
 
     /// Returns a header. A value that is not text is returned as an empty text.
     pub fn header(&self, name: impl AsHeaderName) -> Option<&str> {
-        self.http.headers.get(name).map(|value| value.to_str().unwrap_or_default())
+        self.http
+            .headers
+            .get(name)
+            .map(|value| value.to_str().unwrap_or_default())
     }
 
     pub fn is_grpc(&self) -> bool {
@@ -128,9 +135,18 @@ pub async fn admit(
     head: Box<CallHead>,
     route: CallRoute,
 ) -> Result<AdmittedCall, Rejection> {
-    let caller = Caller { principal: Principal::Anonymous, addr: Some(head.connection.peer.addr()) };
-    let mut call =
-        AdmittedCall { node: node.clone(), head, route, caller, user: UserPermissions::root(), permit: None };
+    let caller = Caller {
+        principal: Principal::Anonymous,
+        addr: Some(head.connection.peer.addr()),
+    };
+    let mut call = AdmittedCall {
+        node: node.clone(),
+        head,
+        route,
+        caller,
+        user: UserPermissions::root(),
+        permit: None,
+    };
     // The users of a foreign cluster are unknown here. After a denial, their clients would not try another node.
     if route.rule == AccessPolicy::Login {
         node.check_no_foreign_cluster()?;
@@ -141,7 +157,9 @@ pub async fn admit(
         return Err(rejection);
     }
     if call.is_restricted() {
-        call.head.connection.count_once(&call.user.name, || node.count_connection(&call.user))?;
+        call.head
+            .connection
+            .count_once(&call.user.name, || node.count_connection(&call.user))?;
         if route.class != CallClass::Routing {
             node.count_request(&call.user)?;
         }
@@ -157,9 +175,19 @@ pub async fn admit(
 
 impl AdmittedCall {
     async fn authenticate(&mut self) -> Result<(), Rejection> {
-        let authorization = self.head.header(header::AUTHORIZATION).map(|header| header.split_once(' '));
-        let problem = authorization.map_or(CredentialProblem::Missing, |_| CredentialProblem::InvalidToken);
-        let name = self.head.connection.peer.certificate_name().filter(|name| !name.is_empty());
+        let authorization = self
+            .head
+            .header(header::AUTHORIZATION)
+            .map(|header| header.split_once(' '));
+        let problem = authorization.map_or(CredentialProblem::Missing, |_| {
+            CredentialProblem::InvalidToken
+        });
+        let name = self
+            .head
+            .connection
+            .peer
+            .certificate_name()
+            .filter(|name| !name.is_empty());
         if let Some(from) = self.head.header(kvorum_protocol::relay::RELAYED_HEADER)
             && name.is_some_and(|name| self.node.is_node_name(name))
         {
@@ -169,9 +197,9 @@ impl AdmittedCall {
             (Some(Some((scheme, token))), _) if scheme.eq_ignore_ascii_case("bearer") => {
                 self.node.authenticate(token.trim(), self.route.rules).await
             }
-            (Some(_), _) => {
-                Err(Error::denied("the header `authorization` must have the form `Bearer TOKEN`"))
-            }
+            (Some(_), _) => Err(Error::denied(
+                "the header `authorization` must have the form `Bearer TOKEN`",
+            )),
             (None, Some(name)) if self.node.is_node_name(name) => Ok(self
                 .head
                 .header(kvorum_protocol::relay::CALLER_HEADER)
@@ -187,11 +215,18 @@ impl AdmittedCall {
         if self.route.rule != AccessPolicy::Nodes {
             self.user = self.current_rights().await?;
         }
-        Ok(self.route.rule.check(&self.caller.principal, &self.user).map_err(|error| self.denied(error))?)
+        Ok(self
+            .route
+            .rule
+            .check(&self.caller.principal, &self.user)
+            .map_err(|error| self.denied(error))?)
     }
 
     async fn current_rights(&self) -> Result<Arc<UserPermissions>, Rejection> {
-        let user = self.node.rights(&self.caller.principal, self.route.rules).await;
+        let user = self
+            .node
+            .rights(&self.caller.principal, self.route.rules)
+            .await;
         let problem = match self.caller.principal {
             Principal::User { token: None, .. } => CredentialProblem::UnknownUser,
             _ => CredentialProblem::InvalidToken,
@@ -207,7 +242,9 @@ impl AdmittedCall {
     }
 
     fn denied(&self, error: Error) -> Error {
-        self.node.audit().denied(&self.caller, self.head.path(), error)
+        self.node
+            .audit()
+            .denied(&self.caller, self.head.path(), error)
     }
 
     fn account(&self) -> MemoryAccount {
@@ -221,9 +258,12 @@ impl AdmittedCall {
             }
             // All logins share an account, because anyone can open more connections.
             Principal::Anonymous if self.node.uses_tls() => memory.user_account(ANONYMOUS),
-            Principal::Anonymous => {
-                self.head.connection.account.clone().unwrap_or_else(|| memory.connection_account())
-            }
+            Principal::Anonymous => self
+                .head
+                .connection
+                .account
+                .clone()
+                .unwrap_or_else(|| memory.connection_account()),
         }
     }
 
@@ -258,14 +298,20 @@ impl AdmittedCall {
     /// Returns a client with the caller's permissions. During a login with TLS, it has none.
     pub async fn client(&self) -> Result<Client> {
         if self.node.uses_tls() {
-            self.node.client_of(self.caller.principal.name().unwrap_or(ANONYMOUS)).await
+            self.node
+                .client_of(self.caller.principal.name().unwrap_or(ANONYMOUS))
+                .await
         } else {
             self.node.client().await
         }
     }
 
     /// Runs an administrative action, and writes it to the audit log. `entry` contains the action and its target.
-    pub async fn audited<T>(&self, entry: (&str, &str), run: impl Future<Output = Result<T>>) -> Result<T> {
+    pub async fn audited<T>(
+        &self,
+        entry: (&str, &str),
+        run: impl Future<Output = Result<T>>,
+    ) -> Result<T> {
         self.node.audit().record(&self.caller, entry, run).await
     }
 }

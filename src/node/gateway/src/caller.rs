@@ -42,7 +42,10 @@ impl Principal {
         match name {
             NODE_USER => Self::Node,
             ROOT_USER => Self::Root,
-            name => Self::User { name: name.into(), token: None },
+            name => Self::User {
+                name: name.into(),
+                token: None,
+            },
         }
     }
 
@@ -57,7 +60,10 @@ impl Principal {
 }
 
 impl Caller {
-    pub const THIS_NODE: Self = Self { principal: Principal::Node, addr: None };
+    pub const THIS_NODE: Self = Self {
+        principal: Principal::Node,
+        addr: None,
+    };
 }
 
 /// A user, and what this user may do.
@@ -76,7 +82,11 @@ impl UserPermissions {
     pub fn root() -> Arc<Self> {
         static ROOT: LazyLock<Arc<UserPermissions>> = LazyLock::new(|| {
             let permissions = Permissions::unrestricted();
-            Arc::new(UserPermissions { name: ROOT_USER.into(), record: UserRecord::default(), permissions })
+            Arc::new(UserPermissions {
+                name: ROOT_USER.into(),
+                record: UserRecord::default(),
+                permissions,
+            })
         });
         ROOT.clone()
     }

@@ -64,10 +64,17 @@ impl FileBudget {
     pub fn raise_limit() -> Self {
         let limit = getrlimit(Resource::Nofile);
         // `None` means unlimited.
-        let target = limit.maximum.map_or(TARGET_FILES, |maximum| maximum.min(TARGET_FILES));
+        let target = limit
+            .maximum
+            .map_or(TARGET_FILES, |maximum| maximum.min(TARGET_FILES));
         if limit.current.is_some_and(|files| files < target)
-            && let Err(error) =
-                setrlimit(Resource::Nofile, Rlimit { current: Some(target), maximum: limit.maximum })
+            && let Err(error) = setrlimit(
+                Resource::Nofile,
+                Rlimit {
+                    current: Some(target),
+                    maximum: limit.maximum,
+                },
+            )
         {
             tracing::warn!(%error, ?limit, "can't raise the limit of open files");
         }
@@ -105,7 +112,12 @@ pub struct ConnectionLimiter {
 
 impl ConnectionLimiter {
     pub fn new(count: usize, memory: Option<Arc<MemoryLimit>>) -> Self {
-        Self { permits: Arc::new(Semaphore::new(count)), count, memory, warnings: Arc::default() }
+        Self {
+            permits: Arc::new(Semaphore::new(count)),
+            count,
+            memory,
+            warnings: Arc::default(),
+        }
     }
 
     fn take(&self) -> Option<ConnectionPermit> {
@@ -116,7 +128,12 @@ impl ConnectionLimiter {
             buffers
         });
         let account = self.memory.as_deref().map(MemoryLimit::connection_account);
-        Some(ConnectionPermit { _permit, _buffers, account, warnings: self.warnings.clone() })
+        Some(ConnectionPermit {
+            _permit,
+            _buffers,
+            account,
+            warnings: self.warnings.clone(),
+        })
     }
 }
 
@@ -141,7 +158,13 @@ impl IncomingConnection {
         let peer = self.stream.peer().clone();
         let account = self.slot.account.clone();
         let (permits, windows) = Default::default();
-        ConnectionInfo { peer, account, permits, stream_window_bytes, windows }
+        ConnectionInfo {
+            peer,
+            account,
+            permits,
+            stream_window_bytes,
+            windows,
+        }
     }
 
     fn log_tls_error<T>(&self, result: io::Result<T>) -> io::Result<T> {
@@ -225,7 +248,12 @@ fn connection(
     }
     let stream = ServerStream::new(stream, addr, tls, version);
     let preface = Some(Box::pin(sleep(preface_timeout)));
-    IncomingConnection { stream, slot, preface, filter: Http2Filter::default() }
+    IncomingConnection {
+        stream,
+        slot,
+        preface,
+        filter: Http2Filter::default(),
+    }
 }
 
 fn configure(stream: &TcpStream) -> io::Result<()> {
@@ -240,7 +268,10 @@ fn configure(stream: &TcpStream) -> io::Result<()> {
 /// closed it.
 fn is_connection_error(error: &io::Error) -> bool {
     use io::ErrorKind::{ConnectionAborted, ConnectionReset, Interrupted};
-    matches!(error.kind(), ConnectionAborted | ConnectionReset | Interrupted)
+    matches!(
+        error.kind(),
+        ConnectionAborted | ConnectionReset | Interrupted
+    )
 }
 
 /// The state that all calls of a connection share.
@@ -268,7 +299,10 @@ pub struct StreamWindow(Arc<ConnectionInfo>);
 
 impl Drop for StreamWindow {
     fn drop(&mut self) {
-        let ConnectionWindows { streams_bytes, memory } = &mut *self.0.windows.lock();
+        let ConnectionWindows {
+            streams_bytes,
+            memory,
+        } = &mut *self.0.windows.lock();
         *streams_bytes -= self.0.stream_window_bytes;
         memory.take_if(|memory| {
             memory.shrink_to(*streams_bytes);
@@ -281,7 +315,10 @@ impl ConnectionInfo {
     /// Reserves the memory for the flow-control window of the current call.
     pub(crate) fn reserve_window(self: &Arc<Self>) -> Result<StreamWindow> {
         let size_bytes = self.stream_window_bytes;
-        let ConnectionWindows { streams_bytes, memory } = &mut *self.windows.lock();
+        let ConnectionWindows {
+            streams_bytes,
+            memory,
+        } = &mut *self.windows.lock();
         memory
             .get_or_insert_with(|| CallMemory::current().reservation(Purpose::Connections))
             .resize((*streams_bytes + size_bytes).min(CONNECTION_WINDOW_BYTES as usize))?;
@@ -290,7 +327,11 @@ impl ConnectionInfo {
     }
 
     /// If this is the first call of a user on the connection, keeps the result of `count` until the connection is closed.
-    pub(crate) fn count_once(&self, user: &str, count: impl FnOnce() -> Result<QuotaPermit>) -> Result<()> {
+    pub(crate) fn count_once(
+        &self,
+        user: &str,
+        count: impl FnOnce() -> Result<QuotaPermit>,
+    ) -> Result<()> {
         let mut permits = self.permits.lock();
         if self.account.is_some() && !permits.contains_key(user) {
             permits.insert(user.to_owned(), count()?);
@@ -307,7 +348,9 @@ impl AsyncRead for IncomingConnection {
     ) -> Poll<io::Result<()>> {
         let before = buffer.filled().len();
         let Poll::Ready(read) = Pin::new(&mut self.stream).poll_read(context, buffer) else {
-            let Some(deadline) = &mut self.preface else { return Poll::Pending };
+            let Some(deadline) = &mut self.preface else {
+                return Poll::Pending;
+            };
             ready!(deadline.as_mut().poll(context));
             let message = "the client did not send the HTTP/2 preface in time";
             return Poll::Ready(Err(io::Error::new(io::ErrorKind::TimedOut, message)));
@@ -321,7 +364,11 @@ impl AsyncRead for IncomingConnection {
 }
 
 impl AsyncWrite for IncomingConnection {
-    fn poll_write(self: Pin<&mut Self>, context: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
+    fn poll_write(
+        self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+        bytes: &[u8],
+    ) -> Poll<io::Result<usize>> {
         self.poll_write_vectored(context, &[io::IoSlice::new(bytes)])
     }
 
@@ -372,7 +419,10 @@ mod tests {
     fn files_are_distributed_between_store_and_connections() {
         let distribute = |files| {
             let budget = FileBudget::distribute(files);
-            assert!(budget.store_files as usize + budget.connections < files, "{files}");
+            assert!(
+                budget.store_files as usize + budget.connections < files,
+                "{files}"
+            );
             (budget.store_files, budget.connections)
         };
         assert_eq!(distribute(1024), (512, 384));
@@ -412,19 +462,45 @@ mod tests {
         let mut client = TcpStream::connect(addr).await.expect("connected");
         let accepted = listener.accept().await.expect("accepted");
         let permit = slots.take().expect("a slot");
-        let mut silent = connection(accepted, (None, HttpVersion::Http2), permit, Duration::from_millis(1));
-        client.write_all(&[1; PREFACE_BYTES - 1]).await.expect("written");
-        let error = silent.read_exact(&mut [0; PREFACE_BYTES]).await.expect_err("one byte is missing");
+        let mut silent = connection(
+            accepted,
+            (None, HttpVersion::Http2),
+            permit,
+            Duration::from_millis(1),
+        );
+        client
+            .write_all(&[1; PREFACE_BYTES - 1])
+            .await
+            .expect("written");
+        let error = silent
+            .read_exact(&mut [0; PREFACE_BYTES])
+            .await
+            .expect_err("one byte is missing");
         assert_eq!(error.kind(), io::ErrorKind::TimedOut);
         drop(silent);
-        assert_eq!(slots.permits.available_permits(), 2, "the permit is returned");
+        assert_eq!(
+            slots.permits.available_permits(),
+            2,
+            "the permit is returned"
+        );
 
         let mut client = TcpStream::connect(addr).await.expect("connected");
         let accepted = listener.accept().await.expect("accepted");
         let permit = slots.take().expect("a slot");
-        let mut active = connection(accepted, (None, HttpVersion::Http2), permit, PREFACE_TIMEOUT);
-        client.write_all(&[1; PREFACE_BYTES]).await.expect("written");
-        active.read_exact(&mut [0; PREFACE_BYTES]).await.expect("received");
+        let mut active = connection(
+            accepted,
+            (None, HttpVersion::Http2),
+            permit,
+            PREFACE_TIMEOUT,
+        );
+        client
+            .write_all(&[1; PREFACE_BYTES])
+            .await
+            .expect("written");
+        active
+            .read_exact(&mut [0; PREFACE_BYTES])
+            .await
+            .expect("received");
         assert!(active.preface.is_none(), "the preface is complete");
     }
 }

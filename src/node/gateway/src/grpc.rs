@@ -75,10 +75,21 @@ impl GrpcApi {
         dialect: &'static GrpcDialect,
         methods: Vec<GrpcMethod>,
     ) -> Arc<Self> {
-        let successes = dialect.metric.map(|name| metrics::counter!(name, "code" => "Ok"));
-        let mut api = Self { node, dialect, methods: HashMap::default(), successes };
+        let successes = dialect
+            .metric
+            .map(|name| metrics::counter!(name, "code" => "Ok"));
+        let mut api = Self {
+            node,
+            dialect,
+            methods: HashMap::default(),
+            successes,
+        };
         for mut method in methods {
-            assert!(!api.methods.contains_key(&method.path), "two methods have the path {}", method.path);
+            assert!(
+                !api.methods.contains_key(&method.path),
+                "two methods have the path {}",
+                method.path
+            );
             if method.route.rule == AccessPolicy::Login {
                 method.max_request_bytes = MAX_LOGIN_BYTES;
             }
@@ -88,21 +99,29 @@ impl GrpcApi {
     }
 
     pub fn method(&self, path: &str) -> Result<&GrpcMethod, Status> {
-        self.methods.get(path).ok_or_else(|| (self.dialect.unknown_method)(path))
+        self.methods
+            .get(path)
+            .ok_or_else(|| (self.dialect.unknown_method)(path))
     }
 
     /// Admits a call, receives its request, and runs its handler.
     pub async fn call(&self, head: Box<CallHead>, body: Body) -> Result<GrpcReplies, Status> {
         let method = self.method(head.path())?;
         let deadline = head.deadline;
-        let mut call = admit(&self.node, head, method.route).await.map_err(self.dialect.refused)?;
-        if let Principal::User { token: Some(token), .. } = &mut call.caller.principal
+        let mut call = admit(&self.node, head, method.route)
+            .await
+            .map_err(self.dialect.refused)?;
+        if let Principal::User {
+            token: Some(token), ..
+        } = &mut call.caller.principal
             && !self.dialect.expiry_ends_calls
         {
             token.expires_unix_s = u64::MAX;
         }
         // Only the limit for waiting calls also counts a call while its replies are streamed.
-        let _permit = call.permit.take_if(|_| method.route.class != CallClass::Waiting);
+        let _permit = call
+            .permit
+            .take_if(|_| method.route.class != CallClass::Waiting);
         let call = Arc::new(call);
         let requests = MessageReader::new(body, method.max_request_bytes, self.dialect);
         let handled = match &method.handler {
@@ -115,18 +134,26 @@ impl GrpcApi {
             }
         };
         Ok(match (handled.await?, deadline) {
-            (GrpcReplies::Stream(replies), Some(deadline)) => GrpcReplies::Stream(until(deadline, replies)),
-            (GrpcReplies::Pieces(pieces), Some(deadline)) => GrpcReplies::Pieces(until(deadline, pieces)),
+            (GrpcReplies::Stream(replies), Some(deadline)) => {
+                GrpcReplies::Stream(until(deadline, replies))
+            }
+            (GrpcReplies::Pieces(pieces), Some(deadline)) => {
+                GrpcReplies::Pieces(until(deadline, pieces))
+            }
             (replies, _) => replies,
         })
     }
 
     /// Counts a call that has succeeded, or has failed with `error`.
     pub fn count(&self, error: Option<&Status>) {
-        let (Some(name), Some(successes)) = (self.dialect.metric, &self.successes) else { return };
+        let (Some(name), Some(successes)) = (self.dialect.metric, &self.successes) else {
+            return;
+        };
         match error {
             None => successes.increment(1),
-            Some(status) => metrics::counter!(name, "code" => format!("{:?}", status.code())).increment(1),
+            Some(status) => {
+                metrics::counter!(name, "code" => format!("{:?}", status.code())).increment(1)
+            }
         }
     }
 }
@@ -136,9 +163,15 @@ impl PortHandler for GrpcApi {
         Some(&self.node)
     }
 
-    fn handle(self: Arc<Self>, head: Box<CallHead>, body: Body) -> BoxFuture<'static, Response<Body>> {
+    fn handle(
+        self: Arc<Self>,
+        head: Box<CallHead>,
+        body: Body,
+    ) -> BoxFuture<'static, Response<Body>> {
         Box::pin(async move {
-            let encoding = head.header(&ENCODING).filter(|encoding| *encoding != "identity");
+            let encoding = head
+                .header(&ENCODING)
+                .filter(|encoding| *encoding != "identity");
             let is_encoded = encoding.is_some();
             // Most libraries always accept gzip. Like grpc-go, use it only if the client does.
             let compresses = is_encoded && gzip::is_accepted(head.header(&ACCEPT_ENCODING));
@@ -148,7 +181,8 @@ impl PortHandler for GrpcApi {
                 Some(_) => Err(Status::unimplemented(ONLY_GZIP)),
             };
             self.count(replies.as_ref().err());
-            let mut response = replies.map_or_else(Status::into_http, |replies| respond(replies, compresses));
+            let mut response =
+                replies.map_or_else(Status::into_http, |replies| respond(replies, compresses));
             if is_encoded {
                 response.headers_mut().insert(&ACCEPT_ENCODING, GZIP);
             }
@@ -174,7 +208,9 @@ fn respond(replies: GrpcReplies, compresses: bool) -> Response<Body> {
             let frames = [Frame::data(reply), success()].map(Ok::<_, Infallible>);
             Body::new(StreamBody::new(futures::stream::iter(frames)))
         }
-        GrpcReplies::One(reply) => streamed_body(futures::stream::iter([Ok(reply)]).boxed(), compresses),
+        GrpcReplies::One(reply) => {
+            streamed_body(futures::stream::iter([Ok(reply)]).boxed(), compresses)
+        }
         GrpcReplies::Stream(replies) => streamed_body(replies, compresses),
         GrpcReplies::Pieces(pieces) => streamed_body(pieces, false),
     });

@@ -37,12 +37,20 @@ pub async fn compress(data: Bytes, header_bytes: usize) -> Option<Vec<u8>> {
         return None;
     }
     let call = CallMemory::current();
-    let memory = call.reserve(Purpose::Responses, ENCODER_BYTES + 2 * data.len()).ok()?;
+    let memory = call
+        .reserve(Purpose::Responses, ENCODER_BYTES + 2 * data.len())
+        .ok()?;
     let compressed = run_work(&call, WORK_PER_BYTE * data.len(), move || {
         let mut output = vec![0; data.len()];
-        let mut encoder =
-            write::GzEncoder::new(Cursor::new(&mut output[header_bytes..]), Compression::fast());
-        let size_bytes = encoder.write_all(&data).and_then(|()| encoder.finish()).ok()?.position() as usize;
+        let mut encoder = write::GzEncoder::new(
+            Cursor::new(&mut output[header_bytes..]),
+            Compression::fast(),
+        );
+        let size_bytes = encoder
+            .write_all(&data)
+            .and_then(|()| encoder.finish())
+            .ok()?
+            .position() as usize;
         output.truncate(header_bytes + size_bytes);
         output.shrink_to_fit();
         Some((output, memory))
@@ -52,7 +60,9 @@ pub async fn compress(data: Bytes, header_bytes: usize) -> Option<Vec<u8>> {
 
 /// Returns the size that compressed data announces in its last four bytes.
 pub fn announced_bytes(compressed: &[u8]) -> usize {
-    compressed.last_chunk().map_or(0, |size| u32::from_le_bytes(*size) as usize)
+    compressed
+        .last_chunk()
+        .map_or(0, |size| u32::from_le_bytes(*size) as usize)
 }
 
 /// Decompresses a request to at most its announced size. `memory` grows to cover its copies.
@@ -63,26 +73,36 @@ pub async fn decompress(
 ) -> Result<(Bytes, Reservation)> {
     let size_bytes = announced_bytes(&compressed);
     memory.grow(REQUEST_COPIES * size_bytes)?;
-    let decompressed = run_work(call, WORK_PER_BYTE * size_bytes.max(compressed.len()), move || {
-        let mut message = Vec::with_capacity(size_bytes + 1);
-        let read =
-            bufread::GzDecoder::new(&compressed[..]).take(size_bytes as u64 + 1).read_to_end(&mut message);
-        if read.map_err(damaged)? != size_bytes {
-            return Err(damaged("its size is wrong"));
-        }
-        memory.shrink_to(REQUEST_COPIES * size_bytes);
-        Ok((message.into(), memory))
-    });
+    let decompressed = run_work(
+        call,
+        WORK_PER_BYTE * size_bytes.max(compressed.len()),
+        move || {
+            let mut message = Vec::with_capacity(size_bytes + 1);
+            let read = bufread::GzDecoder::new(&compressed[..])
+                .take(size_bytes as u64 + 1)
+                .read_to_end(&mut message);
+            if read.map_err(damaged)? != size_bytes {
+                return Err(damaged("its size is wrong"));
+            }
+            memory.shrink_to(REQUEST_COPIES * size_bytes);
+            Ok((message.into(), memory))
+        },
+    );
     decompressed.await?
 }
 
 /// Decompresses the body of the current call in small pieces, and only as far as it is read. So the reader's limits
 /// apply to the decompressed data.
 pub fn decompress_body(body: Body) -> Body {
-    Body::new(StreamBody::new(decompressed_pieces(body, CallMemory::current()).map_ok(Frame::data)))
+    Body::new(StreamBody::new(
+        decompressed_pieces(body, CallMemory::current()).map_ok(Frame::data),
+    ))
 }
 
-fn decompressed_pieces(mut body: Body, call: CallMemory) -> impl Stream<Item = Result<Bytes, Status>> {
+fn decompressed_pieces(
+    mut body: Body,
+    call: CallMemory,
+) -> impl Stream<Item = Result<Bytes, Status>> {
     let invalid = |error: std::io::Error| Status::invalid_argument(damaged(error).message);
     async_stream::try_stream! {
         let memory = call.reserve(Purpose::Requests, DECODER_BYTES);
@@ -114,7 +134,10 @@ pub mod tests {
 
     pub fn gzip(data: &[u8]) -> Vec<u8> {
         let mut encoder = write::GzEncoder::new(Vec::new(), Compression::default());
-        encoder.write_all(data).and_then(|()| encoder.finish()).expect("writes to memory")
+        encoder
+            .write_all(data)
+            .and_then(|()| encoder.finish())
+            .expect("writes to memory")
     }
 
     #[tokio::test]
@@ -128,7 +151,11 @@ pub mod tests {
         let complete = pieces(&compressed).await.expect("valid");
         assert!(complete.concat() == data && complete.iter().all(|piece| piece.len() <= 96 * 1024));
         assert!(pieces(&compressed[..compressed.len() - 1]).await.is_err());
-        assert!(pieces(&[&compressed[..], b"this is not gzip"].concat()).await.is_err());
+        assert!(
+            pieces(&[&compressed[..], b"this is not gzip"].concat())
+                .await
+                .is_err()
+        );
     }
 
     #[tokio::test]
@@ -147,6 +174,9 @@ pub mod tests {
     #[test]
     fn a_weight_of_zero_forbids_gzip() {
         let lists = ["gzip", "br, gzip;q=0.5", "gzip; q=0", "identity"];
-        assert_eq!(lists.map(|list| is_accepted(Some(list))), [true, true, false, false]);
+        assert_eq!(
+            lists.map(|list| is_accepted(Some(list))),
+            [true, true, false, false]
+        );
     }
 }

@@ -60,13 +60,29 @@ impl Http2Filter {
     }
 
     fn receive_headers(&mut self, piece: &mut [u8], offset: usize) {
-        let flags = if self.received.kind() == HEADERS { self.received.flags() } else { 0 };
+        let flags = if self.received.kind() == HEADERS {
+            self.received.flags()
+        } else {
+            0
+        };
         if let (0, Some(first)) = (offset, piece.first()) {
-            self.padding_bytes = if flags & PADDED == 0 { 0 } else { usize::from(*first) };
+            self.padding_bytes = if flags & PADDED == 0 {
+                0
+            } else {
+                usize::from(*first)
+            };
         }
-        let start = usize::from(flags & PADDED != 0) + usize::from(flags & PRIORITY != 0) * PRIORITY_BYTES;
-        let block = start..self.received.size_bytes().saturating_sub(self.padding_bytes);
-        for (_, byte) in (offset..).zip(piece).filter(|(position, _)| block.contains(position)) {
+        let start =
+            usize::from(flags & PADDED != 0) + usize::from(flags & PRIORITY != 0) * PRIORITY_BYTES;
+        let block = start
+            ..self
+                .received
+                .size_bytes()
+                .saturating_sub(self.padding_bytes);
+        for (_, byte) in (offset..)
+            .zip(piece)
+            .filter(|(position, _)| block.contains(position))
+        {
             self.fields.advance(byte);
         }
     }
@@ -79,7 +95,9 @@ impl Http2Filter {
             && let Some((piece, offset)) = self.sent.next_payload(bytes, &mut at)
         {
             let is_last = offset + piece.len() == self.sent.size_bytes();
-            resets |= self.sent.kind() == RST_STREAM && is_last && bytes[piece].ends_with(&[PROTOCOL_ERROR]);
+            resets |= self.sent.kind() == RST_STREAM
+                && is_last
+                && bytes[piece].ends_with(&[PROTOCOL_ERROR]);
         }
         resets
     }
@@ -165,7 +183,9 @@ impl HpackCursor {
         }
         (self.part, self.is_authority) = match self.part {
             // A field from the table, or a new size of the table.
-            HpackPart::Index if matches!(self.first, 0x20..=0x3f | 0x80..) => (HpackPart::Index, false),
+            HpackPart::Index if matches!(self.first, 0x20..=0x3f | 0x80..) => {
+                (HpackPart::Index, false)
+            }
             HpackPart::Index if self.number == 0 => (HpackPart::Name, true),
             HpackPart::Index => (HpackPart::Value, self.number == AUTHORITY_INDEX),
             HpackPart::Name => (HpackPart::Value, self.is_authority && self.number > 0),
@@ -176,7 +196,9 @@ impl HpackCursor {
     /// Returns whether the number is complete.
     fn advance_number(&mut self, byte: u8) -> bool {
         if let Some(shift) = self.shift {
-            let bits = usize::from(byte & 0x7f).checked_shl(shift).unwrap_or_default();
+            let bits = usize::from(byte & 0x7f)
+                .checked_shl(shift)
+                .unwrap_or_default();
             self.number = self.number.saturating_add(bits);
             self.shift = (byte >= 0x80).then_some(shift.saturating_add(7));
         } else {
@@ -197,7 +219,11 @@ impl HpackCursor {
         let is_huffman = self.first >= 0x80;
         self.missing_bytes -= 1;
         if self.part == HpackPart::Name {
-            let name = if is_huffman { HUFFMAN_AUTHORITY } else { AUTHORITY };
+            let name = if is_huffman {
+                HUFFMAN_AUTHORITY
+            } else {
+                AUTHORITY
+            };
             self.is_authority &= name.len() == self.number && name[offset] == *byte;
         } else if self.is_authority {
             *byte = match is_huffman {
@@ -215,7 +241,12 @@ mod tests {
 
     fn frame(kind: u8, flags: u8, parts: &[&[u8]]) -> Vec<u8> {
         let payload = parts.concat();
-        [&(payload.len() as u32).to_be_bytes()[1..], &[kind, flags, 0, 0, 0, 1], &payload].concat()
+        [
+            &(payload.len() as u32).to_be_bytes()[1..],
+            &[kind, flags, 0, 0, 0, 1],
+            &payload,
+        ]
+        .concat()
     }
 
     /// Has the values in each encoding of `:authority`, between other data that looks like this header.
@@ -225,11 +256,32 @@ mod tests {
             PREFACE.to_vec(),
             frame(4, 0, &[]),
             frame(HEADERS, 0, &[b"\x3f\xe1\x1f\x83\x41\x07", &plain[..2]]),
-            frame(CONTINUATION, 4, &[&plain[2..], b"\x00\x0ax-priority\x05", similar, b"\x0f\x10\x00"]),
+            frame(
+                CONTINUATION,
+                4,
+                &[
+                    &plain[2..],
+                    b"\x00\x0ax-priority\x05",
+                    similar,
+                    b"\x0f\x10\x00",
+                ],
+            ),
             frame(0, 0, &[similar]),
-            frame(HEADERS, PADDED | PRIORITY, &[b"\x05", similar, b"\x11\x84", huffman, similar]),
-            frame(HEADERS, 4, &[b"\x40\x0a:authority\x7f\x0d", &plain.repeat(20)]),
-            frame(HEADERS, 4, &[b"\xff\x01\x00\x88", HUFFMAN_AUTHORITY, b"\x07", plain]),
+            frame(
+                HEADERS,
+                PADDED | PRIORITY,
+                &[b"\x05", similar, b"\x11\x84", huffman, similar],
+            ),
+            frame(
+                HEADERS,
+                4,
+                &[b"\x40\x0a:authority\x7f\x0d", &plain.repeat(20)],
+            ),
+            frame(
+                HEADERS,
+                4,
+                &[b"\xff\x01\x00\x88", HUFFMAN_AUTHORITY, b"\x07", plain],
+            ),
         ]
         .concat()
     }
@@ -240,7 +292,9 @@ mod tests {
         for size_bytes in 1..=expected.len() {
             let mut filter = Http2Filter::default();
             let mut bytes = connection(b"a:1,b:2", b"\xfa\xfa\xfa\xfa");
-            bytes.chunks_mut(size_bytes).for_each(|chunk| filter.receive(chunk));
+            bytes
+                .chunks_mut(size_bytes)
+                .for_each(|chunk| filter.receive(chunk));
             assert_eq!(bytes, expected, "{size_bytes}");
         }
     }
@@ -256,9 +310,16 @@ mod tests {
     #[test]
     fn only_resets_for_protocol_errors_are_reported() {
         let mut filter = Http2Filter::default();
-        for (kind, code, reports) in [(0, 1, 0), (RST_STREAM, 8, 0), (RST_STREAM, PROTOCOL_ERROR, 1)] {
+        for (kind, code, reports) in [
+            (0, 1, 0),
+            (RST_STREAM, 8, 0),
+            (RST_STREAM, PROTOCOL_ERROR, 1),
+        ] {
             let bytes = frame(kind, 0, &[&[0, 0, 0, code]]);
-            assert_eq!(bytes.chunks(2).filter(|chunk| filter.send(chunk)).count(), reports);
+            assert_eq!(
+                bytes.chunks(2).filter(|chunk| filter.send(chunk)).count(),
+                reports
+            );
         }
     }
 }

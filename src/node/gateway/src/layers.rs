@@ -27,7 +27,11 @@ pub trait PortHandler: Send + Sync + 'static {
     fn node(&self, head: &CallHead) -> Option<&Arc<dyn GatewayNode>>;
 
     /// Handles a request. It must [`admit`](crate::admit) the call before it reads the body.
-    fn handle(self: Arc<Self>, head: Box<CallHead>, body: Body) -> BoxFuture<'static, Response<Body>>;
+    fn handle(
+        self: Arc<Self>,
+        head: Box<CallHead>,
+        body: Body,
+    ) -> BoxFuture<'static, Response<Body>>;
 }
 
 type PortRequest = (Box<CallHead>, Body);
@@ -62,12 +66,23 @@ fn limit_memory<S: PortService>(handler: Arc<dyn PortHandler>, mut inner: S) -> 
     service_fn(move |request: PortRequest| {
         let node = handler.node(&request.0).cloned();
         let is_grpc = request.0.is_grpc();
-        let call = if node.is_some() { CallMemory::unopened() } else { CallMemory::default() };
-        call.clone().scope(call.enter(|| inner.call(request))).map(move |Ok(response)| {
-            let Some(node) = node else { return Ok::<_, Infallible>(response) };
-            let account = call.account().unwrap_or(node.memory().node_account()).clone();
-            Ok(response.map(|body| node.responses().send(body, call, account, is_grpc)))
-        })
+        let call = if node.is_some() {
+            CallMemory::unopened()
+        } else {
+            CallMemory::default()
+        };
+        call.clone()
+            .scope(call.enter(|| inner.call(request)))
+            .map(move |Ok(response)| {
+                let Some(node) = node else {
+                    return Ok::<_, Infallible>(response);
+                };
+                let account = call
+                    .account()
+                    .unwrap_or(node.memory().node_account())
+                    .clone();
+                Ok(response.map(|body| node.responses().send(body, call, account, is_grpc)))
+            })
     })
 }
 
@@ -76,7 +91,9 @@ fn enforce_deadline<S: PortService>(mut inner: S) -> impl PortService {
     service_fn(move |(mut head, body): PortRequest| {
         let timeout = head.header(&GRPC_TIMEOUT).and_then(parse_timeout);
         head.deadline = timeout.and_then(|timeout| Instant::now().checked_add(timeout));
-        let Some(deadline) = head.deadline else { return Either::Left(inner.call((head, body))) };
+        let Some(deadline) = head.deadline else {
+            return Either::Left(inner.call((head, body)));
+        };
         let is_grpc = head.is_grpc();
         let handled = inner.call((head, body));
         Either::Right(
@@ -138,7 +155,11 @@ fn compress_http<S: PortService>(mut inner: S) -> impl PortService {
                     return Ok(refusal(StatusCode::UNSUPPORTED_MEDIA_TYPE, ONLY_GZIP));
                 };
                 let response = handled.await?;
-                Ok::<_, Infallible>(if compresses { compress_response(response).await } else { response })
+                Ok::<_, Infallible>(if compresses {
+                    compress_response(response).await
+                } else {
+                    response
+                })
             }
             .boxed(),
         )
@@ -161,8 +182,10 @@ async fn compress_response(response: Response<Body>) -> Response<Body> {
     if let Some(compressed) = gzip::compress(data.clone(), 0).await {
         data = compressed.into();
         head.headers.remove(header::CONTENT_LENGTH);
-        head.headers.insert(header::CONTENT_ENCODING, HeaderValue::from_static("gzip"));
-        head.headers.append(header::VARY, header::ACCEPT_ENCODING.into());
+        head.headers
+            .insert(header::CONTENT_ENCODING, HeaderValue::from_static("gzip"));
+        head.headers
+            .append(header::VARY, header::ACCEPT_ENCODING.into());
     }
     Response::from_parts(head, Body::new(Full::new(data)))
 }
@@ -181,6 +204,16 @@ mod tests {
     fn timeouts_have_a_unit() {
         let parsed = ["70S", "1500m", "99999999H", "S", "", "5é"]
             .map(|text| parse_timeout(text).map(|it| it.as_millis()));
-        assert_eq!(parsed, [Some(70_000), Some(1_500), Some(99_999_999 * 3_600_000), None, None, None]);
+        assert_eq!(
+            parsed,
+            [
+                Some(70_000),
+                Some(1_500),
+                Some(99_999_999 * 3_600_000),
+                None,
+                None,
+                None
+            ]
+        );
     }
 }

@@ -39,13 +39,15 @@ pub use grpc::{GrpcApi, GrpcMethod, GrpcReplies, MethodHandler};
 pub use json::{JsonScan, http_status};
 pub use layers::PortHandler;
 pub use messages::{
-    FRAME_HEADER_BYTES, GrpcDialect, MessageReader, MessageStream, encode_frame, finish_frame, frame,
+    FRAME_HEADER_BYTES, GrpcDialect, MessageReader, MessageStream, encode_frame, finish_frame,
+    frame,
 };
 pub use overload::{CallClass, CallLimits, ConcurrencyLimit, QuotaPermit, may_exceed};
 pub use port::{PortSettings, STREAM_WINDOW_BYTES, serve};
 pub use responses::InFlightResponses;
 pub use route::{
-    AccessPolicy, CallRoute, CredentialProblem, MAX_LOGIN_BYTES, Rejection, RulesFreshness, no_grants,
+    AccessPolicy, CallRoute, CredentialProblem, MAX_LOGIN_BYTES, Rejection, RulesFreshness,
+    no_grants,
 };
 pub use service::{
     GrpcService, KVORUM_DIALECT, ServiceCall, count_fitting, decode_request, decode_request_into,

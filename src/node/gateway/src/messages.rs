@@ -102,10 +102,13 @@ pub fn frame(message: &[u8]) -> Bytes {
 pub async fn compress_frame(frame: Bytes) -> Bytes {
     // tonic's services may combine several frames. A large frame may come in pieces, of which only the first
     // begins with 0.
-    if frame.first() != Some(&0) || frame.len() != FRAME_HEADER_BYTES + (&frame[1..]).get_u32() as usize {
+    if frame.first() != Some(&0)
+        || frame.len() != FRAME_HEADER_BYTES + (&frame[1..]).get_u32() as usize
+    {
         return frame;
     }
-    let Some(mut compressed) = gzip::compress(frame.slice(FRAME_HEADER_BYTES..), FRAME_HEADER_BYTES).await
+    let Some(mut compressed) =
+        gzip::compress(frame.slice(FRAME_HEADER_BYTES..), FRAME_HEADER_BYTES).await
     else {
         return frame;
     };
@@ -136,20 +139,32 @@ pub struct MessageReader {
 impl MessageReader {
     /// Creates a reader for the current call.
     pub fn new(body: Body, max_bytes: usize, dialect: &'static GrpcDialect) -> Self {
-        Self { progress: None, body, rest: Bytes::new(), max_bytes, dialect, call: CallMemory::current() }
+        Self {
+            progress: None,
+            body,
+            rest: Bytes::new(),
+            max_bytes,
+            dialect,
+            call: CallMemory::current(),
+        }
     }
 
     /// Reads the request of a call that has only one. Reserves the memory for decoding and executing it, until the call
     /// ends.
     pub async fn only_message(mut self, path: &str) -> Result<Bytes, Status> {
-        let header = timeout(MESSAGE_TIMEOUT, self.header()).await.map_err(|_| late())??;
+        let header = timeout(MESSAGE_TIMEOUT, self.header())
+            .await
+            .map_err(|_| late())??;
         let (message, mut memory) = self.reserve_and_read(header.ok_or_else(malformed)?).await?;
         // Read to the end. Otherwise, the stream would be reset after the response.
-        if timeout(MESSAGE_TIMEOUT, self.fill()).await.map_err(|_| late())?? {
+        if timeout(MESSAGE_TIMEOUT, self.fill())
+            .await
+            .map_err(|_| late())??
+        {
             return Err(malformed());
         }
-        let grown =
-            (self.dialect.decoded_bytes)(path, &message).and_then(|size_bytes| memory.grow(size_bytes));
+        let grown = (self.dialect.decoded_bytes)(path, &message)
+            .and_then(|size_bytes| memory.grow(size_bytes));
         grown.map_err(|error| self.dialect.status(error))?;
         self.call.keep(memory);
         Ok(message)
@@ -157,8 +172,13 @@ impl MessageReader {
 
     /// Returns the messages of a stream of small requests. Reserves the memory for those that arrive while the stream
     /// isn't read.
-    pub fn into_stream(mut self, connection: &Arc<ConnectionInfo>) -> Result<MessageStream<Bytes>, Status> {
-        let window = connection.reserve_window().map_err(|error| self.dialect.status(error))?;
+    pub fn into_stream(
+        mut self,
+        connection: &Arc<ConnectionInfo>,
+    ) -> Result<MessageStream<Bytes>, Status> {
+        let window = connection
+            .reserve_window()
+            .map_err(|error| self.dialect.status(error))?;
         let messages = async_stream::try_stream! {
             let _window = window;
             while let Some(header) = self.header().await? {
@@ -173,8 +193,13 @@ impl MessageReader {
 
     /// Doesn't wait for memory: the unread data of waiting calls would use up the flow-control window of the
     /// connection, and block the calls that have memory.
-    async fn reserve_and_read(&mut self, header: FrameHeader) -> Result<(Bytes, Reservation), Status> {
-        let memory = self.call.reserve(Purpose::Requests, REQUEST_COPIES * header.size_bytes);
+    async fn reserve_and_read(
+        &mut self,
+        header: FrameHeader,
+    ) -> Result<(Bytes, Reservation), Status> {
+        let memory = self
+            .call
+            .reserve(Purpose::Requests, REQUEST_COPIES * header.size_bytes);
         let memory = memory.map_err(|error| self.dialect.status(error))?;
         self.message(header, memory).await
     }
@@ -188,10 +213,15 @@ impl MessageReader {
             }
             *byte = self.rest.get_u8();
         }
-        let [flag @ 0..=1, length @ ..] = header else { return Err(malformed()) };
+        let [flag @ 0..=1, length @ ..] = header else {
+            return Err(malformed());
+        };
         let size_bytes = u32::from_be_bytes(length) as usize;
         self.check_size(size_bytes)?;
-        Ok(Some(FrameHeader { size_bytes, is_compressed: flag == 1 }))
+        Ok(Some(FrameHeader {
+            size_bytes,
+            is_compressed: flag == 1,
+        }))
     }
 
     /// Reads and decompresses the message after `header`. `memory` covers [`REQUEST_COPIES`] of the announced message,
@@ -222,11 +252,16 @@ impl MessageReader {
         }
     }
 
-    async fn read_in_time(&mut self, message: &mut Vec<u8>, size_bytes: usize) -> Result<(), Status> {
+    async fn read_in_time(
+        &mut self,
+        message: &mut Vec<u8>,
+        size_bytes: usize,
+    ) -> Result<(), Status> {
         let mut progressed = Instant::now();
         loop {
             let expected_bytes = message.len() + MIN_PROGRESS_BYTES;
-            if let Ok(read) = timeout(PROGRESS_INTERVAL, self.read_into(message, size_bytes)).await {
+            if let Ok(read) = timeout(PROGRESS_INTERVAL, self.read_into(message, size_bytes)).await
+            {
                 return read;
             }
             let is_slow = message.len() < expected_bytes && size_bytes > MIN_PROGRESS_BYTES;
@@ -234,7 +269,11 @@ impl MessageReader {
                 progressed = Instant::now();
             }
             if progressed.elapsed() >= MESSAGE_TIMEOUT
-                || (is_slow && self.call.account().is_some_and(|account| account.is_memory_short()))
+                || (is_slow
+                    && self
+                        .call
+                        .account()
+                        .is_some_and(|account| account.is_memory_short()))
             {
                 return Err(late());
             }
@@ -247,7 +286,11 @@ impl MessageReader {
                 return Err(malformed());
             }
             self.copy_rest(message, size_bytes);
-            if let Some(progress) = self.progress.as_ref().filter(|_| message.len() < size_bytes) {
+            if let Some(progress) = self
+                .progress
+                .as_ref()
+                .filter(|_| message.len() < size_bytes)
+            {
                 progress.notify_one();
             }
         }
@@ -255,7 +298,11 @@ impl MessageReader {
     }
 
     fn copy_rest(&mut self, message: &mut Vec<u8>, size_bytes: usize) {
-        message.extend_from_slice(&self.rest.split_to(self.rest.len().min(size_bytes - message.len())));
+        message.extend_from_slice(
+            &self
+                .rest
+                .split_to(self.rest.len().min(size_bytes - message.len())),
+        );
     }
 
     /// Waits until `rest` has data. Returns `false` at the end of the body.
@@ -263,7 +310,9 @@ impl MessageReader {
         while self.rest.is_empty() {
             // An empty slice may still refer to the buffer of the connection.
             self.rest = Bytes::new();
-            let Some(frame) = self.body.frame().await else { return Ok(false) };
+            let Some(frame) = self.body.frame().await else {
+                return Ok(false);
+            };
             self.rest = frame?.into_data().unwrap_or_default();
         }
         Ok(true)
@@ -271,7 +320,9 @@ impl MessageReader {
 }
 
 fn malformed() -> Status {
-    Status::invalid_argument("the request is incomplete, or is not one gRPC message. Nothing was done")
+    Status::invalid_argument(
+        "the request is incomplete, or is not one gRPC message. Nothing was done",
+    )
 }
 
 fn late() -> Status {
@@ -288,19 +339,31 @@ mod tests {
     use kvorum_memory::MemoryLimit;
 
     const MAX_BYTES: usize = 1 << 20;
-    static DIALECT: GrpcDialect = GrpcDialect { decoded_bytes: |_, _| Ok(0), ..crate::KVORUM_DIALECT };
+    static DIALECT: GrpcDialect = GrpcDialect {
+        decoded_bytes: |_, _| Ok(0),
+        ..crate::KVORUM_DIALECT
+    };
 
     /// Reads a request on a node that has too little memory for the largest one.
     async fn read(body: &[u8]) -> Result<Bytes, Status> {
         let call = CallMemory::unopened();
         let body = Body::new(Full::new(Bytes::copy_from_slice(body)));
-        call.open(MemoryLimit::new(MAX_BYTES).connection_account().reservation(Purpose::Requests));
-        call.enter(|| MessageReader::new(body, MAX_BYTES, &DIALECT)).only_message("").await
+        call.open(
+            MemoryLimit::new(MAX_BYTES)
+                .connection_account()
+                .reservation(Purpose::Requests),
+        );
+        call.enter(|| MessageReader::new(body, MAX_BYTES, &DIALECT))
+            .only_message("")
+            .await
     }
 
     async fn assert_refused(body: &[u8], code: Code, reason: &str) {
         let status = read(body).await.expect_err(reason);
-        assert!(status.code() == code && status.message().contains(reason), "{status}");
+        assert!(
+            status.code() == code && status.message().contains(reason),
+            "{status}"
+        );
     }
 
     #[tokio::test]
@@ -308,7 +371,13 @@ mod tests {
         assert_eq!(read(b"\0\0\0\0\x02ab").await.expect("complete"), "ab");
         assert_refused(b"\0\0\x08\0\0", Code::InvalidArgument, "memory").await;
         assert_refused(b"\0\x01\0\0\0", Code::OutOfRange, "16777216 bytes").await;
-        for malformed in [&b""[..], b"\0\0", b"\0\0\0\0\x02a", b"\0\0\0\0\x01ab", b"\x02\0\0\0\0"] {
+        for malformed in [
+            &b""[..],
+            b"\0\0",
+            b"\0\0\0\0\x02a",
+            b"\0\0\0\0\x01ab",
+            b"\x02\0\0\0\0",
+        ] {
             assert_refused(malformed, Code::InvalidArgument, "incomplete").await;
         }
     }
@@ -316,9 +385,22 @@ mod tests {
     #[tokio::test]
     async fn a_compressed_message_is_limited_to_its_announced_size() {
         let compressed = |data: &[u8]| [&[1], &frame(data)[1..]].concat();
-        assert_eq!(read(&compressed(&gzip(b"abc"))).await.expect("valid"), "abc");
-        assert_refused(&compressed(&gzip(&vec![0; MAX_BYTES])), Code::InvalidArgument, "memory").await;
-        assert_refused(&compressed(&gzip(&vec![0; MAX_BYTES + 1])), Code::OutOfRange, "limit").await;
+        assert_eq!(
+            read(&compressed(&gzip(b"abc"))).await.expect("valid"),
+            "abc"
+        );
+        assert_refused(
+            &compressed(&gzip(&vec![0; MAX_BYTES])),
+            Code::InvalidArgument,
+            "memory",
+        )
+        .await;
+        assert_refused(
+            &compressed(&gzip(&vec![0; MAX_BYTES + 1])),
+            Code::OutOfRange,
+            "limit",
+        )
+        .await;
         let mut understated = gzip(&[0; 1000]);
         understated.splice(understated.len() - 4.., [1, 0, 0, 0]);
         for damaged in [&understated[..], b"abc", b""] {

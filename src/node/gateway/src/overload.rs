@@ -89,7 +89,9 @@ impl CallLimits {
 /// calls get an eighth more, so that one caller who uses up a limit doesn't lock out the others.
 pub fn may_exceed(limit: u32, in_progress: u64) -> bool {
     in_progress < u64::from(limit) + u64::from(limit / 8)
-        && CallMemory::current().account().is_some_and(MemoryAccount::is_idle)
+        && CallMemory::current()
+            .account()
+            .is_some_and(MemoryAccount::is_idle)
 }
 
 pub struct ConcurrencyLimit {
@@ -103,7 +105,12 @@ pub struct ConcurrencyLimit {
 
 impl ConcurrencyLimit {
     pub fn new(what: &'static str, limit: u32) -> Self {
-        Self { what, limit, in_progress: Arc::default(), last_retry: Mutex::new(Instant::now()) }
+        Self {
+            what,
+            limit,
+            in_progress: Arc::default(),
+            last_retry: Mutex::new(Instant::now()),
+        }
     }
 
     /// Counts a request until the permit is dropped.
@@ -113,8 +120,10 @@ impl ConcurrencyLimit {
     /// `Unavailable`, with a recommended pause, if the limit is reached.
     pub fn admit(&self) -> Result<QuotaPermit> {
         let take = |limit| QuotaPermit::take(&self.in_progress, 1, limit);
-        let exceed =
-            || may_exceed(self.limit, self.in_progress.load(Ordering::Relaxed)).then(|| take(u64::MAX))?;
+        let exceed = || {
+            may_exceed(self.limit, self.in_progress.load(Ordering::Relaxed))
+                .then(|| take(u64::MAX))?
+        };
         take(self.limit.into()).or_else(exceed).ok_or_else(|| {
             let Self { what, limit, .. } = self;
             Error::overloaded(format!(
@@ -150,20 +159,32 @@ mod tests {
         let limit = ConcurrencyLimit::new("writes", 80);
         let admit_all = |user, used_bytes| {
             let call = CallMemory::unopened();
-            let mut used = memory.user_account(user).reservation(kvorum_memory::Purpose::Requests);
+            let mut used = memory
+                .user_account(user)
+                .reservation(kvorum_memory::Purpose::Requests);
             used.force_size(used_bytes);
             call.open(used);
             call.enter(|| std::iter::from_fn(|| limit.admit().ok()).collect::<Vec<_>>())
         };
-        assert_eq!([admit_all("busy", 1 << 20), admit_all("idle", 1)].each_ref().map(Vec::len), [80, 10]);
+        assert_eq!(
+            [admit_all("busy", 1 << 20), admit_all("idle", 1)]
+                .each_ref()
+                .map(Vec::len),
+            [80, 10]
+        );
     }
 
     #[test]
     fn pauses_grow_with_the_number_of_rejections_and_shrink_afterwards() {
         let limit = ConcurrencyLimit::new("writes", 1);
         let now = Instant::now();
-        let pauses_ms: Vec<u128> = (0..10_000).map(|_| limit.next_pause(now).as_millis()).collect();
-        assert_eq!([pauses_ms[0], pauses_ms[1000], pauses_ms[9999]], [50, 550, 3000]);
+        let pauses_ms: Vec<u128> = (0..10_000)
+            .map(|_| limit.next_pause(now).as_millis())
+            .collect();
+        assert_eq!(
+            [pauses_ms[0], pauses_ms[1000], pauses_ms[9999]],
+            [50, 550, 3000]
+        );
         assert_eq!(limit.next_pause(now + MAX_PAUSE), MIN_PAUSE);
     }
 }

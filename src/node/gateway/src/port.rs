@@ -55,7 +55,10 @@ impl PortSettings {
 
     fn server(&self) -> Builder<TokioExecutor> {
         let mut server = Builder::new(TokioExecutor::new());
-        server.http1().timer(TokioTimer::new()).header_read_timeout(self.idle_timeout);
+        server
+            .http1()
+            .timer(TokioTimer::new())
+            .header_read_timeout(self.idle_timeout);
         server
             .http2()
             .timer(TokioTimer::new())
@@ -89,12 +92,24 @@ pub fn serve(
         let aborted = CancellationToken::new();
         let _guards = (aborted.clone().drop_guard(), stopping.clone().drop_guard());
         let open = TaskTracker::new();
-        let accept =
-            || connections::accept(&listener, settings.tls.as_ref(), settings.version, &settings.slots);
+        let accept = || {
+            connections::accept(
+                &listener,
+                settings.tls.as_ref(),
+                settings.version,
+                &settings.slots,
+            )
+        };
         while let Some(connection) = stopping.run_until_cancelled(accept()).await {
             let service = layers::stack(handler.clone());
             let stopping = stopping.child_token();
-            open.spawn(serve_connection(connection, settings.clone(), service, stopping, aborted.clone()));
+            open.spawn(serve_connection(
+                connection,
+                settings.clone(),
+                service,
+                stopping,
+                aborted.clone(),
+            ));
         }
         // Refuse new connections while the calls in progress end.
         drop(listener);
@@ -113,7 +128,11 @@ async fn serve_connection(
     let connection = Arc::new(stream.info(settings.stream_window_bytes as usize));
     let service = hyper::service::service_fn(move |request: Request<Incoming>| {
         let (http, body) = request.into_parts();
-        let head = CallHead { http, connection: connection.clone(), deadline: None };
+        let head = CallHead {
+            http,
+            connection: connection.clone(),
+            deadline: None,
+        };
         service.clone().call((Box::new(head), Body::new(body)))
     });
     let server = settings.server();

@@ -48,11 +48,23 @@ struct InFlightResponse {
 
 impl InFlightResponses {
     /// Wraps the body of a response. It is polled as part of `call`, and its memory counts towards `account`.
-    pub fn send(&self, source: Body, call: CallMemory, account: MemoryAccount, is_grpc: bool) -> Body {
+    pub fn send(
+        &self,
+        source: Body,
+        call: CallMemory,
+        account: MemoryAccount,
+        is_grpc: bool,
+    ) -> Body {
         if source.is_end_stream() {
             return source;
         }
-        let open = InFlightResponse { source, rest: Bytes::new(), call, account, unread_since: None };
+        let open = InFlightResponse {
+            source,
+            rest: Bytes::new(),
+            call,
+            account,
+            unread_since: None,
+        };
         let state = Arc::new(Mutex::new(ResponseState::Open(open)));
         let mut all = self.0.lock();
         if all.len() == all.capacity() {
@@ -67,12 +79,19 @@ impl InFlightResponses {
 
     /// Cancels the responses that have not been read for too long. Returns their number.
     pub fn cancel_unread(&self, now: Instant, is_memory_short: bool) -> u64 {
-        let timeout = if is_memory_short { SHORTAGE_TIMEOUT } else { UNREAD_TIMEOUT };
+        let timeout = if is_memory_short {
+            SHORTAGE_TIMEOUT
+        } else {
+            UNREAD_TIMEOUT
+        };
         let all: Vec<_> = self.0.lock().iter().filter_map(Weak::upgrade).collect();
         let mut count = 0;
         // A response that is locked is being polled.
         for mut state in all.iter().filter_map(|state| state.try_lock()) {
-            if let ResponseState::Open(InFlightResponse { unread_since: Some(since), .. }) = *state
+            if let ResponseState::Open(InFlightResponse {
+                unread_since: Some(since),
+                ..
+            }) = *state
                 && now.saturating_duration_since(since) >= timeout
             {
                 *state = ResponseState::Cancelled(timeout);
@@ -84,10 +103,16 @@ impl InFlightResponses {
 }
 
 impl InFlightResponse {
-    fn poll_piece(&mut self, context: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
+    fn poll_piece(
+        &mut self,
+        context: &mut Context<'_>,
+    ) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
         self.unread_since = None;
         if self.rest.is_empty() {
-            let frame = ready!(self.call.enter(|| Pin::new(&mut self.source).poll_frame(context)));
+            let frame = ready!(
+                self.call
+                    .enter(|| Pin::new(&mut self.source).poll_frame(context))
+            );
             let data = match frame.map(|frame| frame.map(Frame::into_data)) {
                 Some(Ok(Ok(data))) => self.count(data),
                 Some(Ok(Err(trailers))) => return Poll::Ready(Some(Ok(trailers))),
@@ -141,7 +166,11 @@ impl HttpBody for CountedBody {
             ResponseState::Cancelled(timeout) => {
                 let status = cancelled(*timeout);
                 *state = ResponseState::Ended;
-                Poll::Ready(Some(if self.is_grpc { Ok(trailers(status)) } else { Err(status) }))
+                Poll::Ready(Some(if self.is_grpc {
+                    Ok(trailers(status))
+                } else {
+                    Err(status)
+                }))
             }
             ResponseState::Ended => Poll::Ready(None),
         }
@@ -173,7 +202,11 @@ fn cancelled(timeout: Duration) -> Status {
          complete message",
         timeout.as_secs()
     )));
-    Status::with_metadata(Code::ResourceExhausted, status.message(), status.metadata().clone())
+    Status::with_metadata(
+        Code::ResourceExhausted,
+        status.message(),
+        status.metadata().clone(),
+    )
 }
 
 #[cfg(test)]
@@ -188,16 +221,41 @@ mod tests {
         let limit = MemoryLimit::new(1 << 30);
         let responses = InFlightResponses::default();
         let source = Body::new(Full::new(Bytes::from(vec![0; 1 << 20])));
-        let mut body = responses.send(source, CallMemory::default(), limit.connection_account(), true);
-        assert_eq!(responses.cancel_unread(Instant::now() + UNREAD_TIMEOUT, true), 0, "nothing was sent yet");
+        let mut body = responses.send(
+            source,
+            CallMemory::default(),
+            limit.connection_account(),
+            true,
+        );
+        assert_eq!(
+            responses.cancel_unread(Instant::now() + UNREAD_TIMEOUT, true),
+            0,
+            "nothing was sent yet"
+        );
         let piece = body.frame().await;
-        assert_eq!(limit.used_bytes(Purpose::Responses), (1 << 20) + PIECE_BYTES);
+        assert_eq!(
+            limit.used_bytes(Purpose::Responses),
+            (1 << 20) + PIECE_BYTES
+        );
         let later = Instant::now() + SHORTAGE_TIMEOUT;
-        assert_eq!([false, true].map(|is_short| responses.cancel_unread(later, is_short)), [0, 1]);
+        assert_eq!(
+            [false, true].map(|is_short| responses.cancel_unread(later, is_short)),
+            [0, 1]
+        );
         drop(piece);
         assert_eq!(limit.used_bytes(Purpose::Responses), 0);
-        let trailers = body.frame().await.expect("a frame").expect("no error").into_trailers();
+        let trailers = body
+            .frame()
+            .await
+            .expect("a frame")
+            .expect("no error")
+            .into_trailers();
         let status = Status::from_header_map(&trailers.expect("trailers")).expect("a status");
-        assert!(status.message().contains("has not read its response for 10 s"), "{status}");
+        assert!(
+            status
+                .message()
+                .contains("has not read its response for 10 s"),
+            "{status}"
+        );
     }
 }

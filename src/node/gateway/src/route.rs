@@ -43,12 +43,22 @@ impl CallRoute {
     pub const ADMIN: Self = Self::cluster(AccessLevel::Admin);
 
     /// For status and metrics, which are needed most when the cluster is down.
-    pub const STATUS: Self = Self { rules: RulesFreshness::LastKnown, ..Self::READ_CLUSTER };
+    pub const STATUS: Self = Self {
+        rules: RulesFreshness::LastKnown,
+        ..Self::READ_CLUSTER
+    };
     /// For the map and the caller's own permissions, without which no status can be shown.
-    pub const DISCOVERY: Self = Self { rules: RulesFreshness::LastKnown, ..Self::ROUTING };
+    pub const DISCOVERY: Self = Self {
+        rules: RulesFreshness::LastKnown,
+        ..Self::ROUTING
+    };
 
     const fn new(rule: AccessPolicy, class: CallClass) -> Self {
-        Self { rule, class, rules: RulesFreshness::Current }
+        Self {
+            rule,
+            class,
+            rules: RulesFreshness::Current,
+        }
     }
 
     const fn cluster(level: AccessLevel) -> Self {
@@ -84,7 +94,10 @@ impl AccessPolicy {
 }
 
 pub fn no_grants(user: &UserPermissions) -> Error {
-    Error::denied(format!("user {} has no permissions: add a role with `kvorum user add-role`", user.name))
+    Error::denied(format!(
+        "user {} has no permissions: add a role with `kvorum user add-role`",
+        user.name
+    ))
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -109,7 +122,11 @@ impl Rejection {
         match self {
             Self::Unauthenticated(error, _) => {
                 let status = convert::error_to_status(&error);
-                Status::with_metadata(Code::Unauthenticated, status.message(), status.metadata().clone())
+                Status::with_metadata(
+                    Code::Unauthenticated,
+                    status.message(),
+                    status.metadata().clone(),
+                )
             }
             Self::Other(error) => convert::error_to_status(&error),
         }

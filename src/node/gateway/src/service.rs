@@ -39,7 +39,10 @@ pub const KVORUM_DIALECT: GrpcDialect = GrpcDialect {
 
 fn decoded_bytes(path: &str, request: &[u8]) -> Result<usize> {
     static COSTS: LazyLock<Result<DecodeCosts>> = LazyLock::new(|| DecodeCosts::new(DESCRIPTORS));
-    let declared = COSTS.as_ref().map_err(Error::clone)?.decoded_bytes(path, request)?;
+    let declared = COSTS
+        .as_ref()
+        .map_err(Error::clone)?
+        .decoded_bytes(path, request)?;
     Ok(declared.unwrap_or(UNDECLARED_EXPANSION * request.len()))
 }
 
@@ -105,7 +108,13 @@ pub struct GrpcService<S> {
 impl<S: Clone + Send + Sync + 'static> GrpcService<S> {
     /// Begins a service, such as `kvorum.v1.Kv`. Its methods have `route`, and each call gets a clone of `state`.
     pub fn new(name: &'static str, route: CallRoute, state: S) -> Self {
-        Self { name, state, route, max_request_bytes: MAX_MESSAGE_BYTES, methods: Vec::new() }
+        Self {
+            name,
+            state,
+            route,
+            max_request_bytes: MAX_MESSAGE_BYTES,
+            methods: Vec::new(),
+        }
     }
 
     /// Sets the route of the following methods.
@@ -115,7 +124,10 @@ impl<S: Clone + Send + Sync + 'static> GrpcService<S> {
 
     /// Sets the maximum size of a request to the following methods.
     pub fn max_request_bytes(self, max_request_bytes: usize) -> Self {
-        Self { max_request_bytes, ..self }
+        Self {
+            max_request_bytes,
+            ..self
+        }
     }
 
     /// Adds a method with one request and one reply.
@@ -129,7 +141,9 @@ impl<S: Clone + Send + Sync + 'static> GrpcService<S> {
     {
         let start = move |call, request| {
             let replied = handler(call, decode_request(request)?);
-            Ok(replied.map(|reply| encode_result(reply).map(GrpcReplies::One)).boxed())
+            Ok(replied
+                .map(|reply| encode_result(reply).map(GrpcReplies::One))
+                .boxed())
         };
         self.single(name, Box::new(start))
     }
@@ -147,7 +161,9 @@ impl<S: Clone + Send + Sync + 'static> GrpcService<S> {
         let start = move |call, request| {
             let encode = |replies: T| GrpcReplies::Stream(replies.map(encode_result).boxed());
             let opened = handler(call, decode_request(request)?);
-            Ok(opened.map(move |replies| replies.map(encode).map_err(status)).boxed())
+            Ok(opened
+                .map(move |replies| replies.map(encode).map_err(status))
+                .boxed())
         };
         self.single(name, Box::new(start))
     }
@@ -159,8 +175,19 @@ impl<S: Clone + Send + Sync + 'static> GrpcService<S> {
     {
         let state = self.state.clone();
         let handler = MethodHandler::Streaming(Box::new(move |call, requests| {
-            let opened = handler(ServiceCall { state: state.clone(), call: call.clone() }, requests);
-            checked(call, Ok(opened.map(|replies| replies.map(GrpcReplies::Stream)).boxed()))
+            let opened = handler(
+                ServiceCall {
+                    state: state.clone(),
+                    call: call.clone(),
+                },
+                requests,
+            );
+            checked(
+                call,
+                Ok(opened
+                    .map(|replies| replies.map(GrpcReplies::Stream))
+                    .boxed()),
+            )
         }));
         self.with_method(name, handler)
     }
@@ -176,15 +203,33 @@ impl<S: Clone + Send + Sync + 'static> GrpcService<S> {
     ) -> Self {
         let state = self.state.clone();
         let handler = MethodHandler::Single(Box::new(move |call, request| {
-            checked(call.clone(), start(ServiceCall { state: state.clone(), call }, request))
+            checked(
+                call.clone(),
+                start(
+                    ServiceCall {
+                        state: state.clone(),
+                        call,
+                    },
+                    request,
+                ),
+            )
         }));
         self.with_method(name, handler)
     }
 
     fn with_method(mut self, name: &str, handler: MethodHandler) -> Self {
-        let Self { route, max_request_bytes, .. } = self;
+        let Self {
+            route,
+            max_request_bytes,
+            ..
+        } = self;
         let path = format!("/{}/{name}", self.name);
-        self.methods.push(GrpcMethod { path, route, max_request_bytes, handler });
+        self.methods.push(GrpcMethod {
+            path,
+            route,
+            max_request_bytes,
+            handler,
+        });
         self
     }
 }
@@ -226,7 +271,9 @@ pub fn decode_request<Q: Message + Default>(request: Bytes) -> Result<Q, Status>
 
 /// Like [`decode_request`], but uses the memory that an empty message has allocated.
 pub fn decode_request_into<Q: Message>(mut empty: Q, request: Bytes) -> Result<Q, Status> {
-    empty.merge(request).map_err(|error| Status::invalid_argument(format!("{error}. Nothing was done")))?;
+    empty
+        .merge(request)
+        .map_err(|error| Status::invalid_argument(format!("{error}. Nothing was done")))?;
     Ok(empty)
 }
 

@@ -30,7 +30,8 @@ pub async fn run_work<T: Send + 'static>(
     let (sender, done) = tokio::sync::oneshot::channel();
     // The result is not needed if the caller has gone.
     kvorum_platform::spawn_blocking(move || drop((sender.send(work()), held)));
-    done.await.map_err(|_| Error::undetermined("the work for this call was aborted"))
+    done.await
+        .map_err(|_| Error::undetermined("the work for this call was aborted"))
 }
 
 #[cfg(test)]
@@ -42,13 +43,18 @@ mod tests {
 
     fn call_on_new_node() -> CallMemory {
         let call = CallMemory::unopened();
-        call.open(MemoryLimit::new(1 << 30).connection_account().reservation(Purpose::Requests));
+        call.open(
+            MemoryLimit::new(1 << 30)
+                .connection_account()
+                .reservation(Purpose::Requests),
+        );
         call
     }
 
     async fn take_all_permits(caller: &CallMemory) -> Vec<FairPermit> {
         let threads = caller.account().expect("opened").threads(thread_count);
-        futures::future::join_all((0..thread_count().div_ceil(2)).map(|_| threads.acquire(caller))).await
+        futures::future::join_all((0..thread_count().div_ceil(2)).map(|_| threads.acquire(caller)))
+            .await
     }
 
     #[tokio::test]
@@ -70,6 +76,10 @@ mod tests {
             assert_eq!(thread.expect("done") == this, is_inline);
         }
         let _permits = take_all_permits(&caller).await;
-        assert!(run_work::<()>(&caller, usize::MAX, || unreachable!()).now_or_never().is_none());
+        assert!(
+            run_work::<()>(&caller, usize::MAX, || unreachable!())
+                .now_or_never()
+                .is_none()
+        );
     }
 }

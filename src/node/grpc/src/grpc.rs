@@ -13,7 +13,8 @@ use crate::services::peer::PeerService;
 use crate::services::{access, changelog, cluster, kv, standard};
 use kvorum_control_plane::lifecycle::NodeLifecycle;
 use kvorum_gateway::{
-    CallHead, CallRoute, GatewayNode, GrpcApi, GrpcMethod, KVORUM_DIALECT, PortHandler, PortSettings, admit,
+    CallHead, CallRoute, GatewayNode, GrpcApi, GrpcMethod, KVORUM_DIALECT, PortHandler,
+    PortSettings, admit,
 };
 use kvorum_platform::net::TcpListener;
 use kvorum_protocol::internal::v1::node_server::NodeServer;
@@ -36,7 +37,11 @@ pub fn serve(
     methods.extend(changelog::methods());
     methods.extend(cluster::methods(core.clone()));
     methods.extend(access::methods());
-    methods.extend(standard::health(gateway.clone(), CallRoute::ANY_GRANT, &methods));
+    methods.extend(standard::health(
+        gateway.clone(),
+        CallRoute::ANY_GRANT,
+        &methods,
+    ));
     methods.extend(standard::reflection()?);
     let peers = NodeServer::new(PeerService(core.clone()))
         .max_decoding_message_size(MAX_PEER_MESSAGE_BYTES)
@@ -46,8 +51,17 @@ pub fn serve(
         public: GrpcApi::new(gateway.clone(), &KVORUM_DIALECT, methods),
         peers,
     };
-    let settings = PortSettings { max_streams: MAX_STREAMS, keep_alive: KEEP_ALIVE, ..settings.clone() };
-    Ok(kvorum_gateway::serve(listener, settings, Arc::new(port), core.stopping.clone()))
+    let settings = PortSettings {
+        max_streams: MAX_STREAMS,
+        keep_alive: KEEP_ALIVE,
+        ..settings.clone()
+    };
+    Ok(kvorum_gateway::serve(
+        listener,
+        settings,
+        Arc::new(port),
+        core.stopping.clone(),
+    ))
 }
 
 struct KvorumPort {
@@ -62,7 +76,11 @@ impl PortHandler for KvorumPort {
         (!is_internal(head)).then_some(&self.public.node)
     }
 
-    fn handle(self: Arc<Self>, head: Box<CallHead>, body: Body) -> BoxFuture<'static, Response<Body>> {
+    fn handle(
+        self: Arc<Self>,
+        head: Box<CallHead>,
+        body: Body,
+    ) -> BoxFuture<'static, Response<Body>> {
         if let Some(route) = relay::route_if_needed(&self.core, &self.public, &head) {
             return Box::pin(async move {
                 relay::relay(&self.core, &self.public, route, head, body)

@@ -36,7 +36,12 @@ impl GatewayHost {
         let responses = Arc::<InFlightResponses>::default();
         task::spawn(watch_memory(Arc::downgrade(&core), responses.clone()));
         let call_limits = CallLimits::new(core.config.max_requests);
-        Arc::new(Self { access: AccessService::new(core.clone()), core, call_limits, responses })
+        Arc::new(Self {
+            access: AccessService::new(core.clone()),
+            core,
+            call_limits,
+            responses,
+        })
     }
 }
 
@@ -54,7 +59,9 @@ impl GatewayNode for GatewayHost {
     }
 
     fn check_no_foreign_cluster(&self) -> Result<()> {
-        self.core.member().map_or(Ok(()), |member| member.check_no_foreign_cluster())
+        self.core
+            .member()
+            .map_or(Ok(()), |member| member.check_no_foreign_cluster())
     }
 
     fn status(&self) -> v1::GetStatusReply {
@@ -62,7 +69,9 @@ impl GatewayNode for GatewayHost {
     }
 
     fn is_ready(&self) -> bool {
-        self.core.member().is_ok_and(|member| status::is_serving(&member))
+        self.core
+            .member()
+            .is_ok_and(|member| status::is_serving(&member))
     }
 
     fn stopping(&self) -> &CancellationToken {
@@ -85,7 +94,11 @@ impl GatewayNode for GatewayHost {
         &self.core.security.audit
     }
 
-    fn authenticate<'a>(&'a self, token: &'a str, age: RulesFreshness) -> BoxFuture<'a, Result<Principal>> {
+    fn authenticate<'a>(
+        &'a self,
+        token: &'a str,
+        age: RulesFreshness,
+    ) -> BoxFuture<'a, Result<Principal>> {
         Box::pin(async move { self.core.gate()?.rules.authenticate(token, age).await })
     }
 
@@ -97,7 +110,9 @@ impl GatewayNode for GatewayHost {
         Box::pin(async move {
             match principal {
                 Principal::User { .. } => self.core.gate()?.rules.rights(principal, age).await,
-                Principal::Anonymous | Principal::Node | Principal::Root => Ok(UserPermissions::root()),
+                Principal::Anonymous | Principal::Node | Principal::Root => {
+                    Ok(UserPermissions::root())
+                }
             }
         })
     }
@@ -140,13 +155,17 @@ impl GatewayNode for GatewayHost {
 }
 
 /// Cancels unread responses, and publishes the metrics of the memory, until the node stops.
-#[allow(clippy::cast_precision_loss, reason = "a gauge is a float; sizes stay far below 2^53")]
+#[allow(
+    clippy::cast_precision_loss,
+    reason = "a gauge is a float; sizes stay far below 2^53"
+)]
 async fn watch_memory(core: Weak<NodeLifecycle>, responses: Arc<InFlightResponses>) {
     let mut timer = AlignedTimer::new(CHECK_INTERVAL);
     while let Some(core) = core.upgrade().filter(|core| !core.stopping.is_cancelled()) {
         let memory = &core.memory;
         let plan = MemoryBudget::new(core.config.memory_mib);
-        let cancelled = responses.cancel_unread(Instant::now(), memory.node_account().is_memory_short());
+        let cancelled =
+            responses.cancel_unread(Instant::now(), memory.node_account().is_memory_short());
         metrics::counter!("kvorum_unread_responses_total").increment(cancelled);
         metrics::gauge!("kvorum_memory_limit_bytes").set(plan.limit_bytes as f64);
         for (part, size_bytes) in plan.parts() {
@@ -154,7 +173,8 @@ async fn watch_memory(core: Weak<NodeLifecycle>, responses: Arc<InFlightResponse
         }
         for purpose in Purpose::ALL {
             let used_bytes = memory.used_bytes(purpose);
-            metrics::gauge!("kvorum_memory_used_bytes", "purpose" => purpose.name()).set(used_bytes as f64);
+            metrics::gauge!("kvorum_memory_used_bytes", "purpose" => purpose.name())
+                .set(used_bytes as f64);
         }
         drop(core);
         timer.tick().await;

@@ -37,10 +37,17 @@ pub fn is_internal(head: &CallHead) -> bool {
 /// because they would arrive with those of this node.
 pub fn route_if_needed(core: &NodeLifecycle, api: &GrpcApi, head: &CallHead) -> Option<CallRoute> {
     let named = head.header(NODE_HEADER)?;
-    if core.membership().is_some_and(|own| parse(named) == Some((own.cluster_id, own.node_id))) {
+    if core
+        .membership()
+        .is_some_and(|own| parse(named) == Some((own.cluster_id, own.node_id)))
+    {
         return None;
     }
-    let route = if is_internal(head) { CallRoute::NODES } else { api.method(head.path()).ok()?.route };
+    let route = if is_internal(head) {
+        CallRoute::NODES
+    } else {
+        api.method(head.path()).ok()?.route
+    };
     (route.rule != AccessPolicy::Login).then_some(route)
 }
 
@@ -56,8 +63,12 @@ pub async fn relay(
     head: Box<CallHead>,
     body: Body,
 ) -> Result<Response<Body>, Status> {
-    let call = admit(&api.node, head, route).await.map_err(Rejection::into_status)?;
-    forward(core, call, body).await.map_err(|error| convert::error_to_status(&error))
+    let call = admit(&api.node, head, route)
+        .await
+        .map_err(Rejection::into_status)?;
+    forward(core, call, body)
+        .await
+        .map_err(|error| convert::error_to_status(&error))
 }
 
 /// Returns the address of the named node.
@@ -68,17 +79,22 @@ fn destination(core: &NodeLifecycle, head: &CallHead) -> Result<String> {
         ))
     })?;
     let member = core.member()?;
-    validate::RequestOptions { cluster: Some(cluster), ..Default::default() }
-        .check_cluster(member.cluster)?;
+    validate::RequestOptions {
+        cluster: Some(cluster),
+        ..Default::default()
+    }
+    .check_cluster(member.cluster)?;
     let own = member.record.id;
     if head.header(RELAYED_HEADER).is_some() {
-        return Err(Error::unavailable(format!("node {own} runs at the address of node {node}")));
+        return Err(Error::unavailable(format!(
+            "node {own} runs at the address of node {node}"
+        )));
     }
     match member.multiraft().peers().get(node) {
         Some(peer) if member.multiraft().is_connected_directly(node) => Ok(peer.grpc_addr),
-        _ => {
-            Err(Error::unavailable(format!("node {own} has answered, but has no connection to node {node}")))
-        }
+        _ => Err(Error::unavailable(format!(
+            "node {own} has answered, but has no connection to node {node}"
+        ))),
     }
 }
 
@@ -92,12 +108,14 @@ async fn forward(core: &NodeLifecycle, call: AdmittedCall, body: Body) -> Result
         .initial_connection_window_size(64 * WINDOW_BYTES);
     let memory = kvorum_memory::reserve(Purpose::Connections, MEMORY_BYTES)?;
     let caller = HeaderValue::from_str(call.caller.principal.name().unwrap_or_default());
-    let caller =
-        caller.map_err(|_| Error::denied("the name of this user can't be passed to another node"))?;
+    let caller = caller
+        .map_err(|_| Error::denied("the name of this user can't be passed to another node"))?;
     let mut request = Request::from_parts(call.head.http.clone(), body);
     request.headers_mut().insert(CALLER_HEADER, caller);
     let from = HeaderValue::try_from(call.head.connection.peer.addr().to_string());
-    request.headers_mut().insert(RELAYED_HEADER, from.expect("an address is ASCII"));
+    request
+        .headers_mut()
+        .insert(RELAYED_HEADER, from.expect("an address is ASCII"));
 
     let failed = |cause: Error| format!("the call can't be relayed: {cause}");
     let channel = core
@@ -107,9 +125,11 @@ async fn forward(core: &NodeLifecycle, call: AdmittedCall, body: Body) -> Result
         .await
         .map_err(|error| Error::unavailable(failed(error)))?;
     let response = channel.clone().oneshot(request).await;
-    let mut response =
-        response.map_err(|error| Error::undetermined(failed(kvorum_tls::connection_error(&error))))?;
-    response.headers_mut().insert(RELAYED_HEADER, HeaderValue::from_static("1"));
+    let mut response = response
+        .map_err(|error| Error::undetermined(failed(kvorum_tls::connection_error(&error))))?;
+    response
+        .headers_mut()
+        .insert(RELAYED_HEADER, HeaderValue::from_static("1"));
     // An error without a body must remain a single frame.
     if response.headers().contains_key(Status::GRPC_STATUS) {
         return Ok(response.map(|_| Body::empty()));

@@ -79,7 +79,8 @@ pub async fn unless_replaced<T>(
     node: NodeId,
     call: impl Future<Output = Result<T>>,
 ) -> Result<T> {
-    let Some(group) = replica.filter(|group| group.leadership().other_leader() == Some(node)) else {
+    let Some(group) = replica.filter(|group| group.leadership().other_leader() == Some(node))
+    else {
         return call.await;
     };
     tokio::select! {
@@ -103,13 +104,27 @@ mod tests {
     async fn try_nodes(limit: CallTimeout, follow_hints: bool) -> (Vec<u64>, Result<u64>) {
         let mut tried = Vec::new();
         let nodes = (1..=3).map(NodeId).collect();
-        let result = Candidates { nodes, limit, follow_hints }.try_each("no candidates", |node, _| {
+        let result = Candidates {
+            nodes,
+            limit,
+            follow_hints,
+        }
+        .try_each("no candidates", |node, _| {
             tried.push(node.0);
             async move {
                 tokio::time::sleep(Duration::from_millis(10)).await;
-                let leader = LeaderHint { node: NodeId(3), grpc_addr: String::new() };
+                let leader = LeaderHint {
+                    node: NodeId(3),
+                    grpc_addr: String::new(),
+                };
                 match node.0 {
-                    1 => Err(Error::moved("1", Moved { shard: None, leader: Some(leader) })),
+                    1 => Err(Error::moved(
+                        "1",
+                        Moved {
+                            shard: None,
+                            leader: Some(leader),
+                        },
+                    )),
                     3 => Ok(3),
                     other => Err(Error::unavailable(other.to_string())),
                 }
@@ -128,13 +143,22 @@ mod tests {
     #[tokio::test]
     async fn the_last_error_is_returned_after_the_total_time_limit() {
         let (tried, result) = try_nodes(CallTimeout::Total(Duration::from_millis(5)), false).await;
-        assert_eq!((tried, result.expect_err("too late").message), (vec![1], "1".to_owned()));
+        assert_eq!(
+            (tried, result.expect_err("too late").message),
+            (vec![1], "1".to_owned())
+        );
     }
 
     #[tokio::test]
     async fn without_candidates_the_given_message_is_returned() {
-        let none = Candidates { nodes: Vec::new(), limit: EACH, follow_hints: true };
-        let result = none.try_each("no candidates", |_, _| async { Ok(()) }).await;
+        let none = Candidates {
+            nodes: Vec::new(),
+            limit: EACH,
+            follow_hints: true,
+        };
+        let result = none
+            .try_each("no candidates", |_, _| async { Ok(()) })
+            .await;
         assert_eq!(result.expect_err("no candidates").message, "no candidates");
     }
 }

@@ -48,15 +48,24 @@ pub fn placements(member: &Member) -> BoxFuture<'_, Result<Vec<(ShardDescriptor,
         for group in member.multiraft().groups() {
             let state = group.state();
             let descriptor = &state.descriptor;
-            let newer = shards.get(&descriptor.id).is_some_and(|(known, _)| known.epoch > descriptor.epoch);
+            let newer = shards
+                .get(&descriptor.id)
+                .is_some_and(|(known, _)| known.epoch > descriptor.epoch);
             // A frozen shard has an empty range. Keep its entry from the catalogue, in case it is not merged.
             if !newer && state.frozen.is_none() {
-                shards.insert(descriptor.id, (descriptor.clone(), leader_of(&group).unwrap_or_default()));
+                shards.insert(
+                    descriptor.id,
+                    (descriptor.clone(), leader_of(&group).unwrap_or_default()),
+                );
             }
         }
         let mut shards = without_merged(shards.into_values().collect(), |(shard, _)| shard);
         // The entry of a shard that was just split may still contain the keys of the new shard.
-        let starts: Vec<Bytes> = shards.iter().skip(1).map(|(next, _)| next.range.start.clone()).collect();
+        let starts: Vec<Bytes> = shards
+            .iter()
+            .skip(1)
+            .map(|(next, _)| next.range.start.clone())
+            .collect();
         for ((shard, _), next) in shards.iter_mut().zip(starts) {
             let end = shard.range.end.take();
             shard.range.end = Some(end.map_or(next.clone(), |end| end.min(next)));
@@ -68,7 +77,10 @@ pub fn placements(member: &Member) -> BoxFuture<'_, Result<Vec<(ShardDescriptor,
 /// Returns the leader that a replica knows, which may be the replica itself.
 pub fn leader_of(group: &Group) -> Option<NodeId> {
     let leadership = group.leadership();
-    leadership.token().map(|_| group.node()).or(leadership.other_leader())
+    leadership
+        .token()
+        .map(|_| group.node())
+        .or(leadership.other_leader())
 }
 
 /// Returns this node's replica of the system shard, unless another node should provide the catalogue instead.
@@ -84,11 +96,17 @@ fn readable_system(member: &Member) -> Option<Arc<Group>> {
 /// Sorts shards by key, and removes those that were absorbed by another one. An absorbed shard lies within the
 /// range of another shard with a higher epoch. If the other shard has a lower epoch, its entry is from before a
 /// split, and both are kept.
-pub fn without_merged<T>(mut shards: Vec<T>, descriptor: impl Fn(&T) -> &ShardDescriptor) -> Vec<T> {
+pub fn without_merged<T>(
+    mut shards: Vec<T>,
+    descriptor: impl Fn(&T) -> &ShardDescriptor,
+) -> Vec<T> {
     shards.sort_by(|a, b| {
         let a = descriptor(a);
         let b = descriptor(b);
-        a.range.start.cmp(&b.range.start).then(b.epoch.cmp(&a.epoch))
+        a.range
+            .start
+            .cmp(&b.range.start)
+            .then(b.epoch.cmp(&a.epoch))
     });
     let mut kept: Vec<T> = Vec::with_capacity(shards.len());
     // The positions of the kept shards whose ranges extend beyond the start of the current one. There are
@@ -97,7 +115,10 @@ pub fn without_merged<T>(mut shards: Vec<T>, descriptor: impl Fn(&T) -> &ShardDe
     for shard in shards {
         let own = descriptor(&shard);
         open.retain(|at| descriptor(&kept[*at]).range.contains(&own.range.start));
-        if open.iter().all(|at| descriptor(&kept[*at]).epoch <= own.epoch) {
+        if open
+            .iter()
+            .all(|at| descriptor(&kept[*at]).epoch <= own.epoch)
+        {
             open.push(kept.len());
             kept.push(shard);
         }
@@ -130,27 +151,43 @@ pub async fn read(member: &Member) -> Result<v1::GetMapReply> {
 
 /// Reads the shard catalogue from this node's replica of the system shard. The result may be out of date.
 pub fn catalogue(system: &Group) -> Result<Vec<ShardDescriptor>> {
-    Ok(without_merged(catalogue_with_merged(system)?, |shard| shard))
+    Ok(without_merged(catalogue_with_merged(system)?, |shard| {
+        shard
+    }))
 }
 
 /// Like [`catalogue`], but also returns absorbed shards whose entries have not been deleted yet.
 pub fn catalogue_with_merged(system: &Group) -> Result<Vec<ShardDescriptor>> {
-    read_all(system, keyspace::shard_records(), "an entry of the shard catalogue")
+    read_all(
+        system,
+        keyspace::shard_records(),
+        "an entry of the shard catalogue",
+    )
 }
 
 /// Reads the node registry from this node's replica of the system shard. The result may be out of date.
 pub fn registry(system: &Group) -> Result<Vec<NodeRecord>> {
-    read_all(system, keyspace::node_records(), "a record of the node registry")
+    read_all(
+        system,
+        keyspace::node_records(),
+        "a record of the node registry",
+    )
 }
 
 fn read_all<T: codec::Stored>(system: &Group, range: KeyRange, what: &str) -> Result<Vec<T>> {
     // The result may be out of date anyway, so the locks of unfinished transactions don't matter.
     let rows = applied_rows(system, &range, usize::MAX)?;
-    rows.iter().map(|(_, value)| codec::decode(value, what)).collect()
+    rows.iter()
+        .map(|(_, value)| codec::decode(value, what))
+        .collect()
 }
 
 /// Returns the first rows of a range as the replica has applied them. Ignores locks, and doesn't wake the shard.
-pub(crate) fn applied_rows(group: &Group, range: &KeyRange, max_rows: usize) -> Result<Vec<(Bytes, Bytes)>> {
+pub(crate) fn applied_rows(
+    group: &Group,
+    range: &KeyRange,
+    max_rows: usize,
+) -> Result<Vec<(Bytes, Bytes)>> {
     let replica = group.replica();
     let view = replica.view()?;
     let rows = mvcc::scan(&*view, range, Direction::Forward, Timestamp::MAX);
@@ -158,28 +195,38 @@ pub(crate) fn applied_rows(group: &Group, range: &KeyRange, max_rows: usize) -> 
         let version = row.map(|row| row.load(&*view, &key)).transpose()?;
         Ok(version.and_then(|version| Some((key, version.value?))))
     };
-    rows.filter_map(|row| row.and_then(existing).transpose()).take(max_rows).collect()
+    rows.filter_map(|row| row.and_then(existing).transpose())
+        .take(max_rows)
+        .collect()
 }
 
 /// Answers [`calls::GET_MAP`]. Doesn't forward it: two nodes without a replica of the system shard would forward it to
 /// each other again and again.
 pub async fn answer(member: Arc<Member>, (): ()) -> Result<Protobuf<v1::GetMapReply>> {
     if readable_system(&member).is_none() {
-        return Err(Error::unavailable("this node has no replica of the system shard"));
+        return Err(Error::unavailable(
+            "this node has no replica of the system shard",
+        ));
     }
     read(&member).await.map(Protobuf)
 }
 
 async fn from_another_node(member: &Member) -> Vec<v1::Placement> {
     let nodes = member.multiraft().peers().ids();
-    let map = Candidates { nodes, limit: CallTimeout::Each(CALL_TIMEOUT), follow_hints: false }
-        .try_each("this node knows no other node", async |peer, timeout| {
-            let map = calls::GET_MAP.send(member.multiraft(), peer, &(), timeout).await;
-            map.inspect_err(
-                |error| tracing::debug!(%peer, %error, "can't get the cluster map from this node"),
-            )
-        })
-        .await;
+    let map = Candidates {
+        nodes,
+        limit: CallTimeout::Each(CALL_TIMEOUT),
+        follow_hints: false,
+    }
+    .try_each("this node knows no other node", async |peer, timeout| {
+        let map = calls::GET_MAP
+            .send(member.multiraft(), peer, &(), timeout)
+            .await;
+        map.inspect_err(
+            |error| tracing::debug!(%peer, %error, "can't get the cluster map from this node"),
+        )
+    })
+    .await;
     map.map(|map| map.0.shards).unwrap_or_default()
 }
 
@@ -191,11 +238,19 @@ mod tests {
 
     fn shard(id: u64, start: &'static str, end: &'static str, epoch: u64) -> ShardDescriptor {
         let range = KeyRange::new(start, (!end.is_empty()).then(|| end.into()));
-        ShardDescriptor { id: ShardId(id), range, epoch: Epoch(epoch), replicas: Vec::new() }
+        ShardDescriptor {
+            id: ShardId(id),
+            range,
+            epoch: Epoch(epoch),
+            replicas: Vec::new(),
+        }
     }
 
     fn kept(shards: &[ShardDescriptor]) -> Vec<u64> {
-        without_merged(shards.to_vec(), |shard| shard).iter().map(|shard| shard.id.0).collect()
+        without_merged(shards.to_vec(), |shard| shard)
+            .iter()
+            .map(|shard| shard.id.0)
+            .collect()
     }
 
     #[test]
@@ -203,9 +258,23 @@ mod tests {
         assert_eq!(kept(&[shard(2, "m", "", 1), shard(1, "", "m", 1)]), [1, 2]);
         // Shard 1 has absorbed shard 2, and was then split again at the same key.
         assert_eq!(kept(&[shard(1, "", "", 4), shard(2, "m", "", 3)]), [1]);
-        assert_eq!(kept(&[shard(1, "", "m", 5), shard(2, "m", "", 3), shard(3, "m", "", 5)]), [1, 3]);
+        assert_eq!(
+            kept(&[
+                shard(1, "", "m", 5),
+                shard(2, "m", "", 3),
+                shard(3, "m", "", 5)
+            ]),
+            [1, 3]
+        );
         // The entry of shard 1 is from before it was split.
         assert_eq!(kept(&[shard(1, "", "", 4), shard(2, "m", "", 5)]), [1, 2]);
-        assert_eq!(kept(&[shard(1, "", "", 4), shard(2, "c", "p", 9), shard(3, "m", "p", 8)]), [1, 2]);
+        assert_eq!(
+            kept(&[
+                shard(1, "", "", 4),
+                shard(2, "c", "p", 9),
+                shard(3, "m", "p", 8)
+            ]),
+            [1, 2]
+        );
     }
 }

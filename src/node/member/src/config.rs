@@ -24,7 +24,11 @@ pub struct ChangelogRetention {
 
 impl Default for ChangelogRetention {
     fn default() -> Self {
-        Self { time: Duration::from_secs(3600), size_bytes: 1024 * 1024 * 1024, protected_bytes: None }
+        Self {
+            time: Duration::from_secs(3600),
+            size_bytes: 1024 * 1024 * 1024,
+            protected_bytes: None,
+        }
     }
 }
 

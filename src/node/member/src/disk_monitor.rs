@@ -34,7 +34,10 @@ const RESERVE_RETRY: Duration = Duration::from_secs(30);
 /// # Errors
 ///
 /// The errors of [`FullDisk::admit`].
-pub async fn admit<'k>(member: &Member, needs: impl FnOnce() -> Vec<(&'k Bytes, SpaceNeed)>) -> Result<()> {
+pub async fn admit<'k>(
+    member: &Member,
+    needs: impl FnOnce() -> Vec<(&'k Bytes, SpaceNeed)>,
+) -> Result<()> {
     let full = member.disk.full_disks();
     if full.is_empty() {
         return Ok(());
@@ -46,9 +49,13 @@ pub async fn admit<'k>(member: &Member, needs: impl FnOnce() -> Vec<(&'k Bytes, 
     needs.sort_by_key(|(_, need)| *need == SpaceNeed::Temporary);
     for (key, need) in needs {
         let before = &shards[..shards.partition_point(|(shard, _)| shard.range.start <= *key)];
-        let Some((shard, _)) = before.last() else { continue };
+        let Some((shard, _)) = before.last() else {
+            continue;
+        };
         if !disk_space::is_majority(&with_space, shard) {
-            let mut disks = full.iter().filter(|(node, _)| shard.replicas.contains(node));
+            let mut disks = full
+                .iter()
+                .filter(|(node, _)| shard.replicas.contains(node));
             disks.try_for_each(|(node, disk)| disk.admit(*node, need))?;
         }
     }
@@ -75,8 +82,12 @@ impl DiskMonitor {
     pub async fn start(member: &Arc<Member>, config: &NodeConfig) -> Self {
         let data_dir = config.data_dir.clone();
         let min_free_bytes = config.min_free_disk_bytes;
-        let mut monitor =
-            Self { data_dir, min_free_bytes, failed_reserve: None, reported: (None, Instant::now()) };
+        let mut monitor = Self {
+            data_dir,
+            min_free_bytes,
+            failed_reserve: None,
+            reported: (None, Instant::now()),
+        };
         monitor.check(member).await;
         monitor
     }
@@ -85,11 +96,14 @@ impl DiskMonitor {
         let mut timer = AlignedTimer::new(NEAR_INTERVAL);
         loop {
             timer.tick().await;
-            let Some(member) = member.upgrade() else { return };
+            let Some(member) = member.upgrade() else {
+                return;
+            };
             self.check(&member).await;
             let usage = member.disk.own().usage;
-            let is_near = usage
-                .is_some_and(|usage| usage.spare_bytes().saturating_sub(NEAR_BYTES) < usage.limit_bytes());
+            let is_near = usage.is_some_and(|usage| {
+                usage.spare_bytes().saturating_sub(NEAR_BYTES) < usage.limit_bytes()
+            });
             timer.set_period(if is_near { NEAR_INTERVAL } else { INTERVAL });
         }
     }
@@ -108,12 +122,17 @@ impl DiskMonitor {
             });
             let log_bytes = multiraft.log_bytes();
             let margin_bytes = usage.map_or(0, |usage| usage.margin_bytes(log_bytes));
-            multiraft.set_disk_budget(usage.map(|usage| usage.replication_bytes(log_bytes)), margin_bytes);
+            multiraft.set_disk_budget(
+                usage.map(|usage| usage.replication_bytes(log_bytes)),
+                margin_bytes,
+            );
             multiraft.store_activity().inspect(publish_metrics);
             (usage, multiraft.store_bytes() + log_bytes)
         };
         // An error means that the node is stopping.
-        let Ok((usage, data_bytes)) = task::spawn_blocking(measure).await else { return };
+        let Ok((usage, data_bytes)) = task::spawn_blocking(measure).await else {
+            return;
+        };
         let before = member.disk.own().level;
         member.disk.own.send_modify(|own| own.update(usage));
         member.multiraft().set_disk_pressure(match usage {
@@ -122,7 +141,9 @@ impl DiskMonitor {
             _ => DiskPressure::Full,
         });
         self.report(member);
-        let (Some(usage), level) = (usage, member.disk.own().level) else { return };
+        let (Some(usage), level) = (usage, member.disk.own().level) else {
+            return;
+        };
         if level != before {
             match disk_space::problem(usage, level) {
                 Some(problem) => tracing::warn!("{}: {}", problem.message, problem.fix),
@@ -136,7 +157,8 @@ impl DiskMonitor {
                 .failed_reserve
                 .is_none_or(|(bytes, retry_at)| bytes != wanted_bytes || retry_at <= Instant::now())
             && let Ok(Err(error)) =
-                task::spawn_blocking(move || disk_space::resize_reserve(&data_dir, wanted_bytes)).await
+                task::spawn_blocking(move || disk_space::resize_reserve(&data_dir, wanted_bytes))
+                    .await
         {
             self.failed_reserve = Some((wanted_bytes, Instant::now() + RESERVE_RETRY));
             tracing::warn!(%error, "can't resize the reserve; the node may not start if another program fills the disk");
@@ -148,7 +170,8 @@ impl DiskMonitor {
         let own = member.record.id;
         let disk = member.disk.own().if_full();
         member.disk.record(own, disk);
-        let [now, before] = [disk, self.reported.0].map(|disk| disk.map(|disk| disk.pauses_deletions));
+        let [now, before] =
+            [disk, self.reported.0].map(|disk| disk.map(|disk| disk.pauses_deletions));
         if now == before && (disk.is_none() || self.reported.1.elapsed() < INTERVAL / 2) {
             return;
         }
@@ -164,11 +187,18 @@ impl DiskMonitor {
     }
 }
 
-#[allow(clippy::cast_precision_loss, reason = "a gauge is a float; sizes stay far below 2^53")]
+#[allow(
+    clippy::cast_precision_loss,
+    reason = "a gauge is a float; sizes stay far below 2^53"
+)]
 fn publish_metrics(activity: &EngineActivity) {
-    metrics::gauge!("kvorum_compactions_running")
-        .set(activity.running_compactions.map_or(f64::NAN, |count| count as f64));
-    metrics::gauge!("kvorum_compaction_pending_bytes").set(activity.pending_compaction_bytes as f64);
+    metrics::gauge!("kvorum_compactions_running").set(
+        activity
+            .running_compactions
+            .map_or(f64::NAN, |count| count as f64),
+    );
+    metrics::gauge!("kvorum_compaction_pending_bytes")
+        .set(activity.pending_compaction_bytes as f64);
     metrics::gauge!("kvorum_level_zero_files").set(activity.level_zero_files as f64);
     metrics::gauge!("kvorum_block_cache_bytes").set(activity.block_cache_bytes as f64);
     metrics::counter!("kvorum_write_stall_milliseconds_total").absolute(activity.write_stall_ms);

@@ -37,7 +37,9 @@ pub fn measure(data_dir: &Path, min_free_bytes: Option<u64>) -> Option<DiskUsage
     Some(DiskUsage {
         total_bytes: stats.total_bytes,
         free_bytes: stats.free_bytes,
-        reserve_bytes: file_system().length(&data_dir.join(RESERVE_FILE)).unwrap_or(0),
+        reserve_bytes: file_system()
+            .length(&data_dir.join(RESERVE_FILE))
+            .unwrap_or(0),
         unapplied_bytes: 0,
         missing_bytes: 0,
         min_free_bytes,
@@ -53,7 +55,11 @@ pub fn resize_reserve(data_dir: &Path, size_bytes: u64) -> std::io::Result<()> {
         if file.allocate(size_bytes)? {
             return Ok(());
         }
-        return occupy(&file, current_bytes, (size_bytes - current_bytes).min(RESERVE_STEP_BYTES));
+        return occupy(
+            &file,
+            current_bytes,
+            (size_bytes - current_bytes).min(RESERVE_STEP_BYTES),
+        );
     }
     file.set_len(size_bytes)?;
     // Some file systems reuse the space only after a sync.
@@ -78,12 +84,19 @@ pub fn check_writable(data_dir: &Path) -> Result<()> {
     let path = data_dir.join(PROBE_FILE);
     let probe = || {
         let size_bytes = kvorum_platform::tunable("disk_probe_bytes", PROBE_BYTES);
-        let written = occupy(&file_system().open(&path, OpenMode::Truncate)?, 0, size_bytes);
+        let written = occupy(
+            &file_system().open(&path, OpenMode::Truncate)?,
+            0,
+            size_bytes,
+        );
         written.and(file_system().remove_file(&path))
     };
     // The free space doesn't show a quota, so the reserve may still exist.
-    let probed =
-        probe().or_else(|error| resize_reserve(data_dir, 0).map_err(|_| error).and_then(|()| probe()));
+    let probed = probe().or_else(|error| {
+        resize_reserve(data_dir, 0)
+            .map_err(|_| error)
+            .and_then(|()| probe())
+    });
     probed.map_err(|error| {
         Error::unavailable(format!(
             "can't write {} MiB to the data directory {}: {error}. The node has not started, and its data is \
@@ -96,11 +109,19 @@ pub fn check_writable(data_dir: &Path) -> Result<()> {
 
 /// Releases the reserve if the node can't start without it. Call this before the first write to the directory.
 pub fn free_space_for_start(data_dir: &Path) {
-    if let Some(usage) = measure(data_dir, None).filter(|usage| usage.free_bytes < usage.reserve_bytes) {
-        let kept_bytes = if usage.spare_bytes() >= 4 * START_RESERVE_BYTES { START_RESERVE_BYTES } else { 0 };
+    if let Some(usage) =
+        measure(data_dir, None).filter(|usage| usage.free_bytes < usage.reserve_bytes)
+    {
+        let kept_bytes = if usage.spare_bytes() >= 4 * START_RESERVE_BYTES {
+            START_RESERVE_BYTES
+        } else {
+            0
+        };
         match resize_reserve(data_dir, kept_bytes) {
             Ok(()) => tracing::warn!("the disk is full; starting with the space of the reserve"),
-            Err(error) => tracing::warn!(%error, "the disk is full, and the reserve can't be released"),
+            Err(error) => {
+                tracing::warn!(%error, "the disk is full, and the reserve can't be released")
+            }
         }
     }
 }
@@ -109,8 +130,16 @@ pub fn free_space_for_start(data_dir: &Path) {
 pub fn problem(usage: DiskUsage, level: DiskLevel) -> Option<Problem> {
     let (kind, consequence, limit_bytes) = match level {
         DiskLevel::Normal => return None,
-        DiskLevel::Low => (ProblemKind::DiskLow, "will be refused below", usage.limit_bytes()),
-        DiskLevel::Full => (ProblemKind::DiskFull, "are refused until it has", usage.resume_bytes()),
+        DiskLevel::Low => (
+            ProblemKind::DiskLow,
+            "will be refused below",
+            usage.limit_bytes(),
+        ),
+        DiskLevel::Full => (
+            ProblemKind::DiskFull,
+            "are refused until it has",
+            usage.resume_bytes(),
+        ),
     };
     let [spare, total, limit] =
         [usage.spare_bytes(), usage.total_bytes, limit_bytes].map(|bytes| bytes >> 20);
@@ -147,7 +176,9 @@ impl FullDisk {
     fn describe(self, node: NodeId) -> String {
         let spare = self.spare_bytes >> 20;
         let resume = self.resume_bytes >> 20;
-        format!("the disk of node {node} is full: it has {spare} MiB left, and writes need {resume} MiB")
+        format!(
+            "the disk of node {node} is full: it has {spare} MiB left, and writes need {resume} MiB"
+        )
     }
 }
 
@@ -163,16 +194,24 @@ pub struct LocalDisk {
 
 impl LocalDisk {
     pub fn update(&mut self, usage: Option<DiskUsage>) {
-        self.level = usage.map(|usage| usage.level(self.level)).unwrap_or_default();
-        let spare_bytes = usage.filter(|_| self.level == DiskLevel::Full).map(DiskUsage::spare_bytes);
-        (self.usage, self.baseline_bytes) =
-            (usage, spare_bytes.map(|spare| self.baseline_bytes.unwrap_or(spare)));
+        self.level = usage
+            .map(|usage| usage.level(self.level))
+            .unwrap_or_default();
+        let spare_bytes = usage
+            .filter(|_| self.level == DiskLevel::Full)
+            .map(DiskUsage::spare_bytes);
+        (self.usage, self.baseline_bytes) = (
+            usage,
+            spare_bytes.map(|spare| self.baseline_bytes.unwrap_or(spare)),
+        );
     }
 
     pub fn if_full(self) -> Option<FullDisk> {
         let usage = self.usage.filter(|_| self.level == DiskLevel::Full)?;
         let pauses_deletions = usage.available_bytes() < MIN_DELETION_BYTES
-            || self.baseline_bytes.is_some_and(|baseline| usage.spare_bytes() < baseline / 4 * 3);
+            || self
+                .baseline_bytes
+                .is_some_and(|baseline| usage.spare_bytes() < baseline / 4 * 3);
         Some(FullDisk {
             spare_bytes: usage.spare_bytes(),
             resume_bytes: usage.resume_bytes(),
@@ -221,13 +260,23 @@ impl DiskSpace {
 
     /// Returns the problem of this node's disk, and the other full disks that affect its shards.
     pub fn problems(&self, own_id: NodeId, multiraft: &MultiRaft) -> Vec<Problem> {
-        let others = self.full_disks().into_iter().filter(|(node, _)| *node != own_id);
+        let others = self
+            .full_disks()
+            .into_iter()
+            .filter(|(node, _)| *node != own_id);
         let others = others.filter_map(|(node, disk)| {
             let mut shared = multiraft.groups();
             shared.retain(|group| group.state().descriptor.replicas.contains(&node));
             let with_space = self.nodes_with_space(multiraft);
-            if shared.iter().any(|group| !is_majority(&with_space, &group.state().descriptor)) {
-                return Some(Problem::new(ProblemKind::DiskFull, disk.describe(node), FIX));
+            if shared
+                .iter()
+                .any(|group| !is_majority(&with_space, &group.state().descriptor))
+            {
+                return Some(Problem::new(
+                    ProblemKind::DiskFull,
+                    disk.describe(node),
+                    FIX,
+                ));
             }
             let message = format!(
                 "{}. Writes continue without this node, but another failure may stop them",
@@ -236,11 +285,20 @@ impl DiskSpace {
             (!shared.is_empty()).then(|| Problem::new(ProblemKind::ReducedRedundancy, message, FIX))
         });
         let own = self.own();
-        own.usage.and_then(|usage| problem(usage, own.level)).into_iter().chain(others).collect()
+        own.usage
+            .and_then(|usage| problem(usage, own.level))
+            .into_iter()
+            .chain(others)
+            .collect()
     }
 }
 
 /// Whether `nodes` have a majority of a shard's replicas.
 pub fn is_majority(nodes: &BTreeSet<NodeId>, shard: &ShardDescriptor) -> bool {
-    2 * shard.replicas.iter().filter(|node| nodes.contains(node)).count() > shard.replicas.len()
+    2 * shard
+        .replicas
+        .iter()
+        .filter(|node| nodes.contains(node))
+        .count()
+        > shard.replicas.len()
 }

@@ -18,7 +18,11 @@ pub struct InternalClient {
 impl InternalClient {
     /// Creates a client that prefers the node `own`. `dialer` connects to this node and to its peers.
     pub fn new(dialer: Arc<dyn Dialer>, own: NodeRecord) -> Self {
-        Self { dialer, own, client: OnceCell::new() }
+        Self {
+            dialer,
+            own,
+            client: OnceCell::new(),
+        }
     }
 
     /// Returns the client. It sends requests to other nodes if they lead the requested shards.
@@ -28,9 +32,14 @@ impl InternalClient {
     /// `Unavailable` if no node is reachable.
     pub async fn get(&self) -> Result<Client> {
         let client = self.client.get_or_try_init(|| async {
-            let builder =
-                Client::builder().dialer(self.dialer.clone()).endpoints([self.own.grpc_addr.clone()]);
-            builder.prefer_node(self.own.id).zone(self.own.zone.clone()).connect().await
+            let builder = Client::builder()
+                .dialer(self.dialer.clone())
+                .endpoints([self.own.grpc_addr.clone()]);
+            builder
+                .prefer_node(self.own.id)
+                .zone(self.own.zone.clone())
+                .connect()
+                .await
         });
         client.await.cloned()
     }

@@ -20,8 +20,8 @@ use kvorum_replica::timestamps::TimestampBatcher;
 use kvorum_shard::{PageRequest, ScanPage};
 use kvorum_two_phase_commit::TxnCommit;
 use kvorum_types::{
-    Direction, Error, KeyRange, Moved, ReadAt, Record, RequestId, Result, ShardId, Timestamp, TxnPart,
-    TxnWrite, WriteConstraint,
+    Direction, Error, KeyRange, Moved, ReadAt, Record, RequestId, Result, ShardId, Timestamp,
+    TxnPart, TxnWrite, WriteConstraint,
 };
 
 /// The maximum number of rows in a page that [`InternalRows::next`] returns.
@@ -39,7 +39,11 @@ pub struct InternalRows {
 
 impl InternalRows {
     pub fn new(member: &Member, router: TxnRouter) -> Self {
-        Self { replicas: member.replicas().clone(), timestamps: member.timestamps.clone(), router }
+        Self {
+            replicas: member.replicas().clone(),
+            timestamps: member.timestamps.clone(),
+            router,
+        }
     }
 
     /// Returns all replicas of this node.
@@ -49,7 +53,10 @@ impl InternalRows {
 
     /// Whether this node leads a shard that overlaps a range.
     pub fn leads_any(&self, range: &KeyRange) -> bool {
-        self.replicas.overlapping(range).iter().any(|replica| replica.check_leads().is_ok())
+        self.replicas
+            .overlapping(range)
+            .iter()
+            .any(|replica| replica.check_leads().is_ok())
     }
 
     /// Checks that this node leads the shard that contains a key.
@@ -67,7 +74,9 @@ impl InternalRows {
     ///
     /// `Moved` if this node has no replica of the shard.
     pub fn containing(&self, key: &[u8]) -> Result<Arc<Replica>> {
-        self.replicas.containing(key).ok_or_else(|| not_here("the requested shard"))
+        self.replicas
+            .containing(key)
+            .ok_or_else(|| not_here("the requested shard"))
     }
 
     /// Returns the range of the shard that contains a key, or `Moved` if this node has no replica of it.
@@ -75,7 +84,11 @@ impl InternalRows {
         let replica = self.containing(key)?;
         let range = replica.group().state().descriptor.range.clone();
         // The shard may have been split or frozen after it was found.
-        if range.contains(key) { Ok(range) } else { Err(replica.moved(None)) }
+        if range.contains(key) {
+            Ok(range)
+        } else {
+            Err(replica.moved(None))
+        }
     }
 
     /// Returns a new timestamp, larger than all earlier ones.
@@ -93,7 +106,11 @@ impl InternalRows {
     ///
     /// The errors of [`now`](Self::now).
     pub async fn at_most_now(&self, ts: Timestamp) -> Result<Timestamp> {
-        if ts <= self.timestamps.newest_seen() { Ok(ts) } else { Ok(ts.min(self.now().await?)) }
+        if ts <= self.timestamps.newest_seen() {
+            Ok(ts)
+        } else {
+            Ok(ts.min(self.now().await?))
+        }
     }
 
     /// Returns a timestamp that is at most `max_age` old.
@@ -119,7 +136,11 @@ impl InternalRows {
         let (read_ts, mut records) = self.read_first(keys, at, deadline).await?;
         while records.len() < keys.len() {
             let unread = &keys[records.len()..];
-            records.extend(self.read_first(unread, ReadAt::Snapshot(read_ts), deadline).await?.1);
+            records.extend(
+                self.read_first(unread, ReadAt::Snapshot(read_ts), deadline)
+                    .await?
+                    .1,
+            );
         }
         Ok((read_ts, records))
     }
@@ -132,11 +153,20 @@ impl InternalRows {
         deadline: Instant,
     ) -> Result<(Timestamp, Vec<Option<Record>>)> {
         count_read();
-        let Some(first) = keys.first() else { return Ok((Timestamp::ZERO, Vec::new())) };
+        let Some(first) = keys.first() else {
+            return Ok((Timestamp::ZERO, Vec::new()));
+        };
         let replica = self.containing(first)?;
         let range = replica.group().state().descriptor.range.clone();
-        let in_shard = keys.iter().take(MAX_KEYS).take_while(|key| range.contains(key)).count();
-        let response = self.reads(&replica, deadline).get_many(&keys[..in_shard.max(1)], at).await?;
+        let in_shard = keys
+            .iter()
+            .take(MAX_KEYS)
+            .take_while(|key| range.contains(key))
+            .count();
+        let response = self
+            .reads(&replica, deadline)
+            .get_many(&keys[..in_shard.max(1)], at)
+            .await?;
         Ok((response.at, response.value))
     }
 
@@ -155,14 +185,25 @@ impl InternalRows {
         max_rows: usize,
         deadline: Instant,
     ) -> Result<ScanPage> {
-        let request = PageRequest { direction, max_rows, ..PageRequest::new(range, Timestamp::ZERO) };
+        let request = PageRequest {
+            direction,
+            max_rows,
+            ..PageRequest::new(range, Timestamp::ZERO)
+        };
         self.page_of(request, at, deadline).await
     }
 
     /// Like [`page`](Self::page), with all options of a request.
-    pub async fn page_of(&self, request: PageRequest, at: ReadAt, deadline: Instant) -> Result<ScanPage> {
+    pub async fn page_of(
+        &self,
+        request: PageRequest,
+        at: ReadAt,
+        deadline: Instant,
+    ) -> Result<ScanPage> {
         count_read();
-        let PageRequest { range, direction, .. } = request;
+        let PageRequest {
+            range, direction, ..
+        } = request;
         let replica = match direction {
             Direction::Forward => self.containing(&range.start)?,
             Direction::Reverse => match self.replicas.containing_below(range.end.as_ref()) {
@@ -172,8 +213,15 @@ impl InternalRows {
         };
         let here = first_part(&replica.group().state().descriptor.range, &range, direction);
         let here = here.ok_or_else(|| replica.moved(None))?;
-        let request = PageRequest { range: here.clone(), ..request };
-        let mut page = self.reads(&replica, deadline).page(request, at).await?.value;
+        let request = PageRequest {
+            range: here.clone(),
+            ..request
+        };
+        let mut page = self
+            .reads(&replica, deadline)
+            .page(request, at)
+            .await?
+            .value;
         page.next = page.next.or_else(|| rest(&here, &range, direction));
         Ok(page)
     }
@@ -191,9 +239,19 @@ impl InternalRows {
         at: ReadAt,
         within: Duration,
     ) -> Result<Option<Vec<(Bytes, Record)>>> {
-        let Some(start) = from.take() else { return Ok(None) };
+        let Some(start) = from.take() else {
+            return Ok(None);
+        };
         let rest = KeyRange::new(start, range.end.clone());
-        let page = self.page(rest, Direction::Forward, at, PAGE_ROWS, Instant::now() + within).await?;
+        let page = self
+            .page(
+                rest,
+                Direction::Forward,
+                at,
+                PAGE_ROWS,
+                Instant::now() + within,
+            )
+            .await?;
         *from = page.next.filter(|next| range.contains(next));
         Ok(Some(page.rows))
     }
@@ -203,7 +261,12 @@ impl InternalRows {
     /// # Errors
     ///
     /// The errors of [`page`](Self::page).
-    pub async fn all(&self, range: &KeyRange, at: ReadAt, within: Duration) -> Result<Vec<(Bytes, Record)>> {
+    pub async fn all(
+        &self,
+        range: &KeyRange,
+        at: ReadAt,
+        within: Duration,
+    ) -> Result<Vec<(Bytes, Record)>> {
         let mut rows = Vec::new();
         let mut from = Some(range.start.clone());
         while let Some(page) = self.next(range, &mut from, at, within).await? {
@@ -214,15 +277,23 @@ impl InternalRows {
 
     /// Returns this node's replica of the system shard, or `Moved` if it has none.
     pub fn system(&self) -> Result<Arc<Replica>> {
-        self.replicas.of(ShardId::SYSTEM).ok_or_else(|| not_here("the system shard"))
+        self.replicas
+            .of(ShardId::SYSTEM)
+            .ok_or_else(|| not_here("the system shard"))
     }
 
     pub fn records<'a>(&'a self, system: &'a Arc<Replica>, deadline: Instant) -> SystemRecords<'a> {
-        SystemRecords { reads: self.reads(system, deadline) }
+        SystemRecords {
+            reads: self.reads(system, deadline),
+        }
     }
 
     pub fn reads<'a>(&'a self, replica: &'a Arc<Replica>, deadline: Instant) -> ReplicaReader<'a> {
-        ReplicaReader { replica, router: &self.router, deadline }
+        ReplicaReader {
+            replica,
+            router: &self.router,
+            deadline,
+        }
     }
 
     /// See [`txn_driver::set_constraint`].
@@ -232,7 +303,9 @@ impl InternalRows {
 
     /// Checks that the shard of a key has disk space for new data. Commits check this only for user keys and sagas.
     pub async fn check_space(&self, key: &Bytes) -> Result<()> {
-        self.router.check_space(|| vec![(key, SpaceNeed::Lasting)]).await
+        self.router
+            .check_space(|| vec![(key, SpaceNeed::Lasting)])
+            .await
     }
 
     /// Commits a transaction that has read the keys `reads` at the timestamp `start`. Returns its commit
@@ -249,27 +322,53 @@ impl InternalRows {
         writes: Vec<TxnWrite>,
         deadline: Instant,
     ) -> Result<Timestamp> {
-        self.commit_part(start, TxnPart { reads, writes, ..TxnPart::default() }, deadline).await
+        self.commit_part(
+            start,
+            TxnPart {
+                reads,
+                writes,
+                ..TxnPart::default()
+            },
+            deadline,
+        )
+        .await
     }
 
     /// Like [`commit`](Self::commit), for a transaction that may also have read ranges.
-    pub async fn commit_part(&self, start: Timestamp, part: TxnPart, deadline: Instant) -> Result<Timestamp> {
-        let id = RequestId { seen_ts: start, unique: rand::random() };
+    pub async fn commit_part(
+        &self,
+        start: Timestamp,
+        part: TxnPart,
+        deadline: Instant,
+    ) -> Result<Timestamp> {
+        let id = RequestId {
+            seen_ts: start,
+            unique: rand::random(),
+        };
         let commit = TxnCommit { id, part }.normalise_internal()?;
         txn_driver::commit(&self.router, commit, deadline).await
     }
 }
 
 /// Returns the first rows of a range as the replica has applied them, without waking the shard.
-pub async fn local_rows(replica: &Replica, range: KeyRange, max_rows: usize) -> Result<Vec<(Bytes, Bytes)>> {
+pub async fn local_rows(
+    replica: &Replica,
+    range: KeyRange,
+    max_rows: usize,
+) -> Result<Vec<(Bytes, Bytes)>> {
     let group = replica.group().clone();
     let read = task::spawn_blocking(move || applied_rows(&group, &range, max_rows));
-    read.await.map_err(|error| Error::unavailable(format!("a read was interrupted: {error}")))?
+    read.await
+        .map_err(|error| Error::unavailable(format!("a read was interrupted: {error}")))?
 }
 
 /// Returns the part of `range` in `shard`, if a scan begins with it. Otherwise, the scan would skip the rows in a shard
 /// that this node lacks, or that was just split off.
-pub(crate) fn first_part(shard: &KeyRange, range: &KeyRange, direction: Direction) -> Option<KeyRange> {
+pub(crate) fn first_part(
+    shard: &KeyRange,
+    range: &KeyRange,
+    direction: Direction,
+) -> Option<KeyRange> {
     shard.intersect(range).filter(|part| match direction {
         Direction::Forward => part.start == range.start,
         Direction::Reverse => part.end == range.end,
@@ -287,7 +386,10 @@ pub fn rest(part: &KeyRange, range: &KeyRange, direction: Direction) -> Option<B
 }
 
 pub(crate) fn not_here(shard: &str) -> Error {
-    Error::moved(format!("this node has no replica of {shard}: refresh the cluster map"), Moved::default())
+    Error::moved(
+        format!("this node has no replica of {shard}: refresh the cluster map"),
+        Moved::default(),
+    )
 }
 
 /// Counts a read in the metrics. Tests use this metric to check that idle sagas and indexes cause no reads.

@@ -55,7 +55,10 @@ impl<T: LeaderTask> Drop for RunningTask<T> {
 
 impl<K, T: LeaderTask> Default for LeaderTasks<K, T> {
     fn default() -> Self {
-        Self(Mutex::new(Tasks { running: HashMap::new(), is_closed: false }))
+        Self(Mutex::new(Tasks {
+            running: HashMap::new(),
+            is_closed: false,
+        }))
     }
 }
 
@@ -74,30 +77,56 @@ impl<K: Eq + Hash, T: LeaderTask> LeaderTasks<K, T> {
     ) -> Result<Arc<T>> {
         let mut tasks = self.0.lock();
         if tasks.is_closed {
-            return Err(Error::unavailable("the node is stopping: retry on another node"));
+            return Err(Error::unavailable(
+                "the node is stopping: retry on another node",
+            ));
         }
-        if let Some(running) = tasks.running.get(&key).filter(|running| running.leadership == leadership) {
+        if let Some(running) = tasks
+            .running
+            .get(&key)
+            .filter(|running| running.leadership == leadership)
+        {
             return Ok(running.task.clone());
         }
         let (task, handles) = start();
         let handles = handles.into_iter().map(AbortOnDropHandle::new).collect();
-        tasks.running.insert(key, RunningTask { leadership, task: task.clone(), handles });
+        tasks.running.insert(
+            key,
+            RunningTask {
+                leadership,
+                task: task.clone(),
+                handles,
+            },
+        );
         Ok(task)
     }
 
     pub fn get(&self, key: &K) -> Option<Arc<T>> {
-        self.0.lock().running.get(key).map(|running| running.task.clone())
+        self.0
+            .lock()
+            .running
+            .get(key)
+            .map(|running| running.task.clone())
     }
 
     pub fn all(&self) -> Vec<Arc<T>> {
-        self.0.lock().running.values().map(|running| running.task.clone()).collect()
+        self.0
+            .lock()
+            .running
+            .values()
+            .map(|running| running.task.clone())
+            .collect()
     }
 
     /// Stops the tasks for which `predicate` returns false. Also removes tasks that have ended, so that they
     /// can be started again.
     pub fn retain(&self, predicate: impl Fn(&K) -> bool) {
-        let has_ended = |running: &RunningTask<T>| running.handles.iter().any(AbortOnDropHandle::is_finished);
-        self.0.lock().running.retain(|key, running| predicate(key) && !has_ended(running));
+        let has_ended =
+            |running: &RunningTask<T>| running.handles.iter().any(AbortOnDropHandle::is_finished);
+        self.0
+            .lock()
+            .running
+            .retain(|key, running| predicate(key) && !has_ended(running));
     }
 
     pub fn clear(&self) {
@@ -128,7 +157,10 @@ mod tests {
     }
 
     fn endless() -> (Arc<StopCounter>, Vec<JoinHandle<()>>) {
-        (Arc::default(), vec![kvorum_platform::task::spawn(std::future::pending())])
+        (
+            Arc::default(),
+            vec![kvorum_platform::task::spawn(std::future::pending())],
+        )
     }
 
     #[tokio::test]
@@ -146,7 +178,12 @@ mod tests {
     #[tokio::test]
     async fn a_task_that_has_ended_can_be_started_again() {
         let tasks = LeaderTasks::default();
-        let short = || (Arc::<StopCounter>::default(), vec![kvorum_platform::task::spawn(async {})]);
+        let short = || {
+            (
+                Arc::<StopCounter>::default(),
+                vec![kvorum_platform::task::spawn(async {})],
+            )
+        };
         tasks.start("a", None, short).expect("started");
         while tasks.get(&"a").is_some() {
             tokio::task::yield_now().await;

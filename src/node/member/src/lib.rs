@@ -42,4 +42,6 @@ pub mod internal_rows;
 pub mod access;
 pub mod requests;
 
-pub use requests::feature::{CommitBuilder, Feature, FeatureContext, FeatureEntry, unknown_request};
+pub use requests::feature::{
+    CommitBuilder, Feature, FeatureContext, FeatureEntry, unknown_request,
+};

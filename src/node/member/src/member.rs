@@ -22,8 +22,8 @@ use kvorum_replica::peer_call::{PeerCall, PeerMessage};
 use kvorum_replica::replica::Replica;
 use kvorum_replica::timestamps::TimestampBatcher;
 use kvorum_types::{
-    ClusterId, Error, ErrorKind, Expiry, NodeId, NodeRecord, Operation, Outcome, RequestId, Result, ShardId,
-    Timestamp,
+    ClusterId, Error, ErrorKind, Expiry, NodeId, NodeRecord, Operation, Outcome, RequestId, Result,
+    ShardId, Timestamp,
 };
 
 const SYSTEM_OPERATION_TIMEOUT: Duration = Duration::from_secs(5);
@@ -137,7 +137,9 @@ impl Member {
             .and_then(|key| self.replicas.containing(key))
             .filter(|replica| replica.group().id() == ShardId::SYSTEM)
             .ok_or_else(|| Error::unavailable("this node has no replica of the system shard"))?;
-        replica.execute(id, &operation, Instant::now() + SYSTEM_OPERATION_TIMEOUT).await
+        replica
+            .execute(id, &operation, Instant::now() + SYSTEM_OPERATION_TIMEOUT)
+            .await
     }
 
     /// Executes an operation on the system keyspace. If another node leads the system shard, sends the
@@ -147,24 +149,39 @@ impl Member {
         if self.leads_system() {
             return self.execute_here(id, operation).await;
         }
-        self.call_system_leader(calls::SYSTEM_OPERATION, &(id, operation)).await
+        self.call_system_leader(calls::SYSTEM_OPERATION, &(id, operation))
+            .await
     }
 
     /// Increments a counter in the system keyspace, and returns its new value. `what` names it in errors.
     pub async fn increment(&self, key: &'static [u8], what: &str) -> Result<u64> {
-        match self.write_system(Operation::Add { key: key.into(), delta: 1, expiry: Expiry::Never }).await? {
+        match self
+            .write_system(Operation::Add {
+                key: key.into(),
+                delta: 1,
+                expiry: Expiry::Never,
+            })
+            .await?
+        {
             Outcome::Added { value, .. } => Ok(value as u64),
-            other => Err(Error::corrupt(format!("unexpected outcome of incrementing {what}: {other:?}"))),
+            other => Err(Error::corrupt(format!(
+                "unexpected outcome of incrementing {what}: {other:?}"
+            ))),
         }
     }
 
     pub async fn new_request_id(&self) -> Result<RequestId> {
-        Ok(RequestId { seen_ts: self.timestamps.take(1).await?, unique: rand::random() })
+        Ok(RequestId {
+            seen_ts: self.timestamps.take(1).await?,
+            unique: rand::random(),
+        })
     }
 
     /// Whether this node leads the system shard.
     pub fn leads_system(&self) -> bool {
-        self.multiraft.group(ShardId::SYSTEM).is_some_and(|group| group.leadership().token().is_some())
+        self.multiraft
+            .group(ShardId::SYSTEM)
+            .is_some_and(|group| group.leadership().token().is_some())
     }
 
     /// Sends a call to the leader of the system shard, which may be this node.
@@ -177,24 +194,37 @@ impl Member {
         call: PeerCall<Q, R>,
         request: &Q,
     ) -> Result<R> {
-        let nodes: Vec<NodeId> = match self.multiraft.group(ShardId::SYSTEM).map(|group| group.leadership()) {
+        let nodes: Vec<NodeId> = match self
+            .multiraft
+            .group(ShardId::SYSTEM)
+            .map(|group| group.leadership())
+        {
             Some(leadership) if leadership.token().is_some() => vec![self.record.id],
             Some(leadership) => leadership.other_leader().into_iter().collect(),
             None => self.multiraft.peers().ids(),
         };
         let call = &call;
         let limit = CallTimeout::Each(SYSTEM_OPERATION_TIMEOUT);
-        Candidates { nodes, limit, follow_hints: false }
-            .try_each("the leader of the system shard is unknown: retry", |node, timeout| async move {
+        Candidates {
+            nodes,
+            limit,
+            follow_hints: false,
+        }
+        .try_each(
+            "the leader of the system shard is unknown: retry",
+            |node, timeout| async move {
                 match call.send(&self.multiraft, node, request, timeout).await {
                     // Don't try the other nodes, because the request would fail there too.
-                    Err(error) if !matches!(error.kind, ErrorKind::Unavailable | ErrorKind::Moved) => {
+                    Err(error)
+                        if !matches!(error.kind, ErrorKind::Unavailable | ErrorKind::Moved) =>
+                    {
                         Ok(Err(error))
                     }
                     reply => reply.map(Ok),
                 }
-            })
-            .await?
+            },
+        )
+        .await?
     }
 
     pub fn multiraft(&self) -> &Arc<MultiRaft> {
@@ -204,7 +234,9 @@ impl Member {
     /// Fails with `Unavailable` if this node has taken the place of a member of another cluster. Its clients most
     /// likely mean that cluster, and not all of them can tell the difference.
     pub fn check_no_foreign_cluster(&self) -> Result<()> {
-        let Some(foreign) = self.multiraft.peers().foreign_cluster() else { return Ok(()) };
+        let Some(foreign) = self.multiraft.peers().foreign_cluster() else {
+            return Ok(());
+        };
         Err(Error::unavailable(format!(
             "this node belongs to cluster {}, but runs at the address of a member of cluster {}, so it refuses \
              requests. Nothing was done: use another node, and see `kvorum status`",
@@ -218,16 +250,23 @@ impl Member {
 
     /// Returns this node's replica of a shard, or `Unavailable`.
     pub fn replica(&self, shard: ShardId) -> Result<Arc<Replica>> {
-        self.replicas.of(shard).ok_or_else(|| self.no_replica(shard))
+        self.replicas
+            .of(shard)
+            .ok_or_else(|| self.no_replica(shard))
     }
 
     /// Returns this node's Raft group of a shard, or `Unavailable`.
     pub fn group(&self, shard: ShardId) -> Result<Arc<Group>> {
-        self.multiraft.group(shard).ok_or_else(|| self.no_replica(shard))
+        self.multiraft
+            .group(shard)
+            .ok_or_else(|| self.no_replica(shard))
     }
 
     fn no_replica(&self, shard: ShardId) -> Error {
-        Error::unavailable(format!("node {} has no replica of shard {shard}", self.record.id))
+        Error::unavailable(format!(
+            "node {} has no replica of shard {shard}",
+            self.record.id
+        ))
     }
 
     pub fn uptime(&self) -> Duration {
@@ -251,5 +290,7 @@ impl Member {
 
 /// Returns the member for a background task, or `Unavailable` if it has been dropped.
 pub fn upgrade(member: &Weak<Member>) -> Result<Arc<Member>> {
-    member.upgrade().ok_or_else(|| Error::unavailable("the node is stopping"))
+    member
+        .upgrade()
+        .ok_or_else(|| Error::unavailable("the node is stopping"))
 }

@@ -53,14 +53,26 @@ impl MemoryBudget {
 
     /// Returns the name and the size of each part.
     pub fn parts(&self) -> [(&'static str, usize); 5] {
-        let Self { limit_bytes, calls_bytes, block_cache_bytes, write_buffer_bytes, log_caches_bytes } =
-            *self;
+        let Self {
+            limit_bytes,
+            calls_bytes,
+            block_cache_bytes,
+            write_buffer_bytes,
+            log_caches_bytes,
+        } = *self;
         [
             ("calls", calls_bytes),
             ("block_cache", block_cache_bytes),
             ("write_buffers", write_buffer_bytes),
             ("log_caches", log_caches_bytes),
-            ("other", limit_bytes - calls_bytes - block_cache_bytes - write_buffer_bytes - log_caches_bytes),
+            (
+                "other",
+                limit_bytes
+                    - calls_bytes
+                    - block_cache_bytes
+                    - write_buffer_bytes
+                    - log_caches_bytes,
+            ),
         ]
     }
 }
@@ -74,7 +86,9 @@ pub fn check_memory_mib(memory_mib: u64) -> Result<()> {
     if memory_mib >= MIN_MEMORY_MIB {
         return Ok(());
     }
-    Err(Error::invalid(format!("--memory-mib is {memory_mib}, but the minimum is {MIN_MEMORY_MIB}")))
+    Err(Error::invalid(format!(
+        "--memory-mib is {memory_mib}, but the minimum is {MIN_MEMORY_MIB}"
+    )))
 }
 
 /// Returns the default memory limit of `kvorum serve` in MiB: a quarter of the machine's memory or, if the process's
@@ -86,12 +100,22 @@ pub fn default_memory_mib() -> u64 {
 
 fn default_mib(read: impl Fn(&Path) -> Option<String>) -> u64 {
     let machine_kib = read(Path::new("/proc/meminfo")).and_then(|info| {
-        info.lines()
-            .find_map(|line| line.strip_prefix("MemTotal:")?.trim_end_matches("kB").trim().parse().ok())
+        info.lines().find_map(|line| {
+            line.strip_prefix("MemTotal:")?
+                .trim_end_matches("kB")
+                .trim()
+                .parse()
+                .ok()
+        })
     });
-    let Some(machine_mib) = machine_kib.map(|kib: u64| kib >> 10) else { return 1024 };
+    let Some(machine_mib) = machine_kib.map(|kib: u64| kib >> 10) else {
+        return 1024;
+    };
     let mut cgroup_mib = u64::MAX;
-    for line in read(Path::new("/proc/self/cgroup")).unwrap_or_default().lines() {
+    for line in read(Path::new("/proc/self/cgroup"))
+        .unwrap_or_default()
+        .lines()
+    {
         let (root, file, group) = match line.splitn(3, ':').collect::<Vec<_>>()[..] {
             [_, "", group] => ("/sys/fs/cgroup", "memory.max", group),
             [_, "memory", group] => ("/sys/fs/cgroup/memory", "memory.limit_in_bytes", group),
@@ -104,7 +128,12 @@ fn default_mib(read: impl Fn(&Path) -> Option<String>) -> u64 {
             cgroup_mib = cgroup_mib.min(limit_bytes.unwrap_or(u64::MAX) >> 20);
         }
     }
-    (if cgroup_mib < machine_mib { cgroup_mib / 4 * 3 } else { machine_mib / 4 }).max(MIN_DEFAULT_MIB)
+    (if cgroup_mib < machine_mib {
+        cgroup_mib / 4 * 3
+    } else {
+        machine_mib / 4
+    })
+    .max(MIN_DEFAULT_MIB)
 }
 
 #[cfg(test)]
@@ -113,7 +142,11 @@ mod tests {
 
     #[test]
     fn the_parts_add_up_to_the_limit() {
-        let parts_mib = |mib| MemoryBudget::new(mib).parts().map(|(_, size_bytes)| size_bytes / MIB);
+        let parts_mib = |mib| {
+            MemoryBudget::new(mib)
+                .parts()
+                .map(|(_, size_bytes)| size_bytes / MIB)
+        };
         assert_eq!(parts_mib(384), [128, 32, 32, 12, 180]);
         assert_eq!(parts_mib(512), [256, 32, 32, 16, 176]);
         assert_eq!(parts_mib(4096), [2048, 928, 256, 128, 736]);
@@ -123,15 +156,29 @@ mod tests {
     fn the_default_depends_on_the_machine_and_the_cgroup() {
         let default = |files: &[(&str, &str)]| {
             let files = [&[("/proc/meminfo", "MemTotal:  16777216 kB\n")], files].concat();
-            default_mib(|path| files.iter().find(|file| Path::new(file.0) == path).map(|file| file.1.into()))
+            default_mib(|path| {
+                files
+                    .iter()
+                    .find(|file| Path::new(file.0) == path)
+                    .map(|file| file.1.into())
+            })
         };
         assert_eq!(default(&[]), 4096);
         let v2 = ("/proc/self/cgroup", "0::/a/b\n");
         let unlimited = ("/sys/fs/cgroup/a/b/memory.max", "max\n");
         assert_eq!(default(&[v2, unlimited]), 4096);
-        assert_eq!(default(&[v2, unlimited, ("/sys/fs/cgroup/a/memory.max", "4294967296\n")]), 3072);
-        let v1 =
-            [("/proc/self/cgroup", "4:memory:/a\n"), ("/sys/fs/cgroup/memory/memory.limit_in_bytes", "1000")];
+        assert_eq!(
+            default(&[
+                v2,
+                unlimited,
+                ("/sys/fs/cgroup/a/memory.max", "4294967296\n")
+            ]),
+            3072
+        );
+        let v1 = [
+            ("/proc/self/cgroup", "4:memory:/a\n"),
+            ("/sys/fs/cgroup/memory/memory.limit_in_bytes", "1000"),
+        ];
         assert_eq!(default(&v1), MIN_DEFAULT_MIB);
     }
 }

@@ -39,7 +39,11 @@ impl OracleClient {
     /// Creates a client. It keeps only a weak reference to the `MultiRaft`, so that background tasks that use the
     /// client don't keep it alive.
     pub fn new(multiraft: &Arc<MultiRaft>, own: NodeId) -> Self {
-        Self { multiraft: Arc::downgrade(multiraft), own, ..Self::default() }
+        Self {
+            multiraft: Arc::downgrade(multiraft),
+            own,
+            ..Self::default()
+        }
     }
 
     /// Sets the oracle that runs on this node. `server` must be `None` if the node has no replica of the
@@ -79,18 +83,29 @@ impl OracleClient {
     /// system shard.
     async fn try_allocate(&self, count: u64) -> Result<Allocation> {
         let multiraft = self.multiraft.upgrade().ok_or_else(node_stopping)?;
-        if let Some(local) = self.local().filter(|_| running_system_group(&multiraft).is_some()) {
+        if let Some(local) = self
+            .local()
+            .filter(|_| running_system_group(&multiraft).is_some())
+        {
             match local.allocate(count).await {
                 Err(error) if error.kind == ErrorKind::Moved => {}
                 result => return result,
             }
         }
         let nodes = self.candidates(&multiraft);
-        let limit = CallTimeout::Each(if nodes.len() == 1 { LEADER_TIMEOUT } else { CANDIDATE_TIMEOUT });
+        let limit = CallTimeout::Each(if nodes.len() == 1 {
+            LEADER_TIMEOUT
+        } else {
+            CANDIDATE_TIMEOUT
+        });
         let multiraft = &multiraft;
         let allocate_from = |node: NodeId, timeout| async move {
             // Reset `last_leader` before the call, so that a cancelled call counts as failed.
-            let was_leader = self.last_leader.lock().take_if(|leader| *leader == node).is_some();
+            let was_leader = self
+                .last_leader
+                .lock()
+                .take_if(|leader| *leader == node)
+                .is_some();
             let own_replica = running_system_group(multiraft);
             let witness = own_replica.as_deref().map(Group::node);
             let request = TimestampRequest { count, witness };
@@ -105,18 +120,32 @@ impl OracleClient {
             }
             reply
         };
-        let candidates = Candidates { nodes, limit, follow_hints: false };
-        candidates.try_each("the leader of the system shard is unknown: retry", allocate_from).await
+        let candidates = Candidates {
+            nodes,
+            limit,
+            follow_hints: false,
+        };
+        candidates
+            .try_each(
+                "the leader of the system shard is unknown: retry",
+                allocate_from,
+            )
+            .await
     }
 
     /// Answers [`calls::ALLOCATE_TIMESTAMPS`].
-    pub async fn answer(self: Arc<Self>, request: TimestampRequest) -> Result<LeaderReply<Allocation>> {
+    pub async fn answer(
+        self: Arc<Self>,
+        request: TimestampRequest,
+    ) -> Result<LeaderReply<Allocation>> {
         let TimestampRequest { count, witness } = request;
         let oracle = self.local().ok_or_else(no_oracle)?;
         // Limit the time: without a majority, the allocation would never complete.
-        let allocation = tokio::time::timeout(ALLOCATE_TIMEOUT, oracle.allocate_for(witness, count)).await;
-        allocation
-            .map_err(|_| Error::unavailable("the timestamp oracle has not heard from a majority in time"))?
+        let allocation =
+            tokio::time::timeout(ALLOCATE_TIMEOUT, oracle.allocate_for(witness, count)).await;
+        allocation.map_err(|_| {
+            Error::unavailable("the timestamp oracle has not heard from a majority in time")
+        })?
     }
 
     fn candidates(&self, multiraft: &MultiRaft) -> Vec<NodeId> {
@@ -124,7 +153,10 @@ impl OracleClient {
             return group.leadership().other_leader().into_iter().collect();
         }
         let first = *self.last_leader.lock();
-        first.into_iter().chain(self.rotated_peers(multiraft, first)).collect()
+        first
+            .into_iter()
+            .chain(self.rotated_peers(multiraft, first))
+            .collect()
     }
 }
 
@@ -146,7 +178,11 @@ fn running_system_group(multiraft: &MultiRaft) -> Option<Arc<Group>> {
 impl TimestampSource for OracleClient {
     fn allocate(&self, count: u64) -> BoxFuture<'_, Result<Allocation>> {
         Box::pin(async move {
-            let stopping = self.multiraft.upgrade().ok_or_else(node_stopping)?.stopping();
+            let stopping = self
+                .multiraft
+                .upgrade()
+                .ok_or_else(node_stopping)?
+                .stopping();
             // A stopping node can't reach the oracle any more. Fail now, so that clients retry on another node
             // without waiting for a timeout.
             tokio::select! {
@@ -162,6 +198,11 @@ impl TimestampSource for OracleClient {
     }
 
     fn allocate_for(&self, witness: NodeId) -> BoxFuture<'_, Result<LeaderReply<Allocation>>> {
-        Box::pin(async move { self.local().ok_or_else(no_oracle)?.allocate_for(Some(witness), 1).await })
+        Box::pin(async move {
+            self.local()
+                .ok_or_else(no_oracle)?
+                .allocate_for(Some(witness), 1)
+                .await
+        })
     }
 }

@@ -39,12 +39,18 @@ impl NodeSecurity {
     ///
     /// `Invalid` if a file can't be used, or if the certificate is not valid for the advertised address.
     pub fn open(config: &NodeConfig, advertised: &str) -> Result<Self> {
-        let Some(files) = &config.tls else { return Ok(Self::default()) };
+        let Some(files) = &config.tls else {
+            return Ok(Self::default());
+        };
         let names = node_names(config, files, Some(advertised))?;
         let acceptor = Acceptor::new(files.clone(), names.clone())?;
         let node_names = names.common_names.clone();
-        let audit =
-            AuditLog::open(config.audit_log.clone().unwrap_or_else(|| config.data_dir.join("audit.log")))?;
+        let audit = AuditLog::open(
+            config
+                .audit_log
+                .clone()
+                .unwrap_or_else(|| config.data_dir.join("audit.log")),
+        )?;
         Ok(Self {
             acceptor: Some(acceptor),
             connector: names.connector(files.clone())?,
@@ -64,7 +70,9 @@ impl NodeSecurity {
 
     /// Returns a warning for each certificate that expires soon, or has expired.
     pub fn problems(&self, now: SystemTime) -> Vec<Problem> {
-        let Some(acceptor) = &self.acceptor else { return Vec::new() };
+        let Some(acceptor) = &self.acceptor else {
+            return Vec::new();
+        };
         let own = acceptor.certificate();
         let ca = acceptor.authority();
         let own = describe_expiry(own.expires, CERTIFICATE_WARNING_DAYS, now).map(|expiry| {
@@ -93,7 +101,9 @@ impl NodeSecurity {
 
     /// Reloads the certificates whenever their files change, until the node stops.
     pub async fn reload_certificates(self, stopping: CancellationToken) {
-        let Some(acceptor) = self.acceptor else { return };
+        let Some(acceptor) = self.acceptor else {
+            return;
+        };
         let mut timer = AlignedTimer::new(RELOAD_INTERVAL);
         publish_expiry(&acceptor);
         while stopping.run_until_cancelled(timer.tick()).await.is_some() {
@@ -120,14 +130,19 @@ fn describe_expiry(expires: SystemTime, warning_days: u32, now: SystemTime) -> O
     let time = humantime::format_rfc3339_seconds(expires);
     match expires.duration_since(now) {
         Ok(left) if left >= DAY * warning_days => None,
-        Ok(_) => Some(format!("expires at {time}, in less than {warning_days} days")),
+        Ok(_) => Some(format!(
+            "expires at {time}, in less than {warning_days} days"
+        )),
         Err(_) => Some(format!("expired at {time}")),
     }
 }
 
 fn publish_expiry(acceptor: &Acceptor) {
-    let unix_s =
-        |time: SystemTime| time.duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default().as_secs_f64();
+    let unix_s = |time: SystemTime| {
+        time.duration_since(SystemTime::UNIX_EPOCH)
+            .unwrap_or_default()
+            .as_secs_f64()
+    };
     metrics::gauge!("kvorum_certificate_expiry_timestamp_seconds")
         .set(unix_s(acceptor.certificate().expires));
     metrics::gauge!("kvorum_ca_expiry_timestamp_seconds").set(unix_s(acceptor.authority().expires));
@@ -138,17 +153,31 @@ fn publish_expiry(acceptor: &Acceptor) {
 /// # Errors
 ///
 /// `Invalid` if a file can't be used, or if a name is reserved.
-pub fn node_names(config: &NodeConfig, files: &TlsFiles, advertised: Option<&str>) -> Result<NodeNames> {
-    let own_names =
-        [NODE_USER.to_owned(), Acceptor::new(files.clone(), NodeNames::default())?.certificate().name];
+pub fn node_names(
+    config: &NodeConfig,
+    files: &TlsFiles,
+    advertised: Option<&str>,
+) -> Result<NodeNames> {
+    let own_names = [
+        NODE_USER.to_owned(),
+        Acceptor::new(files.clone(), NodeNames::default())?
+            .certificate()
+            .name,
+    ];
     let common_names: Arc<[String]> = config.node_names.iter().cloned().chain(own_names).collect();
-    if let Some(name) = common_names.iter().find(|name| ["", ROOT_USER].contains(&name.as_str())) {
+    if let Some(name) = common_names
+        .iter()
+        .find(|name| ["", ROOT_USER].contains(&name.as_str()))
+    {
         return Err(Error::invalid(format!(
             "a node can't have the common name {name:?}: check --tls-cert and --node-names, or create a \
              certificate with `kvorum cert create-node`"
         )));
     }
-    Ok(NodeNames { addr: advertised.map(str::to_owned), common_names })
+    Ok(NodeNames {
+        addr: advertised.map(str::to_owned),
+        common_names,
+    })
 }
 
 /// Checks that a node may listen on `addr`. `option` names the setting in the error.

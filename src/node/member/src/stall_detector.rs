@@ -56,17 +56,29 @@ impl StallDetector {
                 self.recent.push_back((now, late));
             }
         }
-        while self.recent.front().is_some_and(|(at, _)| now.saturating_duration_since(*at) > WINDOW) {
+        while self
+            .recent
+            .front()
+            .is_some_and(|(at, _)| now.saturating_duration_since(*at) > WINDOW)
+        {
             self.recent.pop_front();
         }
-        let due = now + if self.recent.is_empty() { quiet_tick } else { TICK };
+        let due = now
+            + if self.recent.is_empty() {
+                quiet_tick
+            } else {
+                TICK
+            };
         self.due = Some(due);
         due
     }
 
     /// The share of the window for which the process was stalled, in permille.
     fn permille(&self, now: Instant) -> u32 {
-        let recent = self.recent.iter().filter(|(at, _)| now.saturating_duration_since(*at) <= WINDOW);
+        let recent = self
+            .recent
+            .iter()
+            .filter(|(at, _)| now.saturating_duration_since(*at) <= WINDOW);
         let stalled: Duration = recent.map(|(_, stall)| *stall).sum();
         let permille = stalled.min(WINDOW).as_millis() * 1000 / WINDOW.as_millis();
         u32::try_from(permille).unwrap_or(1000)
@@ -104,7 +116,10 @@ pub struct NodeHealth {
 
 impl NodeHealth {
     pub fn new(own: NodeId) -> Self {
-        Self { own, ..Self::default() }
+        Self {
+            own,
+            ..Self::default()
+        }
     }
 
     /// Returns the reports to send to peers: the measurement of this node, and the reports that peers have
@@ -127,8 +142,12 @@ impl NodeHealth {
     fn valid_reports(&self, filter: impl Fn(&StallReport) -> bool) -> StallReports {
         let now = Instant::now();
         let others = self.others.lock();
-        let valid = others.iter().filter(|(_, report)| report.is_fresh(now) && filter(report));
-        let mut reports: StallReports = valid.map(|(node, report)| (*node, report.permille)).collect();
+        let valid = others
+            .iter()
+            .filter(|(_, report)| report.is_fresh(now) && filter(report));
+        let mut reports: StallReports = valid
+            .map(|(node, report)| (*node, report.permille))
+            .collect();
         reports.push((self.own, self.stalls.lock().permille(now)));
         reports
     }
@@ -141,10 +160,18 @@ impl NodeHealth {
             let mut others = self.others.lock();
             for (node, permille) in reports.iter().filter(|(node, _)| *node != self.own) {
                 let is_direct = *node == from;
-                let has_direct =
-                    others.get(node).is_some_and(|report| report.is_direct && report.is_fresh(at));
+                let has_direct = others
+                    .get(node)
+                    .is_some_and(|report| report.is_direct && report.is_fresh(at));
                 if is_direct || !has_direct {
-                    others.insert(*node, StallReport { permille: *permille, at, is_direct });
+                    others.insert(
+                        *node,
+                        StallReport {
+                            permille: *permille,
+                            at,
+                            is_direct,
+                        },
+                    );
                 }
             }
             others.retain(|_, report| report.is_fresh(at));
@@ -168,9 +195,17 @@ impl NodeHealth {
 /// Returns the slow nodes. A slow node exceeds [`SLOW_PERMILLE`], and was stalled at least [`BETTER_FACTOR`]
 /// times as long as the best node.
 fn slow_among(reports: &StallReports) -> Vec<NodeId> {
-    let best = reports.iter().map(|(_, permille)| *permille).min().unwrap_or(0);
+    let best = reports
+        .iter()
+        .map(|(_, permille)| *permille)
+        .min()
+        .unwrap_or(0);
     let is_slow = |permille: u32| permille > SLOW_PERMILLE && best <= permille / BETTER_FACTOR;
-    reports.iter().filter(|(_, permille)| is_slow(*permille)).map(|(node, _)| *node).collect()
+    reports
+        .iter()
+        .filter(|(_, permille)| is_slow(*permille))
+        .map(|(node, _)| *node)
+        .collect()
 }
 
 /// Measures the stalls of this process. Never returns.
@@ -208,9 +243,17 @@ mod tests {
             }
         }
         let now = start + ms(4_000);
-        assert!((400..=600).contains(&paused.permille(now)), "{}", paused.permille(now));
+        assert!(
+            (400..=600).contains(&paused.permille(now)),
+            "{}",
+            paused.permille(now)
+        );
         assert_eq!(busy.permille(now), 0);
-        assert_eq!(paused.permille(now + WINDOW * 2), 0, "old stalls are forgotten");
+        assert_eq!(
+            paused.permille(now + WINDOW * 2),
+            0,
+            "old stalls are forgotten"
+        );
     }
 
     /// Simulates a process that is paused in the second half of every period. Returns the time after which it
@@ -220,13 +263,20 @@ mod tests {
         let mut detector = StallDetector::default();
         let mut now_ms = 0;
         while detector.permille(start + ms(now_ms)) <= SLOW_PERMILLE {
-            assert!(now_ms < 10_000, "pauses with a period of {period_ms} ms are never detected");
+            assert!(
+                now_ms < 10_000,
+                "pauses with a period of {period_ms} ms are never detected"
+            );
             let quiet_tick = ms(random.random_range(QUIET_TICK_MS));
             let due = detector.tick(start + ms(now_ms), quiet_tick);
             let due_ms = due.duration_since(start).as_millis() as u64;
             // If the timer is due during a pause, it fires only when the process is resumed.
             let is_paused = due_ms % period_ms >= period_ms / 2;
-            now_ms = if is_paused { due_ms.next_multiple_of(period_ms) } else { due_ms };
+            now_ms = if is_paused {
+                due_ms.next_multiple_of(period_ms)
+            } else {
+                due_ms
+            };
         }
         now_ms
     }
@@ -236,7 +286,10 @@ mod tests {
         for period_ms in [60, 75, 100, 150, 400] {
             for seed in 0..100 {
                 let detected_ms = time_until_slow(period_ms, SmallRng::seed_from_u64(seed));
-                assert!(detected_ms <= 2_500, "period of {period_ms} ms, seed {seed}: {detected_ms} ms");
+                assert!(
+                    detected_ms <= 2_500,
+                    "period of {period_ms} ms, seed {seed}: {detected_ms} ms"
+                );
             }
         }
     }
@@ -248,10 +301,18 @@ mod tests {
         let quiet_tick = ms(80);
         assert_eq!(detector.tick(start, quiet_tick), start + ms(80));
         assert_eq!(detector.tick(start + ms(81), quiet_tick), start + ms(161));
-        assert_eq!(detector.tick(start + ms(200), quiet_tick), start + ms(210), "39 ms late");
+        assert_eq!(
+            detector.tick(start + ms(200), quiet_tick),
+            start + ms(210),
+            "39 ms late"
+        );
         let later = start + ms(200) + WINDOW + ms(1);
         detector.due = Some(later);
-        assert_eq!(detector.tick(later, quiet_tick), later + ms(80), "the stall is no longer recent");
+        assert_eq!(
+            detector.tick(later, quiet_tick),
+            later + ms(80),
+            "the stall is no longer recent"
+        );
     }
 
     #[test]
@@ -260,8 +321,14 @@ mod tests {
         let b = NodeId(2);
         let c = NodeId(3);
         assert_eq!(slow_among(&vec![(a, 10), (b, 500), (c, 20)]), [b]);
-        assert!(slow_among(&vec![(a, 400), (b, 500), (c, 450)]).is_empty(), "all are equally slow");
-        assert!(slow_among(&vec![(a, 0), (b, 150)]).is_empty(), "not slow enough");
+        assert!(
+            slow_among(&vec![(a, 400), (b, 500), (c, 450)]).is_empty(),
+            "all are equally slow"
+        );
+        assert!(
+            slow_among(&vec![(a, 0), (b, 150)]).is_empty(),
+            "not slow enough"
+        );
         assert!(slow_among(&Vec::new()).is_empty());
     }
 
@@ -271,10 +338,19 @@ mod tests {
         health.receive(NodeId(2), &vec![(NodeId(2), 0), (NodeId(3), 600)]);
         assert_eq!(*health.slow_nodes(), [3], "a forwarded report");
         health.receive(NodeId(3), &vec![(NodeId(3), 0), (NodeId(2), 600)]);
-        assert!(health.slow_nodes().is_empty(), "both nodes have sent direct reports");
+        assert!(
+            health.slow_nodes().is_empty(),
+            "both nodes have sent direct reports"
+        );
         health.receive(NodeId(2), &vec![(NodeId(1), 900)]);
-        assert!(health.slow_nodes().is_empty(), "this node knows its own stalls");
+        assert!(
+            health.slow_nodes().is_empty(),
+            "this node knows its own stalls"
+        );
         health.receive(NodeId(2), &vec![(NodeId(4), 700)]);
-        assert!(health.reports().iter().all(|(node, _)| *node != NodeId(4)), "forwarded only once");
+        assert!(
+            health.reports().iter().all(|(node, _)| *node != NodeId(4)),
+            "forwarded only once"
+        );
     }
 }

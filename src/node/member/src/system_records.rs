@@ -9,8 +9,8 @@ use kvorum_protocol::convert;
 use kvorum_shard::PageRequest;
 use kvorum_types::codec::{self, keyspace};
 use kvorum_types::{
-    ClusterVersion, Error, ErrorKind, Expect, Expiry, KeyRange, Operation, Outcome, ReadAt, RequestId,
-    Result, Timestamp, limits,
+    ClusterVersion, Error, ErrorKind, Expect, Expiry, KeyRange, Operation, Outcome, ReadAt,
+    RequestId, Result, Timestamp, limits,
 };
 
 /// Reads and updates the records on behalf of one request.
@@ -50,11 +50,16 @@ impl SystemRecords<'_> {
     /// The errors of [`ReplicaReader::get`]; `Corrupt` if the record can't be decoded.
     pub async fn find<T: codec::Stored>(&self, key: &Bytes, what: &str) -> Result<Option<T>> {
         let found = self.reads.get(key, ReadAt::Latest).await?.value;
-        found.map(|record| codec::decode(&record.value, what)).transpose()
+        found
+            .map(|record| codec::decode(&record.value, what))
+            .transpose()
     }
 
     pub async fn cluster_version(&self) -> Result<ClusterVersion> {
-        Ok(self.find(&keyspace::CLUSTER_VERSION.into(), "the cluster version").await?.unwrap_or_default())
+        Ok(self
+            .find(&keyspace::CLUSTER_VERSION.into(), "the cluster version")
+            .await?
+            .unwrap_or_default())
     }
 
     /// Returns all records of a range, in key order and from one snapshot. The keys are returned without the
@@ -63,7 +68,11 @@ impl SystemRecords<'_> {
     /// # Errors
     ///
     /// `Invalid` if the records don't fit into a reply. Otherwise, the errors of [`find`](Self::find).
-    pub async fn list<T: codec::Stored>(&self, range: &KeyRange, what: &str) -> Result<Vec<(Bytes, T)>> {
+    pub async fn list<T: codec::Stored>(
+        &self,
+        range: &KeyRange,
+        what: &str,
+    ) -> Result<Vec<(Bytes, T)>> {
         let mut request = PageRequest::new(range.clone(), Timestamp::ZERO);
         let mut at = ReadAt::Latest;
         let mut records = Vec::new();
@@ -83,7 +92,10 @@ impl SystemRecords<'_> {
                 if size_bytes > limits::MAX_PAGE_BYTES {
                     kvorum_memory::charge(2 * (key.len() + record.value.len()))?;
                 }
-                records.push((key.slice(range.start.len()..), codec::decode(&record.value, what)?));
+                records.push((
+                    key.slice(range.start.len()..),
+                    codec::decode(&record.value, what)?,
+                ));
             }
             match response.value.next {
                 Some(next) => request.range.start = next,
@@ -110,8 +122,12 @@ impl SystemRecords<'_> {
     ) -> Result<(Option<T>, Option<T>)> {
         loop {
             let found = self.reads.get(key, ReadAt::Latest).await?.value;
-            let expect = found.as_ref().map_or(Expect::Absent, |record| Expect::CommitTs(record.commit_ts));
-            let old: Option<T> = found.map(|record| codec::decode(&record.value, what)).transpose()?;
+            let expect = found
+                .as_ref()
+                .map_or(Expect::Absent, |record| Expect::CommitTs(record.commit_ts));
+            let old: Option<T> = found
+                .map(|record| codec::decode(&record.value, what))
+                .transpose()?;
             let new = change(old.clone(), self.now().await?)?;
             let value = new.as_ref().map(codec::encode);
             if value == old.as_ref().map(codec::encode) {
@@ -131,16 +147,28 @@ impl SystemRecords<'_> {
 
     /// Executes a compare-and-swap. Returns false if the version doesn't match, and there is time for another attempt.
     async fn swap(&self, swap: &Operation, what: &str) -> Result<bool> {
-        let id = RequestId { seen_ts: self.now().await?, unique: rand::random() };
-        match self.reads.replica.execute(id, swap, self.reads.deadline).await? {
+        let id = RequestId {
+            seen_ts: self.now().await?,
+            unique: rand::random(),
+        };
+        match self
+            .reads
+            .replica
+            .execute(id, swap, self.reads.deadline)
+            .await?
+        {
             Outcome::Put { .. } | Outcome::Deleted { .. } => Ok(true),
             Outcome::NotMatched { .. } if Instant::now() < self.reads.deadline => Ok(false),
             Outcome::NotMatched { .. } => Err(Error::new(
                 ErrorKind::Conflict,
-                format!("other requests kept changing {what} until the deadline. Nothing was done: retry"),
+                format!(
+                    "other requests kept changing {what} until the deadline. Nothing was done: retry"
+                ),
             )),
             Outcome::Refused(refusal) => Err(convert::refusal_to_error(&refusal)),
-            other => Err(Error::corrupt(format!("unexpected outcome of a compare-and-swap: {other:?}"))),
+            other => Err(Error::corrupt(format!(
+                "unexpected outcome of a compare-and-swap: {other:?}"
+            ))),
         }
     }
 }

@@ -62,7 +62,8 @@ pub(super) struct Env {
 impl Env {
     /// Compares the clocks, and returns the time since the machine was last suspended.
     pub fn awake_for(&self) -> Duration {
-        self.suspend_detector.observe(tokio::time::Instant::now(), kvorum_platform::wall_time())
+        self.suspend_detector
+            .observe(tokio::time::Instant::now(), kvorum_platform::wall_time())
     }
 
     /// Runs `work` on a thread for blocking work; see [`task::run_blocking`].
@@ -123,13 +124,16 @@ impl RaftCore {
                 env.rows.write_lock.wait_for_splits();
                 let engine = Arc::clone(&env.engine);
                 let writer = Arc::clone(&env.writer);
-                let record: Option<ReplicaRecord> = records::read(&*engine, shard, RecordKind::Replica)?;
+                let record: Option<ReplicaRecord> =
+                    records::read(&*engine, shard, RecordKind::Replica)?;
                 let is_first_on_node = record.is_some_and(|record| record.is_first_on_node);
-                let machine = ReplicaStateMachine::open(Arc::clone(&engine), Arc::clone(&writer), shard)?;
+                let machine =
+                    ReplicaStateMachine::open(Arc::clone(&engine), Arc::clone(&writer), shard)?;
                 let log_store = LogStore::open(engine, writer, shard, DEFAULT_CACHE_BYTES)?;
                 Ok((machine, log_store, is_first_on_node))
             };
-            let (machine, log_store, is_first_on_node) = env.run_blocking("opening a replica", open).await?;
+            let (machine, log_store, is_first_on_node) =
+                env.run_blocking("opening a replica", open).await?;
             let machine = machine.connect(log_store.log(), &env.rows);
             let replica = machine.replica();
             let log = log_store.log();
@@ -143,8 +147,9 @@ impl RaftCore {
                 positions: log_positions(&log_store, &replica),
             };
             let config = env.timing.raft_config(elect)?;
-            let raft =
-                Raft::new(env.node_id, config, network, log_store, machine).await.map_err(|error| {
+            let raft = Raft::new(env.node_id, config, network, log_store, machine)
+                .await
+                .map_err(|error| {
                     Error::unavailable(format!("can't start Raft for shard {shard}: {error}"))
                 })?;
             let metrics = raft.metrics();
@@ -200,7 +205,10 @@ impl RaftCore {
 fn log_positions(log_store: &LogStore, replica: &Arc<ReplicaData>) -> LogPositions {
     // The tasks of the replication can outlive the core, and must not keep the engine open.
     let weak = Arc::downgrade(replica);
-    let voters = move || weak.upgrade().map_or_else(Vec::new, |it| it.state().descriptor.replicas.clone());
+    let voters = move || {
+        weak.upgrade()
+            .map_or_else(Vec::new, |it| it.state().descriptor.replicas.clone())
+    };
     LogPositions {
         last_index: log_store.last_index.subscribe(),
         applied: replica.watch(),

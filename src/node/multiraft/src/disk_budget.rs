@@ -46,8 +46,14 @@ struct BudgetState {
 impl BudgetState {
     /// Takes `size_bytes`, of which `backlog_bytes` are for committed data. The error is the number of missing bytes.
     fn take(&mut self, size_bytes: u64, backlog_bytes: u64) -> std::result::Result<(), u64> {
-        let Some(left_bytes) = self.left_bytes else { return Ok(()) };
-        let cautious_bytes = if backlog_bytes > 0 { backlog_bytes + self.margin_bytes } else { 0 };
+        let Some(left_bytes) = self.left_bytes else {
+            return Ok(());
+        };
+        let cautious_bytes = if backlog_bytes > 0 {
+            backlog_bytes + self.margin_bytes
+        } else {
+            0
+        };
         let needed_bytes = size_bytes.max(cautious_bytes) + self.held_bytes;
         if needed_bytes > left_bytes {
             return Err(needed_bytes - left_bytes);
@@ -74,10 +80,15 @@ impl DiskBudget {
         if size_bytes < SMALL_APPEND_BYTES {
             return Ok(());
         }
-        let backlog_bytes: u64 =
-            entries.iter().filter(|entry| entry.log_id.index <= leader_commit).map(counted_bytes).sum();
+        let backlog_bytes: u64 = entries
+            .iter()
+            .filter(|entry| entry.log_id.index <= leader_commit)
+            .map(counted_bytes)
+            .sum();
         let mut state = self.0.lock();
-        let Err(missing_bytes) = state.take(2 * size_bytes, 2 * backlog_bytes) else { return Ok(()) };
+        let Err(missing_bytes) = state.take(2 * size_bytes, 2 * backlog_bytes) else {
+            return Ok(());
+        };
         state.refusal = Some((Instant::now(), missing_bytes));
         Err(out_of_space(missing_bytes))
     }
@@ -102,14 +113,18 @@ impl DiskBudget {
 
     pub fn missing_bytes(&self) -> u64 {
         let refusal = self.0.lock().refusal;
-        refusal.filter(|(at, _)| at.elapsed() < REFUSAL_TTL).map_or(0, |(_, missing_bytes)| missing_bytes)
+        refusal
+            .filter(|(at, _)| at.elapsed() < REFUSAL_TTL)
+            .map_or(0, |(_, missing_bytes)| missing_bytes)
     }
 
     /// Returns by how much `size_bytes` exceeds the space that snapshots may use.
     pub fn excess_bytes(&self, size_bytes: u64) -> u64 {
         let state = self.0.lock();
         let needed_bytes = size_bytes.saturating_add(state.margin_bytes);
-        state.left_bytes.map_or(0, |left_bytes| needed_bytes.saturating_sub(left_bytes))
+        state
+            .left_bytes
+            .map_or(0, |left_bytes| needed_bytes.saturating_sub(left_bytes))
     }
 
     /// Takes the space for a chunk of a snapshot.
@@ -118,7 +133,10 @@ impl DiskBudget {
     ///
     /// `Unavailable` if it doesn't fit.
     pub fn admit_chunk(&self, size_bytes: u64) -> Result<()> {
-        self.0.lock().take(size_bytes, size_bytes).map_err(out_of_space)
+        self.0
+            .lock()
+            .take(size_bytes, size_bytes)
+            .map_err(out_of_space)
     }
 
     /// Holds the space for copying a range of a snapshot into the store.
@@ -130,7 +148,10 @@ impl DiskBudget {
         let mut state = self.0.lock();
         state.take(0, size_bytes).map_err(out_of_space)?;
         state.held_bytes += size_bytes;
-        Ok(SnapshotReservation { budget: self, size_bytes })
+        Ok(SnapshotReservation {
+            budget: self,
+            size_bytes,
+        })
     }
 }
 
@@ -162,10 +183,21 @@ impl SpaceBackoff {
 
     /// Returns `Unavailable` during the pause. `missing_bytes` is the space that is missing according to the estimate.
     pub fn check(&self, missing_bytes: u64, now: Instant) -> Result<()> {
-        let Some(failed_at) = self.failed_at else { return Ok(()) };
-        let (first_s, max_s): (u64, u64) = if missing_bytes > 0 { (60, 3600) } else { (1, 600) };
-        let pause_s = first_s.saturating_mul(2_u64.saturating_pow(self.failures - 1)).min(max_s);
-        match (pause_s.saturating_sub((now - failed_at).as_secs()), missing_bytes) {
+        let Some(failed_at) = self.failed_at else {
+            return Ok(());
+        };
+        let (first_s, max_s): (u64, u64) = if missing_bytes > 0 {
+            (60, 3600)
+        } else {
+            (1, 600)
+        };
+        let pause_s = first_s
+            .saturating_mul(2_u64.saturating_pow(self.failures - 1))
+            .min(max_s);
+        match (
+            pause_s.saturating_sub((now - failed_at).as_secs()),
+            missing_bytes,
+        ) {
             (0, _) => Ok(()),
             (wait_s, 0) => Err(Error::unavailable(format!(
                 "the last snapshot didn't fit on the receiver's disk, and the next attempt is in {wait_s} s: free or add \
@@ -197,15 +229,25 @@ mod tests {
 
     #[test]
     fn only_uncommitted_entries_may_use_the_margin() {
-        let mut state = BudgetState { left_bytes: Some(30), margin_bytes: 12, ..BudgetState::default() };
-        assert_eq!([state.take(20, 20), state.take(20, 0), state.take(20, 0)], [Err(2), Ok(()), Err(10)]);
+        let mut state = BudgetState {
+            left_bytes: Some(30),
+            margin_bytes: 12,
+            ..BudgetState::default()
+        };
+        assert_eq!(
+            [state.take(20, 20), state.take(20, 0), state.take(20, 0)],
+            [Err(2), Ok(()), Err(10)]
+        );
     }
 
     #[test]
     fn a_snapshot_that_needs_the_margin_exceeds_the_space() {
         let budget = DiskBudget::default();
         budget.set(Some(100), 20);
-        assert_eq!([80, 90].map(|size_bytes| budget.excess_bytes(size_bytes)), [0, 10]);
+        assert_eq!(
+            [80, 90].map(|size_bytes| budget.excess_bytes(size_bytes)),
+            [0, 10]
+        );
         budget.admit_chunk(90).expect_err("only 80 bytes fit");
     }
 

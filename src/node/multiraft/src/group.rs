@@ -73,7 +73,11 @@ impl Group {
     /// doesn't campaign before `delay` has passed, unless it receives a message from its group earlier.
     pub(super) async fn start(env: Arc<Env>, shard: ShardId, delay: Duration) -> Result<Arc<Self>> {
         let core = Arc::new(RaftCore::start(&env, shard, delay.is_zero()).await?);
-        let closing = env.rollback_detector().damage.replicas_closing.child_token();
+        let closing = env
+            .rollback_detector()
+            .damage
+            .replicas_closing
+            .child_token();
         let group = Arc::new(Self {
             shard,
             env: ErasedBox::new(env),
@@ -184,7 +188,10 @@ impl Group {
 
     /// Whether the replica is waiting for the election of a leader.
     pub fn lacks_leader(&self) -> bool {
-        matches!(*self.leadership.borrow(), Leadership::Following { leader: None })
+        matches!(
+            *self.leadership.borrow(),
+            Leadership::Following { leader: None }
+        )
     }
 
     pub fn watch_leadership(&self) -> watch::Receiver<Leadership> {
@@ -198,7 +205,10 @@ impl Group {
             let leader = now.token().map(|_| self.node()).or(now.other_leader());
             leader.is_some_and(|leader| leader != old)
         };
-        self.watch_leadership().wait_for(is_replaced).await.expect("`self` owns the sender");
+        self.watch_leadership()
+            .wait_for(is_replaced)
+            .await
+            .expect("`self` owns the sender");
     }
 
     /// Proposes an encoded `shard::ShardEntry` to Raft. Proposals enter the log in the order of the calls,
@@ -219,7 +229,11 @@ impl Group {
         self.reach_majority_after_wake().await;
         let core = self.core();
         let (responder, completion) = ProgressResponder::complete_only();
-        let write = core.raft.write(Payload(body)).with_leader(token.0).responder(responder);
+        let write = core
+            .raft
+            .write(Payload(body))
+            .with_leader(token.0)
+            .responder(responder);
         Proposal(write.await.is_ok().then_some(completion))
     }
 
@@ -233,9 +247,12 @@ impl Group {
         }
         let core = self.core();
         let sends_heartbeats = core.sends_heartbeats.load(Ordering::Relaxed);
-        let option = LinearizerOption::new(Some(self.env.timing.recent_reply_age()), sends_heartbeats);
+        let option =
+            LinearizerOption::new(Some(self.env.timing.recent_reply_age()), sends_heartbeats);
         // Boxed because this future is large and rarely needed.
-        Box::pin(core.raft.get_read_linearizer(option)).await.is_ok()
+        Box::pin(core.raft.get_read_linearizer(option))
+            .await
+            .is_ok()
     }
 
     pub(super) fn has_recent_replies(&self) -> bool {
@@ -250,20 +267,40 @@ impl Group {
                 self.env.node_id, self.shard
             ));
         };
-        let message = format!("node {leader} leads shard {}, not node {}", self.shard, self.env.node_id);
-        let leader =
-            self.leader_hint(leader).unwrap_or(LeaderHint { node: leader, grpc_addr: String::new() });
-        Error::moved(message, Moved { shard: None, leader: Some(leader) })
+        let message = format!(
+            "node {leader} leads shard {}, not node {}",
+            self.shard, self.env.node_id
+        );
+        let leader = self.leader_hint(leader).unwrap_or(LeaderHint {
+            node: leader,
+            grpc_addr: String::new(),
+        });
+        Error::moved(
+            message,
+            Moved {
+                shard: None,
+                leader: Some(leader),
+            },
+        )
     }
 
     /// Returns `Moved` with the shard's descriptor, and with the address of `leader` if it is known.
     pub fn moved(&self, message: String, leader: Option<NodeId>) -> Error {
         let leader = leader.and_then(|node| self.leader_hint(node));
-        Error::moved(message, Moved { shard: Some(self.state().descriptor.clone()), leader })
+        Error::moved(
+            message,
+            Moved {
+                shard: Some(self.state().descriptor.clone()),
+                leader,
+            },
+        )
     }
 
     fn leader_hint(&self, node: NodeId) -> Option<LeaderHint> {
-        Some(LeaderHint { node, grpc_addr: self.env.transport.peers.get(node)?.grpc_addr })
+        Some(LeaderHint {
+            node,
+            grpc_addr: self.env.transport.peers.get(node)?.grpc_addr,
+        })
     }
 
     /// Returns how long the machine has been running since it was last suspended, or since the node was
@@ -315,7 +352,12 @@ impl Group {
     /// `Unavailable` if the replica is not running.
     pub async fn elect(&self) -> Result<()> {
         self.wake();
-        self.core().raft.trigger().elect(true).await.map_err(|error| self.stopped(error))
+        self.core()
+            .raft
+            .trigger()
+            .elect(true)
+            .await
+            .map_err(|error| self.stopped(error))
     }
 
     /// Campaigns in a newly created group until some replica leads. The first attempts can fail, because the
@@ -323,7 +365,8 @@ impl Group {
     /// leader that it doesn't know yet.
     pub(super) async fn campaign_until_led(self: Arc<Self>) {
         let mut leadership = self.watch_leadership();
-        let led = leadership.wait_for(|leadership| *leadership != Leadership::Following { leader: None });
+        let led =
+            leadership.wait_for(|leadership| *leadership != Leadership::Following { leader: None });
         let campaigns = async {
             for attempt in 1.. {
                 if let Err(error) = self.elect().await {
@@ -357,7 +400,11 @@ impl Group {
     /// `Moved` if this replica does not lead. `Invalid` if the target is not a voter. `Unavailable` if the
     /// target is not connected or lags behind (nothing has changed then), or if it has not taken over in
     /// time.
-    pub fn transfer_leader(self: &Arc<Self>, to: NodeId, timeout: Duration) -> BoxFuture<'_, Result<()>> {
+    pub fn transfer_leader(
+        self: &Arc<Self>,
+        to: NodeId,
+        timeout: Duration,
+    ) -> BoxFuture<'_, Result<()>> {
         Box::pin(async move {
             self.mark_used();
             self.reach_majority_after_wake().await;
@@ -369,8 +416,16 @@ impl Group {
             if to == self.env.node_id {
                 return Ok(());
             }
-            if !metrics.membership_config.membership().voter_ids().any(|voter| voter == to) {
-                return Err(Error::invalid(format!("node {to} is not a voter of shard {}", self.shard)));
+            if !metrics
+                .membership_config
+                .membership()
+                .voter_ids()
+                .any(|voter| voter == to)
+            {
+                return Err(Error::invalid(format!(
+                    "node {to} is not a voter of shard {}",
+                    self.shard
+                )));
             }
             if !self.env.transport.is_connected(to) {
                 return Err(Error::unavailable(format!(
@@ -387,7 +442,10 @@ impl Group {
                     "the disk of node {to} is slow or full, so it can't take over leadership"
                 )));
             }
-            if self.lag_of(to).is_none_or(|entries| entries > TRANSFER_LAG_ENTRIES) {
+            if self
+                .lag_of(to)
+                .is_none_or(|entries| entries > TRANSFER_LAG_ENTRIES)
+            {
                 return Err(Error::unavailable(format!(
                     "node {to} lacks more than {TRANSFER_LAG_ENTRIES} entries of shard {}: wait until it has caught up",
                     self.shard
@@ -409,7 +467,11 @@ impl Group {
     /// its own task, so that it finishes even if the caller stops waiting.
     async fn release_leadership(self: Arc<Self>, core: Arc<RaftCore>, to: NodeId) -> Result<()> {
         core.active_transfers.fetch_add(1, Ordering::SeqCst);
-        core.raft.trigger().transfer_leader(to).await.map_err(|error| self.stopped(error))?;
+        core.raft
+            .trigger()
+            .transfer_leader(to)
+            .await
+            .map_err(|error| self.stopped(error))?;
         let released_at = loop {
             // This request is queued behind the transfer, so it never returns a state from before the
             // transfer.
@@ -422,13 +484,16 @@ impl Group {
                 break vote;
             }
             // Writes pause until the new leader has the last entry.
-            core.replica.needed_index.raise(core.log.bounds().map_or(0, |(_, last)| last));
+            core.replica
+                .needed_index
+                .raise(core.log.bounds().map_or(0, |(_, last)| last));
             tokio::time::sleep(self.env.timing.heartbeat / 10).await;
         };
         // Wait until the published metrics show the transfer too, because the status of the replica comes from them.
         let mut metrics = core.metrics.clone();
         let caught_up = metrics.wait_until(|metrics| {
-            metrics.vote > released_at || (metrics.vote == released_at && !metrics.state.is_leader())
+            metrics.vote > released_at
+                || (metrics.vote == released_at && !metrics.state.is_leader())
         });
         caught_up.await.map_err(|error| self.stopped(error))?;
         core.active_transfers.fetch_sub(1, Ordering::SeqCst);
@@ -447,7 +512,11 @@ impl Group {
         };
         let mut metrics = core.metrics.clone();
         if snapshot_index(&metrics.borrow_watched()) < index {
-            core.raft.trigger().snapshot().await.map_err(|error| self.stopped(error))?;
+            core.raft
+                .trigger()
+                .snapshot()
+                .await
+                .map_err(|error| self.stopped(error))?;
             let noted = metrics.wait_until(|metrics| snapshot_index(metrics) >= index);
             tokio::time::timeout(SNAPSHOT_TIMEOUT, noted)
                 .await
@@ -464,6 +533,11 @@ impl Group {
     ///
     /// `Unavailable` if the replica is not running.
     pub(super) async fn purge_log(&self, index: u64) -> Result<()> {
-        self.core().raft.trigger().purge_log(index).await.map_err(|error| self.stopped(error))
+        self.core()
+            .raft
+            .trigger()
+            .purge_log(index)
+            .await
+            .map_err(|error| self.stopped(error))
     }
 }

@@ -33,13 +33,21 @@ pub fn record(group: ShardId, kind: RecordKind) -> Bytes {
 }
 
 /// Reads a record that belongs to the node itself, not to a group. The caller chooses the number.
-pub fn read_node_record<T: Stored>(engine: &dyn Engine, number: u8, what: &str) -> Result<Option<T>> {
+pub fn read_node_record<T: Stored>(
+    engine: &dyn Engine,
+    number: u8,
+    what: &str,
+) -> Result<Option<T>> {
     let stored = engine.get(Family::Group, &record_key(NODE_GROUP, number))?;
     stored.map(|bytes| codec::decode(&bytes, what)).transpose()
 }
 
 pub fn put_node_record(batch: &mut WriteBatch, number: u8, record: &impl Stored) {
-    batch.put(Family::Group, record_key(NODE_GROUP, number), codec::encode(record));
+    batch.put(
+        Family::Group,
+        record_key(NODE_GROUP, number),
+        codec::encode(record),
+    );
 }
 
 pub fn write_node_record(
@@ -73,8 +81,14 @@ mod tests {
     #[test]
     fn keys_round_trip() {
         let group = ShardId(7);
-        assert_eq!(parse_record(&record(group, RecordKind::Applied)), Some((group, 3)));
-        assert_eq!(parse_record(&record_key(NODE_GROUP, 9)), Some((NODE_GROUP, 9)));
+        assert_eq!(
+            parse_record(&record(group, RecordKind::Applied)),
+            Some((group, 3))
+        );
+        assert_eq!(
+            parse_record(&record_key(NODE_GROUP, 9)),
+            Some((NODE_GROUP, 9))
+        );
         assert_eq!(parse_record(b"short"), None);
         assert_eq!(parse_record(b"more than 9 bytes"), None);
     }

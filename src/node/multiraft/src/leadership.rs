@@ -56,11 +56,17 @@ impl Leadership {
     /// its own leadership.
     pub(super) fn of(metrics: &RaftMetrics<TypeConfig>) -> Self {
         if let Err(fatal) = &metrics.running_state {
-            return Self::Stopped { fault: fatal.to_string() };
+            return Self::Stopped {
+                fault: fatal.to_string(),
+            };
         }
         match leading_token(metrics) {
             Some(token) => Self::Leading(token),
-            None => Self::Following { leader: metrics.current_leader.filter(|leader| *leader != metrics.id) },
+            None => Self::Following {
+                leader: metrics
+                    .current_leader
+                    .filter(|leader| *leader != metrics.id),
+            },
         }
     }
 }
@@ -72,7 +78,8 @@ pub(super) fn leading_token(metrics: &RaftMetrics<TypeConfig>) -> Option<LeaderT
     }
     let leader_id = metrics.vote.leader_id;
     let applied = metrics.last_applied.as_ref()?;
-    (leader_id.node_id == metrics.id && applied.leader_id == leader_id).then_some(LeaderToken(leader_id))
+    (leader_id.node_id == metrics.id && applied.leader_id == leader_id)
+        .then_some(LeaderToken(leader_id))
 }
 
 /// A log position from which a linearizable read can be served.

@@ -101,7 +101,9 @@ pub use group::Group;
 pub use health::{DamageKind, Lineage, MultiRaftHealth, NodeDamage, ReplicaOutage, stored_damage};
 pub use hibernation::{ELECTION_INTERVAL, GroupScan};
 pub use kvorum_raft_log::entry::{LeaderId, LogEntry, LogId, Payload};
-pub use kvorum_raft_log::{DiskSegments, MemorySegments, SegmentDirectory, SegmentFile, SegmentLog};
+pub use kvorum_raft_log::{
+    DiskSegments, MemorySegments, SegmentDirectory, SegmentFile, SegmentLog,
+};
 pub use leadership::{LeaderToken, Leadership, ReadIndex};
 pub use log::reader::{Log, LogReader};
 pub use log::store::{DEFAULT_CACHE_BYTES, LogStore};
@@ -123,5 +125,7 @@ pub use storage::snapshot::{ReceivedSnapshot, SnapshotData, recover};
 pub use storage::state_machine::{NewShard, ReplicaStateMachine};
 pub use stored_version::StoredVersion;
 pub use timing::Timing;
-pub use transport::{CallId, Faults, FrameStream, MAX_MESSAGE_BYTES, PeerCallClass, STREAM_WINDOW_BYTES};
+pub use transport::{
+    CallId, Faults, FrameStream, MAX_MESSAGE_BYTES, PeerCallClass, STREAM_WINDOW_BYTES,
+};
 pub use types::{ApplyResponse, TypeConfig};

@@ -34,14 +34,20 @@ impl MultiRaft {
 
     /// The size of the entries that are in the log, but have yet to be written to the store.
     pub fn unapplied_bytes(&self) -> u64 {
-        self.active_groups().iter().map(|group| group.core().log.bytes_after(group.applied_index())).sum()
+        self.active_groups()
+            .iter()
+            .map(|group| group.core().log.bytes_after(group.applied_index()))
+            .sum()
     }
 
     /// Gives up the copies of replicas that keep more than `max_bytes` of a log, so that [`shrink_log`](Self::shrink_log)
     /// can free it. They start again, and skip the ranges that are unchanged.
     pub fn release_log_of_copies(&self, max_bytes: u64) {
         for group in self.groups() {
-            self.env.snapshot_sender.copies.release_log(&group, max_bytes);
+            self.env
+                .snapshot_sender
+                .copies
+                .release_log(&group, max_bytes);
         }
     }
 
@@ -71,6 +77,9 @@ impl MultiRaft {
 impl GroupScan {
     /// Returns the replicas to check now, in order of their IDs. Omits new replicas that have no data yet.
     pub fn next(&mut self, multiraft: &MultiRaft) -> Vec<Arc<Group>> {
-        self.next_in(&multiraft.registry).into_iter().filter(|group| group.has_data()).collect()
+        self.next_in(&multiraft.registry)
+            .into_iter()
+            .filter(|group| group.has_data())
+            .collect()
     }
 }

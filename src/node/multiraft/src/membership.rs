@@ -61,7 +61,13 @@ impl Group {
             voters: membership.voter_ids().collect(),
             learners: membership.non_write_voter_ids().collect(),
             is_joint: membership.get_joint_config().len() > 1,
-            next_voters: membership.get_joint_config().last().into_iter().flatten().copied().collect(),
+            next_voters: membership
+                .get_joint_config()
+                .last()
+                .into_iter()
+                .flatten()
+                .copied()
+                .collect(),
         }
     }
 
@@ -82,14 +88,23 @@ impl Group {
         // Ask the core, because its metrics may not include the last change yet.
         let core = self.core();
         let state = core.raft.with_raft_state(move |state| {
-            let next = state.membership_state.effective().membership().get_node(&node).is_some();
+            let next = state
+                .membership_state
+                .effective()
+                .membership()
+                .get_node(&node)
+                .is_some();
             (next, *state.vote_ref())
         });
         let (is_next, vote) = state.await.map_err(|error| self.stopped(error))?;
         if is_next || is_applied {
             return Ok(None);
         }
-        Ok(Some(RemovalVote { vote, last_applied: applied.last_log_id, lineage: applied.lineage.clone() }))
+        Ok(Some(RemovalVote {
+            vote,
+            last_applied: applied.last_log_id,
+            lineage: applied.lineage.clone(),
+        }))
     }
 
     /// Returns how many log entries a node still lacks. Returns `u64::MAX` if the node has not confirmed any
@@ -97,8 +112,15 @@ impl Group {
     /// is not a member of the group.
     pub fn lag_of(&self, node: NodeId) -> Option<u64> {
         let metrics = self.core().metrics();
-        let Some(replicated) = *metrics.replication.as_ref()?.get(&node)? else { return Some(u64::MAX) };
-        Some(metrics.last_log_index.unwrap_or(0).saturating_sub(replicated.index))
+        let Some(replicated) = *metrics.replication.as_ref()?.get(&node)? else {
+            return Some(u64::MAX);
+        };
+        Some(
+            metrics
+                .last_log_index
+                .unwrap_or(0)
+                .saturating_sub(replicated.index),
+        )
     }
 
     /// Returns how many snapshot transfers to a node have failed since this node was started.
@@ -128,7 +150,11 @@ impl Group {
         Box::pin(async move {
             self.mark_used();
             self.reach_majority_after_wake().await;
-            let added = self.core().raft.add_learner(node, EmptyNode::new(), false).await;
+            let added = self
+                .core()
+                .raft
+                .add_learner(node, EmptyNode::new(), false)
+                .await;
             added.map(drop).map_err(|error| self.change_error(error))
         })
     }
@@ -160,10 +186,14 @@ impl Group {
                 self.id()
             )));
         }
-        self.change_members(ChangeMembers::ReplaceAllVoters(voters)).await
+        self.change_members(ChangeMembers::ReplaceAllVoters(voters))
+            .await
     }
 
-    fn change_members(&self, change: ChangeMembers<NodeId, EmptyNode>) -> BoxFuture<'_, Result<()>> {
+    fn change_members(
+        &self,
+        change: ChangeMembers<NodeId, EmptyNode>,
+    ) -> BoxFuture<'_, Result<()>> {
         Box::pin(async move {
             self.mark_used();
             self.reach_majority_after_wake().await;
@@ -179,7 +209,10 @@ impl Group {
             }
             RaftError::APIError(error) => Error::new(
                 ErrorKind::Conflict,
-                format!("can't change the replicas of shard {} now: {error}. Retry later", self.id()),
+                format!(
+                    "can't change the replicas of shard {} now: {error}. Retry later",
+                    self.id()
+                ),
             ),
             RaftError::Fatal(error) => self.stopped(error),
         }

@@ -27,7 +27,9 @@ use kvorum_platform::{ErasedBox, task};
 use kvorum_protocol::internal::v1::{Frames, SnapshotChunk, SnapshotReply};
 use kvorum_raft_log::{SegmentDirectory, SegmentLog};
 use kvorum_rows::engine::SharedEngine;
-use kvorum_types::{ClusterId, Error, KeyRange, NodeId, NodeRecord, Result, ShardDescriptor, ShardId};
+use kvorum_types::{
+    ClusterId, Error, KeyRange, NodeId, NodeRecord, Result, ShardDescriptor, ShardId,
+};
 
 /// The maximum number of replicas that are opened at the same time when a node starts.
 const CONCURRENT_STARTS: usize = 16;
@@ -64,7 +66,16 @@ impl MultiRaft {
     /// can't be read or written.
     pub fn start(config: MultiRaftConfig) -> BoxFuture<'static, Result<Arc<Self>>> {
         Box::pin(async move {
-            let MultiRaftConfig { engine, log, cluster, node, peers, timing, version, connector } = config;
+            let MultiRaftConfig {
+                engine,
+                log,
+                cluster,
+                node,
+                peers,
+                timing,
+                version,
+                connector,
+            } = config;
             timing.raft_config(true)?;
             let node_id = node.id;
             let closing = CancellationToken::new();
@@ -74,7 +85,8 @@ impl MultiRaft {
                 let damage = DamageState::new(&closing);
                 task::run_blocking("opening the store", move || {
                     super::recover(engine.as_ref())?;
-                    let segments = Arc::new(SegmentLog::open(log)?.with_recycling(timing.log_keep_bytes));
+                    let segments =
+                        Arc::new(SegmentLog::open(log)?.with_recycling(timing.log_keep_bytes));
                     engine.track_operations(Arc::clone(&segments.pending));
                     bootstrap::forget_removed(engine.as_ref(), &segments)?;
                     let rollback_detector = RollbackDetector::open(
@@ -85,13 +97,28 @@ impl MultiRaft {
                         damage,
                     )?;
                     let peers = AddressBook::open(engine, node_id, &peers)?;
-                    Ok((peers, Arc::new(rollback_detector), LogWriter::start(segments)?))
+                    Ok((
+                        peers,
+                        Arc::new(rollback_detector),
+                        LogWriter::start(segments)?,
+                    ))
                 })
             };
             let (peers, rollback_detector, writer) = opening.await?;
             let election_max_ms = timing.election_max.as_millis() as u64;
-            let identity = LocalIdentity { cluster, node, election_max_ms, rollback_detector, version };
-            let transport = Arc::new(Transport::new(identity, Arc::new(peers), timing.clone(), connector));
+            let identity = LocalIdentity {
+                cluster,
+                node,
+                election_max_ms,
+                rollback_detector,
+                version,
+            };
+            let transport = Arc::new(Transport::new(
+                identity,
+                Arc::new(peers),
+                timing.clone(),
+                connector,
+            ));
             for peer in transport.peers.ids() {
                 // `link` connects in the background. A peer that accepts the connection learns this node's
                 // current address.
@@ -146,12 +173,20 @@ impl MultiRaft {
     /// `Corrupt` if a group can't be read.
     pub async fn open_groups(&self) -> Result<Vec<Arc<Group>>> {
         let _one_at_a_time = self.create_lock.lock().await;
-        let shards =
-            self.env.run_blocking("listing the groups", |env| bootstrap::list_groups(&*env.engine)).await?;
+        let shards = self
+            .env
+            .run_blocking("listing the groups", |env| {
+                bootstrap::list_groups(&*env.engine)
+            })
+            .await?;
         let count = shards.len();
         let delay = |shard| hibernation::election_delay(&self.env.timing, shard, count);
-        let opened = futures::stream::iter(shards).map(|shard| self.open_stored(shard, delay(shard)));
-        opened.buffer_unordered(CONCURRENT_STARTS).try_for_each(|_| futures::future::ready(Ok(()))).await?;
+        let opened =
+            futures::stream::iter(shards).map(|shard| self.open_stored(shard, delay(shard)));
+        opened
+            .buffer_unordered(CONCURRENT_STARTS)
+            .try_for_each(|_| futures::future::ready(Ok(())))
+            .await?;
         self.registry.set_complete();
         Ok(self.all_groups())
     }
@@ -223,13 +258,18 @@ impl MultiRaft {
     /// `Unavailable` if the node is shutting down, or if it still has rows in `range`, the range of the
     /// shard. They belong to an earlier replica that is being deleted, or to a replica that has yet to apply
     /// a split. Errors of the engine.
-    pub async fn create_empty_replica(&self, shard: ShardId, range: KeyRange) -> Result<Arc<Group>> {
+    pub async fn create_empty_replica(
+        &self,
+        shard: ShardId,
+        range: KeyRange,
+    ) -> Result<Arc<Group>> {
         let _one_at_a_time = self.create_lock.lock().await;
         // Every removed replica leaves a vote in the log (see `bootstrap::forget`). Without a vote, this is
         // therefore the first replica of the shard on this node.
         let is_first_on_node = self.env.writer.segments.summary(shard).vote.is_none();
-        let create =
-            move |env: &Env| bootstrap::create_empty_replica(&*env.engine, shard, &range, is_first_on_node);
+        let create = move |env: &Env| {
+            bootstrap::create_empty_replica(&*env.engine, shard, &range, is_first_on_node)
+        };
         self.env.run_blocking("creating a replica", create).await?;
         reached("empty_replica_stored");
         self.open(shard).await
@@ -239,7 +279,10 @@ impl MultiRaft {
     /// shard again until [`open_new_shard`](Self::open_new_shard) has started it.
     pub async fn next_new_shard(&self) -> NewShard {
         let mut waiting = self.env.rows.new_shards.subscribe();
-        waiting.wait_for(|waiting| !waiting.is_empty()).await.expect("`self` owns the sender")[0]
+        waiting
+            .wait_for(|waiting| !waiting.is_empty())
+            .await
+            .expect("`self` owns the sender")[0]
     }
 
     /// Whether there are new shards whose Raft groups have not been started.
@@ -258,10 +301,16 @@ impl MultiRaft {
         reached("split_applied");
         let group = self.open(new.id).await?;
         reached("new_shard_opened");
-        if self.group(new.parent).is_some_and(|parent| parent.leadership().token().is_some()) {
+        if self
+            .group(new.parent)
+            .is_some_and(|parent| parent.leadership().token().is_some())
+        {
             task::spawn(Arc::clone(&group).campaign_until_led());
         }
-        self.env.rows.new_shards.send_modify(|waiting| waiting.retain(|other| *other != new));
+        self.env
+            .rows
+            .new_shards
+            .send_modify(|waiting| waiting.retain(|other| *other != new));
         Ok(group)
     }
 
@@ -292,7 +341,10 @@ impl MultiRaft {
         self.env.sync_rows().await?;
         reached("merge_synced");
         let vote = self.env.writer.segments.summary(shard).vote;
-        self.env.writer.write_synced(bootstrap::forget(shard, vote)).await?;
+        self.env
+            .writer
+            .write_synced(bootstrap::forget(shard, vote))
+            .await?;
         reached("absorbed_log_deleted");
         self.registry.remove(shard);
         self.env.rows.absorbed.remove(shard);
@@ -310,22 +362,30 @@ impl MultiRaft {
     /// `Unavailable` if a snapshot is about to replace the rows. Errors of the engine.
     pub async fn remove_leftover(&self, shard: ShardId) -> Result<()> {
         let _one_at_a_time = self.create_lock.lock().await;
-        let Some(group) = self.registry.group(shard) else { return Ok(()) };
+        let Some(group) = self.registry.group(shard) else {
+            return Ok(());
+        };
         group.stop().await;
         group.replica().close();
         let range = group.state().stored_range().clone();
         let vote = group.core().log.state.lock().vote;
         let begin = move |env: &Env| {
             let remove = || bootstrap::begin_removal(env.engine.as_ref(), shard, vote);
-            env.rows.reserved_ranges.unless_reserved(&range, remove).unwrap_or_else(|| {
-                Err(Error::unavailable(format!(
-                    "a snapshot is about to replace the rows of shard {shard}: retry"
-                )))
-            })
+            env.rows
+                .reserved_ranges
+                .unless_reserved(&range, remove)
+                .unwrap_or_else(|| {
+                    Err(Error::unavailable(format!(
+                        "a snapshot is about to replace the rows of shard {shard}: retry"
+                    )))
+                })
         };
         self.env.run_blocking("removing a replica", begin).await?;
         reached("leftover_removing");
-        self.env.writer.write_synced(bootstrap::forget(shard, vote)).await?;
+        self.env
+            .writer
+            .write_synced(bootstrap::forget(shard, vote))
+            .await?;
         self.registry.remove(shard);
         self.env.replica_removed.notify_one();
         Ok(())
@@ -355,7 +415,9 @@ impl MultiRaft {
             .group(shard)
             .ok_or_else(|| Error::invalid(format!("this node has no replica of shard {shard}")))?;
         let committed = group.last_committed();
-        let Some(removal) = is_removed().await? else { return Ok(false) };
+        let Some(removal) = is_removed().await? else {
+            return Ok(false);
+        };
         group.check_removal(committed, &removal)?;
         group.stop().await;
         let removed = is_removed().await;
@@ -366,7 +428,9 @@ impl MultiRaft {
         };
         let vote = bootstrap::newer_vote(Some(removal.vote), group.core().log.state.lock().vote);
         group.replica().close();
-        self.begin_removal(shard, vote).await.inspect_err(|error| self.env.writer.fail(error))?;
+        self.begin_removal(shard, vote)
+            .await
+            .inspect_err(|error| self.env.writer.fail(error))?;
         self.registry.remove(shard);
         self.env.replica_removed.notify_one();
         Ok(true)
@@ -387,7 +451,10 @@ impl MultiRaft {
         let begin = move |env: &Env| bootstrap::begin_removal(&*env.engine, shard, vote);
         self.env.run_blocking("removing a replica", begin).await?;
         reached("removal_recorded");
-        self.env.writer.write_synced(bootstrap::forget(shard, vote)).await
+        self.env
+            .writer
+            .write_synced(bootstrap::forget(shard, vote))
+            .await
     }
 
     /// Returns this node's replica of a shard, or `None` if it has none. A new replica counts only after it
@@ -398,12 +465,19 @@ impl MultiRaft {
 
     /// Returns all replicas of this node that have received their data.
     pub fn groups(&self) -> Vec<Arc<Group>> {
-        self.all_groups().into_iter().filter(|group| group.has_data()).collect()
+        self.all_groups()
+            .into_iter()
+            .filter(|group| group.has_data())
+            .collect()
     }
 
     /// Like [`groups`](Self::groups), but returns only active replicas; see [`GroupScan`](super::GroupScan).
     pub fn active_groups(&self) -> Vec<Arc<Group>> {
-        self.registry.active_groups().into_iter().filter(|group| group.has_data()).collect()
+        self.registry
+            .active_groups()
+            .into_iter()
+            .filter(|group| group.has_data())
+            .collect()
     }
 
     /// Waits until [`shutdown`](Self::shutdown) is called.
@@ -482,7 +556,8 @@ impl MultiRaft {
     ) -> BoxFuture<'_, Result<Bytes>> {
         Box::pin(async move {
             if to == self.env.node_id {
-                let answer = tokio::time::timeout(timeout, self.registry.call(to, call.number, body)).await;
+                let answer =
+                    tokio::time::timeout(timeout, self.registry.call(to, call.number, body)).await;
                 return answer.unwrap_or_else(|_| {
                     Err(Error::unavailable(format!(
                         "node {to} has not answered its own call within {timeout:?}"
@@ -491,7 +566,11 @@ impl MultiRaft {
             }
             kvorum_platform::count_work("calls", 1);
             // A call belongs to no group, so the group field of the frame contains the kind of call.
-            Ok(self.env.transport.call(to, FrameKind::Call, call.encode(), body, timeout).await?)
+            Ok(self
+                .env
+                .transport
+                .call(to, FrameKind::Call, call.encode(), body, timeout)
+                .await?)
         })
     }
 
@@ -519,8 +598,15 @@ impl MultiRaft {
     /// `PERMISSION_DENIED` if the peer belongs to another cluster, or has lost its data.
     /// `FAILED_PRECONDITION` if the peer expected another node, or uses another election timeout.
     /// After a malformed frame, the returned stream ends with `INVALID_ARGUMENT`.
-    pub fn accept_channel(&self, frames: Streaming<Frames>) -> BoxFuture<'_, Result<FrameStream, Status>> {
-        Box::pin(accept(Arc::clone(&self.env.transport), self.registry.clone(), frames))
+    pub fn accept_channel(
+        &self,
+        frames: Streaming<Frames>,
+    ) -> BoxFuture<'_, Result<FrameStream, Status>> {
+        Box::pin(accept(
+            Arc::clone(&self.env.transport),
+            self.registry.clone(),
+            frames,
+        ))
     }
 
     /// Serves the `Snapshot` RPC of the node service: one step of the transfer of a snapshot. With `is_disk_full`, only
@@ -539,7 +625,9 @@ impl MultiRaft {
         Box::pin(async move {
             let first = tokio::time::timeout(self.env.timing.snapshot_stall, chunks.message())
                 .await
-                .map_err(|_| Status::deadline_exceeded("the first chunk did not arrive in time"))??;
+                .map_err(|_| {
+                    Status::deadline_exceeded("the first chunk did not arrive in time")
+                })??;
             let head = first.and_then(|chunk| chunk.head).ok_or_else(|| {
                 Status::invalid_argument("the first chunk of a snapshot must contain its header")
             })?;
@@ -548,10 +636,9 @@ impl MultiRaft {
                 return Err(Status::unavailable("blocked by an injected network fault"));
             }
             let shard = ShardId(head.group);
-            let group = self
-                .registry
-                .group(shard)
-                .ok_or_else(|| Status::not_found(format!("this node has no replica of shard {shard}")))?;
+            let group = self.registry.group(shard).ok_or_else(|| {
+                Status::not_found(format!("this node has no replica of shard {shard}"))
+            })?;
             snapshot_server::receive(group, head, chunks, is_disk_full).await
         })
     }

@@ -26,7 +26,9 @@ pub enum ProposeError {
 }
 
 fn leader_hint(leader: &Option<NodeId>) -> String {
-    leader.map(|node| format!("; node {node} leads")).unwrap_or_default()
+    leader
+        .map(|node| format!("; node {node} leads"))
+        .unwrap_or_default()
 }
 
 type ResponseReceiver = OneshotReceiverOf<TypeConfig, ClientWriteResult<TypeConfig>>;
@@ -45,15 +47,21 @@ impl Future for Proposal {
         let Some(completion) = &mut self.0 else {
             return Poll::Ready(Err(ProposeError::NotLeader { leader: None }));
         };
-        Pin::new(completion).poll(context).map(|result| match result {
-            Ok(result) => response_of(result),
-            Err(_) => Err(unknown("the replica stopped before the proposal was applied")),
-        })
+        Pin::new(completion)
+            .poll(context)
+            .map(|result| match result {
+                Ok(result) => response_of(result),
+                Err(_) => Err(unknown(
+                    "the replica stopped before the proposal was applied",
+                )),
+            })
     }
 }
 
 fn unknown(reason: impl Into<String>) -> ProposeError {
-    ProposeError::Unknown { reason: reason.into() }
+    ProposeError::Unknown {
+        reason: reason.into(),
+    }
 }
 
 /// Converts openraft's response.
@@ -65,12 +73,12 @@ fn unknown(reason: impl Into<String>) -> ProposeError {
 fn response_of(result: ClientWriteResult<TypeConfig>) -> Result<ApplyResponse, ProposeError> {
     match result {
         Ok(response) => Ok(response.data),
-        Err(ClientWriteError::ForwardToLeader(forward)) => {
-            Err(ProposeError::NotLeader { leader: forward.leader_id })
-        }
-        Err(ClientWriteError::LogEntryDiscarded(_)) => {
-            Err(unknown("this replica lost leadership before the entry was committed"))
-        }
+        Err(ClientWriteError::ForwardToLeader(forward)) => Err(ProposeError::NotLeader {
+            leader: forward.leader_id,
+        }),
+        Err(ClientWriteError::LogEntryDiscarded(_)) => Err(unknown(
+            "this replica lost leadership before the entry was committed",
+        )),
         Err(other) => Err(unknown(other.to_string())),
     }
 }
@@ -83,10 +91,21 @@ mod tests {
 
     #[test]
     fn only_a_rejection_before_the_append_is_definite() {
-        let forward = ForwardToLeader { leader_id: Some(NodeId(2)), ..ForwardToLeader::empty() };
+        let forward = ForwardToLeader {
+            leader_id: Some(NodeId(2)),
+            ..ForwardToLeader::empty()
+        };
         let certain = response_of(Err(ClientWriteError::ForwardToLeader(forward.clone())));
-        assert_eq!(certain, Err(ProposeError::NotLeader { leader: Some(NodeId(2)) }));
+        assert_eq!(
+            certain,
+            Err(ProposeError::NotLeader {
+                leader: Some(NodeId(2))
+            })
+        );
         let discarded = response_of(Err(ClientWriteError::LogEntryDiscarded(forward)));
-        assert!(matches!(discarded, Err(ProposeError::Unknown { .. })), "{discarded:?}");
+        assert!(
+            matches!(discarded, Err(ProposeError::Unknown { .. })),
+            "{discarded:?}"
+        );
     }
 }

@@ -35,7 +35,12 @@ pub(crate) struct GroupRegistry {
 impl GroupRegistry {
     pub fn new(env: Arc<Env>) -> Self {
         let (groups, handler, is_complete) = Default::default();
-        Self { env: ErasedBox::new(env), groups, handler, is_complete }
+        Self {
+            env: ErasedBox::new(env),
+            groups,
+            handler,
+            is_complete,
+        }
     }
 
     pub fn group(&self, shard: ShardId) -> Option<Arc<Group>> {
@@ -81,8 +86,9 @@ impl GroupRegistry {
     pub fn find(&self, group: u64) -> Result<Arc<Group>> {
         let shard = ShardId(group);
         let node = self.env.node_id;
-        self.group(shard)
-            .ok_or_else(|| Error::unavailable(format!("node {node} has no replica of shard {shard}")))
+        self.group(shard).ok_or_else(|| {
+            Error::unavailable(format!("node {node} has no replica of shard {shard}"))
+        })
     }
 
     /// Returns the core that handles a vote request, or an error while this replica must not vote.
@@ -90,7 +96,12 @@ impl GroupRegistry {
     /// Some replicas without data don't vote; see [`RaftCore::can_vote`].
     ///
     /// A hibernating replica doesn't vote for another leader while its leader is running.
-    fn voting_core(&self, candidate: NodeId, group: u64, is_transfer: bool) -> Result<Arc<RaftCore>> {
+    fn voting_core(
+        &self,
+        candidate: NodeId,
+        group: u64,
+        is_transfer: bool,
+    ) -> Result<Arc<RaftCore>> {
         let replica = self.find(group)?;
         if !is_transfer {
             replica.check_vote(candidate)?;
@@ -115,14 +126,22 @@ impl GroupRegistry {
     ) -> HandlerResult {
         let answer = match kind {
             FrameKind::Append => {
-                let request: AppendEntriesRequest<TypeConfig> = request(&body, "an append request")?;
+                let request: AppendEntriesRequest<TypeConfig> =
+                    request(&body, "an append request")?;
                 let group = self.find(group)?;
                 group.check_append(&request)?;
                 // A heartbeat names the last entry that this node has acknowledged. A new replica without data may
                 // still receive one that was meant for its predecessor.
                 let acknowledged = request.prev_log_id.filter(|_| group.has_data());
-                let answer = group.core().raft.append_entries(request).await.map_err(stopped)?;
-                if let (Err(AppendError::Conflict { .. }), Some(acknowledged)) = (&answer, acknowledged) {
+                let answer = group
+                    .core()
+                    .raft
+                    .append_entries(request)
+                    .await
+                    .map_err(stopped)?;
+                if let (Err(AppendError::Conflict { .. }), Some(acknowledged)) =
+                    (&answer, acknowledged)
+                {
                     group.report_missing_entry(acknowledged);
                 }
                 group.env.check_quarantine()?;
@@ -133,7 +152,8 @@ impl GroupRegistry {
             }
             FrameKind::Vote => {
                 let request: VoteRequest<TypeConfig> = request(&body, "a vote request")?;
-                let core = self.voting_core(from, group, request.leadership_transfer_from.is_some())?;
+                let core =
+                    self.voting_core(from, group, request.leadership_transfer_from.is_some())?;
                 codec::encode_message(&core.raft.vote(request).await.map_err(stopped)?)
             }
             FrameKind::PreVote => {
@@ -142,9 +162,15 @@ impl GroupRegistry {
                 codec::encode_message(&core.raft.pre_vote(request).await.map_err(stopped)?)
             }
             FrameKind::TransferLeader => {
-                let request: TransferLeaderRequest<TypeConfig> = request(&body, "a transfer request")?;
+                let request: TransferLeaderRequest<TypeConfig> =
+                    request(&body, "a transfer request")?;
                 let group = self.find(group)?;
-                let answer = group.core().raft.handle_transfer_leader(request).await.map_err(stopped)?;
+                let answer = group
+                    .core()
+                    .raft
+                    .handle_transfer_leader(request)
+                    .await
+                    .map_err(stopped)?;
                 group.wake();
                 codec::encode_message(&answer)
             }
@@ -176,9 +202,12 @@ pub(crate) fn request<T: DeserializeOwned>(body: &[u8], what: &str) -> Result<T,
 }
 
 pub(crate) fn stopped(error: impl std::fmt::Display) -> HandlerError {
-    HandlerError::Refused(Error::unavailable(format!("the replica is not running: {error}")))
+    HandlerError::Refused(Error::unavailable(format!(
+        "the replica is not running: {error}"
+    )))
 }
 
 /// Handles calls from other nodes, and calls that this node sends to itself. Arguments: the calling node, the
 /// kind of call and its body.
-pub type CallHandler = Arc<dyn Fn(NodeId, u32, Bytes) -> BoxFuture<'static, Result<Bytes>> + Send + Sync>;
+pub type CallHandler =
+    Arc<dyn Fn(NodeId, u32, Bytes) -> BoxFuture<'static, Result<Bytes>> + Send + Sync>;

@@ -24,7 +24,11 @@ impl StoredVersion {
         supported: SupportedVersions,
         store: impl Fn(ClusterVersion) -> Result<()> + Send + 'static,
     ) -> Self {
-        Self { supported, stored: Mutex::new(stored), store: Mutex::new(Box::new(store)) }
+        Self {
+            supported,
+            stored: Mutex::new(stored),
+            store: Mutex::new(Box::new(store)),
+        }
     }
 
     /// Returns the version of a node without a data directory, for tests.

@@ -25,7 +25,10 @@ const COMMIT_NOTE_INTERVAL: Duration = Duration::from_millis(20);
 
 /// Starts the supervisor of a group. [`Group::stop`] waits for it to end.
 pub(super) fn spawn(group: &Arc<Group>) {
-    kvorum_platform::task::spawn(supervise(group.ended.clone().drop_guard(), Arc::clone(group)));
+    kvorum_platform::task::spawn(supervise(
+        group.ended.clone().drop_guard(),
+        Arc::clone(group),
+    ));
 }
 
 async fn supervise(_ended: DropGuard, group: Arc<Group>) {
@@ -40,7 +43,9 @@ async fn supervise(_ended: DropGuard, group: Arc<Group>) {
         };
         // The next core starts with running timers.
         group.wake();
-        group.publish(Leadership::Stopped { fault: fault.clone() });
+        group.publish(Leadership::Stopped {
+            fault: fault.clone(),
+        });
         if group.closing.is_cancelled() {
             break;
         }
@@ -70,7 +75,12 @@ async fn supervise(_ended: DropGuard, group: Arc<Group>) {
 
 /// Restarts the core, retrying until it succeeds. Returns `false` if the node shuts down first.
 async fn restart(group: &Arc<Group>, backoff: &mut Backoff) -> bool {
-    while group.closing.run_until_cancelled(backoff.wait()).await.is_some() {
+    while group
+        .closing
+        .run_until_cancelled(backoff.wait())
+        .await
+        .is_some()
+    {
         match RaftCore::start(&group.env, group.id(), true).await {
             Ok(core) => {
                 tracing::info!(shard = %group.id(), "the replica has been restarted");
@@ -79,7 +89,9 @@ async fn restart(group: &Arc<Group>, backoff: &mut Backoff) -> bool {
             }
             Err(error) => {
                 tracing::error!(shard = %group.id(), error = %error.message, "failed to restart the replica");
-                group.publish(Leadership::Stopped { fault: error.message });
+                group.publish(Leadership::Stopped {
+                    fault: error.message,
+                });
             }
         }
     }
@@ -94,7 +106,10 @@ async fn watch_core(group: &Group, core: &RaftCore) -> String {
     loop {
         let (leadership, (state, vote, leader)) = {
             let metrics = metrics.borrow_and_update();
-            (Leadership::of(&metrics), (metrics.state, metrics.vote, metrics.current_leader))
+            (
+                Leadership::of(&metrics),
+                (metrics.state, metrics.vote, metrics.current_leader),
+            )
         };
         if let Leadership::Stopped { fault } = leadership {
             return fault;

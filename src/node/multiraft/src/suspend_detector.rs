@@ -33,7 +33,14 @@ struct Observation {
 
 impl SuspendDetector {
     pub fn new(tolerance: Duration, monotonic: Instant, wall: SystemTime) -> Self {
-        Self { tolerance, last: Mutex::new(Observation { monotonic, wall, woke: monotonic }) }
+        Self {
+            tolerance,
+            last: Mutex::new(Observation {
+                monotonic,
+                wall,
+                woke: monotonic,
+            }),
+        }
     }
 
     /// Compares the clocks with the last observation. Returns the time between the last detected suspension
@@ -45,7 +52,11 @@ impl SuspendDetector {
         // A wall clock that was set back gives no information.
         let passed = wall.duration_since(last.wall).unwrap_or_default();
         if passed > awake + self.tolerance {
-            tracing::warn!(?passed, ?awake, "the machine was suspended or its clock was changed");
+            tracing::warn!(
+                ?passed,
+                ?awake,
+                "the machine was suspended or its clock was changed"
+            );
             last.woke = last.woke.max(monotonic);
         }
         if monotonic >= last.monotonic {

@@ -163,7 +163,9 @@ impl Timing {
         };
         match config.validate() {
             Ok(config) => Ok(Arc::new(config)),
-            Err(error) => Err(Error::invalid(format!("invalid Raft timing {self:?}: {error}"))),
+            Err(error) => Err(Error::invalid(format!(
+                "invalid Raft timing {self:?}: {error}"
+            ))),
         }
     }
 }
@@ -176,7 +178,16 @@ mod tests {
     fn the_presets_are_valid_and_invalid_timing_is_rejected() {
         Timing::default().raft_config(true).expect("default timing");
         Timing::fast().raft_config(true).expect("fast timing");
-        let wrong = Timing { election_min: Duration::from_millis(100), ..Timing::default() };
-        assert!(wrong.raft_config(true).expect_err("too short").message.contains("invalid Raft timing"));
+        let wrong = Timing {
+            election_min: Duration::from_millis(100),
+            ..Timing::default()
+        };
+        assert!(
+            wrong
+                .raft_config(true)
+                .expect_err("too short")
+                .message
+                .contains("invalid Raft timing")
+        );
     }
 }

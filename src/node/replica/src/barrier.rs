@@ -41,7 +41,8 @@ pub struct ReadWriteSet {
 
 impl ReadWriteSet {
     pub fn add(&mut self, operation: &Operation) {
-        self.key_hashes.extend(operation.keys().into_iter().map(|key| xxh3_64(key)));
+        self.key_hashes
+            .extend(operation.keys().into_iter().map(|key| xxh3_64(key)));
         self.spans.extend(operation.spans());
     }
 
@@ -75,7 +76,11 @@ impl ReadBarrier {
             first: None,
             shared_outcome: shared_outcome.clone(),
         });
-        BarrierGuard { open: self.open.clone(), shared_outcome, outcome: BatchOutcome::Known }
+        BarrierGuard {
+            open: self.open.clone(),
+            shared_outcome,
+            outcome: BatchOutcome::Known,
+        }
     }
 
     /// Returns the open batches that touch one of `keys`. Reads of the newest value of one of these keys, and
@@ -96,7 +101,12 @@ impl ReadBarrier {
         let open = self.open.lock();
         let later = open.iter().filter(|batch| batch.first >= Some(ts));
         let first = later.min_by_key(|batch| batch.first);
-        BarrierWait(first.into_iter().map(|batch| batch.shared_outcome.clone()).collect())
+        BarrierWait(
+            first
+                .into_iter()
+                .map(|batch| batch.shared_outcome.clone())
+                .collect(),
+        )
     }
 
     /// Returns the newest timestamp that was read or closed through this barrier. All later batches must be above it.
@@ -107,7 +117,10 @@ impl ReadBarrier {
     fn collect(&self, mut filter: impl FnMut(&OpenBatch) -> bool) -> BarrierWait {
         let open = self.open.lock();
         BarrierWait(
-            open.iter().filter(|batch| filter(batch)).map(|batch| batch.shared_outcome.clone()).collect(),
+            open.iter()
+                .filter(|batch| filter(batch))
+                .map(|batch| batch.shared_outcome.clone())
+                .collect(),
         )
     }
 }
@@ -125,8 +138,9 @@ pub struct BarrierGuard {
 impl BarrierGuard {
     pub fn set_timestamp(&self, first: Timestamp) {
         let mut open = self.open.lock();
-        if let Some(batch) =
-            open.iter_mut().find(|batch| Arc::ptr_eq(&batch.shared_outcome, &self.shared_outcome))
+        if let Some(batch) = open
+            .iter_mut()
+            .find(|batch| Arc::ptr_eq(&batch.shared_outcome, &self.shared_outcome))
         {
             batch.first = Some(first);
         }
@@ -147,8 +161,9 @@ impl BarrierGuard {
 impl Drop for BarrierGuard {
     fn drop(&mut self) {
         let mut open = self.open.lock();
-        if let Some(at) =
-            open.iter().position(|batch| Arc::ptr_eq(&batch.shared_outcome, &self.shared_outcome))
+        if let Some(at) = open
+            .iter()
+            .position(|batch| Arc::ptr_eq(&batch.shared_outcome, &self.shared_outcome))
         {
             open.swap_remove(at).shared_outcome.set(self.outcome).ok();
         }
@@ -171,11 +186,13 @@ impl BarrierWait {
     /// `Unavailable` if another leader may still apply one of the batches, or if the deadline is reached.
     pub async fn wait(self, deadline: Instant) -> Result<()> {
         for batch in self.0 {
-            let outcome = tokio::time::timeout_at(deadline, batch.wait()).await.map_err(|_| {
-                Error::unavailable(
-                    "the read reached its deadline while waiting for a concurrent write: retry",
-                )
-            })?;
+            let outcome = tokio::time::timeout_at(deadline, batch.wait())
+                .await
+                .map_err(|_| {
+                    Error::unavailable(
+                        "the read reached its deadline while waiting for a concurrent write: retry",
+                    )
+                })?;
             if *outcome != BatchOutcome::Known {
                 return Err(Error::unavailable(
                     "the outcome of a concurrent write is unknown, because the leader of the shard has \
@@ -198,7 +215,10 @@ mod tests {
 
     fn keys(list: &[&'static str]) -> ReadWriteSet {
         let key_hashes = list.iter().map(|key| xxh3_64(key.as_bytes())).collect();
-        ReadWriteSet { key_hashes, spans: Vec::new() }
+        ReadWriteSet {
+            key_hashes,
+            spans: Vec::new(),
+        }
     }
 
     #[test]
@@ -217,7 +237,10 @@ mod tests {
         let barrier = ReadBarrier::default();
         let all = ["a", "b", "c", "d", "e", "f", "g", "h"];
         let _guard = barrier.open(keys(&all));
-        assert!(all.into_iter().all(|key| !barrier.before_latest(&[key.into()]).is_empty()));
+        assert!(
+            all.into_iter()
+                .all(|key| !barrier.before_latest(&[key.into()]).is_empty())
+        );
     }
 
     fn deadline() -> Instant {
@@ -228,12 +251,24 @@ mod tests {
     async fn a_latest_read_waits_only_for_batches_on_its_key() {
         let barrier = ReadBarrier::default();
         let guard = barrier.open(keys(&["a", "b"]));
-        assert!(barrier.before_latest(&["c".into()]).wait(deadline()).now_or_never().is_some());
+        assert!(
+            barrier
+                .before_latest(&["c".into()])
+                .wait(deadline())
+                .now_or_never()
+                .is_some()
+        );
         let mut waiting = Box::pin(barrier.before_latest(&["a".into()]).wait(deadline()));
         assert!(waiting.as_mut().now_or_never().is_none());
         guard.complete(BatchOutcome::Known);
         waiting.await.expect("completed");
-        assert!(barrier.before_latest(&["a".into()]).wait(deadline()).now_or_never().is_some());
+        assert!(
+            barrier
+                .before_latest(&["a".into()])
+                .wait(deadline())
+                .now_or_never()
+                .is_some()
+        );
     }
 
     #[tokio::test]
@@ -241,10 +276,28 @@ mod tests {
         let barrier = ReadBarrier::default();
         let guard = barrier.open(keys(&["a"]));
         let at = Timestamp(10);
-        assert!(barrier.before_snapshot(at).wait(deadline()).now_or_never().is_none());
+        assert!(
+            barrier
+                .before_snapshot(at)
+                .wait(deadline())
+                .now_or_never()
+                .is_none()
+        );
         guard.set_timestamp(Timestamp(11));
-        assert!(barrier.before_snapshot(at).wait(deadline()).now_or_never().is_some());
-        assert!(barrier.before_snapshot(Timestamp(11)).wait(deadline()).now_or_never().is_none());
+        assert!(
+            barrier
+                .before_snapshot(at)
+                .wait(deadline())
+                .now_or_never()
+                .is_some()
+        );
+        assert!(
+            barrier
+                .before_snapshot(Timestamp(11))
+                .wait(deadline())
+                .now_or_never()
+                .is_none()
+        );
     }
 
     #[tokio::test]

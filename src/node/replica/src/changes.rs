@@ -66,7 +66,11 @@ impl Replica {
             self.read_timestamp(up_to).await?;
         }
         let ready = self.wait_readable_at(up_to, false, deadline).await?;
-        let request = request(range, (after, up_to), WaitContent::Changes { before_images });
+        let request = request(
+            range,
+            (after, up_to),
+            WaitContent::Changes { before_images },
+        );
         let range = range.clone();
         let read = move |state: &ShardState, view: &dyn View| {
             let mut plan = ChangesPagePlan::new(view, state, &request)?;
@@ -74,8 +78,9 @@ impl Replica {
             Ok((plan.blocked_by.take(), plan.read_values(view, &request)?))
         };
         let limit = &self.context.read_limits().pages;
-        let (blocked_by, page) =
-            self.read_changelog(limit, move |shard| shard.covers(&range), after, read).await?;
+        let (blocked_by, page) = self
+            .read_changelog(limit, move |shard| shard.covers(&range), after, read)
+            .await?;
         blocked_by.inspect(|lock| self.report_blocking(lock));
         Ok((page, ready))
     }
@@ -87,8 +92,11 @@ impl Replica {
     ///
     /// `TooOld` with [`oldest`](Error::oldest) if the changelog was truncated past `after`.
     pub async fn count_changes(&self, after: Timestamp) -> Result<u64> {
-        let count = move |state: &ShardState, view: &dyn View| shard::count_changes_after(view, state, after);
-        self.read_changelog(&self.context.read_limits().pages, |_| true, after, count).await
+        let count = move |state: &ShardState, view: &dyn View| {
+            shard::count_changes_after(view, state, after)
+        };
+        self.read_changelog(&self.context.read_limits().pages, |_| true, after, count)
+            .await
     }
 
     /// Waits until this replica has a change in `range` with a timestamp above `after`, but not longer than
@@ -107,7 +115,10 @@ impl Replica {
     ) -> Result<ChangesWait> {
         let until = Instant::now() + timeout;
         let mut applied = self.group.watch_applied();
-        let mut detector = ChangeDetector { unchanged_through: after, last_read: None };
+        let mut detector = ChangeDetector {
+            unchanged_through: after,
+            last_read: None,
+        };
         let mut checked_at = Instant::now();
         loop {
             if let Leadership::Stopped { .. } = self.group.leadership() {
@@ -124,7 +135,10 @@ impl Replica {
             if after < state.history_start {
                 check_not_truncated(&state, after)?;
             }
-            let counters = ChangeCounters { entries: state.changes.entries, locks: state.counts.locks };
+            let counters = ChangeCounters {
+                entries: state.changes.entries,
+                locks: state.counts.locks,
+            };
             // The replica publishes its state before its closed timestamp, so the counters may already
             // include changes above the closed timestamp.
             let closed_after = self.closed_ts().max(state.closed);
@@ -147,7 +161,10 @@ impl Replica {
                 }
             }
             if at_end {
-                return Ok(ChangesWait { page: empty_page(detector.unchanged_through), available: None });
+                return Ok(ChangesWait {
+                    page: empty_page(detector.unchanged_through),
+                    available: None,
+                });
             }
             let next_apply = async {
                 if applied.changed().await.is_err() {
@@ -187,18 +204,27 @@ impl Replica {
             // Encoding copies the page.
             match is_wanted.then(|| call.reserve(Purpose::Results, 2 * max_bytes)) {
                 // The page stays reserved while it waits for its caller's task, which then reserves the reply.
-                Some(Ok(memory)) => Ok((blocked_by, plan.read_values(view, &request)?, true, Some(memory))),
-                None | Some(Err(_)) => Ok((blocked_by, empty_page(plan.through), has_changes, None)),
+                Some(Ok(memory)) => Ok((
+                    blocked_by,
+                    plan.read_values(view, &request)?,
+                    true,
+                    Some(memory),
+                )),
+                None | Some(Err(_)) => {
+                    Ok((blocked_by, empty_page(plan.through), has_changes, None))
+                }
             }
         };
-        let (blocked_by, page, has_changes, _memory) = match self.read_few_changes(&range, after, &read) {
-            Ok(Some(found)) => Ok(found),
-            Err(error) if !is_not_cached(&error) => Err(error),
-            Ok(None) | Err(_) => {
-                let limit = &self.context.read_limits().awaited_changes;
-                self.read_changelog(limit, move |shard| shard.covers(&range), after, read).await
-            }
-        }?;
+        let (blocked_by, page, has_changes, _memory) =
+            match self.read_few_changes(&range, after, &read) {
+                Ok(Some(found)) => Ok(found),
+                Err(error) if !is_not_cached(&error) => Err(error),
+                Ok(None) | Err(_) => {
+                    let limit = &self.context.read_limits().awaited_changes;
+                    self.read_changelog(limit, move |shard| shard.covers(&range), after, read)
+                        .await
+                }
+            }?;
         blocked_by.inspect(|lock| self.report_blocking(lock));
         Ok((page, has_changes))
     }
@@ -212,8 +238,11 @@ impl Replica {
         read: impl Fn(&ShardState, &dyn View) -> Result<T>,
     ) -> Result<Option<T>> {
         let replica = self.group.replica();
-        let Ok(_hold) = self.context.gc_watermarks.protect(self.group.id(), after) else { return Ok(None) };
-        let (state, view) = replica.state_and_view_of(ReadTier::Memory, |shard| shard.covers(range))?;
+        let Ok(_hold) = self.context.gc_watermarks.protect(self.group.id(), after) else {
+            return Ok(None);
+        };
+        let (state, view) =
+            replica.state_and_view_of(ReadTier::Memory, |shard| shard.covers(range))?;
         check_not_truncated(&replica.state(), after)?;
         let is_short = state.counts.locks == 0
             && shard::count_changes_after(&*view, &state, after)? <= MAX_INLINE_CHANGES;
@@ -233,8 +262,11 @@ impl Replica {
         let replica = self.group.replica();
         check_not_truncated(&replica.state(), after)?;
         let hold = self.context.gc_watermarks.protect(self.group.id(), after);
-        let hold =
-            hold.map_err(|error| check_not_truncated(&replica.state(), after).err().unwrap_or(error))?;
+        let hold = hold.map_err(|error| {
+            check_not_truncated(&replica.state(), after)
+                .err()
+                .unwrap_or(error)
+        })?;
         let read = limit.run(move || {
             let _hold = hold;
             let (state, view) = replica.state_and_view(contains_keys)?;
@@ -292,7 +324,12 @@ impl ChangeDetector {
     /// Records that the changelog was read up to `through`, and that no changes were found. Returns true if
     /// the read made progress but stopped before `up_to`, for example at the row limit. The caller must then
     /// read again immediately.
-    fn record_read(&mut self, counters: ChangeCounters, up_to: Timestamp, through: Timestamp) -> bool {
+    fn record_read(
+        &mut self,
+        counters: ChangeCounters,
+        up_to: Timestamp,
+        through: Timestamp,
+    ) -> bool {
         let advanced = through > self.unchanged_through;
         self.unchanged_through = self.unchanged_through.max(through);
         if advanced && through < up_to {
@@ -305,7 +342,11 @@ impl ChangeDetector {
 
 /// Returns the request for a page of changes after `after`, up to `up_to`. With [`WaitContent::Timestamp`],
 /// the page is as small as possible, because it only shows whether there are any changes.
-fn request(range: &KeyRange, (after, up_to): (Timestamp, Timestamp), content: WaitContent) -> ChangesRequest {
+fn request(
+    range: &KeyRange,
+    (after, up_to): (Timestamp, Timestamp),
+    content: WaitContent,
+) -> ChangesRequest {
     let (before_images, max_bytes) = match content {
         WaitContent::Timestamp => (false, 1),
         WaitContent::Changes { before_images } => (before_images, limits::MAX_PAGE_BYTES),
@@ -335,7 +376,11 @@ fn check_page_size(size_bytes: usize, through: Timestamp) -> Result<()> {
 }
 
 fn empty_page(through: Timestamp) -> ChangesPage {
-    ChangesPage { transactions: Vec::new(), through, rest: None }
+    ChangesPage {
+        transactions: Vec::new(),
+        through,
+        rest: None,
+    }
 }
 
 /// Returns an error if changes after the timestamp `after` have been deleted from the changelog.
@@ -367,11 +412,23 @@ mod tests {
     /// Waits for changes to user keys after a timestamp. Returns the timestamps of the changes, and the
     /// result of the wait.
     async fn next_changes(replica: &Replica, after: Timestamp) -> (Vec<Timestamp>, ChangesWait) {
-        let content = WaitContent::Changes { before_images: false };
+        let content = WaitContent::Changes {
+            before_images: false,
+        };
         let range = keyspace::user_range(&KeyRange::all());
-        let waited = replica.wait_for_changes(&range, after, content, Duration::from_secs(60)).await;
+        let waited = replica
+            .wait_for_changes(&range, after, content, Duration::from_secs(60))
+            .await;
         let waited = waited.expect("changes");
-        (waited.page.transactions.iter().map(|changes| changes.commit_ts).collect(), waited)
+        (
+            waited
+                .page
+                .transactions
+                .iter()
+                .map(|changes| changes.commit_ts)
+                .collect(),
+            waited,
+        )
     }
 
     #[tokio::test(flavor = "multi_thread")]
@@ -383,12 +440,18 @@ mod tests {
         // This batch has no timestamps yet, so it blocks all reads at new timestamps.
         let batch = replica.barrier().open(ReadWriteSet::default());
         let (found, waited) = next_changes(replica, start).await;
-        assert_eq!((found, waited.available), (vec![first], Some(waited.page.through)));
+        assert_eq!(
+            (found, waited.available),
+            (vec![first], Some(waited.page.through))
+        );
         let now = store.timestamp().await;
         let range = keyspace::user_range(&KeyRange::all());
         let soon = Instant::now() + Duration::from_millis(10);
         let blocked = replica.changes(&range, (start, now), false, soon).await;
-        assert!(blocked.is_err(), "a page up to a given timestamp is complete, so it waits for the batch");
+        assert!(
+            blocked.is_err(),
+            "a page up to a given timestamp is complete, so it waits for the batch"
+        );
         drop(batch);
         // A request that is already waiting returns the next change.
         let ((found, _), second) = tokio::join!(next_changes(replica, first), store.put("b"));
@@ -398,16 +461,28 @@ mod tests {
 
     #[test]
     fn a_page_that_fits_into_no_message_is_a_permanent_error() {
-        assert_eq!(check_page_size(limits::MAX_CHANGES_PAGE_BYTES, ts(1)), Ok(()));
+        assert_eq!(
+            check_page_size(limits::MAX_CHANGES_PAGE_BYTES, ts(1)),
+            Ok(())
+        );
         let error = check_page_size(limits::MAX_MESSAGE_BYTES, ts(1)).expect_err("too large");
         assert_eq!(error.kind, kvorum_types::ErrorKind::Invalid);
     }
 
     #[test]
     fn changes_between_two_checks_are_never_skipped() {
-        let empty = ChangeCounters { entries: 5, locks: 0 };
-        let changed = ChangeCounters { entries: 6, locks: 0 };
-        let mut detector = ChangeDetector { unchanged_through: ts(10), last_read: None };
+        let empty = ChangeCounters {
+            entries: 5,
+            locks: 0,
+        };
+        let changed = ChangeCounters {
+            entries: 6,
+            locks: 0,
+        };
+        let mut detector = ChangeDetector {
+            unchanged_through: ts(10),
+            last_read: None,
+        };
         assert_eq!(
             detector.next_read(ts(20), empty, ts(20), false),
             Some(ts(20)),
@@ -424,41 +499,91 @@ mod tests {
             "the next check finds it"
         );
         // The last check, after the timeout, reads the changelog even if the counters are unchanged.
-        let mut detector = ChangeDetector { unchanged_through: ts(20), last_read: Some(empty) };
-        assert_eq!(detector.next_read(ts(20), empty, ts(25), true), Some(ts(25)));
+        let mut detector = ChangeDetector {
+            unchanged_through: ts(20),
+            last_read: Some(empty),
+        };
+        assert_eq!(
+            detector.next_read(ts(20), empty, ts(25), true),
+            Some(ts(25))
+        );
     }
 
     #[test]
     fn an_idle_shard_needs_no_reads() {
-        let idle = ChangeCounters { entries: 5, locks: 0 };
-        let mut detector = ChangeDetector { unchanged_through: ts(20), last_read: Some(idle) };
+        let idle = ChangeCounters {
+            entries: 5,
+            locks: 0,
+        };
+        let mut detector = ChangeDetector {
+            unchanged_through: ts(20),
+            last_read: Some(idle),
+        };
         assert_eq!(detector.next_read(ts(30), idle, ts(30), false), None);
         assert_eq!(
-            (detector.unchanged_through, detector.next_read(ts(31), idle, ts(31), true)),
+            (
+                detector.unchanged_through,
+                detector.next_read(ts(31), idle, ts(31), true)
+            ),
             (ts(30), None)
         );
         // The shard has a lock. The transaction that holds it may still be committed at or below the closed
         // timestamp, so the changelog must be read.
-        let locked = ChangeCounters { entries: 5, locks: 1 };
-        assert_eq!(detector.next_read(ts(40), locked, ts(40), false), Some(ts(40)));
-        assert!(detector.record_read(locked, ts(40), ts(35)), "either a row limit or a lock: read again");
-        assert_eq!(detector.next_read(ts(40), locked, ts(40), false), Some(ts(40)));
-        assert!(!detector.record_read(locked, ts(40), ts(35)), "a lock: wait until it is released");
+        let locked = ChangeCounters {
+            entries: 5,
+            locks: 1,
+        };
         assert_eq!(
-            (detector.next_read(ts(50), locked, ts(50), false), detector.unchanged_through),
+            detector.next_read(ts(40), locked, ts(40), false),
+            Some(ts(40))
+        );
+        assert!(
+            detector.record_read(locked, ts(40), ts(35)),
+            "either a row limit or a lock: read again"
+        );
+        assert_eq!(
+            detector.next_read(ts(40), locked, ts(40), false),
+            Some(ts(40))
+        );
+        assert!(
+            !detector.record_read(locked, ts(40), ts(35)),
+            "a lock: wait until it is released"
+        );
+        assert_eq!(
+            (
+                detector.next_read(ts(50), locked, ts(50), false),
+                detector.unchanged_through
+            ),
             (None, ts(35))
         );
         assert_eq!(
-            detector.next_read(ts(50), ChangeCounters { entries: 6, locks: 0 }, ts(50), false),
+            detector.next_read(
+                ts(50),
+                ChangeCounters {
+                    entries: 6,
+                    locks: 0
+                },
+                ts(50),
+                false
+            ),
             Some(ts(50))
         );
     }
 
     #[test]
     fn a_read_that_ended_early_is_continued_at_once() {
-        let counters = ChangeCounters { entries: 9, locks: 0 };
-        let mut detector = ChangeDetector { unchanged_through: ts(10), last_read: None };
-        assert_eq!(detector.next_read(ts(20), counters, ts(20), false), Some(ts(20)));
+        let counters = ChangeCounters {
+            entries: 9,
+            locks: 0,
+        };
+        let mut detector = ChangeDetector {
+            unchanged_through: ts(10),
+            last_read: None,
+        };
+        assert_eq!(
+            detector.next_read(ts(20), counters, ts(20), false),
+            Some(ts(20))
+        );
         assert!(detector.record_read(counters, ts(20), ts(15)));
         assert_eq!(
             detector.next_read(ts(20), counters, ts(20), false),

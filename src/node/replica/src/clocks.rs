@@ -70,7 +70,10 @@ impl PeerClocks {
     }
 
     /// Keeps the samples and the metric up to date, and logs new problems. Never returns.
-    #[allow(clippy::cast_precision_loss, reason = "a gauge is a float; offsets stay far below 2^53")]
+    #[allow(
+        clippy::cast_precision_loss,
+        reason = "a gauge is a float; offsets stay far below 2^53"
+    )]
     pub async fn run(self: Arc<Self>) {
         let mut timer = AlignedTimer::new(INTERVAL);
         let mut logged = Vec::new();
@@ -80,7 +83,10 @@ impl PeerClocks {
             metrics::gauge!("kvorum_clock_offset_seconds")
                 .set(offset_ms.map_or(f64::NAN, |ms| ms as f64 / 1000.0));
             let problems = self.problems();
-            for problem in problems.iter().filter(|problem| !logged.contains(&problem.kind)) {
+            for problem in problems
+                .iter()
+                .filter(|problem| !logged.contains(&problem.kind))
+            {
                 tracing::error!("{}: {}", problem.message, problem.fix);
             }
             logged = problems.iter().map(|problem| problem.kind).collect();
@@ -121,14 +127,21 @@ impl PeerClocks {
             return Ok(comparison.cautious_time());
         }
         self.request_samples();
-        Err(Error::unavailable("the timestamp oracle is waiting for the clocks of the other nodes: retry"))
+        Err(Error::unavailable(
+            "the timestamp oracle is waiting for the clocks of the other nodes: retry",
+        ))
     }
 
     pub fn problems(&self) -> Vec<Problem> {
         let comparison = self.compare();
         let cluster_unix_ms = self.cluster_unix_ms();
-        let own = comparison.offset_ms(cluster_unix_ms).filter(|ms| ms.unsigned_abs() > MAX_CLOCK_OFFSET_MS);
-        let is_current = self.timestamps.newest_age().is_some_and(|age| age <= MAX_TIMESTAMP_AGE);
+        let own = comparison
+            .offset_ms(cluster_unix_ms)
+            .filter(|ms| ms.unsigned_abs() > MAX_CLOCK_OFFSET_MS);
+        let is_current = self
+            .timestamps
+            .newest_age()
+            .is_some_and(|age| age <= MAX_TIMESTAMP_AGE);
         let cluster = comparison
             .median_unix_ms(cluster_unix_ms)
             .map(|median| cluster_unix_ms.wrapping_sub(median).cast_signed())
@@ -141,21 +154,34 @@ impl PeerClocks {
 
     /// Estimates the oracle's clock. Returns the earliest possible time if the node has received no timestamp.
     fn cluster_unix_ms(&self) -> u64 {
-        self.timestamps.cluster_time().unwrap_or(kvorum_types::Timestamp::ZERO).unix_ms()
+        self.timestamps
+            .cluster_time()
+            .unwrap_or(kvorum_types::Timestamp::ZERO)
+            .unix_ms()
     }
 
     fn own_sample(&self) -> ClockSample {
         let wall_unix_ms = now_unix_ms();
-        let reading = self.own.lock().read(wall_unix_ms, self.started.elapsed().as_millis() as u64);
+        let reading = self
+            .own
+            .lock()
+            .read(wall_unix_ms, self.started.elapsed().as_millis() as u64);
         if let Some(jump_ms) = reading.ignored_jump_ms {
             tracing::warn!(jump_ms, "the wall clock has jumped ahead");
         }
-        ClockSample { wall_unix_ms, steady_ms: reading.now.0 }
+        ClockSample {
+            wall_unix_ms,
+            steady_ms: reading.now.0,
+        }
     }
 
     fn request_samples(self: &Arc<Self>) {
         let mut next_round = self.next_round.lock();
-        let Some(multiraft) = self.multiraft.upgrade().filter(|_| *next_round <= Instant::now()) else {
+        let Some(multiraft) = self
+            .multiraft
+            .upgrade()
+            .filter(|_| *next_round <= Instant::now())
+        else {
             return;
         };
         *next_round = Instant::now() + MIN_INTERVAL;
@@ -170,8 +196,13 @@ impl PeerClocks {
 
     /// Requests one sample, and further ones until the round trip is known.
     async fn probe(self: Arc<Self>, multiraft: Arc<MultiRaft>, peer: NodeId) {
-        while self.request_sample(&multiraft, peer).await && self.round_trips.of_peer(peer).is_none() {
-            if tokio::time::timeout(PROBE_PAUSE, multiraft.stopping()).await.is_ok() {
+        while self.request_sample(&multiraft, peer).await
+            && self.round_trips.of_peer(peer).is_none()
+        {
+            if tokio::time::timeout(PROBE_PAUSE, multiraft.stopping())
+                .await
+                .is_ok()
+            {
                 return;
             }
         }
@@ -219,7 +250,9 @@ fn cluster_time(offset_ms: i64) -> Problem {
     } else {
         "restart one node to confirm the new time"
     };
-    let fix = format!("check the clocks with `date --utc`, and correct them. If they are correct, {remedy}");
+    let fix = format!(
+        "check the clocks with `date --utc`, and correct them. If they are correct, {remedy}"
+    );
     Problem::new(ProblemKind::ClusterTime, message, fix)
 }
 

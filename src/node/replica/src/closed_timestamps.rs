@@ -73,10 +73,18 @@ impl ClosedTimestampTracker {
     /// Adds an update. Updates of different leaders may arrive in any order.
     pub fn receive(&mut self, update: ClosedTimestampUpdate) {
         // Ignore an update that was delayed and doesn't close a newer timestamp than the last pending update.
-        if self.pending.back().is_some_and(|last| last.closed >= update.closed) {
+        if self
+            .pending
+            .back()
+            .is_some_and(|last| last.closed >= update.closed)
+        {
             return;
         }
-        while self.pending.back().is_some_and(|last| last.index >= update.index) {
+        while self
+            .pending
+            .back()
+            .is_some_and(|last| last.index >= update.index)
+        {
             self.pending.pop_back();
         }
         if self.pending.len() >= MAX_PENDING {
@@ -92,7 +100,11 @@ impl ClosedTimestampTracker {
 
     /// Returns the closed timestamp of the replica after it has applied the log up to `applied`.
     pub fn closed(&mut self, applied: ApplyProgress) -> Timestamp {
-        while let Some(update) = self.pending.front().filter(|update| update.index <= applied.index) {
+        while let Some(update) = self
+            .pending
+            .front()
+            .filter(|update| update.index <= applied.index)
+        {
             self.closed = self.closed.max(update.closed);
             self.pending.pop_front();
         }
@@ -104,7 +116,11 @@ impl TimestampAges {
     /// Records that `timestamp` was requested at the time `requested`. The oracle must have allocated the
     /// timestamp after that time.
     pub fn record(&mut self, timestamp: Timestamp, requested: Instant) {
-        if self.requested.back().is_some_and(|(newest, _)| *newest >= timestamp) {
+        if self
+            .requested
+            .back()
+            .is_some_and(|(newest, _)| *newest >= timestamp)
+        {
             return;
         }
         self.requested.push_back((timestamp, requested));
@@ -115,7 +131,9 @@ impl TimestampAges {
         let mut kept: VecDeque<(Timestamp, Instant)> = VecDeque::with_capacity(MAX_RECORDED + 1);
         for (index, entry) in self.requested.drain(..).enumerate().rev() {
             let age = requested.saturating_duration_since(entry.1);
-            let distance = kept.front().map_or(age, |newer| newer.1.saturating_duration_since(entry.1));
+            let distance = kept
+                .front()
+                .map_or(age, |newer| newer.1.saturating_duration_since(entry.1));
             let is_new = index >= MAX_RECORDED / 2;
             let max_age = Duration::from_millis(limits::MAX_STALENESS_MS);
             if is_new || (distance >= age / SPACING_FACTOR && age <= max_age) {
@@ -135,7 +153,9 @@ impl TimestampAges {
         // Use the newest recorded timestamp at or below `at`. The oracle allocated it after it was requested,
         // so the snapshot contains all changes that were committed before the request. The data is therefore
         // at most as old as the request.
-        let end = self.requested.partition_point(|(timestamp, _)| *timestamp <= at);
+        let end = self
+            .requested
+            .partition_point(|(timestamp, _)| *timestamp <= at);
         let (_, requested) = self.requested.get(end.checked_sub(1)?)?;
         let age = now.saturating_duration_since(*requested);
         (age <= awake).then_some(age + age / DRIFT_FACTOR)
@@ -160,7 +180,9 @@ impl ClosedTimestamps {
     /// Counts an update, and returns whether a read has recently used [`node_wide`](Self::node_wide).
     pub fn begin_update(&self) -> bool {
         self.wanted_updates
-            .fetch_update(Ordering::Relaxed, Ordering::Relaxed, |left| left.checked_sub(1))
+            .fetch_update(Ordering::Relaxed, Ordering::Relaxed, |left| {
+                left.checked_sub(1)
+            })
             .is_ok()
     }
 
@@ -175,7 +197,8 @@ impl ClosedTimestamps {
     /// there is none yet. Bounded-staleness reads use this timestamp to read a consistent snapshot of several
     /// shards without contacting other nodes.
     pub fn node_wide(&self) -> Timestamp {
-        self.wanted_updates.store(Self::UPDATES_AFTER_USE, Ordering::Relaxed);
+        self.wanted_updates
+            .store(Self::UPDATES_AFTER_USE, Ordering::Relaxed);
         Timestamp(self.node_wide.load(Ordering::Acquire))
     }
 }
@@ -193,13 +216,19 @@ mod tests {
     }
 
     fn applied(index: u64, closed_ms: u64) -> ApplyProgress {
-        ApplyProgress { index, closed: ts(closed_ms) }
+        ApplyProgress {
+            index,
+            closed: ts(closed_ms),
+        }
     }
 
     #[tokio::test]
     async fn an_update_takes_effect_when_its_index_is_applied() {
         let mut tracker = ClosedTimestampTracker::default();
-        tracker.receive(ClosedTimestampUpdate { closed: ts(100), index: 7 });
+        tracker.receive(ClosedTimestampUpdate {
+            closed: ts(100),
+            index: 7,
+        });
         assert_eq!(tracker.closed(applied(6, 40)), ts(40));
         assert_eq!(tracker.closed(applied(7, 50)), ts(100));
         // The update stays in effect until a log entry closes a newer timestamp.
@@ -211,20 +240,36 @@ mod tests {
     async fn a_lagging_replica_uses_the_oldest_pending_update() {
         let mut tracker = ClosedTimestampTracker::default();
         for step in 1..=100 {
-            tracker.receive(ClosedTimestampUpdate { closed: ts(step * 10), index: step });
+            tracker.receive(ClosedTimestampUpdate {
+                closed: ts(step * 10),
+                index: step,
+            });
         }
         assert_eq!(tracker.closed(applied(1, 5)), ts(10));
-        assert_eq!(tracker.closed(applied(100, 5)), ts(1000), "the newest update is kept too");
+        assert_eq!(
+            tracker.closed(applied(100, 5)),
+            ts(1000),
+            "the newest update is kept too"
+        );
     }
 
     #[tokio::test]
     async fn updates_may_arrive_out_of_order() {
         let mut tracker = ClosedTimestampTracker::default();
-        tracker.receive(ClosedTimestampUpdate { closed: ts(100), index: 9 });
-        tracker.receive(ClosedTimestampUpdate { closed: ts(50), index: 3 });
+        tracker.receive(ClosedTimestampUpdate {
+            closed: ts(100),
+            index: 9,
+        });
+        tracker.receive(ClosedTimestampUpdate {
+            closed: ts(50),
+            index: 3,
+        });
         assert_eq!(tracker.closed(applied(3, 0)), Timestamp::ZERO);
         // This update closes a newer timestamp at a lower index, so it replaces the pending update.
-        tracker.receive(ClosedTimestampUpdate { closed: ts(120), index: 4 });
+        tracker.receive(ClosedTimestampUpdate {
+            closed: ts(120),
+            index: 4,
+        });
         assert_eq!(tracker.closed(applied(4, 0)), ts(120));
     }
 
@@ -235,18 +280,29 @@ mod tests {
         let awake = ms(3_600_000);
         assert_eq!(ages.age(ts(100), start, awake), None, "nothing is recorded");
         ages.record(ts(1000), start);
-        assert_eq!(ages.age(ts(999), start, awake), None, "older than all recorded timestamps");
+        assert_eq!(
+            ages.age(ts(999), start, awake),
+            None,
+            "older than all recorded timestamps"
+        );
         assert_eq!(ages.age(ts(1000), start, awake), Some(ms(0)));
         assert_eq!(
             ages.age(ts(5000), start + ms(640), awake),
             Some(ms(704)),
             "the real age, if the clock is 9 % too slow"
         );
-        assert_eq!(ages.age(ts(1000), start + ms(640), ms(600)), None, "the machine was suspended");
+        assert_eq!(
+            ages.age(ts(1000), start + ms(640), ms(600)),
+            None,
+            "the machine was suspended"
+        );
         // The oracle's clock advances by only 1 ms in 30 s.
         ages.record(ts(1001), start + ms(30_000));
         let now = start + ms(30_080);
-        assert!(ages.age(ts(1000), now, awake).expect("known") >= ms(30_080), "an old snapshot");
+        assert!(
+            ages.age(ts(1000), now, awake).expect("known") >= ms(30_080),
+            "an old snapshot"
+        );
         assert!(ages.age(ts(1001), now, awake).expect("known") < ms(100));
     }
 

@@ -63,7 +63,14 @@ struct Admission<'a> {
 /// Returns whether a command stores the writes of a transaction that was committed earlier.
 fn stores_commit(command: &TxnCommand) -> bool {
     use TxnCommand::{Decide, ResolveLocks};
-    matches!(command, Decide { .. } | ResolveLocks { decision: Decision::Committed { .. }, .. })
+    matches!(
+        command,
+        Decide { .. }
+            | ResolveLocks {
+                decision: Decision::Committed { .. },
+                ..
+            }
+    )
 }
 
 /// The sequencer sets the timestamp.
@@ -81,7 +88,11 @@ impl Replica {
     /// # Errors
     ///
     /// `Moved` if this node doesn't lead the shard. `Unavailable` at the deadline, after which any item may take effect.
-    pub async fn execute_list(&self, items: Vec<TxnListItem>, deadline: Instant) -> Result<ListReply> {
+    pub async fn execute_list(
+        &self,
+        items: Vec<TxnListItem>,
+        deadline: Instant,
+    ) -> Result<ListReply> {
         // If the leader failed while the shard was hibernating, this starts the election of a new leader.
         self.group.mark_used();
         self.check_leads()?;
@@ -103,7 +114,10 @@ impl Replica {
                 }
             } else if !(has_deletions && stores_commit(&item.command)) {
                 let committed = stores_commit(&item.command).then_some(item.txn);
-                cleanup_places.push(CleanupPlace { position, committed });
+                cleanup_places.push(CleanupPlace {
+                    position,
+                    committed,
+                });
                 cleanup.push(item);
             }
         }
@@ -112,7 +126,11 @@ impl Replica {
             commands.insert(0, command_of(first.txn, Operation::Cleanup(cleanup)));
         }
 
-        let mut outcomes = self.sequencer.execute_list(commands, deadline).await?.into_iter();
+        let mut outcomes = self
+            .sequencer
+            .execute_list(commands, deadline)
+            .await?
+            .into_iter();
         if !cleanup_places.is_empty()
             && let Some(Outcome::Cleanup(of_items)) = outcomes.next().flatten()
         {
@@ -127,7 +145,10 @@ impl Replica {
                 replies[place.position] = self.end_command(place.admission, outcome);
             }
         }
-        Ok(ListReply { items: replies, has_waiters })
+        Ok(ListReply {
+            items: replies,
+            has_waiters,
+        })
     }
 
     /// Returns `None` if the command would have to wait for memory, or would overtake a waiter (rule R9).
@@ -137,17 +158,32 @@ impl Replica {
         position: usize,
         has_waiters: bool,
     ) -> Option<CommandPlace<'_>> {
-        let ShardCommand { id, operation, budget, .. } = command;
+        let ShardCommand {
+            id,
+            operation,
+            budget,
+            ..
+        } = command;
         if !budget.is_small() || self.sequencer.locks.join_others(*id, operation).is_some() {
             return None;
         }
         let mut admission = None;
         if has_waiters {
-            let permit = Box::pin(self.unreplicated_locks.admit(*id, operation, Instant::now())).await?;
-            admission = Some(Box::new(Admission { permit, operation: operation.clone() }));
+            let permit = Box::pin(
+                self.unreplicated_locks
+                    .admit(*id, operation, Instant::now()),
+            )
+            .await?;
+            admission = Some(Box::new(Admission {
+                permit,
+                operation: operation.clone(),
+            }));
         }
         self.recent_writes.record_write(operation);
-        Some(CommandPlace { position, admission })
+        Some(CommandPlace {
+            position,
+            admission,
+        })
     }
 
     fn end_cleanup(&self, committed: Option<TxnId>, outcome: TxnOutcome) -> ItemReply {
@@ -165,14 +201,17 @@ impl Replica {
         }
         match outcome {
             Outcome::Txn(outcome) => {
-                if let TxnOutcome::Aborted { reason: AbortReason::Locked(lock) } = &outcome {
+                if let TxnOutcome::Aborted {
+                    reason: AbortReason::Locked(lock),
+                } = &outcome
+                {
                     self.report_blocking(lock);
                 }
                 ItemReply::Outcome(outcome)
             }
-            Outcome::Refused(Refusal::Locked(lock)) => {
-                ItemReply::SendAlone { blocked_by: Some(Box::new(lock)) }
-            }
+            Outcome::Refused(Refusal::Locked(lock)) => ItemReply::SendAlone {
+                blocked_by: Some(Box::new(lock)),
+            },
             _ => ItemReply::SendAlone { blocked_by: None },
         }
     }

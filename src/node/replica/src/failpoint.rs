@@ -41,9 +41,17 @@ pub fn ignores_removals() -> bool {
 /// to simulate a bug in its evaluation.
 pub fn after_evaluation(operation: &Operation) {
     static SUFFIX: OnceLock<Option<String>> = OnceLock::new();
-    if HAS_FAILPOINTS && let Some(suffix) = SUFFIX.get_or_init(|| std::env::var("KVORUM_PANIC_KEY").ok()) {
-        let is_selected = operation.written_keys().iter().any(|key| key.ends_with(suffix.as_bytes()));
-        assert!(!is_selected, "a command has reached the failpoint KVORUM_PANIC_KEY");
+    if HAS_FAILPOINTS
+        && let Some(suffix) = SUFFIX.get_or_init(|| std::env::var("KVORUM_PANIC_KEY").ok())
+    {
+        let is_selected = operation
+            .written_keys()
+            .iter()
+            .any(|key| key.ends_with(suffix.as_bytes()));
+        assert!(
+            !is_selected,
+            "a command has reached the failpoint KVORUM_PANIC_KEY"
+        );
     }
 }
 
@@ -73,7 +81,11 @@ fn delay_for(action: &TxnAction) -> Option<InjectedDelay> {
         return None;
     }
     let TxnAction::Send {
-        command: TxnCommand::Prepare { listed: Some(_), .. } | TxnCommand::CommitPrimary { .. },
+        command:
+            TxnCommand::Prepare {
+                listed: Some(_), ..
+            }
+            | TxnCommand::CommitPrimary { .. },
         ..
     } = action
     else {
@@ -83,6 +95,9 @@ fn delay_for(action: &TxnAction) -> Option<InjectedDelay> {
         let text = std::env::var("KVORUM_DELAY").ok()?;
         let (ms, percent) = text.strip_prefix("primary:")?.split_once(':')?;
         let probability = f64::from(percent.parse::<u8>().ok()?.min(100)) / 100.0;
-        Some(InjectedDelay { duration: Duration::from_millis(ms.parse().ok()?), probability })
+        Some(InjectedDelay {
+            duration: Duration::from_millis(ms.parse().ok()?),
+            probability,
+        })
     })
 }

@@ -36,12 +36,14 @@ impl Replica {
             Leadership::Leading(token) if self.group.id() == ShardId::SYSTEM => {
                 self.allocate_as_oracle(token, deadline).await
             }
-            Leadership::Following { leader: Some(leader) }
-                if !bugs::on(Bug::FollowerReadWithoutReadIndex) =>
-            {
+            Leadership::Following {
+                leader: Some(leader),
+            } if !bugs::on(Bug::FollowerReadWithoutReadIndex) => {
                 self.ask_oracle_and_leader(leader, deadline).await
             }
-            Leadership::Leading(_) | Leadership::Following { .. } | Leadership::Stopped { .. } => Ok(None),
+            Leadership::Leading(_) | Leadership::Following { .. } | Leadership::Stopped { .. } => {
+                Ok(None)
+            }
         };
         drop(timer);
         match shortcut {
@@ -53,7 +55,9 @@ impl Replica {
             Ok(None) => {}
             Err(error) if Instant::now() >= deadline => return Err(error),
             // The long way waits for a new oracle, and asks a new leader.
-            Err(error) => tracing::debug!(%error, "can't get a timestamp together with a read index"),
+            Err(error) => {
+                tracing::debug!(%error, "can't get a timestamp together with a read index")
+            }
         }
 
         let at = self.read_timestamp(Timestamp::ZERO).await?;
@@ -62,25 +66,54 @@ impl Replica {
     }
 
     /// Returns `None` if the oracle must first raise its ceiling.
-    async fn allocate_as_oracle(&self, token: LeaderToken, deadline: Instant) -> Result<Option<FreshRead>> {
-        let Some(timestamp) = self.context.timestamps.take_unconfirmed(token, 1) else { return Ok(None) };
+    async fn allocate_as_oracle(
+        &self,
+        token: LeaderToken,
+        deadline: Instant,
+    ) -> Result<Option<FreshRead>> {
+        let Some(timestamp) = self.context.timestamps.take_unconfirmed(token, 1) else {
+            return Ok(None);
+        };
         let at = timestamp.first();
-        self.confirm_leadership(self.barrier().before_snapshot(at), deadline).await?;
+        self.confirm_leadership(self.barrier().before_snapshot(at), deadline)
+            .await?;
         if self.leader_token()? != token {
-            return Err(Error::unavailable("the leader of the system shard changed during the read: retry"));
+            return Err(Error::unavailable(
+                "the leader of the system shard changed during the read: retry",
+            ));
         }
         timestamp.confirm();
-        Ok(Some(FreshRead { at, source: ReadSource { role: ReplicaRole::Leader, asked_leader: false } }))
+        Ok(Some(FreshRead {
+            at,
+            source: ReadSource {
+                role: ReplicaRole::Leader,
+                asked_leader: false,
+            },
+        }))
     }
 
     /// Returns `None` if the oracle is on another node than `leader`.
-    async fn ask_oracle_and_leader(&self, leader: NodeId, deadline: Instant) -> Result<Option<FreshRead>> {
+    async fn ask_oracle_and_leader(
+        &self,
+        leader: NodeId,
+        deadline: Instant,
+    ) -> Result<Option<FreshRead>> {
         let client = &self.context.read_indexes;
-        let Some(system) = client.oracle_group_led_by(leader) else { return Ok(None) };
-        let reply = client.fetch_with_timestamp(leader, &self.group, &system, deadline).await?;
+        let Some(system) = client.oracle_group_led_by(leader) else {
+            return Ok(None);
+        };
+        let reply = client
+            .fetch_with_timestamp(leader, &self.group, &system, deadline)
+            .await?;
         self.context.timestamps.record(reply.allocation);
         self.catch_up(reply.index, deadline).await?;
-        let source = ReadSource { role: ReplicaRole::Follower, asked_leader: true };
-        Ok(Some(FreshRead { at: reply.allocation.first, source }))
+        let source = ReadSource {
+            role: ReplicaRole::Follower,
+            asked_leader: true,
+        };
+        Ok(Some(FreshRead {
+            at: reply.allocation.first,
+            source,
+        }))
     }
 }

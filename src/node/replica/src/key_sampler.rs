@@ -32,7 +32,11 @@ impl KeySampler {
     }
 
     fn record_span(&self, span: impl FnOnce() -> Option<KeyRange>) {
-        if !self.requests.fetch_add(1, Ordering::Relaxed).is_multiple_of(SAMPLED_SHARE) {
+        if !self
+            .requests
+            .fetch_add(1, Ordering::Relaxed)
+            .is_multiple_of(SAMPLED_SHARE)
+        {
             return;
         }
         let Some(span) = span() else { return };

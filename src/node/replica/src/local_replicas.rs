@@ -13,7 +13,10 @@ use kvorum_types::{KeyRange, ShardId, Timestamp};
 
 /// The replicas on this node, in two maps: by the start key of their shard, and by the ID of their shard.
 #[derive(Default)]
-pub struct LocalReplicas(RwLock<BTreeMap<Bytes, Arc<Replica>>>, RwLock<HashMap<ShardId, Arc<Replica>>>);
+pub struct LocalReplicas(
+    RwLock<BTreeMap<Bytes, Arc<Replica>>>,
+    RwLock<HashMap<ShardId, Arc<Replica>>>,
+);
 
 impl LocalReplicas {
     pub fn add(&self, replica: Arc<Replica>) {
@@ -24,7 +27,9 @@ impl LocalReplicas {
 
     pub fn remove(&self, shard: ShardId) {
         if let Some(removed) = self.1.write().remove(&shard) {
-            self.0.write().retain(|_, replica| !Arc::ptr_eq(replica, &removed));
+            self.0
+                .write()
+                .retain(|_, replica| !Arc::ptr_eq(replica, &removed));
         }
     }
 
@@ -34,7 +39,11 @@ impl LocalReplicas {
     }
 
     /// Returns the replicas of `groups` for which `predicate` returns true.
-    pub fn matching(&self, groups: &[Arc<Group>], predicate: impl Fn(&Replica) -> bool) -> Vec<Arc<Replica>> {
+    pub fn matching(
+        &self,
+        groups: &[Arc<Group>],
+        predicate: impl Fn(&Replica) -> bool,
+    ) -> Vec<Arc<Replica>> {
         let replicas = groups.iter().filter_map(|group| self.of(group.id()));
         replicas.filter(|replica| predicate(replica)).collect()
     }
@@ -44,16 +53,31 @@ impl LocalReplicas {
         let replicas = self.0.read();
         // The replica with the last start key at or before the range may also overlap it. Skip frozen shards: if
         // they were merged, the replica before them contains their keys.
-        let mut before = replicas.range::<[u8], _>((Unbounded, Included(range.start.as_ref()))).rev();
+        let mut before = replicas
+            .range::<[u8], _>((Unbounded, Included(range.start.as_ref())))
+            .rev();
         let before = before.find(|(_, replica)| replica.group().state().frozen.is_none());
-        let end = range.end.as_ref().map_or(Unbounded, |end| Excluded(end.as_ref()));
+        let end = range
+            .end
+            .as_ref()
+            .map_or(Unbounded, |end| Excluded(end.as_ref()));
         let inside = match &range.end {
             Some(end) if *end <= range.start => None,
             _ => Some(replicas.range::<[u8], _>((Excluded(range.start.as_ref()), end))),
         };
-        let overlaps =
-            |replica: &&Arc<Replica>| replica.group().state().descriptor.range.intersect(range).is_some();
-        let found = before.into_iter().chain(inside.into_iter().flatten()).map(|(_, replica)| replica);
+        let overlaps = |replica: &&Arc<Replica>| {
+            replica
+                .group()
+                .state()
+                .descriptor
+                .range
+                .intersect(range)
+                .is_some()
+        };
+        let found = before
+            .into_iter()
+            .chain(inside.into_iter().flatten())
+            .map(|(_, replica)| replica);
         found.filter(overlaps).cloned().collect()
     }
 
@@ -65,7 +89,8 @@ impl LocalReplicas {
     /// `None` if the node has no such replica. The data of the replica changes only if this timestamp
     /// changes.
     pub fn system_version(&self) -> Option<Timestamp> {
-        self.of(ShardId::SYSTEM).map(|system| system.group().state().closed)
+        self.of(ShardId::SYSTEM)
+            .map(|system| system.group().state().closed)
     }
 
     pub fn containing(&self, key: &[u8]) -> Option<Arc<Replica>> {
@@ -90,10 +115,15 @@ impl LocalReplicas {
         let replicas = self.0.read();
         let upper = end.map_or(Unbounded, |end| Excluded(end.as_ref()));
         // Skip frozen shards, because their ranges are empty.
-        let mut before = replicas.range::<[u8], _>((Unbounded, upper)).rev().map(|(_, replica)| replica);
+        let mut before = replicas
+            .range::<[u8], _>((Unbounded, upper))
+            .rev()
+            .map(|(_, replica)| replica);
         let replica = before.find(|replica| replica.group().state().frozen.is_none())?;
         let range = replica.group().state().descriptor.range.clone();
-        let reaches = range.end.is_none_or(|own| end.is_some_and(|end| *end <= own));
+        let reaches = range
+            .end
+            .is_none_or(|own| end.is_some_and(|end| *end <= own));
         reaches.then(|| replica.clone())
     }
 }

@@ -11,7 +11,9 @@ use crate::replica::Replica;
 use crate::sequencer::Submission;
 use crate::wait_times::{WaitCause, WaitTimer};
 use kvorum_shard as shard;
-use kvorum_types::{ErrorKind, Lock, Operation, Outcome, Refusal, RequestId, Result, TxnCommand, TxnOutcome};
+use kvorum_types::{
+    ErrorKind, Lock, Operation, Outcome, Refusal, RequestId, Result, TxnCommand, TxnOutcome,
+};
 
 /// A transaction waits for a younger one for the time of this many commands. Unless there is a deadlock, the younger one
 /// needs three to end.
@@ -29,7 +31,10 @@ pub struct LockDeadlines {
 impl LockDeadlines {
     /// Reserves the last quarter of the time for reporting the lock to the client.
     pub fn until(deadline: Instant) -> Self {
-        Self { lock: deadline - deadline.saturating_duration_since(Instant::now()) / 4, command: deadline }
+        Self {
+            lock: deadline - deadline.saturating_duration_since(Instant::now()) / 4,
+            command: deadline,
+        }
     }
 }
 
@@ -50,7 +55,10 @@ struct FoundLock {
 }
 
 pub(crate) fn holds_locks_elsewhere(operation: &Operation) -> bool {
-    matches!(operation, Operation::Txn(TxnCommand::Prepare { .. } | TxnCommand::CommitPrimary { .. }))
+    matches!(
+        operation,
+        Operation::Txn(TxnCommand::Prepare { .. } | TxnCommand::CommitPrimary { .. })
+    )
 }
 
 impl Replica {
@@ -66,21 +74,41 @@ impl Replica {
         self.recent_writes.record_write(operation);
         // If the leader failed while the shard was hibernating, this starts the election of a new leader.
         self.group.mark_used();
-        let submission = Submission { id, operation, may_wait_for_younger: holds_locks_elsewhere(operation) };
+        let submission = Submission {
+            id,
+            operation,
+            may_wait_for_younger: holds_locks_elsewhere(operation),
+        };
         let locks = &self.sequencer.locks;
-        let wait = |waiter, found| Box::pin(self.wait_and_execute(waiter, found, submission, deadlines));
+        let wait =
+            |waiter, found| Box::pin(self.wait_and_execute(waiter, found, submission, deadlines));
         if let Some(BlockingLock { lock, is_expedited }) = blocked_by {
-            let found = FoundLock { lock, is_expedited, attempt_time: Duration::ZERO };
+            let found = FoundLock {
+                lock,
+                is_expedited,
+                attempt_time: Duration::ZERO,
+            };
             return wait(locks.join(id, operation), Some(found)).await;
         }
-        if let Some(waiting) = locks.join_others(id, operation).map(|waiter| wait(waiter, None)) {
+        if let Some(waiting) = locks
+            .join_others(id, operation)
+            .map(|waiter| wait(waiter, None))
+        {
             return waiting.await;
         }
         let began = Instant::now();
-        let waiting = match self.sequencer.execute(submission, deadlines.command).await? {
+        let waiting = match self
+            .sequencer
+            .execute(submission, deadlines.command)
+            .await?
+        {
             Outcome::Refused(Refusal::Locked(lock)) => wait(
                 locks.join(id, operation),
-                Some(FoundLock { lock, is_expedited: false, attempt_time: began.elapsed() }),
+                Some(FoundLock {
+                    lock,
+                    is_expedited: false,
+                    attempt_time: began.elapsed(),
+                }),
             ),
             outcome => return Ok(outcome),
         };
@@ -99,20 +127,28 @@ impl Replica {
         let mut risks_deadlock = false;
         loop {
             let mut until = deadlines.lock;
-            if let Some(FoundLock { lock, is_expedited, attempt_time }) = &found {
+            if let Some(FoundLock {
+                lock,
+                is_expedited,
+                attempt_time,
+            }) = &found
+            {
                 if !is_expedited {
                     self.report_blocking(lock);
                 }
                 risks_deadlock |= submission.may_wait_for_younger && lock.txn > submission.id;
                 if risks_deadlock {
                     let command_time = self.sequencer.last_entry_time().max(*attempt_time);
-                    let limit = (command_time * BRIEF_WAIT_COMMANDS).clamp(MIN_BRIEF_WAIT, MAX_BRIEF_WAIT);
+                    let limit =
+                        (command_time * BRIEF_WAIT_COMMANDS).clamp(MIN_BRIEF_WAIT, MAX_BRIEF_WAIT);
                     until = until.min(Instant::now() + limit);
                 }
             }
 
             let lock = found.map(|found| found.lock);
-            let has_turn = self.wait_for_turn(&mut waiter, lock.as_ref(), until).await?;
+            let has_turn = self
+                .wait_for_turn(&mut waiter, lock.as_ref(), until)
+                .await?;
             if !has_turn && risks_deadlock {
                 risks_deadlock = false;
                 submission.may_wait_for_younger = false;
@@ -122,12 +158,22 @@ impl Replica {
             }
 
             let began = Instant::now();
-            match self.sequencer.execute(submission, deadlines.command).await? {
+            match self
+                .sequencer
+                .execute(submission, deadlines.command)
+                .await?
+            {
                 Outcome::Refused(Refusal::Locked(lock)) => {
-                    found = Some(FoundLock { lock, is_expedited: false, attempt_time: began.elapsed() })
+                    found = Some(FoundLock {
+                        lock,
+                        is_expedited: false,
+                        attempt_time: began.elapsed(),
+                    })
                 }
                 outcome => {
-                    if matches!(outcome, Outcome::Txn(TxnOutcome::Prepared(_))) && waiter.has_followers() {
+                    if matches!(outcome, Outcome::Txn(TxnOutcome::Prepared(_)))
+                        && waiter.has_followers()
+                    {
                         self.report_prepared(submission.id, submission.operation, &outcome);
                     }
                     return Ok(outcome);
@@ -172,7 +218,11 @@ impl Replica {
 
     /// Returns false if a split has moved the key to another shard: the command must then be executed there.
     fn is_still_locked(&self, lock: &Lock) -> Result<bool> {
-        match self.group.replica().state_and_view(|range| range.contains(&lock.key)) {
+        match self
+            .group
+            .replica()
+            .state_and_view(|range| range.contains(&lock.key))
+        {
             Ok((_, view)) => Ok(shard::locked_at(&*view, &lock.key, lock.txn)?.is_some()),
             Err(error) if error.kind == ErrorKind::Moved => Ok(false),
             Err(error) => Err(error),

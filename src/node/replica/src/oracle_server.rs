@@ -75,7 +75,11 @@ impl OracleServer {
     }
 
     /// Like [`allocate`](Self::allocate). `witness` is the requesting node, if it has a replica of the system shard.
-    pub async fn allocate_for(&self, witness: Option<NodeId>, count: u64) -> Result<LeaderReply<Allocation>> {
+    pub async fn allocate_for(
+        &self,
+        witness: Option<NodeId>,
+        count: u64,
+    ) -> Result<LeaderReply<Allocation>> {
         if count == 0 || count > MAX_COUNT {
             return Err(Error::invalid(format!(
                 "the number of timestamps is {count}, but must be from 1 to {MAX_COUNT}"
@@ -121,7 +125,9 @@ impl OracleServer {
         }
         if ts >= now {
             tracing::warn!(from = %now, to = %ts, "moving the cluster's time ahead, past that of restored data");
-            self.clock.lock().advance_to(PhysicalMs(ts.ms() + 1), self.monotonic_ms());
+            self.clock
+                .lock()
+                .advance_to(PhysicalMs(ts.ms() + 1), self.monotonic_ms());
             // The allocation stores a ceiling above `ts`, so later leaders continue from there.
             if self.allocate(1).await?.first <= ts {
                 return Err(replaced());
@@ -135,7 +141,9 @@ impl OracleServer {
             Leadership::Leading(token) => Ok(token),
             Leadership::Following { leader } => Err(self.group.moved(
                 match leader {
-                    Some(node) => format!("the timestamp oracle is on node {node}: send the request there"),
+                    Some(node) => {
+                        format!("the timestamp oracle is on node {node}: send the request there")
+                    }
                     None => "the leader of the system shard is unknown: retry".to_string(),
                 },
                 None,
@@ -148,8 +156,10 @@ impl OracleServer {
 
     /// Locks the current term. Fails unless it belongs to `token`.
     fn term_of(&self, token: LeaderToken) -> Result<MappedMutexGuard<'_, LeaderTerm>> {
-        MutexGuard::try_map(self.term.lock(), |term| term.as_mut().filter(|term| term.token == token))
-            .map_err(|_| replaced())
+        MutexGuard::try_map(self.term.lock(), |term| {
+            term.as_mut().filter(|term| term.token == token)
+        })
+        .map_err(|_| replaced())
     }
 
     /// Creates the oracle for a new leader term. The new oracle allocates timestamps above the ceiling of the
@@ -167,14 +177,20 @@ impl OracleServer {
         // A replica with a token has applied all entries of earlier leaders, so their ceiling is final.
         let ceiling = self.group.state().ceiling;
         self.set_clock(ceiling)?;
-        *term = Some(LeaderTerm { token, oracle: Oracle::new(ceiling), last_at_raise: ceiling });
+        *term = Some(LeaderTerm {
+            token,
+            oracle: Oracle::new(ceiling),
+            last_at_raise: ceiling,
+        });
         Ok(())
     }
 
     /// Advances the clock to the time of the majority, or to the time that the previous leader had reached if that
     /// is later.
     fn set_clock(&self, ceiling: Timestamp) -> Result<()> {
-        let agreed = self.peer_clocks.time_for_new_leader(self.group.members().voters.len())?;
+        let agreed = self
+            .peer_clocks
+            .time_for_new_leader(self.group.members().voters.len())?;
         let reached = PhysicalMs(ceiling.ms().saturating_sub(CEILING_AHEAD_MS));
         let days = agreed.0.saturating_sub(reached.0) / DAY_MS;
         if days > 0 && ceiling != Timestamp::ZERO {
@@ -183,7 +199,9 @@ impl OracleServer {
                 "according to the clocks of the nodes, the last timestamp is more than a day old"
             );
         }
-        self.clock.lock().advance_to(agreed.max(reached), self.monotonic_ms());
+        self.clock
+            .lock()
+            .advance_to(agreed.max(reached), self.monotonic_ms());
         Ok(())
     }
 
@@ -192,12 +210,20 @@ impl OracleServer {
         let _guard = self.raise_lock.lock().await;
         let now = self.now();
         // Another call may have raised the ceiling while this call waited for the lock.
-        let Some(ceiling) = self.term_of(token)?.oracle.next_ceiling(now) else { return Ok(()) };
+        let Some(ceiling) = self.term_of(token)?.oracle.next_ceiling(now) else {
+            return Ok(());
+        };
         let failed = |error: ProposeError| {
-            Error::unavailable(format!("can't raise the timestamp ceiling ({error}): retry"))
+            Error::unavailable(format!(
+                "can't raise the timestamp ceiling ({error}): retry"
+            ))
         };
         let body = ShardEntry::RaiseCeiling { ceiling }.encode();
-        self.group.propose_in_background(token, body).await.await.map_err(failed)?;
+        self.group
+            .propose_in_background(token, body)
+            .await
+            .await
+            .map_err(failed)?;
         if let Ok(mut term) = self.term_of(token) {
             term.oracle.raise_ceiling(ceiling);
             term.last_at_raise = term.oracle.last();
@@ -211,9 +237,15 @@ impl OracleServer {
         let mut tick = AlignedTimer::new(RAISE_CHECK_INTERVAL);
         loop {
             tick.tick().await;
-            let Some(server) = server.upgrade() else { return };
-            let Ok(token) = server.leader_token() else { continue };
-            let is_in_use = server.term_of(token).is_ok_and(|term| term.oracle.last() > term.last_at_raise);
+            let Some(server) = server.upgrade() else {
+                return;
+            };
+            let Ok(token) = server.leader_token() else {
+                continue;
+            };
+            let is_in_use = server
+                .term_of(token)
+                .is_ok_and(|term| term.oracle.last() > term.last_at_raise);
             if is_in_use && let Err(error) = server.raise(token).await {
                 tracing::debug!(%error, "can't raise the timestamp ceiling in advance; retrying");
             }
@@ -236,9 +268,14 @@ impl OracleServer {
 }
 
 fn allocation_at(first: Timestamp, now: PhysicalMs) -> Allocation {
-    Allocation { first, lead_ms: first.ms().saturating_sub(now.0) }
+    Allocation {
+        first,
+        lead_ms: first.ms().saturating_sub(now.0),
+    }
 }
 
 fn replaced() -> Error {
-    Error::unavailable("the leader of the system shard changed during the allocation of timestamps: retry")
+    Error::unavailable(
+        "the leader of the system shard changed during the allocation of timestamps: retry",
+    )
 }

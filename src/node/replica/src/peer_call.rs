@@ -67,7 +67,9 @@ impl CallKind {
             Self::Txn => PeerCallClass::Transactions,
             Self::WaitingTxn => PeerCallClass::WaitingTransactions,
             Self::TxnList => PeerCallClass::TransactionLists,
-            Self::SystemOperation | Self::AdvanceTime | Self::Protections => PeerCallClass::SystemWrites,
+            Self::SystemOperation | Self::AdvanceTime | Self::Protections => {
+                PeerCallClass::SystemWrites
+            }
             Self::GetMap
             | Self::Report
             | Self::LastReport
@@ -123,7 +125,10 @@ impl<Q: PeerMessage, R: PeerMessage> PeerCall<Q, R> {
         request: &Q,
         timeout: Duration,
     ) -> impl Future<Output = Result<R>> + Send + use<'a, Q, R> {
-        let call = CallId { class: self.0.class(), number: self.0 as u32 };
+        let call = CallId {
+            class: self.0.class(),
+            number: self.0 as u32,
+        };
         let reply = multiraft.call(to, call, codec::encode_message(request).into(), timeout);
         async move { codec::decode_message(&reply.await?, "the reply of another node") }
     }
@@ -164,14 +169,23 @@ impl CallHandlers {
     {
         let state = Arc::downgrade(state);
         let encoded: EncodedHandler = Box::new(move |body| {
-            let state = state.upgrade().ok_or_else(|| Error::unavailable("the node is stopping"));
+            let state = state
+                .upgrade()
+                .ok_or_else(|| Error::unavailable("the node is stopping"));
             Box::pin(async move {
-                let reply =
-                    handler(state?, codec::decode_message(&body, "the request of another node")?).await?;
+                let reply = handler(
+                    state?,
+                    codec::decode_message(&body, "the request of another node")?,
+                )
+                .await?;
                 Ok(codec::encode_message(&reply).into())
             })
         });
-        assert!(self.0.insert(call.0 as u32, encoded).is_none(), "the call {:?} has two handlers", call.0);
+        assert!(
+            self.0.insert(call.0 as u32, encoded).is_none(),
+            "the call {:?} has two handlers",
+            call.0
+        );
     }
 
     /// Makes `multiraft` answer calls with these handlers.
@@ -197,7 +211,9 @@ impl<M: prost::Message> Serialize for Protobuf<M> {
 
 impl<'de, M: prost::Message + Default> Deserialize<'de> for Protobuf<M> {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        M::decode(Bytes::deserialize(deserializer)?).map(Self).map_err(D::Error::custom)
+        M::decode(Bytes::deserialize(deserializer)?)
+            .map(Self)
+            .map_err(D::Error::custom)
     }
 }
 
@@ -214,15 +230,27 @@ mod tests {
         let single = SingleReplica::start().await;
         let times = Arc::new(2);
         let mut handlers = CallHandlers::default();
-        handlers.add(REPEAT, &times, |times, text| async move { Ok(text.0.repeat(*times)) });
+        handlers.add(REPEAT, &times, |times, text| async move {
+            Ok(text.0.repeat(*times))
+        });
         handlers.install(&single.multiraft);
         let text = Protobuf("ab".to_owned());
         let timeout = Duration::from_secs(60);
-        let send = |call: PeerCall<_, String>| call.send(&single.multiraft, NodeId(1), &text, timeout);
+        let send =
+            |call: PeerCall<_, String>| call.send(&single.multiraft, NodeId(1), &text, timeout);
         assert_eq!(send(REPEAT).await.expect("a reply"), "abab");
-        assert_eq!(send(PeerCall::new(CallKind::Clock)).await.expect_err("unknown").kind, ErrorKind::Invalid);
+        assert_eq!(
+            send(PeerCall::new(CallKind::Clock))
+                .await
+                .expect_err("unknown")
+                .kind,
+            ErrorKind::Invalid
+        );
         drop(times);
-        assert_eq!(send(REPEAT).await.expect_err("dropped").kind, ErrorKind::Unavailable);
+        assert_eq!(
+            send(REPEAT).await.expect_err("dropped").kind,
+            ErrorKind::Unavailable
+        );
         single.stop().await;
     }
 }

@@ -41,7 +41,8 @@ use kvorum_types::bugs::{self, Bug};
 use kvorum_types::{Error, NodeId, Result, ShardId, Timestamp};
 
 /// Requests read indexes from a leader.
-pub const CALL: PeerCall<ReadIndexRequest, Vec<ReadIndexReply>> = PeerCall::new(CallKind::ReadIndexClient);
+pub const CALL: PeerCall<ReadIndexRequest, Vec<ReadIndexReply>> =
+    PeerCall::new(CallKind::ReadIndexClient);
 
 crate::peer_calls!(CALL);
 
@@ -65,9 +66,18 @@ struct RetryTier {
 }
 
 const TIERS: [RetryTier; 3] = [
-    RetryTier { timeout: Duration::from_millis(10), max_messages: 4 },
-    RetryTier { timeout: Duration::from_millis(120), max_messages: 2 },
-    RetryTier { timeout: Duration::from_millis(900), max_messages: 2 },
+    RetryTier {
+        timeout: Duration::from_millis(10),
+        max_messages: 4,
+    },
+    RetryTier {
+        timeout: Duration::from_millis(120),
+        max_messages: 2,
+    },
+    RetryTier {
+        timeout: Duration::from_millis(900),
+        max_messages: 2,
+    },
 ];
 
 /// How long a message and its reply may take on the network. The `timeout` of the tier is added to this time.
@@ -104,7 +114,9 @@ struct ReadIndexQuery {
 
 impl ReadIndexQuery {
     fn key_count(&self) -> usize {
-        self.requirement.as_ref().map_or(1, ReadRequirement::key_count)
+        self.requirement
+            .as_ref()
+            .map_or(1, ReadRequirement::key_count)
     }
 }
 
@@ -160,7 +172,10 @@ impl ReadIndexClient {
     /// Creates a client. The client keeps only a weak reference to the `MultiRaft`, so that its background tasks
     /// don't keep it alive.
     pub fn new(multiraft: &Arc<MultiRaft>) -> Self {
-        Self { multiraft: Arc::downgrade(multiraft), queues: Mutex::default() }
+        Self {
+            multiraft: Arc::downgrade(multiraft),
+            queues: Mutex::default(),
+        }
     }
 
     /// Requests the read index of a shard from its leader. The index is valid only for reads that arrived
@@ -176,7 +191,10 @@ impl ReadIndexClient {
         requirement: ReadRequirement,
         deadline: Instant,
     ) -> Result<u64> {
-        self.query(leader, group.id(), Some(requirement), deadline).await?.index.accept(Some(group))
+        self.query(leader, group.id(), Some(requirement), deadline)
+            .await?
+            .index
+            .accept(Some(group))
     }
 
     /// Returns this node's replica of the system shard, if it follows the node `leader`.
@@ -193,9 +211,10 @@ impl ReadIndexClient {
         system: &Group,
         deadline: Instant,
     ) -> Result<IndexWithTimestamp> {
-        let GrantedIndex { index, timestamp } = self.query(leader, group.id(), None, deadline).await?;
-        let timestamp =
-            timestamp.ok_or_else(|| Error::corrupt(format!("node {leader} has omitted a timestamp")))?;
+        let GrantedIndex { index, timestamp } =
+            self.query(leader, group.id(), None, deadline).await?;
+        let timestamp = timestamp
+            .ok_or_else(|| Error::corrupt(format!("node {leader} has omitted a timestamp")))?;
         Ok(IndexWithTimestamp {
             index: index.accept(Some(group))?,
             allocation: timestamp.accept(Some(system))?,
@@ -210,13 +229,20 @@ impl ReadIndexClient {
         deadline: Instant,
     ) -> Result<GrantedIndex> {
         let (result, receiver) = oneshot::channel();
-        let query = PendingQuery { query: ReadIndexQuery { shard, requirement }, result };
+        let query = PendingQuery {
+            query: ReadIndexQuery { shard, requirement },
+            result,
+        };
         // The queue's task runs until its sender is dropped or the runtime stops. So if this fails, the
         // runtime is stopping.
-        self.queue(leader).send(query).map_err(|_| Error::unavailable("the node is stopping"))?;
+        self.queue(leader)
+            .send(query)
+            .map_err(|_| Error::unavailable("the node is stopping"))?;
         match tokio::time::timeout_at(deadline, receiver).await {
             Ok(Ok(reply)) => reply,
-            Ok(Err(_)) => Err(Error::unavailable("the node is stopping: retry on another node")),
+            Ok(Err(_)) => Err(Error::unavailable(
+                "the node is stopping: retry on another node",
+            )),
             Err(_) => Err(Error::unavailable(format!(
                 "node {leader}, the leader of shard {shard}, did not return a read index before the \
                  deadline: retry"
@@ -234,7 +260,13 @@ impl ReadIndexClient {
             let mut next = None;
             for tier in TIERS.iter().rev() {
                 let (sender, queries) = mpsc::unbounded_channel();
-                task::spawn(run_tier(self.multiraft.clone(), leader, tier, queries, next.take()));
+                task::spawn(run_tier(
+                    self.multiraft.clone(),
+                    leader,
+                    tier,
+                    queries,
+                    next.take(),
+                ));
                 next = Some(sender);
             }
             next.unwrap_or_else(|| mpsc::unbounded_channel().0)
@@ -255,7 +287,9 @@ async fn run_tier(
     while let Some(first) = queries.recv().await {
         // Wait for the permit before collecting the other queries. Queries that arrive during this wait are
         // then sent in the same message.
-        let Ok(permit) = Arc::clone(&permits).acquire_owned().await else { return };
+        let Ok(permit) = Arc::clone(&permits).acquire_owned().await else {
+            return;
+        };
         let mut keys = first.query.key_count();
         let mut message = vec![first];
         while message.len() < MAX_QUERIES && keys < MAX_KEYS {
@@ -297,15 +331,28 @@ async fn send(
     let multiraft = multiraft
         .upgrade()
         .ok_or_else(|| Error::unavailable("the node is stopping: retry on another node"))?;
-    let queries = pending.iter().map(|pending| pending.query.clone()).collect();
-    let request =
-        ReadIndexRequest { from: multiraft.node_id(), timeout_ms: tier.timeout.as_millis() as u64, queries };
-    let replies =
-        CALL.send(&multiraft, leader, &request, tier.timeout + MAJORITY_TIMEOUT + NETWORK_TIMEOUT).await?;
+    let queries = pending
+        .iter()
+        .map(|pending| pending.query.clone())
+        .collect();
+    let request = ReadIndexRequest {
+        from: multiraft.node_id(),
+        timeout_ms: tier.timeout.as_millis() as u64,
+        queries,
+    };
+    let replies = CALL
+        .send(
+            &multiraft,
+            leader,
+            &request,
+            tier.timeout + MAJORITY_TIMEOUT + NETWORK_TIMEOUT,
+        )
+        .await?;
     if replies.len() != pending.len() {
         let queries = pending.len();
         let replies = replies.len();
-        let message = format!("node {leader} sent {replies} replies to {queries} queries for read indexes");
+        let message =
+            format!("node {leader} sent {replies} replies to {queries} queries for read indexes");
         return Err(Error::corrupt(message));
     }
     Ok(replies)
@@ -319,49 +366,73 @@ fn index_in(reply: Result<&ReadIndexReply, &Error>, leader: NodeId) -> Result<Gr
             "node {leader} can't return a read index yet, because it is waiting for a concurrent write or \
              for a majority: retry"
         ))),
-        ReadIndexReply::Failed { reason } => {
-            Err(Error::unavailable(format!("node {leader} can't return a read index: {reason}")))
-        }
+        ReadIndexReply::Failed { reason } => Err(Error::unavailable(format!(
+            "node {leader} can't return a read index: {reason}"
+        ))),
     }
 }
 
 /// Handles a request from another node for read indexes of shards that this node leads. Errors of single queries are
 /// part of the reply.
-pub async fn answer(replicas: Arc<LocalReplicas>, request: ReadIndexRequest) -> Result<Vec<ReadIndexReply>> {
-    let ReadIndexRequest { from, timeout_ms, queries } = request;
-    let max_timeout = TIERS.iter().map(|tier| tier.timeout).max().unwrap_or_default();
+pub async fn answer(
+    replicas: Arc<LocalReplicas>,
+    request: ReadIndexRequest,
+) -> Result<Vec<ReadIndexReply>> {
+    let ReadIndexRequest {
+        from,
+        timeout_ms,
+        queries,
+    } = request;
+    let max_timeout = TIERS
+        .iter()
+        .map(|tier| tier.timeout)
+        .max()
+        .unwrap_or_default();
     let deadline = Instant::now() + Duration::from_millis(timeout_ms).min(max_timeout);
     // All reads of the message arrived before it was sent, so they can share a timestamp.
     let timestamp = OnceCell::new();
 
     let answer_query = async |ReadIndexQuery { shard, requirement }| {
-        let replica = replicas
-            .of(shard)
-            .ok_or_else(|| Error::unavailable(format!("this node has no replica of shard {shard}")))?;
+        let replica = replicas.of(shard).ok_or_else(|| {
+            Error::unavailable(format!("this node has no replica of shard {shard}"))
+        })?;
         if let Some(requirement) = requirement {
             return Ok(GrantedIndex {
                 index: replica.read_index(from, &requirement, deadline).await?,
                 timestamp: None,
             });
         }
-        let timestamp =
-            timestamp.get_or_init(|| Box::pin(allocate(&replica, from, deadline))).await.clone()?;
+        let timestamp = timestamp
+            .get_or_init(|| Box::pin(allocate(&replica, from, deadline)))
+            .await
+            .clone()?;
         let mut requirement = ReadRequirement::Snapshot(timestamp.unconfirmed_value().first);
         if bugs::on(Bug::IndexIgnoresOwnTimestamp) {
             requirement = ReadRequirement::Latest(Vec::new());
         }
         let index = replica.read_index(from, &requirement, deadline).await?;
-        Ok(GrantedIndex { index, timestamp: Some(timestamp) })
+        Ok(GrantedIndex {
+            index,
+            timestamp: Some(timestamp),
+        })
     };
-    let replies: Vec<_> = queries.into_iter().map(|query| reply_of(answer_query(query), deadline)).collect();
+    let replies: Vec<_> = queries
+        .into_iter()
+        .map(|query| reply_of(answer_query(query), deadline))
+        .collect();
     Ok(join_all(replies).await)
 }
 
-async fn allocate(replica: &Replica, from: NodeId, deadline: Instant) -> Result<LeaderReply<Allocation>> {
+async fn allocate(
+    replica: &Replica,
+    from: NodeId,
+    deadline: Instant,
+) -> Result<LeaderReply<Allocation>> {
     let allocation = replica.context.timestamps.take_for(from);
     let allocation = tokio::time::timeout_at(deadline + MAJORITY_TIMEOUT, allocation).await;
-    allocation
-        .map_err(|_| Error::unavailable("the timestamp oracle has not heard from a majority in time"))?
+    allocation.map_err(|_| {
+        Error::unavailable("the timestamp oracle has not heard from a majority in time")
+    })?
 }
 
 async fn reply_of(
@@ -370,7 +441,9 @@ async fn reply_of(
 ) -> ReadIndexReply {
     match read_index.await {
         Ok(index) => ReadIndexReply::Index(index),
-        Err(error) if Instant::now() < deadline => ReadIndexReply::Failed { reason: error.message },
+        Err(error) if Instant::now() < deadline => ReadIndexReply::Failed {
+            reason: error.message,
+        },
         Err(_) => ReadIndexReply::Timeout,
     }
 }

@@ -19,7 +19,8 @@ use kvorum_multiraft::{LeaderReply, Leadership, ReplicaData};
 use kvorum_platform::task;
 use kvorum_rows::engine::{ReadTier, View, is_not_cached};
 use kvorum_shard::{
-    self as shard, CountPage, KeyCounter, PageRequest, ReadAttempt, ResolvedTxns, ScanPage, TxnCounts,
+    self as shard, CountPage, KeyCounter, PageRequest, ReadAttempt, ResolvedTxns, ScanPage,
+    TxnCounts,
 };
 use kvorum_types::bugs::{self, Bug};
 use kvorum_types::{
@@ -58,7 +59,12 @@ impl Replica {
         // `awake_for` detects this.
         let now = Instant::now();
         let awake = self.group.awake_for();
-        let age = self.context.closed_timestamps.ages.lock().age(at, now, awake)?;
+        let age = self
+            .context
+            .closed_timestamps
+            .ages
+            .lock()
+            .age(at, now, awake)?;
         // Round up, because this is an upper bound.
         Some(age.as_millis() as u64 + 1)
     }
@@ -84,10 +90,15 @@ impl Replica {
         let node_wide = self.context.closed_timestamps.node_wide();
         let closed = self.closed_ts();
         let fresh = |at: &Timestamp| *at > Timestamp::ZERO && *at <= closed;
-        [node_wide, closed].into_iter().filter(fresh).find_map(|at| {
-            let age_ms = self.age_ms(at).filter(|age_ms| *age_ms <= max_staleness_ms)?;
-            Some((at, age_ms))
-        })
+        [node_wide, closed]
+            .into_iter()
+            .filter(fresh)
+            .find_map(|at| {
+                let age_ms = self
+                    .age_ms(at)
+                    .filter(|age_ms| *age_ms <= max_staleness_ms)?;
+                Some((at, age_ms))
+            })
     }
 
     /// Returns the read index for the requirement `need`: a replica that has applied its log up to this index
@@ -121,14 +132,29 @@ impl Replica {
     /// Tells the leader that this follower has subscribers, so that the leader doesn't delay their changes.
     pub(crate) fn announce_subscribers(&self) {
         let applied_index = self.group.applied_index();
-        let Some(leader) = self.group.leadership().other_leader() else { return };
-        if self.group.replica().needed_index.begin_announcement(leader, applied_index) {
+        let Some(leader) = self.group.leadership().other_leader() else {
+            return;
+        };
+        if self
+            .group
+            .replica()
+            .needed_index
+            .begin_announcement(leader, applied_index)
+        {
             let read_indexes = self.context.read_indexes.clone();
             let deadline = Instant::now() + CATCH_UP_TIMEOUT;
             let group = self.group.clone();
             // An error affects only latency: the leader may delay changes until the next announcement.
             task::spawn(async move {
-                read_indexes.fetch(leader, &group, ReadRequirement::Latest(Vec::new()), deadline).await.ok()
+                read_indexes
+                    .fetch(
+                        leader,
+                        &group,
+                        ReadRequirement::Latest(Vec::new()),
+                        deadline,
+                    )
+                    .await
+                    .ok()
             });
         }
     }
@@ -150,7 +176,8 @@ impl Replica {
         // Determine the index after the wait, so that it includes the batches that were waited for. Limit the time,
         // because the reply shares a message with those of other shards.
         let deadline = deadline + MAJORITY_TIMEOUT;
-        let reply = tokio::time::timeout_at(deadline, self.group.read_index(token, Some(from))).await;
+        let reply =
+            tokio::time::timeout_at(deadline, self.group.read_index(token, Some(from))).await;
         let reply = reply.map_err(|_| self.not_ready("has not heard from a majority in time"))?;
         let reply = reply.map_err(|error| self.with_hint(error))?;
         Ok(reply.inspect(|index| self.group.replica().needed_index.raise(*index)))
@@ -180,10 +207,15 @@ impl Replica {
         self.group.mark_used();
         let ready = match self.group.leadership() {
             Leadership::Leading(_) => self.wait_as_leader(need, deadline).await,
-            Leadership::Following { leader } => Box::pin(self.wait_as_follower(leader, need, deadline)).await,
+            Leadership::Following { leader } => {
+                Box::pin(self.wait_as_follower(leader, need, deadline)).await
+            }
             Leadership::Stopped { .. } => Err(self.not_ready("has stopped")),
         };
-        if let Ok(ReadSource { asked_leader: true, .. }) = ready {
+        if let Ok(ReadSource {
+            asked_leader: true, ..
+        }) = ready
+        {
             static WAITS: LazyLock<metrics::Histogram> =
                 LazyLock::new(|| metrics::histogram!("kvorum_read_index_wait_seconds"));
             WAITS.record(began.elapsed().as_secs_f64());
@@ -196,18 +228,30 @@ impl Replica {
     fn ready_now(&self, key: &Bytes) -> Option<ReadSource> {
         let token = self.group.leadership().token()?;
         self.group.mark_used();
-        if !self.barrier().before_latest(std::slice::from_ref(key)).is_empty()
+        if !self
+            .barrier()
+            .before_latest(std::slice::from_ref(key))
+            .is_empty()
             || !self.group.can_read_now(token)
         {
             return None;
         }
         self.recent_reads.record(|| Some(key));
-        Some(ReadSource { role: ReplicaRole::Leader, asked_leader: false })
+        Some(ReadSource {
+            role: ReplicaRole::Leader,
+            asked_leader: false,
+        })
     }
 
     async fn wait_as_leader(&self, need: ReadRequirement, deadline: Instant) -> Result<ReadSource> {
-        match self.confirm_leadership(self.wait_for(&need), deadline).await {
-            Ok(()) => Ok(ReadSource { role: ReplicaRole::Leader, asked_leader: false }),
+        match self
+            .confirm_leadership(self.wait_for(&need), deadline)
+            .await
+        {
+            Ok(()) => Ok(ReadSource {
+                role: ReplicaRole::Leader,
+                asked_leader: false,
+            }),
             // This replica is no longer the leader, so ask the new leader.
             Err(error) if error.kind == ErrorKind::Moved => {
                 let leader = self.group.leadership().other_leader();
@@ -223,12 +267,19 @@ impl Replica {
         need: ReadRequirement,
         deadline: Instant,
     ) -> Result<ReadSource> {
-        let ready = ReadSource { role: ReplicaRole::Follower, asked_leader: true };
+        let ready = ReadSource {
+            role: ReplicaRole::Follower,
+            asked_leader: true,
+        };
         if bugs::on(Bug::FollowerReadWithoutReadIndex) {
             return Ok(ready);
         }
         let leader = leader.ok_or_else(|| self.not_ready("has no known leader"))?;
-        let index = self.context.read_indexes.fetch(leader, &self.group, need, deadline).await?;
+        let index = self
+            .context
+            .read_indexes
+            .fetch(leader, &self.group, need, deadline)
+            .await?;
         self.catch_up(index, deadline).await?;
         Ok(ready)
     }
@@ -236,7 +287,9 @@ impl Replica {
     pub(crate) async fn catch_up(&self, index: u64, deadline: Instant) -> Result<()> {
         if self.group.applied_index() < index {
             let left = deadline.saturating_duration_since(Instant::now());
-            self.group.wait_applied(index, left.min(CATCH_UP_TIMEOUT)).await?;
+            self.group
+                .wait_applied(index, left.min(CATCH_UP_TIMEOUT))
+                .await?;
         }
         Ok(())
     }
@@ -253,8 +306,15 @@ impl Replica {
         if !confirm && at <= self.closed_ts() {
             self.group.mark_used();
             let leads = matches!(self.group.leadership(), Leadership::Leading(_));
-            let role = if leads { ReplicaRole::Leader } else { ReplicaRole::Follower };
-            return Ok(ReadSource { role, asked_leader: false });
+            let role = if leads {
+                ReplicaRole::Leader
+            } else {
+                ReplicaRole::Follower
+            };
+            return Ok(ReadSource {
+                role,
+                asked_leader: false,
+            });
         }
         let is_issued = at <= self.context.timestamps.newest_seen();
         let source = self.ready(ReadRequirement::Snapshot(at), deadline).await?;
@@ -268,7 +328,9 @@ impl Replica {
     pub(crate) fn not_ready(&self, why: &str) -> Error {
         let shard: ShardId = self.group.id();
         let node: NodeId = self.group.node();
-        Error::unavailable(format!("the replica of shard {shard} on node {node} {why}; use another replica"))
+        Error::unavailable(format!(
+            "the replica of shard {shard} on node {node} {why}; use another replica"
+        ))
     }
 
     /// Reads the newest version of a key. The read is linearizable: it sees every write that was acknowledged
@@ -284,22 +346,39 @@ impl Replica {
     ) -> Result<(ReadAttempt<Option<Record>>, ReadSource)> {
         let ready = match self.ready_now(key) {
             Some(ready) => ready,
-            None => Box::pin(self.ready(ReadRequirement::Latest(vec![key.clone()]), deadline)).await?,
+            None => {
+                Box::pin(self.ready(ReadRequirement::Latest(vec![key.clone()]), deadline)).await?
+            }
         };
-        let key = ReplicaKey { replica: self.group.replica(), key: key.clone() };
+        let key = ReplicaKey {
+            replica: self.group.replica(),
+            key: key.clone(),
+        };
         let target = key.clone();
         let read = move |views: &ReadViews<'_>| {
             // Get the number of locks only after the wait. If the number is 0, the read does not search for
             // locks. With an outdated number, it could miss a lock.
             views.read(&target, |state, view| {
-                shard::read_key(view, state.counts, &target.key, Timestamp::MAX, &ResolvedTxns::new())
+                shard::read_key(
+                    view,
+                    state.counts,
+                    &target.key,
+                    Timestamp::MAX,
+                    &ResolvedTxns::new(),
+                )
             })
         };
         let size_bytes = |attempt: &ReadAttempt<Option<Record>>| match attempt {
             ReadAttempt::Read(record) => value_bytes(record),
             ReadAttempt::Locked(_) => 0,
         };
-        Ok((self.context.key_reads.run(ReadKeys::Latest(&key), size_bytes, read).await?, ready))
+        Ok((
+            self.context
+                .key_reads
+                .run(ReadKeys::Latest(&key), size_bytes, read)
+                .await?,
+            ready,
+        ))
     }
 
     /// Reads several keys at a timestamp. Like a page of a scan, the result ends after the record with which
@@ -330,7 +409,10 @@ impl Replica {
             ReadAttempt::Read(records) => value_bytes(records.iter().flatten()),
             ReadAttempt::Locked(_) => 0,
         };
-        self.context.key_reads.run(ReadKeys::Counted(key_count), size_bytes, read).await
+        self.context
+            .key_reads
+            .run(ReadKeys::Counted(key_count), size_bytes, read)
+            .await
     }
 
     /// Reads one page of rows. The replica must be [readable](Self::wait_readable_at) at `request.at`.
@@ -345,7 +427,10 @@ impl Replica {
     ) -> Result<ReadAttempt<ScanPage>> {
         consume_page_budget().await;
         let replica = self.group.replica();
-        let hold = self.context.gc_watermarks.protect(self.group.id(), request.at)?;
+        let hold = self
+            .context
+            .gc_watermarks
+            .protect(self.group.id(), request.at)?;
         // As with gets, a switch of threads would cost more than a short read from memory.
         if request.max_rows <= shard::MAX_SHORT_PAGE_ROWS {
             let (counts, view) = view_for_page(&replica, ReadTier::Memory, &request)?;
@@ -381,17 +466,31 @@ impl Replica {
         let count = move || {
             let _hold = watermarks.protect(replica.group(), at)?;
             let known = spans.lock().within(&range);
-            let oldest =
-                known.iter().map(|span| span.at).fold(at, Timestamp::min).max(replica.state().truncated);
+            let oldest = known
+                .iter()
+                .map(|span| span.at)
+                .fold(at, Timestamp::min)
+                .max(replica.state().truncated);
             let history_hold = watermarks.protect(replica.group(), oldest);
             let (state, view) = replica.state_and_view(|shard| shard.covers(&range))?;
             // A snapshot from the leader may have replaced the data before the view was created.
             let current = replica.state();
             shard::check_readable(&current, at)?;
-            let complete_after = if history_hold.is_ok() { current.truncated } else { Timestamp::MAX };
+            let complete_after = if history_hold.is_ok() {
+                current.truncated
+            } else {
+                Timestamp::MAX
+            };
             let resolved = &resolved;
             let span_keys = shard::SPAN_KEYS;
-            let counter = KeyCounter { view: &*view, state: &state, complete_after, at, resolved, span_keys };
+            let counter = KeyCounter {
+                view: &*view,
+                state: &state,
+                complete_after,
+                at,
+                resolved,
+                span_keys,
+            };
             let (page, counted) = counter.count(&range, known)?;
             let mut spans = spans.lock();
             for span in counted {
@@ -454,7 +553,11 @@ fn read_keys(
             break;
         }
     }
-    Ok(if locks.is_empty() { ReadAttempt::Read(records) } else { ReadAttempt::Locked(locks) })
+    Ok(if locks.is_empty() {
+        ReadAttempt::Read(records)
+    } else {
+        ReadAttempt::Locked(locks)
+    })
 }
 
 #[cfg(test)]
@@ -477,16 +580,32 @@ mod tests {
             key: keyspace::user_key(key.as_bytes()),
         });
         let commit_ts = |views: &ReadViews<'_>, of: &ReplicaKey| {
-            let row = views.read(of, |_, view| mvcc::latest(view, &of.key)).map_err(|error| error.kind)?;
+            let row = views
+                .read(of, |_, view| mvcc::latest(view, &of.key))
+                .map_err(|error| error.kind)?;
             Ok(row.map(|row| row.version.commit_ts))
         };
         let before = ReadViews::shared([&kept, &moved]);
         let overwritten_at = single.put("a").await;
-        let split = Operation::Split { at: keyspace::user_key(b"m"), child: ShardId(2), by_operator: true };
-        let id = RequestId { seen_ts: single.timestamp().await, unique: 1 };
-        single.replica.execute(id, &split, Instant::now() + Duration::from_secs(60)).await.expect("splits");
+        let split = Operation::Split {
+            at: keyspace::user_key(b"m"),
+            child: ShardId(2),
+            by_operator: true,
+        };
+        let id = RequestId {
+            seen_ts: single.timestamp().await,
+            unique: 1,
+        };
+        single
+            .replica
+            .execute(id, &split, Instant::now() + Duration::from_secs(60))
+            .await
+            .expect("splits");
         let after = ReadViews::shared([&kept, &moved]);
-        assert_eq!([&kept, &moved].map(|key| commit_ts(&before, key)), [Ok(Some(written_at)), Ok(None)]);
+        assert_eq!(
+            [&kept, &moved].map(|key| commit_ts(&before, key)),
+            [Ok(Some(written_at)), Ok(None)]
+        );
         let expected = [Ok(Some(overwritten_at)), Err(ErrorKind::Moved)];
         assert_eq!([&kept, &moved].map(|key| commit_ts(&after, key)), expected);
         single.stop().await;
@@ -495,9 +614,17 @@ mod tests {
     #[tokio::test]
     async fn a_loop_over_short_pages_yields_after_eight_of_them() {
         let single = SingleReplica::start().await;
-        let request = PageRequest { max_rows: 1, ..PageRequest::new(KeyRange::all(), single.put("a").await) };
+        let request = PageRequest {
+            max_rows: 1,
+            ..PageRequest::new(KeyRange::all(), single.put("a").await)
+        };
         tokio::task::yield_now().await;
-        let page = || single.replica.scan_page(request.clone(), ResolvedTxns::new()).now_or_never();
+        let page = || {
+            single
+                .replica
+                .scan_page(request.clone(), ResolvedTxns::new())
+                .now_or_never()
+        };
         assert_eq!(std::iter::from_fn(page).take(1000).flatten().count(), 8);
         single.stop().await;
     }
@@ -512,7 +639,11 @@ mod tests {
         retention.watermark.safe_point = single.put("a").await;
         // After these misses, the next get doesn't try the memory.
         for _ in 0..17 {
-            let miss = replica.context.key_reads.run(ReadKeys::Counted(1), |_: &()| 0, |_| Err(not_cached()));
+            let miss = replica.context.key_reads.run(
+                ReadKeys::Counted(1),
+                |_: &()| 0,
+                |_| Err(not_cached()),
+            );
             miss.await.expect_err("misses");
         }
         let keys = [keyspace::user_key(b"a")];
@@ -521,7 +652,10 @@ mod tests {
         assert!((&mut get).now_or_never().is_none());
         watermarks.publish(replica.group.id(), retention);
         let deletable = watermarks.deletable();
-        assert_eq!(get.await.err().map(|error| error.kind), Some(ErrorKind::TooOld));
+        assert_eq!(
+            get.await.err().map(|error| error.kind),
+            Some(ErrorKind::TooOld)
+        );
         assert_eq!(watermarks.deletable(), deletable);
         single.stop().await;
     }

@@ -26,8 +26,8 @@ use kvorum_platform::ByteSemaphore;
 use kvorum_rows::mvcc::GcWatermarks;
 use kvorum_shard as shard;
 use kvorum_types::{
-    AbortReason, CommitWindow, Error, ErrorKind, Lock, NodeId, Operation, Outcome, Refusal, RequestId,
-    Result, Timestamp, TxnCommand, TxnId, TxnOutcome, TxnStatus,
+    AbortReason, CommitWindow, Error, ErrorKind, Lock, NodeId, Operation, Outcome, Refusal,
+    RequestId, Result, Timestamp, TxnCommand, TxnId, TxnOutcome, TxnStatus,
 };
 
 /// A replica of a shard on this node.
@@ -74,7 +74,12 @@ impl ReplicaContext {
 impl Replica {
     /// Starts a replica on a running Raft group.
     pub fn start(group: Arc<Group>, context: ReplicaContext) -> Self {
-        let ReplicaContext { timestamps, round_trips, row_allowance, .. } = context.clone();
+        let ReplicaContext {
+            timestamps,
+            round_trips,
+            row_allowance,
+            ..
+        } = context.clone();
         Self {
             sequencer: Sequencer::start(group.clone(), timestamps, round_trips, row_allowance),
             group,
@@ -99,14 +104,22 @@ impl Replica {
     /// # Errors
     ///
     /// The errors of [`Sequencer::execute`]; `Conflict` if a lock is not released in the first three quarters of the time.
-    pub async fn execute(&self, id: RequestId, operation: &Operation, deadline: Instant) -> Result<Outcome> {
+    pub async fn execute(
+        &self,
+        id: RequestId,
+        operation: &Operation,
+        deadline: Instant,
+    ) -> Result<Outcome> {
         // An unreplicated lock never makes a single command fail: after half of its time, the command continues anyway.
         let _permit = if self.has_unreplicated_locks() {
             Box::pin(self.wait_for_unreplicated_locks(id, operation, deadline)).await
         } else {
             None
         };
-        match self.execute_unlocked(id, operation, None, LockDeadlines::until(deadline)).await? {
+        match self
+            .execute_unlocked(id, operation, None, LockDeadlines::until(deadline))
+            .await?
+        {
             Outcome::Refused(Refusal::Locked(lock)) => Err(Error::new(
                 ErrorKind::Conflict,
                 format!(
@@ -138,14 +151,22 @@ impl Replica {
         let operation = Operation::Txn(command);
         let mut permit = None;
         if self.has_unreplicated_locks() {
-            let waited = Box::pin(self.wait_for_unreplicated_locks(txn, &operation, deadline)).await;
-            let Some(admitted) = waited.or_else(|| self.unreplicated_locks.overtake(txn, &operation)) else {
+            let waited =
+                Box::pin(self.wait_for_unreplicated_locks(txn, &operation, deadline)).await;
+            let Some(admitted) =
+                waited.or_else(|| self.unreplicated_locks.overtake(txn, &operation))
+            else {
                 return Ok(None);
             };
             permit = Some(admitted);
         }
-        let outcome = self.execute_unlocked(txn, &operation, blocked_by, deadlines).await?;
-        if let Outcome::Txn(TxnOutcome::Aborted { reason: AbortReason::Locked(lock) }) = &outcome {
+        let outcome = self
+            .execute_unlocked(txn, &operation, blocked_by, deadlines)
+            .await?;
+        if let Outcome::Txn(TxnOutcome::Aborted {
+            reason: AbortReason::Locked(lock),
+        }) = &outcome
+        {
             self.report_blocking(lock);
         }
         if let Some(permit) = permit {
@@ -170,7 +191,12 @@ impl Replica {
             && let Outcome::Txn(TxnOutcome::Prepared(CommitWindow { prepare_ts, .. })) = *outcome
             && let Some(key) = part.named_keys().next()
         {
-            self.report_blocking(&Lock { key: key.clone(), txn, primary: primary.clone(), prepare_ts });
+            self.report_blocking(&Lock {
+                key: key.clone(),
+                txn,
+                primary: primary.clone(),
+                prepare_ts,
+            });
         }
     }
 
@@ -188,7 +214,11 @@ impl Replica {
     ) -> Option<WritePermit<'_>> {
         let _timer = WaitTimer::start(WaitCause::Lock);
         self.unreplicated_locks
-            .admit(id, operation, deadline - deadline.saturating_duration_since(Instant::now()) / 2)
+            .admit(
+                id,
+                operation,
+                deadline - deadline.saturating_duration_since(Instant::now()) / 2,
+            )
             .await
     }
 
@@ -210,7 +240,10 @@ impl Replica {
         };
         self.recent_writes.record_write(operation);
         self.group.mark_used();
-        let result = self.sequencer.execute(Submission::new(id, operation), deadline).await;
+        let result = self
+            .sequencer
+            .execute(Submission::new(id, operation), deadline)
+            .await;
         if let (Some(permit), Ok(outcome)) = (permit, &result) {
             permit.end(operation, outcome);
         }
@@ -231,7 +264,8 @@ impl Replica {
         at: Option<Timestamp>,
         deadline: Instant,
     ) -> Result<TxnStatus> {
-        self.confirm_leadership(self.batches_before(primary, at), deadline).await?;
+        self.confirm_leadership(self.batches_before(primary, at), deadline)
+            .await?;
         let replica = self.group.replica();
         let (state, view) = replica.state_and_view(|range| range.contains(primary))?;
         shard::txn_status(&*view, &state, primary, txn)
@@ -251,7 +285,8 @@ impl Replica {
         at: Option<Timestamp>,
         deadline: Instant,
     ) -> Result<Option<CommitWindow>> {
-        self.confirm_leadership(self.batches_before(key, at), deadline).await?;
+        self.confirm_leadership(self.batches_before(key, at), deadline)
+            .await?;
         let replica = self.group.replica();
         let (_, view) = replica.state_and_view(|range| range.contains(key))?;
         shard::locked_at(&*view, key, txn)

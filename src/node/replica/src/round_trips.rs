@@ -27,7 +27,10 @@ pub struct RoundTrips(Mutex<HashMap<NodeId, PeerRoundTrips>>);
 impl RoundTrips {
     pub fn record(&self, peer: NodeId, round_trip: Duration) {
         let mut peers = self.0.lock();
-        let peer = peers.entry(peer).or_insert(PeerRoundTrips { samples: 0, shortest: [round_trip; 2] });
+        let peer = peers.entry(peer).or_insert(PeerRoundTrips {
+            samples: 0,
+            shortest: [round_trip; 2],
+        });
         let [previous, current] = peer.shortest;
         peer.shortest = match peer.samples % PERIOD_SAMPLES {
             0 => [current, round_trip],
@@ -44,13 +47,21 @@ impl RoundTrips {
     /// Returns the round trip to another node, if it is known.
     pub fn of_peer(&self, peer: NodeId) -> Option<Duration> {
         let peers = self.0.lock();
-        peers.get(&peer).filter(|peer| peer.samples >= MIN_SAMPLES)?.shortest.into_iter().min()
+        peers
+            .get(&peer)
+            .filter(|peer| peer.samples >= MIN_SAMPLES)?
+            .shortest
+            .into_iter()
+            .min()
     }
 
     /// Returns the round trip to the nearest majority of `replicas`, which include this node. Returns `None` if it is
     /// unknown, or if there are no other replicas.
     pub fn of_majority(&self, replicas: &[NodeId]) -> Option<Duration> {
-        let mut known: Vec<Duration> = replicas.iter().filter_map(|node| self.of_peer(*node)).collect();
+        let mut known: Vec<Duration> = replicas
+            .iter()
+            .filter_map(|node| self.of_peer(*node))
+            .collect();
         known.sort_unstable();
         known.get((replicas.len() / 2).checked_sub(1)?).copied()
     }
@@ -81,7 +92,14 @@ mod tests {
         for (node, ms) in [(2, 30), (3, 2), (4, 10)] {
             record(&trips, node, ms, MIN_SAMPLES);
         }
-        let of_first = |count: usize| trips.of_majority(&nodes[..count]).map(|trip| trip.as_millis());
-        assert_eq!([1, 2, 3, 5].map(of_first), [None, Some(30), Some(2), Some(10)]);
+        let of_first = |count: usize| {
+            trips
+                .of_majority(&nodes[..count])
+                .map(|trip| trip.as_millis())
+        };
+        assert_eq!(
+            [1, 2, 3, 5].map(of_first),
+            [None, Some(30), Some(2), Some(10)]
+        );
     }
 }

@@ -11,7 +11,9 @@ use tokio::time::Instant;
 use crate::read_index::ReadIndexClient;
 use crate::replica::{Replica, ReplicaContext};
 use crate::timestamps::{Allocation, TimestampBatcher, TimestampSource};
-use kvorum_multiraft::{MemorySegments, MultiRaft, MultiRaftConfig, SegmentLog, StoredVersion, Timing};
+use kvorum_multiraft::{
+    MemorySegments, MultiRaft, MultiRaftConfig, SegmentLog, StoredVersion, Timing,
+};
 use kvorum_platform::ByteSemaphore;
 use kvorum_rows::engine::{MemoryEngine, SharedEngine};
 use kvorum_rows::mvcc::GcWatermarks;
@@ -29,7 +31,10 @@ struct CountingOracle(AtomicU64);
 impl TimestampSource for CountingOracle {
     fn allocate(&self, count: u64) -> BoxFuture<'_, Result<Allocation>> {
         Box::pin(async move {
-            Ok(Allocation { first: Timestamp(self.0.fetch_add(count, Ordering::Relaxed)), lead_ms: 0 })
+            Ok(Allocation {
+                first: Timestamp(self.0.fetch_add(count, Ordering::Relaxed)),
+                lead_ms: 0,
+            })
         })
     }
 }
@@ -45,9 +50,18 @@ impl SingleReplica {
         let multiraft = start_multiraft().await;
         let range = KeyRange::all();
         let replicas = vec![NODE];
-        let descriptor = ShardDescriptor { id: ShardId(1), range, epoch: Epoch::default(), replicas };
+        let descriptor = ShardDescriptor {
+            id: ShardId(1),
+            range,
+            epoch: Epoch::default(),
+            replicas,
+        };
         let group = multiraft.create_group(descriptor).await.expect("a group");
-        group.watch_leadership().wait_for(|now| now.token().is_some()).await.expect("a leader");
+        group
+            .watch_leadership()
+            .wait_for(|now| now.token().is_some())
+            .await
+            .expect("a leader");
         let oracle = CountingOracle(AtomicU64::new(Timestamp::from_ms(1_000_000_000).0));
         let context = ReplicaContext {
             timestamps: TimestampBatcher::start(Arc::new(oracle)),
@@ -59,22 +73,36 @@ impl SingleReplica {
             closed_timestamps: Arc::default(),
             round_trips: Arc::default(),
         };
-        Self { multiraft, replica: Replica::start(group, context) }
+        Self {
+            multiraft,
+            replica: Replica::start(group, context),
+        }
     }
 
     pub async fn timestamp(&self) -> Timestamp {
-        self.replica.context.timestamps.take(1).await.expect("a timestamp")
+        self.replica
+            .context
+            .timestamps
+            .take(1)
+            .await
+            .expect("a timestamp")
     }
 
     /// Writes a user key, and returns the commit timestamp.
     pub async fn put(&self, key: &str) -> Timestamp {
-        let id = RequestId { seen_ts: self.timestamp().await, unique: rand::random() };
+        let id = RequestId {
+            seen_ts: self.timestamp().await,
+            unique: rand::random(),
+        };
         let put = Operation::Put {
             key: keyspace::user_key(key.as_bytes()),
             value: Bytes::from_static(b"1"),
             expiry: Expiry::Never,
         };
-        let outcome = self.replica.execute(id, &put, Instant::now() + Duration::from_secs(60)).await;
+        let outcome = self
+            .replica
+            .execute(id, &put, Instant::now() + Duration::from_secs(60))
+            .await;
         match outcome.expect("an outcome") {
             Outcome::Put { commit_ts, .. } => commit_ts,
             other => panic!("unexpected outcome: {other:?}"),

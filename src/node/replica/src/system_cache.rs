@@ -20,11 +20,19 @@ impl<T: Clone> SystemCache<T> {
     /// # Errors
     ///
     /// The errors of `read`.
-    pub async fn get(&self, replicas: &LocalReplicas, read: impl Future<Output = Result<T>>) -> Result<T> {
+    pub async fn get(
+        &self,
+        replicas: &LocalReplicas,
+        read: impl Future<Output = Result<T>>,
+    ) -> Result<T> {
         // Get the version before the read. If the value changes in between, it is read again the next time.
         let version = replicas.system_version();
-        let cached =
-            self.0.lock().as_ref().filter(|(at, _)| Some(*at) == version).map(|(_, value)| value.clone());
+        let cached = self
+            .0
+            .lock()
+            .as_ref()
+            .filter(|(at, _)| Some(*at) == version)
+            .map(|(_, value)| value.clone());
         if let Some(value) = cached {
             return Ok(value);
         }

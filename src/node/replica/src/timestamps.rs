@@ -52,7 +52,9 @@ pub trait TimestampSource: Send + Sync + 'static {
     /// Allocates one timestamp for another node, if the oracle is on this one. `witness` is that node, which must have
     /// a replica of the system shard.
     fn allocate_for(&self, _witness: NodeId) -> BoxFuture<'_, Result<LeaderReply<Allocation>>> {
-        Box::pin(std::future::ready(Err(Error::unavailable("the timestamp oracle is not on this node"))))
+        Box::pin(std::future::ready(Err(Error::unavailable(
+            "the timestamp oracle is not on this node",
+        ))))
     }
 }
 
@@ -84,7 +86,8 @@ struct ReceivedTime {
 
 impl NewestTimestamp {
     fn record(&self, allocation: Allocation, count: u64, at: Instant) {
-        self.timestamp.fetch_max(allocation.first.plus(count).prev().0, Ordering::Relaxed);
+        self.timestamp
+            .fetch_max(allocation.first.plus(count).prev().0, Ordering::Relaxed);
         let mut newest = self.received.lock();
         if newest.is_none_or(|newest| newest.at <= at) {
             *newest = Some(ReceivedTime {
@@ -110,7 +113,8 @@ impl UnconfirmedTimestamps {
 
     /// Makes the timestamps known to the rest of the node.
     pub fn confirm(self) {
-        self.newest.record(self.allocation, self.count, self.allocated);
+        self.newest
+            .record(self.allocation, self.count, self.allocated);
     }
 }
 
@@ -119,7 +123,11 @@ impl TimestampBatcher {
     pub fn start(source: Arc<dyn TimestampSource>) -> Self {
         let (queue, requests) = mpsc::channel(QUEUE_LENGTH);
         let newest = Arc::new(NewestTimestamp::default());
-        let batcher = Self { queue, source: Arc::downgrade(&source), newest: newest.clone() };
+        let batcher = Self {
+            queue,
+            source: Arc::downgrade(&source),
+            newest: newest.clone(),
+        };
         task::spawn(run(requests, source, newest));
         batcher
     }
@@ -133,14 +141,21 @@ impl TimestampBatcher {
     pub async fn take(&self, count: u64) -> Result<Timestamp> {
         let (result, receiver) = oneshot::channel();
         let stopping = || Error::unavailable("the node is stopping: retry on another node");
-        self.queue.send(QueuedRequest { count, result }).await.map_err(|_| stopping())?;
+        self.queue
+            .send(QueuedRequest { count, result })
+            .await
+            .map_err(|_| stopping())?;
         receiver.await.map_err(|_| stopping())?
     }
 
     /// Like [`take`](Self::take), for a batch of the system shard under the leadership `token`. No majority is asked,
     /// because the batch confirms this leadership anyway before its results are released. Returns `None` if the oracle
     /// on this node can't allocate the timestamps immediately.
-    pub(crate) fn take_unconfirmed(&self, token: LeaderToken, count: u64) -> Option<UnconfirmedTimestamps> {
+    pub(crate) fn take_unconfirmed(
+        &self,
+        token: LeaderToken,
+        count: u64,
+    ) -> Option<UnconfirmedTimestamps> {
         let allocation = self.source.upgrade()?.allocate_unconfirmed(token, count)?;
         kvorum_platform::count_work("timestamps", count);
         Some(UnconfirmedTimestamps {
@@ -153,7 +168,10 @@ impl TimestampBatcher {
 
     /// See [`TimestampSource::allocate_for`].
     pub async fn take_for(&self, witness: NodeId) -> Result<LeaderReply<Allocation>> {
-        let source = self.source.upgrade().ok_or_else(|| Error::unavailable("the node is stopping"))?;
+        let source = self
+            .source
+            .upgrade()
+            .ok_or_else(|| Error::unavailable("the node is stopping"))?;
         kvorum_platform::count_work("timestamps", 1);
         source.allocate_for(witness).await
     }
@@ -175,19 +193,25 @@ impl TimestampBatcher {
 
     /// The time since this node received its newest timestamp.
     pub fn newest_age(&self) -> Option<Duration> {
-        self.newest.received.lock().map(|received| received.at.elapsed())
+        self.newest
+            .received
+            .lock()
+            .map(|received| received.at.elapsed())
     }
 
     /// Estimates the oracle's clock, without asking it. Returns `None` if this node has not received any timestamp.
     pub fn cluster_time(&self) -> Option<Timestamp> {
         let received = (*self.newest.received.lock())?;
-        Some(Timestamp::from_ms(received.oracle_ms + received.at.elapsed().as_millis() as u64))
+        Some(Timestamp::from_ms(
+            received.oracle_ms + received.at.elapsed().as_millis() as u64,
+        ))
     }
 
     /// Returns the time that has been reached, given that `ts` was issued. Compare deadlines with this time, because
     /// a timestamp can be [ahead](Allocation::lead_ms).
     pub fn reached(&self, ts: Timestamp) -> Timestamp {
-        let earliest = || Timestamp::from_ms(ts.ms().saturating_sub(kvorum_oracle::CEILING_AHEAD_MS));
+        let earliest =
+            || Timestamp::from_ms(ts.ms().saturating_sub(kvorum_oracle::CEILING_AHEAD_MS));
         ts.min(self.cluster_time().unwrap_or_else(earliest))
     }
 
@@ -196,7 +220,11 @@ impl TimestampBatcher {
     /// clock, and counts as 0.
     pub fn lead_ms(&self, ts: Timestamp) -> u64 {
         let lead_ms = ts.ms() - self.reached(ts).ms();
-        if lead_ms <= 2 * kvorum_oracle::CEILING_AHEAD_MS { lead_ms } else { 0 }
+        if lead_ms <= 2 * kvorum_oracle::CEILING_AHEAD_MS {
+            lead_ms
+        } else {
+            0
+        }
     }
 
     /// Returns a timestamp that is at most `max_age` old. It is suitable for the ID of a request (rule R8 in
@@ -207,7 +235,11 @@ impl TimestampBatcher {
     /// `Unavailable` if a new timestamp is necessary and the oracle does not reply in time.
     pub async fn recent(&self, max_age: Duration) -> Result<Timestamp> {
         let is_recent = self.newest_age().is_some_and(|age| age <= max_age);
-        if is_recent { Ok(self.newest_seen()) } else { self.take(1).await }
+        if is_recent {
+            Ok(self.newest_seen())
+        } else {
+            self.take(1).await
+        }
     }
 }
 
@@ -219,7 +251,9 @@ async fn run(
     let mut waiting = VecDeque::new();
     loop {
         if waiting.is_empty() {
-            let Some(request) = queue.recv().await else { return };
+            let Some(request) = queue.recv().await else {
+                return;
+            };
             waiting.push_back(request);
         }
         while let Ok(request) = queue.try_recv() {
@@ -242,7 +276,9 @@ async fn run(
         let mut used = 0;
         for request in requests {
             // An error means that the caller was cancelled. Its timestamps remain unused.
-            let _ = request.result.send(reply.clone().map(|allocation| allocation.first.plus(used)));
+            let _ = request
+                .result
+                .send(reply.clone().map(|allocation| allocation.first.plus(used)));
             used += request.count;
         }
     }
@@ -311,7 +347,10 @@ mod tests {
             tokio::task::yield_now().await;
         }
         drop(closed);
-        assert_eq!(first.await.expect("no panic").expect("a timestamp"), Timestamp(1));
+        assert_eq!(
+            first.await.expect("no panic").expect("a timestamp"),
+            Timestamp(1)
+        );
         let mut received = Vec::new();
         for call in later {
             received.push(call.await.expect("no panic").expect("a timestamp").0);
@@ -333,6 +372,10 @@ mod tests {
         }
         firsts.sort_unstable();
         assert_eq!(firsts, [1, 1 + MAX_COUNT / 2, 1 + MAX_COUNT]);
-        assert!(source.sizes.lock().iter().all(|size| *size <= MAX_COUNT), "{:?}", source.sizes.lock());
+        assert!(
+            source.sizes.lock().iter().all(|size| *size <= MAX_COUNT),
+            "{:?}",
+            source.sizes.lock()
+        );
     }
 }

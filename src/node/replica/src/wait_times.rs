@@ -42,11 +42,15 @@ impl WaitTimes {
 
     /// Explains why a request took as long as `total`. Returns the main reason, and the time spent on it.
     pub fn main_reason(&self, total: Duration) -> (&'static str, Duration) {
-        let waited = |cause: WaitCause| Duration::from_micros(self.0[cause as usize].load(Ordering::Relaxed));
+        let waited = |cause: WaitCause| {
+            Duration::from_micros(self.0[cause as usize].load(Ordering::Relaxed))
+        };
         let waits = WaitCause::ALL.map(|cause| (cause.name(), waited(cause).min(total)));
         let rest = total.saturating_sub(waits.iter().map(|(_, time)| *time).sum());
         let rest = ("reading from disk, computing, or waiting for the CPU", rest);
-        waits.into_iter().fold(rest, |main, wait| if wait.1 > main.1 { wait } else { main })
+        waits
+            .into_iter()
+            .fold(rest, |main, wait| if wait.1 > main.1 { wait } else { main })
     }
 }
 

@@ -22,7 +22,10 @@ pub async fn connect_to(
     node: &Node,
     deadline: Duration,
 ) -> Result<ClusterClient<AuthenticatedChannel>> {
-    let channel = context.dialer()?.connect_to(&NodeAddress::in_map(map, node), deadline).await?;
+    let channel = context
+        .dialer()?
+        .connect_to(&NodeAddress::in_map(map, node), deadline)
+        .await?;
     Ok(ClusterClient::new(channel).max_decoding_message_size(MAX_MESSAGE_BYTES))
 }
 
@@ -55,7 +58,12 @@ pub async fn read_reply<T>(
 pub async fn get_map(context: &CliContext) -> Result<GetMapReply> {
     match majority(context).await? {
         Some(chosen) => Ok(chosen.map),
-        None => try_in_turn(&context.endpoints, async |endpoint| checked_map(context, endpoint).await).await,
+        None => {
+            try_in_turn(&context.endpoints, async |endpoint| {
+                checked_map(context, endpoint).await
+            })
+            .await
+        }
     }
 }
 
@@ -82,13 +90,16 @@ pub async fn try_each_for<T>(
     read: impl AsyncFn(&str) -> Result<T>,
 ) -> Result<T> {
     let began = Instant::now();
-    let may_retry =
-        |error: &Error| kvorum_routing::retry::is_transient(error) && began.elapsed() < retry_timeout;
-    let result = Backoff::BACKGROUND.retry(|| try_each(context, &read), may_retry).await;
+    let may_retry = |error: &Error| {
+        kvorum_routing::retry::is_transient(error) && began.elapsed() < retry_timeout
+    };
+    let result = Backoff::BACKGROUND
+        .retry(|| try_each(context, &read), may_retry)
+        .await;
     result.map_err(|error| match error.kind {
-        ErrorKind::Moved => {
-            Error::unavailable("the system shard has no known leader: see `kvorum status`, and retry")
-        }
+        ErrorKind::Moved => Error::unavailable(
+            "the system shard has no known leader: see `kvorum status`, and retry",
+        ),
         _ => error,
     })
 }
@@ -98,12 +109,25 @@ async fn majority(context: &CliContext) -> Result<Option<ChosenCluster>> {
     if context.cluster_id.is_some() || context.endpoints.len() < 2 {
         return Ok(None);
     }
-    let endpoints: Vec<_> = context.endpoints.iter().map(|endpoint| endpoint.as_str().into()).collect();
-    choose_cluster(&context.dialer()?, &endpoints, Instant::now() + context.deadline).await.map(Some)
+    let endpoints: Vec<_> = context
+        .endpoints
+        .iter()
+        .map(|endpoint| endpoint.as_str().into())
+        .collect();
+    choose_cluster(
+        &context.dialer()?,
+        &endpoints,
+        Instant::now() + context.deadline,
+    )
+    .await
+    .map(Some)
 }
 
 /// Makes a call to the endpoints in turn. Returns the first success, or the last error.
-pub async fn try_in_turn<T>(endpoints: &[String], call: impl AsyncFn(&str) -> Result<T>) -> Result<T> {
+pub async fn try_in_turn<T>(
+    endpoints: &[String],
+    call: impl AsyncFn(&str) -> Result<T>,
+) -> Result<T> {
     let mut last = Error::invalid("--endpoints is empty: give at least one host:port");
     for endpoint in endpoints {
         match call(endpoint).await {
@@ -116,7 +140,10 @@ pub async fn try_in_turn<T>(endpoints: &[String], call: impl AsyncFn(&str) -> Re
 
 /// Returns the cluster map of one node, and checks `--cluster-id`.
 pub async fn checked_map(context: &CliContext, address: &str) -> Result<GetMapReply> {
-    let reply = connect(context, address, context.deadline).await?.get_map(GetMapRequest {}).await;
+    let reply = connect(context, address, context.deadline)
+        .await?
+        .get_map(GetMapRequest {})
+        .await;
     let map = read_reply(context, address, reply).await?;
     context.dialer()?.set_relay(address, &map);
     match context.cluster_id {
@@ -128,8 +155,15 @@ pub async fn checked_map(context: &CliContext, address: &str) -> Result<GetMapRe
     }
 }
 
-pub async fn status_of(context: &CliContext, address: &str, deadline: Duration) -> Result<GetStatusReply> {
-    let reply = connect(context, address, deadline).await?.get_status(GetStatusRequest {}).await;
+pub async fn status_of(
+    context: &CliContext,
+    address: &str,
+    deadline: Duration,
+) -> Result<GetStatusReply> {
+    let reply = connect(context, address, deadline)
+        .await?
+        .get_status(GetStatusRequest {})
+        .await;
     read_reply(context, address, reply).await
 }
 
@@ -140,34 +174,50 @@ pub fn time_for_all_data(status: &GetStatusReply) -> Duration {
 
 /// Returns the status of each node. The error is `Conflict` if a node of another cluster has taken its place.
 pub async fn status_of_all(context: &CliContext, map: &GetMapReply) -> Vec<Result<GetStatusReply>> {
-    join_all(map.nodes.iter().map(|node| checked_status(context, map, node))).await
+    join_all(
+        map.nodes
+            .iter()
+            .map(|node| checked_status(context, map, node)),
+    )
+    .await
 }
 
 /// Like [`status_of_all`], for one node.
-pub async fn checked_status(context: &CliContext, map: &GetMapReply, node: &Node) -> Result<GetStatusReply> {
+pub async fn checked_status(
+    context: &CliContext,
+    map: &GetMapReply,
+    node: &Node,
+) -> Result<GetStatusReply> {
     let id = node.id;
     let address = &node.grpc_addr;
     let status = context.dialer()?.status_of(&NodeAddress::in_map(map, node));
     match tokio::time::timeout(context.deadline, status).await {
         Ok(Err(error))
-            if kvorum_protocol::validate::is_from_other_cluster(&convert::error_to_proto(&error)) =>
+            if kvorum_protocol::validate::is_from_other_cluster(&convert::error_to_proto(
+                &error,
+            )) =>
         {
-            let other = status_of(context, address, context.deadline).await?.cluster_id;
-            let message =
-                format!("a node of another cluster ({other}) runs at {address} instead of node {id}");
+            let other = status_of(context, address, context.deadline)
+                .await?
+                .cluster_id;
+            let message = format!(
+                "a node of another cluster ({other}) runs at {address} instead of node {id}"
+            );
             Err(Error::new(ErrorKind::Conflict, message))
         }
-        Ok(Err(error)) if error.kind == ErrorKind::Unavailable => {
-            Err(Error::unavailable(format!("can't reach node {id} at {address}: {error}")))
-        }
+        Ok(Err(error)) if error.kind == ErrorKind::Unavailable => Err(Error::unavailable(format!(
+            "can't reach node {id} at {address}: {error}"
+        ))),
         Ok(status) => status,
-        Err(_) => {
-            Err(Error::unavailable(format!("node {id} at {address} has not replied before the deadline")))
-        }
+        Err(_) => Err(Error::unavailable(format!(
+            "node {id} at {address} has not replied before the deadline"
+        ))),
     }
 }
 
 /// Returns the message of a reply. Unlike [`read_reply`], it keeps the kind `Undetermined`, as writes must.
 pub fn message<T>(reply: Result<tonic::Response<T>, tonic::Status>) -> Result<T> {
-    reply.map(tonic::Response::into_inner).map_err(|status| convert::error_from_status(&status))
+    reply
+        .map(tonic::Response::into_inner)
+        .map_err(|status| convert::error_from_status(&status))
 }

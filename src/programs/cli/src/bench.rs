@@ -121,8 +121,13 @@ struct BenchStats {
 
 impl BenchStats {
     fn new() -> Self {
-        let latencies = Histogram::new_with_bounds(1, MAX_LATENCY_US, 3).expect("the bounds are valid");
-        Self { latencies, served_by: BTreeMap::new(), errors: 0 }
+        let latencies =
+            Histogram::new_with_bounds(1, MAX_LATENCY_US, 3).expect("the bounds are valid");
+        Self {
+            latencies,
+            served_by: BTreeMap::new(),
+            errors: 0,
+        }
     }
 
     fn add(&mut self, other: Self) {
@@ -137,25 +142,34 @@ impl BenchStats {
 pub async fn run(context: &CliContext, args: Args) -> Result<Exit, CliError> {
     crate::input::check_plain_prefix("--prefix", args.prefix.as_bytes())?;
     if matches!(args.load, BenchLoad::Txn | BenchLoad::Rmw) && args.txn_keys > args.keys {
-        let message = format!("--txn-keys ({}) must not exceed --keys ({})", args.txn_keys, args.keys);
+        let message = format!(
+            "--txn-keys ({}) must not exceed --keys ({})",
+            args.txn_keys, args.keys
+        );
         return Err(Error::invalid(message).into());
     }
     let client = args.reads.client(context).await?;
     let at = args.reads.read_at(None)?;
     let run = Arc::new(BenchRun { client, args, at });
     let args = &run.args;
-    if matches!(args.load, BenchLoad::Get | BenchLoad::Scan | BenchLoad::Mixed | BenchLoad::Rmw)
-        && !args.no_load
+    if matches!(
+        args.load,
+        BenchLoad::Get | BenchLoad::Scan | BenchLoad::Mixed | BenchLoad::Rmw
+    ) && !args.no_load
     {
         run.write_all_keys().await?;
     }
     let started = Instant::now();
     let end = started + Duration::from_secs(args.seconds);
-    let mut clients: JoinSet<_> =
-        (0..args.clients).map(|seed| run.clone().run_client(seed.into(), end)).collect();
+    let mut clients: JoinSet<_> = (0..args.clients)
+        .map(|seed| run.clone().run_client(seed.into(), end))
+        .collect();
     let mut total = BenchStats::new();
     while let Some(joined) = clients.join_next().await {
-        total.add(joined.map_err(|error| Error::unavailable(format!("a client's task failed: {error}")))?);
+        total.add(
+            joined
+                .map_err(|error| Error::unavailable(format!("a client's task failed: {error}")))?,
+        );
     }
     report(context, &total, started.elapsed())
 }
@@ -176,7 +190,10 @@ impl BenchRun {
             let value = self.value(&mut SmallRng::seed_from_u64(number));
             self.client.put(self.key(number), value).await.map(|_| ())
         });
-        futures::stream::iter(puts).buffer_unordered(LOAD_IN_FLIGHT).try_collect().await
+        futures::stream::iter(puts)
+            .buffer_unordered(LOAD_IN_FLIGHT)
+            .try_collect()
+            .await
     }
 
     async fn run_client(self: Arc<Self>, seed: u64, end: Instant) -> BenchStats {
@@ -209,19 +226,33 @@ impl BenchRun {
 
     /// Runs one operation. Returns the [`ReadInfo`] of a read, and `None` for all other operations.
     /// `version` is the version number that this client has seen in its last compare-and-swap.
-    async fn run_operation(&self, random: &mut SmallRng, version: &mut u64) -> Result<Option<ReadInfo>> {
+    async fn run_operation(
+        &self,
+        random: &mut SmallRng,
+        version: &mut u64,
+    ) -> Result<Option<ReadInfo>> {
         let key = self.key(random.random_range(0..self.args.keys));
         match self.args.load {
-            BenchLoad::Empty => self.client.connection().empty(self.value(random)).await.map(|()| None),
+            BenchLoad::Empty => self
+                .client
+                .connection()
+                .empty(self.value(random))
+                .await
+                .map(|()| None),
             BenchLoad::Add => self.client.add(key, 1).await.map(|_| None),
-            BenchLoad::Cas => self.swap(key, self.value(random), version).await.map(|()| None),
+            BenchLoad::Cas => self
+                .swap(key, self.value(random), version)
+                .await
+                .map(|()| None),
             BenchLoad::Txn | BenchLoad::Rmw => self.transact(random).await.map(|()| None),
             BenchLoad::Scan => self.scan(key).await,
             BenchLoad::Mixed if random.random() => {
                 self.client.put(key, self.value(random)).await.map(|_| None)
             }
             BenchLoad::Put => self.client.put(key, self.value(random)).await.map(|_| None),
-            BenchLoad::Get | BenchLoad::Mixed => Ok(self.client.read(key, self.at).await?.read_info),
+            BenchLoad::Get | BenchLoad::Mixed => {
+                Ok(self.client.read(key, self.at).await?.read_info)
+            }
         }
     }
 
@@ -229,10 +260,14 @@ impl BenchRun {
     async fn transact(&self, random: &mut SmallRng) -> Result<()> {
         let spacing = self.args.keys / self.args.txn_keys;
         let offset = random.random_range(0..spacing);
-        let keys: Vec<String> =
-            (0..self.args.txn_keys).map(|part| self.key(part * spacing + offset)).collect();
+        let keys: Vec<String> = (0..self.args.txn_keys)
+            .map(|part| self.key(part * spacing + offset))
+            .collect();
         let value = self.value(random);
-        self.client.transact(|txn| self.attempt(txn, &keys, &value)).await.map(|_| ())
+        self.client
+            .transact(|txn| self.attempt(txn, &keys, &value))
+            .await
+            .map(|_| ())
     }
 
     async fn attempt(&self, txn: Txn, keys: &[String], value: &Bytes) -> Result<()> {
@@ -243,10 +278,21 @@ impl BenchRun {
     }
 
     async fn swap(&self, key: String, value: Bytes, version: &mut u64) -> Result<()> {
-        let expect = if *version == 0 { Expect::Absent } else { Expect::Version(*version) };
-        *version = match self.client.compare_and_swap(key, expect, Some(value)).await? {
+        let expect = if *version == 0 {
+            Expect::Absent
+        } else {
+            Expect::Version(*version)
+        };
+        *version = match self
+            .client
+            .compare_and_swap(key, expect, Some(value))
+            .await?
+        {
             CasResult::Written(written) => written.version,
-            CasResult::Mismatch { current: Some(current), .. } => current.version,
+            CasResult::Mismatch {
+                current: Some(current),
+                ..
+            } => current.version,
             CasResult::Mismatch { current: None, .. } | CasResult::Deleted { .. } => 0,
         };
         Ok(())
@@ -264,7 +310,11 @@ impl BenchRun {
 }
 
 fn report(context: &CliContext, stats: &BenchStats, elapsed: Duration) -> Result<Exit, CliError> {
-    let BenchStats { latencies, served_by, errors } = stats;
+    let BenchStats {
+        latencies,
+        served_by,
+        errors,
+    } = stats;
     let ops = latencies.len();
     #[allow(clippy::cast_precision_loss, reason = "a rate")]
     let ops_per_s = ops as f64 / elapsed.as_secs_f64();
@@ -273,9 +323,20 @@ fn report(context: &CliContext, stats: &BenchStats, elapsed: Duration) -> Result
     let p95 = quantile(0.95);
     let p99 = quantile(0.99);
     let mut table = output::table(&["OPS", "OPS/S", "P50 US", "P95 US", "P99 US", "ERRORS"]);
-    let mut text = table.add_row(cells![ops, format!("{ops_per_s:.0}"), p50, p95, p99, errors]).to_string();
+    let mut text = table
+        .add_row(cells![
+            ops,
+            format!("{ops_per_s:.0}"),
+            p50,
+            p95,
+            p99,
+            errors
+        ])
+        .to_string();
     if !served_by.is_empty() {
-        let reads = served_by.iter().map(|(node, reads)| format!("node {node}: {reads}"));
+        let reads = served_by
+            .iter()
+            .map(|(node, reads)| format!("node {node}: {reads}"));
         text += &format!("\nreads served by {}", reads.format(", "));
     }
     let json = json!({

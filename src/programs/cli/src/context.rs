@@ -32,7 +32,13 @@ pub struct CliContext {
     )]
     pub endpoints: Vec<String>,
     /// The format of results and errors.
-    #[arg(long, global = true, env = "KVORUM_OUTPUT", value_name = "FORMAT", default_value = "text")]
+    #[arg(
+        long,
+        global = true,
+        env = "KVORUM_OUTPUT",
+        value_name = "FORMAT",
+        default_value = "text"
+    )]
     pub output: OutputFormat,
     /// The time limit for one operation and its retries, for example 500ms or 10s. The maximum is 5m.
     /// [default: 10s]
@@ -55,7 +61,13 @@ pub struct CliContext {
     #[arg(long, global = true)]
     pub hex: bool,
     /// The format of the log on standard error. KVORUM_LOG sets the log level, such as kvorum=debug.
-    #[arg(long, global = true, env = "KVORUM_LOG_FORMAT", value_name = "FORMAT", default_value = "text")]
+    #[arg(
+        long,
+        global = true,
+        env = "KVORUM_LOG_FORMAT",
+        value_name = "FORMAT",
+        default_value = "text"
+    )]
     pub log_format: LogFormat,
     /// Created at its first use, because many commands need no certificates and no password.
     #[arg(skip)]
@@ -79,7 +91,11 @@ pub struct TlsArgs {
 
 impl TlsArgs {
     pub fn files(&self) -> Result<Option<TlsFiles>> {
-        TlsFiles::from_options(self.tls_ca.clone(), self.tls_cert.clone(), self.tls_key.clone())
+        TlsFiles::from_options(
+            self.tls_ca.clone(),
+            self.tls_cert.clone(),
+            self.tls_key.clone(),
+        )
     }
 }
 
@@ -89,7 +105,10 @@ pub fn deadline(text: &str) -> std::result::Result<Duration, String> {
         .map_err(|error| format!("{error}; give a number and a unit, such as 500ms, 10s or 2m"))?;
     let limit = Duration::from_millis(MAX_DEADLINE_MS);
     if time < Duration::from_millis(1) || time > limit {
-        return Err(format!("a deadline must be from 1ms to {}", humantime::format_duration(limit)));
+        return Err(format!(
+            "a deadline must be from 1ms to {}",
+            humantime::format_duration(limit)
+        ));
     }
     Ok(time)
 }
@@ -126,14 +145,27 @@ impl CliContext {
     }
 
     /// Prints the result of a command whose exit code tells whether the answer is positive.
-    pub fn answer(&self, is_positive: bool, text: impl Display, json: Value) -> Result<Exit, CliError> {
+    pub fn answer(
+        &self,
+        is_positive: bool,
+        text: impl Display,
+        json: Value,
+    ) -> Result<Exit, CliError> {
         self.print(text, json)?;
-        Ok(if is_positive { Exit::Success } else { Exit::Negative })
+        Ok(if is_positive {
+            Exit::Success
+        } else {
+            Exit::Negative
+        })
     }
 
     /// Prints the result of dropping something, such as `consumer mail`.
     pub fn finish_drop(&self, what: &str, existed: bool) -> Result<Exit, CliError> {
-        let text = if existed { format!("dropped {what}") } else { format!("{what} does not exist") };
+        let text = if existed {
+            format!("dropped {what}")
+        } else {
+            format!("{what} does not exist")
+        };
         self.answer(existed, text, json!({ "existed": existed }))
     }
 
@@ -143,7 +175,9 @@ impl CliContext {
 
     /// Returns a client builder with the global flags applied.
     pub fn builder(&self) -> Result<ClientBuilder> {
-        let builder = Client::builder().endpoints(self.endpoints.clone()).deadline(self.deadline);
+        let builder = Client::builder()
+            .endpoints(self.endpoints.clone())
+            .deadline(self.deadline);
         let builder = builder.dialer(Arc::new(self.dialer()?));
         Ok(match self.cluster_id {
             Some(cluster_id) => builder.cluster_id(cluster_id),
@@ -155,9 +189,10 @@ impl CliContext {
     pub fn dialer(&self) -> Result<GrpcDialer> {
         let create = || {
             let credentials = match &self.user {
-                Some(user) => {
-                    Some(Credentials::Password { user: user.clone(), password: password_of(user)? })
-                }
+                Some(user) => Some(Credentials::Password {
+                    user: user.clone(),
+                    password: password_of(user)?,
+                }),
                 None => variable("KVORUM_TOKEN").map(Credentials::Token),
             };
             GrpcDialer::new(self.tls.files()?, credentials)
@@ -167,7 +202,10 @@ impl CliContext {
 
     /// Returns a context that connects with these files, and without a password or token.
     pub fn without_credentials(&self, tls: Option<TlsFiles>) -> Self {
-        Self { dialer: GrpcDialer::new(tls, None).into(), ..self.clone() }
+        Self {
+            dialer: GrpcDialer::new(tls, None).into(),
+            ..self.clone()
+        }
     }
 }
 
@@ -179,7 +217,10 @@ pub fn variable(name: &str) -> Option<String> {
 /// Returns the password from the environment, or asks for it.
 pub fn password_of(user: &str) -> Result<String> {
     variable("KVORUM_PASSWORD")
-        .map_or_else(|| rpassword::prompt_password(format!("Password of {user}: ")), Ok)
+        .map_or_else(
+            || rpassword::prompt_password(format!("Password of {user}: ")),
+            Ok,
+        )
         .map_err(|error| {
             Error::invalid(format!(
                 "can't read the password from the terminal ({error}): set KVORUM_PASSWORD"
@@ -189,9 +230,9 @@ pub fn password_of(user: &str) -> Result<String> {
 
 /// Checks that an address has the form `host:port`. The error names `flag`.
 pub fn check_address(address: &str, flag: &str) -> Result<()> {
-    let well_formed = address
-        .rsplit_once(':')
-        .is_some_and(|(host, port)| !host.is_empty() && !host.contains('/') && port.parse::<u16>().is_ok());
+    let well_formed = address.rsplit_once(':').is_some_and(|(host, port)| {
+        !host.is_empty() && !host.contains('/') && port.parse::<u16>().is_ok()
+    });
     if well_formed {
         return Ok(());
     }
@@ -207,7 +248,10 @@ mod tests {
     #[test]
     fn the_default_deadline_is_that_of_the_client_library() {
         let cli = <crate::Cli as clap::Parser>::parse_from(["kvorum", "status"]);
-        assert_eq!(cli.context.deadline, Duration::from_millis(kvorum_types::limits::DEFAULT_DEADLINE_MS));
+        assert_eq!(
+            cli.context.deadline,
+            Duration::from_millis(kvorum_types::limits::DEFAULT_DEADLINE_MS)
+        );
     }
 
     #[test]

@@ -34,7 +34,9 @@ impl From<io::Error> for CliError {
     fn from(error: io::Error) -> Self {
         match error.kind() {
             io::ErrorKind::BrokenPipe => Self::ClosedPipe,
-            _ => Self::Error(Error::unavailable(format!("can't write the output: {error}"))),
+            _ => Self::Error(Error::unavailable(format!(
+                "can't write the output: {error}"
+            ))),
         }
     }
 }
@@ -58,12 +60,20 @@ impl CliError {
 pub fn to_json(error: &Error) -> Value {
     let conflict = error.conflict.as_ref().map(|conflict| {
         json!({ "reason": conflict.reason.name() })
-            .and(conflict.key.as_ref().map(|key| crate::objects::key(key, false)).unwrap_or_default())
+            .and(
+                conflict
+                    .key
+                    .as_ref()
+                    .map(|key| crate::objects::key(key, false))
+                    .unwrap_or_default(),
+            )
             .with_some("ts", conflict.ts.map(|ts| ts.0))
     });
     let duplicate = error.duplicate.as_ref().map(|duplicate| {
-        json!({ "index": duplicate.index })
-            .with_some("value_json", duplicate.value.as_ref().map(ToString::to_string))
+        json!({ "index": duplicate.index }).with_some(
+            "value_json",
+            duplicate.value.as_ref().map(ToString::to_string),
+        )
     });
     json!({ "kind": error.kind.name(), "message": error.message })
         .with_some("conflict", conflict)
@@ -92,7 +102,13 @@ mod tests {
         };
         let error = to_json(&Error::conflict("changed", conflict));
         assert_eq!(error["kind"], "conflict");
-        assert_eq!(error["conflict"], json!({ "reason": "changed", "key": "k", "ts": 7 }));
-        assert_eq!(to_json(&Error::invalid("no")), json!({ "kind": "invalid", "message": "no" }));
+        assert_eq!(
+            error["conflict"],
+            json!({ "reason": "changed", "key": "k", "ts": 7 })
+        );
+        assert_eq!(
+            to_json(&Error::invalid("no")),
+            json!({ "kind": "invalid", "message": "no" })
+        );
     }
 }

@@ -34,14 +34,22 @@ pub fn packed_tuple(argument: &OsStr, hex: bool) -> Result<Option<Bytes>> {
         .to_str()
         .filter(|_| !hex)
         .map_or(Ok(None), tuple::parse)
-        .map_err(|error| Error::invalid(format!("{}. If it is not a tuple, use --hex", error.message)))
+        .map_err(|error| {
+            Error::invalid(format!(
+                "{}. If it is not a tuple, use --hex",
+                error.message
+            ))
+        })
 }
 
 /// Parses a prefix. A tuple selects whole elements.
 pub fn prefix(argument: &OsStr, hex: bool) -> Result<KeyPrefix> {
     let bytes = bound(argument, hex)?;
     validate::bound("prefix", &bytes)?;
-    Ok(KeyPrefix { bytes, is_tuple: packed_tuple(argument, hex)?.is_some() })
+    Ok(KeyPrefix {
+        bytes,
+        is_tuple: packed_tuple(argument, hex)?.is_some(),
+    })
 }
 
 /// Returns the keys that a prefix selects.
@@ -52,7 +60,10 @@ pub fn prefix_range(argument: &OsStr, hex: bool) -> Result<KeyRange> {
 /// Returns the keys that the options `--prefix`, `--start` and `--end` select together.
 pub fn selection([prefix, start, end]: [Option<&OsStr>; 3], hex: bool) -> Result<ScanOptions> {
     let prefix = prefix.unwrap_or_default();
-    let mut bounds = KeyRange::new(bound(start.unwrap_or_default(), hex)?, optional_bound(end, hex)?);
+    let mut bounds = KeyRange::new(
+        bound(start.unwrap_or_default(), hex)?,
+        optional_bound(end, hex)?,
+    );
     validate::range(&bounds.start, bounds.end.as_deref())?;
     let range = prefix_range(prefix, hex)?;
     if packed_tuple(prefix, hex)?.is_some() {
@@ -82,7 +93,11 @@ pub fn optional_bound(argument: Option<&OsStr>, hex: bool) -> Result<Option<Byte
 /// `@TEXT`. Any other argument is the value itself. If `hex` is set, the value is decoded from hexadecimal
 /// digits.
 pub fn value(argument: &OsStr, hex: bool) -> Result<Bytes> {
-    let max_bytes = if hex { 2 * MAX_VALUE_BYTES + 3 } else { MAX_VALUE_BYTES };
+    let max_bytes = if hex {
+        2 * MAX_VALUE_BYTES + 3
+    } else {
+        MAX_VALUE_BYTES
+    };
     let content = match argument.as_bytes() {
         b"-" => read_limited(io::stdin(), Path::new("standard input"), max_bytes)?,
         [b'@', path @ ..] if !path.starts_with(b"@") => {
@@ -93,7 +108,11 @@ pub fn value(argument: &OsStr, hex: bool) -> Result<Bytes> {
         }
         [b'@', text @ ..] | text => return literal(text, "value", hex),
     };
-    literal(if hex { content.trim_ascii() } else { &content }, "value", hex)
+    literal(
+        if hex { content.trim_ascii() } else { &content },
+        "value",
+        hex,
+    )
 }
 
 /// Returns the bytes of a key or value, which `what` names in errors.
@@ -110,14 +129,19 @@ pub fn literal(text: &[u8], what: &str, hex: bool) -> Result<Bytes> {
 
 /// Opens a file. The path `-` is standard input.
 pub fn open(path: &Path) -> io::Result<Box<dyn Read + Send>> {
-    Ok(if path == Path::new("-") { Box::new(io::stdin()) } else { Box::new(File::open(path)?) })
+    Ok(if path == Path::new("-") {
+        Box::new(io::stdin())
+    } else {
+        Box::new(File::open(path)?)
+    })
 }
 
 /// Reads up to one byte more than `max_bytes`, so that a later size check can reject the content.
 pub fn read_limited(source: impl Read, name: &Path, max_bytes: usize) -> Result<Vec<u8>> {
     let mut bytes = Vec::new();
     let read = source.take(max_bytes as u64 + 1).read_to_end(&mut bytes);
-    read.map(|_| bytes).map_err(|error| file_error(name, "read", &error))
+    read.map(|_| bytes)
+        .map_err(|error| file_error(name, "read", &error))
 }
 
 pub fn pair(text: &str) -> Result<(String, String), String> {
@@ -137,28 +161,52 @@ mod tests {
 
     /// The arguments of type `OsString` that are not parsed with [`value`], such as keys and the command of
     /// `watch --exec`.
-    const NOT_VALUES: [&str; 7] = ["key", "prefix", "start", "end", "split_key", "dead_letters", "exec"];
+    const NOT_VALUES: [&str; 7] = [
+        "key",
+        "prefix",
+        "start",
+        "end",
+        "split_key",
+        "dead_letters",
+        "exec",
+    ];
 
     fn check_values(command: &clap::Command, found: &mut Vec<String>) {
         for argument in command.get_arguments() {
             let id = argument.get_id().as_str();
-            if NOT_VALUES.contains(&id) || argument.get_value_parser().type_id() != TypeId::of::<OsString>() {
+            if NOT_VALUES.contains(&id)
+                || argument.get_value_parser().type_id() != TypeId::of::<OsString>()
+            {
                 continue;
             }
-            let help = argument.get_help().map(ToString::to_string).unwrap_or_default();
+            let help = argument
+                .get_help()
+                .map(ToString::to_string)
+                .unwrap_or_default();
             let name = format!("{} {id}", command.get_name());
-            assert!(help.contains("`@FILE` reads a file, `@@TEXT` is the literal `@TEXT`"), "{name}: {help}");
-            assert!(argument.is_allow_hyphen_values_set(), "{name} can't begin with a minus sign");
+            assert!(
+                help.contains("`@FILE` reads a file, `@@TEXT` is the literal `@TEXT`"),
+                "{name}: {help}"
+            );
+            assert!(
+                argument.is_allow_hyphen_values_set(),
+                "{name} can't begin with a minus sign"
+            );
             found.push(name);
         }
-        command.get_subcommands().for_each(|command| check_values(command, found));
+        command
+            .get_subcommands()
+            .for_each(|command| check_values(command, found));
     }
 
     #[test]
     fn all_value_arguments_accept_a_minus_sign_and_document_files() {
         let mut found = Vec::new();
         check_values(&Cli::command(), &mut found);
-        assert!(found.contains(&"signal payload".to_owned()) && found.len() >= 6, "{found:?}");
+        assert!(
+            found.contains(&"signal payload".to_owned()) && found.len() >= 6,
+            "{found:?}"
+        );
     }
 
     #[test]
@@ -178,7 +226,8 @@ mod tests {
                 panic!("{line}: {error}");
             }
         }
-        let error = Cli::try_parse_from(["kvorum", "put", "-key", "value"]).expect_err("an unknown option");
+        let error =
+            Cli::try_parse_from(["kvorum", "put", "-key", "value"]).expect_err("an unknown option");
         assert!(error.to_string().contains("-- -k"), "{error}");
     }
 

@@ -174,7 +174,9 @@ enum Command {
 
 /// Runs the command in the process's arguments, and returns its exit code.
 pub fn main(build: BuildInfo) -> ExitCode {
-    let matches = Cli::command().version(&*build.describe().leak()).try_get_matches();
+    let matches = Cli::command()
+        .version(&*build.describe().leak())
+        .try_get_matches();
     let cli = match matches.and_then(|matches| Cli::from_arg_matches(&matches)) {
         Ok(cli) => cli,
         Err(error) => return usage_error(&error),
@@ -193,11 +195,15 @@ fn start(cli: Cli, build: BuildInfo) -> Result<Exit, CliError> {
     if let Command::Serve(args) = &cli.command {
         serve::allocator::restart_with_settings(serve::memory_mib(args));
     }
-    let runtime = build_runtime(serves)
-        .map_err(|error| Error::unavailable(format!("can't start the runtime's threads: {error}")))?;
+    let runtime = build_runtime(serves).map_err(|error| {
+        Error::unavailable(format!("can't start the runtime's threads: {error}"))
+    })?;
     let done = runtime.block_on(async {
-        let traces =
-            context.otlp_endpoint.as_deref().map(|url| TraceExporter::start(url, serves)).transpose()?;
+        let traces = context
+            .otlp_endpoint
+            .as_deref()
+            .map(|url| TraceExporter::start(url, serves))
+            .transpose()?;
         logging::init(context.log_format, traces.as_ref(), serves);
         // A node has a trace for each request. Other commands have one trace.
         let span = if serves {
@@ -276,9 +282,14 @@ async fn run(command: Command, context: &CliContext, build: BuildInfo) -> Result
 /// Prints the help, the version or a usage error. Usage errors have the kind `invalid`. With `--output json`,
 /// they are printed as JSON.
 fn usage_error(error: &clap::Error) -> ExitCode {
-    let is_help = matches!(error.kind(), UsageKind::DisplayHelp | UsageKind::DisplayVersion);
+    let is_help = matches!(
+        error.kind(),
+        UsageKind::DisplayHelp | UsageKind::DisplayVersion
+    );
     let arguments: Vec<_> = std::env::args_os().collect();
-    let wants_json = arguments.windows(2).any(|pair| pair[0] == "--output" && pair[1] == "json")
+    let wants_json = arguments
+        .windows(2)
+        .any(|pair| pair[0] == "--output" && pair[1] == "json")
         || arguments.iter().any(|argument| argument == "--output=json");
     let tip = minus_tip(error, &arguments);
     if wants_json && !is_help {
@@ -296,28 +307,45 @@ fn usage_error(error: &clap::Error) -> ExitCode {
 /// Returns a tip for passing a value that begins with a minus sign, if clap has mistaken the value for an
 /// option.
 fn minus_tip(error: &clap::Error, arguments: &[OsString]) -> Option<String> {
-    let Some(ContextValue::String(invalid)) = error.get(ContextKind::InvalidArg) else { return None };
-    let mut texts = arguments.windows(2).filter_map(|pair| Some((pair[0].to_str()?, pair[1].to_str()?)));
+    let Some(ContextValue::String(invalid)) = error.get(ContextKind::InvalidArg) else {
+        return None;
+    };
+    let mut texts = arguments
+        .windows(2)
+        .filter_map(|pair| Some((pair[0].to_str()?, pair[1].to_str()?)));
     // For `-xyz`, clap reports only `-x`.
     let (option, value) = texts.find(|(_, value)| value.starts_with(invalid.as_str()))?;
-    let wants_value = value.starts_with('-') && takes_value(&Cli::command(), option.strip_prefix("--")?);
-    wants_value
-        .then(|| format!("a value that begins with a minus sign needs an equals sign: {option}={value}"))
+    let wants_value =
+        value.starts_with('-') && takes_value(&Cli::command(), option.strip_prefix("--")?);
+    wants_value.then(|| {
+        format!("a value that begins with a minus sign needs an equals sign: {option}={value}")
+    })
 }
 
 /// Whether a command or one of its subcommands has an option with this name that takes a value.
 fn takes_value(command: &clap::Command, name: &str) -> bool {
-    let matches =
-        |argument: &clap::Arg| argument.get_long() == Some(name) && argument.get_action().takes_values();
+    let matches = |argument: &clap::Arg| {
+        argument.get_long() == Some(name) && argument.get_action().takes_values()
+    };
     command.get_arguments().any(matches)
-        || command.get_subcommands().any(|command| takes_value(command, name))
+        || command
+            .get_subcommands()
+            .any(|command| takes_value(command, name))
 }
 
 /// Converts a usage error to a single line: the first line of the error, followed by its tips.
 fn one_line(text: &str, tip: Option<String>) -> String {
-    let first = text.lines().next().unwrap_or_default().trim_start_matches("error: ").to_owned();
-    let tips = text.lines().filter_map(|line| line.trim_start().strip_prefix("tip: ").map(str::to_owned));
-    tips.chain(tip).fold(first, |message, tip| format!("{message}; {tip}"))
+    let first = text
+        .lines()
+        .next()
+        .unwrap_or_default()
+        .trim_start_matches("error: ")
+        .to_owned();
+    let tips = text
+        .lines()
+        .filter_map(|line| line.trim_start().strip_prefix("tip: ").map(str::to_owned));
+    tips.chain(tip)
+        .fold(first, |message, tip| format!("{message}; {tip}"))
 }
 
 #[cfg(test)]
@@ -332,15 +360,37 @@ mod tests {
     #[test]
     fn all_commands_and_arguments_have_help() {
         let cli = Cli::command();
-        for name in ["backup", "consumer", "index", "lease", "role", "saga", "sink", "timestamp", "user"] {
-            let examples = cli.find_subcommand(name).and_then(clap::Command::get_after_help);
+        for name in [
+            "backup",
+            "consumer",
+            "index",
+            "lease",
+            "role",
+            "saga",
+            "sink",
+            "timestamp",
+            "user",
+        ] {
+            let examples = cli
+                .find_subcommand(name)
+                .and_then(clap::Command::get_after_help);
             assert!(examples.is_some(), "{name} has no examples");
         }
         let mut commands = vec![&cli];
         while let Some(command) = commands.pop() {
-            assert!(command.get_about().is_some(), "{command} has no description");
-            for argument in command.get_arguments().filter(|argument| !argument.is_hide_set()) {
-                assert!(argument.get_help().is_some(), "{} of {command} has no help", argument.get_id());
+            assert!(
+                command.get_about().is_some(),
+                "{command} has no description"
+            );
+            for argument in command
+                .get_arguments()
+                .filter(|argument| !argument.is_hide_set())
+            {
+                assert!(
+                    argument.get_help().is_some(),
+                    "{} of {command} has no help",
+                    argument.get_id()
+                );
             }
             commands.extend(command.get_subcommands());
         }

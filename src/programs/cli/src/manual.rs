@@ -25,6 +25,11 @@ pub fn run(context: &CliContext, command: clap::Command, args: &Args) -> Result<
     let dir = args.dir.display().to_string();
     std::fs::create_dir_all(&args.dir)
         .and_then(|()| clap_mangen::generate_to(command, &args.dir))
-        .map_err(|error| Error::invalid(format!("can't write the manual pages to {dir}: {error}")))?;
-    context.finish(format!("wrote the manual pages to {dir}"), json!({ "dir": dir }))
+        .map_err(|error| {
+            Error::invalid(format!("can't write the manual pages to {dir}: {error}"))
+        })?;
+    context.finish(
+        format!("wrote the manual pages to {dir}"),
+        json!({ "dir": dir }),
+    )
 }

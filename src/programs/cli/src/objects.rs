@@ -18,7 +18,11 @@ pub trait ObjectExt: Sized {
 
     /// Omits the field if there is no value.
     fn with_some(self, name: &str, value: Option<impl Into<Value>>) -> Self {
-        if let Some(value) = value { self.with(name, value) } else { self }
+        if let Some(value) = value {
+            self.with(name, value)
+        } else {
+            self
+        }
     }
 
     /// Text is stored in the field `name`. If the bytes are not UTF-8, or if `hex` is set, they are stored in
@@ -31,18 +35,27 @@ pub trait ObjectExt: Sized {
     }
 
     fn with_some_bytes(self, name: &str, bytes: &Option<Bytes>, hex: bool) -> Self {
-        if let Some(bytes) = bytes { self.with_bytes(name, bytes, hex) } else { self }
+        if let Some(bytes) = bytes {
+            self.with_bytes(name, bytes, hex)
+        } else {
+            self
+        }
     }
 
     /// Like [`with_bytes`](Self::with_bytes). A tuple is also stored as text, in the field `{name}_tuple`.
     fn with_key(self, name: &str, key: &[u8], hex: bool) -> Self {
-        self.with_bytes(name, key, hex).with_some(&format!("{name}_tuple"), tuple::display(key))
+        self.with_bytes(name, key, hex)
+            .with_some(&format!("{name}_tuple"), tuple::display(key))
     }
 
     /// Adds all fields of another object.
     fn and(self, other: Value) -> Self {
-        let Value::Object(fields) = other else { return self };
-        fields.into_iter().fold(self, |object, (name, value)| object.with(&name, value))
+        let Value::Object(fields) = other else {
+            return self;
+        };
+        fields
+            .into_iter()
+            .fold(self, |object, (name, value)| object.with(&name, value))
     }
 }
 
@@ -73,7 +86,11 @@ pub fn record(record: &Record, keys_only: bool, hex: bool) -> Value {
         _ => fields!(record => commit_ts, create_ts, version),
     };
     let object = object.and(lifetime(record.lease, record.expiry));
-    if keys_only { object } else { object.with_bytes("value", &record.value, hex) }
+    if keys_only {
+        object
+    } else {
+        object.with_bytes("value", &record.value, hex)
+    }
 }
 
 /// Returns the fields that say when a key is deleted.

@@ -45,7 +45,9 @@ pub fn note(text: impl Display) {
 /// Returns a table without borders, which `cut` and `awk` can process.
 pub fn table(header: &[&str]) -> Table {
     let mut table = Table::new();
-    table.load_preset(presets::NOTHING).set_content_arrangement(ContentArrangement::Disabled);
+    table
+        .load_preset(presets::NOTHING)
+        .set_content_arrangement(ContentArrangement::Disabled);
     table.set_header(header.iter().copied());
     table
 }
@@ -53,12 +55,20 @@ pub fn table(header: &[&str]) -> Table {
 /// Formats bytes on one line. If `hex` is set, the result is hexadecimal. Otherwise, it is text in which
 /// backslashes, control characters and bytes that are not UTF-8 are escaped.
 pub fn line_bytes(bytes: &[u8], hex: bool) -> String {
-    if hex { hex::encode(bytes) } else { kvorum_types::escaped_text(bytes) }
+    if hex {
+        hex::encode(bytes)
+    } else {
+        kvorum_types::escaped_text(bytes)
+    }
 }
 
 /// Like [`line_bytes`], but shows a tuple as `("users", 42)`.
 pub fn key(key: &[u8], hex: bool) -> String {
-    if hex { hex::encode(key) } else { kvorum_types::tuple_or_text(key, |key| line_bytes(key, false)) }
+    if hex {
+        hex::encode(key)
+    } else {
+        kvorum_types::tuple_or_text(key, |key| line_bytes(key, false))
+    }
 }
 
 /// Formats the start or end key of a shard. The key begins with a keyspace byte, which is 0 for system rows
@@ -76,7 +86,11 @@ pub fn shard_bound(key: &[u8]) -> String {
 
 /// Returns the text for a table cell: `-` if it would be empty.
 pub fn dash(text: &str) -> String {
-    if text.is_empty() { "-".to_owned() } else { text.to_owned() }
+    if text.is_empty() {
+        "-".to_owned()
+    } else {
+        text.to_owned()
+    }
 }
 
 /// Formats a size in MiB for a table cell, rounded up.
@@ -86,8 +100,16 @@ pub fn mebibytes(bytes: u64) -> String {
 
 /// Returns the columns FROM, TO and LEADER of a table of shards.
 pub fn shard_cells(start: &[u8], end: Option<&[u8]>, leader: u64) -> [String; 3] {
-    let leader = if leader == 0 { "none".to_owned() } else { leader.to_string() };
-    [shard_bound(start), end.map_or_else(|| "end".to_owned(), shard_bound), leader]
+    let leader = if leader == 0 {
+        "none".to_owned()
+    } else {
+        leader.to_string()
+    };
+    [
+        shard_bound(start),
+        end.map_or_else(|| "end".to_owned(), shard_bound),
+        leader,
+    ]
 }
 
 /// Formats a value that may be unknown.
@@ -106,7 +128,11 @@ pub fn duration(ms: u64) -> String {
 /// Formats a row as its key and, unless `keys_only` is set, a tab and its value.
 pub fn row_line(key: &[u8], record: &Record, keys_only: bool, hex: bool) -> String {
     let key = self::key(key, hex);
-    if keys_only { key } else { format!("{key}\t{}", line_bytes(&record.value, hex)) }
+    if keys_only {
+        key
+    } else {
+        format!("{key}\t{}", line_bytes(&record.value, hex))
+    }
 }
 
 /// Formats values of different types as a row of a table.
@@ -126,7 +152,9 @@ mod tests {
         assert_eq!(line_bytes("straße\n\\".as_bytes(), false), "straße\\n\\\\");
         assert_eq!(line_bytes(b"a\xffb", false), "a\\xffb");
         assert_eq!(line_bytes(b"a\xff", true), "61ff");
-        let object = json!({}).with_bytes("key", b"a", false).with_bytes("value", b"\xff", false);
+        let object = json!({})
+            .with_bytes("key", b"a", false)
+            .with_bytes("value", b"\xff", false);
         assert_eq!(object.to_string(), r#"{"key":"a","value_hex":"ff"}"#);
     }
 }

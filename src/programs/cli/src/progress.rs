@@ -23,7 +23,9 @@ pub fn bar(total: Option<u64>, unit: Unit) -> ProgressBar {
 /// Returns a spinner with a message, for work of unknown size. Hidden unless standard error is a terminal, and
 /// cleared when it is dropped.
 pub fn spinner(message: String) -> ProgressBar {
-    ProgressBar::new_spinner().with_message(message).with_finish(ProgressFinish::AndClear)
+    ProgressBar::new_spinner()
+        .with_message(message)
+        .with_finish(ProgressFinish::AndClear)
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]

@@ -40,7 +40,10 @@ fn staleness(text: &str) -> std::result::Result<Duration, String> {
         .map_err(|error| format!("{error}; give a number and a unit, such as 500ms, 5s or 2m"))?;
     let limit = Duration::from_millis(limits::MAX_STALENESS_MS);
     if time < Duration::from_millis(1) || time > limit {
-        return Err(format!("must be from 1ms to {}", humantime::format_duration(limit)));
+        return Err(format!(
+            "must be from 1ms to {}",
+            humantime::format_duration(limit)
+        ));
     }
     Ok(time)
 }
@@ -54,9 +57,9 @@ impl ReadArgs {
         match (self.level, at) {
             (LevelArg::Linearizable, None) => Ok(ReadAt::Latest),
             (LevelArg::Linearizable, Some(at)) => Ok(ReadAt::Snapshot(at)),
-            (LevelArg::Bounded, None) => {
-                Ok(ReadAt::Bounded { max_staleness_ms: self.max_staleness.as_millis() as u64 })
-            }
+            (LevelArg::Bounded, None) => Ok(ReadAt::Bounded {
+                max_staleness_ms: self.max_staleness.as_millis() as u64,
+            }),
             (LevelArg::Bounded, Some(at)) => Err(Error::invalid(format!(
                 "--at {at} can't be used with --level bounded: remove one of them"
             ))),
@@ -69,9 +72,16 @@ impl ReadArgs {
     /// `Invalid` for `--policy nearest` without `--zone`.
     pub async fn client(&self, context: &CliContext) -> Result<Client> {
         if self.policy == ReadPolicy::Nearest && self.zone.is_empty() {
-            return Err(Error::invalid("--policy nearest needs the zone of this client: set --zone"));
+            return Err(Error::invalid(
+                "--policy nearest needs the zone of this client: set --zone",
+            ));
         }
-        context.builder()?.read_policy(self.policy).zone(self.zone.clone()).connect().await
+        context
+            .builder()?
+            .read_policy(self.policy)
+            .zone(self.zone.clone())
+            .connect()
+            .await
     }
 }
 
@@ -79,8 +89,8 @@ impl ReadArgs {
 pub fn scan(client: &Client, options: ScanOptions, at: ReadAt) -> Scan {
     match at {
         ReadAt::Latest | ReadAt::Snapshot(_) => client.scan(options),
-        ReadAt::Bounded { max_staleness_ms } => {
-            client.bounded(Duration::from_millis(max_staleness_ms)).scan(options)
-        }
+        ReadAt::Bounded { max_staleness_ms } => client
+            .bounded(Duration::from_millis(max_staleness_ms))
+            .scan(options),
     }
 }

@@ -11,7 +11,13 @@ use clap_markdown::MarkdownOptions;
 use crate::Cli;
 
 /// Options of all commands that also configure a node.
-const GLOBAL_SETTINGS: [&str; 5] = ["tls-ca", "tls-cert", "tls-key", "otlp-endpoint", "log-format"];
+const GLOBAL_SETTINGS: [&str; 5] = [
+    "tls-ca",
+    "tls-cert",
+    "tls-key",
+    "otlp-endpoint",
+    "log-format",
+];
 
 /// Compares `text` with the part of a page between the comments `BEGIN part` and `END part`.
 fn assert_current(page: &str, part: &str, text: &str) {
@@ -32,20 +38,33 @@ fn assert_current(page: &str, part: &str, text: &str) {
 }
 
 fn help(arg: &Arg) -> String {
-    arg.get_long_help().or(arg.get_help()).map(ToString::to_string).unwrap_or_default()
+    arg.get_long_help()
+        .or(arg.get_help())
+        .map(ToString::to_string)
+        .unwrap_or_default()
 }
 
 /// Adapts a command to clap-markdown, which prints examples as prose, omits environment variables, and shows hidden
 /// defaults.
 fn for_markdown(mut command: Command) -> Command {
-    if let Some(examples) = command.get_after_help().map(|text| format!("```text\n{text}\n```")) {
+    if let Some(examples) = command
+        .get_after_help()
+        .map(|text| format!("```text\n{text}\n```"))
+    {
         command = command.after_help(examples);
     }
     command.mut_subcommands(for_markdown).mut_args(|mut arg| {
-        if let Some(text) = arg.get_env().map(|name| format!("{} [env: `{}`]", help(&arg), name.display())) {
+        if let Some(text) = arg
+            .get_env()
+            .map(|name| format!("{} [env: `{}`]", help(&arg), name.display()))
+        {
             arg = arg.long_help(text);
         }
-        if arg.is_hide_default_value_set() { arg.default_value(Resettable::Reset) } else { arg }
+        if arg.is_hide_default_value_set() {
+            arg.default_value(Resettable::Reset)
+        } else {
+            arg
+        }
     })
 }
 
@@ -61,37 +80,65 @@ fn syntax(arg: &Arg) -> String {
 fn node_settings(cli: &Command) -> String {
     let serve = cli.find_subcommand("serve").unwrap();
     let notes = serve.get_after_help().unwrap().to_string();
-    let (_, list) = notes.split_once("with these keys: ").expect("the keys of the configuration file");
+    let (_, list) = notes
+        .split_once("with these keys: ")
+        .expect("the keys of the configuration file");
     let mut keys: BTreeSet<_> = list.split_once('.').unwrap().0.split(", ").collect();
-    let global =
-        cli.get_arguments().filter(|arg| arg.get_long().is_some_and(|name| GLOBAL_SETTINGS.contains(&name)));
+    let global = cli.get_arguments().filter(|arg| {
+        arg.get_long()
+            .is_some_and(|name| GLOBAL_SETTINGS.contains(&name))
+    });
     let mut table =
         "| Option | Variable | Key in the file | Default | Meaning |\n| --- | --- | --- | --- | --- |\n"
             .to_owned();
-    for arg in serve.get_arguments().filter(|arg| !arg.is_hide_set()).chain(global) {
-        let variable = arg.get_env().map(|name| format!("`{}`", name.display())).unwrap_or_default();
+    for arg in serve
+        .get_arguments()
+        .filter(|arg| !arg.is_hide_set())
+        .chain(global)
+    {
+        let variable = arg
+            .get_env()
+            .map(|name| format!("`{}`", name.display()))
+            .unwrap_or_default();
         let key = keys.take(arg.get_long().unwrap().replace('-', "_").as_str());
         let key = key.map(|key| format!("`{key}`")).unwrap_or_default();
         // Most defaults are only in the help, because a default in clap would override the configuration file.
         let help = help(arg);
         let (meaning, default) = match help.split_once(" [default: ") {
-            Some((meaning, default)) => (meaning.trim_end_matches('.'), default.trim_end_matches(']')),
+            Some((meaning, default)) => {
+                (meaning.trim_end_matches('.'), default.trim_end_matches(']'))
+            }
             None => (
                 help.as_str(),
-                arg.get_default_values().first().and_then(|value| value.to_str()).unwrap_or_default(),
+                arg.get_default_values()
+                    .first()
+                    .and_then(|value| value.to_str())
+                    .unwrap_or_default(),
             ),
         };
-        table += &format!("| {} | {variable} | {key} | {default} | {meaning} |\n", syntax(arg));
+        table += &format!(
+            "| {} | {variable} | {key} | {default} | {meaning} |\n",
+            syntax(arg)
+        );
     }
-    assert!(keys.is_empty(), "the help of `kvorum serve` names keys without an option: {keys:?}");
+    assert!(
+        keys.is_empty(),
+        "the help of `kvorum serve` names keys without an option: {keys:?}"
+    );
     table
 }
 
 /// Returns the table of the cluster's settings.
 fn cluster_settings(cli: &Command) -> String {
-    let settings = cli.find_subcommand("cluster").unwrap().find_subcommand("settings").unwrap();
-    let rows: Vec<_> =
-        settings.get_arguments().map(|arg| format!("| {} | {} |", syntax(arg), help(arg))).collect();
+    let settings = cli
+        .find_subcommand("cluster")
+        .unwrap()
+        .find_subcommand("settings")
+        .unwrap();
+    let rows: Vec<_> = settings
+        .get_arguments()
+        .map(|arg| format!("| {} | {} |", syntax(arg), help(arg)))
+        .collect();
     format!("| Option | Meaning |\n| --- | --- |\n{}", rows.join("\n"))
 }
 
@@ -100,7 +147,9 @@ fn the_reference_for_commands_is_current() {
     let options = MarkdownOptions::new().show_footer(false);
     let text = clap_markdown::help_markdown_command_custom(&for_markdown(Cli::command()), &options);
     // The page has its own title and introduction.
-    let (_, text) = text.split_once("**Command Overview:**").expect("the table of contents");
+    let (_, text) = text
+        .split_once("**Command Overview:**")
+        .expect("the table of contents");
     assert_current("commands.md", "commands", text);
 }
 

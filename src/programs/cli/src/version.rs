@@ -22,8 +22,15 @@ impl BuildInfo {
             ("failpoints", kvorum_platform::HAS_FAILPOINTS),
             ("injected-bugs", kvorum_types::bugs::ARE_INCLUDED),
         ];
-        let names = features.iter().filter_map(|(name, is_included)| is_included.then_some(name)).join(", ");
+        let names = features
+            .iter()
+            .filter_map(|(name, is_included)| is_included.then_some(name))
+            .join(", ");
         let names = if names.is_empty() { "none" } else { &names };
-        format!("{}\ncommit: {}\nfeatures: {names}", env!("CARGO_PKG_VERSION"), self.commit)
+        format!(
+            "{}\ncommit: {}\nfeatures: {names}",
+            env!("CARGO_PKG_VERSION"),
+            self.commit
+        )
     }
 }

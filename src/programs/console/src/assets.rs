@@ -9,10 +9,26 @@ pub const OPENAPI: &[u8] = include_bytes!("../web/dist/openapi.json");
 
 /// The path, media type and contents of each file.
 const ASSETS: [(&str, &str, &[u8]); 5] = [
-    ("/", "text/html; charset=utf-8", include_bytes!("../web/dist/index.html")),
-    ("/console.js", "text/javascript; charset=utf-8", include_bytes!("../web/dist/console.js.gz")),
-    ("/console.css", "text/css; charset=utf-8", include_bytes!("../web/dist/console.css.gz")),
-    ("/icon.svg", "image/svg+xml", include_bytes!("../web/dist/icon.svg")),
+    (
+        "/",
+        "text/html; charset=utf-8",
+        include_bytes!("../web/dist/index.html"),
+    ),
+    (
+        "/console.js",
+        "text/javascript; charset=utf-8",
+        include_bytes!("../web/dist/console.js.gz"),
+    ),
+    (
+        "/console.css",
+        "text/css; charset=utf-8",
+        include_bytes!("../web/dist/console.css.gz"),
+    ),
+    (
+        "/icon.svg",
+        "image/svg+xml",
+        include_bytes!("../web/dist/icon.svg"),
+    ),
     ("/api/v1/openapi.json", "application/json", OPENAPI),
 ];
 
@@ -26,14 +42,21 @@ pub fn asset_paths() -> Vec<&'static str> {
 pub fn serve(path: &str, request: &HeaderMap) -> Option<Response> {
     let (_, media_type, contents) = *ASSETS.iter().find(|(known, ..)| *known == path)?;
     let tag = format!("\"{:016x}\"", xxhash_rust::xxh3::xxh3_64(contents));
-    let is_cached = request.get(header::IF_NONE_MATCH).is_some_and(|known| *known == tag);
-    let caching = [(header::ETAG, tag), (header::CACHE_CONTROL, "no-cache".to_owned())];
+    let is_cached = request
+        .get(header::IF_NONE_MATCH)
+        .is_some_and(|known| *known == tag);
+    let caching = [
+        (header::ETAG, tag),
+        (header::CACHE_CONTROL, "no-cache".to_owned()),
+    ];
     if is_cached {
         return Some((StatusCode::NOT_MODIFIED, caching).into_response());
     }
     let mut response = (caching, [(header::CONTENT_TYPE, media_type)], contents).into_response();
     if contents.starts_with(&GZIP_MAGIC) {
-        response.headers_mut().insert(header::CONTENT_ENCODING, HeaderValue::from_static("gzip"));
+        response
+            .headers_mut()
+            .insert(header::CONTENT_ENCODING, HeaderValue::from_static("gzip"));
     }
     Some(response)
 }

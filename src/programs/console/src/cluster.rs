@@ -31,7 +31,9 @@ pub struct ClusterSample {
 
 impl ClusterSample {
     pub fn replies(&self) -> impl Iterator<Item = &NodeSample> {
-        self.nodes.iter().filter_map(|(_, sample)| sample.as_ref().ok())
+        self.nodes
+            .iter()
+            .filter_map(|(_, sample)| sample.as_ref().ok())
     }
 
     /// Returns the age of the newest backup that any reachable node knows of.
@@ -42,7 +44,10 @@ impl ClusterSample {
     /// Returns the nodes that have not replied. A node with an older version replies with another error.
     pub fn unreachable(&self) -> impl Iterator<Item = &NodeRecord> {
         let is_down = |error: &Error| error.kind == ErrorKind::Unavailable;
-        self.nodes.iter().filter(move |(_, sample)| sample.as_ref().is_err_and(is_down)).map(|(node, _)| node)
+        self.nodes
+            .iter()
+            .filter(move |(_, sample)| sample.as_ref().is_err_and(is_down))
+            .map(|(node, _)| node)
     }
 }
 
@@ -56,7 +61,10 @@ pub struct ShardsReport {
 
 impl ShardsReport {
     pub fn node(&self, id: u64) -> Option<&v1::PlacedNode> {
-        self.placement.nodes.iter().find(|placed| placed.node.as_ref().is_some_and(|node| node.id == id))
+        self.placement
+            .nodes
+            .iter()
+            .find(|placed| placed.node.as_ref().is_some_and(|node| node.id == id))
     }
 
     fn replica(&self, node: u64, shard: u64) -> Option<&ReplicaSample> {
@@ -64,15 +72,19 @@ impl ShardsReport {
     }
 
     pub fn has_stopped(&self, shard: &v1::PlacedShard, node: u64) -> bool {
-        self.replica(node, shard.id).is_some_and(|replica| replica.fault.is_some())
+        self.replica(node, shard.id)
+            .is_some_and(|replica| replica.fault.is_some())
     }
 
     /// Returns the number of log entries by which a replica is behind its leader, or 0 if it keeps up.
     pub fn lag_entries(&self, shard: &v1::PlacedShard, node: u64) -> u64 {
-        let replicas = self.replica(shard.leader, shard.id).zip(self.replica(node, shard.id));
-        let lag =
-            replicas.map(|(leader, replica)| leader.applied_index.saturating_sub(replica.applied_index));
-        lag.filter(|entries| *entries >= MIN_LAG_ENTRIES).unwrap_or_default()
+        let replicas = self
+            .replica(shard.leader, shard.id)
+            .zip(self.replica(node, shard.id));
+        let lag = replicas
+            .map(|(leader, replica)| leader.applied_index.saturating_sub(replica.applied_index));
+        lag.filter(|entries| *entries >= MIN_LAG_ENTRIES)
+            .unwrap_or_default()
     }
 }
 
@@ -88,7 +100,8 @@ impl CachedReport {
     fn is_due(&self, age_per_shard: Duration) -> bool {
         let report = self.report.as_ref().filter(|_| self.error.is_none());
         let shards = report.map_or(0, |report| report.placement.shards.len() as u32);
-        self.checked.is_none_or(|time| time.elapsed() >= REPORT_MAX_AGE.max(age_per_shard * shards))
+        self.checked
+            .is_none_or(|time| time.elapsed() >= REPORT_MAX_AGE.max(age_per_shard * shards))
     }
 }
 
@@ -101,14 +114,22 @@ pub struct ClusterCache {
 
 impl ClusterCache {
     pub fn new(node: Arc<dyn ConsoleNode>) -> Arc<Self> {
-        Arc::new(Self { node, recent: None.into(), report: Mutex::default(), refreshing: Arc::default() })
+        Arc::new(Self {
+            node,
+            recent: None.into(),
+            report: Mutex::default(),
+            refreshing: Arc::default(),
+        })
     }
 
     async fn sample(&self, request: SampleRequest) -> Result<ClusterSample> {
         let unix_ms = now_unix_ms();
         let (_, nodes) = self.node.members()?;
         let samples = join_all(nodes.iter().map(|node| self.node.sample(node.id, request))).await;
-        Ok(ClusterSample { unix_ms, nodes: nodes.into_iter().zip(samples).collect() })
+        Ok(ClusterSample {
+            unix_ms,
+            nodes: nodes.into_iter().zip(samples).collect(),
+        })
     }
 
     /// Returns the state of all nodes, with their requests of at least the last `seconds`.
@@ -120,7 +141,10 @@ impl ClusterCache {
             return self.sample(request(seconds)).await.map(Arc::new);
         }
         let mut recent = self.recent.lock().await;
-        if let Some((_, sample)) = recent.as_ref().filter(|(time, _)| time.elapsed() < SAMPLES_MAX_AGE) {
+        if let Some((_, sample)) = recent
+            .as_ref()
+            .filter(|(time, _)| time.elapsed() < SAMPLES_MAX_AGE)
+        {
             return Ok(sample.clone());
         }
         let sample = Arc::new(self.sample(request(RECENT_S)).await?);
@@ -130,7 +154,11 @@ impl ClusterCache {
 
     /// Returns the lag of all consumers and indexes in the last `seconds`, oldest first.
     pub async fn lag(&self, seconds: u64) -> Result<BTreeMap<LagSource, Vec<LagPoint>>> {
-        let sample = self.sample(SampleRequest::Lag(now_unix_ms().saturating_sub(seconds * 1000))).await?;
+        let sample = self
+            .sample(SampleRequest::Lag(
+                now_unix_ms().saturating_sub(seconds * 1000),
+            ))
+            .await?;
         let mut all: BTreeMap<LagSource, Vec<LagPoint>> = BTreeMap::new();
         for (source, points) in sample.replies().flat_map(|sample| &sample.lag) {
             all.entry(source.clone()).or_default().extend(points);
@@ -145,7 +173,11 @@ impl ClusterCache {
     /// the background. If it takes longer than `timeout`, this returns the previous state.
     ///
     /// The cost of a refresh grows with the number of shards, so the state may be `age_per_shard` older for each one.
-    pub async fn report(self: &Arc<Self>, timeout: Duration, age_per_shard: Duration) -> CachedReport {
+    pub async fn report(
+        self: &Arc<Self>,
+        timeout: Duration,
+        age_per_shard: Duration,
+    ) -> CachedReport {
         if self.report.lock().is_due(age_per_shard) {
             if let Ok(guard) = self.refreshing.clone().try_lock_owned() {
                 let cache = self.clone();
@@ -160,7 +192,12 @@ impl ClusterCache {
     }
 
     async fn refresh_report(&self) {
-        let known_unix_ms = self.report.lock().report.as_ref().map_or(0, |report| report.unix_ms);
+        let known_unix_ms = self
+            .report
+            .lock()
+            .report
+            .as_ref()
+            .map_or(0, |report| report.unix_ms);
         let newer = self.newer_report(known_unix_ms).await;
         let mut cached = self.report.lock();
         (cached.checked, cached.error) = (Some(Instant::now()), newer.as_ref().err().cloned());
@@ -170,9 +207,21 @@ impl ClusterCache {
     }
 
     async fn newer_report(&self, known_unix_ms: u64) -> Result<Option<ShardsReport>> {
-        let Some((unix_ms, placement)) = self.node.placement(known_unix_ms).await? else { return Ok(None) };
-        let nodes = self.sample(SampleRequest::Replicas).await?.nodes.into_iter();
-        let replicas = nodes.filter_map(|(node, sample)| Some((node.id.0, sample.ok()?.replicas))).collect();
-        Ok(Some(ShardsReport { unix_ms, placement, replicas }))
+        let Some((unix_ms, placement)) = self.node.placement(known_unix_ms).await? else {
+            return Ok(None);
+        };
+        let nodes = self
+            .sample(SampleRequest::Replicas)
+            .await?
+            .nodes
+            .into_iter();
+        let replicas = nodes
+            .filter_map(|(node, sample)| Some((node.id.0, sample.ok()?.replicas)))
+            .collect();
+        Ok(Some(ShardsReport {
+            unix_ms,
+            placement,
+            replicas,
+        }))
     }
 }

@@ -6,7 +6,9 @@ use serde::Serialize;
 
 #[cfg(feature = "temporal")]
 use crate::handlers::workflows;
-use crate::handlers::{changes, consumers, indexes, keys, overview, problems, sagas, session, shards};
+use crate::handlers::{
+    changes, consumers, indexes, keys, overview, problems, sagas, session, shards,
+};
 use crate::request::ApiRequest;
 use kvorum_gateway::CallRoute;
 use kvorum_types::{Error, Result};
@@ -21,7 +23,8 @@ pub struct ApiEndpoint {
 }
 
 fn to_json(reply: impl Serialize) -> Result<Vec<u8>> {
-    serde_json::to_vec(&reply).map_err(|error| Error::corrupt(format!("can't encode the reply: {error}")))
+    serde_json::to_vec(&reply)
+        .map_err(|error| Error::corrupt(format!("can't encode the reply: {error}")))
 }
 
 macro_rules! endpoints {
@@ -64,7 +67,12 @@ pub static ENDPOINTS: &[ApiEndpoint] = endpoints! {
 pub fn endpoint_rules() -> Vec<(String, CallRoute)> {
     ENDPOINTS
         .iter()
-        .map(|endpoint| (format!("{} {}", endpoint.method, endpoint.path), endpoint.route))
+        .map(|endpoint| {
+            (
+                format!("{} {}", endpoint.method, endpoint.path),
+                endpoint.route,
+            )
+        })
         .collect()
 }
 
@@ -77,18 +85,24 @@ mod tests {
     /// The browser tests check the replies against the same description.
     #[test]
     fn the_openapi_description_has_the_same_endpoints_and_parameters() {
-        let description: serde_json::Value = serde_json::from_slice(crate::assets::OPENAPI).unwrap();
+        let description: serde_json::Value =
+            serde_json::from_slice(crate::assets::OPENAPI).unwrap();
         let mut described = BTreeMap::new();
         for (path, operations) in description["paths"].as_object().unwrap() {
             for (method, operation) in operations.as_object().unwrap() {
                 let parameters = operation["parameters"].as_array().unwrap().iter();
-                let names: Vec<&str> =
-                    parameters.map(|parameter| parameter["name"].as_str().unwrap()).collect();
+                let names: Vec<&str> = parameters
+                    .map(|parameter| parameter["name"].as_str().unwrap())
+                    .collect();
                 described.insert(format!("{} {path}", method.to_uppercase()), names);
             }
         }
-        let served =
-            ENDPOINTS.iter().map(|one| (format!("{} {}", one.method, one.path), one.parameters.to_vec()));
+        let served = ENDPOINTS.iter().map(|one| {
+            (
+                format!("{} {}", one.method, one.path),
+                one.parameters.to_vec(),
+            )
+        });
         assert_eq!(described, served.collect());
     }
 }

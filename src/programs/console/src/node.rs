@@ -62,7 +62,12 @@ pub struct ProblemSample {
 impl From<Problem> for ProblemSample {
     fn from(Problem { kind, message, .. }: Problem) -> Self {
         let is_warning = kind.severity() == Severity::Warning;
-        Self { kind: kind.name().to_owned(), is_warning, message, runbook: kind.runbook().to_owned() }
+        Self {
+            kind: kind.name().to_owned(),
+            is_warning,
+            message,
+            runbook: kind.runbook().to_owned(),
+        }
     }
 }
 
@@ -99,5 +104,8 @@ pub trait ConsoleNode: Send + Sync + 'static {
     fn sample(&self, node: NodeId, request: SampleRequest) -> BoxFuture<'_, Result<NodeSample>>;
 
     /// Returns the placement driver's latest report and its time, or `None` if that time is `known_unix_ms`.
-    fn placement(&self, known_unix_ms: u64) -> BoxFuture<'_, Result<Option<(u64, v1::GetPlacementReply)>>>;
+    fn placement(
+        &self,
+        known_unix_ms: u64,
+    ) -> BoxFuture<'_, Result<Option<(u64, v1::GetPlacementReply)>>>;
 }

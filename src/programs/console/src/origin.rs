@@ -17,7 +17,11 @@ use kvorum_types::{Error, Result};
 
 /// Checks a request for the API. `advertised` is the node's gRPC address.
 pub fn check(method: &Method, headers: &HeaderMap, uses_tls: bool, advertised: &str) -> Result<()> {
-    let header = |name: &str| headers.get(name).map(|value| value.to_str().unwrap_or_default());
+    let header = |name: &str| {
+        headers
+            .get(name)
+            .map(|value| value.to_str().unwrap_or_default())
+    };
     let host = header("host").unwrap_or_default();
     if !uses_tls && !is_known_host(without_port(host), without_port(advertised)) {
         return Err(Error::denied(format!(
@@ -25,17 +29,25 @@ pub fn check(method: &Method, headers: &HeaderMap, uses_tls: bool, advertised: &
              localhost, or the host of --advertise"
         )));
     }
-    let is_own =
-        |origin: &str| origin.split_once("://").is_some_and(|(_, origin)| origin.eq_ignore_ascii_case(host));
+    let is_own = |origin: &str| {
+        origin
+            .split_once("://")
+            .is_some_and(|(_, origin)| origin.eq_ignore_ascii_case(host))
+    };
     if !header("origin").is_none_or(is_own)
-        || !matches!(header("sec-fetch-site"), None | Some("same-origin" | "none"))
+        || !matches!(
+            header("sec-fetch-site"),
+            None | Some("same-origin" | "none")
+        )
     {
         return Err(Error::denied(
             "the request comes from another website. Nothing was done. If you use a proxy, make it pass on the header \
              `Host`",
         ));
     }
-    let media_type = header("content-type").and_then(|value| value.split(';').next()).unwrap_or_default();
+    let media_type = header("content-type")
+        .and_then(|value| value.split(';').next())
+        .unwrap_or_default();
     if method != Method::GET && !media_type.trim().eq_ignore_ascii_case("application/json") {
         return Err(Error::invalid(format!(
             "the request has the content type {media_type:?}. Nothing was done: use application/json"
@@ -45,15 +57,21 @@ pub fn check(method: &Method, headers: &HeaderMap, uses_tls: bool, advertised: &
 }
 
 fn without_port(address: &str) -> &str {
-    let split = address.rsplit_once(':').filter(|(_, port)| port.parse::<u16>().is_ok());
+    let split = address
+        .rsplit_once(':')
+        .filter(|(_, port)| port.parse::<u16>().is_ok());
     split.map_or(address, |(host, _)| host)
 }
 
 fn is_known_host(host: &str, advertised: &str) -> bool {
-    let in_brackets = host.strip_prefix('[').and_then(|host| host.strip_suffix(']'));
+    let in_brackets = host
+        .strip_prefix('[')
+        .and_then(|host| host.strip_suffix(']'));
     host.parse::<Ipv4Addr>().is_ok()
         || in_brackets.is_some_and(|host| host.parse::<Ipv6Addr>().is_ok())
-        || ["localhost", advertised].iter().any(|known| host.eq_ignore_ascii_case(known))
+        || ["localhost", advertised]
+            .iter()
+            .any(|known| host.eq_ignore_ascii_case(known))
 }
 
 #[cfg(test)]
@@ -61,17 +79,31 @@ mod tests {
     use super::*;
 
     fn is_allowed(method: Method, uses_tls: bool, headers: &[(&'static str, &str)]) -> bool {
-        let headers = headers.iter().map(|(name, value)| (name.parse().unwrap(), value.parse().unwrap()));
+        let headers = headers
+            .iter()
+            .map(|(name, value)| (name.parse().unwrap(), value.parse().unwrap()));
         check(&method, &headers.collect(), uses_tls, "db1.example:7400").is_ok()
     }
 
     #[test]
     fn without_tls_only_known_host_names_are_allowed() {
-        for host in ["127.0.0.1:7480", "10.0.0.1", "[::1]:7480", "[::1]", "LOCALHOST:1", "db1.example:7480"] {
+        for host in [
+            "127.0.0.1:7480",
+            "10.0.0.1",
+            "[::1]:7480",
+            "[::1]",
+            "LOCALHOST:1",
+            "db1.example:7480",
+        ] {
             assert!(is_allowed(Method::GET, false, &[("host", host)]), "{host}");
         }
-        for host in ["", "evil.example:7480", "127.0.0.1.evil.example", "localhost.evil.example", "1.2.3.4:x"]
-        {
+        for host in [
+            "",
+            "evil.example:7480",
+            "127.0.0.1.evil.example",
+            "localhost.evil.example",
+            "1.2.3.4:x",
+        ] {
             assert!(!is_allowed(Method::GET, false, &[("host", host)]), "{host}");
             assert!(is_allowed(Method::GET, true, &[("host", host)]), "{host}");
         }
@@ -83,7 +115,11 @@ mod tests {
         let json = ("content-type", "application/json; charset=utf-8");
         for uses_tls in [false, true] {
             assert!(is_allowed(Method::POST, uses_tls, &[host, json]));
-            assert!(is_allowed(Method::POST, uses_tls, &[host, json, ("origin", "http://127.0.0.1:7480")]));
+            assert!(is_allowed(
+                Method::POST,
+                uses_tls,
+                &[host, json, ("origin", "http://127.0.0.1:7480")]
+            ));
             assert!(!is_allowed(Method::POST, uses_tls, &[host]));
             assert!(!is_allowed(
                 Method::POST,
@@ -96,7 +132,10 @@ mod tests {
                 ("sec-fetch-site", "same-site"),
                 ("sec-fetch-site", "cross-site"),
             ] {
-                assert!(!is_allowed(Method::GET, uses_tls, &[host, foreign]), "{foreign:?}");
+                assert!(
+                    !is_allowed(Method::GET, uses_tls, &[host, foreign]),
+                    "{foreign:?}"
+                );
             }
         }
     }

@@ -39,9 +39,15 @@ impl ApiRequest {
         entry: (&str, &str),
         run: BoxFuture<'_, Result<Value>>,
     ) -> Result<Value> {
-        let AdmittedCall { node, caller, user, .. } = &*self.caller;
+        let AdmittedCall {
+            node, caller, user, ..
+        } = &*self.caller;
         if !user.permissions.allows_any(AccessLevel::Write, scope) {
-            let error = lacks(user, AccessLevel::Write, &format!("the scope `{}`", scope.name()));
+            let error = lacks(
+                user,
+                AccessLevel::Write,
+                &format!("the scope `{}`", scope.name()),
+            );
             return Err(node.audit().denied_for(caller, entry, error));
         }
         self.caller.audited(entry, run).await
@@ -59,10 +65,16 @@ impl ApiRequest {
     pub fn number(&self, name: &str, allowed: RangeInclusive<u64>, default: u64) -> Result<u64> {
         match self.text(name) {
             "" => Ok(default),
-            text => text.parse().ok().filter(|number| allowed.contains(number)).ok_or_else(|| {
-                let (min, max) = allowed.into_inner();
-                Error::invalid(format!("invalid {name} {text:?}: give a whole number from {min} to {max}"))
-            }),
+            text => text
+                .parse()
+                .ok()
+                .filter(|number| allowed.contains(number))
+                .ok_or_else(|| {
+                    let (min, max) = allowed.into_inner();
+                    Error::invalid(format!(
+                        "invalid {name} {text:?}: give a whole number from {min} to {max}"
+                    ))
+                }),
         }
     }
 
@@ -76,7 +88,9 @@ impl ApiRequest {
 
     pub fn page_token(&self) -> Result<Vec<u8>> {
         hex::decode(self.text("page")).map_err(|error| {
-            Error::invalid(format!("invalid page ({error}): give `next_page` of the last reply"))
+            Error::invalid(format!(
+                "invalid page ({error}): give `next_page` of the last reply"
+            ))
         })
     }
 
@@ -91,10 +105,16 @@ impl ApiRequest {
 
 /// Parses the query of a URL. Unknown parameters are rejected, so that a typo doesn't silently remove a filter.
 pub fn parse_query(query: &str, known: &[&str]) -> Result<BTreeMap<String, String>> {
-    let parameters: BTreeMap<String, String> =
-        form_urlencoded::parse(query.as_bytes()).into_owned().collect();
-    match parameters.keys().find(|name| !known.contains(&name.as_str())) {
-        Some(name) => Err(Error::invalid(format!("unknown parameter {name:?}; expected one of {known:?}"))),
+    let parameters: BTreeMap<String, String> = form_urlencoded::parse(query.as_bytes())
+        .into_owned()
+        .collect();
+    match parameters
+        .keys()
+        .find(|name| !known.contains(&name.as_str()))
+    {
+        Some(name) => Err(Error::invalid(format!(
+            "unknown parameter {name:?}; expected one of {known:?}"
+        ))),
         None => Ok(parameters),
     }
 }

@@ -50,12 +50,21 @@ impl Console {
     /// Replies to a request for a static file or for the API.
     pub async fn handle(&self, head: Box<CallHead>, body: Body) -> Response {
         let is_read = matches!(head.http.method, Method::GET | Method::HEAD);
-        let mut response = match assets::serve(head.path(), &head.http.headers).filter(|_| is_read) {
+        let mut response = match assets::serve(head.path(), &head.http.headers).filter(|_| is_read)
+        {
             Some(asset) => asset,
-            None => ([(header::CACHE_CONTROL, "no-store")], self.api(head, body).await).into_response(),
+            None => (
+                [(header::CACHE_CONTROL, "no-store")],
+                self.api(head, body).await,
+            )
+                .into_response(),
         };
-        let headers = SECURITY_HEADERS
-            .map(|(name, value)| (HeaderName::from_static(name), HeaderValue::from_static(value)));
+        let headers = SECURITY_HEADERS.map(|(name, value)| {
+            (
+                HeaderName::from_static(name),
+                HeaderValue::from_static(value),
+            )
+        });
         response.headers_mut().extend(headers);
         response
     }
@@ -63,19 +72,23 @@ impl Console {
     async fn api(&self, head: Box<CallHead>, body: Body) -> Response {
         let method = &head.http.method;
         let path = head.path();
-        let Some(endpoint) = ENDPOINTS.iter().find(|known| known.method == method && known.path == path)
+        let Some(endpoint) = ENDPOINTS
+            .iter()
+            .find(|known| known.method == method && known.path == path)
         else {
-            let error =
-                Error::invalid(format!("there is no endpoint {method} {path}: see /api/v1/openapi.json"));
+            let error = Error::invalid(format!(
+                "there is no endpoint {method} {path}: see /api/v1/openapi.json"
+            ));
             return error_response(StatusCode::NOT_FOUND, &error);
         };
         match self.call(endpoint, head, body).await {
             Ok(json) if json == b"null" => StatusCode::NO_CONTENT.into_response(),
             Ok(json) => ([(header::CONTENT_TYPE, "application/json")], json).into_response(),
-            Err(Rejection::Unauthenticated(error, _)) => {
-                ([(header::WWW_AUTHENTICATE, "Bearer")], error_response(StatusCode::UNAUTHORIZED, &error))
-                    .into_response()
-            }
+            Err(Rejection::Unauthenticated(error, _)) => (
+                [(header::WWW_AUTHENTICATE, "Bearer")],
+                error_response(StatusCode::UNAUTHORIZED, &error),
+            )
+                .into_response(),
             Err(Rejection::Other(error)) => error_response(status_of(error.kind), &error),
         }
     }
@@ -94,7 +107,10 @@ impl Console {
             &node.record().grpc_addr,
         )?;
         let caller = Arc::new(admit(node.gateway(), head, endpoint.route).await?);
-        let parameters = parse_query(caller.head.http.uri.query().unwrap_or_default(), endpoint.parameters)?;
+        let parameters = parse_query(
+            caller.head.http.uri.query().unwrap_or_default(),
+            endpoint.parameters,
+        )?;
         let body = match endpoint.route {
             _ if endpoint.method == Method::GET => Bytes::new(),
             CallRoute::LOGIN => read_body(body, MAX_LOGIN_BYTES).await?,
@@ -105,16 +121,28 @@ impl Console {
                 body
             }
         };
-        Ok((endpoint.handler)(&ApiRequest { cluster: self.0.clone(), caller, parameters, body }).await?)
+        Ok((endpoint.handler)(&ApiRequest {
+            cluster: self.0.clone(),
+            caller,
+            parameters,
+            body,
+        })
+        .await?)
     }
 }
 
 async fn read_body(body: Body, max_bytes: usize) -> Result<Bytes> {
-    let announced_bytes = body.size_hint().upper().and_then(|size_bytes| usize::try_from(size_bytes).ok());
+    let announced_bytes = body
+        .size_hint()
+        .upper()
+        .and_then(|size_bytes| usize::try_from(size_bytes).ok());
     kvorum_memory::charge(REQUEST_COPIES * announced_bytes.unwrap_or(max_bytes).min(max_bytes))?;
     let read = tokio::time::timeout(BODY_TIMEOUT, axum::body::to_bytes(body, max_bytes)).await;
-    let late =
-        |_| Error::invalid(format!("the request has not arrived within {BODY_TIMEOUT:?}. Nothing was done"));
+    let late = |_| {
+        Error::invalid(format!(
+            "the request has not arrived within {BODY_TIMEOUT:?}. Nothing was done"
+        ))
+    };
     read.map_err(late)?.map_err(|error| {
         Error::invalid(format!(
             "can't read the request, which may have at most {max_bytes} bytes: {error}. Nothing was done"
@@ -135,6 +163,9 @@ fn status_of(kind: ErrorKind) -> StatusCode {
 }
 
 fn error_response(status: StatusCode, error: &Error) -> Response {
-    (status, Json(json!({ "error": { "kind": error.kind.name(), "message": error.message } })))
+    (
+        status,
+        Json(json!({ "error": { "kind": error.kind.name(), "message": error.message } })),
+    )
         .into_response()
 }

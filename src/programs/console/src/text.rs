@@ -27,7 +27,13 @@ pub fn payload_json(value: &[u8], max_bytes: usize) -> Value {
     let shown = &value[..value.len().min(max_bytes)];
     let is_text = !value.contains(&0) && std::str::from_utf8(value).is_ok();
     // The limit can fall within a character.
-    let text = || shown.utf8_chunks().next().map_or("", |chunk| chunk.valid()).to_owned();
+    let text = || {
+        shown
+            .utf8_chunks()
+            .next()
+            .map_or("", |chunk| chunk.valid())
+            .to_owned()
+    };
     json!({
         "encoding": if is_text { "text" } else { "hex" },
         "data": if is_text { text() } else { hex::encode(shown) },
@@ -59,8 +65,10 @@ mod tests {
 
     #[test]
     fn text_does_not_pose_as_a_tuple() {
-        for (key, text) in [(tuple::pack(("a", 1)), r#"("a", 1)"#), (r#"("a", 1)"#.into(), r#"\x28"a", 1)"#)]
-        {
+        for (key, text) in [
+            (tuple::pack(("a", 1)), r#"("a", 1)"#),
+            (r#"("a", 1)"#.into(), r#"\x28"a", 1)"#),
+        ] {
             assert_eq!(key_text(&key), text);
             assert_eq!(parse_key(text), Ok(key));
         }
@@ -68,7 +76,10 @@ mod tests {
 
     #[test]
     fn only_unreadable_bytes_are_escaped() {
-        assert_eq!(key_text("zoë/\\\n\u{202e}".as_bytes()), r"zoë/\\\x0a\xe2\x80\xae");
+        assert_eq!(
+            key_text("zoë/\\\n\u{202e}".as_bytes()),
+            r"zoë/\\\x0a\xe2\x80\xae"
+        );
         assert_eq!(key_text(b"\xff"), r"\xff");
         for invalid in [r"\", r"\n", r"\x1", r"\x+1"] {
             assert!(parse_key(invalid).is_err(), "{invalid}");
@@ -77,7 +88,8 @@ mod tests {
 
     #[test]
     fn values_are_truncated_between_characters() {
-        let expected = json!({ "encoding": "text", "data": "zo", "size_bytes": 4, "is_truncated": true });
+        let expected =
+            json!({ "encoding": "text", "data": "zo", "size_bytes": 4, "is_truncated": true });
         assert_eq!(payload_json("zoë".as_bytes(), 3), expected);
         assert_eq!(payload_json(b"a\xff", 3)["data"], "61ff");
     }

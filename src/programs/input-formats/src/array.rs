@@ -51,14 +51,24 @@ impl ArrayScanner {
                     match element.read(input)? {
                         None => "the file ends within this element: it may be incomplete",
                         Some(end) => {
-                            *self = if end == b',' { Self::Inside } else { Self::After };
-                            return Ok(Some(ArrayElement { line, text: element.finish() }));
+                            *self = if end == b',' {
+                                Self::Inside
+                            } else {
+                                Self::After
+                            };
+                            return Ok(Some(ArrayElement {
+                                line,
+                                text: element.finish(),
+                            }));
                         }
                     }
                 }
             };
             *self = Self::Done;
-            return Ok(Some(ArrayElement { line, text: Err(reason.to_owned()) }));
+            return Ok(Some(ArrayElement {
+                line,
+                text: Err(reason.to_owned()),
+            }));
         }
     }
 }

@@ -13,7 +13,10 @@ pub type CsvRow = (u64, Vec<String>);
 ///
 /// If a row has invalid quotes and spans several lines, the next call continues with the second line of the
 /// row. Most likely, the first line lacks a closing quote, and the other lines are separate rows.
-pub fn read_row(input: &mut LineReader, delimiter: u8) -> io::Result<Option<Result<CsvRow, BadLine>>> {
+pub fn read_row(
+    input: &mut LineReader,
+    delimiter: u8,
+) -> io::Result<Option<Result<CsvRow, BadLine>>> {
     let mut row = RowParser::default();
     let mut line = 0;
     let mut after_first_line = Vec::new();
@@ -129,7 +132,10 @@ impl RowParser {
     }
 
     fn unclosed_quote(&self) -> String {
-        format!("column {} has a quote that is never closed", self.fields.len() + 1)
+        format!(
+            "column {} has a quote that is never closed",
+            self.fields.len() + 1
+        )
     }
 }
 
@@ -151,8 +157,18 @@ mod tests {
     #[test]
     fn rows_have_the_number_of_their_first_line() {
         let text = "a;b\r\n\r\n\"x;\r\n\"\"y\"\"\";2\" pipe\r\n;";
-        let rows: Vec<CsvRow> = read(text, b';').into_iter().map(|row| row.expect("valid")).collect();
-        assert_eq!(rows, [row(1, &["a", "b"]), row(3, &["x;\r\n\"y\"", "2\" pipe"]), row(5, &["", ""])]);
+        let rows: Vec<CsvRow> = read(text, b';')
+            .into_iter()
+            .map(|row| row.expect("valid"))
+            .collect();
+        assert_eq!(
+            rows,
+            [
+                row(1, &["a", "b"]),
+                row(3, &["x;\r\n\"y\"", "2\" pipe"]),
+                row(5, &["", ""])
+            ]
+        );
     }
 
     #[test]
@@ -161,11 +177,18 @@ mod tests {
         let rows = read(text, b',');
         for (index, line) in [(1, 2), (4, 6)] {
             let bad = rows[index].as_ref().expect_err("an unclosed quote");
-            assert!(bad.line == line && bad.reason.contains("column 2"), "{bad:?}");
+            assert!(
+                bad.line == line && bad.reason.contains("column 2"),
+                "{bad:?}"
+            );
         }
         let good: Vec<&CsvRow> = rows.iter().filter_map(|row| row.as_ref().ok()).collect();
-        let expected =
-            [row(1, &["a", "b"]), row(3, &["2", "Ann"]), row(4, &["3", "Eve\nx"]), row(7, &["5", "Sue"])];
+        let expected = [
+            row(1, &["a", "b"]),
+            row(3, &["2", "Ann"]),
+            row(4, &["3", "Eve\nx"]),
+            row(7, &["5", "Sue"]),
+        ];
         assert_eq!(good, expected.iter().collect::<Vec<_>>());
     }
 
@@ -173,27 +196,68 @@ mod tests {
     fn the_size_of_a_quoted_field_is_limited() {
         let text = ["1,\"", &"x\n".repeat(MAX_LINE_BYTES / 2), "\"\n2,Ann\n"].concat();
         let mut input = LineReader::new(Box::new(io::Cursor::new(text))).expect("readable");
-        let bad = read_row(&mut input, b',').expect("readable").expect("a row").expect_err("too long");
+        let bad = read_row(&mut input, b',')
+            .expect("readable")
+            .expect("a row")
+            .expect_err("too long");
         assert!(bad.reason.contains("column 2"));
         assert_eq!(
-            read_row(&mut input, b',').expect("readable").expect("a row").expect("valid"),
+            read_row(&mut input, b',')
+                .expect("readable")
+                .expect("a row")
+                .expect("valid"),
             row(2, &["x"])
         );
     }
 
     #[test]
     fn a_long_line_after_an_unclosed_quote_is_reported() {
-        let rows = read(format!("1,\"Bob\n2,Ann\n{}\n4,Sue\n", "x".repeat(MAX_LINE_BYTES + 9)), b',');
-        assert!(rows[2].as_ref().expect_err("too long").reason.contains("longer than"));
-        let rows: Vec<_> = rows.into_iter().map(|row| row.map_err(|bad| bad.line)).collect();
-        assert_eq!(rows, [Err(1), Ok(row(2, &["2", "Ann"])), Err(3), Ok(row(4, &["4", "Sue"]))]);
+        let rows = read(
+            format!(
+                "1,\"Bob\n2,Ann\n{}\n4,Sue\n",
+                "x".repeat(MAX_LINE_BYTES + 9)
+            ),
+            b',',
+        );
+        assert!(
+            rows[2]
+                .as_ref()
+                .expect_err("too long")
+                .reason
+                .contains("longer than")
+        );
+        let rows: Vec<_> = rows
+            .into_iter()
+            .map(|row| row.map_err(|bad| bad.line))
+            .collect();
+        assert_eq!(
+            rows,
+            [
+                Err(1),
+                Ok(row(2, &["2", "Ann"])),
+                Err(3),
+                Ok(row(4, &["4", "Sue"]))
+            ]
+        );
     }
 
     #[test]
     fn rows_after_an_invalid_one_are_read() {
         let rows = read(b"\"a\"b,c\n\xff\nd,e\n", b',');
-        assert!(rows[0].as_ref().expect_err("text after the quote").reason.contains("column 1"));
-        assert!(rows[1].as_ref().expect_err("Latin-1").reason.contains("iconv"));
+        assert!(
+            rows[0]
+                .as_ref()
+                .expect_err("text after the quote")
+                .reason
+                .contains("column 1")
+        );
+        assert!(
+            rows[1]
+                .as_ref()
+                .expect_err("Latin-1")
+                .reason
+                .contains("iconv")
+        );
         assert_eq!(rows[2].as_ref().expect("valid"), &row(3, &["d", "e"]));
     }
 

@@ -53,12 +53,19 @@ impl LineReader {
     pub fn new(reader: Box<dyn Read + Send>) -> io::Result<Self> {
         let mut rest = BufReader::with_capacity(256 * 1024, reader);
         let mut start = Vec::new();
-        rest.by_ref().take(BOM.len() as u64).read_to_end(&mut start)?;
+        rest.by_ref()
+            .take(BOM.len() as u64)
+            .read_to_end(&mut start)?;
         let is_utf_16 = UTF_16_BOMS.iter().any(|bom| start.starts_with(bom));
         if start == BOM {
             start.clear();
         }
-        Ok(Self { returned: Cursor::new(start), rest, line: 0, is_utf_16 })
+        Ok(Self {
+            returned: Cursor::new(start),
+            rest,
+            line: 0,
+            is_utf_16,
+        })
     }
 
     /// Goes back to the end of the line with the number `line`. `bytes` must contain everything that was read
@@ -72,13 +79,16 @@ impl LineReader {
     /// Returns whether a line can be read without waiting for input.
     pub fn has_buffered_line(&mut self) -> bool {
         // `fill_buf` returns the remaining buffer without reading from the file, unless the buffer is empty.
-        !self.rest.buffer().is_empty() && self.fill_buf().is_ok_and(|buffer| buffer.contains(&b'\n'))
+        !self.rest.buffer().is_empty()
+            && self.fill_buf().is_ok_and(|buffer| buffer.contains(&b'\n'))
     }
 
     /// Returns the next line with its line break, or the reason why the line was skipped.
     pub fn next_line(&mut self) -> io::Result<Option<Result<Vec<u8>, String>>> {
         let mut bytes = Vec::new();
-        self.by_ref().take(MAX_LINE_BYTES as u64 + 1).read_until(b'\n', &mut bytes)?;
+        self.by_ref()
+            .take(MAX_LINE_BYTES as u64 + 1)
+            .read_until(b'\n', &mut bytes)?;
         if bytes.is_empty() {
             return Ok(None);
         }
@@ -89,13 +99,17 @@ impl LineReader {
         if !bytes.ends_with(b"\n") {
             self.skip_until(b'\n')?;
         }
-        Ok(Some(Err(format!("the line is longer than the limit of {MAX_LINE_BYTES} bytes"))))
+        Ok(Some(Err(format!(
+            "the line is longer than the limit of {MAX_LINE_BYTES} bytes"
+        ))))
     }
 
     /// Skips whitespace and returns the next byte without consuming it.
     pub fn peek(&mut self) -> io::Result<Option<u8>> {
         loop {
-            let Some(byte) = self.fill_buf()?.first().copied() else { return Ok(None) };
+            let Some(byte) = self.fill_buf()?.first().copied() else {
+                return Ok(None);
+            };
             if !byte.is_ascii_whitespace() {
                 return Ok(Some(byte));
             }

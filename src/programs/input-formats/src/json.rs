@@ -63,16 +63,18 @@ pub enum KeyField<'a> {
 pub fn key<'a>(object: &'a str, field: &str) -> Result<KeyField<'a>, String> {
     let found = match field.strip_prefix('/') {
         None => child(object, field),
-        Some(path) => path
-            .split('/')
-            .try_fold(object, |value, name| child(value, &name.replace("~1", "/").replace("~0", "~"))),
+        Some(path) => path.split('/').try_fold(object, |value, name| {
+            child(value, &name.replace("~1", "/").replace("~0", "~"))
+        }),
     };
     match found {
         None => Err(format!("the object has no field {field:?}")),
         Some(text) if text.starts_with('"') => serde_json::from_str(text)
             .map(KeyField::String)
             .map_err(|error| format!("field {field:?} is not a string: {error}")),
-        Some(number) if number.starts_with(|first: char| first == '-' || first.is_ascii_digit()) => {
+        Some(number)
+            if number.starts_with(|first: char| first == '-' || first.is_ascii_digit()) =>
+        {
             Ok(KeyField::Number(number))
         }
         Some(_) => Err(format!("field {field:?} is neither a string nor a number")),
@@ -83,14 +85,23 @@ pub fn key<'a>(object: &'a str, field: &str) -> Result<KeyField<'a>, String> {
 pub fn exported_row(object: &str) -> Result<(Vec<u8>, Vec<u8>), String> {
     let object: Map<String, Value> =
         parse_json(object.as_bytes()).map_err(|error| format!("invalid JSON: {error}"))?;
-    if let Some(name) = object.keys().find(|name| !EXPORTED_FIELDS.contains(&name.as_str())) {
+    if let Some(name) = object
+        .keys()
+        .find(|name| !EXPORTED_FIELDS.contains(&name.as_str()))
+    {
         return Err(format!(
             "the object has the field {name:?}, which exported rows don't have: for other objects, name the \
              field that is the key with --key"
         ));
     }
-    let row = (exported_bytes(&object, "key")?, exported_bytes(&object, "value")?);
-    if let Some(name) = ["lease", "expires_unix_ms"].into_iter().find(|name| object.contains_key(*name)) {
+    let row = (
+        exported_bytes(&object, "key")?,
+        exported_bytes(&object, "value")?,
+    );
+    if let Some(name) = ["lease", "expires_unix_ms"]
+        .into_iter()
+        .find(|name| object.contains_key(*name))
+    {
         return Err(format!(
             "the row has the field {name:?}, but imported keys never expire: remove the field with \
              `jq -c 'del(.{name})'`, or use `kvorum backup` to copy keys with their leases and expiries"
@@ -105,9 +116,8 @@ fn exported_bytes(object: &Map<String, Value>, name: &str) -> Result<Vec<u8>, St
     let hex_name = format!("{name}_hex");
     match (object.get(name), object.get(&hex_name)) {
         (Some(Value::String(text)), None) => Ok(text.clone().into_bytes()),
-        (None, Some(Value::String(digits))) => {
-            hex::decode(digits).map_err(|error| format!("field {hex_name:?} is not hexadecimal: {error}"))
-        }
+        (None, Some(Value::String(digits))) => hex::decode(digits)
+            .map_err(|error| format!("field {hex_name:?} is not hexadecimal: {error}")),
         _ => Err(format!(
             "an exported row must have a string in either {name:?} or {hex_name:?}: for other objects, name \
              the field that is the key with --key"
@@ -118,7 +128,9 @@ fn exported_bytes(object: &Map<String, Value>, name: &str) -> Result<Vec<u8>, St
 /// Removes whitespace between the tokens of valid JSON.
 pub fn compact(json: &str) -> String {
     let mut strings = StringTracker::default();
-    json.chars().filter(|next| strings.is_inside_after(*next) || !next.is_ascii_whitespace()).collect()
+    json.chars()
+        .filter(|next| strings.is_inside_after(*next) || !next.is_ascii_whitespace())
+        .collect()
 }
 
 /// Finds the strings in JSON text.
@@ -147,7 +159,10 @@ fn child<'a>(json: &'a str, name: &str) -> Option<&'a str> {
         rest = rest.trim_start_matches(|next: char| next == ',' || next.is_ascii_whitespace());
         let is_wanted = if is_object {
             let (field, after) = split_value(rest)?;
-            rest = after.trim_ascii_start().strip_prefix(':')?.trim_ascii_start();
+            rest = after
+                .trim_ascii_start()
+                .strip_prefix(':')?
+                .trim_ascii_start();
             serde_json::from_str::<String>(field).ok()? == name
         } else {
             index.to_string() == name
@@ -239,25 +254,42 @@ mod tests {
 
     #[test]
     fn numbers_keep_their_digits() {
-        for digits in ["89490200001234567890", "1.50", "-0", "1e3", "0.1000000000000000055511151231257827"] {
+        for digits in [
+            "89490200001234567890",
+            "1.50",
+            "-0",
+            "1e3",
+            "0.1000000000000000055511151231257827",
+        ] {
             let object = format!(r#"{{"a":[1,{{"id" : {digits} }}],"id":{digits}}}"#);
             assert_eq!(
                 key(check_object(object.as_bytes()).expect("valid"), "id").expect("a key"),
                 KeyField::Number(digits)
             );
-            assert_eq!(key(&object, "/a/1/id").expect("a key"), KeyField::Number(digits));
+            assert_eq!(
+                key(&object, "/a/1/id").expect("a key"),
+                KeyField::Number(digits)
+            );
         }
     }
 
     #[test]
     fn fields_are_found_by_name_and_path() {
-        let object =
-            r#" { "x/y" : {"~" : "a\"b"}, "n\u0061me":"c", "list": ["d", {}], "no": null, "": "e" }"#;
+        let object = r#" { "x/y" : {"~" : "a\"b"}, "n\u0061me":"c", "list": ["d", {}], "no": null, "": "e" }"#;
         check_object(object.as_bytes()).expect("valid");
-        for (field, expected) in
-            [("/x~1y/~0", "a\"b"), ("name", "c"), ("/list/0", "d"), ("/name", "c"), ("", "e"), ("/", "e")]
-        {
-            assert_eq!(key(object, field), Ok(KeyField::String(expected.into())), "{field}");
+        for (field, expected) in [
+            ("/x~1y/~0", "a\"b"),
+            ("name", "c"),
+            ("/list/0", "d"),
+            ("/name", "c"),
+            ("", "e"),
+            ("/", "e"),
+        ] {
+            assert_eq!(
+                key(object, field),
+                Ok(KeyField::String(expected.into())),
+                "{field}"
+            );
         }
         for field in ["missing", "/list/2", "/list/00", "/name/x", "no", "list"] {
             assert!(key(object, field).is_err(), "{field}");
@@ -266,41 +298,70 @@ mod tests {
 
     #[test]
     fn objects_that_would_lose_data_are_rejected() {
-        let reason = |text: &str| check_object(text.as_bytes()).map(str::to_owned).expect_err(text);
+        let reason = |text: &str| {
+            check_object(text.as_bytes())
+                .map(str::to_owned)
+                .expect_err(text)
+        };
         assert!(reason(r#"{"a":1,"b":2,"a":3}"#).contains("\"a\""));
         assert!(reason(r#"{"list":[{"\u0061":1,"a":3}]}"#).contains("\"a\""));
         assert!(reason("[1]").contains("object"));
         assert!(reason("{").contains("one line"));
         assert!(reason("id;name").contains("--format"));
         assert!(check_object(b"{\"a\":\"\xff\"}").is_err());
-        assert!(exported_row(r#"{"key":"a","value":"b","phone":"c"}"#).expect_err("lost").contains("phone"));
+        assert!(
+            exported_row(r#"{"key":"a","value":"b","phone":"c"}"#)
+                .expect_err("lost")
+                .contains("phone")
+        );
         assert!(exported_row(r#"{"key":"a","key_hex":"61","value":"b"}"#).is_err());
-        assert!(exported_row(r#"{"key":"a","value":7}"#).expect_err("a number").contains("--key"));
+        assert!(
+            exported_row(r#"{"key":"a","value":7}"#)
+                .expect_err("a number")
+                .contains("--key")
+        );
     }
 
     #[test]
     fn reserved_names_in_an_exported_row_are_rejected() {
         let row = r#"{"key":"a","value":"b","version":{"$serde_json_example":1}}"#;
-        assert!(exported_row(row).expect_err("a reserved name").contains("reserved"));
+        assert!(
+            exported_row(row)
+                .expect_err("a reserved name")
+                .contains("reserved")
+        );
     }
 
     #[test]
     fn a_scanned_row_with_a_tuple_key_is_accepted() {
         let row = r#"{"key":"\u0002a\u0000","key_tuple":"(\"a\")","value":"b","version":1}"#;
-        assert_eq!(exported_row(row), Ok((b"\x02a\x00".to_vec(), b"b".to_vec())));
+        assert_eq!(
+            exported_row(row),
+            Ok((b"\x02a\x00".to_vec(), b"b".to_vec()))
+        );
     }
 
     #[test]
     fn the_error_for_a_row_with_a_lease_says_how_to_import_it() {
         let reason = exported_row(r#"{"key":"a","value":"b","lease":7}"#).expect_err("a lease");
-        assert!(reason.contains("del(.lease)") && !reason.contains("--key"), "{reason}");
-        assert!(exported_row(r#"{"lease":7,"tenant":"c"}"#).expect_err("not a row").contains("--key"));
+        assert!(
+            reason.contains("del(.lease)") && !reason.contains("--key"),
+            "{reason}"
+        );
+        assert!(
+            exported_row(r#"{"lease":7,"tenant":"c"}"#)
+                .expect_err("not a row")
+                .contains("--key")
+        );
     }
 
     #[test]
     fn only_whitespace_between_tokens_is_removed() {
         let json = "{ \"a b\" :\t[ 1.50 , \"\\\\\" ],\r\n \"\\\" x\": \" \\\\\\\" \" }";
-        assert_eq!(compact(json), "{\"a b\":[1.50,\"\\\\\"],\"\\\" x\":\" \\\\\\\" \"}");
+        assert_eq!(
+            compact(json),
+            "{\"a b\":[1.50,\"\\\\\"],\"\\\" x\":\" \\\\\\\" \"}"
+        );
         let value = |text: &str| serde_json::from_str::<Value>(text).expect("valid");
         assert_eq!(value(json), value(&compact(json)));
     }

@@ -44,7 +44,10 @@ pub fn split(line: &[u8]) -> Result<Vec<Word>> {
     let mut words: Vec<Word> = Vec::new();
     let mut start = 0;
     loop {
-        start += line[start..].iter().take_while(|byte| is_space(**byte)).count();
+        start += line[start..]
+            .iter()
+            .take_while(|byte| is_space(**byte))
+            .count();
         let rest = &line[start..];
         if matches!(rest.first(), None | Some(b'#')) {
             return Ok(words);
@@ -57,7 +60,12 @@ pub fn split(line: &[u8]) -> Result<Vec<Word>> {
         };
         let end = start + option + length;
         let text = [&rest[..option], &text].concat();
-        words.push(Word { text, quoted: matches!(rest[0], b'\'' | b'"'), start, end });
+        words.push(Word {
+            text,
+            quoted: matches!(rest[0], b'\'' | b'"'),
+            start,
+            end,
+        });
         start = end;
     }
 }
@@ -96,14 +104,20 @@ fn json_length(text: &[u8]) -> Option<usize> {
     let mut values = serde_json::Deserializer::from_slice(text).into_iter::<IgnoredAny>();
     values.next()?.ok()?;
     let length = values.byte_offset();
-    text.get(length).is_none_or(|next| is_space(*next)).then_some(length)
+    text.get(length)
+        .is_none_or(|next| is_space(*next))
+        .then_some(length)
 }
 
 /// Returns the length of the `--name=` at the start of `text` if a quoted value follows it, and 0 otherwise.
 fn option_name(text: &[u8]) -> usize {
     let is_name = |byte: &u8| byte.is_ascii_lowercase() || *byte == b'-';
     let length = text.iter().take_while(|byte| is_name(byte)).count();
-    if text.starts_with(b"--") && matches!(text[length..], [b'=', b'\'' | b'"', ..]) { length + 1 } else { 0 }
+    if text.starts_with(b"--") && matches!(text[length..], [b'=', b'\'' | b'"', ..]) {
+        length + 1
+    } else {
+        0
+    }
 }
 
 /// Returns the first word without its quotes, and its length in the line, including the quotes.
@@ -168,7 +182,11 @@ fn ambiguous(text: &[u8], why: &str) -> Error {
         _ => &text[..raw_length(text)],
     };
     let shown = String::from_utf8_lossy(&raw[..raw.len().min(MAX_QUOTED_BYTES)]);
-    Error::invalid(format!("{} {why}: {}", shown.trim_end(), quoting_advice(raw)))
+    Error::invalid(format!(
+        "{} {why}: {}",
+        shown.trim_end(),
+        quoting_advice(raw)
+    ))
 }
 
 /// The length of the first word, including quoted spaces.
@@ -191,7 +209,10 @@ mod tests {
 
     fn texts(line: &str) -> Vec<String> {
         let words = split(line.as_bytes()).unwrap_or_else(|error| panic!("{line}: {error}"));
-        words.into_iter().map(|word| String::from_utf8(word.text).expect("text")).collect()
+        words
+            .into_iter()
+            .map(|word| String::from_utf8(word.text).expect("text"))
+            .collect()
     }
 
     #[test]
@@ -204,7 +225,10 @@ mod tests {
             "[]",
         ] {
             assert_eq!(texts(&format!("put k {json}")), ["put", "k", json]);
-            assert_eq!(texts(&format!("  put {json}\t{json}  # note")), ["put", json, json]);
+            assert_eq!(
+                texts(&format!("  put {json}\t{json}  # note")),
+                ["put", json, json]
+            );
         }
     }
 
@@ -225,18 +249,34 @@ mod tests {
             (r#"5"'"#, r#"'5"'\'''"#),
         ] {
             let error = split(format!("put k {line}").as_bytes()).expect_err(line);
-            assert!(error.message.ends_with(&format!("write {remedy}")), "{line}: {error}");
+            assert!(
+                error.message.ends_with(&format!("write {remedy}")),
+                "{line}: {error}"
+            );
             assert_eq!(split(remedy.as_bytes()).expect(remedy).len(), 1, "{remedy}");
         }
-        assert!(split(b"put k 'a").expect_err("open").message.contains("not closed"));
-        assert!(split(br"put k $'a\nb'").expect_err("control characters").message.contains("--hex"));
+        assert!(
+            split(b"put k 'a")
+                .expect_err("open")
+                .message
+                .contains("not closed")
+        );
+        assert!(
+            split(br"put k $'a\nb'")
+                .expect_err("control characters")
+                .message
+                .contains("--hex")
+        );
         let long = split(format!("put k a\"{}", "b".repeat(5000)).as_bytes()).expect_err("unclear");
         assert!(long.message.len() < 300, "{long}");
     }
 
     #[test]
     fn options_of_a_scan_have_quoted_values() {
-        assert_eq!(texts("scan --prefix='a b' --start=\"c d\""), ["scan", "--prefix=a b", "--start=c d"]);
+        assert_eq!(
+            texts("scan --prefix='a b' --start=\"c d\""),
+            ["scan", "--prefix=a b", "--start=c d"]
+        );
         assert!(split(b"put k --prefix='a b'").is_err());
     }
 
@@ -248,10 +288,15 @@ mod tests {
         let mut literal = 0;
         let mut unquoted = 0;
         for number in 0..ALPHABET.len().pow(5) {
-            let text: Vec<u8> =
-                (0..5).map(|place| ALPHABET[number / ALPHABET.len().pow(place) % ALPHABET.len()]).collect();
+            let text: Vec<u8> = (0..5)
+                .map(|place| ALPHABET[number / ALPHABET.len().pow(place) % ALPHABET.len()])
+                .collect();
             let quoted = quote(&text);
-            assert_eq!(split(quoted.as_bytes()).expect(&quoted)[0].text, text, "{quoted}");
+            assert_eq!(
+                split(quoted.as_bytes()).expect(&quoted)[0].text,
+                text,
+                "{quoted}"
+            );
             let Ok(words) = split(&text) else { continue };
             let shell = shlex::bytes::split(&text);
             for (position, word) in words.iter().enumerate() {
@@ -259,11 +304,19 @@ mod tests {
                     literal += 1;
                 } else {
                     let as_in_shell = shell.as_ref().and_then(|shell| shell.get(position));
-                    assert_eq!(Some(&word.text), as_in_shell, "{}", String::from_utf8_lossy(&text));
+                    assert_eq!(
+                        Some(&word.text),
+                        as_in_shell,
+                        "{}",
+                        String::from_utf8_lossy(&text)
+                    );
                     unquoted += 1;
                 }
             }
         }
-        assert!(literal > 0 && unquoted > 0, "{literal} literal words, {unquoted} unquoted ones");
+        assert!(
+            literal > 0 && unquoted > 0,
+            "{literal} literal words, {unquoted} unquoted ones"
+        );
     }
 }

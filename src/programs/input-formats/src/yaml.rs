@@ -12,8 +12,9 @@ pub fn parse(text: &str) -> Result<Definition, Error> {
         )));
     }
     let document: SagaSpec = serde_saphyr::from_str(text).map_err(|error| {
-        let needs_quotes =
-            serde_saphyr::from_str(text).ok().and_then(|value| needs_quotes("", false, &value));
+        let needs_quotes = serde_saphyr::from_str(text)
+            .ok()
+            .and_then(|value| needs_quotes("", false, &value));
         Error::invalid(needs_quotes.unwrap_or_else(|| {
             format!("invalid definition: {error}; see docs/guides/sagas.md for the format")
         }))
@@ -22,7 +23,15 @@ pub fn parse(text: &str) -> Result<Definition, Error> {
 }
 
 /// Fields whose values are strings.
-const STRING_FIELDS: [&str; 7] = ["name", "queue", "activity", "txn", "signal", "saga", "final_kinds"];
+const STRING_FIELDS: [&str; 7] = [
+    "name",
+    "queue",
+    "activity",
+    "txn",
+    "signal",
+    "saga",
+    "final_kinds",
+];
 
 /// Finds a string that needs quotes, because YAML parses it as a boolean or a number. Returns a message that
 /// explains how to write it.
@@ -32,11 +41,16 @@ fn needs_quotes(path: &str, is_string: bool, value: &Value) -> Option<String> {
         Value::Number(_) => "a number",
         Value::Array(all) => {
             let mut each = all.iter().enumerate();
-            return each.find_map(|(at, value)| needs_quotes(&format!("{path}[{at}]"), is_string, value));
+            return each
+                .find_map(|(at, value)| needs_quotes(&format!("{path}[{at}]"), is_string, value));
         }
         Value::Object(members) => {
             return members.iter().find_map(|(name, value)| {
-                let path = if path.is_empty() { name.clone() } else { format!("{path}.{name}") };
+                let path = if path.is_empty() {
+                    name.clone()
+                } else {
+                    format!("{path}.{name}")
+                };
                 needs_quotes(&path, STRING_FIELDS.contains(&name.as_str()), value)
             });
         }
@@ -74,7 +88,10 @@ steps:
         assert_eq!(from_yaml, from_json);
         assert_eq!(from_yaml.steps().len(), 4);
         for (invalid, message) in [
-            ("name: x\nversion: 1\nsteps:\n  - {name: a, activty: b}\n", "activty"),
+            (
+                "name: x\nversion: 1\nsteps:\n  - {name: a, activty: b}\n",
+                "activty",
+            ),
             ("name: x\nversion: 0\nsteps: []\n", "version 0"),
             ("{", ""),
         ] {
@@ -95,11 +112,20 @@ steps:
             ),
             ("{name: b, signal: on}", "steps[1].signal"),
             ("{name: off, activity: a}", "steps[1].name"),
-            ("{name: 5, activity: a}", "steps[1].name must be a string, but YAML reads it as a number (5)"),
+            (
+                "{name: 5, activity: a}",
+                "steps[1].name must be a string, but YAML reads it as a number (5)",
+            ),
             ("{name: b, txn: 1.5}", "steps[1].txn"),
             ("{name: b, child: {saga: 7}}", "steps[1].child.saga"),
-            ("{parallel: [{name: b, activity: no}]}", "steps[1].parallel[0].activity"),
-            ("{name: b, activity: a, retry: {final_kinds: [a, 404]}}", "steps[1].retry.final_kinds[1]"),
+            (
+                "{parallel: [{name: b, activity: no}]}",
+                "steps[1].parallel[0].activity",
+            ),
+            (
+                "{name: b, activity: a, retry: {final_kinds: [a, 404]}}",
+                "steps[1].retry.final_kinds[1]",
+            ),
         ] {
             let error = parse(&saga(step)).expect_err(step);
             assert!(
@@ -107,9 +133,11 @@ steps:
                 "{step}: {error}"
             );
         }
-        for valid in
-            ["{name: b, signal: \"yes\"}", "{name: '5', activity: a}", "{name: b, activity: a, pivot: true}"]
-        {
+        for valid in [
+            "{name: b, signal: \"yes\"}",
+            "{name: '5', activity: a}",
+            "{name: b, activity: a, pivot: true}",
+        ] {
             parse(&saga(valid)).expect(valid);
         }
     }

@@ -26,21 +26,32 @@ pub enum Bootstrap {
 /// Sends `request` to the first of its nodes, without TLS, and retries until the cluster exists. Returns the
 /// last error after `timeout`.
 pub async fn bootstrap(request: InitRequest, timeout: Duration) -> io::Result<Bootstrap> {
-    let first = request.nodes.first().ok_or_else(|| io::Error::other("a cluster needs at least one node"))?;
+    let first = request
+        .nodes
+        .first()
+        .ok_or_else(|| io::Error::other("a cluster needs at least one node"))?;
     let endpoint = Endpoint::from_shared(format!("http://{first}")).map_err(io::Error::other)?;
-    let mut service =
-        ClusterClient::new(endpoint.connect_timeout(CALL_TIMEOUT).timeout(CALL_TIMEOUT).connect_lazy());
+    let mut service = ClusterClient::new(
+        endpoint
+            .connect_timeout(CALL_TIMEOUT)
+            .timeout(CALL_TIMEOUT)
+            .connect_lazy(),
+    );
     let deadline = Instant::now() + timeout;
     loop {
         let mut call = tonic::Request::new(request.clone());
         call.set_timeout(timeout);
-        let Err(error) = service.init(call).await else { return Ok(Bootstrap::Complete) };
+        let Err(error) = service.init(call).await else {
+            return Ok(Bootstrap::Complete);
+        };
         let status = service.get_status(GetStatusRequest {}).await;
         if status.is_ok_and(|status| !status.get_ref().cluster_id.is_empty()) {
             return Ok(Bootstrap::Interrupted);
         }
         if Instant::now() >= deadline {
-            return Err(io::Error::other(format!("can't bootstrap the cluster within {timeout:?}: {error}")));
+            return Err(io::Error::other(format!(
+                "can't bootstrap the cluster within {timeout:?}: {error}"
+            )));
         }
         tokio::time::sleep(POLL_INTERVAL).await;
     }

@@ -21,7 +21,9 @@ pub fn reserve_address() -> io::Result<(String, UdpSocket)> {
             Ok(reservation) => return Ok((address, reservation)),
             Err(_) if attempts < MAX_ATTEMPTS => attempts += 1,
             Err(error) => {
-                return Err(io::Error::other(format!("can't find a free port on 127.0.0.1: {error}")));
+                return Err(io::Error::other(format!(
+                    "can't find a free port on 127.0.0.1: {error}"
+                )));
             }
         }
     }
@@ -52,7 +54,8 @@ impl Ports {
 
     /// Reserves `preferred` if it is free, and another address otherwise.
     pub fn reserve_preferring(&mut self, preferred: Option<&str>) -> io::Result<String> {
-        let reserved = preferred.and_then(|address| Some((address.to_owned(), lock(address).ok()?)));
+        let reserved =
+            preferred.and_then(|address| Some((address.to_owned(), lock(address).ok()?)));
         let (address, reservation) = reserved.map_or_else(reserve_address, Ok)?;
         self.reservations.push(reservation);
         Ok(address)
@@ -66,7 +69,11 @@ mod tests {
     #[test]
     fn an_address_that_is_reserved_or_in_use_is_replaced() {
         let (address, reservation) = reserve_address().unwrap();
-        let choose = || Ports::default().reserve_preferring(Some(address.as_str())).unwrap();
+        let choose = || {
+            Ports::default()
+                .reserve_preferring(Some(address.as_str()))
+                .unwrap()
+        };
         assert_ne!(choose(), address);
         let listener = TcpListener::bind(&address).unwrap();
         drop(reservation);

@@ -31,7 +31,13 @@ impl Postgres {
     /// Creates a database, and waits until its server accepts queries.
     pub async fn start() -> io::Result<Self> {
         let mut server = Self::with_empty_directory()?;
-        let options = ["--auth=trust", "--username=postgres", "--encoding=UTF8", "--no-locale", "--no-sync"];
+        let options = [
+            "--auth=trust",
+            "--username=postgres",
+            "--encoding=UTF8",
+            "--no-locale",
+            "--no-sync",
+        ];
         let mut initdb = server.as_owner(&server.programs.join("initdb"));
         initdb.args(options);
         output(initdb).await?;
@@ -43,7 +49,13 @@ impl Postgres {
     pub async fn start_standby(&self) -> io::Result<Self> {
         let mut standby = Self::with_empty_directory()?;
         let mut copy = standby.as_owner(&standby.programs.join("pg_basebackup"));
-        copy.args(["--write-recovery-conf", "--checkpoint=fast", "--no-sync", "--dbname", &self.url()]);
+        copy.args([
+            "--write-recovery-conf",
+            "--checkpoint=fast",
+            "--no-sync",
+            "--dbname",
+            &self.url(),
+        ]);
         copy.arg("--pgdata").arg(standby.data.path());
         output(copy).await?;
         standby.restart().await?;
@@ -53,9 +65,18 @@ impl Postgres {
     fn with_empty_directory() -> io::Result<Self> {
         let (address, _reservation) = reserve_address()?;
         let data = tempfile::tempdir()?;
-        fs::set_permissions(data.path(), std::os::unix::fs::PermissionsExt::from_mode(0o700))?;
+        fs::set_permissions(
+            data.path(),
+            std::os::unix::fs::PermissionsExt::from_mode(0o700),
+        )?;
         std::os::unix::fs::chown(data.path(), owner(), owner())?;
-        Ok(Self { process: None, programs: find_programs()?, data, address, _reservation })
+        Ok(Self {
+            process: None,
+            programs: find_programs()?,
+            data,
+            address,
+            _reservation,
+        })
     }
 
     /// Returns the id of the server's main process, which is the parent of all others. `None` if it isn't running.
@@ -98,7 +119,9 @@ impl Postgres {
 
     /// Stops the server without a checkpoint, like a crash. Does nothing if it isn't running.
     pub fn kill(&mut self) {
-        let Some(mut process) = self.process.take() else { return };
+        let Some(mut process) = self.process.take() else {
+            return;
+        };
         // SIGKILL would leave the server's child processes and shared memory behind.
         process.close_stdin();
         let deadline = Instant::now() + TIMEOUT;
@@ -112,7 +135,9 @@ impl Postgres {
         self.kill();
         let (host, port) = self.address.split_once(':').expect("an address has a port");
         let mut command = self.as_owner(Path::new("/bin/sh"));
-        command.args(["-c", QUIT_WITH_STDIN, "sh"]).arg(self.programs.join("postgres"));
+        command
+            .args(["-c", QUIT_WITH_STDIN, "sh"])
+            .arg(self.programs.join("postgres"));
         command.args(["-h", host, "-p", port, "-k", ""]);
         self.write_file("server.log", b"")?;
         let mut process = Process::spawn(&mut command, &self.data.path().join("server.log"))?;
@@ -130,7 +155,9 @@ impl Postgres {
 
     fn as_owner(&self, program: &Path) -> Command {
         let mut command = Command::new(program);
-        command.current_dir(self.data.path()).env("PGDATA", self.data.path());
+        command
+            .current_dir(self.data.path())
+            .env("PGDATA", self.data.path());
         if let Some(owner) = owner() {
             command.uid(owner).gid(owner);
         }
@@ -151,11 +178,17 @@ fn owner() -> Option<u32> {
 /// Searches the PATH, and then the directories in which Debian installs the server.
 fn find_programs() -> io::Result<PathBuf> {
     let path = env::var_os("PATH").unwrap_or_default();
-    let versions = fs::read_dir("/usr/lib/postgresql").into_iter().flatten().flatten();
-    let mut directories = env::split_paths(&path).chain(versions.map(|version| version.path().join("bin")));
+    let versions = fs::read_dir("/usr/lib/postgresql")
+        .into_iter()
+        .flatten()
+        .flatten();
+    let mut directories =
+        env::split_paths(&path).chain(versions.map(|version| version.path().join("bin")));
     directories
         .find(|directory| {
-            ["initdb", "postgres", "psql"].iter().all(|program| directory.join(program).exists())
+            ["initdb", "postgres", "psql"]
+                .iter()
+                .all(|program| directory.join(program).exists())
         })
         .ok_or_else(|| io::Error::other("PostgreSQL is not installed: run scripts/setup --test"))
 }
@@ -163,7 +196,11 @@ fn find_programs() -> io::Result<PathBuf> {
 async fn output(command: Command) -> io::Result<String> {
     let output = tokio::process::Command::from(command).output().await?;
     if !output.status.success() {
-        return Err(io::Error::other(String::from_utf8_lossy(&output.stderr).into_owned()));
+        return Err(io::Error::other(
+            String::from_utf8_lossy(&output.stderr).into_owned(),
+        ));
     }
-    Ok(String::from_utf8_lossy(&output.stdout).trim_end().to_owned())
+    Ok(String::from_utf8_lossy(&output.stdout)
+        .trim_end()
+        .to_owned())
 }

@@ -33,13 +33,26 @@ impl Process {
     pub fn spawn(command: &mut Command, log: &Path) -> io::Result<Self> {
         let file = OpenOptions::new().create(true).append(true).open(log);
         let file = file.map_err(|error| {
-            io::Error::new(error.kind(), format!("can't open {}: {error}", log.display()))
+            io::Error::new(
+                error.kind(),
+                format!("can't open {}: {error}", log.display()),
+            )
         })?;
-        command.stdin(Stdio::piped()).stdout(file.try_clone()?).stderr(file);
+        command
+            .stdin(Stdio::piped())
+            .stdout(file.try_clone()?)
+            .stderr(file);
         let child = command.spawn().map_err(|error| {
-            io::Error::new(error.kind(), format!("can't start {}: {error}", command.get_program().display()))
+            io::Error::new(
+                error.kind(),
+                format!("can't start {}: {error}", command.get_program().display()),
+            )
         })?;
-        Ok(Self { child, log: log.to_owned(), is_reaped: false })
+        Ok(Self {
+            child,
+            log: log.to_owned(),
+            is_reaped: false,
+        })
     }
 
     /// Returns the process ID.
@@ -120,7 +133,10 @@ impl Process {
     fn error(&self, problem: &str) -> io::Error {
         let log = self.log.display();
         let lines = log_tail(&self.log, ERROR_LINES);
-        io::Error::other(format!("process {} {problem}; last lines of {log}:\n{lines}", self.id()))
+        io::Error::other(format!(
+            "process {} {problem}; last lines of {log}:\n{lines}",
+            self.id()
+        ))
     }
 }
 
@@ -140,7 +156,9 @@ pub fn log_tail(log: &Path, count: usize) -> String {
 
 fn read_end(path: &Path) -> io::Result<String> {
     let mut file = File::open(path)?;
-    file.seek(SeekFrom::Start(file.metadata()?.len().saturating_sub(TAIL_BYTES)))?;
+    file.seek(SeekFrom::Start(
+        file.metadata()?.len().saturating_sub(TAIL_BYTES),
+    ))?;
     let mut bytes = Vec::new();
     file.take(TAIL_BYTES).read_to_end(&mut bytes)?;
     Ok(String::from_utf8_lossy(&bytes).into_owned())

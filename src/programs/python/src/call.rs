@@ -42,19 +42,28 @@ impl NativeCall {
         work: impl Future<Output = Result<T>> + Send + 'static,
     ) -> Self {
         // With a box, Tokio's task is compiled only once.
-        let work: BoxFuture<'static, Result<DeferredObject>> = work.map_ok(DeferredObject::new).boxed();
+        let work: BoxFuture<'static, Result<DeferredObject>> =
+            work.map_ok(DeferredObject::new).boxed();
         let _context = runtime.enter();
-        Self(InRuntime::new(Mutex::new(Some(AbortOnDropHandle::new(runtime.spawn(work))))))
+        Self(InRuntime::new(Mutex::new(Some(AbortOnDropHandle::new(
+            runtime.spawn(work),
+        )))))
     }
 
     fn take_result(&self, waker: &Waker) -> PolledCall {
         let mut slot = self.0.get()?.lock();
-        let task = slot.as_mut().ok_or_else(|| PyRuntimeError::new_err("the operation has already ended"))?;
-        let Poll::Ready(result) = task.poll_unpin(&mut Context::from_waker(waker)) else { return Ok(None) };
+        let task = slot
+            .as_mut()
+            .ok_or_else(|| PyRuntimeError::new_err("the operation has already ended"))?;
+        let Poll::Ready(result) = task.poll_unpin(&mut Context::from_waker(waker)) else {
+            return Ok(None);
+        };
         *slot = None;
         // Creating an exception runs Python code, which may switch to another thread.
         drop(slot);
-        Ok(Some((result.unwrap_or_else(|error| Err(panicked(error))).map_err(exception)?,)))
+        Ok(Some((result
+            .unwrap_or_else(|error| Err(panicked(error)))
+            .map_err(exception)?,)))
     }
 }
 
@@ -71,7 +80,10 @@ impl NativeCall {
 
     /// Returns the result if the call has ended. Otherwise, the notifier receives `token` when the call ends.
     fn poll(&self, notifier: &CallNotifier, token: u64) -> PolledCall {
-        self.take_result(&Waker::from(Arc::new(LoopWaker { queue: Arc::clone(&notifier.0), token })))
+        self.take_result(&Waker::from(Arc::new(LoopWaker {
+            queue: Arc::clone(&notifier.0),
+            token,
+        })))
     }
 
     /// Has no effect on a call of the parent process.
@@ -83,7 +95,10 @@ impl NativeCall {
 
     /// Allows annotations such as `Call[int]`.
     #[classmethod]
-    fn __class_getitem__<'py>(class: &Bound<'py, PyType>, _item: &Bound<'py, PyAny>) -> Bound<'py, PyType> {
+    fn __class_getitem__<'py>(
+        class: &Bound<'py, PyType>,
+        _item: &Bound<'py, PyAny>,
+    ) -> Bound<'py, PyType> {
         class.clone()
     }
 }
@@ -112,7 +127,9 @@ impl Wake for LoopWaker {
     fn wake(self: Arc<Self>) {
         let mut tokens = self.queue.tokens.lock();
         if tokens.is_empty() {
-            (&self.queue.writer).write_all(&[0]).expect("the socket is open and empty");
+            (&self.queue.writer)
+                .write_all(&[0])
+                .expect("the socket is open and empty");
         }
         tokens.push(self.token);
     }
@@ -127,7 +144,11 @@ impl CallNotifier {
     #[new]
     fn new() -> io::Result<Self> {
         let (reader, writer) = UnixStream::pair()?;
-        Ok(Self(Arc::new(EndedCalls { tokens: Mutex::default(), reader, writer })))
+        Ok(Self(Arc::new(EndedCalls {
+            tokens: Mutex::default(),
+            reader,
+            writer,
+        })))
     }
 
     fn fileno(&self) -> RawFd {

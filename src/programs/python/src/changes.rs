@@ -3,8 +3,8 @@
 use bytes::Bytes;
 use futures::TryStreamExt;
 use kvorum::client::{
-    CancellationToken, ChangeEvent, ChangeStream, Consumer, Cursor, Delivery, Since, SubscribeOptions,
-    Timestamp,
+    CancellationToken, ChangeEvent, ChangeStream, Consumer, Cursor, Delivery, Since,
+    SubscribeOptions, Timestamp,
 };
 use kvorum::types::KeyRange;
 use pyo3::exceptions::PyValueError;
@@ -38,10 +38,14 @@ fn start(since: &Bound<'_, PyAny>) -> PyResult<Since> {
 /// Each range is given by its bounds if it has an end, and by its prefix otherwise.
 pub fn options(ranges: Vec<RangeTuple>, since: &Bound<'_, PyAny>) -> PyResult<SubscribeOptions> {
     let options = SubscribeOptions::all().since(start(since)?);
-    Ok(ranges.into_iter().fold(options, |options, (prefix, start, end)| match end {
-        Some(end) => options.and_range(KeyRange::new(Bytes::from(start), Some(Bytes::from(end)))),
-        None => options.and_prefix(prefix),
-    }))
+    Ok(ranges
+        .into_iter()
+        .fold(options, |options, (prefix, start, end)| match end {
+            Some(end) => {
+                options.and_range(KeyRange::new(Bytes::from(start), Some(Bytes::from(end))))
+            }
+            None => options.and_prefix(prefix),
+        }))
 }
 
 fn event(delivery: Delivery) -> EventTuple {
@@ -49,14 +53,29 @@ fn event(delivery: Delivery) -> EventTuple {
     match delivery.event {
         ChangeEvent::Row(row) => {
             let (key, value, commit_ts, _, _, lease, expiry) = crate::convert::row(row);
-            ("row", commit_ts, vec![(key, Some(value), lease, expiry)], cursor)
+            (
+                "row",
+                commit_ts,
+                vec![(key, Some(value), lease, expiry)],
+                cursor,
+            )
         }
         ChangeEvent::Changes(committed) => {
             let changes = committed.changes.into_iter().map(|change| {
                 let lease = change.lease_id().map(|lease| lease.0);
-                (change.key, change.value, lease, PythonExpiry::of(change.expiry))
+                (
+                    change.key,
+                    change.value,
+                    lease,
+                    PythonExpiry::of(change.expiry),
+                )
             });
-            ("transaction", committed.commit_ts.0, changes.collect(), cursor)
+            (
+                "transaction",
+                committed.commit_ts.0,
+                changes.collect(),
+                cursor,
+            )
         }
         ChangeEvent::Progress(ts) => ("progress", ts.0, Vec::new(), cursor),
     }
@@ -75,11 +94,13 @@ pub struct NativeConsumer {
 #[pymethods]
 impl NativeConsumer {
     fn subscribe(&self) -> PyResult<NativeStream> {
-        self.consumer.with(|consumer| Ok(events(consumer.subscribe()?, &self.closed)))
+        self.consumer
+            .with(|consumer| Ok(events(consumer.subscribe()?, &self.closed)))
     }
 
     fn acknowledge(&self, cursor: &[u8]) -> PyResult<NativeCall> {
         let cursor = Cursor::decode(cursor).map_err(exception)?;
-        self.consumer.spawn(|consumer| async move { consumer.acknowledge(&cursor).await })
+        self.consumer
+            .spawn(|consumer| async move { consumer.acknowledge(&cursor).await })
     }
 }

@@ -21,7 +21,11 @@ use crate::txn;
 
 /// Returns the fields of Python's `Lease`.
 fn lease_fields(lease: Lease) -> (u64, f64, f64) {
-    (lease.id.0, lease.ttl.as_secs_f64(), lease.remaining.as_secs_f64())
+    (
+        lease.id.0,
+        lease.ttl.as_secs_f64(),
+        lease.remaining.as_secs_f64(),
+    )
 }
 
 #[pyclass(frozen, name = "Client", module = "kvorum._native")]
@@ -35,7 +39,8 @@ impl NativeClient {
 
     /// Returns another client of an in-memory store, which is closed separately.
     fn duplicate(&self) -> PyResult<Self> {
-        self.0.with(|client| Ok(Self(ClientHandle::new(client.clone(), None))))
+        self.0
+            .with(|client| Ok(Self(ClientHandle::new(client.clone(), None))))
     }
 
     fn close(&self) {
@@ -43,7 +48,8 @@ impl NativeClient {
     }
 
     fn timestamp(&self) -> PyResult<NativeCall> {
-        self.0.spawn(|client| async move { Ok(client.timestamp().await?.0) })
+        self.0
+            .spawn(|client| async move { Ok(client.timestamp().await?.0) })
     }
 
     fn get(&self, key: Vec<u8>, at: Option<u64>) -> PyResult<NativeCall> {
@@ -59,7 +65,12 @@ impl NativeClient {
     fn get_many(&self, keys: Vec<Vec<u8>>, at: Option<u64>) -> PyResult<NativeCall> {
         self.0.spawn(|client| async move {
             let records = match at {
-                Some(at) => client.snapshot(Timestamp(at)).get_many(keys.clone()).await?,
+                Some(at) => {
+                    client
+                        .snapshot(Timestamp(at))
+                        .get_many(keys.clone())
+                        .await?
+                }
                 None => client.get_many(keys.clone()).await?.records,
             };
             Ok(convert::records(keys, records))
@@ -68,11 +79,14 @@ impl NativeClient {
 
     fn lookup(&self, index: String, values: &str) -> PyResult<NativeCall> {
         let values = convert::parameters(values)?;
-        self.0.spawn(|client| async move { Ok(client.lookup(&index, values).await?.map(convert::row)) })
+        self.0.spawn(
+            |client| async move { Ok(client.lookup(&index, values).await?.map(convert::row)) },
+        )
     }
 
     fn counter(&self, key: Vec<u8>) -> PyResult<NativeCall> {
-        self.0.spawn(|client| async move { client.counter(key).await })
+        self.0
+            .spawn(|client| async move { client.counter(key).await })
     }
 
     fn scan(
@@ -84,11 +98,16 @@ impl NativeClient {
     ) -> PyResult<NativeStream> {
         let mut options = convert::scan_options(range, reverse, limit);
         options.at = at.map(Timestamp);
-        self.0.with(|client| Ok(NativeStream::new(client.scan(options).map_ok(convert::row))))
+        self.0
+            .with(|client| Ok(NativeStream::new(client.scan(options).map_ok(convert::row))))
     }
 
     fn count(&self, range: RangeTuple) -> PyResult<NativeCall> {
-        self.0.spawn(|client| async move { client.count(convert::scan_options(range, false, None)).await })
+        self.0.spawn(|client| async move {
+            client
+                .count(convert::scan_options(range, false, None))
+                .await
+        })
     }
 
     fn put(
@@ -101,15 +120,24 @@ impl NativeClient {
         self.0.spawn(|client| async move {
             Ok(match lease {
                 Some(lease) => client.put_with_lease(key, value, LeaseId(lease)).await?.0,
-                None => client.put_with_expiry(key, value, convert::expiry(expiry)).await?.commit_ts.0,
+                None => {
+                    client
+                        .put_with_expiry(key, value, convert::expiry(expiry))
+                        .await?
+                        .commit_ts
+                        .0
+                }
             })
         })
     }
 
     fn delete(&self, key: Vec<u8>) -> PyResult<NativeCall> {
-        self.0.spawn(
-            |client| async move { client.delete(key).await.map(|done| (done.existed, done.commit_ts.0)) },
-        )
+        self.0.spawn(|client| async move {
+            client
+                .delete(key)
+                .await
+                .map(|done| (done.existed, done.commit_ts.0))
+        })
     }
 
     fn delete_prefix(&self, range: RangeTuple) -> PyResult<NativeCall> {
@@ -117,7 +145,12 @@ impl NativeClient {
         self.0.spawn(|client| async move {
             let done = match end {
                 Some(end) => {
-                    client.delete_range(KeyRange::new(Bytes::from(start), Some(Bytes::from(end))), drop).await
+                    client
+                        .delete_range(
+                            KeyRange::new(Bytes::from(start), Some(Bytes::from(end))),
+                            drop,
+                        )
+                        .await
                 }
                 None => client.delete_prefix(prefix).await,
             };
@@ -145,7 +178,9 @@ impl NativeClient {
         self.0.spawn(|client| async move {
             let done = match value {
                 Some(value) => {
-                    client.compare_and_swap_with_expiry(key, expected, value, convert::expiry(expiry)).await?
+                    client
+                        .compare_and_swap_with_expiry(key, expected, value, convert::expiry(expiry))
+                        .await?
                 }
                 None => client.compare_and_swap(key, expected, None).await?,
             };
@@ -153,18 +188,36 @@ impl NativeClient {
         })
     }
 
-    fn transact(&self, read_only: bool, max_attempts: Option<u32>) -> PyResult<(NativeStream, NativeCall)> {
+    fn transact(
+        &self,
+        read_only: bool,
+        max_attempts: Option<u32>,
+    ) -> PyResult<(NativeStream, NativeCall)> {
         let (body, attempts) = self.0.with(|_| Ok(PythonCallback::channel()))?;
         let commit = self.0.spawn(|client| {
-            let transaction = client.transaction().max_attempts(max_attempts.unwrap_or(u32::MAX));
-            txn::run(if read_only { transaction.read_only() } else { transaction }, body)
+            let transaction = client
+                .transaction()
+                .max_attempts(max_attempts.unwrap_or(u32::MAX));
+            txn::run(
+                if read_only {
+                    transaction.read_only()
+                } else {
+                    transaction
+                },
+                body,
+            )
         })?;
         Ok((attempts, commit))
     }
 
-    fn subscribe(&self, ranges: Vec<RangeTuple>, since: &Bound<'_, PyAny>) -> PyResult<NativeStream> {
+    fn subscribe(
+        &self,
+        ranges: Vec<RangeTuple>,
+        since: &Bound<'_, PyAny>,
+    ) -> PyResult<NativeStream> {
         let options = changes::options(ranges, since)?;
-        self.0.with(|client| Ok(changes::events(client.subscribe(options)?, self.0.closed())))
+        self.0
+            .with(|client| Ok(changes::events(client.subscribe(options)?, self.0.closed())))
     }
 
     fn consumer(
@@ -182,7 +235,10 @@ impl NativeClient {
             } else {
                 client.consumers().open(&name, options).await?
             };
-            Ok(NativeConsumer { consumer: InRuntime::new(consumer), closed })
+            Ok(NativeConsumer {
+                consumer: InRuntime::new(consumer),
+                closed,
+            })
         })
     }
 
@@ -191,81 +247,123 @@ impl NativeClient {
     }
 
     fn index_names(&self) -> PyResult<NativeCall> {
-        self.0.spawn(|client| client.indexes().list().map_ok(|index| index.name).try_collect::<Vec<_>>())
+        self.0.spawn(|client| {
+            client
+                .indexes()
+                .list()
+                .map_ok(|index| index.name)
+                .try_collect::<Vec<_>>()
+        })
     }
 
     fn index_status(&self, name: String) -> PyResult<NativeCall> {
-        self.0.spawn(
-            |client| async move { Ok(client.indexes().status(&name).await?.map(index_status::status)) },
-        )
+        self.0.spawn(|client| async move {
+            Ok(client
+                .indexes()
+                .status(&name)
+                .await?
+                .map(index_status::status))
+        })
     }
 
     fn cancel_index_build(&self, name: String) -> PyResult<NativeCall> {
-        self.0.spawn(|client| async move { client.indexes().cancel_build(&name).await.map(drop) })
+        self.0
+            .spawn(|client| async move { client.indexes().cancel_build(&name).await.map(drop) })
     }
 
     fn dead_letters(&self, name: &str) -> PyResult<NativeStream> {
         self.0.with(|client| {
-            Ok(NativeStream::new(client.indexes().dead_letters(name).map_ok(index_status::dead_letter)))
+            Ok(NativeStream::new(
+                client
+                    .indexes()
+                    .dead_letters(name)
+                    .map_ok(index_status::dead_letter),
+            ))
         })
     }
 
     fn delete_index(&self, name: String) -> PyResult<NativeCall> {
-        self.0.spawn(|client| async move { client.indexes().delete(&name).await })
+        self.0
+            .spawn(|client| async move { client.indexes().delete(&name).await })
     }
 
     fn query(&self, index: String, options: QueryKeywords) -> PyResult<NativeQuery> {
-        self.0.with(|client| Ok(options.apply(client.query(index)).map(InRuntime::new)))?.map(NativeQuery)
+        self.0
+            .with(|client| Ok(options.apply(client.query(index)).map(InRuntime::new)))?
+            .map(NativeQuery)
     }
 
     fn grant_lease(&self, ttl_ms: u64) -> PyResult<NativeCall> {
         self.0.spawn(|client| async move {
-            client.leases().grant(Duration::from_millis(ttl_ms)).await.map(lease_fields)
+            client
+                .leases()
+                .grant(Duration::from_millis(ttl_ms))
+                .await
+                .map(lease_fields)
         })
     }
 
     fn get_lease(&self, id: u64) -> PyResult<NativeCall> {
-        self.0.spawn(|client| async move { Ok(client.leases().get(LeaseId(id)).await?.map(lease_fields)) })
+        self.0.spawn(|client| async move {
+            Ok(client.leases().get(LeaseId(id)).await?.map(lease_fields))
+        })
     }
 
     fn keep_lease_alive(&self, id: u64) -> PyResult<NativeCall> {
-        self.0.spawn(|client| async move { Ok(client.leases().keep_alive(LeaseId(id)).await?.is_some()) })
+        self.0.spawn(|client| async move {
+            Ok(client.leases().keep_alive(LeaseId(id)).await?.is_some())
+        })
     }
 
     fn hold_lease(&self, id: u64) -> PyResult<NativeCall> {
         let closed = self.0.closed().clone();
         self.0.spawn(|client| async move {
-            let lost = closed.run_until_cancelled(client.leases().hold(LeaseId(id))).await;
+            let lost = closed
+                .run_until_cancelled(client.leases().hold(LeaseId(id)))
+                .await;
             Err::<(), _>(lost.unwrap_or_else(closed_error))
         })
     }
 
     fn revoke_lease(&self, id: u64) -> PyResult<NativeCall> {
-        self.0.spawn(|client| async move { Ok(client.leases().revoke(LeaseId(id)).await?.map(|ts| ts.0)) })
+        self.0.spawn(|client| async move {
+            Ok(client.leases().revoke(LeaseId(id)).await?.map(|ts| ts.0))
+        })
     }
 
     fn define_saga(&self, json: String) -> PyResult<NativeCall> {
-        self.0.spawn(|client| async move { client.sagas().define_json(&json).await })
+        self.0
+            .spawn(|client| async move { client.sagas().define_json(&json).await })
     }
 
     fn start_saga(&self, start: SagaStartTuple) -> PyResult<NativeCall> {
-        self.0.spawn(|client| async move { client.sagas().start(convert::saga_start(start)).await.map(drop) })
+        self.0.spawn(|client| async move {
+            client
+                .sagas()
+                .start(convert::saga_start(start))
+                .await
+                .map(drop)
+        })
     }
 
     fn get_saga(&self, id: String) -> PyResult<NativeCall> {
-        self.0.spawn(|client| async move { client.sagas().get(&id).await.map(sagas::view) })
+        self.0
+            .spawn(|client| async move { client.sagas().get(&id).await.map(sagas::view) })
     }
 
     fn wait_for_saga(&self, id: String) -> PyResult<NativeCall> {
-        self.0.spawn(|client| async move { client.sagas().wait(&id).await.map(sagas::view) })
+        self.0
+            .spawn(|client| async move { client.sagas().wait(&id).await.map(sagas::view) })
     }
 
     fn signal_saga(&self, id: String, name: String, payload: Vec<u8>) -> PyResult<NativeCall> {
-        self.0.spawn(|client| async move { client.sagas().signal(&id, &name, payload).await })
+        self.0
+            .spawn(|client| async move { client.sagas().signal(&id, &name, payload).await })
     }
 
     fn cancel_saga(&self, id: String, reason: String) -> PyResult<NativeCall> {
-        self.0.spawn(|client| async move { client.sagas().cancel(&id, &reason).await })
+        self.0
+            .spawn(|client| async move { client.sagas().cancel(&id, &reason).await })
     }
 
     fn saga_worker(&self, queue: String, concurrency: usize, grace_ms: u64) -> NativeWorker {

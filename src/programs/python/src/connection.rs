@@ -42,11 +42,14 @@ fn builder(options: ConnectKeywords) -> Result<ClientBuilder> {
     if let Some(zone) = options.zone {
         builder = builder.zone(zone).read_policy(ReadPolicy::Nearest);
     }
-    if let Some(files) = TlsFiles::from_options(options.tls_ca, options.tls_cert, options.tls_key)? {
+    if let Some(files) = TlsFiles::from_options(options.tls_ca, options.tls_cert, options.tls_key)?
+    {
         builder = builder.tls(files);
     }
-    let password =
-        options.user.zip(options.password).map(|(user, password)| Credentials::Password { user, password });
+    let password = options
+        .user
+        .zip(options.password)
+        .map(|(user, password)| Credentials::Password { user, password });
     if let Some(credentials) = password.or(options.token.map(Credentials::Token)) {
         builder = builder.credentials(credentials);
     }
@@ -98,13 +101,20 @@ impl ClientHandle {
     pub fn new(client: Client, builder: Option<ClientBuilder>) -> Self {
         let current = Mutex::new(Some(Arc::new(InRuntime::new(client))));
         Self {
-            shared: Arc::new(SharedClient { current, builder, closed: CancellationToken::new() }),
+            shared: Arc::new(SharedClient {
+                current,
+                builder,
+                closed: CancellationToken::new(),
+            }),
             deadline: None,
         }
     }
 
     pub fn with_deadline(&self, deadline: Duration) -> Self {
-        Self { shared: Arc::clone(&self.shared), deadline: Some(deadline) }
+        Self {
+            shared: Arc::clone(&self.shared),
+            deadline: Some(deadline),
+        }
     }
 
     /// Runs a function that doesn't wait.

@@ -44,15 +44,23 @@ pub fn exception(error: Error) -> PyErr {
             attributes.set_item("oldest", oldest.0)?;
         }
         if error.is_duplicate() {
-            attributes
-                .set_item("other_key", error.conflict.as_ref().and_then(|conflict| conflict.key.clone()))?;
+            attributes.set_item(
+                "other_key",
+                error
+                    .conflict
+                    .as_ref()
+                    .and_then(|conflict| conflict.key.clone()),
+            )?;
         }
         if let Some(duplicate) = &error.duplicate {
             attributes.set_item("index", &duplicate.index)?;
             attributes.set_item("value", duplicate.value.as_ref().map(ToString::to_string))?;
         }
         let arguments = (error.kind.name(), error.message.as_str(), attributes);
-        Ok(PyErr::from_value(py.import("kvorum.errors")?.call_method1("_from_native", arguments)?))
+        Ok(PyErr::from_value(
+            py.import("kvorum.errors")?
+                .call_method1("_from_native", arguments)?,
+        ))
     });
     created.unwrap_or_else(|failure| failure)
 }
@@ -65,10 +73,16 @@ pub fn parameters(json: &str) -> PyResult<Vec<JsonValue>> {
 
 /// Returns the variant of an enum that has the name `wanted`.
 pub fn variant<T: Copy>(wanted: &str, all: &[T], name: fn(T) -> &'static str) -> PyResult<T> {
-    all.iter().copied().find(|variant| name(*variant) == wanted).ok_or_else(|| {
-        let names: Vec<&str> = all.iter().copied().map(name).collect();
-        PyValueError::new_err(format!("unknown option {wanted:?}; expected one of: {}", names.join(", ")))
-    })
+    all.iter()
+        .copied()
+        .find(|variant| name(*variant) == wanted)
+        .ok_or_else(|| {
+            let names: Vec<&str> = all.iter().copied().map(name).collect();
+            PyValueError::new_err(format!(
+                "unknown option {wanted:?}; expected one of: {}",
+                names.join(", ")
+            ))
+        })
 }
 
 /// A `timedelta` or a `datetime`.
@@ -83,7 +97,9 @@ impl PythonExpiry {
         match expiry {
             Expiry::Never => None,
             Expiry::After { ttl_ms } => Some(Self::After(Duration::from_millis(ttl_ms))),
-            Expiry::At { unix_ms } => Some(Self::At(SystemTime::UNIX_EPOCH + Duration::from_millis(unix_ms))),
+            Expiry::At { unix_ms } => Some(Self::At(
+                SystemTime::UNIX_EPOCH + Duration::from_millis(unix_ms),
+            )),
         }
     }
 }
@@ -100,7 +116,15 @@ pub fn expiry(expiry: ExpiryTuple) -> Expiry {
 }
 
 /// The fields of Python's `Record`.
-pub type RecordTuple = (Bytes, Bytes, u64, u64, u64, Option<u64>, Option<PythonExpiry>);
+pub type RecordTuple = (
+    Bytes,
+    Bytes,
+    u64,
+    u64,
+    u64,
+    Option<u64>,
+    Option<PythonExpiry>,
+);
 
 pub fn record(key: impl Into<Bytes>, record: Record) -> RecordTuple {
     let lease = (record.lease != 0).then_some(record.lease);
@@ -116,7 +140,10 @@ pub fn record(key: impl Into<Bytes>, record: Record) -> RecordTuple {
 }
 
 pub fn records(keys: Vec<Vec<u8>>, records: Vec<Option<Record>>) -> Vec<Option<RecordTuple>> {
-    keys.into_iter().zip(records).map(|(key, found)| found.map(|found| record(key, found))).collect()
+    keys.into_iter()
+        .zip(records)
+        .map(|(key, found)| found.map(|found| record(key, found)))
+        .collect()
 }
 
 pub fn row(row: Row) -> RecordTuple {
@@ -126,7 +153,11 @@ pub fn row(row: Row) -> RecordTuple {
 /// A prefix, a start and an end.
 pub type RangeTuple = (Vec<u8>, Vec<u8>, Option<Vec<u8>>);
 
-pub fn scan_options((prefix, start, end): RangeTuple, reverse: bool, limit: Option<u64>) -> ScanOptions {
+pub fn scan_options(
+    (prefix, start, end): RangeTuple,
+    reverse: bool,
+    limit: Option<u64>,
+) -> ScanOptions {
     let mut options = ScanOptions::prefix(prefix);
     (options.start, options.end) = (start.into(), end.map(Bytes::from));
     (options.reverse, options.limit_rows) = (reverse, limit);
@@ -134,7 +165,12 @@ pub fn scan_options((prefix, start, end): RangeTuple, reverse: bool, limit: Opti
 }
 
 /// The name of a definition, and the id, input and attributes of a saga.
-pub type SagaStartTuple = (String, String, Vec<u8>, std::collections::BTreeMap<String, String>);
+pub type SagaStartTuple = (
+    String,
+    String,
+    Vec<u8>,
+    std::collections::BTreeMap<String, String>,
+);
 
 pub fn saga_start((name, id, input, attributes): SagaStartTuple) -> SagaStart {
     let mut start = SagaStart::new(name, id).input(input);

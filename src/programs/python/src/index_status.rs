@@ -53,9 +53,18 @@ fn progress(progress: IndexProgress) -> ProgressKeywords {
 pub fn status(status: IndexStatus) -> (Option<ProgressKeywords>, Option<ProgressKeywords>, bool) {
     let find = |version: Option<IndexVersion>| {
         let number = version?.number;
-        status.progress.iter().find(|one| one.version == number).cloned().map(progress)
+        status
+            .progress
+            .iter()
+            .find(|one| one.version == number)
+            .cloned()
+            .map(progress)
     };
-    (find(status.record.active), find(status.record.building), status.record.dropped)
+    (
+        find(status.record.active),
+        find(status.record.building),
+        status.record.dropped,
+    )
 }
 
 /// Starts to build an index. The stream has its progress, and ends together with the call.
@@ -71,7 +80,9 @@ pub fn ensure(client: &ClientHandle, spec: IndexSpec) -> PyResult<(NativeStream,
     };
     let closed = client.closed().clone();
     let built = client.spawn(|client| async move {
-        let built = closed.run_until_cancelled(client.indexes().ensure_with(spec, report)).await;
+        let built = closed
+            .run_until_cancelled(client.indexes().ensure_with(spec, report))
+            .await;
         built.ok_or_else(closed_error)?.map(drop)
     })?;
     Ok((reports, built))

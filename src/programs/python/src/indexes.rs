@@ -2,8 +2,8 @@
 
 use bytes::Bytes;
 use kvorum::client::{
-    Aggregate, Filter, Freshness, IndexKind, IndexQuery, IndexSpec, JsonValue, Language, MissingFieldPolicy,
-    QueryItem, RowErrorPolicy, SortOrder, Timestamp,
+    Aggregate, Filter, Freshness, IndexKind, IndexQuery, IndexSpec, JsonValue, Language,
+    MissingFieldPolicy, QueryItem, RowErrorPolicy, SortOrder, Timestamp,
 };
 use pyo3::prelude::*;
 
@@ -30,13 +30,26 @@ pub struct IndexKeywords {
 
 impl IndexKeywords {
     pub fn into_spec(self) -> PyResult<IndexSpec> {
-        let mut spec = IndexSpec::new(self.name, variant(&self.kind, &IndexKind::ALL, IndexKind::name)?);
+        let mut spec = IndexSpec::new(
+            self.name,
+            variant(&self.kind, &IndexKind::ALL, IndexKind::name)?,
+        );
         (spec.on, spec.measure, spec.covering) = (self.on, self.measure, self.covering);
-        spec.stemming =
-            self.stemming.map(|name| variant(&name, &Language::ALL, Language::name)).transpose()?;
-        spec.missing = variant(&self.missing, &MissingFieldPolicy::ALL, MissingFieldPolicy::name)?;
+        spec.stemming = self
+            .stemming
+            .map(|name| variant(&name, &Language::ALL, Language::name))
+            .transpose()?;
+        spec.missing = variant(
+            &self.missing,
+            &MissingFieldPolicy::ALL,
+            MissingFieldPolicy::name,
+        )?;
         if let Some(policy) = self.on_error {
-            spec = spec.on_error(variant(&policy, &RowErrorPolicy::ALL, RowErrorPolicy::name)?);
+            spec = spec.on_error(variant(
+                &policy,
+                &RowErrorPolicy::ALL,
+                RowErrorPolicy::name,
+            )?);
         }
         spec.prefix = self.prefix.into();
         spec.prefix_is_tuple = self.prefix_is_tuple;
@@ -83,7 +96,10 @@ impl QueryKeywords {
         if self.with_rows {
             query = query.with_rows();
         }
-        let aggregates = self.aggregates.iter().map(|name| variant(name, &Aggregate::ALL, Aggregate::name));
+        let aggregates = self
+            .aggregates
+            .iter()
+            .map(|name| variant(name, &Aggregate::ALL, Aggregate::name));
         query = query.aggregates(aggregates.collect::<PyResult<Vec<_>>>()?);
         Ok(query
             .filter(Filter::bind(self.filter, parameters))
@@ -94,7 +110,11 @@ impl QueryKeywords {
 }
 
 fn item(item: QueryItem) -> (Option<Bytes>, Option<Bytes>, String) {
-    (item.key, item.value, JsonValue::Object(item.json).to_string())
+    (
+        item.key,
+        item.value,
+        JsonValue::Object(item.json).to_string(),
+    )
 }
 
 #[derive(IntoPyObject)]
@@ -105,7 +125,11 @@ enum StreamedResult {
 
 fn streamed(warning: Option<String>, items: Vec<QueryItem>) -> Vec<StreamedResult> {
     let items = items.into_iter().map(item).map(StreamedResult::Item);
-    warning.map(StreamedResult::Warning).into_iter().chain(items).collect()
+    warning
+        .map(StreamedResult::Warning)
+        .into_iter()
+        .chain(items)
+        .collect()
 }
 
 #[pyclass(frozen, name = "Query", module = "kvorum._native")]
@@ -114,7 +138,8 @@ pub struct NativeQuery(pub InRuntime<IndexQuery>);
 #[pymethods]
 impl NativeQuery {
     fn stream(&self) -> PyResult<NativeStream> {
-        self.0.with(|query| Ok(NativeStream::new(query.stream_with(streamed))))
+        self.0
+            .with(|query| Ok(NativeStream::new(query.stream_with(streamed))))
     }
 
     fn page(&self, token: Option<&[u8]>) -> PyResult<NativeCall> {
@@ -125,7 +150,14 @@ impl NativeQuery {
             }
             let page = query.page().await?;
             let items: Vec<_> = page.items.into_iter().map(item).collect();
-            Ok((items, page.watermark.0, page.next, page.halted, page.dead_letters, page.total_hits))
+            Ok((
+                items,
+                page.watermark.0,
+                page.next,
+                page.halted,
+                page.dead_letters,
+                page.total_hits,
+            ))
         })
     }
 }

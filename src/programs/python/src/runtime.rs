@@ -32,7 +32,11 @@ pub fn runtime() -> PyResult<&'static Runtime> {
         return Ok(runtime);
     }
     let mut builder = Builder::new_multi_thread();
-    builder.worker_threads(THREADS).thread_name("kvorum").thread_stack_size(STACK_BYTES).enable_all();
+    builder
+        .worker_threads(THREADS)
+        .thread_name("kvorum")
+        .thread_stack_size(STACK_BYTES)
+        .enable_all();
     let runtime: &'static Runtime = Box::leak(Box::new(builder.build()?));
     *started = Some((process::id(), runtime));
     Ok(runtime)
@@ -55,9 +59,14 @@ pub fn pause() -> Option<PausedRuntime> {
     let (_, runtime) = STARTED.lock().filter(|(pid, _)| *pid == process::id())?;
     let _context = runtime.enter();
     let mut current = CURRENT.lock();
-    let threads = current.upgrade().filter(|threads| threads.inherited().is_none());
-    let threads = threads
-        .unwrap_or_else(|| Arc::new(InRuntime::new((0..THREADS).map_while(|_| pause_thread()).collect())));
+    let threads = current
+        .upgrade()
+        .filter(|threads| threads.inherited().is_none());
+    let threads = threads.unwrap_or_else(|| {
+        Arc::new(InRuntime::new(
+            (0..THREADS).map_while(|_| pause_thread()).collect(),
+        ))
+    });
     *current = Arc::downgrade(&threads);
     Some(PausedRuntime { _threads: threads })
 }
@@ -84,7 +93,11 @@ pub struct InRuntime<T> {
 impl<T> InRuntime<T> {
     /// Call this from a task, or from the function that is passed to [`Self::with`].
     pub fn new(value: T) -> Self {
-        Self { value: Some(value), handle: tokio::runtime::Handle::current(), pid: process::id() }
+        Self {
+            value: Some(value),
+            handle: tokio::runtime::Handle::current(),
+            pid: process::id(),
+        }
     }
 
     /// Returns the value if it belongs to a parent process. Its tasks don't run, and its connections must not be used.

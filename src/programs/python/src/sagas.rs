@@ -16,7 +16,14 @@ use crate::txn::NativeTxn;
 
 /// Returns the fields of Python's `Saga`.
 pub fn view(saga: SagaView) -> (String, String, u32, &'static str, String, Vec<String>) {
-    (saga.id, saga.name, saga.version, saga.status.name(), saga.reason, saga.active_steps)
+    (
+        saga.id,
+        saga.name,
+        saga.version,
+        saga.status.name(),
+        saga.reason,
+        saga.active_steps,
+    )
 }
 
 /// The fields of Python's `Task`.
@@ -42,7 +49,12 @@ async fn execute(python: PythonCallback, task: Task, txn: Option<Txn>) -> Result
         input: info.input,
         outputs: info.outputs,
     };
-    python.call(DeferredObject::new((info.handler, fields, txn.map(NativeTxn::new))), Some(task)).await
+    python
+        .call(
+            DeferredObject::new((info.handler, fields, txn.map(NativeTxn::new))),
+            Some(task),
+        )
+        .await
 }
 
 #[pyclass(frozen, name = "Worker", module = "kvorum._native")]
@@ -64,11 +76,17 @@ impl NativeWorker {
         let grace = self.grace;
         let stop = self.stop.clone();
         let running = self.client.spawn(|client| async move {
-            let mut worker = client.sagas().worker(queue).concurrency(concurrency).grace(grace);
+            let mut worker = client
+                .sagas()
+                .worker(queue)
+                .concurrency(concurrency)
+                .grace(grace);
             for (name, is_txn) in handlers {
                 let python = python.clone();
                 worker = if is_txn {
-                    worker.txn(name, move |task, txn| execute(python.clone(), task, Some(txn)))
+                    worker.txn(name, move |task, txn| {
+                        execute(python.clone(), task, Some(txn))
+                    })
                 } else {
                     worker.activity(name, move |task| execute(python.clone(), task, None))
                 };

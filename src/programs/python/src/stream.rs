@@ -34,12 +34,21 @@ impl StreamItems {
 
     /// Returns the next item if it has already arrived. An error stays in the stream.
     fn next_ready(&mut self) -> Option<DeferredObject> {
-        Pin::new(&mut self.0).next_if(Result::is_ok).now_or_never()??.ok()
+        Pin::new(&mut self.0)
+            .next_if(Result::is_ok)
+            .now_or_never()??
+            .ok()
     }
 
     async fn batch(&mut self, max_items: usize) -> Result<Vec<DeferredObject>> {
-        let first = std::future::poll_fn(|context| self.0.poll_next_unpin(context)).await.transpose()?;
-        Ok(first.into_iter().chain(std::iter::from_fn(|| self.next_ready())).take(max_items).collect())
+        let first = std::future::poll_fn(|context| self.0.poll_next_unpin(context))
+            .await
+            .transpose()?;
+        Ok(first
+            .into_iter()
+            .chain(std::iter::from_fn(|| self.next_ready()))
+            .take(max_items)
+            .collect())
     }
 }
 
@@ -73,7 +82,11 @@ impl NativeStream {
             closing.cancelled().await;
             remaining.lock().await.clear();
         }));
-        Self { items: InRuntime::new(items), closed, _closer: Some(InRuntime::new(closer)) }
+        Self {
+            items: InRuntime::new(items),
+            closed,
+            _closer: Some(InRuntime::new(closer)),
+        }
     }
 }
 
@@ -84,7 +97,10 @@ impl NativeStream {
         let closed = self.closed.clone();
         self.items.spawn(|items| async move {
             let mut items = items.lock().await;
-            closed.run_until_cancelled(items.batch(max_items)).await.unwrap_or(Ok(Vec::new()))
+            closed
+                .run_until_cancelled(items.batch(max_items))
+                .await
+                .unwrap_or(Ok(Vec::new()))
         })
     }
 
@@ -109,15 +125,28 @@ pub struct PythonCallback(mpsc::Sender<(DeferredObject, NativeResponder)>);
 impl PythonCallback {
     pub fn channel() -> (Self, NativeStream) {
         let (sender, mut receiver) = mpsc::channel(1);
-        (Self(sender), NativeStream::new(stream::poll_fn(move |context| receiver.poll_recv(context)).map(Ok)))
+        (
+            Self(sender),
+            NativeStream::new(stream::poll_fn(move |context| receiver.poll_recv(context)).map(Ok)),
+        )
     }
 
     /// Waits for the function's result. `task` is the saga task that the function executes, if any.
-    pub async fn call(self, arguments: DeferredObject, task: Option<Task>) -> Result<Bytes, Failure> {
+    pub async fn call(
+        self,
+        arguments: DeferredObject,
+        task: Option<Task>,
+    ) -> Result<Bytes, Failure> {
         let interrupted = || Failure::new("the handler was interrupted").kind("stopped");
         let (sender, response) = oneshot::channel();
-        let responder = NativeResponder { sender: Mutex::new(Some(sender)), task };
-        self.0.send((arguments, responder)).await.map_err(|_| interrupted())?;
+        let responder = NativeResponder {
+            sender: Mutex::new(Some(sender)),
+            task,
+        };
+        self.0
+            .send((arguments, responder))
+            .await
+            .map_err(|_| interrupted())?;
         response.await.map_err(|_| interrupted())?
     }
 }
@@ -155,7 +184,10 @@ impl NativeResponder {
     }
 
     fn is_awaited(&self) -> bool {
-        self.sender.lock().as_ref().is_some_and(|sender| !sender.is_closed())
+        self.sender
+            .lock()
+            .as_ref()
+            .is_some_and(|sender| !sender.is_closed())
     }
 
     fn is_cancelled(&self) -> bool {

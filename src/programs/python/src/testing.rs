@@ -17,7 +17,10 @@ pub fn open_test_store() -> PyResult<NativeCall> {
     Ok(NativeCall::spawn(runtime()?, async {
         let store = TestStore::open().await?;
         let client = NativeClient(ClientHandle::new(store.client(), None));
-        Ok((NativeTestStore(InRuntime::new(Arc::new(Mutex::new(Some(store))))), client))
+        Ok((
+            NativeTestStore(InRuntime::new(Arc::new(Mutex::new(Some(store))))),
+            client,
+        ))
     }))
 }
 
@@ -29,7 +32,9 @@ impl NativeTestStore {
     fn serve_temporal(&self) -> PyResult<NativeCall> {
         self.0.spawn(|store| async move {
             let store = store.lock().await;
-            let store = store.as_ref().ok_or_else(|| Error::invalid("the store is closed"))?;
+            let store = store
+                .as_ref()
+                .ok_or_else(|| Error::invalid("the store is closed"))?;
             Ok(store.serve_temporal().await?.to_string())
         })
     }
@@ -40,7 +45,9 @@ impl NativeTestStore {
             return Ok(NativeCall::spawn(runtime()?, async { Ok(()) }));
         }
         self.0.spawn(|store| async move {
-            let Some(store) = store.lock().await.take() else { return Ok(()) };
+            let Some(store) = store.lock().await.take() else {
+                return Ok(());
+            };
             store.close().await
         })
     }

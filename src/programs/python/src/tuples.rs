@@ -26,9 +26,15 @@ fn class<'py>(py: Python<'py>, name: &str) -> PyResult<Bound<'py, PyAny>> {
     py.import("kvorum.tuples")?.getattr(name)
 }
 
-fn from_tuple(tuple: &Bound<'_, PyTuple>, depth: usize, total_bytes: &mut usize) -> PyResult<Vec<Element>> {
+fn from_tuple(
+    tuple: &Bound<'_, PyTuple>,
+    depth: usize,
+    total_bytes: &mut usize,
+) -> PyResult<Vec<Element>> {
     if depth > MAX_DEPTH {
-        return Err(PyValueError::new_err(format!("the tuple is nested more than {MAX_DEPTH} levels deep")));
+        return Err(PyValueError::new_err(format!(
+            "the tuple is nested more than {MAX_DEPTH} levels deep"
+        )));
     }
     let mut elements = Vec::new();
     for object in tuple.iter() {
@@ -42,7 +48,9 @@ fn from_tuple(tuple: &Bound<'_, PyTuple>, depth: usize, total_bytes: &mut usize)
             _ => 0,
         };
         if *total_bytes > MAX_BYTES {
-            return Err(PyValueError::new_err(format!("the packed tuple would exceed {MAX_BYTES} bytes")));
+            return Err(PyValueError::new_err(format!(
+                "the packed tuple would exceed {MAX_BYTES} bytes"
+            )));
         }
         elements.push(element);
     }

@@ -14,12 +14,20 @@ use crate::stream::{NativeStream, PythonCallback};
 type PayloadTuples = Vec<(String, Vec<u8>)>;
 
 /// Returns the commit timestamp and the number of attempts, or `None` if the body has raised an exception.
-pub async fn run(transaction: TransactionBuilder, body: PythonCallback) -> Result<Option<(u64, u32)>> {
+pub async fn run(
+    transaction: TransactionBuilder,
+    body: PythonCallback,
+) -> Result<Option<(u64, u32)>> {
     let attempt = move |txn: Txn| {
-        body.clone().call(DeferredObject::new(NativeTxn::new(txn)), None).map_err(|_| None::<Error>)
+        body.clone()
+            .call(DeferredObject::new(NativeTxn::new(txn)), None)
+            .map_err(|_| None::<Error>)
     };
     // In its own task, the transaction releases its locks even if the call is cancelled.
-    match tokio::spawn(transaction.try_run(attempt)).await.map_err(panicked)? {
+    match tokio::spawn(transaction.try_run(attempt))
+        .await
+        .map_err(panicked)?
+    {
         Ok(committed) => Ok(Some((committed.commit_ts.0, committed.attempts))),
         Err(None) => Ok(None),
         Err(Some(error)) => Err(error),
@@ -34,9 +42,17 @@ impl NativeTxn {
         Self(InRuntime::new(txn))
     }
 
-    fn workflow(&self, action: WorkflowAction, namespace: &str, payloads: PayloadTuples) -> PyResult<()> {
-        let action =
-            payloads.into_iter().fold(action, |action, (encoding, data)| action.payload(encoding, data));
+    fn workflow(
+        &self,
+        action: WorkflowAction,
+        namespace: &str,
+        payloads: PayloadTuples,
+    ) -> PyResult<()> {
+        let action = payloads
+            .into_iter()
+            .fold(action, |action, (encoding, data)| {
+                action.payload(encoding, data)
+            });
         self.0.with(|txn| txn.workflow(action.namespace(namespace)))
     }
 }
@@ -59,7 +75,8 @@ impl NativeTxn {
 
     fn lookup(&self, index: String, values: &str) -> PyResult<NativeCall> {
         let values = convert::parameters(values)?;
-        self.0.spawn(|txn| async move { Ok(txn.lookup(&index, values).await?.map(convert::row)) })
+        self.0
+            .spawn(|txn| async move { Ok(txn.lookup(&index, values).await?.map(convert::row)) })
     }
 
     fn counter(&self, key: Vec<u8>) -> PyResult<NativeCall> {
@@ -68,13 +85,24 @@ impl NativeTxn {
 
     fn scan(&self, range: RangeTuple, reverse: bool, limit: Option<u64>) -> PyResult<NativeStream> {
         let options = convert::scan_options(range, reverse, limit);
-        self.0.with(|txn| Ok(NativeStream::new(txn.scan(options).map_ok(convert::row))))
+        self.0
+            .with(|txn| Ok(NativeStream::new(txn.scan(options).map_ok(convert::row))))
     }
 
-    fn scan_skip_locked(&self, range: RangeTuple, reverse: bool, limit: u64) -> PyResult<NativeCall> {
+    fn scan_skip_locked(
+        &self,
+        range: RangeTuple,
+        reverse: bool,
+        limit: u64,
+    ) -> PyResult<NativeCall> {
         let options = convert::scan_options(range, reverse, Some(limit));
         self.0.spawn(|txn| async move {
-            Ok(txn.scan_skip_locked(options).await?.into_iter().map(convert::row).collect::<Vec<_>>())
+            Ok(txn
+                .scan_skip_locked(options)
+                .await?
+                .into_iter()
+                .map(convert::row)
+                .collect::<Vec<_>>())
         })
     }
 
@@ -96,11 +124,13 @@ impl NativeTxn {
     }
 
     fn add(&self, key: &[u8], delta: i64, expiry: convert::ExpiryTuple) -> PyResult<()> {
-        self.0.with(|txn| txn.add_with_expiry(key, delta, convert::expiry(expiry)))
+        self.0
+            .with(|txn| txn.add_with_expiry(key, delta, convert::expiry(expiry)))
     }
 
     fn start_saga(&self, start: SagaStartTuple) -> PyResult<()> {
-        self.0.with(|txn| txn.start_saga(convert::saga_start(start)))
+        self.0
+            .with(|txn| txn.start_saga(convert::saga_start(start)))
     }
 
     fn start_workflow(
@@ -112,7 +142,11 @@ impl NativeTxn {
         options: Vec<u8>,
         payloads: PayloadTuples,
     ) -> PyResult<()> {
-        self.workflow(WorkflowAction::start_with(id, workflow, task_queue, options), namespace, payloads)
+        self.workflow(
+            WorkflowAction::start_with(id, workflow, task_queue, options),
+            namespace,
+            payloads,
+        )
     }
 
     fn signal_workflow(
@@ -132,6 +166,10 @@ impl NativeTxn {
         task_token: Vec<u8>,
         payloads: PayloadTuples,
     ) -> PyResult<()> {
-        self.workflow(WorkflowAction::complete_activity(id, task_token), namespace, payloads)
+        self.workflow(
+            WorkflowAction::complete_activity(id, task_token),
+            namespace,
+            payloads,
+        )
     }
 }

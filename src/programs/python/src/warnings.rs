@@ -33,9 +33,15 @@ impl Write for WarningWriter {
 pub fn collect() {
     static STARTED: Once = Once::new();
     STARTED.call_once(|| {
-        let plain =
-            tracing_subscriber::fmt().without_time().with_level(false).with_target(false).with_ansi(false);
-        plain.with_env_filter("kvorum_client=warn,kvorum_routing=warn").with_writer(|| WarningWriter).init();
+        let plain = tracing_subscriber::fmt()
+            .without_time()
+            .with_level(false)
+            .with_target(false)
+            .with_ansi(false);
+        plain
+            .with_env_filter("kvorum_client=warn,kvorum_routing=warn")
+            .with_writer(|| WarningWriter)
+            .init();
     });
 }
 

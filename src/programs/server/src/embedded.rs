@@ -60,7 +60,11 @@ impl Embedded {
             let core = server::open(config, ADDR.to_string(), FileBudget::current()).await?;
             wait_until_serving(&core).await?;
             let client = core.client().await?;
-            Ok(Self { gateway: kvorum_grpc::GatewayHost::start(core.clone()), core, client })
+            Ok(Self {
+                gateway: kvorum_grpc::GatewayHost::start(core.clone()),
+                core,
+                client,
+            })
         })
     }
 
@@ -92,9 +96,14 @@ impl Embedded {
     pub(crate) async fn serve_temporal(&self) -> Result<std::net::SocketAddr> {
         const MAX_CONNECTIONS: usize = 256;
         let (listener, addr) = server::bind("the Temporal API", "127.0.0.1:0").await?;
-        let slots = kvorum_gateway::ConnectionLimiter::new(MAX_CONNECTIONS, Some(self.core.memory.clone()));
-        let settings = kvorum_gateway::PortSettings::new(self.core.security.acceptor.clone(), slots);
-        let settings = kvorum_gateway::PortSettings { version: kvorum_tls::HttpVersion::Both, ..settings };
+        let slots =
+            kvorum_gateway::ConnectionLimiter::new(MAX_CONNECTIONS, Some(self.core.memory.clone()));
+        let settings =
+            kvorum_gateway::PortSettings::new(self.core.security.acceptor.clone(), slots);
+        let settings = kvorum_gateway::PortSettings {
+            version: kvorum_tls::HttpVersion::Both,
+            ..settings
+        };
         let port = kvorum_temporal_server::TemporalApi::new(self.gateway.clone()).port();
         let stopping = &self.core.stopping;
         let served = kvorum_gateway::serve(listener, settings, port, stopping.clone());

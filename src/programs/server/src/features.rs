@@ -42,11 +42,17 @@ mod tests {
             "probe"
         }
 
-        fn call(&self, key: Bytes, value: Bytes, deadline: Instant) -> BoxFuture<'_, Result<Bytes>> {
+        fn call(
+            &self,
+            key: Bytes,
+            value: Bytes,
+            deadline: Instant,
+        ) -> BoxFuture<'_, Result<Bytes>> {
             Box::pin(async move {
                 let rows = &self.0.rows;
                 let put = TxnWrite::Put { key, value };
-                rows.commit(rows.now().await?, Vec::new(), vec![put], deadline).await?;
+                rows.commit(rows.now().await?, Vec::new(), vec![put], deadline)
+                    .await?;
                 Ok("stored".into())
             })
         }
@@ -55,15 +61,23 @@ mod tests {
     #[tokio::test(flavor = "multi_thread")]
     async fn a_listed_feature_has_a_call_a_keyspace_and_a_permission() -> Result<()> {
         let dir = tempfile::tempdir().expect("a directory");
-        let store =
-            Embedded::open_with(NodeConfig { in_memory: true, ..NodeConfig::new(dir.path()) }).await?;
+        let store = Embedded::open_with(NodeConfig {
+            in_memory: true,
+            ..NodeConfig::new(dir.path())
+        })
+        .await?;
         let member = store.core.member()?;
         for (name, feature) in [("author", "probe"), ("stranger", "other")] {
             let grant = Grant::new(AccessLevel::Write, GrantScope::Feature, feature.into())?;
-            let user = UserRecord { roles: [name.to_owned()].into(), ..UserRecord::default() };
-            for change in
-                [AccessChange::CreateRole, AccessChange::Grant(grant), AccessChange::CreateUser(user)]
-            {
+            let user = UserRecord {
+                roles: [name.to_owned()].into(),
+                ..UserRecord::default()
+            };
+            for change in [
+                AccessChange::CreateRole,
+                AccessChange::Grant(grant),
+                AccessChange::CreateUser(user),
+            ] {
                 change_rules(&member, name, change).await?;
             }
         }
@@ -71,18 +85,35 @@ mod tests {
         let author = store.core.client_of("author").await?;
         let stranger = store.core.client_of("stranger").await?;
         let key = feature_key("probe", b"a");
-        assert_eq!(author.connection().call_feature("probe", key.clone(), "first".into()).await?, "stored");
+        assert_eq!(
+            author
+                .connection()
+                .call_feature("probe", key.clone(), "first".into())
+                .await?,
+            "stored"
+        );
         for (client, feature, key, expected) in [
             (&stranger, "probe", key.clone(), ErrorKind::Denied),
-            (&author, "probe", feature_key("other", b"a"), ErrorKind::Invalid),
+            (
+                &author,
+                "probe",
+                feature_key("other", b"a"),
+                ErrorKind::Invalid,
+            ),
             (&store.client(), "missing", key.clone(), ErrorKind::Invalid),
         ] {
-            let error =
-                client.connection().call_feature(feature, key, "second".into()).await.expect_err("refused");
+            let error = client
+                .connection()
+                .call_feature(feature, key, "second".into())
+                .await
+                .expect_err("refused");
             assert_eq!(error.kind, expected, "{error}");
         }
-        let backup =
-            store.client().connection().read_for_backup(&KeyRange::prefix(key), Timestamp::ZERO).await?;
+        let backup = store
+            .client()
+            .connection()
+            .read_for_backup(&KeyRange::prefix(key), Timestamp::ZERO)
+            .await?;
         assert_eq!(backup.rows[0].value, Some(Bytes::from("first")));
         Ok(())
     }

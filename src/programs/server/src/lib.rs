@@ -17,7 +17,9 @@ pub mod testing;
 pub use embedded::Embedded;
 pub use kvorum_control_plane::membership::rebuild::needs_restart;
 #[cfg(feature = "rocksdb")]
-pub use kvorum_control_plane::offline::{DirectoryReport, RangeSource, SurvivingData, check_directory};
+pub use kvorum_control_plane::offline::{
+    DirectoryReport, RangeSource, SurvivingData, check_directory,
+};
 pub use kvorum_control_plane::replica_problems::node_down;
 pub use kvorum_member::config::{ChangelogRetention, NodeConfig};
 pub use kvorum_member::memory_budget::{check_memory_mib, default_memory_mib};

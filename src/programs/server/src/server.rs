@@ -56,9 +56,15 @@ impl Node {
             let (listener, addr) = bind("--listen", &config.listen).await?;
             let advertised = advertised(config.advertise.as_deref(), addr)?;
             check_exposure(&config, "--listen", addr)?;
-            let etcd = bind_optional(&config, "--etcd", &config.etcd, cfg!(feature = "etcd")).await?;
-            let temporal =
-                bind_optional(&config, "--temporal", &config.temporal, cfg!(feature = "temporal")).await?;
+            let etcd =
+                bind_optional(&config, "--etcd", &config.etcd, cfg!(feature = "etcd")).await?;
+            let temporal = bind_optional(
+                &config,
+                "--temporal",
+                &config.temporal,
+                cfg!(feature = "temporal"),
+            )
+            .await?;
             let [etcd_addr, temporal_addr] =
                 [&etcd, &temporal].map(|bound| bound.as_ref().map(|(_, addr)| *addr));
             let files = FileBudget::raise_limit();
@@ -66,23 +72,45 @@ impl Node {
             let core = open(config, advertised, files).await?;
             let gateway = GatewayHost::start(core.clone());
             let settings = port_settings(&core, files);
-            let methods = FEATURES.iter().flat_map(|feature| (feature.methods)()).collect();
+            let methods = FEATURES
+                .iter()
+                .flat_map(|feature| (feature.methods)())
+                .collect();
             let ports = [
-                Some(kvorum_grpc::serve(&core, &gateway, listener, &settings, methods)?),
+                Some(kvorum_grpc::serve(
+                    &core, &gateway, listener, &settings, methods,
+                )?),
                 #[cfg(feature = "etcd")]
                 etcd.map(|listener| crate::etcd::serve(&core, &gateway, listener, &settings)),
                 #[cfg(feature = "temporal")]
                 temporal.map(|(listener, _)| {
                     let port = kvorum_temporal_server::TemporalApi::new(gateway.clone()).port();
-                    let settings = PortSettings { version: kvorum_tls::HttpVersion::Both, ..settings };
+                    let settings = PortSettings {
+                        version: kvorum_tls::HttpVersion::Both,
+                        ..settings
+                    };
                     kvorum_gateway::serve(listener, settings, port, core.stopping.clone())
                 }),
             ];
             let ports = join_all(Vec::from_iter(ports.into_iter().flatten()));
-            task::spawn(consumer_lag::run(Arc::downgrade(&core), core.stopping.clone()));
-            task::spawn(core.security.clone().reload_certificates(core.stopping.clone()));
+            task::spawn(consumer_lag::run(
+                Arc::downgrade(&core),
+                core.stopping.clone(),
+            ));
+            task::spawn(
+                core.security
+                    .clone()
+                    .reload_certificates(core.stopping.clone()),
+            );
             let server = AbortOnDropHandle::new(task::spawn(async { drop(ports.await) }));
-            Ok(Self { core, gateway, grpc_addr: addr, etcd_addr, temporal_addr, server })
+            Ok(Self {
+                core,
+                gateway,
+                grpc_addr: addr,
+                etcd_addr,
+                temporal_addr,
+                server,
+            })
         })
     }
 
@@ -171,10 +199,20 @@ pub(crate) async fn open(
         zone: config.zone.clone(),
         version: env!("CARGO_PKG_VERSION").to_string(),
     };
-    let member = identity.membership.map(|membership| NodeRecord { id: membership.node_id, ..own.clone() });
+    let member = identity.membership.map(|membership| NodeRecord {
+        id: membership.node_id,
+        ..own.clone()
+    });
     let start = async {
         let store = store::open(&config, member.is_some(), files.store_files).await?;
-        let core = NodeLifecycle::new(config.clone(), FEATURES, security.clone(), store, identity, own);
+        let core = NodeLifecycle::new(
+            config.clone(),
+            FEATURES,
+            security.clone(),
+            store,
+            identity,
+            own,
+        );
         core.start().await.map(|()| core)
     };
     match (start.await, member) {
@@ -187,7 +225,9 @@ pub(crate) async fn open(
 
 /// Returns the settings that the gRPC ports share. Their connections count towards one limit.
 fn port_settings(core: &NodeLifecycle, files: FileBudget) -> PortSettings {
-    let max_connections = files.connections.min(MemoryBudget::new(core.config.memory_mib).max_connections());
+    let max_connections = files
+        .connections
+        .min(MemoryBudget::new(core.config.memory_mib).max_connections());
     let slots = ConnectionLimiter::new(max_connections, Some(core.memory.clone()));
     PortSettings::new(core.security.acceptor.clone(), slots)
 }
@@ -198,7 +238,9 @@ async fn bind_optional(
     address: &Option<String>,
     is_built_in: bool,
 ) -> Result<Option<(TcpListener, SocketAddr)>> {
-    let Some(address) = address else { return Ok(None) };
+    let Some(address) = address else {
+        return Ok(None);
+    };
     if !is_built_in {
         let feature = option.trim_start_matches('-');
         return Err(Error::invalid(format!(
@@ -212,7 +254,9 @@ async fn bind_optional(
 
 /// Listens on `address`, which is the value of `option`.
 pub(crate) async fn bind(option: &str, address: &str) -> Result<(TcpListener, SocketAddr)> {
-    let bound = TcpListener::bind(address).await.and_then(|listener| Ok((listener.local_addr()?, listener)));
+    let bound = TcpListener::bind(address)
+        .await
+        .and_then(|listener| Ok((listener.local_addr()?, listener)));
     bound.map(|(addr, listener)| (listener, addr)).map_err(|error| match error.kind() {
         std::io::ErrorKind::InvalidInput => {
             Error::invalid(format!("invalid address {address:?} in {option}: give host:port ({error})"))
@@ -230,8 +274,12 @@ fn advertised(configured: Option<&str>, listening: SocketAddr) -> Result<String>
         Some(addr) => match addr.rsplit_once(':') {
             // Port 0 stands for the port of the listener.
             Some((host, "0")) if !host.is_empty() => Ok(format!("{host}:{}", listening.port())),
-            Some((host, port)) if !host.is_empty() && port.parse::<u16>().is_ok() => Ok(addr.to_string()),
-            _ => Err(Error::invalid(format!("invalid address {addr:?} in --advertise: give host:port"))),
+            Some((host, port)) if !host.is_empty() && port.parse::<u16>().is_ok() => {
+                Ok(addr.to_string())
+            }
+            _ => Err(Error::invalid(format!(
+                "invalid address {addr:?} in --advertise: give host:port"
+            ))),
         },
         None if listening.ip().is_unspecified() => Err(Error::invalid(format!(
             "--listen {listening} stands for all addresses of this machine: set --advertise to the address \
@@ -255,7 +303,10 @@ mod tests {
     const PING_ACK_HEADER: &[u8] = &[0, 0, 8, 6, 1, 0, 0, 0, 0];
 
     /// Returns the payload of the next HTTP/2 frame with this type and these flags.
-    async fn next_frame(stream: &mut TcpStream, type_and_flags: [u8; 2]) -> std::io::Result<Vec<u8>> {
+    async fn next_frame(
+        stream: &mut TcpStream,
+        type_and_flags: [u8; 2],
+    ) -> std::io::Result<Vec<u8>> {
         loop {
             let mut header = [0; 9];
             stream.read_exact(&mut header).await?;
@@ -270,33 +321,51 @@ mod tests {
     #[tokio::test(flavor = "multi_thread")]
     async fn a_shutdown_closes_the_connections_that_remain_after_its_timeout() {
         let directory = tempfile::tempdir().expect("a directory");
-        let config =
-            NodeConfig { in_memory: true, listen: "127.0.0.1:0".into(), ..NodeConfig::new(directory.path()) };
+        let config = NodeConfig {
+            in_memory: true,
+            listen: "127.0.0.1:0".into(),
+            ..NodeConfig::new(directory.path())
+        };
         let node = Node::start(config).await.expect("started");
         let mut stream = TcpStream::connect(node.grpc_addr).await.expect("connected");
         stream.write_all(PREFACE_AND_SETTINGS).await.expect("sent");
-        next_frame(&mut stream, SETTINGS_ACK).await.expect("the handshake");
+        next_frame(&mut stream, SETTINGS_ACK)
+            .await
+            .expect("the handshake");
 
         node.shutdown().await.expect("stopped");
 
         // A graceful shutdown waits for the reply to its ping. Reply only to later pings, which are keep-alives.
-        next_frame(&mut stream, PING).await.expect("the ping of the shutdown");
+        next_frame(&mut stream, PING)
+            .await
+            .expect("the ping of the shutdown");
         let closed = async {
             while let Ok(payload) = next_frame(&mut stream, PING).await {
-                let _ = stream.write_all(&[PING_ACK_HEADER, &payload].concat()).await;
+                let _ = stream
+                    .write_all(&[PING_ACK_HEADER, &payload].concat())
+                    .await;
             }
         };
-        tokio::time::timeout(Duration::from_secs(60), closed).await.expect("the node closes the connection");
+        tokio::time::timeout(Duration::from_secs(60), closed)
+            .await
+            .expect("the node closes the connection");
     }
 
     #[tokio::test(flavor = "multi_thread")]
     async fn a_member_that_fails_to_start_releases_the_store() {
         let directory = tempfile::tempdir().expect("a directory");
-        let config = NodeConfig { join: vec!["127.0.0.1:1".into()], ..NodeConfig::new(directory.path()) };
-        let core = open(config, "127.0.0.1:2".into(), FileBudget::raise_limit()).await.expect("waiting");
+        let config = NodeConfig {
+            join: vec!["127.0.0.1:1".into()],
+            ..NodeConfig::new(directory.path())
+        };
+        let core = open(config, "127.0.0.1:2".into(), FileBudget::raise_limit())
+            .await
+            .expect("waiting");
         std::fs::write(directory.path().join("rebuild.json"), "damaged").expect("written");
         let plan = BootstrapPlan::single(core.record());
-        let assignment = plan.own_assignment(core.record().store).expect("an assignment");
+        let assignment = plan
+            .own_assignment(core.record().store)
+            .expect("an assignment");
 
         let error = core.adopt(assignment).await.expect_err("a damaged file");
 

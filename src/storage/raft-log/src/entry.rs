@@ -72,10 +72,19 @@ pub fn counted_bytes(entry: &LogEntry) -> u64 {
 pub fn encode_into(entry: &LogEntry, end_position: u64, buffer: &mut Vec<u8>) {
     let (body, payload) = match &entry.payload {
         EntryPayload::Blank => (EntryBody::Blank, None),
-        EntryPayload::Normal(payload) => (EntryBody::Normal(payload.0.len() as u64), Some(&payload.0)),
+        EntryPayload::Normal(payload) => {
+            (EntryBody::Normal(payload.0.len() as u64), Some(&payload.0))
+        }
         EntryPayload::Membership(membership) => (EntryBody::Membership(membership.clone()), None),
     };
-    codec::encode_into(&EntryHeader { log_id: entry.log_id, end_position, body }, buffer);
+    codec::encode_into(
+        &EntryHeader {
+            log_id: entry.log_id,
+            end_position,
+            body,
+        },
+        buffer,
+    );
     if let Some(payload) = payload {
         buffer.extend_from_slice(payload);
     }
@@ -89,7 +98,11 @@ pub fn encode_into(entry: &LogEntry, end_position: u64, buffer: &mut Vec<u8>) {
 pub fn decode(bytes: &Bytes) -> Result<StoredEntry> {
     let (head, used): (EntryHeader, usize) = codec::decode_prefix(bytes, "a log entry")?;
     let rest = bytes.slice(used..);
-    let expected = if let EntryBody::Normal(payload_bytes) = head.body { payload_bytes } else { 0 };
+    let expected = if let EntryBody::Normal(payload_bytes) = head.body {
+        payload_bytes
+    } else {
+        0
+    };
     if rest.len() as u64 != expected {
         return Err(Error::corrupt(format!(
             "log entry {} has {} bytes of payload, but its header says {expected}",
@@ -102,8 +115,14 @@ pub fn decode(bytes: &Bytes) -> Result<StoredEntry> {
         EntryBody::Normal(_) => EntryPayload::Normal(Payload(rest)),
         EntryBody::Membership(membership) => EntryPayload::Membership(membership),
     };
-    let entry = LogEntry { log_id: head.log_id, payload };
-    Ok(StoredEntry { entry, end_position: head.end_position })
+    let entry = LogEntry {
+        log_id: head.log_id,
+        payload,
+    };
+    Ok(StoredEntry {
+        entry,
+        end_position: head.end_position,
+    })
 }
 
 #[cfg(test)]
@@ -113,8 +132,14 @@ mod tests {
     use super::*;
 
     fn entry(payload: EntryPayload<Payload, Membership<NodeId, EmptyNode>>) -> LogEntry {
-        let leader = LeaderId { term: 3, node_id: NodeId(2) };
-        LogEntry { log_id: LogId::new(leader, 17), payload }
+        let leader = LeaderId {
+            term: 3,
+            node_id: NodeId(2),
+        };
+        LogEntry {
+            log_id: LogId::new(leader, 17),
+            payload,
+        }
     }
 
     #[test]
@@ -135,7 +160,10 @@ mod tests {
             assert_eq!(back.entry, entry);
             assert_eq!(back.end_position, 99);
             for length in 0..bytes.len() {
-                assert!(decode(&bytes.slice(..length)).is_err(), "truncated to {length} bytes");
+                assert!(
+                    decode(&bytes.slice(..length)).is_err(),
+                    "truncated to {length} bytes"
+                );
             }
             assert!(decode(&[&bytes[..], b"x"].concat().into()).is_err());
         }

@@ -95,15 +95,25 @@ impl DiskSegments {
     ///
     /// `Unavailable` if the directory can't be created or read.
     pub fn open(path: &Path) -> Result<Self> {
-        file_system().create_dir_all(path).map_err(io_error("create", path))?;
+        file_system()
+            .create_dir_all(path)
+            .map_err(io_error("create", path))?;
         let mark = SyncMark::open(path).map_err(io_error("open", &SyncMark::path(path)))?;
         if let Some(parent) = path.parent() {
             sync_directory(parent)?;
         }
-        let directory = Self { path: path.to_owned(), mark: Some(mark) };
+        let directory = Self {
+            path: path.to_owned(),
+            mark: Some(mark),
+        };
         for file in directory.files()? {
-            if file.extension().is_some_and(|extension| extension == UNFINISHED) {
-                file_system().remove_file(&file).map_err(io_error("delete", &file))?;
+            if file
+                .extension()
+                .is_some_and(|extension| extension == UNFINISHED)
+            {
+                file_system()
+                    .remove_file(&file)
+                    .map_err(io_error("delete", &file))?;
             }
         }
         Ok(directory)
@@ -111,7 +121,10 @@ impl DiskSegments {
 
     /// Returns a directory in which a log can be opened and read without changing it.
     pub fn read_only(path: &Path) -> Self {
-        Self { path: path.to_owned(), mark: None }
+        Self {
+            path: path.to_owned(),
+            mark: None,
+        }
     }
 
     fn files(&self) -> Result<Vec<PathBuf>> {
@@ -135,7 +148,9 @@ impl DiskSegments {
         });
         let file = written.map_err(io_error("write", &unfinished))?;
         reached("segment_written");
-        file_system().rename(&unfinished, &path).map_err(io_error("create", &path))?;
+        file_system()
+            .rename(&unfinished, &path)
+            .map_err(io_error("create", &path))?;
         reached("segment_renamed");
         sync_directory(&self.path)?;
         Ok(DiskSegment::ending_at(contents.len() as u64, file, path))
@@ -143,14 +158,20 @@ impl DiskSegments {
 }
 
 fn sync_directory(path: &Path) -> Result<()> {
-    file_system().sync_dir(path).map_err(io_error("sync the directory", path))
+    file_system()
+        .sync_dir(path)
+        .map_err(io_error("sync the directory", path))
 }
 
 impl SegmentDirectory for DiskSegments {
     fn list(&self) -> Result<Vec<u64>> {
         let number = |path: &PathBuf| {
-            let is_segment = path.extension().is_some_and(|extension| extension == EXTENSION);
-            is_segment.then(|| path.file_stem()?.to_str()?.parse().ok()).flatten()
+            let is_segment = path
+                .extension()
+                .is_some_and(|extension| extension == EXTENSION);
+            is_segment
+                .then(|| path.file_stem()?.to_str()?.parse().ok())
+                .flatten()
         };
         let mut numbers: Vec<u64> = self.files()?.iter().filter_map(number).collect();
         numbers.sort_unstable();
@@ -159,8 +180,14 @@ impl SegmentDirectory for DiskSegments {
 
     fn open(&self, number: u64) -> Result<Arc<dyn SegmentFile>> {
         let path = self.file(number, EXTENSION);
-        let mode = if self.mark.is_none() { OpenMode::Read } else { OpenMode::Write };
-        let file = file_system().open(&path, mode).map_err(io_error("open", &path))?;
+        let mode = if self.mark.is_none() {
+            OpenMode::Read
+        } else {
+            OpenMode::Write
+        };
+        let file = file_system()
+            .open(&path, mode)
+            .map_err(io_error("open", &path))?;
         let end = file.length().map_err(io_error("read", &path))?;
         Ok(DiskSegment::ending_at(end, file, path))
     }
@@ -171,7 +198,9 @@ impl SegmentDirectory for DiskSegments {
 
     fn recycle(&self, old: u64, number: u64, contents: &[u8]) -> Result<Arc<dyn SegmentFile>> {
         let old = self.file(old, EXTENSION);
-        file_system().rename(&old, &self.file(number, UNFINISHED)).map_err(io_error("rename", &old))?;
+        file_system()
+            .rename(&old, &self.file(number, UNFINISHED))
+            .map_err(io_error("rename", &old))?;
         reached("segment_recycled");
         // Otherwise, a crash could leave the new contents under the old name.
         sync_directory(&self.path)?;
@@ -184,7 +213,10 @@ impl SegmentDirectory for DiskSegments {
         }
         let path = self.file(number, EXTENSION);
         let length = contents.len() as u64;
-        if !file_system().space(&path).is_ok_and(|space| space.free_bytes < 2 * length) {
+        if !file_system()
+            .space(&path)
+            .is_ok_and(|space| space.free_bytes < 2 * length)
+        {
             return self.create(number, contents);
         }
         // There is no space for a copy. An interruption does no harm, because each byte is overwritten with itself.
@@ -200,19 +232,34 @@ impl SegmentDirectory for DiskSegments {
 
     fn remove(&self, number: u64) -> Result<()> {
         let path = self.file(number, EXTENSION);
-        file_system().remove_file(&path).map_err(io_error("delete", &path))
+        file_system()
+            .remove_file(&path)
+            .map_err(io_error("delete", &path))
     }
 
     fn synced_end(&self) -> Result<Option<RecordPosition>> {
-        let mark = SyncMark::read(&self.path).map_err(io_error("read", &SyncMark::path(&self.path)))?;
-        Ok(mark.map(|mark| RecordPosition { segment: mark.file, offset: mark.length_bytes }))
+        let mark =
+            SyncMark::read(&self.path).map_err(io_error("read", &SyncMark::path(&self.path)))?;
+        Ok(mark.map(|mark| RecordPosition {
+            segment: mark.file,
+            offset: mark.length_bytes,
+        }))
     }
 
     fn set_synced_end(&self, end: Option<RecordPosition>) -> Result<()> {
-        let Some(file) = &self.mark else { return Ok(()) };
+        let Some(file) = &self.mark else {
+            return Ok(());
+        };
         let written = match end {
-            Some(end) => SyncMark { file: end.segment, length_bytes: end.offset, checksum: 0 }.write(file),
-            None => SyncMark::default().write(file).and_then(|()| file.sync_all()),
+            Some(end) => SyncMark {
+                file: end.segment,
+                length_bytes: end.offset,
+                checksum: 0,
+            }
+            .write(file),
+            None => SyncMark::default()
+                .write(file)
+                .and_then(|()| file.sync_all()),
         };
         written.map_err(|error| io_error("write", &SyncMark::path(&self.path))(error))
     }
@@ -227,7 +274,11 @@ struct DiskSegment {
 
 impl DiskSegment {
     fn ending_at(end: u64, file: FileHandle, path: PathBuf) -> Arc<Self> {
-        Arc::new(Self { file, path, end: AtomicU64::new(end) })
+        Arc::new(Self {
+            file,
+            path,
+            end: AtomicU64::new(end),
+        })
     }
 }
 
@@ -238,11 +289,16 @@ impl SegmentFile for DiskSegment {
 
     fn append(&self, bytes: &[u8]) -> Result<()> {
         let offset = self.end.fetch_add(bytes.len() as u64, Ordering::Relaxed);
-        self.file.write_all_at(bytes, offset).map_err(io_error("write", &self.path))
+        self.file
+            .write_all_at(bytes, offset)
+            .map_err(io_error("write", &self.path))
     }
 
     fn pad(&self, size_bytes: u64) -> Result<()> {
-        match self.file.write_all_at(&vec![0; size_bytes as usize], self.end.load(Ordering::Relaxed)) {
+        match self.file.write_all_at(
+            &vec![0; size_bytes as usize],
+            self.end.load(Ordering::Relaxed),
+        ) {
             // The remaining space may still be enough for the records.
             Err(error) if matches!(error.kind(), StorageFull | QuotaExceeded) => Ok(()),
             written => written.map_err(io_error("write", &self.path)),
@@ -250,7 +306,9 @@ impl SegmentFile for DiskSegment {
     }
 
     fn trim(&self) -> Result<()> {
-        self.file.set_len(self.end.load(Ordering::Relaxed)).map_err(io_error("truncate", &self.path))
+        self.file
+            .set_len(self.end.load(Ordering::Relaxed))
+            .map_err(io_error("truncate", &self.path))
     }
 
     fn sync(&self) -> Result<()> {
@@ -259,7 +317,9 @@ impl SegmentFile for DiskSegment {
 
     fn read(&self, offset: u64, length: usize) -> Result<Bytes> {
         let mut bytes = vec![0; length];
-        self.file.read_exact_at(&mut bytes, offset).map_err(io_error("read", &self.path))?;
+        self.file
+            .read_exact_at(&mut bytes, offset)
+            .map_err(io_error("read", &self.path))?;
         Ok(bytes.into())
     }
 }
@@ -281,7 +341,9 @@ impl SegmentDirectory for MemorySegments {
     fn open(&self, number: u64) -> Result<Arc<dyn SegmentFile>> {
         match self.segments.lock().get(&number) {
             Some(segment) => Ok(segment.clone()),
-            None => Err(Error::corrupt(format!("segment {number} of the log does not exist"))),
+            None => Err(Error::corrupt(format!(
+                "segment {number} of the log does not exist"
+            ))),
         }
     }
 

@@ -34,9 +34,17 @@ impl LogIndex {
     pub fn apply(&mut self, change: &LogChange, location: ChangeLocation) {
         match *change {
             LogChange::Vote { group, vote } => self.group(group).vote = Some(vote),
-            LogChange::Append { group, ref entry, end_position } => {
+            LogChange::Append {
+                group,
+                ref entry,
+                end_position,
+            } => {
                 *self.used_bytes.entry(location.segment).or_default() += u64::from(location.length);
-                let entry = IndexedEntry { log_id: entry.log_id, end_position, location };
+                let entry = IndexedEntry {
+                    log_id: entry.log_id,
+                    end_position,
+                    location,
+                };
                 let replaced = self.group(group).entries.insert(entry.log_id.index, entry);
                 self.release(replaced);
             }
@@ -108,11 +116,23 @@ impl LogIndex {
     pub fn votes_and_purges(&self) -> Vec<LogChange> {
         let mut changes = Vec::new();
         for (group, index) in &self.groups {
-            changes.extend(index.vote.map(|vote| LogChange::Vote { group: *group, vote }));
-            changes.extend(index.purged.map(|upto| LogChange::Purge { group: *group, upto }));
-            changes.extend(index.committed.map(|upto| LogChange::Commit { group: *group, upto }));
+            changes.extend(index.vote.map(|vote| LogChange::Vote {
+                group: *group,
+                vote,
+            }));
+            changes.extend(index.purged.map(|upto| LogChange::Purge {
+                group: *group,
+                upto,
+            }));
+            changes.extend(index.committed.map(|upto| LogChange::Commit {
+                group: *group,
+                upto,
+            }));
             let last = index.entries.keys().next_back();
-            changes.extend(last.map(|index| LogChange::Reached { group: *group, index: *index }));
+            changes.extend(last.map(|index| LogChange::Reached {
+                group: *group,
+                index: *index,
+            }));
         }
         changes
     }
@@ -125,10 +145,17 @@ impl LogIndex {
     /// `Corrupt` if an entry is missing.
     pub fn check(&self, reached: &BTreeMap<ShardId, u64>) -> Result<()> {
         for (group, expected) in reached {
-            let last =
-                |log: &GroupIndex| log.entries.keys().next_back().copied().or(log.purged.map(|id| id.index));
+            let last = |log: &GroupIndex| {
+                log.entries
+                    .keys()
+                    .next_back()
+                    .copied()
+                    .or(log.purged.map(|id| id.index))
+            };
             if self.groups.get(group).and_then(last) < Some(*expected) {
-                return Err(Error::corrupt(format!("the log of group {group} has lost entry {expected}")));
+                return Err(Error::corrupt(format!(
+                    "the log of group {group} has lost entry {expected}"
+                )));
             }
         }
         for (group, index) in &self.groups {

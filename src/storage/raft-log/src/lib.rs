@@ -125,7 +125,9 @@ impl SegmentLog {
         for number in directory.list()? {
             directory.remove(number)?;
         }
-        directory.create(1, &record::header(rand::random())).map(drop)
+        directory
+            .create(1, &record::header(rand::random()))
+            .map(drop)
     }
 
     /// Whether anything has been written to the log in a directory since it was created.
@@ -134,7 +136,9 @@ impl SegmentLog {
     ///
     /// `Unavailable` if the directory can't be read.
     pub fn is_used(directory: &dyn SegmentDirectory) -> Result<bool> {
-        let Some(last) = directory.list()?.pop() else { return Ok(false) };
+        let Some(last) = directory.list()?.pop() else {
+            return Ok(false);
+        };
         Ok(last > 1 || directory.open(last)?.length()? > record::HEADER_BYTES as u64)
     }
 
@@ -144,8 +148,14 @@ impl SegmentLog {
     ///
     /// `Unavailable` if a file can't be read; `Corrupt` if an intact record has an unknown format.
     pub fn salvage(directory: Arc<dyn SegmentDirectory>) -> Result<Self> {
-        let log = Self::new(recovery::recover(directory.as_ref())?, directory, SEGMENT_BYTES)?;
-        log.stop(&Error::unavailable("the Raft log was opened only for reading"));
+        let log = Self::new(
+            recovery::recover(directory.as_ref())?,
+            directory,
+            SEGMENT_BYTES,
+        )?;
+        log.stop(&Error::unavailable(
+            "the Raft log was opened only for reading",
+        ));
         Ok(log)
     }
 
@@ -175,7 +185,14 @@ impl SegmentLog {
         directory: Arc<dyn SegmentDirectory>,
         segment_bytes: u64,
     ) -> Result<Self> {
-        let recovery::Recovered { index, files, tail, salt, damage, .. } = recovered;
+        let recovery::Recovered {
+            index,
+            files,
+            tail,
+            salt,
+            damage,
+            ..
+        } = recovered;
         let (number, file, length) = match files.last_key_value() {
             Some((number, file)) => (*number, file.clone(), tail.len() as u64),
             // Only a salvaged log can be without segments, and it is never written.
@@ -192,11 +209,19 @@ impl SegmentLog {
             failed: None,
             buffer: Vec::new(),
         };
-        let size_bytes = AtomicU64::new(files.values().map(|file| file.length()).sum::<Result<_>>()?);
+        let size_bytes = AtomicU64::new(
+            files
+                .values()
+                .map(|file| file.length())
+                .sum::<Result<_>>()?,
+        );
         let tail = Mutex::new(tail);
         let index = RwLock::new(index);
         let files = RwLock::new(files);
-        let synced_end = Mutex::new(RecordPosition { segment: number, offset: length });
+        let synced_end = Mutex::new(RecordPosition {
+            segment: number,
+            offset: length,
+        });
         Ok(Self {
             pending: Arc::default(),
             synced_end,
@@ -213,7 +238,10 @@ impl SegmentLog {
 
     /// Keeps unused segments for recycling, while all segments together have at most this size.
     pub fn with_recycling(self, limit_bytes: u64) -> Self {
-        Self { recycling_limit_bytes: limit_bytes, ..self }
+        Self {
+            recycling_limit_bytes: limit_bytes,
+            ..self
+        }
     }
 
     /// Returns the total size of all segments, without waiting for the disk.
@@ -234,7 +262,8 @@ impl SegmentLog {
         let kept_from = position(end.segment, end.offset).saturating_sub(kept_bytes);
         let index = self.index.read();
         let mut entries = index.groups.get(&group)?.entries.values();
-        let old = entries.rfind(|entry| position(entry.location.segment, entry.location.offset) < kept_from);
+        let old = entries
+            .rfind(|entry| position(entry.location.segment, entry.location.offset) < kept_from);
         old.map(|entry| entry.log_id.index)
     }
 
@@ -282,11 +311,21 @@ impl SegmentLog {
     pub fn shrink(&self, max_copied_bytes: u64) -> Result<()> {
         let last = self.tail.lock().number;
         let step = |tail: &mut Tail| {
-            let oldest = self.files.read().keys().next().copied().unwrap_or(tail.number);
+            let oldest = self
+                .files
+                .read()
+                .keys()
+                .next()
+                .copied()
+                .unwrap_or(tail.number);
             if oldest > last || self.index.read().used_bytes(oldest) > max_copied_bytes {
                 return Ok(false);
             }
-            if oldest == tail.number { self.start_segment(tail).map(|()| true) } else { self.clean(tail, 0) }
+            if oldest == tail.number {
+                self.start_segment(tail).map(|()| true)
+            } else {
+                self.clean(tail, 0)
+            }
         };
         // Release the lock after each step, so that writes continue.
         while self.tail.lock().try_write(step)? {}
@@ -303,8 +342,12 @@ impl SegmentLog {
         let mut locations = Vec::new();
         if !changes.is_empty() {
             tail.buffer.clear();
-            let position = RecordPosition { segment: tail.number, offset: tail.length };
-            locations = record::encode(changes, position, tail.salt, tail.synced, &mut tail.buffer)?;
+            let position = RecordPosition {
+                segment: tail.number,
+                offset: tail.length,
+            };
+            locations =
+                record::encode(changes, position, tail.salt, tail.synced, &mut tail.buffer)?;
             tail.file.append(&tail.buffer)?;
             reached("log_appended");
             bytes = tail.buffer.len() as u64;
@@ -317,7 +360,10 @@ impl SegmentLog {
             tail.file.sync()?;
             reached("log_synced");
             tail.synced = tail.length;
-            let end = RecordPosition { segment: tail.number, offset: tail.length };
+            let end = RecordPosition {
+                segment: tail.number,
+                offset: tail.length,
+            };
             self.directory.set_synced_end(Some(end))?;
             *self.synced_end.lock() = end;
         }
@@ -330,8 +376,9 @@ impl SegmentLog {
 
     /// Accounts for a record that has extended the file, and pads the file if several such records fit into the padding.
     fn grow(&self, tail: &mut Tail, record_bytes: u64) -> Result<()> {
-        let padding_bytes =
-            MAX_PADDING_BYTES.min(tail.length / 4).min(self.segment_bytes.saturating_sub(tail.length));
+        let padding_bytes = MAX_PADDING_BYTES
+            .min(tail.length / 4)
+            .min(self.segment_bytes.saturating_sub(tail.length));
         if padding_bytes >= 4 * record_bytes {
             tail.file.pad(padding_bytes)?;
         }
@@ -341,13 +388,15 @@ impl SegmentLog {
 
     fn set_file_bytes(&self, tail: &mut Tail, file_bytes: u64) {
         // The addition wraps around if the file shrinks.
-        self.size_bytes.fetch_add(file_bytes.wrapping_sub(tail.file_bytes), Ordering::Relaxed);
+        self.size_bytes
+            .fetch_add(file_bytes.wrapping_sub(tail.file_bytes), Ordering::Relaxed);
         tail.file_bytes = file_bytes;
     }
 
     fn forget_segment(&self, number: u64) -> Result<()> {
         let file = self.files.write().remove(&number);
-        self.size_bytes.fetch_sub(file.map_or(Ok(0), |file| file.length())?, Ordering::Relaxed);
+        self.size_bytes
+            .fetch_sub(file.map_or(Ok(0), |file| file.length())?, Ordering::Relaxed);
         self.index.write().forget_segment(number);
         Ok(())
     }
@@ -363,11 +412,16 @@ impl SegmentLog {
         let mut contents = record::header(salt);
         let changes = self.index.read().votes_and_purges();
         if !changes.is_empty() {
-            let position = RecordPosition { segment: number, offset: contents.len() as u64 };
+            let position = RecordPosition {
+                segment: number,
+                offset: contents.len() as u64,
+            };
             record::encode(&changes, position, salt, 0, &mut contents)?;
         }
         let oldest = self.files.read().keys().next().copied();
-        tail.file = match oldest.filter(|old| *old < tail.number && self.index.read().used_bytes(*old) == 0) {
+        tail.file = match oldest
+            .filter(|old| *old < tail.number && self.index.read().used_bytes(*old) == 0)
+        {
             Some(old) => {
                 self.forget_segment(old)?;
                 self.directory.recycle(old, number, &contents)?
@@ -377,7 +431,8 @@ impl SegmentLog {
         (tail.number, tail.salt, tail.file_bytes) = (number, salt, tail.file.length()?);
         tail.length = contents.len() as u64;
         tail.synced = tail.length;
-        self.size_bytes.fetch_add(tail.file_bytes, Ordering::Relaxed);
+        self.size_bytes
+            .fetch_add(tail.file_bytes, Ordering::Relaxed);
         self.files.write().insert(number, tail.file.clone());
         Ok(())
     }
@@ -387,7 +442,10 @@ impl SegmentLog {
     fn clean(&self, tail: &mut Tail, min_segments: u64) -> Result<bool> {
         let (oldest, count) = {
             let files = self.files.read();
-            (files.keys().next().copied().unwrap_or(tail.number), files.len() as u64)
+            (
+                files.keys().next().copied().unwrap_or(tail.number),
+                files.len() as u64,
+            )
         };
         if oldest == tail.number {
             return Ok(false);
@@ -397,8 +455,10 @@ impl SegmentLog {
             (index.used_bytes(oldest), index.total_used_bytes())
         };
         if used > 0 {
-            let is_mostly_unused = count.saturating_sub(min_segments) * self.segment_bytes > 2 * total_used;
-            let copies = is_mostly_unused || (count > min_segments && used <= self.segment_bytes / 64);
+            let is_mostly_unused =
+                count.saturating_sub(min_segments) * self.segment_bytes > 2 * total_used;
+            let copies =
+                is_mostly_unused || (count > min_segments && used <= self.segment_bytes / 64);
             if copies {
                 self.copy_to_end(tail, oldest)?;
                 reached("segment_copied");
@@ -423,19 +483,34 @@ impl SegmentLog {
         let mut changes = Vec::with_capacity(entries.len());
         for (group, indexed) in entries {
             let stored = self.read_entry(group, &indexed)?;
-            changes.push(LogChange::Append { group, entry: stored.entry, end_position: stored.end_position });
+            changes.push(LogChange::Append {
+                group,
+                entry: stored.entry,
+                end_position: stored.end_position,
+            });
         }
         self.append(tail, &changes, false).map(drop)
     }
 
     pub fn summary(&self, group: ShardId) -> LogSummary {
         let index = self.index.read();
-        let Some(GroupIndex { vote, purged, entries, .. }) = index.groups.get(&group) else {
+        let Some(GroupIndex {
+            vote,
+            purged,
+            entries,
+            ..
+        }) = index.groups.get(&group)
+        else {
             return LogSummary::default();
         };
         let first = entries.first_key_value().map(|(_, entry)| *entry);
         let last = entries.last_key_value().map(|(_, entry)| *entry);
-        LogSummary { vote: *vote, purged: *purged, first, last }
+        LogSummary {
+            vote: *vote,
+            purged: *purged,
+            first,
+            last,
+        }
     }
 
     /// The last entry that this node has noted as committed while it led the group.
@@ -452,7 +527,13 @@ impl SegmentLog {
     }
 
     pub fn entry(&self, group: ShardId, index: u64) -> Option<IndexedEntry> {
-        self.index.read().groups.get(&group)?.entries.get(&index).copied()
+        self.index
+            .read()
+            .groups
+            .get(&group)?
+            .entries
+            .get(&index)
+            .copied()
     }
 
     /// Reads an entry. Returns `None` if the log does not contain it.
@@ -462,7 +543,9 @@ impl SegmentLog {
     /// `Corrupt` if the entry is damaged; `Unavailable` if the disk fails.
     pub fn read(&self, group: ShardId, index: u64) -> Result<Option<StoredEntry>> {
         loop {
-            let Some(indexed) = self.entry(group, index) else { return Ok(None) };
+            let Some(indexed) = self.entry(group, index) else {
+                return Ok(None);
+            };
             match self.read_entry(group, &indexed) {
                 Ok(stored) => return Ok(Some(stored)),
                 // The entry was moved or removed in the meantime.
@@ -482,7 +565,9 @@ impl SegmentLog {
         };
         let file = self.files.read().get(&location.segment).cloned();
         let file = file.ok_or_else(|| damaged("the segment is missing"))?;
-        let pending = self.pending.begin_large(DiskOperation::LogRead, location.length.into());
+        let pending = self
+            .pending
+            .begin_large(DiskOperation::LogRead, location.length.into());
         let bytes = file.read(location.offset, location.length as usize)?;
         drop(pending);
         if xxh3_64(&bytes) != location.checksum {

@@ -35,7 +35,11 @@ pub enum LogChange {
     Vote { group: ShardId, vote: Vote },
     /// Adds an entry. `end_position` is the position at which the entry ends in the group's log (see
     /// `StoredEntry`).
-    Append { group: ShardId, entry: LogEntry, end_position: u64 },
+    Append {
+        group: ShardId,
+        entry: LogEntry,
+        end_position: u64,
+    },
     /// Removes the entry at index `from` and all later ones.
     Truncate { group: ShardId, from: u64 },
     /// Removes all entries up to and including `upto`.
@@ -104,14 +108,20 @@ pub(super) fn header(salt: u64) -> Vec<u8> {
 
 /// Returns the salt of a segment, or `None` if it doesn't begin with a valid [`header`].
 pub(super) fn salt_of(contents: &[u8]) -> Option<u64> {
-    contents.get(MAGIC.len()..)?.try_get_u64().ok().filter(|salt| contents.starts_with(&header(*salt)))
+    contents
+        .get(MAGIC.len()..)?
+        .try_get_u64()
+        .ok()
+        .filter(|salt| contents.starts_with(&header(*salt)))
 }
 
 /// Returns the salt of a segment whose header is damaged: the copy with which the first record is valid.
 pub(super) fn guess_salt(segment: u64, contents: &Bytes) -> Option<u64> {
     let mut salts = contents.get(MAGIC.len()..HEADER_BYTES)?;
     let salts = [salts.get_u64(), !salts.get_u64()];
-    salts.into_iter().find(|salt| LogRecord::read(segment, *salt, contents, HEADER_BYTES).is_some())
+    salts
+        .into_iter()
+        .find(|salt| LogRecord::read(segment, *salt, contents, HEADER_BYTES).is_some())
 }
 
 /// Appends an encoded record to `out`. Returns the location of each change, for the log's index in
@@ -135,8 +145,14 @@ pub(super) fn encode(
         let content_at = out.len();
         match change {
             LogChange::Vote { vote, .. } => codec::encode_into(&StoredVote(*vote), out),
-            LogChange::Append { entry, end_position, .. } => entry::encode_into(entry, *end_position, out),
-            LogChange::Truncate { from: index, .. } | LogChange::Reached { index, .. } => out.put_u64(*index),
+            LogChange::Append {
+                entry,
+                end_position,
+                ..
+            } => entry::encode_into(entry, *end_position, out),
+            LogChange::Truncate { from: index, .. } | LogChange::Reached { index, .. } => {
+                out.put_u64(*index)
+            }
             LogChange::Purge { upto, .. } | LogChange::Commit { upto, .. } => {
                 codec::encode_into(&StoredLogId(*upto), out)
             }
@@ -146,7 +162,12 @@ pub(super) fn encode(
         out[length_at..content_at].copy_from_slice(&length.to_be_bytes());
         let offset = position.offset + (content_at - start) as u64;
         let checksum = xxh3_64(&out[content_at..]);
-        locations.push(ChangeLocation { segment: position.segment, offset, length, checksum });
+        locations.push(ChangeLocation {
+            segment: position.segment,
+            offset,
+            length,
+            checksum,
+        });
     }
     let body_at = start + RECORD_HEAD_BYTES;
     let length = length_of(out.len() - body_at)?;
@@ -161,8 +182,11 @@ pub(super) fn encode(
 }
 
 fn length_of(bytes: usize) -> Result<u32> {
-    u32::try_from(bytes)
-        .map_err(|_| Error::invalid(format!("{bytes} bytes are too much for a record of the Raft log")))
+    u32::try_from(bytes).map_err(|_| {
+        Error::invalid(format!(
+            "{bytes} bytes are too much for a record of the Raft log"
+        ))
+    })
 }
 
 fn head_checksum(head: &[u8], position: RecordPosition, salt: u64) -> u64 {
@@ -185,20 +209,31 @@ impl LogRecord {
     /// Reads the record at an offset of a segment. Returns `None` if there is no valid record.
     pub fn read(segment: u64, salt: u64, contents: &Bytes, offset: usize) -> Option<Self> {
         let mut head = contents.get(offset..offset.checked_add(RECORD_HEAD_BYTES)?)?;
-        let position = RecordPosition { segment, offset: offset as u64 };
+        let position = RecordPosition {
+            segment,
+            offset: offset as u64,
+        };
         let (checked, mut expected_head) = head.split_at(RECORD_HEAD_BYTES - 8);
         // If a record is damaged, recovery calls this function at every later offset to search for valid
         // records. So check the header, which is small, before reading the body.
-        if head.get_u32() != MARK || head_checksum(checked, position, salt) != expected_head.get_u64() {
+        if head.get_u32() != MARK
+            || head_checksum(checked, position, salt) != expected_head.get_u64()
+        {
             return None;
         }
         let length = usize::try_from(head.get_u32()).ok()?;
         let synced = head.get_u64();
         let expected = head.get_u64();
         let start = offset + RECORD_HEAD_BYTES;
-        let end = start.checked_add(length).filter(|end| *end <= contents.len())?;
+        let end = start
+            .checked_add(length)
+            .filter(|end| *end <= contents.len())?;
         let body = contents.slice(start..end);
-        (xxh3_64(&body) == expected).then_some(Self { body, position, synced })
+        (xxh3_64(&body) == expected).then_some(Self {
+            body,
+            position,
+            synced,
+        })
     }
 
     /// The size of the record in bytes, including its header.
@@ -234,18 +269,45 @@ impl LogRecord {
                     LogChange::Vote { group, vote }
                 }
                 APPEND => {
-                    let StoredEntry { entry, end_position } = entry::decode(&self.body.slice_ref(content))?;
-                    LogChange::Append { group, entry, end_position }
+                    let StoredEntry {
+                        entry,
+                        end_position,
+                    } = entry::decode(&self.body.slice_ref(content))?;
+                    LogChange::Append {
+                        group,
+                        entry,
+                        end_position,
+                    }
                 }
-                TRUNCATE if length == 8 => LogChange::Truncate { group, from: (&content[..]).get_u64() },
-                REACHED if length == 8 => LogChange::Reached { group, index: (&content[..]).get_u64() },
-                PURGE => LogChange::Purge { group, upto: log_id("a purge in the log")? },
-                COMMIT => LogChange::Commit { group, upto: log_id("a commit in the log")? },
+                TRUNCATE if length == 8 => LogChange::Truncate {
+                    group,
+                    from: (&content[..]).get_u64(),
+                },
+                REACHED if length == 8 => LogChange::Reached {
+                    group,
+                    index: (&content[..]).get_u64(),
+                },
+                PURGE => LogChange::Purge {
+                    group,
+                    upto: log_id("a purge in the log")?,
+                },
+                COMMIT => LogChange::Commit {
+                    group,
+                    upto: log_id("a commit in the log")?,
+                },
                 FORGET if length == 0 => LogChange::Forget { group },
                 _ => return Err(self.unreadable(&format!("a change has the unknown kind {kind}"))),
             };
             let segment = self.position.segment;
-            changes.push((change, ChangeLocation { segment, offset, length, checksum: xxh3_64(content) }));
+            changes.push((
+                change,
+                ChangeLocation {
+                    segment,
+                    offset,
+                    length,
+                    checksum: xxh3_64(content),
+                },
+            ));
         }
         Ok(changes)
     }

@@ -41,17 +41,27 @@ pub(super) fn recover(directory: &dyn SegmentDirectory) -> Result<Recovered> {
     }
     for number in &numbers {
         let file = directory.open(*number)?;
-        let length = usize::try_from(file.length()?)
-            .map_err(|_| Error::corrupt(format!("segment {number} of the Raft log is too large")))?;
+        let length = usize::try_from(file.length()?).map_err(|_| {
+            Error::corrupt(format!("segment {number} of the Raft log is too large"))
+        })?;
         log.tail = Bytes::new();
-        log.replay(*number, &file.read(0, length)?, Some(number) == numbers.last())?;
+        log.replay(
+            *number,
+            &file.read(0, length)?,
+            Some(number) == numbers.last(),
+        )?;
         log.files.insert(*number, file);
     }
-    let end = numbers.last().map(|last| RecordPosition { segment: *last, offset: log.tail.len() as u64 });
+    let end = numbers.last().map(|last| RecordPosition {
+        segment: *last,
+        offset: log.tail.len() as u64,
+    });
     match (end, directory.synced_end()?) {
         (None, _) => log.report("the Raft log of this node is missing".into()),
         (Some(end), Some(synced)) if end < synced => {
-            log.report(format!("the Raft log is damaged: it ends at {end}, but was synced up to {synced}"));
+            log.report(format!(
+                "the Raft log is damaged: it ends at {end}, but was synced up to {synced}"
+            ));
         }
         _ => {}
     }
@@ -85,13 +95,20 @@ impl Recovered {
                 continue;
             }
             let mut later = offset + 1..contents.len();
-            if is_last && !later.clone().filter_map(read).any(|record| record.synced > offset as u64) {
+            if is_last
+                && !later
+                    .clone()
+                    .filter_map(read)
+                    .any(|record| record.synced > offset as u64)
+            {
                 break;
             }
             self.report(format!(
                 "segment {number} of the Raft log is damaged at byte {offset}, although it was on disk"
             ));
-            offset = later.find(|at| read(*at).is_some()).unwrap_or(contents.len());
+            offset = later
+                .find(|at| read(*at).is_some())
+                .unwrap_or(contents.len());
         }
         (self.salt, self.tail) = (salt, contents.slice(..offset));
         Ok(())

@@ -18,12 +18,21 @@ const GROUPS: u64 = 3;
 const TEST_SEGMENT_BYTES: u64 = 2_000;
 
 fn log_id(term: u64, index: u64) -> LogId {
-    LogId::new(LeaderId { term, node_id: NodeId(1) }, index)
+    LogId::new(
+        LeaderId {
+            term,
+            node_id: NodeId(1),
+        },
+        index,
+    )
 }
 
 fn entry(term: u64, index: u64, bytes: usize) -> LogEntry {
     let payload = EntryPayload::Normal(Payload(Bytes::from(vec![index as u8; bytes])));
-    LogEntry { log_id: log_id(term, index), payload }
+    LogEntry {
+        log_id: log_id(term, index),
+        payload,
+    }
 }
 
 /// A directory that records how many bytes of each segment are synced.
@@ -41,7 +50,11 @@ struct TestSegment {
 
 impl TestSegments {
     fn wrap(&self, number: u64, inner: Arc<dyn SegmentFile>) -> Arc<dyn SegmentFile> {
-        Arc::new(TestSegment { number, inner, synced: self.synced.clone() })
+        Arc::new(TestSegment {
+            number,
+            inner,
+            synced: self.synced.clone(),
+        })
     }
 
     /// Returns the directory after a crash. Each segment keeps its synced bytes, and up to `unsynced_bytes`
@@ -52,7 +65,9 @@ impl TestSegments {
             let file = self.inner.open(number).expect("opens");
             let length = file.length().expect("reads");
             let kept = length.min(self.synced.lock()[&number] + unsynced_bytes);
-            after.create(number, &file.read(0, kept as usize).expect("reads")).expect("creates");
+            after
+                .create(number, &file.read(0, kept as usize).expect("reads"))
+                .expect("creates");
         }
         Arc::new(after)
     }
@@ -110,12 +125,24 @@ type Model = BTreeMap<u64, Expected>;
 fn contents(log: &SegmentLog) -> Model {
     let of = |group: u64| {
         let summary = log.summary(ShardId(group));
-        let range = summary
-            .first
-            .map_or(0..0, |first| first.log_id.index..summary.last.map_or(0, |last| last.log_id.index + 1));
-        let read = |index| log.read(ShardId(group), index).expect("reads").expect("exists").entry;
+        let range = summary.first.map_or(0..0, |first| {
+            first.log_id.index..summary.last.map_or(0, |last| last.log_id.index + 1)
+        });
+        let read = |index| {
+            log.read(ShardId(group), index)
+                .expect("reads")
+                .expect("exists")
+                .entry
+        };
         let entries = range.map(|index| (index, read(index))).collect();
-        (group, Expected { vote: summary.vote, purged: summary.purged, entries })
+        (
+            group,
+            Expected {
+                vote: summary.vote,
+                purged: summary.purged,
+                entries,
+            },
+        )
     };
     (0..GROUPS).map(of).collect()
 }
@@ -138,13 +165,19 @@ fn step() -> impl Strategy<Value = (u64, Step, bool)> {
         1 => Just(Step::Forget),
     ];
     // The last group is rarely written, so its entries keep old segments alive.
-    (prop_oneof![12 => 0..GROUPS - 1, 1 => Just(GROUPS - 1)], step, any::<bool>())
+    (
+        prop_oneof![12 => 0..GROUPS - 1, 1 => Just(GROUPS - 1)],
+        step,
+        any::<bool>(),
+    )
 }
 
 /// Applies a step to the model, and returns the same changes for the log.
 fn run(expected: &mut Expected, group: ShardId, term: u64, step: &Step) -> Vec<LogChange> {
     let last = expected.entries.keys().next_back().copied();
-    let next = last.or(expected.purged.map(|purged| purged.index)).map_or(0, |last| last + 1);
+    let next = last
+        .or(expected.purged.map(|purged| purged.index))
+        .map_or(0, |last| last + 1);
     match *step {
         Step::Vote => {
             let vote = Vote::new(term, NodeId(1));
@@ -156,16 +189,27 @@ fn run(expected: &mut Expected, group: ShardId, term: u64, step: &Step) -> Vec<L
                 let entry = entry(term, index, bytes);
                 expected.entries.insert(index, entry.clone());
                 let end_position = (index + 1) * counted_bytes(&entry);
-                LogChange::Append { group, entry, end_position }
+                LogChange::Append {
+                    group,
+                    entry,
+                    end_position,
+                }
             })
             .collect(),
         Step::Truncate { count } => {
-            let from = next.saturating_sub(count).max(expected.purged.map_or(0, |purged| purged.index + 1));
+            let from = next
+                .saturating_sub(count)
+                .max(expected.purged.map_or(0, |purged| purged.index + 1));
             expected.entries.split_off(&from);
             vec![LogChange::Truncate { group, from }]
         }
         Step::Purge { count } => {
-            let Some(upto) = expected.entries.values().take(count as usize).last().map(|entry| entry.log_id)
+            let Some(upto) = expected
+                .entries
+                .values()
+                .take(count as usize)
+                .last()
+                .map(|entry| entry.log_id)
             else {
                 return Vec::new();
             };
@@ -229,19 +273,39 @@ fn purging_the_busy_groups_at_the_same_place_frees_the_files() {
     let busy = || (2..9).map(ShardId);
     for index in 0..100 {
         for group in busy() {
-            let change = LogChange::Append { group, entry: entry(1, index, 100), end_position: index };
+            let change = LogChange::Append {
+                group,
+                entry: entry(1, index, 100),
+                end_position: index,
+            };
             log.write(&[change], true).expect("writes");
         }
     }
     let before_bytes = log.size_bytes();
     for group in busy() {
-        let index = log.purge_point(group, before_bytes / 10).expect("it has old entries");
+        let index = log
+            .purge_point(group, before_bytes / 10)
+            .expect("it has old entries");
         assert!((80..95).contains(&index), "{index}");
-        log.write(&[LogChange::Purge { group, upto: log_id(1, index) }], false).expect("writes");
+        log.write(
+            &[LogChange::Purge {
+                group,
+                upto: log_id(1, index),
+            }],
+            false,
+        )
+        .expect("writes");
     }
     log.finish_cleaning().expect("cleans");
-    assert!(log.size_bytes() < before_bytes / 2, "{} of {before_bytes}", log.size_bytes());
-    assert!(log.read(ShardId(1), 0).expect("reads").is_some(), "the quiet group keeps its entry");
+    assert!(
+        log.size_bytes() < before_bytes / 2,
+        "{} of {before_bytes}",
+        log.size_bytes()
+    );
+    assert!(
+        log.read(ShardId(1), 0).expect("reads").is_some(),
+        "the quiet group keeps its entry"
+    );
 }
 
 fn log_with_entries(count: u64) -> Arc<MemorySegments> {
@@ -249,8 +313,11 @@ fn log_with_entries(count: u64) -> Arc<MemorySegments> {
     SegmentLog::create(directory.as_ref()).expect("creates");
     let log = SegmentLog::open_with(directory.clone(), TEST_SEGMENT_BYTES).expect("opens");
     for index in 0..count {
-        let change =
-            LogChange::Append { group: ShardId(1), entry: entry(1, index, 100), end_position: index };
+        let change = LogChange::Append {
+            group: ShardId(1),
+            entry: entry(1, index, 100),
+            end_position: index,
+        };
         log.write(&[change], true).expect("writes");
     }
     directory
@@ -258,7 +325,10 @@ fn log_with_entries(count: u64) -> Arc<MemorySegments> {
 
 fn damage(directory: &MemorySegments, segment: u64, offset: u64) {
     let file = directory.open(segment).expect("opens");
-    let mut bytes = file.read(0, file.length().expect("reads") as usize).expect("reads").to_vec();
+    let mut bytes = file
+        .read(0, file.length().expect("reads") as usize)
+        .expect("reads")
+        .to_vec();
     bytes[offset as usize] ^= 1;
     directory.create(segment, &bytes).expect("creates");
 }
@@ -271,7 +341,11 @@ fn open_error(directory: Arc<MemorySegments>) -> Error {
 fn a_missing_log_is_reported_at_every_start() {
     let directory = Arc::new(MemorySegments::default());
     for _ in 0..2 {
-        assert!(open_error(directory.clone()).message.contains("the Raft log of this node is missing"));
+        assert!(
+            open_error(directory.clone())
+                .message
+                .contains("the Raft log of this node is missing")
+        );
     }
 }
 
@@ -279,7 +353,12 @@ fn a_missing_log_is_reported_at_every_start() {
 fn a_new_log_does_not_contain_entries_of_an_old_one() {
     let directory = log_with_entries(40);
     SegmentLog::create(directory.as_ref()).expect("creates");
-    assert_eq!(SegmentLog::open(directory).expect("opens").summary(ShardId(1)), LogSummary::default());
+    assert_eq!(
+        SegmentLog::open(directory)
+            .expect("opens")
+            .summary(ShardId(1)),
+        LogSummary::default()
+    );
 }
 
 #[test]
@@ -297,11 +376,18 @@ fn damaged_synced_data_is_detected() {
     let directory = log_with_entries(5);
     damage(&directory, 1, 300);
     let error = open_error(directory);
-    assert!(error.message.contains("although it was on disk"), "in the last segment: {error}");
+    assert!(
+        error.message.contains("although it was on disk"),
+        "in the last segment: {error}"
+    );
 
     let directory = log_with_entries(40);
     directory.remove(2).expect("removes");
-    assert!(open_error(directory).message.contains("segment 2 of the Raft log is missing"));
+    assert!(
+        open_error(directory)
+            .message
+            .contains("segment 2 of the Raft log is missing")
+    );
 
     let directory = log_with_entries(5);
     damage(&directory, 1, 7);
@@ -312,10 +398,17 @@ fn damaged_synced_data_is_detected() {
 fn a_gap_is_detected() {
     let directory = log_with_entries(3);
     let log = SegmentLog::open(directory.clone()).expect("opens");
-    let change = LogChange::Append { group: ShardId(1), entry: entry(1, 4, 1), end_position: 0 };
+    let change = LogChange::Append {
+        group: ShardId(1),
+        entry: entry(1, 4, 1),
+        end_position: 0,
+    };
     log.write(&[change], true).expect("writes");
     let error = open_error(directory);
-    assert!(error.message.contains("entry 3 is missing before 4"), "{error}");
+    assert!(
+        error.message.contains("entry 3 is missing before 4"),
+        "{error}"
+    );
 }
 
 #[test]
@@ -328,21 +421,37 @@ fn files_on_disk_survive_a_restart_and_unfinished_ones_are_deleted() {
     };
     let log = open();
     for index in 0..60 {
-        let change =
-            LogChange::Append { group: ShardId(1), entry: entry(1, index, 100), end_position: index };
+        let change = LogChange::Append {
+            group: ShardId(1),
+            entry: entry(1, index, 100),
+            end_position: index,
+        };
         log.write(&[change], false).expect("writes");
     }
-    log.write(&[LogChange::Purge { group: ShardId(1), upto: log_id(1, 50) }], true).expect("writes");
+    log.write(
+        &[LogChange::Purge {
+            group: ShardId(1),
+            upto: log_id(1, 50),
+        }],
+        true,
+    )
+    .expect("writes");
     let before = contents(&log);
     std::fs::write(dir.path().join("0000000000000099.new"), "unfinished").expect("writes");
     let log = open();
     assert_eq!(contents(&log), before);
     for index in 60..90 {
-        let change =
-            LogChange::Append { group: ShardId(1), entry: entry(1, index, 100), end_position: index };
+        let change = LogChange::Append {
+            group: ShardId(1),
+            entry: entry(1, index, 100),
+            end_position: index,
+        };
         log.write(&[change], true).expect("writes");
     }
-    assert!(!dir.path().join("0000000000000001.log").exists(), "segments without entries are deleted");
+    assert!(
+        !dir.path().join("0000000000000001.log").exists(),
+        "segments without entries are deleted"
+    );
     assert!(!dir.path().join("0000000000000099.new").exists());
     assert_eq!(contents(&open()), contents(&log));
 }
@@ -352,8 +461,21 @@ fn the_format_of_records_is_unchanged() {
     let group = ShardId(7);
     let upto = log_id(2, 300);
     let changes = [
-        ("vote", LogChange::Vote { group, vote: Vote::new(2, NodeId(1)) }),
-        ("append", LogChange::Append { group, entry: entry(2, 300, 3), end_position: 900 }),
+        (
+            "vote",
+            LogChange::Vote {
+                group,
+                vote: Vote::new(2, NodeId(1)),
+            },
+        ),
+        (
+            "append",
+            LogChange::Append {
+                group,
+                entry: entry(2, 300, 3),
+                end_position: 900,
+            },
+        ),
         ("truncate", LogChange::Truncate { group, from: 300 }),
         ("purge", LogChange::Purge { group, upto }),
         ("forget", LogChange::Forget { group }),
@@ -361,8 +483,17 @@ fn the_format_of_records_is_unchanged() {
     ];
     let samples = changes.map(|(label, change)| {
         let mut file = record::header(5);
-        record::encode(&[change], RecordPosition { segment: 1, offset: 24 }, 5, 24, &mut file)
-            .expect("encodes");
+        record::encode(
+            &[change],
+            RecordPosition {
+                segment: 1,
+                offset: 24,
+            },
+            5,
+            24,
+            &mut file,
+        )
+        .expect("encodes");
         (label, file)
     });
     kvorum_test_support::formats::check_samples("segment-records", &samples);
@@ -376,33 +507,63 @@ fn a_busy_log_recycles_its_files_and_recovery_ignores_their_old_records() {
     let directory = Arc::new(DiskSegments::open(dir.path()).expect("opens"));
     SegmentLog::create(&*directory).expect("creates");
     let open = || {
-        SegmentLog::open_with(directory.clone(), SEGMENT_BYTES).expect("opens").with_recycling(LIMIT_BYTES)
+        SegmentLog::open_with(directory.clone(), SEGMENT_BYTES)
+            .expect("opens")
+            .with_recycling(LIMIT_BYTES)
     };
     let mut log = open();
     let group = ShardId(1);
     let mut overwrites = 0;
     let files_bytes = || -> u64 {
-        let length = |number| directory.open(number).and_then(|file| file.length()).expect("reads");
-        directory.list().expect("lists").into_iter().map(length).sum()
+        let length = |number| {
+            directory
+                .open(number)
+                .and_then(|file| file.length())
+                .expect("reads")
+        };
+        directory
+            .list()
+            .expect("lists")
+            .into_iter()
+            .map(length)
+            .sum()
     };
     for index in 0..300 {
         let entry = entry(1, index, index as usize * 37 % 200 * 160);
-        let mut changes = vec![LogChange::Append { group, entry, end_position: index }];
-        changes.extend((index % 40 == 39).then(|| LogChange::Purge { group, upto: log_id(1, index - 25) }));
+        let mut changes = vec![LogChange::Append {
+            group,
+            entry,
+            end_position: index,
+        }];
+        changes.extend((index % 40 == 39).then(|| LogChange::Purge {
+            group,
+            upto: log_id(1, index - 25),
+        }));
         let before_bytes = files_bytes();
         log.write(&changes, false).expect("writes");
         overwrites += usize::from(files_bytes() == before_bytes);
         assert!(log.size_bytes() == files_bytes() && files_bytes() < LIMIT_BYTES + SEGMENT_BYTES);
-        let recovered = SegmentLog::open(Arc::new(DiskSegments::read_only(dir.path()))).expect("recovers");
+        let recovered =
+            SegmentLog::open(Arc::new(DiskSegments::read_only(dir.path()))).expect("recovers");
         assert_eq!(contents(&recovered), contents(&log));
         if index % 97 == 0 {
             log = open();
         }
     }
     assert!(overwrites > 120, "{overwrites}");
-    log.write(&[LogChange::Purge { group, upto: log_id(1, 299) }], true).expect("writes");
+    log.write(
+        &[LogChange::Purge {
+            group,
+            upto: log_id(1, 299),
+        }],
+        true,
+    )
+    .expect("writes");
     log.shrink(0).expect("shrinks");
-    assert!(files_bytes() < SEGMENT_BYTES / 4, "a full disk gets all unused space");
+    assert!(
+        files_bytes() < SEGMENT_BYTES / 4,
+        "a full disk gets all unused space"
+    );
 }
 
 #[test]
@@ -413,10 +574,19 @@ fn small_records_rarely_change_the_size_of_the_file_and_recovery_ignores_the_pad
     let log = SegmentLog::open(directory.clone()).expect("opens");
     let mut sizes = std::collections::BTreeSet::new();
     for index in 0..1000 {
-        let change =
-            LogChange::Append { group: ShardId(1), entry: entry(1, index, 100), end_position: index };
+        let change = LogChange::Append {
+            group: ShardId(1),
+            entry: entry(1, index, 100),
+            end_position: index,
+        };
         log.write(&[change], false).expect("writes");
-        assert_eq!(log.size_bytes(), directory.open(1).and_then(|file| file.length()).expect("reads"));
+        assert_eq!(
+            log.size_bytes(),
+            directory
+                .open(1)
+                .and_then(|file| file.length())
+                .expect("reads")
+        );
         sizes.insert(log.size_bytes());
     }
     assert!(sizes.len() < 50, "{sizes:?}");
@@ -428,11 +598,28 @@ fn small_records_rarely_change_the_size_of_the_file_and_recovery_ignores_the_pad
 #[test]
 fn a_record_is_valid_only_with_the_salt_of_its_segment() {
     let mut bytes = Vec::new();
-    let position = RecordPosition { segment: 1, offset: 0 };
-    record::encode(&[LogChange::Forget { group: ShardId(1) }], position, 7, 0, &mut bytes).expect("encodes");
+    let position = RecordPosition {
+        segment: 1,
+        offset: 0,
+    };
+    record::encode(
+        &[LogChange::Forget { group: ShardId(1) }],
+        position,
+        7,
+        0,
+        &mut bytes,
+    )
+    .expect("encodes");
     let bytes = Bytes::from(bytes);
-    assert_eq!([7, 8].map(|salt| record::LogRecord::read(1, salt, &bytes, 0).is_some()), [true, false]);
+    assert_eq!(
+        [7, 8].map(|salt| record::LogRecord::read(1, salt, &bytes, 0).is_some()),
+        [true, false]
+    );
     let directory = log_with_entries(5);
     damage(&directory, 1, 9);
-    assert_eq!(open_error(directory).kind, ErrorKind::Corrupt, "a damaged salt must not hide the records");
+    assert_eq!(
+        open_error(directory).kind,
+        ErrorKind::Corrupt,
+        "a damaged salt must not hide the records"
+    );
 }

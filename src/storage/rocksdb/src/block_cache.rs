@@ -41,13 +41,24 @@ impl BlockCache {
     pub fn new(capacity_bytes: usize) -> Self {
         let (searches, layout, mut options): (_, _, LruCacheOptions) = Default::default();
         options.set_capacity(capacity_bytes);
-        options.set_num_shard_bits((capacity_bytes / MIN_PART_BYTES).clamp(1, MAX_PARTS).ilog2() as i32);
-        Self { cache: Cache::new_lru_cache_opts(&options), capacity_bytes, searches, layout }
+        options.set_num_shard_bits(
+            (capacity_bytes / MIN_PART_BYTES)
+                .clamp(1, MAX_PARTS)
+                .ilog2() as i32,
+        );
+        Self {
+            cache: Cache::new_lru_cache_opts(&options),
+            capacity_bytes,
+            searches,
+            layout,
+        }
     }
 
     /// Returns whether the next search for several keys should add its blocks to the cache.
     pub fn admits_search(&self) -> bool {
-        self.searches.fetch_add(1, Ordering::Relaxed).is_multiple_of(SEARCHES_PER_ADMISSION)
+        self.searches
+            .fetch_add(1, Ordering::Relaxed)
+            .is_multiple_of(SEARCHES_PER_ADMISSION)
             || self.cache.get_usage() < self.capacity_bytes / 8 * 7
     }
 
@@ -64,7 +75,11 @@ impl BlockCache {
         if fits == layout.may_be_whole {
             return;
         }
-        let format = if fits { WHOLE_METADATA } else { PARTITIONED_METADATA };
+        let format = if fits {
+            WHOLE_METADATA
+        } else {
+            PARTITIONED_METADATA
+        };
         let changed = db.set_options_cf(table, &[("block_based_table_factory", format)]);
         // RocksDB also reports an error if it has changed the layout, but can't store its options.
         layout.may_be_whole = fits || changed.is_err();
@@ -74,17 +89,24 @@ impl BlockCache {
     /// Returns whether the metadata of a table needs at most two thirds of the cache, or `None` if this is unknown.
     fn fits_metadata(&self, db: &DB, table: &ColumnFamily) -> Option<bool> {
         // The exact size needs the properties of all files, and there may be thousands.
-        let keys = db.property_int_value_cf(table, "rocksdb.estimate-num-keys").ok()??;
+        let keys = db
+            .property_int_value_cf(table, "rocksdb.estimate-num-keys")
+            .ok()??;
         if keys as f64 > MAX_KEYS_PER_BYTE * self.capacity_bytes as f64 {
             return Some(false);
         }
-        let properties = db.property_value_cf(table, "rocksdb.aggregated-table-properties").ok()??;
+        let properties = db
+            .property_value_cf(table, "rocksdb.aggregated-table-properties")
+            .ok()??;
         let size_bytes = |name| {
-            let property = properties.split("; ").find(|property| property.starts_with(name))?;
+            let property = properties
+                .split("; ")
+                .find(|property| property.starts_with(name))?;
             property.rsplit('=').next()?.parse::<usize>().ok()
         };
         Some(
-            size_bytes("index block size")? + size_bytes("filter block size")? <= self.capacity_bytes / 3 * 2,
+            size_bytes("index block size")? + size_bytes("filter block size")?
+                <= self.capacity_bytes / 3 * 2,
         )
     }
 }
@@ -105,12 +127,19 @@ mod tests {
     #[test]
     fn new_files_get_partitioned_metadata_before_it_exceeds_the_cache() {
         let dir = tempfile::tempdir().expect("a directory");
-        let options = RocksOptions { block_cache_bytes: 64 * 1024, ..RocksOptions::default() };
+        let options = RocksOptions {
+            block_cache_bytes: 64 * 1024,
+            ..RocksOptions::default()
+        };
         let database = Database::open(dir.path(), &options).expect("opens");
         let db = &database.db;
         let table = database.table(Family::Current.name()).expect("exists");
-        let can_change =
-            db.set_options_cf(table, &[("block_based_table_factory", PARTITIONED_METADATA)]).is_ok();
+        let can_change = db
+            .set_options_cf(
+                table,
+                &[("block_based_table_factory", PARTITIONED_METADATA)],
+            )
+            .is_ok();
         // The metadata of each file has about 26 KiB.
         let add_file = |number: u64| {
             let fits = database.block_cache.fits_metadata(db, table);
@@ -118,11 +147,24 @@ mod tests {
             let mut batch = rocksdb::WriteBatch::default();
             (20_000 * number..20_000 * (number + 1))
                 .for_each(|key| batch.put_cf(table, key.to_be_bytes(), ""));
-            database.write(batch).and_then(|()| database.flush()).expect("writes");
+            database
+                .write(batch)
+                .and_then(|()| database.flush())
+                .expect("writes");
             let properties = db.property_value_cf(table, "rocksdb.aggregated-table-properties");
-            (fits, properties.expect("reads").expect("exists").contains("index partitions"))
+            (
+                fits,
+                properties
+                    .expect("reads")
+                    .expect("exists")
+                    .contains("index partitions"),
+            )
         };
-        let expected = [(Some(true), !can_change), (Some(true), !can_change), (Some(false), true)];
+        let expected = [
+            (Some(true), !can_change),
+            (Some(true), !can_change),
+            (Some(false), true),
+        ];
         assert_eq!([0, 1, 2].map(add_file), expected);
     }
 }

@@ -30,19 +30,26 @@ pub(super) fn stream_of(key: &[u8]) -> Option<u64> {
 
 /// Returns the first key after the stream of `key`.
 fn after_stream(key: &[u8]) -> Option<Bytes> {
-    Some(Bytes::copy_from_slice(&stream_of(key)?.checked_add(1)?.to_be_bytes()))
+    Some(Bytes::copy_from_slice(
+        &stream_of(key)?.checked_add(1)?.to_be_bytes(),
+    ))
 }
 
 fn check_complete(rest: &EncodedRows<'_>) -> Result<()> {
     if rest.0.is_empty() {
         return Ok(());
     }
-    Err(Error::corrupt("a block of a shard history is malformed: rebuild this node"))
+    Err(Error::corrupt(
+        "a block of a shard history is malformed: rebuild this node",
+    ))
 }
 
 /// Returns whether `key` is between the first and the last row of a block.
 pub(super) fn spans((last, rows): &KeyValue, key: &[u8]) -> bool {
-    key <= &last[..] && EncodedRows(rows).next().is_none_or(|(first, _)| first <= key)
+    key <= &last[..]
+        && EncodedRows(rows)
+            .next()
+            .is_none_or(|(first, _)| first <= key)
 }
 
 /// Returns the value of a key in a block.
@@ -55,19 +62,34 @@ pub(super) fn value_in((_, rows): &KeyValue, key: &[u8]) -> Result<Option<Bytes>
 }
 
 /// Returns the block that [spans] a key.
-pub(super) fn find(reader: &TableReader<'_>, blocks: &ColumnFamily, key: &[u8]) -> Result<Option<KeyValue>> {
+pub(super) fn find(
+    reader: &TableReader<'_>,
+    blocks: &ColumnFamily,
+    key: &[u8],
+) -> Result<Option<KeyValue>> {
     Ok(next_block(reader, blocks, key)?.filter(|block| spans(block, key)))
 }
 
 /// Returns the first block at or after a key, in the stream of this key.
-fn next_block(reader: &TableReader<'_>, blocks: &ColumnFamily, key: &[u8]) -> Result<Option<KeyValue>> {
+fn next_block(
+    reader: &TableReader<'_>,
+    blocks: &ColumnFamily,
+    key: &[u8],
+) -> Result<Option<KeyValue>> {
     let rest = KeyRange::new(Bytes::copy_from_slice(key), after_stream(key));
-    reader.scan(blocks, &rest, Direction::Forward).next().transpose()
+    reader
+        .scan(blocks, &rest, Direction::Forward)
+        .next()
+        .transpose()
 }
 
 /// Returns the blocks that [span](spans) any of the keys. Seeks once for each block, because a seek may have to skip
 /// many deleted ones.
-fn find_all(reader: &TableReader<'_>, blocks: &ColumnFamily, mut keys: Vec<&[u8]>) -> Result<Vec<KeyValue>> {
+fn find_all(
+    reader: &TableReader<'_>,
+    blocks: &ColumnFamily,
+    mut keys: Vec<&[u8]>,
+) -> Result<Vec<KeyValue>> {
     keys.retain(|key| stream_of(key).is_some());
     keys.sort_unstable();
     let mut found = Vec::new();
@@ -93,28 +115,33 @@ pub(super) fn scan<'a>(
     direction: Direction,
 ) -> RowIter<'a> {
     let inside = reader.scan(blocks, range, direction);
-    let at_end = range.end.clone().into_iter().filter_map(move |end| find(reader, blocks, &end).transpose());
+    let at_end = range
+        .end
+        .clone()
+        .into_iter()
+        .filter_map(move |end| find(reader, blocks, &end).transpose());
     let found: RowIter<'a> = match direction {
         Direction::Forward => Box::new(inside.chain(at_end)),
         Direction::Reverse => Box::new(at_end.chain(inside)),
     };
     let range = range.clone();
     let rows = found.flat_map(move |block| {
-        block.and_then(|(_, rows)| unpack(&rows, &range, direction)).unwrap_or_else(|error| vec![Err(error)])
+        block
+            .and_then(|(_, rows)| unpack(&rows, &range, direction))
+            .unwrap_or_else(|error| vec![Err(error)])
     });
     // Callers may keep a few rows for a long time, so these must not refer to their blocks.
-    Box::new(
-        rows.map(|row| {
-            row.map(|(key, value)| (Bytes::copy_from_slice(&key), Bytes::copy_from_slice(&value)))
-        }),
-    )
+    Box::new(rows.map(|row| {
+        row.map(|(key, value)| (Bytes::copy_from_slice(&key), Bytes::copy_from_slice(&value)))
+    }))
 }
 
 fn unpack(block: &Bytes, range: &KeyRange, direction: Direction) -> Result<Vec<Result<KeyValue>>> {
     let mut encoded = EncodedRows(block);
     let rows = encoded.by_ref().filter(|(key, _)| range.contains(key));
-    let mut rows: Vec<_> =
-        rows.filter_map(|(key, value)| Some(Ok((block.slice_ref(key), block.slice_ref(value?))))).collect();
+    let mut rows: Vec<_> = rows
+        .filter_map(|(key, value)| Some(Ok((block.slice_ref(key), block.slice_ref(value?)))))
+        .collect();
     check_complete(&encoded)?;
     if direction == Direction::Reverse {
         rows.reverse();
@@ -128,10 +155,22 @@ pub(super) fn within(
     blocks: &ColumnFamily,
     range: &KeyRange,
 ) -> Result<Option<KeyRange>> {
-    let first = reader.scan(blocks, range, Direction::Forward).next().transpose()?;
+    let first = reader
+        .scan(blocks, range, Direction::Forward)
+        .next()
+        .transpose()?;
     Ok(first.map(|(last, rows)| {
-        let is_inside = EncodedRows(&rows).next().is_some_and(|(first, _)| range.contains(first));
-        KeyRange::new(if is_inside { last } else { kvorum_types::key_after(&last) }, range.end.clone())
+        let is_inside = EncodedRows(&rows)
+            .next()
+            .is_some_and(|(first, _)| range.contains(first));
+        KeyRange::new(
+            if is_inside {
+                last
+            } else {
+                kvorum_types::key_after(&last)
+            },
+            range.end.clone(),
+        )
     }))
 }
 
@@ -145,7 +184,12 @@ pub(super) struct FamilyWrites<'a> {
 
 impl FamilyWrites<'_> {
     /// Adds the changes to `batch`. Nothing else may write to the database until this batch has been written.
-    pub fn add_to(&self, batch: &mut rocksdb::WriteBatch, database: &Database, family: Family) -> Result<()> {
+    pub fn add_to(
+        &self,
+        batch: &mut rocksdb::WriteBatch,
+        database: &Database,
+        family: Family,
+    ) -> Result<()> {
         let reader = database.reader();
         let (loose, blocks) = database.tables(family)?;
         for table in [loose].into_iter().chain(blocks) {
@@ -153,7 +197,9 @@ impl FamilyWrites<'_> {
                 // RocksDB requires an end.
                 let end = match &range.end {
                     Some(end) => Some(end.clone()),
-                    None => reader.last_key(table, range)?.map(|last| kvorum_types::key_after(&last)),
+                    None => reader
+                        .last_key(table, range)?
+                        .map(|last| kvorum_types::key_after(&last)),
                 };
                 end.inspect(|end| batch.delete_range_cf(table, &range.start, end));
             }
@@ -162,13 +208,15 @@ impl FamilyWrites<'_> {
             add_loose(batch, loose, &self.rows);
             return Ok(());
         };
-        self.cut_blocks(batch, &reader, blocks).map_err(|error| database.report(error))?;
+        self.cut_blocks(batch, &reader, blocks)
+            .map_err(|error| database.report(error))?;
         let mut rest = &self.rows[..];
         while let Some((first, _)) = rest.first() {
             // A binary search reads only a few keys, which are scattered in memory.
             let is_same = |(key, _): &RowWrite<'_>| stream_of(key) == stream_of(first);
             let stream;
-            (stream, rest) = rest.split_at(stream_of(first).map_or(1, |_| rest.partition_point(is_same)));
+            (stream, rest) =
+                rest.split_at(stream_of(first).map_or(1, |_| rest.partition_point(is_same)));
             let (late, new) = stream.split_at(count_loose(&reader, [loose, blocks], stream));
             add_loose(batch, loose, late);
             pack(batch, blocks, new.iter().copied());
@@ -183,13 +231,20 @@ impl FamilyWrites<'_> {
         reader: &TableReader<'_>,
         blocks: &ColumnFamily,
     ) -> Result<()> {
-        let keys: Vec<_> =
-            self.rows.iter().filter(|(_, value)| value.is_none()).map(|(key, _)| *key).collect();
-        let bounds =
-            self.deleted.iter().flat_map(|range| [&range.start[..]].into_iter().chain(range.end.as_deref()));
+        let keys: Vec<_> = self
+            .rows
+            .iter()
+            .filter(|(_, value)| value.is_none())
+            .map(|(key, _)| *key)
+            .collect();
+        let bounds = self
+            .deleted
+            .iter()
+            .flat_map(|range| [&range.start[..]].into_iter().chain(range.end.as_deref()));
         let cut = find_all(reader, blocks, bounds.chain(keys.iter().copied()).collect())?;
         let is_kept = |(key, _): &RowWrite<'_>| {
-            keys.binary_search(key).is_err() && !self.deleted.iter().any(|range| range.contains(key))
+            keys.binary_search(key).is_err()
+                && !self.deleted.iter().any(|range| range.contains(key))
         };
         for (key, rows) in cut {
             let mut rows = EncodedRows(&rows);
@@ -202,7 +257,11 @@ impl FamilyWrites<'_> {
 }
 
 /// Returns how many of the first rows of a stream can't be packed.
-fn count_loose(reader: &TableReader<'_>, tables: [&ColumnFamily; 2], rows: &[RowWrite<'_>]) -> usize {
+fn count_loose(
+    reader: &TableReader<'_>,
+    tables: [&ColumnFamily; 2],
+    rows: &[RowWrite<'_>],
+) -> usize {
     if rows.len() < MIN_PACKED_ROWS || stream_of(rows[0].0).is_none() {
         return rows.len();
     }

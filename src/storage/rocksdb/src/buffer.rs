@@ -90,7 +90,11 @@ fn widen(hash: u32) -> u64 {
 
 /// Returns the lane whose indexes have a key.
 fn lane_of(family: Family, key: &[u8]) -> usize {
-    if family == Family::Current { FAMILIES + keyspace_of(key) } else { family as usize }
+    if family == Family::Current {
+        FAMILIES + keyspace_of(key)
+    } else {
+        family as usize
+    }
 }
 
 /// Returns the lanes whose indexes have the keys of a range.
@@ -107,10 +111,17 @@ impl WriteBuffer {
     /// Adds a batch, and advances `end`, the position after the last batch.
     pub fn append(&self, batch: Vec<RowSegment>, end: &mut BufferPosition) {
         let mut size_bytes = 0;
-        for RowSegment { family, rows, count, keyspaces, .. } in batch {
+        for RowSegment {
+            family,
+            rows,
+            count,
+            keyspaces,
+            ..
+        } in batch
+        {
             size_bytes += rows.len() + count * ROW_OVERHEAD_BYTES;
-            let parts =
-                (FAMILIES..LANES).filter(|lane| family == Family::Current && keyspaces[lane - FAMILIES]);
+            let parts = (FAMILIES..LANES)
+                .filter(|lane| family == Family::Current && keyspaces[lane - FAMILIES]);
             for lane in parts.chain([family as usize]) {
                 self.segments[lane].lock().push(rows.clone());
                 end[lane] += 1;
@@ -125,7 +136,12 @@ impl WriteBuffer {
         self.size_bytes.load(Ordering::Relaxed)
     }
 
-    pub fn segments(&self, start: &BufferPosition, end: &BufferPosition, family: Family) -> Vec<Bytes> {
+    pub fn segments(
+        &self,
+        start: &BufferPosition,
+        end: &BufferPosition,
+        family: Family,
+    ) -> Vec<Bytes> {
         let lane = family as usize;
         self.segments[lane].lock()[start[lane]..end[lane]].to_vec()
     }
@@ -153,14 +169,22 @@ impl WriteBuffer {
         let mut step = 2;
         let steps = std::iter::from_fn(move || {
             step = MAX_SCAN_STEP.min(step * 2);
-            self.index(lane, end, true).scan_step(&mut rest, direction, step, end)
+            self.index(lane, end, true)
+                .scan_step(&mut rest, direction, step, end)
         });
         // Callers may keep the rows for a long time, so they must not refer to a segment.
-        steps.flatten().map(|(key, value)| (key, value.as_deref().map(Bytes::copy_from_slice)))
+        steps
+            .flatten()
+            .map(|(key, value)| (key, value.as_deref().map(Bytes::copy_from_slice)))
     }
 
     /// Returns an index of at least `end` segments.
-    fn index(&self, lane: usize, end: usize, needs_order: bool) -> RwLockReadGuard<'_, BufferIndex> {
+    fn index(
+        &self,
+        lane: usize,
+        end: usize,
+        needs_order: bool,
+    ) -> RwLockReadGuard<'_, BufferIndex> {
         let lock = &self.indexes[lane];
         let index = lock.read();
         if index.segments.len() >= end && (!needs_order || index.unsorted.is_empty()) {
@@ -176,7 +200,8 @@ impl WriteBuffer {
         if needs_order {
             index.sort();
         }
-        self.size_bytes.fetch_add(index.size_bytes() - before_bytes, Ordering::Relaxed);
+        self.size_bytes
+            .fetch_add(index.size_bytes() - before_bytes, Ordering::Relaxed);
         RwLockWriteGuard::downgrade(index)
     }
 }
@@ -197,13 +222,25 @@ impl BufferIndex {
                 continue;
             }
             let hash = self.hash(row.0);
-            let write = IndexedRow { segment: number as u32, offset, previous: u32::MAX };
-            let has_key =
-                |other: &(u32, IndexedRow)| other.0 == hash && other.1.read(&self.segments).0 == row.0;
-            match self.latest.entry(widen(hash), has_key, |other| widen(other.0)) {
+            let write = IndexedRow {
+                segment: number as u32,
+                offset,
+                previous: u32::MAX,
+            };
+            let has_key = |other: &(u32, IndexedRow)| {
+                other.0 == hash && other.1.read(&self.segments).0 == row.0
+            };
+            match self
+                .latest
+                .entry(widen(hash), has_key, |other| widen(other.0))
+            {
                 Entry::Occupied(latest) => {
-                    let write = IndexedRow { previous: self.replaced.len() as u32, ..write };
-                    self.replaced.push(std::mem::replace(&mut latest.into_mut().1, write));
+                    let write = IndexedRow {
+                        previous: self.replaced.len() as u32,
+                        ..write
+                    };
+                    self.replaced
+                        .push(std::mem::replace(&mut latest.into_mut().1, write));
                 }
                 Entry::Vacant(place) => {
                     place.insert((hash, write));
@@ -218,7 +255,10 @@ impl BufferIndex {
     }
 
     fn sort(&mut self) {
-        let missing = self.unsorted.drain(..).map(|row| Bytes::copy_from_slice(row.read(&self.segments).0));
+        let missing = self
+            .unsorted
+            .drain(..)
+            .map(|row| Bytes::copy_from_slice(row.read(&self.segments).0));
         let missing = missing.inspect(|key| self.sorted_bytes += key.len());
         if self.sorted.is_empty() {
             self.sorted = missing.collect();
@@ -230,12 +270,16 @@ impl BufferIndex {
     /// Finds the last write of a key in the first `end` segments. Returns its segment and value.
     fn visible(&self, key: &[u8], end: usize) -> Option<(&Bytes, Option<&[u8]>)> {
         let hash = self.hash(key);
-        let has_key = |other: &(u32, IndexedRow)| other.0 == hash && other.1.read(&self.segments).0 == key;
+        let has_key =
+            |other: &(u32, IndexedRow)| other.0 == hash && other.1.read(&self.segments).0 == key;
         let (_, mut row) = *self.latest.find(widen(hash), has_key)?;
         while row.segment as usize >= end {
             row = *self.replaced.get(row.previous as usize)?;
         }
-        Some((&self.segments[row.segment as usize], row.read(&self.segments).1))
+        Some((
+            &self.segments[row.segment as usize],
+            row.read(&self.segments).1,
+        ))
     }
 
     /// Reads the next `count` keys, and removes them from `rest`. Returns `None` if there are none.
@@ -254,10 +298,13 @@ impl BufferIndex {
         *bound = Bound::Excluded(Bytes::clone(keys.last()?));
         // Find all rows first, so that their cache misses can overlap. The atomic operation of a clone would prevent this.
         let mut found = Vec::with_capacity(keys.len());
-        found.extend(keys.into_iter().filter_map(|key| Some((key, self.visible(key, end)?))));
-        let rows = found
-            .into_iter()
-            .map(|(key, (segment, value))| (key.clone(), value.map(|value| segment.slice_ref(value))));
+        found.extend(
+            keys.into_iter()
+                .filter_map(|key| Some((key, self.visible(key, end)?))),
+        );
+        let rows = found.into_iter().map(|(key, (segment, value))| {
+            (key.clone(), value.map(|value| segment.slice_ref(value)))
+        });
         Some(rows.collect())
     }
 }
@@ -270,9 +317,14 @@ pub(super) fn last_writes(family: Family, segments: &[Bytes]) -> Vec<RowWrite<'_
     let mut previous = None;
     let mut is_sorted = options::blocks_name(family).is_some();
     let mut writes: Vec<_> = if is_sorted {
-        writes.inspect(|(key, _)| is_sorted = is_sorted && previous.replace(*key) < Some(*key)).collect()
+        writes
+            .inspect(|(key, _)| is_sorted = is_sorted && previous.replace(*key) < Some(*key))
+            .collect()
     } else {
-        writes.collect::<IndexMap<_, _, RandomState>>().into_iter().collect()
+        writes
+            .collect::<IndexMap<_, _, RandomState>>()
+            .into_iter()
+            .collect()
     };
     if !is_sorted {
         rows::sort_and_keep_last(&mut writes);
@@ -287,7 +339,9 @@ mod tests {
 
     #[test]
     fn a_scan_finds_the_keys_of_its_range_and_indexes_no_other_keyspace() {
-        let keys: [&[u8]; 8] = [b"", b"\0a", b"\x01", b"\x01a", b"\x02", b"\x03", b"\x04a", b"\xff"];
+        let keys: [&[u8]; 8] = [
+            b"", b"\0a", b"\x01", b"\x01a", b"\x02", b"\x03", b"\x04a", b"\xff",
+        ];
         let buffer = WriteBuffer::default();
         let mut end = [0; LANES];
         let mut batch = WriteBatch::new();
@@ -299,10 +353,20 @@ mod tests {
             let range = KeyRange::new(keys[first], keys.get(after).copied().map(Bytes::from));
             let rows = lanes_of(Family::Current, &range)
                 .flat_map(|lane| buffer.scan(&end, lane, &range, Direction::Forward));
-            assert_eq!(rows.filter_map(|(_, value)| value).collect::<Vec<_>>(), keys[first..after]);
+            assert_eq!(
+                rows.filter_map(|(_, value)| value).collect::<Vec<_>>(),
+                keys[first..after]
+            );
         };
         scan(0, 2);
-        assert_eq!(buffer.indexes.iter().map(|index| index.read().latest.len()).sum::<usize>(), 2);
+        assert_eq!(
+            buffer
+                .indexes
+                .iter()
+                .map(|index| index.read().latest.len())
+                .sum::<usize>(),
+            2
+        );
         for first in 0..keys.len() {
             (first + 1..=keys.len()).for_each(|after| scan(first, after));
         }

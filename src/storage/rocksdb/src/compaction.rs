@@ -27,7 +27,11 @@ impl CompactionFilterFactory for GcFilterFactory {
 
     fn create(&mut self, _context: CompactionFilterContext) -> CompactionGcFilter {
         let filter = self.gc.filter_for(self.family);
-        CompactionGcFilter(if self.has_blocks { filter.map(for_blocks) } else { filter })
+        CompactionGcFilter(if self.has_blocks {
+            filter.map(for_blocks)
+        } else {
+            filter
+        })
     }
 
     fn name(&self) -> &CStr {

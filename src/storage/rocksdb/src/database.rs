@@ -7,8 +7,9 @@ use std::sync::{Arc, OnceLock};
 use bytes::Bytes;
 use parking_lot::Mutex;
 use rocksdb::{
-    BottommostLevelCompaction, ColumnFamily, ColumnFamilyDescriptor, CompactOptions, DB, DBPinnableSlice,
-    DBRawIteratorWithThreadMode, FlushOptions, Options, ReadOptions, SnapshotWithThreadMode, WriteOptions,
+    BottommostLevelCompaction, ColumnFamily, ColumnFamilyDescriptor, CompactOptions, DB,
+    DBPinnableSlice, DBRawIteratorWithThreadMode, FlushOptions, Options, ReadOptions,
+    SnapshotWithThreadMode, WriteOptions,
 };
 
 use super::block_cache::BlockCache;
@@ -16,7 +17,9 @@ use super::empty_ranges::EmptyRanges;
 use super::manifest;
 use super::options::{self, RocksOptions};
 use kvorum_platform::sync_mark::SyncMark;
-use kvorum_rows::engine::{CorruptionHandler, Family, GcState, KeyValue, ReadTier, RowIter, not_cached};
+use kvorum_rows::engine::{
+    CorruptionHandler, Family, GcState, KeyValue, ReadTier, RowIter, not_cached,
+};
 use kvorum_rows::pending_operations::{DiskOperation, PendingOperation, PendingOperations};
 use kvorum_types::{Direction, Error, ErrorKind, KeyRange, Result};
 
@@ -44,7 +47,8 @@ impl Database {
         let database = Self::open_with(path, options, |mut db_options, tables| {
             db_options.create_if_missing(!exists);
             std::fs::create_dir_all(path).map_err(|error| io_error("create", path, &error))?;
-            DB::open_cf_descriptors(&db_options, path, tables).map_err(|error| open_error(path, &error))
+            DB::open_cf_descriptors(&db_options, path, tables)
+                .map_err(|error| open_error(path, &error))
         })?;
         database.update_mark().map(|()| database)
     }
@@ -53,7 +57,9 @@ impl Database {
     pub fn update_mark(&self) -> Result<()> {
         let path = self.db.path();
         manifest::update_mark(path, &mut self.mark.lock()).map_err(|error| {
-            self.failed.get_or_init(|| io_error("update", &SyncMark::path(path), &error)).clone()
+            self.failed
+                .get_or_init(|| io_error("update", &SyncMark::path(path), &error))
+                .clone()
         })
     }
 
@@ -64,7 +70,10 @@ impl Database {
             DB::open_cf_descriptors_read_only(&db_options, path, tables, false)
                 .map_err(|error| open_error(path, &error))
         })?;
-        Ok(Self { failed: Error::unavailable("the database was opened only for reading").into(), ..database })
+        Ok(Self {
+            failed: Error::unavailable("the database was opened only for reading").into(),
+            ..database
+        })
     }
 
     fn open_with(
@@ -99,12 +108,18 @@ impl Database {
     pub fn tables(&self, family: Family) -> Result<(&ColumnFamily, Option<&ColumnFamily>)> {
         Ok((
             self.table(family.name())?,
-            options::blocks_name(family).map(|name| self.table(name)).transpose()?,
+            options::blocks_name(family)
+                .map(|name| self.table(name))
+                .transpose()?,
         ))
     }
 
     pub fn all_tables(&self) -> Result<Vec<&ColumnFamily>> {
-        Family::ALL.into_iter().flat_map(options::table_names).map(|name| self.table(name)).collect()
+        Family::ALL
+            .into_iter()
+            .flat_map(options::table_names)
+            .map(|name| self.table(name))
+            .collect()
     }
 
     /// Passes the error of a read to the corruption handler if it shows damage.
@@ -116,7 +131,9 @@ impl Database {
     }
 
     pub fn begin(&self, kind: DiskOperation, size_bytes: usize) -> Option<PendingOperation<'_>> {
-        self.pending.get().map(|pending| pending.begin_large(kind, size_bytes as u64))
+        self.pending
+            .get()
+            .map(|pending| pending.begin_large(kind, size_bytes as u64))
     }
 
     pub fn check_writable(&self) -> Result<()> {
@@ -126,14 +143,21 @@ impl Database {
     /// Runs an operation that changes the database. After a failure, all further calls return the same error.
     fn change(&self, doing: &str, run: impl FnOnce() -> Result<(), rocksdb::Error>) -> Result<()> {
         self.check_writable()?;
-        run().map_err(|error| self.failed.get_or_init(|| engine_error(doing, &error)).clone())
+        run().map_err(|error| {
+            self.failed
+                .get_or_init(|| engine_error(doing, &error))
+                .clone()
+        })
     }
 
     pub fn write(&self, batch: rocksdb::WriteBatch) -> Result<()> {
         disable_perf_counters();
         let mut options = WriteOptions::default();
         options.disable_wal(true);
-        self.change("write", || self.empty_ranges.while_adding(|| self.db.write_opt(batch, &options)))
+        self.change("write", || {
+            self.empty_ranges
+                .while_adding(|| self.db.write_opt(batch, &options))
+        })
     }
 
     /// Calls [`BlockCache::choose_layout`] for the table of `current`.
@@ -145,19 +169,25 @@ impl Database {
     /// Returns the value of a property for each table that reports it.
     pub fn property_of_tables(&self, property: &'static str) -> impl Iterator<Item = u64> {
         let names = Family::ALL.into_iter().flat_map(options::table_names);
-        names
-            .filter_map(move |name| self.db.property_int_value_cf(self.db.cf_handle(name)?, property).ok()?)
+        names.filter_map(move |name| {
+            self.db
+                .property_int_value_cf(self.db.cf_handle(name)?, property)
+                .ok()?
+        })
     }
 
     /// Returns the largest number of files that a table has in level 0.
     pub fn level_zero_files(&self) -> u64 {
-        self.property_of_tables("rocksdb.num-files-at-level0").fold(0, u64::max)
+        self.property_of_tables("rocksdb.num-files-at-level0")
+            .fold(0, u64::max)
     }
 
     /// Whether a flush is queued or in progress.
     pub fn is_flushing(&self) -> Result<bool> {
         for table in self.all_tables()? {
-            let memtables = self.db.property_int_value_cf(table, "rocksdb.num-immutable-mem-table");
+            let memtables = self
+                .db
+                .property_int_value_cf(table, "rocksdb.num-immutable-mem-table");
             match memtables.map_err(|error| engine_error("flush", &error))? {
                 Some(0) => {}
                 Some(_) => return Ok(true),
@@ -176,7 +206,9 @@ impl Database {
     pub fn flush(&self) -> Result<()> {
         let tables = self.all_tables()?;
         let _one_at_a_time = self.flushing.lock();
-        self.change("flush", || self.db.flush_cfs_opt(&tables, &FlushOptions::default()))
+        self.change("flush", || {
+            self.db.flush_cfs_opt(&tables, &FlushOptions::default())
+        })
     }
 
     /// Returns a reader of the latest rows.
@@ -209,8 +241,17 @@ impl Database {
         let mut options = CompactOptions::default();
         options.set_bottommost_level_compaction(BottommostLevelCompaction::ForceOptimized);
         let mut start = range.start.clone();
-        for end in self.compaction_bounds(table, range)?.into_iter().map(Some).chain([range.end.clone()]) {
-            self.compact_part(self.table(table)?, &KeyRange::new(start, end.clone()), &options)?;
+        for end in self
+            .compaction_bounds(table, range)?
+            .into_iter()
+            .map(Some)
+            .chain([range.end.clone()])
+        {
+            self.compact_part(
+                self.table(table)?,
+                &KeyRange::new(start, end.clone()),
+                &options,
+            )?;
             start = end.unwrap_or_default();
         }
         Ok(())
@@ -229,7 +270,8 @@ impl Database {
                 .map_err(|error| engine_error("compact", &error))
         };
         let before = failures()?;
-        self.db.compact_range_cf_opt(table, Some(&range.start), range.end.as_ref(), options);
+        self.db
+            .compact_range_cf_opt(table, Some(&range.start), range.end.as_ref(), options);
         if failures()? == before {
             return Ok(());
         }
@@ -242,11 +284,21 @@ impl Database {
     /// Returns keys that divide a range into parts of a few files. Despite `max_compaction_bytes`, one manual compaction
     /// can include all files of its range, and then needs space for a copy of them.
     fn compaction_bounds(&self, table: &str, range: &KeyRange) -> Result<Vec<Bytes>> {
-        let files = self.db.live_files().map_err(|error| engine_error("list the files of", &error))?;
-        let files = files.into_iter().filter(|file| file.column_family_name == table);
-        let mut files: Vec<_> = files.filter_map(|file| Some((file.start_key?, file.size))).collect();
+        let files = self
+            .db
+            .live_files()
+            .map_err(|error| engine_error("list the files of", &error))?;
+        let files = files
+            .into_iter()
+            .filter(|file| file.column_family_name == table);
+        let mut files: Vec<_> = files
+            .filter_map(|file| Some((file.start_key?, file.size)))
+            .collect();
         files.sort_unstable();
-        let part_bytes = 3 * files.iter().map(|(_, size_bytes)| *size_bytes).fold(1 << 20, usize::max);
+        let part_bytes = 3 * files
+            .iter()
+            .map(|(_, size_bytes)| *size_bytes)
+            .fold(1 << 20, usize::max);
         let mut bounds = Vec::new();
         let mut bytes = 0;
         for (start, size_bytes) in files.into_iter().filter(|(start, _)| range.contains(start)) {
@@ -276,7 +328,8 @@ impl<'a> PendingReads<'a> {
     /// The allowance includes one block for each key.
     fn begin(self, keys: usize) -> Option<PendingOperation<'a>> {
         const BLOCK_BYTES: u64 = 16 * 1024;
-        self.0.map(|pending| pending.begin_large(DiskOperation::StoreRead, keys as u64 * BLOCK_BYTES))
+        self.0
+            .map(|pending| pending.begin_large(DiskOperation::StoreRead, keys as u64 * BLOCK_BYTES))
     }
 }
 
@@ -303,7 +356,11 @@ impl TableReader<'_> {
 
     pub fn get(&self, table: &ColumnFamily, key: &[u8]) -> Result<Option<Bytes>> {
         let _pending = self.pending.begin(1);
-        match self.db.get_cf_opt(table, key, &self.options()).map_err(|error| read_error(&error))? {
+        match self
+            .db
+            .get_cf_opt(table, key, &self.options())
+            .map_err(|error| read_error(&error))?
+        {
             // RocksDB 7.8 returns an empty value instead of an error if it would have to open a file.
             Some(value) if value.is_empty() && self.tier == ReadTier::Memory => Err(not_cached()),
             value => Ok(value.map(Bytes::from)),
@@ -320,24 +377,44 @@ impl TableReader<'_> {
         let mut options = self.options();
         options.fill_cache(fills_cache);
         let _pending = self.pending.begin(keys.len());
-        let values = self.db.batched_multi_get_cf_opt(table, keys.iter().copied(), true, &options);
-        let copy = |value: Option<DBPinnableSlice<'_>>| value.as_deref().map(Bytes::copy_from_slice);
-        values.into_iter().map(|value| value.map(copy).map_err(|error| read_error(&error))).collect()
+        let values = self
+            .db
+            .batched_multi_get_cf_opt(table, keys.iter().copied(), true, &options);
+        let copy =
+            |value: Option<DBPinnableSlice<'_>>| value.as_deref().map(Bytes::copy_from_slice);
+        values
+            .into_iter()
+            .map(|value| value.map(copy).map_err(|error| read_error(&error)))
+            .collect()
     }
 
     /// Returns the rows of a range, which must not be empty.
-    pub fn scan(&self, table: &ColumnFamily, range: &KeyRange, direction: Direction) -> RowIter<'_> {
+    pub fn scan(
+        &self,
+        table: &ColumnFamily,
+        range: &KeyRange,
+        direction: Direction,
+    ) -> RowIter<'_> {
         let mut options = self.options();
         options.set_iterate_lower_bound(range.start.to_vec());
         if let Some(end) = &range.end {
             options.set_iterate_upper_bound(end.to_vec());
         }
         let rows = Some(self.db.raw_iterator_cf_opt(table, options));
-        Box::new(RocksRows { rows, direction, has_begun: false, pending: self.pending })
+        Box::new(RocksRows {
+            rows,
+            direction,
+            has_begun: false,
+            pending: self.pending,
+        })
     }
 
     pub fn last_key(&self, table: &ColumnFamily, range: &KeyRange) -> Result<Option<Bytes>> {
-        Ok(self.scan(table, range, Direction::Reverse).next().transpose()?.map(|(key, _)| key))
+        Ok(self
+            .scan(table, range, Direction::Reverse)
+            .next()
+            .transpose()?
+            .map(|(key, _)| key))
     }
 }
 
@@ -363,9 +440,16 @@ impl Iterator for RocksRows<'_> {
             (true, Direction::Reverse) => rows.prev(),
         }
         if let Some((key, value)) = rows.item() {
-            return Some(Ok((Bytes::copy_from_slice(key), Bytes::copy_from_slice(value))));
+            return Some(Ok((
+                Bytes::copy_from_slice(key),
+                Bytes::copy_from_slice(value),
+            )));
         }
-        self.rows.take()?.status().err().map(|error| Err(read_error(&error)))
+        self.rows
+            .take()?
+            .status()
+            .err()
+            .map(|error| Err(read_error(&error)))
     }
 }
 
@@ -375,7 +459,10 @@ fn read_error(error: &rocksdb::Error) -> Error {
     }
     let mut error = engine_error("read", error);
     // A bad sector or a missing table is damage, too. RocksDB reports the cause only as text.
-    if ["Input/output error", "No such file"].iter().any(|cause| error.message.contains(cause)) {
+    if ["Input/output error", "No such file"]
+        .iter()
+        .any(|cause| error.message.contains(cause))
+    {
         error.kind = ErrorKind::Corrupt;
     }
     error
@@ -390,7 +477,10 @@ fn refuse_unknown_families(options: &Options, path: &Path) -> Result<()> {
     let names = DB::list_cf(options, path).map_err(|error| open_error(path, &error))?;
     let known = |name: &String| {
         name == DEFAULT_FAMILY
-            || Family::ALL.into_iter().flat_map(options::table_names).any(|known| known == name)
+            || Family::ALL
+                .into_iter()
+                .flat_map(options::table_names)
+                .any(|known| known == name)
     };
     let unknown: Vec<String> = names.into_iter().filter(|name| !known(name)).collect();
     if unknown.is_empty() {
@@ -417,9 +507,13 @@ fn open_error(path: &Path, error: &rocksdb::Error) -> Error {
     }
     let mut failed = engine_error("open", error);
     // RocksDB's kind doesn't tell whether a file is damaged, or only inaccessible.
-    if ["Permission denied", "Read-only file system", "Too many open files"]
-        .iter()
-        .any(|cause| text.contains(cause))
+    if [
+        "Permission denied",
+        "Read-only file system",
+        "Too many open files",
+    ]
+    .iter()
+    .any(|cause| text.contains(cause))
     {
         failed.kind = ErrorKind::Unavailable;
     } else if text.contains("No such file") || text.contains("Column family not found") {

@@ -46,7 +46,11 @@ impl EmptyRanges {
 
     pub fn contains(&self, period: WriteEpoch, stream: u64, range: &KeyRange) -> bool {
         let known = self.0.lock();
-        known.period == period && known.by_stream.get(&stream).is_some_and(|empty| empty.covers(range))
+        known.period == period
+            && known
+                .by_stream
+                .get(&stream)
+                .is_some_and(|empty| empty.covers(range))
     }
 
     pub fn insert(&self, period: WriteEpoch, stream: u64, range: &KeyRange) {
@@ -68,12 +72,20 @@ mod tests {
         let narrow = KeyRange::prefix("ab");
         let before = ranges.period().expect("no write runs");
         ranges.insert(before, 1, &wide);
-        assert!(ranges.contains(before, 1, &narrow) && !ranges.contains(before, 1, &KeyRange::all()));
+        assert!(
+            ranges.contains(before, 1, &narrow) && !ranges.contains(before, 1, &KeyRange::all())
+        );
         assert_eq!(ranges.while_adding(|| ranges.period()), None);
         let after = ranges.period().expect("the write has ended");
         ranges.insert(before, 1, &wide);
-        assert!(!ranges.contains(after, 1, &narrow), "an old snapshot lacks the new rows");
+        assert!(
+            !ranges.contains(after, 1, &narrow),
+            "an old snapshot lacks the new rows"
+        );
         ranges.insert(after, 1, &wide);
-        assert!(!ranges.contains(before, 1, &narrow), "an old snapshot still has deleted rows");
+        assert!(
+            !ranges.contains(before, 1, &narrow),
+            "an old snapshot still has deleted rows"
+        );
     }
 }

@@ -73,7 +73,8 @@ impl RocksEngine {
     pub fn open(path: &Path, options: &RocksOptions) -> Result<Self> {
         let mut engine = Self::new(Database::open(path, options)?, path, options);
         let staging_dir = &engine.staging_dir;
-        std::fs::create_dir_all(staging_dir).map_err(|error| io_error("create", staging_dir, &error))?;
+        std::fs::create_dir_all(staging_dir)
+            .map_err(|error| io_error("create", staging_dir, &error))?;
         engine.next_staging = AtomicU64::new(staging::recover(staging_dir)? + 1);
         let buffered = engine.buffered.clone();
         let (wake, woken) = sync_channel(1);
@@ -84,8 +85,13 @@ impl RocksEngine {
                 tracing::error!(%error, "can't write recent rows to the store; they remain in the Raft log");
             }
         };
-        let thread = std::thread::Builder::new().name("write-back".into()).spawn(write_back);
-        engine.writer = Some((thread.map_err(|error| io_error("start the thread for", path, &error))?, wake));
+        let thread = std::thread::Builder::new()
+            .name("write-back".into())
+            .spawn(write_back);
+        engine.writer = Some((
+            thread.map_err(|error| io_error("start the thread for", path, &error))?,
+            wake,
+        ));
         Ok(engine)
     }
 
@@ -95,7 +101,11 @@ impl RocksEngine {
     ///
     /// `Corrupt` if the database is damaged; `Unavailable` if a file can't be read.
     pub fn open_read_only(path: &Path, options: &RocksOptions) -> Result<Self> {
-        Ok(Self::new(Database::open_read_only(path, options)?, path, options))
+        Ok(Self::new(
+            Database::open_read_only(path, options)?,
+            path,
+            options,
+        ))
     }
 
     fn new(database: Database, path: &Path, options: &RocksOptions) -> Self {
@@ -158,7 +168,10 @@ impl Engine for RocksEngine {
 
     fn stage(&self) -> Result<Box<dyn Staging>> {
         let number = self.next_staging.fetch_add(1, Ordering::Relaxed);
-        Ok(Box::new(staging::RocksStaging::begin(&self.staging_dir, number)?))
+        Ok(Box::new(staging::RocksStaging::begin(
+            &self.staging_dir,
+            number,
+        )?))
     }
 
     fn staged(&self) -> Result<Vec<(StagedName, Option<Bytes>)>> {
@@ -168,7 +181,10 @@ impl Engine for RocksEngine {
     fn view_staged(&self, staged: &str) -> Result<Box<dyn View + '_>> {
         let number = self.next_staging.fetch_add(1, Ordering::Relaxed);
         let scratch = staging::unfinished_path(&self.staging_dir, number);
-        Ok(Box::new(staged_view::StagedView::open(&self.staging_dir.join(staged), scratch)?))
+        Ok(Box::new(staged_view::StagedView::open(
+            &self.staging_dir.join(staged),
+            scratch,
+        )?))
     }
 
     fn ingest(&self, staged: &[StagedName]) -> Result<()> {
@@ -210,8 +226,8 @@ impl Engine for RocksEngine {
         };
         let (loose, blocks) = database.tables(family)?;
         if let Some(blocks) = blocks.filter(|_| !range.is_empty())
-            && let Some(range) =
-                blocks::within(&database.reader(), blocks, range).map_err(|error| database.report(error))?
+            && let Some(range) = blocks::within(&database.reader(), blocks, range)
+                .map_err(|error| database.report(error))?
         {
             delete(blocks, &range)?;
         }
@@ -224,7 +240,8 @@ impl Engine for RocksEngine {
         let mut options = CompactOptions::default();
         options.set_bottommost_level_compaction(BottommostLevelCompaction::Force);
         for table in self.database().all_tables()? {
-            self.database().compact_part(table, &KeyRange::all(), &options)?;
+            self.database()
+                .compact_part(table, &KeyRange::all(), &options)?;
         }
         Ok(())
     }
@@ -236,16 +253,27 @@ impl Engine for RocksEngine {
 
     fn approximate_bytes(&self, family: Family, range: &KeyRange) -> u64 {
         // RocksDB requires an end. This key sorts after all stored keys.
-        let end = range.end.clone().unwrap_or_else(|| Bytes::from_static(&[u8::MAX; 64]));
+        let end = range
+            .end
+            .clone()
+            .unwrap_or_else(|| Bytes::from_static(&[u8::MAX; 64]));
         let db = &self.database().db;
         let range = [rocksdb::Range::new(&range.start, &end)];
         let tables = options::table_names(family).filter_map(|name| db.cf_handle(name));
-        tables.flat_map(|table| db.get_approximate_sizes_cf(table, &range)).sum()
+        tables
+            .flat_map(|table| db.get_approximate_sizes_cf(table, &range))
+            .sum()
     }
 
     fn stats(&self) -> EngineStats {
-        let size_bytes = self.database().property_of_tables("rocksdb.total-sst-files-size").sum();
-        EngineStats { size_bytes, syncs: self.syncs.load(Ordering::Relaxed) }
+        let size_bytes = self
+            .database()
+            .property_of_tables("rocksdb.total-sst-files-size")
+            .sum();
+        EngineStats {
+            size_bytes,
+            syncs: self.syncs.load(Ordering::Relaxed),
+        }
     }
 
     fn activity(&self) -> Option<EngineActivity> {

@@ -39,12 +39,21 @@ fn measure(directory: &Path, number: u64, max_bytes: u64) -> io::Result<(SyncMar
     let length_bytes = file.metadata()?.len().min(max_bytes);
     let mut end = vec![0; length_bytes.min(CHECKED_BYTES) as usize];
     file.read_exact_at(&mut end, length_bytes.saturating_sub(CHECKED_BYTES))?;
-    Ok((SyncMark { file: number, length_bytes, checksum: xxhash_rust::xxh3::xxh3_64(&end) }, file))
+    Ok((
+        SyncMark {
+            file: number,
+            length_bytes,
+            checksum: xxhash_rust::xxh3::xxh3_64(&end),
+        },
+        file,
+    ))
 }
 
 /// Updates the mark of an open database. `last` is the mark that this process has written before.
 pub(super) fn update_mark(directory: &Path, last: &mut SyncMark) -> io::Result<()> {
-    let Some(number) = current(directory)? else { return Ok(()) };
+    let Some(number) = current(directory)? else {
+        return Ok(());
+    };
     let (mark, file) = match measure(directory, number, u64::MAX) {
         // RocksDB has just replaced its manifest. The next flush records the new one.
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
@@ -73,12 +82,15 @@ fn readable_files(directory: &Path) -> Result<Vec<String>> {
     let is_missing = |error: &io::Error| error.kind() == io::ErrorKind::NotFound;
     let entries = match fs::read_dir(directory) {
         Err(error) if is_missing(&error) => return Ok(Vec::new()),
-        entries => {
-            entries.and_then(Iterator::collect::<io::Result<Vec<_>>>).map_err(unreadable(directory))?
-        }
+        entries => entries
+            .and_then(Iterator::collect::<io::Result<Vec<_>>>)
+            .map_err(unreadable(directory))?,
     };
-    let mut names =
-        Vec::from_iter(entries.iter().map(|entry| entry.file_name().to_string_lossy().into_owned()));
+    let mut names = Vec::from_iter(
+        entries
+            .iter()
+            .map(|entry| entry.file_name().to_string_lossy().into_owned()),
+    );
     // Other files are skipped. In particular, closing `LOCK` would release this process's lock on it.
     names.retain(|name| name.ends_with(".sst") || name.starts_with(PREFIX));
     for path in names.iter().map(|name| directory.join(name)) {
@@ -110,7 +122,10 @@ pub fn check_manifest(directory: &Path) -> Result<bool> {
     for number in names.iter().filter_map(|name| number_of(name)) {
         let is_intact = match mark {
             Some(mark) if number == mark.file => {
-                measure(directory, number, mark.length_bytes).map_err(unreadable(directory))?.0 == mark
+                measure(directory, number, mark.length_bytes)
+                    .map_err(unreadable(directory))?
+                    .0
+                    == mark
             }
             _ => mark.is_none_or(|mark| number > mark.file),
         };

@@ -1,8 +1,8 @@
 //! RocksDB options for each family, with bounded memory.
 
 use rocksdb::{
-    BlockBasedIndexType, BlockBasedOptions, Cache, ColumnFamilyDescriptor, DBCompressionType, LogLevel,
-    Options,
+    BlockBasedIndexType, BlockBasedOptions, Cache, ColumnFamilyDescriptor, DBCompressionType,
+    LogLevel, Options,
 };
 
 use super::compaction::GcFilterFactory;
@@ -32,7 +32,9 @@ fn base_options(family: Family) -> Options {
     const THIRTY_DAYS: &str = "bottommost_file_compaction_delay=2592000";
     match blocks_name(family) {
         // RocksDB 7.8 doesn't have this option.
-        Some(_) => Options::default().get_options_from_string(THIRTY_DAYS).unwrap_or_default(),
+        Some(_) => Options::default()
+            .get_options_from_string(THIRTY_DAYS)
+            .unwrap_or_default(),
         None => Options::default(),
     }
 }
@@ -123,7 +125,11 @@ impl RocksOptions {
                     options = self.cache_flushed_rows(options);
                 }
                 if Family::SHARD_DATA.contains(&family) {
-                    let filters = GcFilterFactory { family, has_blocks, gc: gc.clone() };
+                    let filters = GcFilterFactory {
+                        family,
+                        has_blocks,
+                        gc: gc.clone(),
+                    };
                     options.set_compaction_filter_factory(filters);
                 }
                 // Most blocks expire without ever being read. But without compression, an old version could need a hundred
@@ -145,10 +151,12 @@ impl RocksOptions {
         if self.block_cache_bytes < 2 * self.write_buffer_bytes {
             return options;
         }
-        options.get_options_from_string(ON_FLUSH).unwrap_or_else(|error| {
-            tracing::warn!(%error, "this RocksDB can't keep flushed rows in its cache");
-            options
-        })
+        options
+            .get_options_from_string(ON_FLUSH)
+            .unwrap_or_else(|error| {
+                tracing::warn!(%error, "this RocksDB can't keep flushed rows in its cache");
+                options
+            })
     }
 
     /// Sets the sizes of files and levels; see docs/decisions/storage/rocksdb.md.
@@ -160,12 +168,13 @@ impl RocksOptions {
         let buffer_bytes = self.write_buffer_bytes as u64;
         // In lower levels, new rows of a shard history overlap only the file with its end. Small files keep this cheap.
         let history_file_bytes = self.file_bytes.min(buffer_bytes / 4);
-        let (file_bytes, first_level_bytes) = match (shard_history::FAMILIES.contains(&family), has_blocks) {
-            (true, true) => (history_file_bytes, 4 * history_file_bytes),
-            // Single rows of shard histories are usually small, and only a small part of each flush.
-            (true, false) => (history_file_bytes, history_file_bytes),
-            (false, _) => (self.file_bytes, self.file_bytes.max(buffer_bytes)),
-        };
+        let (file_bytes, first_level_bytes) =
+            match (shard_history::FAMILIES.contains(&family), has_blocks) {
+                (true, true) => (history_file_bytes, 4 * history_file_bytes),
+                // Single rows of shard histories are usually small, and only a small part of each flush.
+                (true, false) => (history_file_bytes, history_file_bytes),
+                (false, _) => (self.file_bytes, self.file_bytes.max(buffer_bytes)),
+            };
         options.set_level_compaction_dynamic_level_bytes(true);
         options.set_target_file_size_base(file_bytes);
         options.set_max_bytes_for_level_base(first_level_bytes);
@@ -227,7 +236,10 @@ fn table_format(family: Family) -> BlockBasedOptions {
     let mut blocks = BlockBasedOptions::default();
     blocks.set_format_version(TABLE_FORMAT);
     blocks.set_block_size(16 * 1024);
-    if matches!(family, Family::Current | Family::Lock | Family::Txn | Family::Value) {
+    if matches!(
+        family,
+        Family::Current | Family::Lock | Family::Txn | Family::Value
+    ) {
         // Without a filter, a get would read a block in each level.
         blocks.set_bloom_filter(10.0, false);
     }
@@ -266,8 +278,11 @@ mod tests {
     /// created, divided by the size of the rows. Files that exist only between two compactions are not counted.
     fn write_amplification(name: &str, rows_per_flush: u64, key_of: impl Fn(u64) -> u64) -> f64 {
         let dir = tempfile::tempdir().expect("a directory");
-        let options =
-            RocksOptions { write_buffer_bytes: MIB, file_bytes: 2 * MIB as u64, ..RocksOptions::default() };
+        let options = RocksOptions {
+            write_buffer_bytes: MIB,
+            file_bytes: 2 * MIB as u64,
+            ..RocksOptions::default()
+        };
         let database = Database::open(dir.path(), &options).expect("opens");
         let db = &database.db;
         let table = database.table(name).expect("exists");
@@ -277,14 +292,27 @@ mod tests {
             for row in flush * rows_per_flush..(flush + 1) * rows_per_flush {
                 batch.put_cf(table, key_of(row).to_be_bytes(), [0; ROW_BYTES]);
             }
-            database.write(batch).and_then(|()| database.flush()).expect("writes");
+            database
+                .write(batch)
+                .and_then(|()| database.flush())
+                .expect("writes");
             let is_busy = |name| db.property_int_value_cf(table, name).expect("reads") != Some(0);
             let is_idle = |_| {
                 std::thread::sleep(Duration::from_millis(1));
-                !["rocksdb.compaction-pending", "rocksdb.num-running-compactions"].into_iter().any(is_busy)
+                ![
+                    "rocksdb.compaction-pending",
+                    "rocksdb.num-running-compactions",
+                ]
+                .into_iter()
+                .any(is_busy)
             };
             assert!((0..60_000).any(is_idle), "the compactions don't end");
-            files.extend(db.live_files().expect("lists").into_iter().map(|file| (file.name, file.size)));
+            files.extend(
+                db.live_files()
+                    .expect("lists")
+                    .into_iter()
+                    .map(|file| (file.name, file.size)),
+            );
         }
         files.values().sum::<usize>() as f64 / (FLUSHES * rows_per_flush) as f64 / ROW_BYTES as f64
     }
@@ -296,7 +324,9 @@ mod tests {
         let size_bytes = |prefix: &str| -> u64 {
             let files = std::fs::read_dir(dir.path()).expect("lists").flatten();
             let files = files.filter(|file| file.file_name().to_string_lossy().starts_with(prefix));
-            files.map(|file| file.metadata().expect("exists").len()).sum()
+            files
+                .map(|file| file.metadata().expect("exists").len())
+                .sum()
         };
         // The manifest contains the first and the last key of each file, so these flushes append twice its limit.
         let database = open();
@@ -304,31 +334,52 @@ mod tests {
         let log_bytes = size_bytes("LOG");
         for flush in 1..=128_u8 {
             let mut batch = rocksdb::WriteBatch::default();
-            batch.put_cf(database.table(Family::Lock.name()).expect("exists"), &key, [flush]);
-            database.write(batch).and_then(|()| database.flush()).expect("writes");
+            batch.put_cf(
+                database.table(Family::Lock.name()).expect("exists"),
+                &key,
+                [flush],
+            );
+            database
+                .write(batch)
+                .and_then(|()| database.flush())
+                .expect("writes");
         }
         drop(database);
         assert!(size_bytes("MANIFEST") < 3 * MAX_MANIFEST_BYTES as u64 / 2);
         assert!(size_bytes("LOG") < log_bytes + MIB as u64 / 8);
         let database = open();
         let table = database.table(Family::Lock.name()).expect("exists");
-        assert_eq!(database.db.get_cf(table, &key).expect("reads"), Some(vec![128]));
+        assert_eq!(
+            database.db.get_cf(table, &key).expect("reads"),
+            Some(vec![128])
+        );
     }
 
     #[test]
     fn flushed_rows_stay_in_memory_only_if_the_cache_is_large() {
         let read_after_flush = |block_cache_bytes| {
             let dir = tempfile::tempdir().expect("a directory");
-            let options =
-                RocksOptions { block_cache_bytes, write_buffer_bytes: 8 * MIB, ..RocksOptions::default() };
+            let options = RocksOptions {
+                block_cache_bytes,
+                write_buffer_bytes: 8 * MIB,
+                ..RocksOptions::default()
+            };
             let database = Database::open(dir.path(), &options).expect("opens");
             let table = database.table(Family::Current.name()).expect("exists");
             let mut batch = rocksdb::WriteBatch::default();
             (0..1000_u32).for_each(|key| batch.put_cf(table, key.to_be_bytes(), [0; ROW_BYTES]));
             database.choose_layout(usize::MAX).expect("chooses");
-            database.write(batch).and_then(|()| database.flush()).expect("writes");
-            let row = database.snapshot(ReadTier::Memory).get(table, &500_u32.to_be_bytes());
-            (row.map(|row| row.is_some()), database.block_cache.cache.get_usage() > 1000 * ROW_BYTES)
+            database
+                .write(batch)
+                .and_then(|()| database.flush())
+                .expect("writes");
+            let row = database
+                .snapshot(ReadTier::Memory)
+                .get(table, &500_u32.to_be_bytes());
+            (
+                row.map(|row| row.is_some()),
+                database.block_cache.cache.get_usage() > 1000 * ROW_BYTES,
+            )
         };
         assert_eq!(
             [16 * MIB, 15 * MIB].map(read_after_flush),
@@ -339,7 +390,11 @@ mod tests {
     #[test]
     fn compactions_rarely_rewrite_the_rows_of_histories() {
         let four_shards = write_amplification("history_blocks", 160, |row| (row % 4) << 32 | row);
-        let late_rows = write_amplification("request", 25, |row| row.wrapping_mul(0x9e37_79b9_7f4a_7c15));
-        assert!(four_shards < 5.0 && late_rows < 7.0, "{four_shards} and {late_rows}");
+        let late_rows =
+            write_amplification("request", 25, |row| row.wrapping_mul(0x9e37_79b9_7f4a_7c15));
+        assert!(
+            four_shards < 5.0 && late_rows < 7.0,
+            "{four_shards} and {late_rows}"
+        );
     }
 }

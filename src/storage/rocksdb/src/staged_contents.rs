@@ -29,7 +29,9 @@ pub(super) fn digest(path: &Path) -> Result<u64> {
     let mut reader = BufReader::with_capacity(BUFFER_BYTES, file);
     let mut hasher = Xxh3::new();
     loop {
-        let chunk = reader.fill_buf().map_err(|error| read_error(path, &error))?;
+        let chunk = reader
+            .fill_buf()
+            .map_err(|error| read_error(path, &error))?;
         let length = chunk.len();
         if length == 0 {
             return Ok(hasher.digest());
@@ -41,8 +43,11 @@ pub(super) fn digest(path: &Path) -> Result<u64> {
 
 /// Replaces the list of a set, atomically and durably.
 pub(super) fn write(set: &Path, contents: &Contents) -> Result<()> {
-    let lines =
-        String::from_iter(contents.iter().map(|(family, digest)| format!("{} {digest}\n", family.name())));
+    let lines = String::from_iter(
+        contents
+            .iter()
+            .map(|(family, digest)| format!("{} {digest}\n", family.name())),
+    );
     let text = format!("{}\n{lines}", xxh3_64(lines.as_bytes()));
 
     let path = set.join(FILE_NAME);
@@ -89,9 +94,16 @@ fn parse(bytes: &[u8]) -> Option<Contents> {
 }
 
 fn read_error(path: &Path, error: &io::Error) -> Error {
-    if error.kind() == io::ErrorKind::NotFound { damaged(path) } else { io_error("read", path, error) }
+    if error.kind() == io::ErrorKind::NotFound {
+        damaged(path)
+    } else {
+        io_error("read", path, error)
+    }
 }
 
 fn damaged(path: &Path) -> Error {
-    Error::corrupt(format!("{}, a part of a received copy of a shard, is missing or damaged", path.display()))
+    Error::corrupt(format!(
+        "{}, a part of a received copy of a shard, is missing or damaged",
+        path.display()
+    ))
 }

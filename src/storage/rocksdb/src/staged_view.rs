@@ -43,17 +43,30 @@ impl StagedView {
         let names = contents.keys().map(|family| family.name());
         let database = DB::open_cf(&options, &directory.0, names).map_err(read_error)?;
         for family in contents.into_keys() {
-            let table = database.cf_handle(family.name()).expect("the family was just created");
-            database.ingest_external_file_cf(table, vec![table_path(set, family)]).map_err(read_error)?;
+            let table = database
+                .cf_handle(family.name())
+                .expect("the family was just created");
+            database
+                .ingest_external_file_cf(table, vec![table_path(set, family)])
+                .map_err(read_error)?;
         }
-        Ok(Self { database, _directory: directory })
+        Ok(Self {
+            database,
+            _directory: directory,
+        })
     }
 }
 
 impl View for StagedView {
     fn get(&self, family: Family, key: &[u8]) -> Result<Option<Bytes>> {
-        let Some(table) = self.database.cf_handle(family.name()) else { return Ok(None) };
-        Ok(self.database.get_cf(table, key).map_err(read_error)?.map(Bytes::from))
+        let Some(table) = self.database.cf_handle(family.name()) else {
+            return Ok(None);
+        };
+        Ok(self
+            .database
+            .get_cf(table, key)
+            .map_err(read_error)?
+            .map(Bytes::from))
     }
 
     fn scan(&self, family: Family, range: &KeyRange, direction: Direction) -> RowIter<'_> {
@@ -72,6 +85,9 @@ impl View for StagedView {
             Direction::Reverse => IteratorMode::End,
         };
         let rows = self.database.iterator_cf_opt(table, options, mode);
-        Box::new(rows.map(|row| row.map(|(key, value)| (key.into(), value.into())).map_err(read_error)))
+        Box::new(rows.map(|row| {
+            row.map(|(key, value)| (key.into(), value.into()))
+                .map_err(read_error)
+        }))
     }
 }

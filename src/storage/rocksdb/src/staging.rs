@@ -56,7 +56,11 @@ fn names(dir: &Path) -> Result<Vec<StagedName>> {
 pub(super) fn recover(dir: &Path) -> Result<u64> {
     check_permissions(dir)?;
     let names = names(dir)?;
-    for path in names.iter().filter(|name| name.ends_with(UNFINISHED)).map(|name| dir.join(name)) {
+    for path in names
+        .iter()
+        .filter(|name| name.ends_with(UNFINISHED))
+        .map(|name| dir.join(name))
+    {
         if_found("remove", &path, std::fs::remove_dir_all(&path))?;
     }
     for (name, label) in list(dir)? {
@@ -64,7 +68,11 @@ pub(super) fn recover(dir: &Path) -> Result<u64> {
             remove_label_if_damaged(&dir.join(name))?;
         }
     }
-    Ok(names.iter().filter_map(|name| name.parse::<u64>().ok()).max().unwrap_or(0))
+    Ok(names
+        .iter()
+        .filter_map(|name| name.parse::<u64>().ok())
+        .max()
+        .unwrap_or(0))
 }
 
 /// Without this check, a node would start, and then never receive a replica.
@@ -105,9 +113,15 @@ fn if_found<T>(doing: &str, path: &Path, result: io::Result<T>) -> Result<Option
 
 pub(super) fn list(dir: &Path) -> Result<Vec<(StagedName, Option<Bytes>)>> {
     let mut sets = Vec::new();
-    for name in names(dir)?.into_iter().filter(|name| !name.ends_with(UNFINISHED)) {
+    for name in names(dir)?
+        .into_iter()
+        .filter(|name| !name.ends_with(UNFINISHED))
+    {
         let path = dir.join(&name).join(LABEL);
-        sets.push((name, if_found("read", &path, std::fs::read(&path))?.map(Bytes::from)));
+        sets.push((
+            name,
+            if_found("read", &path, std::fs::read(&path))?.map(Bytes::from),
+        ));
     }
     Ok(sets)
 }
@@ -144,7 +158,11 @@ pub(super) fn ingest(database: &Database, dir: &Path, name: &str) -> Result<()> 
         wait_for_compactions(database, table)?;
         database
             .empty_ranges
-            .while_adding(|| database.db.ingest_external_file_cf_opts(table, &options, vec![&file]))
+            .while_adding(|| {
+                database
+                    .db
+                    .ingest_external_file_cf_opts(table, &options, vec![&file])
+            })
             .map_err(|error| engine_error("ingest staged rows into", &error))?;
         reached("family_ingested");
     }
@@ -161,8 +179,12 @@ pub(super) fn ingest(database: &Database, dir: &Path, name: &str) -> Result<()> 
 /// An ingested file goes to level 0 if it overlaps other files. Too many files there would stop the writes of all shards.
 fn wait_for_compactions(database: &Database, table: &ColumnFamily) -> Result<()> {
     for _ in 0..MAX_COMPACTION_POLLS {
-        let files = database.db.property_int_value_cf(table, "rocksdb.num-files-at-level0");
-        if files.map_err(|error| engine_error("count the files of", &error))? < Some(MAX_LEVEL_ZERO_FILES) {
+        let files = database
+            .db
+            .property_int_value_cf(table, "rocksdb.num-files-at-level0");
+        if files.map_err(|error| engine_error("count the files of", &error))?
+            < Some(MAX_LEVEL_ZERO_FILES)
+        {
             break;
         }
         database.check_writable()?;
@@ -196,7 +218,13 @@ impl RocksStaging {
         let name = format!("{number:020}");
         let path = unfinished_path(parent, number);
         std::fs::create_dir_all(&path).map_err(|error| io_error("create", &path, &error))?;
-        Ok(Self { parent: parent.to_path_buf(), name, path, families: BTreeMap::new(), finished: false })
+        Ok(Self {
+            parent: parent.to_path_buf(),
+            name,
+            path,
+            families: BTreeMap::new(),
+            finished: false,
+        })
     }
 }
 
@@ -207,31 +235,43 @@ impl Staging for RocksStaging {
             Entry::Vacant(missing) => {
                 let path = table_path(&self.path, family);
                 let writer = SstFileWriter::create(file_options(family));
-                writer.open(&path).map_err(|error| engine_error("stage rows for", &error))?;
-                missing.insert(OpenFile { writer, path, last_key: None })
+                writer
+                    .open(&path)
+                    .map_err(|error| engine_error("stage rows for", &error))?;
+                missing.insert(OpenFile {
+                    writer,
+                    path,
+                    last_key: None,
+                })
             }
         };
         if file.last_key.as_deref().is_some_and(|last| last >= key) {
             return Err(out_of_order(family, key));
         }
         file.last_key = Some(key.to_vec());
-        file.writer.put(key, value).map_err(|error| engine_error("stage rows for", &error))
+        file.writer
+            .put(key, value)
+            .map_err(|error| engine_error("stage rows for", &error))
     }
 
     fn finish(mut self: Box<Self>, label: &[u8]) -> Result<StagedName> {
         let mut contents = Contents::new();
         for (family, file) in &mut self.families {
-            file.writer.finish().map_err(|error| engine_error("stage rows for", &error))?;
+            file.writer
+                .finish()
+                .map_err(|error| engine_error("stage rows for", &error))?;
             sync(&file.path)?;
             contents.insert(*family, staged_contents::digest(&file.path)?);
         }
         let label_path = self.path.join(LABEL);
-        std::fs::write(&label_path, label).map_err(|error| io_error("write", &label_path, &error))?;
+        std::fs::write(&label_path, label)
+            .map_err(|error| io_error("write", &label_path, &error))?;
         sync(&label_path)?;
         // This also syncs the directory.
         staged_contents::write(&self.path, &contents)?;
         let path = self.parent.join(&self.name);
-        std::fs::rename(&self.path, &path).map_err(|error| io_error("rename", &self.path, &error))?;
+        std::fs::rename(&self.path, &path)
+            .map_err(|error| io_error("rename", &self.path, &error))?;
         self.finished = true;
         sync(&self.parent)?;
         Ok(self.name.clone())
@@ -251,5 +291,7 @@ impl Drop for RocksStaging {
 }
 
 fn sync(path: &Path) -> Result<()> {
-    File::open(path).and_then(|file| file.sync_all()).map_err(|error| io_error("sync", path, &error))
+    File::open(path)
+        .and_then(|file| file.sync_all())
+        .map_err(|error| io_error("sync", path, &error))
 }

@@ -33,7 +33,8 @@ impl WriteThrottle {
     /// Records the largest number of files that a table has in level 0.
     pub fn set_files(&self, files: u64) {
         let files = files.min(SLOWDOWN_FILES.into()) as u32;
-        self.excess_files.store(files.saturating_sub(FREE_FILES), Ordering::Relaxed);
+        self.excess_files
+            .store(files.saturating_sub(FREE_FILES), Ordering::Relaxed);
     }
 
     pub fn is_active(&self) -> bool {
@@ -43,7 +44,8 @@ impl WriteThrottle {
     /// Returns the pause before a write, or `None` if it needs none.
     pub fn pause_for(&self, size_bytes: usize) -> Option<Duration> {
         let per_mib = PAUSE_PER_MIB * self.excess_files.load(Ordering::Relaxed).pow(2);
-        Some(per_mib.mul_f64(size_bytes as f64 / f64::from(1 << 20))).filter(|pause| *pause >= MIN_PAUSE)
+        Some(per_mib.mul_f64(size_bytes as f64 / f64::from(1 << 20)))
+            .filter(|pause| *pause >= MIN_PAUSE)
     }
 
     /// Blocks until a write may begin. Calls `count_files` first, because a compaction may have ended since the last count.
@@ -69,7 +71,9 @@ mod tests {
         let throttle = WriteThrottle::default();
         let pause_ms = |files, size_bytes| {
             throttle.set_files(files);
-            throttle.pause_for(size_bytes).map(|pause| pause.as_millis())
+            throttle
+                .pause_for(size_bytes)
+                .map(|pause| pause.as_millis())
         };
         assert_eq!(pause_ms(16, 1 << 30), None);
         assert_eq!(

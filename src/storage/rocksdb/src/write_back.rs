@@ -78,7 +78,14 @@ pub(super) struct BufferedDatabase {
 impl BufferedDatabase {
     pub fn new(database: Database, buffer_bytes: usize) -> Self {
         let (recent, writing, throttle) = Default::default();
-        Self { database, buffer_bytes, recent, writing, throttle, stall_time: Mutex::default() }
+        Self {
+            database,
+            buffer_bytes,
+            recent,
+            writing,
+            throttle,
+            stall_time: Mutex::default(),
+        }
     }
 
     /// The total time for which writes were throttled, or have waited for a free buffer.
@@ -106,13 +113,23 @@ impl BufferedDatabase {
     pub fn write(&self, batch: WriteBatch) -> Result<bool> {
         self.database.check_writable()?;
         if self.throttle.is_active() {
-            self.count_stall(|| self.throttle.wait(batch.size_bytes(), || self.database.level_zero_files()));
+            self.count_stall(|| {
+                self.throttle
+                    .wait(batch.size_bytes(), || self.database.level_zero_files())
+            });
         }
-        let _pending = self.database.begin(DiskOperation::StoreWrite, batch.size_bytes());
-        let fits =
-            |segment: &RowSegment| !segment.has_deletions || options::blocks_name(segment.family).is_none();
-        let segments = (batch.encoded_bytes() <= self.buffer_bytes / 2).then(|| batch.to_segments());
-        let Some(batch) = segments.flatten().filter(|segments| segments.iter().all(fits)) else {
+        let _pending = self
+            .database
+            .begin(DiskOperation::StoreWrite, batch.size_bytes());
+        let fits = |segment: &RowSegment| {
+            !segment.has_deletions || options::blocks_name(segment.family).is_none()
+        };
+        let segments =
+            (batch.encoded_bytes() <= self.buffer_bytes / 2).then(|| batch.to_segments());
+        let Some(batch) = segments
+            .flatten()
+            .filter(|segments| segments.iter().all(fits))
+        else {
             return self.write_through(batch).map(|()| false);
         };
         let mut recent = self.recent.lock();
@@ -120,7 +137,11 @@ impl BufferedDatabase {
             MutexGuard::unlocked(&mut recent, || self.count_stall(|| self.write_frozen()))?;
         }
         let replaced = (!recent.is_pending && self.is_full(&recent)).then(|| recent.freeze());
-        recent.deletions += batch.iter().filter(|it| it.has_deletions).map(|it| it.count).sum::<usize>();
+        recent.deletions += batch
+            .iter()
+            .filter(|it| it.has_deletions)
+            .map(|it| it.count)
+            .sum::<usize>();
         let BufferPrefix { buffer, end, .. } = &mut recent.active;
         buffer.append(batch, end);
         drop(recent);
@@ -134,7 +155,11 @@ impl BufferedDatabase {
         self.write_both(&writing)?;
         // A concurrent write may have frozen another buffer. Its rows count as later than `batch`.
         let mut recent = self.recent.lock();
-        let outdated = if recent.is_pending { None } else { recent.frozen.take() };
+        let outdated = if recent.is_pending {
+            None
+        } else {
+            recent.frozen.take()
+        };
         drop(recent);
         drop(outdated);
         reached("buffers_bypassed");
@@ -179,7 +204,8 @@ impl BufferedDatabase {
     fn write_both(&self, writing: &MutexGuard<'_, ()>) -> Result<()> {
         self.write_pending(writing)?;
         let mut recent = self.recent.lock();
-        let replaced = (!recent.is_pending && recent.active.buffer.size_bytes() > 0).then(|| recent.freeze());
+        let replaced =
+            (!recent.is_pending && recent.active.buffer.size_bytes() > 0).then(|| recent.freeze());
         drop(recent);
         drop(replaced);
         self.write_pending(writing)
@@ -187,7 +213,12 @@ impl BufferedDatabase {
 
     fn write_pending(&self, writing: &MutexGuard<'_, ()>) -> Result<()> {
         self.database.check_writable()?;
-        let RecentWrites { frozen: Some(frozen), is_pending: true, .. } = self.recent.lock().clone() else {
+        let RecentWrites {
+            frozen: Some(frozen),
+            is_pending: true,
+            ..
+        } = self.recent.lock().clone()
+        else {
             return Ok(());
         };
         self.write_back(&frozen, writing)?;
@@ -198,7 +229,12 @@ impl BufferedDatabase {
     /// Writes all batches so far to RocksDB.
     fn write_all(&self, writing: &MutexGuard<'_, ()>) -> Result<()> {
         self.write_pending(writing)?;
-        let RecentWrites { active, is_pending, deletions, .. } = self.recent.lock().clone();
+        let RecentWrites {
+            active,
+            is_pending,
+            deletions,
+            ..
+        } = self.recent.lock().clone();
         // A concurrent write may have frozen the buffer with the remaining batches.
         if is_pending {
             return self.write_pending(writing);
@@ -209,15 +245,23 @@ impl BufferedDatabase {
         self.write_back(&active, writing)?;
         let recent = &mut *self.recent.lock();
         // The buffer may have been frozen in the meantime.
-        recent.frozen.as_mut().filter(|_| recent.is_pending).unwrap_or(&mut recent.active).written =
-            active.end;
+        recent
+            .frozen
+            .as_mut()
+            .filter(|_| recent.is_pending)
+            .unwrap_or(&mut recent.active)
+            .written = active.end;
         Ok(())
     }
 
     /// Writes the batches of a buffer that RocksDB lacks. It must have all batches of earlier buffers.
     fn write_back(
         &self,
-        BufferPrefix { buffer, end, written }: &BufferPrefix,
+        BufferPrefix {
+            buffer,
+            end,
+            written,
+        }: &BufferPrefix,
         _writing: &MutexGuard<'_, ()>,
     ) -> Result<()> {
         let segments = Family::ALL.map(|family| buffer.segments(written, end, family));
@@ -288,12 +332,18 @@ impl BufferedView<'_> {
         }
         let (loose, blocks) = self.database.tables(family)?;
         let value = self.reader.get(loose, key)?;
-        let (None, Some(blocks)) = (&value, blocks) else { return Ok(value) };
+        let (None, Some(blocks)) = (&value, blocks) else {
+            return Ok(value);
+        };
         let mut last = self.last_block.borrow_mut();
-        if !last.as_ref().is_some_and(|(of, block)| *of == family && blocks::spans(block, key)) {
+        if !last
+            .as_ref()
+            .is_some_and(|(of, block)| *of == family && blocks::spans(block, key))
+        {
             *last = blocks::find(&self.reader, blocks, key)?.map(|block| (family, block));
         }
-        last.as_ref().map_or(Ok(None), |(_, block)| blocks::value_in(block, key))
+        last.as_ref()
+            .map_or(Ok(None), |(_, block)| blocks::value_in(block, key))
     }
 
     fn scan_stored(&self, family: Family, range: &KeyRange, direction: Direction) -> RowIter<'_> {
@@ -318,7 +368,11 @@ impl BufferedView<'_> {
             Ok((loose, Some(blocks))) => {
                 let loose = self.reader.scan(loose, range, direction);
                 let loose = loose.map(|row| row.map(|(key, value)| (key, Some(value))));
-                merge_rows(blocks::scan(&self.reader, blocks, range, direction), loose, direction)
+                merge_rows(
+                    blocks::scan(&self.reader, blocks, range, direction),
+                    loose,
+                    direction,
+                )
             }
             Err(error) => Box::new(std::iter::once(Err(error))),
         }
@@ -329,7 +383,9 @@ impl View for BufferedView<'_> {
     fn get(&self, family: Family, key: &[u8]) -> Result<Option<Bytes>> {
         match self.get_buffered(family, key) {
             Some(written) => Ok(written),
-            None => self.get_stored(family, key).map_err(|error| self.database.report(error)),
+            None => self
+                .get_stored(family, key)
+                .map_err(|error| self.database.report(error)),
         }
     }
 
@@ -337,20 +393,35 @@ impl View for BufferedView<'_> {
         if range.is_empty() {
             return Box::new(std::iter::empty());
         }
-        let RecentWrites { active, frozen, is_pending, .. } = &self.recent;
+        let RecentWrites {
+            active,
+            frozen,
+            is_pending,
+            ..
+        } = &self.recent;
         let stored = self.scan_stored(family, range, direction);
         let mut rows: RowIter<'_> =
             Box::new(stored.map(|row| row.map_err(|error| self.database.report(error))));
-        for BufferPrefix { buffer, end, written } in frozen.iter().filter(|_| *is_pending).chain([active]) {
+        for BufferPrefix {
+            buffer,
+            end,
+            written,
+        } in frozen.iter().filter(|_| *is_pending).chain([active])
+        {
             for lane in buffer::lanes_of(family, range).filter(|lane| end[*lane] > written[*lane]) {
-                rows = merge_rows(rows, buffer.scan(end, lane, range, direction).map(Ok), direction);
+                rows = merge_rows(
+                    rows,
+                    buffer.scan(end, lane, range, direction).map(Ok),
+                    direction,
+                );
             }
         }
         rows
     }
 
     fn prefetch(&self, mut keys: Vec<&Bytes>) {
-        let (ReadTier::Disk, Ok((table, _))) = (self.reader.tier, self.database.tables(Family::Current))
+        let (ReadTier::Disk, Ok((table, _))) =
+            (self.reader.tier, self.database.tables(Family::Current))
         else {
             return;
         };
@@ -361,10 +432,15 @@ impl View for BufferedView<'_> {
         if keys.is_empty() {
             return;
         }
-        let rows =
-            keys.iter().zip(self.reader.get_sorted(table, &keys, self.database.block_cache.admits_search()));
-        self.prefetched
-            .replace(rows.filter_map(|(key, value)| Some(((*key).clone(), value.ok()?))).collect());
+        let rows = keys.iter().zip(self.reader.get_sorted(
+            table,
+            &keys,
+            self.database.block_cache.admits_search(),
+        ));
+        self.prefetched.replace(
+            rows.filter_map(|(key, value)| Some(((*key).clone(), value.ok()?)))
+                .collect(),
+        );
     }
 }
 
@@ -376,11 +452,17 @@ mod tests {
     /// Opens a copy of the files, as a restart after a crash would. Returns the number of rows in each of two families.
     fn rows_after_crash(dir: &std::path::Path) -> [usize; 2] {
         let copy = tempfile::tempdir().expect("a directory");
-        for file in dir.read_dir().expect("lists").map(|file| file.expect("a file")) {
+        for file in dir
+            .read_dir()
+            .expect("lists")
+            .map(|file| file.expect("a file"))
+        {
             std::fs::copy(file.path(), copy.path().join(file.file_name())).expect("copies");
         }
-        let restarted =
-            BufferedDatabase::new(Database::open(copy.path(), &RocksOptions::default()).expect("opens"), 0);
+        let restarted = BufferedDatabase::new(
+            Database::open(copy.path(), &RocksOptions::default()).expect("opens"),
+            0,
+        );
         let view = restarted.view(ReadTier::Disk);
         [Family::Current, Family::History].map(|family| {
             view.scan(family, &KeyRange::all(), Direction::Forward)
@@ -394,8 +476,10 @@ mod tests {
     fn a_crash_after_each_step_of_a_write_back_keeps_exactly_the_flushed_batches() {
         let dir = tempfile::tempdir().expect("a directory");
         // Two batches fill a buffer.
-        let buffered =
-            BufferedDatabase::new(Database::open(dir.path(), &RocksOptions::default()).expect("opens"), 4000);
+        let buffered = BufferedDatabase::new(
+            Database::open(dir.path(), &RocksOptions::default()).expect("opens"),
+            4000,
+        );
         let write = |number: u64| {
             let mut batch = WriteBatch::new();
             for row in 0..20 {
@@ -403,16 +487,26 @@ mod tests {
                 batch.put(Family::Current, key.clone(), "value");
                 batch.put(Family::History, key, "value");
             }
-            buffered.write(batch).map(|has_frozen| assert_eq!(has_frozen, number == 2 || number == 4))
+            buffered
+                .write(batch)
+                .map(|has_frozen| assert_eq!(has_frozen, number == 2 || number == 4))
         };
         let crash_after = |step: &str, result: Result<()>, kept_batches: usize| {
-            assert_eq!((result, rows_after_crash(dir.path())), (Ok(()), [20 * kept_batches; 2]), "{step}");
+            assert_eq!(
+                (result, rows_after_crash(dir.path())),
+                (Ok(()), [20 * kept_batches; 2]),
+                "{step}"
+            );
         };
         crash_after("appending", write(0).and(write(1)), 0);
         crash_after("freezing", write(2), 0);
         crash_after("writing the frozen buffer", buffered.write_frozen(), 0);
         crash_after("RocksDB's own flush", buffered.database.flush(), 2);
-        crash_after("writing the active buffer", buffered.write_all(&buffered.writing.lock()), 2);
+        crash_after(
+            "writing the active buffer",
+            buffered.write_all(&buffered.writing.lock()),
+            2,
+        );
         crash_after("appending during a sync", write(3), 2);
         crash_after("the end of this sync", buffered.database.flush(), 3);
         crash_after("freezing a partly written buffer", write(4), 3);
@@ -424,14 +518,22 @@ mod tests {
         let dir = tempfile::tempdir().expect("a directory");
         let database = Database::open(dir.path(), &RocksOptions::default()).expect("opens");
         let table = database.table(Family::Value.name()).expect("exists");
-        database.db.set_options_cf(table, &[("disable_auto_compactions", "true")]).expect("is known");
+        database
+            .db
+            .set_options_cf(table, &[("disable_auto_compactions", "true")])
+            .expect("is known");
         let buffered = BufferedDatabase::new(database, 1 << 24);
         let write = |size_bytes| {
             let mut batch = WriteBatch::new();
             batch.put(Family::Value, "key", vec![0; size_bytes]);
             buffered.write(batch).expect("writes");
         };
-        let is_throttled = || (buffered.throttle.pause_for(1 << 20).is_some(), !buffered.has_capacity());
+        let is_throttled = || {
+            (
+                buffered.throttle.pause_for(1 << 20).is_some(),
+                !buffered.has_capacity(),
+            )
+        };
         for files in [10, 20] {
             for _ in 0..10 {
                 write(1);
@@ -440,7 +542,10 @@ mod tests {
             assert_eq!(buffered.database.level_zero_files(), files);
             assert_eq!(is_throttled(), (files == 20, files == 20));
         }
-        buffered.database.compact(Family::Value.name(), &KeyRange::all()).expect("compacts");
+        buffered
+            .database
+            .compact(Family::Value.name(), &KeyRange::all())
+            .expect("compacts");
         write(1 << 20);
         assert_eq!(is_throttled(), (false, false));
     }
@@ -450,7 +555,10 @@ mod tests {
         let dir = tempfile::tempdir().expect("a directory");
         let database = Database::open(dir.path(), &RocksOptions::default()).expect("opens");
         let buffered = BufferedDatabase::new(database, 1 << 20);
-        let keys: Vec<Bytes> = (0..1000_u16).rev().map(|key| key.to_be_bytes().to_vec().into()).collect();
+        let keys: Vec<Bytes> = (0..1000_u16)
+            .rev()
+            .map(|key| key.to_be_bytes().to_vec().into())
+            .collect();
         let batch = |step: usize, value: Option<&'static str>| {
             let mut batch = WriteBatch::new();
             for key in keys.iter().step_by(step).cloned() {
@@ -461,16 +569,31 @@ mod tests {
             }
             batch
         };
-        buffered.write_through(batch(2, Some("stored"))).expect("writes");
+        buffered
+            .write_through(batch(2, Some("stored")))
+            .expect("writes");
         buffered.flush().expect("flushes");
-        buffered.write(batch(3, Some("buffered"))).and(buffered.write(batch(5, None))).expect("writes");
+        buffered
+            .write(batch(3, Some("buffered")))
+            .and(buffered.write(batch(5, None)))
+            .expect("writes");
         let [plain, prefetching] = [(); 2].map(|()| buffered.view(ReadTier::Disk));
-        buffered.write_through(batch(1, Some("later"))).expect("writes");
+        buffered
+            .write_through(batch(1, Some("later")))
+            .expect("writes");
         prefetching.prefetch(keys.iter().collect());
-        let unbuffered = (0..MAX_PREFETCHED_ROWS).filter(|number| number % 3 != 0 && number % 5 != 0);
+        let unbuffered =
+            (0..MAX_PREFETCHED_ROWS).filter(|number| number % 3 != 0 && number % 5 != 0);
         assert_eq!(prefetching.prefetched.borrow().len(), unbuffered.count());
-        for (key, family) in keys.iter().flat_map(|key| [(key, Family::Current), (key, Family::Lock)]) {
-            assert_eq!(prefetching.get(family, key), plain.get(family, key), "{key:?}");
+        for (key, family) in keys
+            .iter()
+            .flat_map(|key| [(key, Family::Current), (key, Family::Lock)])
+        {
+            assert_eq!(
+                prefetching.get(family, key),
+                plain.get(family, key),
+                "{key:?}"
+            );
         }
     }
 
@@ -478,7 +601,8 @@ mod tests {
     fn a_flush_behind_another_one_waits_for_its_own_rows() {
         let dir = tempfile::tempdir().expect("a directory");
         let options = RocksOptions::default();
-        let buffered = BufferedDatabase::new(Database::open(dir.path(), &options).expect("opens"), 0);
+        let buffered =
+            BufferedDatabase::new(Database::open(dir.path(), &options).expect("opens"), 0);
         let write = |family, rows: u32| {
             let mut batch = WriteBatch::new();
             (0..rows).for_each(|row| batch.put(family, row.to_be_bytes().to_vec(), "value"));
@@ -495,9 +619,16 @@ mod tests {
         let mut in_background = rocksdb::FlushOptions::default();
         in_background.set_wait(false);
         let (values, _) = database.tables(Family::Value).expect("exists");
-        database.db.flush_cf_opt(values, &in_background).expect("starts");
+        database
+            .db
+            .flush_cf_opt(values, &in_background)
+            .expect("starts");
         buffered.flush().expect("flushes");
         let files = database.db.live_files().expect("lists");
-        assert!(files.iter().any(|file| file.column_family_name == "current" && file.num_entries == 100_000));
+        assert!(
+            files
+                .iter()
+                .any(|file| file.column_family_name == "current" && file.num_entries == 100_000)
+        );
     }
 }

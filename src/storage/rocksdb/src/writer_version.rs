@@ -18,7 +18,9 @@ const LINKED_MAJOR: &str = match option_env!("KVORUM_SYSTEM_ROCKSDB_MAJOR") {
 ///
 /// `Invalid` if a newer major version has opened the database in `directory`.
 pub(super) fn check(directory: &Path) -> Result<()> {
-    let linked: u32 = LINKED_MAJOR.parse().expect("the build script passes a number");
+    let linked: u32 = LINKED_MAJOR
+        .parse()
+        .expect("the build script passes a number");
     match newest_writer(directory) {
         Some(writer) if writer > linked => Err(Error::invalid(format!(
             "the store in {} was written with RocksDB {writer}, but this program uses RocksDB {linked}, which could \
@@ -40,6 +42,8 @@ fn newest_writer(directory: &Path) -> Option<u32> {
 fn major_in(options_file: &Path) -> Option<u32> {
     let bytes = fs::read(options_file).ok()?;
     let text = String::from_utf8_lossy(&bytes);
-    let version = text.lines().find_map(|line| line.trim().strip_prefix("rocksdb_version="))?;
+    let version = text
+        .lines()
+        .find_map(|line| line.trim().strip_prefix("rocksdb_version="))?;
     version.split('.').next()?.parse().ok()
 }

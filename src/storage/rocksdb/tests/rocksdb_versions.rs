@@ -14,11 +14,20 @@ use kvorum_types::{Direction, ErrorKind, KeyRange};
 
 const ROWS: u32 = 500;
 /// The families that have rows in the stored databases. The other families are created when a database is opened.
-const FAMILIES: [Family; 6] =
-    [Family::Group, Family::Current, Family::History, Family::Lock, Family::Txn, Family::Changelog];
+const FAMILIES: [Family; 6] = [
+    Family::Group,
+    Family::Current,
+    Family::History,
+    Family::Lock,
+    Family::Txn,
+    Family::Changelog,
+];
 
 fn row(number: u32) -> (Bytes, Bytes) {
-    (format!("key {number:05}").into(), format!("value {number} ").repeat(5).into())
+    (
+        format!("key {number:05}").into(),
+        format!("value {number} ").repeat(5).into(),
+    )
 }
 
 /// Writes rows to each type of file: compacted, ingested and flushed tables.
@@ -39,7 +48,9 @@ fn write(engine: &RocksEngine) {
         staging.put(Family::Current, &key, &value).expect("stages");
     }
     let staged = staging.finish(b"").expect("finishes");
-    engine.ingest(std::slice::from_ref(&staged)).expect("ingests");
+    engine
+        .ingest(std::slice::from_ref(&staged))
+        .expect("ingests");
     engine.discard_staged(&staged).expect("discards");
     write_rows(ROWS * 3 / 4..ROWS);
 }
@@ -54,14 +65,21 @@ fn verify(engine: &RocksEngine) {
             .expect("reads");
         let has_ingested = family == Family::Current;
         let is_written = |number: &u32| has_ingested || !(ROWS / 2..ROWS * 3 / 4).contains(number);
-        assert_eq!(rows, (0..ROWS).filter(is_written).map(row).collect::<Vec<_>>(), "{family:?}");
+        assert_eq!(
+            rows,
+            (0..ROWS).filter(is_written).map(row).collect::<Vec<_>>(),
+            "{family:?}"
+        );
     }
     let mut batch = WriteBatch::new();
     batch.delete_range(Family::Current, KeyRange::all());
     engine.write(batch, Durability::Synced).expect("writes");
     engine.compact_all().expect("compacts");
     assert_eq!(engine.get(Family::Current, &row(0).0).expect("reads"), None);
-    assert_eq!(engine.get(Family::Txn, &row(0).0).expect("reads"), Some(row(0).1));
+    assert_eq!(
+        engine.get(Family::Txn, &row(0).0).expect("reads"),
+        Some(row(0).1)
+    );
 }
 
 fn copy(from: &Path, to: &Path) {
@@ -92,9 +110,14 @@ fn databases_of_other_rocksdb_versions_can_be_opened_and_written() {
         // The database is still open, so the copy looks like a database after a crash.
         copy(&path, Path::new(&target));
     }
-    let databases: Vec<PathBuf> =
-        fs::read_dir(data).expect("lists").map(|entry| entry.expect("lists").path()).collect();
-    assert!(databases.len() >= 2, "databases of at least two versions: {databases:?}");
+    let databases: Vec<PathBuf> = fs::read_dir(data)
+        .expect("lists")
+        .map(|entry| entry.expect("lists").path())
+        .collect();
+    assert!(
+        databases.len() >= 2,
+        "databases of at least two versions: {databases:?}"
+    );
     for database in databases {
         let path = directory.path().join(database.file_name().expect("a name"));
         copy(&database, &path);
@@ -107,8 +130,12 @@ fn databases_of_other_rocksdb_versions_can_be_opened_and_written() {
 }
 
 fn read_files(directory: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
-    let paths = fs::read_dir(directory).expect("lists").map(|entry| entry.expect("lists").path());
-    paths.map(|path| (path.clone(), fs::read(path).expect("reads"))).collect()
+    let paths = fs::read_dir(directory)
+        .expect("lists")
+        .map(|entry| entry.expect("lists").path());
+    paths
+        .map(|path| (path.clone(), fs::read(path).expect("reads")))
+        .collect()
 }
 
 #[test]

@@ -77,10 +77,18 @@ impl ChangelogValue {
 }
 
 fn decode(value: &[u8]) -> Option<ChangelogValue> {
-    let (&FORMAT, mut rest) = value.split_first()? else { return None };
-    let totals = ChangelogTotals { entries: varint::take(&mut rest)?, size_bytes: varint::take(&mut rest)? };
+    let (&FORMAT, mut rest) = value.split_first()? else {
+        return None;
+    };
+    let totals = ChangelogTotals {
+        entries: varint::take(&mut rest)?,
+        size_bytes: varint::take(&mut rest)?,
+    };
     let value_bytes = u32::try_from(varint::take(&mut rest)?).ok()?;
-    rest.is_empty().then_some(ChangelogValue { totals, value_bytes })
+    rest.is_empty().then_some(ChangelogValue {
+        totals,
+        value_bytes,
+    })
 }
 
 #[cfg(test)]
@@ -89,8 +97,14 @@ mod tests {
 
     #[test]
     fn malformed_rows_are_rejected() {
-        let totals = ChangelogTotals { entries: 7, size_bytes: 1 << 40 };
-        let value = ChangelogValue { totals, value_bytes: 3 };
+        let totals = ChangelogTotals {
+            entries: 7,
+            size_bytes: 1 << 40,
+        };
+        let value = ChangelogValue {
+            totals,
+            value_bytes: 3,
+        };
         let mut encoded: Vec<u8> = Vec::new();
         value.encode_into(&mut encoded);
         assert_eq!(ChangelogValue::decode(&encoded), Ok(value));

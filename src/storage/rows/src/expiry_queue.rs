@@ -23,7 +23,10 @@ const MAX_PAGE_BYTES: usize = 128 * 1024;
 /// Returns the row of a version, if it expires. It is never due before its commit, so that it isn't added to a part
 /// of the queue that was read long ago.
 pub(crate) fn row_of<V>(key: &[u8], version: &Version<V>) -> Option<Bytes> {
-    Some(row(version.expires_unix_ms?.max(version.commit_ts.unix_ms()), key))
+    Some(row(
+        version.expires_unix_ms?.max(version.commit_ts.unix_ms()),
+        key,
+    ))
 }
 
 fn row(due_unix_ms: u64, key: &[u8]) -> Bytes {
@@ -32,7 +35,10 @@ fn row(due_unix_ms: u64, key: &[u8]) -> Bytes {
 
 /// Returns the range of the rows that are due between two times, both inclusive.
 pub fn between(first_unix_ms: u64, last_unix_ms: u64) -> KeyRange {
-    KeyRange::new(row(first_unix_ms, b""), last_unix_ms.checked_add(1).map(|end| row(end, b"")))
+    KeyRange::new(
+        row(first_unix_ms, b""),
+        last_unix_ms.checked_add(1).map(|end| row(end, b"")),
+    )
 }
 
 #[derive(Default)]
@@ -58,10 +64,14 @@ pub fn read_page(view: &dyn View, range: &KeyRange) -> Result<DuePage> {
             break;
         }
         let (due, key) = row.split_first_chunk::<PREFIX_BYTES>().ok_or_else(|| {
-            Error::corrupt(format!("the row {} of the expiry queue is malformed", hex::encode(&row)))
+            Error::corrupt(format!(
+                "the row {} of the expiry queue is malformed",
+                hex::encode(&row)
+            ))
         })?;
         size_bytes += key.len();
-        page.keys.push((u64::from_be_bytes(*due), Bytes::copy_from_slice(key)));
+        page.keys
+            .push((u64::from_be_bytes(*due), Bytes::copy_from_slice(key)));
     }
     Ok(page)
 }

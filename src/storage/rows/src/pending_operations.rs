@@ -30,7 +30,9 @@ impl DiskOperation {
     /// The time that a healthy disk may need, even under load.
     fn allowance(self) -> Duration {
         match self {
-            Self::LogWrite | Self::LogRead | Self::StoreRead | Self::ThreadWait => Duration::from_millis(400),
+            Self::LogWrite | Self::LogRead | Self::StoreRead | Self::ThreadWait => {
+                Duration::from_millis(400)
+            }
             // These also wait for flushes and compactions.
             Self::StoreWrite => Duration::from_secs(2),
             Self::StoreSync => Duration::from_secs(30),
@@ -62,7 +64,10 @@ pub struct PendingOperation<'a>(Option<&'a Slot>);
 
 impl Default for PendingOperations {
     fn default() -> Self {
-        Self { clock_ms: AtomicU64::new(0), slots: (0..SLOTS).map(|_| Slot::default()).collect() }
+        Self {
+            clock_ms: AtomicU64::new(0),
+            slots: (0..SLOTS).map(|_| Slot::default()).collect(),
+        }
     }
 }
 
@@ -81,22 +86,31 @@ impl PendingOperations {
         let due_ms = self.clock_ms.load(Ordering::Relaxed) + allowance_ms;
         let value = due_ms << KIND_BITS | kind as u64;
         let (before, after) = self.slots.split_at(FIRST_SLOT.with(|first| *first));
-        let occupy =
-            |slot: &&Slot| slot.0.compare_exchange(FREE, value, Ordering::Relaxed, Ordering::Relaxed).is_ok();
+        let occupy = |slot: &&Slot| {
+            slot.0
+                .compare_exchange(FREE, value, Ordering::Relaxed, Ordering::Relaxed)
+                .is_ok()
+        };
         PendingOperation(after.iter().chain(before).find(occupy))
     }
 
     pub fn advance_clock(&self, passed: Duration) {
-        self.clock_ms.fetch_add(passed.as_millis() as u64, Ordering::Relaxed);
+        self.clock_ms
+            .fetch_add(passed.as_millis() as u64, Ordering::Relaxed);
     }
 
     pub fn overdue(&self) -> impl Iterator<Item = OverdueOperation> {
         let now_ms = self.clock_ms.load(Ordering::Relaxed);
         let values = self.slots.iter().map(|slot| slot.0.load(Ordering::Relaxed));
-        values.filter(|value| *value != FREE).filter_map(move |value| {
-            let delay = Duration::from_millis(now_ms.checked_sub(value >> KIND_BITS)?);
-            Some(OverdueOperation { kind: DiskOperation::ALL[usize::from(value as u8)], delay })
-        })
+        values
+            .filter(|value| *value != FREE)
+            .filter_map(move |value| {
+                let delay = Duration::from_millis(now_ms.checked_sub(value >> KIND_BITS)?);
+                Some(OverdueOperation {
+                    kind: DiskOperation::ALL[usize::from(value as u8)],
+                    delay,
+                })
+            })
     }
 }
 
@@ -122,7 +136,10 @@ mod tests {
 
         pending.advance_clock(Duration::from_secs(1));
         let _recent = pending.begin(DiskOperation::LogRead);
-        let expected = OverdueOperation { kind: DiskOperation::StoreRead, delay: Duration::from_millis(600) };
+        let expected = OverdueOperation {
+            kind: DiskOperation::StoreRead,
+            delay: Duration::from_millis(600),
+        };
         assert_eq!(pending.overdue().collect::<Vec<_>>(), [expected]);
 
         drop(read);

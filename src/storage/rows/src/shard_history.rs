@@ -24,7 +24,12 @@ use kvorum_types::codec::ordered::take_u64;
 use kvorum_types::{Direction, Error, KeyRange, Result, ShardId, Timestamp};
 
 /// The families that store the shard histories.
-pub const FAMILIES: [Family; 4] = [Family::History, Family::Request, Family::Garbage, Family::Changelog];
+pub const FAMILIES: [Family; 4] = [
+    Family::History,
+    Family::Request,
+    Family::Garbage,
+    Family::Changelog,
+];
 
 /// The size of the shard id and the timestamp at the start of each key.
 pub const PREFIX_BYTES: usize = 16;
@@ -51,7 +56,10 @@ pub struct ShardHistories<'s> {
 impl ShardHistories<'_> {
     /// Returns the histories that may contain rows of the shard with timestamps after `ts`.
     pub fn after(self, ts: Timestamp) -> impl Iterator<Item = ShardId> {
-        let inherited = self.inherited.iter().filter(move |history| history.through > ts);
+        let inherited = self
+            .inherited
+            .iter()
+            .filter(move |history| history.through > ts);
         std::iter::once(self.own).chain(inherited.map(|history| history.shard))
     }
 }
@@ -92,7 +100,10 @@ pub fn timestamp(row: &[u8]) -> Option<Timestamp> {
 /// Returns the range of a shard history's rows after `after`, up to and including `through`.
 pub fn between(shard: ShardId, after: Timestamp, through: Timestamp) -> KeyRange {
     let from = |ts: Timestamp| key(shard, Timestamp(ts.0.saturating_add(1)), &[]);
-    KeyRange { start: from(after), end: Some(from(through)) }
+    KeyRange {
+        start: from(after),
+        end: Some(from(through)),
+    }
 }
 
 /// Returns the histories that have rows in `family`, in ascending order. Reads one row of each.
@@ -105,7 +116,9 @@ pub fn stored(view: &dyn View, family: Family) -> Result<Vec<ShardId>> {
     let mut next = Some(0);
     while let Some(first) = next {
         let rest = KeyRange::new(key(ShardId(first), Timestamp::ZERO, &[]), None);
-        let Some(row) = view.scan(family, &rest, Direction::Forward).next() else { break };
+        let Some(row) = view.scan(family, &rest, Direction::Forward).next() else {
+            break;
+        };
         let (shard, ..) = parse_key(&row?.0)?;
         found.push(shard);
         next = shard.0.checked_add(1);
@@ -131,7 +144,10 @@ mod tests {
         assert!(rows.is_sorted());
         let inside = between(ShardId(2), Timestamp(3), Timestamp(4));
         assert_eq!(rows.iter().filter(|row| inside.contains(row)).count(), 2);
-        assert_eq!(parse_key(&rows[3]), Ok((ShardId(2), Timestamp(4), Bytes::from_static(b"ab"))));
+        assert_eq!(
+            parse_key(&rows[3]),
+            Ok((ShardId(2), Timestamp(4), Bytes::from_static(b"ab")))
+        );
         for length in 0..PREFIX_BYTES {
             assert!(parse_key(&Bytes::from(vec![0; length])).is_err());
         }

@@ -33,14 +33,26 @@ mod tests {
 
     #[test]
     fn integers_round_trip_and_malformed_ones_are_rejected() {
-        for (number, length) in [(0, 1), (127, 1), (128, 2), (1 << 35, 6), (u64::MAX, MAX_BYTES)] {
+        for (number, length) in [
+            (0, 1),
+            (127, 1),
+            (128, 2),
+            (1 << 35, 6),
+            (u64::MAX, MAX_BYTES),
+        ] {
             let mut encoded: Vec<u8> = Vec::new();
             put(&mut encoded, number);
-            assert_eq!((encoded.len(), take(&mut &encoded[..])), (length, Some(number)));
+            assert_eq!(
+                (encoded.len(), take(&mut &encoded[..])),
+                (length, Some(number))
+            );
             assert_eq!(take(&mut &encoded[..length - 1]), None);
         }
         for last in [2, 0x81] {
-            assert_eq!(take(&mut &[255, 255, 255, 255, 255, 255, 255, 255, 255, last, 0][..]), None);
+            assert_eq!(
+                take(&mut &[255, 255, 255, 255, 255, 255, 255, 255, 255, last, 0][..]),
+                None
+            );
         }
     }
 }

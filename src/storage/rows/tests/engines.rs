@@ -8,7 +8,8 @@ use bytes::Bytes;
 use proptest::prelude::*;
 
 use kvorum_rows::engine::{
-    Durability, Engine, Family, GcFilter, GcPolicy, KeyValue, MemoryEngine, Overlay, View, WriteBatch,
+    Durability, Engine, Family, GcFilter, GcPolicy, KeyValue, MemoryEngine, Overlay, View,
+    WriteBatch,
 };
 use kvorum_types::{Direction, ErrorKind, KeyRange, Result};
 
@@ -20,7 +21,9 @@ fn on_each_engine(check: impl Fn(&dyn Engine)) {
 }
 
 fn rows(view: &dyn View, family: Family, range: &KeyRange, direction: Direction) -> Vec<KeyValue> {
-    view.scan(family, range, direction).collect::<Result<_>>().expect("reads")
+    view.scan(family, range, direction)
+        .collect::<Result<_>>()
+        .expect("reads")
 }
 
 fn all(view: &dyn View, family: Family) -> Vec<KeyValue> {
@@ -54,10 +57,16 @@ fn families_are_independent_and_views_are_immutable() {
         batch.delete_range(Family::Group, KeyRange::all());
         engine.write(batch, Durability::Synced).expect("writes");
         for family in Family::ALL {
-            assert_eq!(before.get(family, b"k").expect("reads"), Some(Bytes::from(family.name())));
+            assert_eq!(
+                before.get(family, b"k").expect("reads"),
+                Some(Bytes::from(family.name()))
+            );
             assert_eq!(all(before.as_ref(), family), [row("k", family.name())]);
         }
-        assert_eq!(engine.get(Family::Lock, b"k").expect("reads"), Some(Bytes::from("new")));
+        assert_eq!(
+            engine.get(Family::Lock, b"k").expect("reads"),
+            Some(Bytes::from("new"))
+        );
         assert_eq!(engine.get(Family::Txn, b"k").expect("reads"), None);
         assert!(all(engine.view().as_ref(), Family::Group).is_empty());
         assert_eq!(engine.stats().syncs, 1);
@@ -73,7 +82,10 @@ fn an_unbounded_range_includes_earlier_writes_of_the_same_batch() {
         batch.delete_range(Family::Current, KeyRange::all());
         batch.put(Family::Current, high.clone(), "stays");
         engine.write(batch, Durability::Buffered).expect("writes");
-        assert_eq!(all(engine.view().as_ref(), Family::Current), [(high.clone(), Bytes::from("stays"))]);
+        assert_eq!(
+            all(engine.view().as_ref(), Family::Current),
+            [(high.clone(), Bytes::from("stays"))]
+        );
         let mut batch = WriteBatch::new();
         batch.delete_range(Family::Current, KeyRange::all());
         engine.write(batch, Durability::Buffered).expect("writes");
@@ -91,14 +103,22 @@ fn ingesting_moves_staged_rows_and_can_be_repeated() {
         staging.put(Family::Current, b"b", b"new").expect("stages");
         staging.put(Family::Txn, b"t", b"").expect("stages");
         staging.put(Family::Current, b"c", b"new").expect("stages");
-        let error = staging.put(Family::Current, b"c", b"again").expect_err("out of order");
+        let error = staging
+            .put(Family::Current, b"c", b"again")
+            .expect_err("out of order");
         assert_eq!(error.kind, ErrorKind::Corrupt);
         let name = staging.finish(b"label").expect("finishes");
         let staged = engine.view_staged(&name).expect("opens");
-        assert_eq!(all(&*staged, Family::Current), [row("b", "new"), row("c", "new")]);
+        assert_eq!(
+            all(&*staged, Family::Current),
+            [row("b", "new"), row("c", "new")]
+        );
         assert_eq!(all(&*staged, Family::Lock), []);
         assert_eq!(staged.get(Family::Txn, b"t"), Ok(Some(Bytes::new())));
-        assert_eq!(engine.staged(), Ok(vec![(name.clone(), Some("label".into()))]));
+        assert_eq!(
+            engine.staged(),
+            Ok(vec![(name.clone(), Some("label".into()))])
+        );
         for _ in 0..2 {
             engine.ingest(std::slice::from_ref(&name)).expect("ingests");
             let view = engine.view();
@@ -110,8 +130,13 @@ fn ingesting_moves_staged_rows_and_can_be_repeated() {
             assert_eq!(engine.staged(), Ok(vec![(name.clone(), None)]));
         }
         engine.discard_staged(&name).expect("discards");
-        engine.discard_staged(&name).expect("discarding twice is allowed");
-        assert_eq!(engine.ingest(&[name]).expect_err("is gone").kind, ErrorKind::Corrupt);
+        engine
+            .discard_staged(&name)
+            .expect("discarding twice is allowed");
+        assert_eq!(
+            engine.ingest(&[name]).expect_err("is gone").kind,
+            ErrorKind::Corrupt
+        );
     });
 }
 
@@ -142,9 +167,16 @@ fn compaction_deletes_rows_only_according_to_the_policy() {
         // contains an older value.
         put(engine, Family::History, "c", "new");
         engine.compact_all().expect("compacts");
-        assert_eq!(all(engine.view().as_ref(), Family::History), [row("b", "new"), row("c", "new")]);
+        assert_eq!(
+            all(engine.view().as_ref(), Family::History),
+            [row("b", "new"), row("c", "new")]
+        );
         for family in [Family::Current, Family::Lock, Family::Txn] {
-            assert_eq!(all(engine.view().as_ref(), family), everything, "{family:?}");
+            assert_eq!(
+                all(engine.view().as_ref(), family),
+                everything,
+                "{family:?}"
+            );
         }
         // The policy also applies to installed rows.
         let mut staging = engine.stage().expect("stages");
@@ -152,10 +184,17 @@ fn compaction_deletes_rows_only_according_to_the_policy() {
         staging.put(Family::History, b"e", b"new").expect("stages");
         let mut deletion = WriteBatch::new();
         deletion.delete_range(Family::History, KeyRange::all());
-        engine.write(deletion, Durability::Buffered).expect("writes");
-        engine.ingest(&[staging.finish(b"").expect("finishes")]).expect("ingests");
+        engine
+            .write(deletion, Durability::Buffered)
+            .expect("writes");
+        engine
+            .ingest(&[staging.finish(b"").expect("finishes")])
+            .expect("ingests");
         engine.compact_all().expect("compacts");
-        assert_eq!(all(engine.view().as_ref(), Family::History), [row("e", "new")]);
+        assert_eq!(
+            all(engine.view().as_ref(), Family::History),
+            [row("e", "new")]
+        );
     });
 }
 
@@ -169,13 +208,32 @@ fn only_files_within_a_range_are_deleted() {
         }
         engine.compact_all().expect("compacts");
         let pause = engine.gc().pause();
-        engine.delete_files_in_range(Family::Changelog, &range("a", "z")).expect("drops nothing");
-        assert_eq!(all(engine.view().as_ref(), Family::Changelog), everything, "GC is paused");
+        engine
+            .delete_files_in_range(Family::Changelog, &range("a", "z"))
+            .expect("drops nothing");
+        assert_eq!(
+            all(engine.view().as_ref(), Family::Changelog),
+            everything,
+            "GC is paused"
+        );
         drop(pause);
-        engine.delete_files_in_range(Family::Changelog, &range("a", "b")).expect("drops");
-        let left = rows(engine.view().as_ref(), Family::Changelog, &range("b", "z"), Direction::Forward);
-        assert_eq!(left, everything[1..], "a file that exceeds the range is kept");
-        engine.delete_files_in_range(Family::Changelog, &range("a", "z")).expect("drops");
+        engine
+            .delete_files_in_range(Family::Changelog, &range("a", "b"))
+            .expect("drops");
+        let left = rows(
+            engine.view().as_ref(),
+            Family::Changelog,
+            &range("b", "z"),
+            Direction::Forward,
+        );
+        assert_eq!(
+            left,
+            everything[1..],
+            "a file that exceeds the range is kept"
+        );
+        engine
+            .delete_files_in_range(Family::Changelog, &range("a", "z"))
+            .expect("drops");
         assert!(all(engine.view().as_ref(), Family::Changelog).is_empty());
         assert_eq!(
             all(engine.view().as_ref(), Family::Current),
@@ -188,7 +246,11 @@ fn only_files_within_a_range_are_deleted() {
 #[test]
 fn a_set_of_staged_rows_can_be_empty() {
     on_each_engine(|engine| {
-        let name = engine.stage().expect("stages").finish(b"").expect("finishes");
+        let name = engine
+            .stage()
+            .expect("stages")
+            .finish(b"")
+            .expect("finishes");
         engine.ingest(&[name]).expect("ingests");
         assert!(all(engine.view().as_ref(), Family::Current).is_empty());
     });
@@ -243,13 +305,19 @@ fn batch_of(steps: &[Step]) -> WriteBatch {
         match step {
             Step::Put(number, value) => batch.put(Family::Current, key(*number), vec![*value]),
             Step::Delete(number) => batch.delete(Family::Current, key(*number)),
-            Step::DeleteRange(start, end) => batch.delete_range(Family::Current, key_range(*start, *end)),
+            Step::DeleteRange(start, end) => {
+                batch.delete_range(Family::Current, key_range(*start, *end))
+            }
         }
     }
     batch
 }
 
-fn model_rows(model: &BTreeMap<Bytes, Bytes>, range: &KeyRange, direction: Direction) -> Vec<KeyValue> {
+fn model_rows(
+    model: &BTreeMap<Bytes, Bytes>,
+    range: &KeyRange,
+    direction: Direction,
+) -> Vec<KeyValue> {
     let mut rows: Vec<KeyValue> = model
         .iter()
         .filter(|(key, _)| range.contains(key))
@@ -263,13 +331,25 @@ fn model_rows(model: &BTreeMap<Bytes, Bytes>, range: &KeyRange, direction: Direc
 
 fn agree(view: &dyn View, model: &BTreeMap<Bytes, Bytes>, ranges: &[(u8, Option<u8>)]) {
     for number in 0..24 {
-        assert_eq!(view.get(Family::Current, &key(number)).expect("reads").as_ref(), model.get(&key(number)));
+        assert_eq!(
+            view.get(Family::Current, &key(number))
+                .expect("reads")
+                .as_ref(),
+            model.get(&key(number))
+        );
     }
-    let ranges = ranges.iter().map(|(start, end)| key_range(*start, *end)).chain([KeyRange::all()]);
+    let ranges = ranges
+        .iter()
+        .map(|(start, end)| key_range(*start, *end))
+        .chain([KeyRange::all()]);
     for range in ranges {
         for direction in [Direction::Forward, Direction::Reverse] {
             let found = rows(view, Family::Current, &range, direction);
-            assert_eq!(found, model_rows(model, &range, direction), "{range:?} {direction:?}");
+            assert_eq!(
+                found,
+                model_rows(model, &range, direction),
+                "{range:?} {direction:?}"
+            );
         }
     }
 }

@@ -7,10 +7,15 @@ use goldenscript::{ArgumentConsumer, Command, Context, Runner};
 use kvorum_rows::engine::{Engine, Overlay, WriteBatch};
 use kvorum_rows::mvcc::{self, Version};
 use kvorum_rows::shard_history::ShardHistories;
-use kvorum_test_support::{self as testing, Engines, ScriptResult, bytes, show, show_batch, show_row};
+use kvorum_test_support::{
+    self as testing, Engines, ScriptResult, bytes, show, show_batch, show_row,
+};
 use kvorum_types::{ShardId, Timestamp};
 
-const HISTORIES: ShardHistories<'static> = ShardHistories { own: ShardId(1), inherited: &[] };
+const HISTORIES: ShardHistories<'static> = ShardHistories {
+    own: ShardId(1),
+    inherited: &[],
+};
 
 struct Versions(Engines);
 
@@ -19,23 +24,33 @@ impl Versions {
     /// the tag `raw`, returns the writes. Otherwise, returns nothing.
     fn write(&self, args: &mut ArgumentConsumer<'_>, raw: bool, put: bool) -> ScriptResult<String> {
         let key = bytes(args.next_pos().ok_or("no key")?);
-        let value = if put { Some(bytes(args.next_pos().ok_or("no value")?)) } else { None };
+        let value = if put {
+            Some(bytes(args.next_pos().ok_or("no value")?))
+        } else {
+            None
+        };
         let ts = testing::optional_ts(args, "ts")?.ok_or("no ts")?;
         let id = args.take_key("id").unwrap_or("0.0");
         let id = testing::request_id(id)?;
-        let batch = self.0.on_each(|engine| -> kvorum_types::Result<WriteBatch> {
-            let view = engine.view();
-            let mut overlay = Overlay::new(view.as_ref());
-            let previous = mvcc::current(&overlay, &key, Timestamp::ZERO)?;
-            let version = match &value {
-                Some(value) => Version::put(previous.as_ref(), ts, id, value.clone()),
-                None => Version::tombstone(ts, id),
-            };
-            mvcc::write(&mut overlay, HISTORIES.own, &key, previous, &version)?;
-            Ok(overlay.into_batch())
-        })?;
+        let batch = self
+            .0
+            .on_each(|engine| -> kvorum_types::Result<WriteBatch> {
+                let view = engine.view();
+                let mut overlay = Overlay::new(view.as_ref());
+                let previous = mvcc::current(&overlay, &key, Timestamp::ZERO)?;
+                let version = match &value {
+                    Some(value) => Version::put(previous.as_ref(), ts, id, value.clone()),
+                    None => Version::tombstone(ts, id),
+                };
+                mvcc::write(&mut overlay, HISTORIES.own, &key, previous, &version)?;
+                Ok(overlay.into_batch())
+            })?;
         self.0.write(&batch);
-        Ok(if raw { show_batch(batch.entries()) } else { String::new() })
+        Ok(if raw {
+            show_batch(batch.entries())
+        } else {
+            String::new()
+        })
     }
 
     /// Runs one of these commands:
@@ -60,7 +75,11 @@ impl Versions {
                 _ => mvcc::latest(view, &key),
             }
         })?;
-        Ok(format!("{} → {}", show(&key), row.map_or("nothing".into(), |row| show_row(&row))))
+        Ok(format!(
+            "{} → {}",
+            show(&key),
+            row.map_or("nothing".into(), |row| show_row(&row))
+        ))
     }
 
     /// Runs `scan [FROM [TO]] [at=N] [reverse=true]`. Keys that don't exist in the snapshot are shown as
@@ -76,7 +95,8 @@ impl Versions {
                 for found in mvcc::scan(view.as_ref(), &range, direction, at) {
                     let found = found.map_err(|error| error.message)?;
                     let row = found.row.map_or("nothing".into(), |row| show_row(&row));
-                    writeln!(out, "{} → {row}", show(&found.key)).map_err(|error| error.to_string())?;
+                    writeln!(out, "{} → {row}", show(&found.key))
+                        .map_err(|error| error.to_string())?;
                 }
                 Ok::<_, String>(out)
             })
@@ -95,7 +115,9 @@ impl Runner for Versions {
             "delete" => self.write(&mut args, raw, false)?,
             name @ ("get" | "current" | "by") => self.read(name, &mut args)?,
             "scan" => self.scan(&mut args)?,
-            "dump" => self.0.on_each(|engine: &dyn Engine| testing::dump(engine.view().as_ref())),
+            "dump" => self
+                .0
+                .on_each(|engine: &dyn Engine| testing::dump(engine.view().as_ref())),
             name => return Err(format!("no command {name}").into()),
         };
         args.reject_next()?;

@@ -36,8 +36,12 @@ pub fn other_engine() -> Option<OtherEngine> {
     use kvorum_rocksdb::{RocksEngine, RocksOptions};
 
     let directory = tempfile::tempdir().expect("a temporary directory");
-    let engine = RocksEngine::open(&directory.path().join("db"), &RocksOptions::default()).expect("opens");
-    Some(OtherEngine { engine: Box::new(engine), guard: Box::new(directory) })
+    let engine =
+        RocksEngine::open(&directory.path().join("db"), &RocksOptions::default()).expect("opens");
+    Some(OtherEngine {
+        engine: Box::new(engine),
+        guard: Box::new(directory),
+    })
 }
 
 #[cfg(not(feature = "rocksdb"))]
@@ -54,7 +58,10 @@ pub struct Engines {
 
 impl Engines {
     pub fn new(other: Option<OtherEngine>) -> Self {
-        Self { memory: MemoryEngine::new(), other }
+        Self {
+            memory: MemoryEngine::new(),
+            other,
+        }
     }
 
     /// Runs a function on each engine, verifies that the results are equal, and returns the result.
@@ -68,14 +75,19 @@ impl Engines {
 
     /// Writes a batch to each engine.
     pub fn write(&self, batch: &WriteBatch) {
-        self.on_each(|engine| engine.write(batch.clone(), Durability::Buffered)).expect("writes");
+        self.on_each(|engine| engine.write(batch.clone(), Durability::Buffered))
+            .expect("writes");
     }
 }
 
 /// Returns the directory of the programs that cargo has built, such as `target/debug`.
 pub fn build_dir() -> std::path::PathBuf {
     let test_program = std::env::current_exe().expect("this program's path");
-    test_program.ancestors().nth(2).expect("test programs are in a subdirectory").to_owned()
+    test_program
+        .ancestors()
+        .nth(2)
+        .expect("test programs are in a subdirectory")
+        .to_owned()
 }
 
 /// Runs all golden scripts in `dir`, each with a new runner. Tests run in their crate's directory.
@@ -88,13 +100,16 @@ pub fn run_scripts<R: Runner>(dir: &str, runner: impl Fn() -> R) {
     paths.sort();
     assert!(!paths.is_empty(), "no scripts in {}", dir.display());
     for path in paths {
-        goldenscript::run(&mut runner(), &path).unwrap_or_else(|error| panic!("{}: {error}", path.display()));
+        goldenscript::run(&mut runner(), &path)
+            .unwrap_or_else(|error| panic!("{}: {error}", path.display()));
     }
 }
 
 /// Converts text from a script to bytes. Each character is one byte, so `\x00` to `\xff` represent any byte.
 pub fn bytes(text: &str) -> Bytes {
-    text.chars().map(|c| u8::try_from(u32::from(c)).expect("a character below 0x100")).collect()
+    text.chars()
+        .map(|c| u8::try_from(u32::from(c)).expect("a character below 0x100"))
+        .collect()
 }
 
 /// Formats bytes for the output of a script.
@@ -114,8 +129,13 @@ pub fn timestamp(text: &str) -> ScriptResult<Timestamp> {
 /// Parses a request id of the form `SEEN.UNIQUE`: the newest timestamp that the client had seen, and a unique
 /// number.
 pub fn request_id(text: &str) -> ScriptResult<RequestId> {
-    let (seen, unique) = text.split_once('.').ok_or("expected an id of the form SEEN.UNIQUE")?;
-    Ok(RequestId { seen_ts: timestamp(seen)?, unique: unique.parse()? })
+    let (seen, unique) = text
+        .split_once('.')
+        .ok_or("expected an id of the form SEEN.UNIQUE")?;
+    Ok(RequestId {
+        seen_ts: timestamp(seen)?,
+        unique: unique.parse()?,
+    })
 }
 
 /// Parses an optional argument.
@@ -135,11 +155,18 @@ pub fn optional_ts(args: &mut ArgumentConsumer<'_>, name: &str) -> ScriptResult<
 /// range has no bound on this side.
 pub fn key_range(args: &mut ArgumentConsumer<'_>) -> KeyRange {
     let start = args.next_pos().map(bytes).unwrap_or_default();
-    KeyRange { start, end: args.next_pos().map(bytes) }
+    KeyRange {
+        start,
+        end: args.next_pos().map(bytes),
+    }
 }
 
 pub fn direction(args: &mut ArgumentConsumer<'_>) -> ScriptResult<Direction> {
-    Ok(if optional(args, "reverse")?.unwrap_or(false) { Direction::Reverse } else { Direction::Forward })
+    Ok(if optional(args, "reverse")?.unwrap_or(false) {
+        Direction::Reverse
+    } else {
+        Direction::Forward
+    })
 }
 
 /// Formats a version with all its metadata.
@@ -148,26 +175,38 @@ pub fn show_row(row: &VersionRow) -> String {
     match &version.value {
         Some(value) => format!(
             "{} @{} created {} v{} by {}.{}",
-            row.inline_value().map_or_else(|| format!("{} bytes", value.size_bytes()), |value| show(value)),
+            row.inline_value().map_or_else(
+                || format!("{} bytes", value.size_bytes()),
+                |value| show(value)
+            ),
             version.commit_ts,
             version.create_ts,
             version.number,
             version.id.seen_ts,
             version.id.unique
         ),
-        None => format!("removed @{} by {}.{}", version.commit_ts, version.id.seen_ts, version.id.unique),
+        None => format!(
+            "removed @{} by {}.{}",
+            version.commit_ts, version.id.seen_ts, version.id.unique
+        ),
     }
 }
 
 /// Formats the key of a row, without the shard id of a shard history.
 fn show_row_key(family: Family, key: &[u8]) -> String {
-    show(if shard_history::FAMILIES.contains(&family) { &key[8..] } else { key })
+    show(if shard_history::FAMILIES.contains(&family) {
+        &key[8..]
+    } else {
+        key
+    })
 }
 
 /// Formats a stored value, and decodes it if the family contains versions.
 fn show_stored(family: Family, value: &Bytes) -> String {
     match family {
-        Family::Current | Family::History => show_row(&VersionRow::decode(value.clone()).expect("a version")),
+        Family::Current | Family::History => {
+            show_row(&VersionRow::decode(value.clone()).expect("a version"))
+        }
         _ => show(value),
     }
 }
@@ -178,8 +217,11 @@ pub fn show_batch(entries: &[BatchEntry]) -> String {
     for entry in entries {
         let line = match entry {
             BatchEntry::Put(Family::Changelog, key, value) => {
-                let (_, commit_ts, changed) = shard_history::parse_key(key).expect("a row of the changelog");
-                let totals = ChangelogValue::decode(value).expect("a row of the changelog").totals;
+                let (_, commit_ts, changed) =
+                    shard_history::parse_key(key).expect("a row of the changelog");
+                let totals = ChangelogValue::decode(value)
+                    .expect("a row of the changelog")
+                    .totals;
                 format!("log {} @{commit_ts} row {}", show(&changed), totals.entries)
             }
             BatchEntry::Put(Family::Request, key, _) => {
@@ -207,8 +249,9 @@ pub fn show_batch(entries: &[BatchEntry]) -> String {
 /// Formats all rows of a shard, except for those of `changelog` and `request`.
 pub fn dump(view: &dyn View) -> String {
     let mut out = String::new();
-    for family in
-        Family::SHARD_DATA.into_iter().filter(|family| !matches!(family, Family::Changelog | Family::Request))
+    for family in Family::SHARD_DATA
+        .into_iter()
+        .filter(|family| !matches!(family, Family::Changelog | Family::Request))
     {
         for row in view.scan(family, &KeyRange::all(), Direction::Forward) {
             let (key, value) = row.expect("a row");

@@ -29,7 +29,11 @@ pub fn seed() -> u64 {
 
 /// Returns the number of cases for a slow property test. Only a run with `KVORUM_TEST_SEED` has all `full` cases.
 pub fn cases(full: u32) -> u32 {
-    if CHOSEN_SEED.is_some() { full } else { full.min(DEFAULT_CASES) }
+    if CHOSEN_SEED.is_some() {
+        full
+    } else {
+        full.min(DEFAULT_CASES)
+    }
 }
 
 /// Returns the next generator in the sequence of the caller.
@@ -44,7 +48,11 @@ pub fn rng() -> SmallRng {
     let id = hasher.finish();
 
     let mut sequences = SEQUENCES.lock().expect("no thread panics with this lock");
-    SmallRng::from_rng(sequences.entry(id).or_insert_with(|| SmallRng::seed_from_u64(id)))
+    SmallRng::from_rng(
+        sequences
+            .entry(id)
+            .or_insert_with(|| SmallRng::seed_from_u64(id)),
+    )
 }
 
 #[track_caller]

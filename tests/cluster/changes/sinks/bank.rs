@@ -66,7 +66,9 @@ async fn the_total_never_changes(mut replica: Replica) {
     let client = source.client().await;
     let stop = CancellationToken::new();
     put_all(&client, (0..ACCOUNTS).map(key), "100").await;
-    let writers: JoinSet<_> = (0..3).map(|_| transfer(client.clone(), stop.clone())).collect();
+    let writers: JoinSet<_> = (0..3)
+        .map(|_| transfer(client.clone(), stop.clone()))
+        .collect();
     let mut active = replica.spawn_sink(&source, "2s");
     caught_up(&client).await;
     let mut sums = 0;

@@ -28,7 +28,10 @@ impl Target for Recorder {
     }
 
     fn options(&self) -> TargetOptions {
-        TargetOptions { batch_events: 1, ..TargetOptions::default() }
+        TargetOptions {
+            batch_events: 1,
+            ..TargetOptions::default()
+        }
     }
 
     async fn open(&mut self, _: &SinkInfo) -> Result<TargetState> {
@@ -37,9 +40,17 @@ impl Target for Recorder {
 
     async fn write(&mut self, batch: &mut SinkBatch<'_>) -> Result<()> {
         while let Some(events) = batch.next_events().await? {
-            self.received.lock().extend(events.into_iter().map(|event| (event.id(), event.change.key)));
+            self.received.lock().extend(
+                events
+                    .into_iter()
+                    .map(|event| (event.id(), event.change.key)),
+            );
         }
-        if self.received.lock().len() > self.capacity { Err(Error::unavailable("full")) } else { Ok(()) }
+        if self.received.lock().len() > self.capacity {
+            Err(Error::unavailable("full"))
+        } else {
+            Ok(())
+        }
     }
 
     async fn clear(&mut self, batch: &SinkBatch<'_>) -> Result<()> {
@@ -55,12 +66,21 @@ async fn a_standby_continues_the_snapshot_with_the_same_ids() -> Result<()> {
     let received = Arc::default();
     put_all(&client, ["a", "b", "y", "z"].iter(), "1").await;
     let start = |capacity| {
-        let target = Recorder { received: Arc::clone(&received), capacity };
-        client.sink(NAME, Box::new(target)).takeover_after(2 * TIMEOUT).start()
+        let target = Recorder {
+            received: Arc::clone(&received),
+            capacity,
+        };
+        client
+            .sink(NAME, Box::new(target))
+            .takeover_after(2 * TIMEOUT)
+            .start()
     };
     let first = start(2)?;
     let report = reported(&client, SinkState::Retrying).await;
-    assert_eq!((report.snapshot_rows, report.error), (2, Some(Error::unavailable("full"))));
+    assert_eq!(
+        (report.snapshot_rows, report.error),
+        (2, Some(Error::unavailable("full")))
+    );
     let second = start(usize::MAX)?;
     eventually("the second one waits", async || {
         require(second.status().state == SinkState::Standby, "not yet")
@@ -72,7 +92,10 @@ async fn a_standby_continues_the_snapshot_with_the_same_ids() -> Result<()> {
     let mut received = received.lock().clone();
     assert_eq!(received[2], received[3], "the failed row is repeated");
     received.dedup();
-    assert_eq!(received.into_iter().map(|(_, key)| key).collect::<Vec<_>>(), ["a", "b", "y", "z", "z"]);
+    assert_eq!(
+        received.into_iter().map(|(_, key)| key).collect::<Vec<_>>(),
+        ["a", "b", "y", "z", "z"]
+    );
     Ok(())
 }
 
@@ -91,8 +114,22 @@ impl Target for Unreliable {
 
     async fn write(&mut self, batch: &mut SinkBatch<'_>) -> Result<()> {
         self.0.write(batch).await?;
-        assert_eq!(self.0.write(batch).await.expect_err("an outdated write").kind, ErrorKind::Conflict);
-        assert_eq!(self.0.clear(batch).await.expect_err("an outdated deletion").kind, ErrorKind::Conflict);
+        assert_eq!(
+            self.0
+                .write(batch)
+                .await
+                .expect_err("an outdated write")
+                .kind,
+            ErrorKind::Conflict
+        );
+        assert_eq!(
+            self.0
+                .clear(batch)
+                .await
+                .expect_err("an outdated deletion")
+                .kind,
+            ErrorKind::Conflict
+        );
         Err(Error::undetermined("the reply was lost"))
     }
 
@@ -108,12 +145,23 @@ async fn repeated_writes_and_lost_replies_take_effect_once() -> Result<()> {
     let client = source.client().await;
     let target = copy.client().await;
     put_all(&client, (0..2).map(key), "1").await;
-    let unreliable = Unreliable(ClusterTarget::new(Client::builder().endpoints(copy.endpoints())));
+    let unreliable = Unreliable(ClusterTarget::new(
+        Client::builder().endpoints(copy.endpoints()),
+    ));
     let now = client.timestamp().await?;
     let sink = client.sink(NAME, Box::new(unreliable)).start()?;
     sink.wait_for(now, TIMEOUT).await?;
     assert_eq!(rows(&target).await, rows(&client).await);
-    let copied = target.scan(ScanOptions::range("0", "9")).collect_rows().await?;
-    assert_eq!(copied.iter().map(|row| row.record.version).collect::<Vec<_>>(), [1, 1]);
+    let copied = target
+        .scan(ScanOptions::range("0", "9"))
+        .collect_rows()
+        .await?;
+    assert_eq!(
+        copied
+            .iter()
+            .map(|row| row.record.version)
+            .collect::<Vec<_>>(),
+        [1, 1]
+    );
     Ok(())
 }

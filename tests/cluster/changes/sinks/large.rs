@@ -15,18 +15,29 @@ fn key(number: usize) -> String {
 
 /// Deletes ranges of numbered keys and writes the key `written`, in one transaction.
 async fn delete(client: &Client, ranges: &[(usize, usize)], written: &str) {
-    let put = v1::PutStep { key: written.to_owned().into(), value: "7".into(), ..Default::default() };
+    let put = v1::PutStep {
+        key: written.to_owned().into(),
+        value: "7".into(),
+        ..Default::default()
+    };
     let range = |&(start, end): &(usize, usize)| v1::KeyRange {
         start: key(start).into(),
         end: Some(key(end).into()),
     };
     let commit = v1::CommitRequest {
         start_ts: client.timestamp().await.expect("a timestamp").0,
-        writes: vec![v1::Write { write: Some(v1::write::Write::Put(put)) }],
+        writes: vec![v1::Write {
+            write: Some(v1::write::Write::Put(put)),
+        }],
         delete_ranges: ranges.iter().map(range).collect(),
         ..Default::default()
     };
-    client.with_deadline(TIMEOUT).connection().forward(Request::Commit(commit), None).await.expect("deleted");
+    client
+        .with_deadline(TIMEOUT)
+        .connection()
+        .forward(Request::Commit(commit), None)
+        .await
+        .expect("deleted");
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -34,17 +45,26 @@ async fn delete(client: &Client, ranges: &[(usize, usize)], written: &str) {
 async fn the_largest_transactions_stay_whole_in_another_cluster() {
     let source = Cluster::start(1, 2).await;
     let replica = Replica::cluster().await;
-    let Replica::Cluster(_, target) = &replica else { unreachable!() };
+    let Replica::Cluster(_, target) = &replica else {
+        unreachable!()
+    };
     let client = source.client().await;
     put_all(&client, (0..100).map(key), "1").await;
     replica.sink(&source, "run --once", 0).await;
     let since = Since::Timestamp(target.timestamp().await.expect("a timestamp"));
     put_all(&client, (100..100 + MAX_TXN_KEYS).map(key), "1").await;
     // Runs of deleted keys end at surviving keys, and at a written key.
-    delete(&client, &[(1, 4), (5, 40), (41, 60), (61, 10_099)], &key(60)).await;
+    delete(
+        &client,
+        &[(1, 4), (5, 40), (41, 60), (61, 10_099)],
+        &key(60),
+    )
+    .await;
     replica.sink(&source, "run --once --deadline 2m", 0).await;
     replica.assert_equal(&source).await;
-    let mut changes = target.subscribe(SubscribeOptions::prefix("row/").since(since)).expect("subscribed");
+    let mut changes = target
+        .subscribe(SubscribeOptions::prefix("row/").since(since))
+        .expect("subscribed");
     let events = read_until(&mut changes, target.timestamp().await.expect("a timestamp")).await;
     let sizes = events.iter().filter_map(|delivery| match &delivery.event {
         ChangeEvent::Changes(transaction) => Some(transaction.changes.len()),
@@ -66,8 +86,11 @@ async fn a_million_deletions_need_little_memory(replica: Replica) {
     delete(&client, &[(0, KEYS)], "after").await;
     caught_up(&client).await;
     replica.assert_equal(&source).await;
-    let status = std::fs::read_to_string(format!("/proc/{}/status", sink.id())).expect("the sink runs");
-    let peak = status.lines().find_map(|line| line.strip_prefix("VmHWM:")?.trim().strip_suffix(" kB"));
+    let status =
+        std::fs::read_to_string(format!("/proc/{}/status", sink.id())).expect("the sink runs");
+    let peak = status
+        .lines()
+        .find_map(|line| line.strip_prefix("VmHWM:")?.trim().strip_suffix(" kB"));
     let peak_mib = peak.expect("a peak").parse::<u64>().expect("a number") / 1024;
     println!("the sink used at most {peak_mib} MiB");
     assert!(peak_mib < 256);

@@ -36,7 +36,9 @@ impl Replica {
     }
 
     async fn postgres() -> Self {
-        Self::Postgres(Box::new(Postgres::start().await.expect("PostgreSQL starts")))
+        Self::Postgres(Box::new(
+            Postgres::start().await.expect("PostgreSQL starts"),
+        ))
     }
 
     fn url(&self) -> String {
@@ -60,16 +62,30 @@ impl Replica {
     async fn rows(&self) -> Rows {
         let text = match self {
             Self::Cluster(_, client) => return rows(client).await,
-            Self::Postgres(server) => server.sql("SELECT key, value FROM bank").await.expect("rows"),
+            Self::Postgres(server) => server
+                .sql("SELECT key, value FROM bank")
+                .await
+                .expect("rows"),
         };
-        let columns = text.lines().map(|line| line.split_once('|').expect("two columns"));
-        columns.map(|(key, value)| (key.to_owned(), value.parse().expect("a number"))).collect()
+        let columns = text
+            .lines()
+            .map(|line| line.split_once('|').expect("two columns"));
+        columns
+            .map(|(key, value)| (key.to_owned(), value.parse().expect("a number")))
+            .collect()
     }
 
     /// Returns the sum of all values in one snapshot.
     async fn sum(&self) -> i64 {
-        let Self::Postgres(server) = self else { return self.rows().await.values().sum() };
-        server.sql("SELECT sum(value::bigint) FROM bank").await.expect("a sum").parse().expect("a number")
+        let Self::Postgres(server) = self else {
+            return self.rows().await.values().sum();
+        };
+        server
+            .sql("SELECT sum(value::bigint) FROM bank")
+            .await
+            .expect("a sum")
+            .parse()
+            .expect("a number")
     }
 
     /// Runs `kvorum sink` with a subcommand and options, checks the exit code, and returns the output.
@@ -83,8 +99,19 @@ impl Replica {
     fn spawn_sink(&self, source: &Cluster, takeover_after: &str) -> kvorum_launcher::Process {
         let mut command = kvorum();
         command.env("KVORUM_ENDPOINTS", source.endpoints().join(","));
-        command.args(["sink", "run", NAME, "--takeover-after", takeover_after, "--to", &self.url()]);
-        let log = source.dir.path().join(format!("sink-{}.log", seeded::random::<u32>()));
+        command.args([
+            "sink",
+            "run",
+            NAME,
+            "--takeover-after",
+            takeover_after,
+            "--to",
+            &self.url(),
+        ]);
+        let log = source
+            .dir
+            .path()
+            .join(format!("sink-{}.log", seeded::random::<u32>()));
         kvorum_launcher::Process::spawn(&mut command, &log).expect("the sink starts")
     }
 
@@ -101,40 +128,76 @@ pub async fn second_cluster() -> Cluster {
     let mut node = Process::new(dir.path(), "node-1");
     node.join = vec![node.grpc.clone()];
     node.start();
-    Cluster::bootstrap(vec![node], dir, UNLIMITED.acquire().await.expect("a permit"), 3).await
+    Cluster::bootstrap(
+        vec![node],
+        dir,
+        UNLIMITED.acquire().await.expect("a permit"),
+        3,
+    )
+    .await
 }
 
 async fn rows(client: &Client) -> Rows {
-    let rows = client.scan(ScanOptions::all()).collect_rows().await.expect("rows");
-    let rows = rows.iter().filter(|row| !row.key.starts_with(b"kvorum-sink/"));
-    rows.map(|row| (String::from_utf8_lossy(&row.key).into_owned(), row.record.counter().expect("a number")))
-        .collect()
+    let rows = client
+        .scan(ScanOptions::all())
+        .collect_rows()
+        .await
+        .expect("rows");
+    let rows = rows
+        .iter()
+        .filter(|row| !row.key.starts_with(b"kvorum-sink/"));
+    rows.map(|row| {
+        (
+            String::from_utf8_lossy(&row.key).into_owned(),
+            row.record.counter().expect("a number"),
+        )
+    })
+    .collect()
 }
 
 /// Gives all keys the same value, in one transaction.
-async fn put_all(client: &Client, keys: impl Iterator<Item: AsRef<[u8]>> + Clone, value: &'static str) {
+async fn put_all(
+    client: &Client,
+    keys: impl Iterator<Item: AsRef<[u8]>> + Clone,
+    value: &'static str,
+) {
     let client = client.with_deadline(crate::support::TIMEOUT);
-    let written =
-        client.transact(|txn| std::future::ready(keys.clone().try_for_each(|key| txn.put(key, value))));
+    let written = client
+        .transact(|txn| std::future::ready(keys.clone().try_for_each(|key| txn.put(key, value))));
     written.await.expect("written");
 }
 
 /// Waits until the sink reports that it has copied everything that is committed now.
 async fn caught_up(client: &Client) {
-    let now =
-        eventually("there is a timestamp", async || client.timestamp().await.map_err(|error| error.message))
-            .await;
+    let now = eventually("there is a timestamp", async || {
+        client.timestamp().await.map_err(|error| error.message)
+    })
+    .await;
     eventually("the sink has caught up", async || {
-        let record = client.connection().find_consumer(NAME).await.map_err(|error| error.message)?;
-        require(record.as_ref().is_some_and(|record| record.done_ts >= now.0), format!("{record:?}"))
+        let record = client
+            .connection()
+            .find_consumer(NAME)
+            .await
+            .map_err(|error| error.message)?;
+        require(
+            record
+                .as_ref()
+                .is_some_and(|record| record.done_ts >= now.0),
+            format!("{record:?}"),
+        )
     })
     .await;
 }
 
 async fn reported(client: &Client, state: SinkState) -> SinkReport {
     eventually(state.name(), async || {
-        let record = client.connection().find_consumer(NAME).await.map_err(|error| error.message)?;
-        let report = SinkReport::from_proto(&record.and_then(|record| record.sink).ok_or("no sink")?);
+        let record = client
+            .connection()
+            .find_consumer(NAME)
+            .await
+            .map_err(|error| error.message)?;
+        let report =
+            SinkReport::from_proto(&record.and_then(|record| record.sink).ok_or("no sink")?);
         require(report.state == state, format!("{report:?}")).map(|()| report)
     })
     .await

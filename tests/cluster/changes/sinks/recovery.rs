@@ -30,7 +30,12 @@ async fn assert_needs_rebuild(replica: &Replica, source: &Cluster) {
     for _ in 0..2 {
         assert!(replica.sink(source, "run --once", 6).await.contains(REMEDY));
     }
-    assert!(command(&source.nodes[0], &["consumer", "list"]).await.1.contains(REMEDY));
+    assert!(
+        command(&source.nodes[0], &["consumer", "list"])
+            .await
+            .1
+            .contains(REMEDY)
+    );
     assert_eq!(replica.rows().await, before);
     replica.sink(source, "run --once --rebuild", 0).await;
     replica.assert_equal(source).await;
@@ -76,14 +81,27 @@ async fn restores_and_truncation_lose_nothing(mut replica: Replica) -> Result<()
     old_source.wait_serving().await;
     let client = old_source.client().await;
     // The rebuild may have stopped before it had caught up. Its protection would expire only after a day.
-    client.connection().protection(format!("sink/{NAME}")).release(kvorum_types::Timestamp::MAX).await?;
+    client
+        .connection()
+        .protection(format!("sink/{NAME}"))
+        .release(kvorum_types::Timestamp::MAX)
+        .await?;
     let before = client.timestamp().await?;
     client.delete(key(2)).await?;
     eventually("the deletion is truncated", async || {
         // The retention is counted back from the shard's last write.
-        client.add([&key(2)[..], b"-neighbour"].concat(), 1).await.expect("written");
-        let count = client.connection().count_changes_after(&[KeyRange::single(key(2))], before).await;
-        require(count.is_err_and(|error| error.oldest.is_some()), "it is still there")
+        client
+            .add([&key(2)[..], b"-neighbour"].concat(), 1)
+            .await
+            .expect("written");
+        let count = client
+            .connection()
+            .count_changes_after(&[KeyRange::single(key(2))], before)
+            .await;
+        require(
+            count.is_err_and(|error| error.oldest.is_some()),
+            "it is still there",
+        )
     })
     .await;
     assert_needs_rebuild(&replica, &old_source).await;
@@ -107,29 +125,57 @@ async fn postgres_survives_restores_and_truncation() -> Result<()> {
 async fn foreign_rows_are_reported_and_the_runbook_switches_over() -> Result<()> {
     let source = Cluster::start(1, 2).await;
     let replica = Replica::cluster().await;
-    let Replica::Cluster(copy, target) = &replica else { unreachable!() };
+    let Replica::Cluster(copy, target) = &replica else {
+        unreachable!()
+    };
     let client = source.client().await;
     put_all(&client, ["a", "b", "z"].iter(), "1").await;
     target.put("foreign", "1").await?;
     assert_needs_rebuild(&replica, &source).await;
-    assert!(replica.sink(&source, "run --prefix a", 2).await.contains("--rebuild"));
-    assert!(replica.sink(&source, "run --dead-letters x", 2).await.contains("its own dead letters"));
+    assert!(
+        replica
+            .sink(&source, "run --prefix a", 2)
+            .await
+            .contains("--rebuild")
+    );
+    assert!(
+        replica
+            .sink(&source, "run --dead-letters x", 2)
+            .await
+            .contains("its own dead letters")
+    );
     assert!(replica.sink(copy, "run", 2).await.contains("itself"));
-    let stolen = client.consumers().reset(NAME, Default::default()).await.expect_err("a sink's name");
+    let stolen = client
+        .consumers()
+        .reset(NAME, Default::default())
+        .await
+        .expect_err("a sink's name");
     assert!(stolen.message.contains("belongs to a sink"), "{stolen}");
 
     put_all(target, ["b", "c"].iter(), "2").await;
     target.delete("a").await?;
     target.delete("z").await?;
     let output = replica.sink(&source, "verify", 1).await;
-    assert!(output.starts_with("missing\ta\nchanged\tb\nextra\tc\nmissing\tz\n"), "{output}");
-    let variables = [("NAME", NAME), ("TARGET", &replica.url()), ("COPY", &copy.nodes[0].grpc)];
+    assert!(
+        output.starts_with("missing\ta\nchanged\tb\nextra\tc\nmissing\tz\n"),
+        "{output}"
+    );
+    let variables = [
+        ("NAME", NAME),
+        ("TARGET", &replica.url()),
+        ("COPY", &copy.nodes[0].grpc),
+    ];
     runbook::run(&source, "sink-fails#Rebuild the target", &variables).await;
 
-    client.put_with_expiry("session", "3", Duration::from_secs(3600)).await?;
+    client
+        .put_with_expiry("session", "3", Duration::from_secs(3600))
+        .await?;
     runbook::run(&source, "switch-over", &variables).await;
     assert_eq!(replica.rows().await, super::rows(&client).await);
-    assert_eq!(target.get("session").await?.unwrap().expiry, client.get("session").await?.unwrap().expiry);
+    assert_eq!(
+        target.get("session").await?.unwrap().expiry,
+        client.get("session").await?.unwrap().expiry
+    );
     replica.sink(&source, "run", 6).await;
     Ok(())
 }
@@ -139,12 +185,17 @@ async fn foreign_rows_are_reported_and_the_runbook_switches_over() -> Result<()>
 async fn operators_see_refused_rows_and_lost_processes() -> Result<()> {
     let source = Cluster::start(1, 2).await;
     let replica = Replica::cluster().await;
-    let Replica::Cluster(_, target) = &replica else { unreachable!() };
+    let Replica::Cluster(_, target) = &replica else {
+        unreachable!()
+    };
     let client = source.client().await;
     let expect_metric = async |name: &str, expected: f64| {
         let series = format!("kvorum_sink_{name}{{consumer=\"bank\"}}");
         eventually(&series, async || {
-            require(metric(&source.nodes[0], &series).await? == expected, "another value")
+            require(
+                metric(&source.nodes[0], &series).await? == expected,
+                "another value",
+            )
         })
         .await;
     };
@@ -154,18 +205,44 @@ async fn operators_see_refused_rows_and_lost_processes() -> Result<()> {
     sink.kill().expect("killed");
     reported(&client, SinkState::Unreachable).await;
 
-    target.indexes().ensure(IndexSpec::new("numbers", IndexKind::Unique).prefix("a/").on("number=$")).await?;
+    target
+        .indexes()
+        .ensure(
+            IndexSpec::new("numbers", IndexKind::Unique)
+                .prefix("a/")
+                .on("number=$"),
+        )
+        .await?;
     for (key, value) in [("a/1", "1"), ("a/2", "1"), ("a/3", "3")] {
         client.put(key, value).await?;
     }
-    assert!(replica.sink(&source, "run --prefix a/ --rebuild", 2).await.contains("refuses the key \"a/2\""));
+    assert!(
+        replica
+            .sink(&source, "run --prefix a/ --rebuild", 2)
+            .await
+            .contains("refuses the key \"a/2\"")
+    );
     expect_metric("error_code", 2.0).await;
     expect_metric("up", 0.0).await;
-    assert!(runbook::run(&source, "sink-fails#Find the cause", &[]).await.contains("a/2"));
-    replica.sink(&source, "run --prefix a/ --once --dead-letters refused/", 0).await;
-    assert_eq!(replica.rows().await.keys().collect::<Vec<_>>(), ["a/1", "a/3"]);
+    assert!(
+        runbook::run(&source, "sink-fails#Find the cause", &[])
+            .await
+            .contains("a/2")
+    );
+    replica
+        .sink(&source, "run --prefix a/ --once --dead-letters refused/", 0)
+        .await;
+    assert_eq!(
+        replica.rows().await.keys().collect::<Vec<_>>(),
+        ["a/1", "a/3"]
+    );
     expect_metric("dead_letters", 1.0).await;
-    let letters = runbook::run(&source, "sink-fails#Process dead letters", &[("NAME", NAME)]).await;
+    let letters = runbook::run(
+        &source,
+        "sink-fails#Process dead letters",
+        &[("NAME", NAME)],
+    )
+    .await;
     assert!(letters.contains(r#""key":"a/2""#), "{letters}");
     Ok(())
 }
@@ -174,11 +251,20 @@ async fn operators_see_refused_rows_and_lost_processes() -> Result<()> {
 async fn a_nearly_empty_source_replaces_another_cluster_only_on_request() {
     let source = Cluster::start_single().await;
     let replica = Replica::cluster().await;
-    let Replica::Cluster(_, target) = &replica else { unreachable!() };
+    let Replica::Cluster(_, target) = &replica else {
+        unreachable!()
+    };
     put_all(target, ["a", "b", "z"].iter(), "1").await;
     put_all(&source.client().await, ["new"].iter(), "1").await;
-    assert!(replica.sink(&source, "run --once --rebuild", 2).await.contains("last copy"));
+    assert!(
+        replica
+            .sink(&source, "run --once --rebuild", 2)
+            .await
+            .contains("last copy")
+    );
     assert_eq!(replica.sum().await, 3);
-    replica.sink(&source, "run --once --rebuild --allow-empty-source", 0).await;
+    replica
+        .sink(&source, "run --once --rebuild --allow-empty-source", 0)
+        .await;
     replica.assert_equal(&source).await;
 }

@@ -30,11 +30,15 @@ impl ListTxn<'_> {
     }
 
     pub fn appends_something(&self) -> bool {
-        self.steps.iter().any(|step| matches!(step, ListStep::Append { .. }))
+        self.steps
+            .iter()
+            .any(|step| matches!(step, ListStep::Append { .. }))
     }
 
     pub fn sees_something(&self) -> bool {
-        self.steps.iter().any(|step| matches!(step, ListStep::Read { list, .. } if !list.is_empty()))
+        self.steps
+            .iter()
+            .any(|step| matches!(step, ListStep::Read { list, .. } if !list.is_empty()))
     }
 
     pub fn appends(&self) -> impl Iterator<Item = (u32, i64)> {
@@ -61,12 +65,18 @@ pub(super) struct ListTxns<'a> {
 
 impl<'a> ListTxns<'a> {
     pub fn new(history: &'a History, findings: &mut Findings) -> Self {
-        let mut txns =
-            ListTxns { all: Vec::new(), committed: Vec::new(), keys: Vec::new(), writers: HashMap::new() };
+        let mut txns = ListTxns {
+            all: Vec::new(),
+            committed: Vec::new(),
+            keys: Vec::new(),
+            writers: HashMap::new(),
+        };
         let mut numbers: HashMap<&str, u32> = HashMap::new();
         for call in history.calls().filter(|call| call.f() == Function::Txn) {
-            let value =
-                call.response().filter(|response| **response != OpValue::Nil).unwrap_or(call.argument());
+            let value = call
+                .response()
+                .filter(|response| **response != OpValue::Nil)
+                .unwrap_or(call.argument());
             let OpValue::Txn(steps) = value else { continue };
             let mut number = |key: &'a str| {
                 *numbers.entry(key).or_insert_with(|| {
@@ -77,15 +87,24 @@ impl<'a> ListTxns<'a> {
             let steps = steps
                 .iter()
                 .filter_map(|step| match step {
-                    MicroOp::Append { key, value } => {
-                        Some(ListStep::Append { key: number(key), value: *value })
-                    }
-                    MicroOp::Read { key, seen: ReadValue::List(list) } if call.is_ok() => {
-                        Some(ListStep::Read { key: number(key), list })
-                    }
-                    MicroOp::Read { key, seen: ReadValue::Nothing } if call.is_ok() => {
-                        Some(ListStep::Read { key: number(key), list: &[] })
-                    }
+                    MicroOp::Append { key, value } => Some(ListStep::Append {
+                        key: number(key),
+                        value: *value,
+                    }),
+                    MicroOp::Read {
+                        key,
+                        seen: ReadValue::List(list),
+                    } if call.is_ok() => Some(ListStep::Read {
+                        key: number(key),
+                        list,
+                    }),
+                    MicroOp::Read {
+                        key,
+                        seen: ReadValue::Nothing,
+                    } if call.is_ok() => Some(ListStep::Read {
+                        key: number(key),
+                        list: &[],
+                    }),
                     _ => None,
                 })
                 .collect();
@@ -116,7 +135,9 @@ impl<'a> ListTxns<'a> {
         let mut seen = vec![false; self.all.len()];
         for txn in &self.all {
             for step in &txn.steps {
-                let ListStep::Read { key, list } = step else { continue };
+                let ListStep::Read { key, list } = step else {
+                    continue;
+                };
                 for value in *list {
                     if let Some(writer) = self.writers.get(&(*key, *value)) {
                         seen[*writer] = true;

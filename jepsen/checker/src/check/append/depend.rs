@@ -10,12 +10,21 @@ const MAX_UNSEEN_EDGES: usize = 1_000_000;
 
 /// Returns the dependency graph. The number of a node is the position of its transaction in
 /// [`ListTxns::committed`].
-pub(super) fn graph(txns: &ListTxns<'_>, orders: &ListOrders<'_>, findings: &mut Findings) -> Graph {
+pub(super) fn graph(
+    txns: &ListTxns<'_>,
+    orders: &ListOrders<'_>,
+    findings: &mut Findings,
+) -> Graph {
     let mut nodes = vec![None; txns.all.len()];
     for (node, position) in (0_u32..).zip(&txns.committed) {
         nodes[*position] = Some(node);
     }
-    let mut builder = ListGraphBuilder { txns, orders, nodes, graph: Graph::new(txns.committed.len()) };
+    let mut builder = ListGraphBuilder {
+        txns,
+        orders,
+        nodes,
+        graph: Graph::new(txns.committed.len()),
+    };
     for key in 0..txns.keys.len() as u32 {
         builder.add_writes(key);
         builder.add_reads(key);
@@ -62,7 +71,11 @@ impl ListGraphBuilder<'_> {
                     from,
                     to,
                     DependencyKind::Ww,
-                    DependencyInfo { key, from: Some(before), to: Some(after) },
+                    DependencyInfo {
+                        key,
+                        from: Some(before),
+                        to: Some(after),
+                    },
                 );
             }
         }
@@ -73,7 +86,9 @@ impl ListGraphBuilder<'_> {
     fn add_reads(&mut self, key: u32) {
         let order = &self.orders.by_key[key as usize];
         for read in &order.reads {
-            let Some(reader) = self.nodes[read.txn] else { continue };
+            let Some(reader) = self.nodes[read.txn] else {
+                continue;
+            };
             let last = read.list.last().copied();
             if let Some(value) = last
                 && let Some(writer) = self.writer(key, value)
@@ -82,7 +97,11 @@ impl ListGraphBuilder<'_> {
                     writer,
                     reader,
                     DependencyKind::Wr,
-                    DependencyInfo { key, from: last, to: last },
+                    DependencyInfo {
+                        key,
+                        from: last,
+                        to: last,
+                    },
                 );
             }
             if order.broken {
@@ -95,7 +114,11 @@ impl ListGraphBuilder<'_> {
                     reader,
                     writer,
                     DependencyKind::Rw,
-                    DependencyInfo { key, from: last, to: Some(*next) },
+                    DependencyInfo {
+                        key,
+                        from: last,
+                        to: Some(*next),
+                    },
                 );
             }
         }
@@ -107,7 +130,9 @@ impl ListGraphBuilder<'_> {
     fn add_unseen(&mut self) -> bool {
         let mut unseen: Vec<Vec<(u32, i64)>> = vec![Vec::new(); self.txns.keys.len()];
         for position in &self.txns.committed {
-            let Some(node) = self.nodes[*position] else { continue };
+            let Some(node) = self.nodes[*position] else {
+                continue;
+            };
             for (key, value) in self.txns.all[*position].appends() {
                 unseen[key as usize].push((node, value));
             }
@@ -124,13 +149,19 @@ impl ListGraphBuilder<'_> {
                 .filter(|read| read.list.len() == order.elements.len())
                 .filter_map(|read| self.nodes[read.txn])
                 .collect();
-            for (to, value) in appends.into_iter().filter(|(_, value)| !order.broken && !seen.contains(value))
+            for (to, value) in appends
+                .into_iter()
+                .filter(|(_, value)| !order.broken && !seen.contains(value))
             {
                 added += readers.len() + 1;
                 if added > MAX_UNSEEN_EDGES {
                     return false;
                 }
-                let why = DependencyInfo { key, from: last, to: Some(value) };
+                let why = DependencyInfo {
+                    key,
+                    from: last,
+                    to: Some(value),
+                };
                 if let Some(from) = from {
                     self.graph.add(from, to, DependencyKind::Ww, why);
                 }

@@ -77,8 +77,16 @@ impl Checker for AppendChecker {
     }
 
     fn anomalies(&self) -> &'static [&'static str] {
-        const NAMES: [&str; 16] =
-            graph::with_cycles([INTERNAL, DUPLICATE, UNWRITTEN, LOST, INCOMPATIBLE, DIRTY, G1A, G1B]);
+        const NAMES: [&str; 16] = graph::with_cycles([
+            INTERNAL,
+            DUPLICATE,
+            UNWRITTEN,
+            LOST,
+            INCOMPATIBLE,
+            DIRTY,
+            G1A,
+            G1B,
+        ]);
         &NAMES
     }
 
@@ -91,20 +99,57 @@ impl Checker for AppendChecker {
         let graph = depend::graph(&txns, &orders, &mut findings);
         findings.stat("keys", txns.keys.len());
         let call = |node: u32| &txns.all[txns.committed[node as usize]].call;
-        let nodes = GraphNodes { call, keys: &txns.keys };
-        graph::report(&graph, self.options.max_search, &nodes, graph::name, describe, &mut findings);
-        let reads = txns.all.iter().filter(|txn| txn.is_ok() && txn.sees_something()).count();
-        let appends = txns.all.iter().filter(|txn| txn.is_ok() && txn.appends_something()).count();
+        let nodes = GraphNodes {
+            call,
+            keys: &txns.keys,
+        };
+        graph::report(
+            &graph,
+            self.options.max_search,
+            &nodes,
+            graph::name,
+            describe,
+            &mut findings,
+        );
+        let reads = txns
+            .all
+            .iter()
+            .filter(|txn| txn.is_ok() && txn.sees_something())
+            .count();
+        let appends = txns
+            .all
+            .iter()
+            .filter(|txn| txn.is_ok() && txn.appends_something())
+            .count();
         findings.require_successes(history);
-        findings.require("a successful transaction that appends", appends as u64, self.options.min_ok);
-        findings.require("a successful transaction that reads an element", reads as u64, self.options.min_ok);
+        findings.require(
+            "a successful transaction that appends",
+            appends as u64,
+            self.options.min_ok,
+        );
+        findings.require(
+            "a successful transaction that reads an element",
+            reads as u64,
+            self.options.min_ok,
+        );
         findings.finish()
     }
 }
 
-fn describe(CycleStep { class, a, b, key, from, to }: &CycleStep<'_>) -> String {
+fn describe(
+    CycleStep {
+        class,
+        a,
+        b,
+        key,
+        from,
+        to,
+    }: &CycleStep<'_>,
+) -> String {
     match class {
-        DependencyKind::Ww => format!("{b} appended {to} to {key} after {from}, which {a} appended (ww)"),
+        DependencyKind::Ww => {
+            format!("{b} appended {to} to {key} after {from}, which {a} appended (ww)")
+        }
         DependencyKind::Wr => format!("{b} read {from} in {key}, which {a} appended (wr)"),
         DependencyKind::Rw | DependencyKind::Realtime => {
             format!("{a} read {key} without {to}, which {b} appended (rw)")

@@ -33,15 +33,26 @@ pub(super) struct ListOrders<'a> {
 impl<'a> ListOrders<'a> {
     /// Determines the order of each list and reports reads that contradict each other.
     pub fn new(txns: &ListTxns<'a>, findings: &mut Findings) -> Self {
-        let mut by_key: Vec<ListOrder<'_>> = txns.keys.iter().map(|_| ListOrder::default()).collect();
+        let mut by_key: Vec<ListOrder<'_>> =
+            txns.keys.iter().map(|_| ListOrder::default()).collect();
         for (position, txn) in txns.all.iter().enumerate() {
             for step in &txn.steps {
-                let ListStep::Read { key, list } = step else { continue };
-                by_key[*key as usize].reads.push(ListRead { txn: position, list });
+                let ListStep::Read { key, list } = step else {
+                    continue;
+                };
+                by_key[*key as usize].reads.push(ListRead {
+                    txn: position,
+                    list,
+                });
             }
         }
         for (key, order) in by_key.iter_mut().enumerate() {
-            let Some(longest) = order.reads.iter().max_by_key(|read| read.list.len()).copied() else {
+            let Some(longest) = order
+                .reads
+                .iter()
+                .max_by_key(|read| read.list.len())
+                .copied()
+            else {
                 continue;
             };
             order.elements = longest.list;
@@ -73,7 +84,10 @@ impl<'a> ListOrders<'a> {
     /// Checks that each list contains the elements of a transaction in the order in which the transaction
     /// appended them, and without gaps: an element may be missing only if all later ones are missing too.
     fn check_own(&self, txns: &ListTxns<'_>, findings: &mut Findings) {
-        for (key, order) in (0_u32..).zip(&self.by_key).filter(|(_, order)| !order.broken) {
+        for (key, order) in (0_u32..)
+            .zip(&self.by_key)
+            .filter(|(_, order)| !order.broken)
+        {
             let mut by_writer: BTreeMap<usize, Vec<i64>> = BTreeMap::new();
             for value in order.elements {
                 if let Some(writer) = txns.writers.get(&(key, *value)) {
@@ -82,7 +96,9 @@ impl<'a> ListOrders<'a> {
             }
             for (writer, seen) in by_writer {
                 let call = &txns.all[writer].call;
-                let of_key = txns.all[writer].appends().filter(|(other, _)| *other == key);
+                let of_key = txns.all[writer]
+                    .appends()
+                    .filter(|(other, _)| *other == key);
                 let appended: Vec<i64> = of_key.map(|(_, value)| value).collect();
                 if appended.starts_with(&seen) {
                     continue;
@@ -113,8 +129,12 @@ pub(super) fn check_lost(txns: &ListTxns<'_>, orders: &ListOrders<'_>, findings:
     for txn in txns.all.iter().filter(|txn| txn.is_ok()) {
         for (key, value) in txn.appends() {
             let order = &orders.by_key[key as usize];
-            let later = order.reads.partition_point(|read| txns.all[read.txn].call.start < txn.call.end);
-            let Some(longest) = longest[key as usize].get(later).filter(|_| !order.broken) else { continue };
+            let later = order
+                .reads
+                .partition_point(|read| txns.all[read.txn].call.start < txn.call.end);
+            let Some(longest) = longest[key as usize].get(later).filter(|_| !order.broken) else {
+                continue;
+            };
             if longest.contains(&value) {
                 continue;
             }
@@ -137,7 +157,10 @@ pub(super) fn check_lost(txns: &ListTxns<'_>, orders: &ListOrders<'_>, findings:
 fn longest_from<'a>(order: &ListOrder<'a>) -> Vec<&'a [i64]> {
     let mut longest: Vec<&[i64]> = Vec::with_capacity(order.reads.len());
     for read in order.reads.iter().rev() {
-        let best = longest.last().copied().filter(|best| best.len() > read.list.len());
+        let best = longest
+            .last()
+            .copied()
+            .filter(|best| best.len() > read.list.len());
         longest.push(best.unwrap_or(read.list));
     }
     longest.reverse();

@@ -12,7 +12,9 @@ pub(super) fn check(txns: &ListTxns<'_>, findings: &mut Findings) {
     for (position, txn) in txns.all.iter().enumerate().filter(|(_, txn)| txn.is_ok()) {
         check_internal(txns, txn, findings);
         for step in &txn.steps {
-            let ListStep::Read { key, list } = step else { continue };
+            let ListStep::Read { key, list } = step else {
+                continue;
+            };
             check_duplicates(txns, txn, *key, list, findings);
             check_intermediate(txns, position, *key, list, findings);
             for (at, value) in list.iter().enumerate() {
@@ -31,7 +33,9 @@ pub(super) fn check(txns: &ListTxns<'_>, findings: &mut Findings) {
                         if is_new(G1A) {
                             report_aborted(txns, txn, writer, (*key, *value), findings);
                         }
-                        let later = list[at + 1..].iter().find(|later| is_kept(txns, *key, **later));
+                        let later = list[at + 1..]
+                            .iter()
+                            .find(|later| is_kept(txns, *key, **later));
                         if let Some(later) = later.filter(|_| is_new(DIRTY)) {
                             report_dirty(txns, [writer, txn], *key, [*value, *later], findings);
                         }
@@ -45,7 +49,9 @@ pub(super) fn check(txns: &ListTxns<'_>, findings: &mut Findings) {
 
 /// Returns whether the append of this element succeeded or has an unknown outcome.
 fn is_kept(txns: &ListTxns<'_>, key: u32, value: i64) -> bool {
-    txns.writers.get(&(key, value)).is_some_and(|writer| !txns.all[*writer].failed())
+    txns.writers
+        .get(&(key, value))
+        .is_some_and(|writer| !txns.all[*writer].failed())
 }
 
 fn report_aborted(
@@ -74,7 +80,13 @@ fn report_dirty(
     [value, later]: [i64; 2],
     findings: &mut Findings,
 ) {
-    let Some(updater) = txns.writers.get(&(key, later)).map(|position| &txns.all[*position]) else { return };
+    let Some(updater) = txns
+        .writers
+        .get(&(key, later))
+        .map(|position| &txns.all[*position])
+    else {
+        return;
+    };
     findings.anomaly(DIRTY, || {
         let text = format!(
             "{}\n{}\n{}\nThe first transaction failed. The third shows that the second appended {later} to \
@@ -121,31 +133,57 @@ fn check_internal(txns: &ListTxns<'_>, txn: &ListTxn<'_>, findings: &mut Finding
                         (txn.call.indexes(), text)
                     });
                 }
-                *known = KnownList { whole: Some(list), appended: Vec::new() };
+                *known = KnownList {
+                    whole: Some(list),
+                    appended: Vec::new(),
+                };
             }
         }
     }
 }
 
-fn check_duplicates(txns: &ListTxns<'_>, txn: &ListTxn<'_>, key: u32, list: &[i64], findings: &mut Findings) {
+fn check_duplicates(
+    txns: &ListTxns<'_>,
+    txn: &ListTxn<'_>,
+    key: u32,
+    list: &[i64],
+    findings: &mut Findings,
+) {
     let mut sorted = list.to_vec();
     sorted.sort_unstable();
     if let Some(pair) = sorted.windows(2).find(|pair| pair[0] == pair[1]) {
         findings.anomaly(DUPLICATE, || {
             let name = txns.keys[key as usize];
-            let text =
-                format!("{}\nKey {name} was read with element {} twice.", show::call(&txn.call), pair[0]);
+            let text = format!(
+                "{}\nKey {name} was read with element {} twice.",
+                show::call(&txn.call),
+                pair[0]
+            );
             (txn.call.indexes(), text)
         });
     }
 }
 
 /// Reports a read that returned only some of the elements that another transaction appended to the list.
-fn check_intermediate(txns: &ListTxns<'_>, reader: usize, key: u32, list: &[i64], findings: &mut Findings) {
+fn check_intermediate(
+    txns: &ListTxns<'_>,
+    reader: usize,
+    key: u32,
+    list: &[i64],
+    findings: &mut Findings,
+) {
     let Some(last) = list.last() else { return };
-    let Some(writer) = txns.writers.get(&(key, *last)).filter(|writer| **writer != reader) else { return };
+    let Some(writer) = txns
+        .writers
+        .get(&(key, *last))
+        .filter(|writer| **writer != reader)
+    else {
+        return;
+    };
     let writer = &txns.all[*writer];
-    let Some((_, wanted)) = writer.appends().filter(|(other, _)| *other == key).last() else { return };
+    let Some((_, wanted)) = writer.appends().filter(|(other, _)| *other == key).last() else {
+        return;
+    };
     if wanted != *last {
         let reader = &txns.all[reader];
         findings.anomaly(G1B, || {
@@ -162,5 +200,9 @@ fn check_intermediate(txns: &ListTxns<'_>, reader: usize, key: u32, list: &[i64]
 }
 
 fn both(a: &ListTxn<'_>, b: &ListTxn<'_>) -> Vec<u64> {
-    a.call.indexes().into_iter().chain(b.call.indexes()).collect()
+    a.call
+        .indexes()
+        .into_iter()
+        .chain(b.call.indexes())
+        .collect()
 }

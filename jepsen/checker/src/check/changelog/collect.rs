@@ -69,9 +69,13 @@ impl<'a> ChangelogOps<'a> {
         let mut collected = Self::default();
         for call in history.calls() {
             match (call.f(), call.argument()) {
-                (Function::Txn, OpValue::Txn(steps)) => collected.transaction(call, steps, findings),
+                (Function::Txn, OpValue::Txn(steps)) => {
+                    collected.transaction(call, steps, findings)
+                }
                 (Function::Read, _) => {
-                    if let (Some(OpValue::Map(rows)), Some(at)) = (call.response(), call.timestamp()) {
+                    if let (Some(OpValue::Map(rows)), Some(at)) =
+                        (call.response(), call.timestamp())
+                    {
                         collected.reads.push(ScanSnapshot { call, at, rows });
                     }
                 }
@@ -81,7 +85,9 @@ impl<'a> ChangelogOps<'a> {
         }
         collected.reads.sort_by_key(|read| read.at);
         // Sort by process number, so that the order does not depend on which subscriber started first.
-        collected.subscribers.sort_by_key(|subscriber| subscriber.process);
+        collected
+            .subscribers
+            .sort_by_key(|subscriber| subscriber.process);
         collected
     }
 
@@ -104,7 +110,10 @@ impl<'a> ChangelogOps<'a> {
             }
         }
         if requested.values().all(|write| *write == KeyWrite::Delete) {
-            self.removals.entry(requested.keys().copied().collect()).or_default().push(index);
+            self.removals
+                .entry(requested.keys().copied().collect())
+                .or_default()
+                .push(index);
         }
         let writes = match call.response() {
             Some(OpValue::Txn(done)) => writes(done),
@@ -124,7 +133,10 @@ impl<'a> ChangelogOps<'a> {
     }
 
     fn consume(&mut self, call: ClientCall<'a>, argument: &OpValue) {
-        let known = self.subscribers.iter().position(|subscriber| subscriber.name == call.key());
+        let known = self
+            .subscribers
+            .iter()
+            .position(|subscriber| subscriber.name == call.key());
         let index = known.unwrap_or_else(|| {
             let args = match argument {
                 OpValue::Subscription(args) => args.clone(),
@@ -139,7 +151,9 @@ impl<'a> ChangelogOps<'a> {
             self.subscribers.len() - 1
         });
         if let Some(OpValue::Events(events)) = call.response() {
-            self.subscribers[index].events.extend(events.iter().map(|event| (call, event)));
+            self.subscribers[index]
+                .events
+                .extend(events.iter().map(|event| (call, event)));
         }
     }
 
@@ -147,21 +161,31 @@ impl<'a> ChangelogOps<'a> {
     pub fn by_change(&self, key: &str, value: i64, before: Option<i64>) -> Option<usize> {
         let by_value = self.by_value.get(&(key, value));
         let delta = value.checked_sub(before.unwrap_or(0));
-        by_value.or_else(|| delta.and_then(|delta| self.by_delta.get(&(key, delta)))).copied()
+        by_value
+            .or_else(|| delta.and_then(|delta| self.by_delta.get(&(key, delta))))
+            .copied()
     }
 
     /// Returns the positions in `txns` of the transactions that delete exactly these existing keys and write nothing
     /// else. Includes failed transactions.
     pub fn removals(&self, keys: &[&'a str], exists: impl Fn(&str) -> bool) -> Vec<usize> {
-        let matching =
-            self.removals.iter().filter(|(deleted, _)| deleted.iter().filter(|key| exists(key)).eq(keys));
-        let mut positions: Vec<usize> = matching.flat_map(|(_, positions)| positions).copied().collect();
+        let matching = self
+            .removals
+            .iter()
+            .filter(|(deleted, _)| deleted.iter().filter(|key| exists(key)).eq(keys));
+        let mut positions: Vec<usize> = matching
+            .flat_map(|(_, positions)| positions)
+            .copied()
+            .collect();
         positions.sort_unstable();
         positions
     }
 
     pub fn count(&self, outcome: OpType) -> usize {
-        self.txns.iter().filter(|txn| txn.call.outcome() == outcome).count()
+        self.txns
+            .iter()
+            .filter(|txn| txn.call.outcome() == outcome)
+            .count()
     }
 }
 
@@ -172,5 +196,8 @@ fn writes(steps: &[MicroOp]) -> BTreeMap<&str, KeyWrite> {
         MicroOp::Delete { .. } => Some(KeyWrite::Delete),
         MicroOp::Append { .. } | MicroOp::Read { .. } => None,
     };
-    steps.iter().filter_map(|step| Some((step.key(), write(step)?))).collect()
+    steps
+        .iter()
+        .filter_map(|step| Some((step.key(), write(step)?)))
+        .collect()
 }

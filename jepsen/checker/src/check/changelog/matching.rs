@@ -17,9 +17,17 @@ pub(super) fn check<'a>(
     findings: &mut Findings,
 ) -> (usize, usize) {
     let name = stream.subscriber.name;
-    let mut matching =
-        TxnMatcher { stream, collected, delivered_at: vec![None; collected.txns.len()], found: 0 };
-    let mut reads = collected.reads.iter().filter(|read| read.at <= stream.progress).peekable();
+    let mut matching = TxnMatcher {
+        stream,
+        collected,
+        delivered_at: vec![None; collected.txns.len()],
+        found: 0,
+    };
+    let mut reads = collected
+        .reads
+        .iter()
+        .filter(|read| read.at <= stream.progress)
+        .peekable();
     let mut rows = RowMap::new();
     let mut compared = 0;
     for delivered in stream.transactions.values() {
@@ -37,9 +45,15 @@ pub(super) fn check<'a>(
         check_read(name, read, &rows, findings);
         compared += 1;
     }
-    let open =
-        |(txn, actual): (&ClientTxn<'_>, &Option<u64>)| actual.is_some() && txn.acknowledged_at().is_none();
-    let open = collected.txns.iter().zip(&matching.delivered_at).filter(|one| open(*one)).count();
+    let open = |(txn, actual): (&ClientTxn<'_>, &Option<u64>)| {
+        actual.is_some() && txn.acknowledged_at().is_none()
+    };
+    let open = collected
+        .txns
+        .iter()
+        .zip(&matching.delivered_at)
+        .filter(|one| open(*one))
+        .count();
     findings.stat("delivered transactions of unknown outcome", open);
     check_lost(stream, collected, findings);
     (matching.found, compared)
@@ -54,7 +68,12 @@ struct TxnMatcher<'s, 'a> {
 }
 
 impl<'a> TxnMatcher<'_, 'a> {
-    fn transaction(&mut self, delivered: &DeliveredTxn<'a>, rows: &RowMap<'_>, findings: &mut Findings) {
+    fn transaction(
+        &mut self,
+        delivered: &DeliveredTxn<'a>,
+        rows: &RowMap<'_>,
+        findings: &mut Findings,
+    ) {
         let acknowledged = self.collected.by_timestamp.get(&delivered.at).copied();
         let Some(position) = acknowledged.or_else(|| self.find_txn(delivered, rows)) else {
             self.report(
@@ -86,21 +105,34 @@ impl<'a> TxnMatcher<'_, 'a> {
             let before = rows.get(change.key.as_str()).copied();
             self.collected.by_change(&change.key, change.value?, before)
         });
-        if by_change.is_some() || delivered.changes.iter().any(|change| change.value.is_some()) {
+        if by_change.is_some()
+            || delivered
+                .changes
+                .iter()
+                .any(|change| change.value.is_some())
+        {
             return by_change;
         }
-        let mut keys: Vec<&'a str> = delivered.changes.iter().map(|change| change.key.as_str()).collect();
+        let mut keys: Vec<&'a str> = delivered
+            .changes
+            .iter()
+            .map(|change| change.key.as_str())
+            .collect();
         keys.sort_unstable();
         let candidates = self.collected.removals(&keys, |key| rows.contains_key(key));
         let outcome = |position: &&usize| self.collected.txns[**position].call.outcome();
-        let open =
-            |position: &&usize| outcome(position) == OpType::Info && self.delivered_at[**position].is_none();
+        let open = |position: &&usize| {
+            outcome(position) == OpType::Info && self.delivered_at[**position].is_none()
+        };
         let failed = |position: &&usize| outcome(position) == OpType::Fail;
         let first = |choice: &dyn Fn(&&usize) -> bool| candidates.iter().find(choice);
         // Several transactions may have deleted exactly these keys. No acknowledged transaction has the
         // timestamp of this delivery. So look first for a transaction with an unknown outcome, which may have
         // committed. If there is none, the delivery is an anomaly, which the caller reports.
-        first(&open).or_else(|| first(&failed)).or_else(|| candidates.first()).copied()
+        first(&open)
+            .or_else(|| first(&failed))
+            .or_else(|| candidates.first())
+            .copied()
     }
 
     /// Checks that a delivered transaction did not fail, and that it was delivered only once, with the right
@@ -115,15 +147,26 @@ impl<'a> TxnMatcher<'_, 'a> {
         if txn.call.outcome() == OpType::Fail {
             return Some((ABORTED, "The transaction failed.".to_owned()));
         }
-        let own = txn.acknowledged_at().filter(|own| self.stream.transactions.contains_key(own));
+        let own = txn
+            .acknowledged_at()
+            .filter(|own| self.stream.transactions.contains_key(own));
         if let Some(other) = delivered_before.or(own.filter(|own| *own != delivered.at)) {
-            return Some((DUPLICATE, format!("The transaction was also delivered at timestamp {other}.")));
+            return Some((
+                DUPLICATE,
+                format!("The transaction was also delivered at timestamp {other}."),
+            ));
         }
         if txn.acknowledged_at().is_some_and(|own| own != delivered.at) {
-            return Some((UNWRITTEN, "The client received a different timestamp.".to_owned()));
+            return Some((
+                UNWRITTEN,
+                "The client received a different timestamp.".to_owned(),
+            ));
         }
         if txn.call.start > delivered.call.end {
-            return Some((UNWRITTEN, "The client started the transaction after its delivery.".to_owned()));
+            return Some((
+                UNWRITTEN,
+                "The client started the transaction after its delivery.".to_owned(),
+            ));
         }
         None
     }
@@ -137,8 +180,13 @@ impl<'a> TxnMatcher<'_, 'a> {
         findings: &mut Findings,
     ) {
         findings.anomaly(anomaly, || {
-            let client_txn = txn.map(|txn| format!("{}\n", show::call(&txn.call))).unwrap_or_default();
-            let text = format!("{client_txn}{}\n{why}", delivered.text(self.stream.subscriber.name));
+            let client_txn = txn
+                .map(|txn| format!("{}\n", show::call(&txn.call)))
+                .unwrap_or_default();
+            let text = format!(
+                "{client_txn}{}\n{why}",
+                delivered.text(self.stream.subscriber.name)
+            );
             let ops = txn.map(|txn| txn.call.indexes()).unwrap_or_default();
             ([ops, delivered.call.indexes()].concat(), text)
         });
@@ -153,8 +201,10 @@ fn difference(
 ) -> Option<(&'static str, String)> {
     let actual = |key: &str| delivered.changes.iter().find(|change| change.key == key);
     // The deletion of a missing key is not a change.
-    let changed =
-        txn.writes.iter().filter(|(key, write)| **write != KeyWrite::Delete || rows.contains_key(**key));
+    let changed = txn
+        .writes
+        .iter()
+        .filter(|(key, write)| **write != KeyWrite::Delete || rows.contains_key(**key));
     if let Some((missing, _)) = changed.clone().find(|(key, _)| actual(key).is_none()) {
         return Some((TORN, format!("The write of {missing:?} was not delivered.")));
     }
@@ -167,11 +217,18 @@ fn difference(
             (Some(KeyWrite::Add(delta)), Some(actual)) => {
                 let before = rows.get(key).copied().unwrap_or(0);
                 if before.checked_add(*delta) != Some(actual) {
-                    let why = format!("Adding {delta} to {before} in {key:?} does not result in {actual}.");
+                    let why = format!(
+                        "Adding {delta} to {before} in {key:?} does not result in {actual}."
+                    );
                     wrong_sum = Some((WRONG_SUM, why));
                 }
             }
-            _ => return Some((TORN, format!("The delivered change of {key:?} differs from the write."))),
+            _ => {
+                return Some((
+                    TORN,
+                    format!("The delivered change of {key:?} differs from the write."),
+                ));
+            }
         }
     }
     // All keys match at this point, so a different number of changes means that a key occurs twice.
@@ -182,13 +239,19 @@ fn difference(
 }
 
 /// Checks that the subscriber received all acknowledged transactions up to the timestamp that it has reached.
-fn check_lost(stream: &SubscriberStream<'_>, collected: &ChangelogOps<'_>, findings: &mut Findings) {
+fn check_lost(
+    stream: &SubscriberStream<'_>,
+    collected: &ChangelogOps<'_>,
+    findings: &mut Findings,
+) {
     let mut beyond = 0;
     for (at, position) in &collected.by_timestamp {
         let txn = &collected.txns[*position];
         if *at > stream.progress {
             beyond += 1;
-        } else if !stream.transactions.contains_key(at) && !only_deletes_missing_keys(txn, *at, stream) {
+        } else if !stream.transactions.contains_key(at)
+            && !only_deletes_missing_keys(txn, *at, stream)
+        {
             findings.anomaly(LOST, || {
                 let text = format!(
                     "{}\nSubscriber {:?} has reached timestamp {}, but did not receive this transaction.",
@@ -212,8 +275,14 @@ fn check_lost(stream: &SubscriberStream<'_>, collected: &ChangelogOps<'_>, findi
 
 fn only_deletes_missing_keys(txn: &ClientTxn<'_>, at: u64, stream: &SubscriberStream<'_>) -> bool {
     txn.writes.iter().all(|(key, write)| {
-        let mut earlier = stream.transactions.range(..at).rev().flat_map(|(_, delivered)| delivered.changes);
+        let mut earlier = stream
+            .transactions
+            .range(..at)
+            .rev()
+            .flat_map(|(_, delivered)| delivered.changes);
         *write == KeyWrite::Delete
-            && earlier.find(|change| change.key == *key).is_none_or(|last| last.value.is_none())
+            && earlier
+                .find(|change| change.key == *key)
+                .is_none_or(|last| last.value.is_none())
     })
 }

@@ -96,13 +96,19 @@ impl Checker for ChangelogChecker {
         let mut findings = Findings::new(history, self.anomalies());
         findings.require_successes(history);
         let collected = ChangelogOps::of(history, &mut findings);
-        let streams: Vec<_> =
-            collected.subscribers.iter().map(|subscriber| order::check(subscriber, &mut findings)).collect();
+        let streams: Vec<_> = collected
+            .subscribers
+            .iter()
+            .map(|subscriber| order::check(subscriber, &mut findings))
+            .collect();
         let mut counts = (0, 0);
         match streams.iter().find(|stream| stream.subscriber.is_whole()) {
             Some(whole) => {
                 counts = matching::check(whole, &collected, &mut findings);
-                for other in streams.iter().filter(|other| other.subscriber.name != whole.subscriber.name) {
+                for other in streams
+                    .iter()
+                    .filter(|other| other.subscriber.name != whole.subscriber.name)
+                {
                     subscribers::check(whole, other, &mut findings);
                 }
             }
@@ -111,7 +117,10 @@ impl Checker for ChangelogChecker {
         let (delivered, compared) = counts;
         findings.stat("transactions delivered", delivered);
         findings.stat("reads compared", compared);
-        findings.stat("transactions of unknown outcome", collected.count(OpType::Info));
+        findings.stat(
+            "transactions of unknown outcome",
+            collected.count(OpType::Info),
+        );
         let min_ok = self.options.min_ok;
         findings.require("a delivered transaction", delivered as u64, min_ok);
         findings.require("a compared read", compared as u64, min_ok.min(5));

@@ -40,17 +40,33 @@ pub(super) struct SubscriberStream<'a> {
 }
 
 /// Sorts the events of a subscriber. Reports events that were delivered twice or in the wrong order.
-pub(super) fn check<'a>(subscriber: &'a SubscriberLog<'a>, findings: &mut Findings) -> SubscriberStream<'a> {
+pub(super) fn check<'a>(
+    subscriber: &'a SubscriberLog<'a>,
+    findings: &mut Findings,
+) -> SubscriberStream<'a> {
     let base = (!subscriber.args.initial_scan).then_some(0);
     let transactions = BTreeMap::new();
     let rows = BTreeMap::new();
-    let mut stream =
-        SubscriberStream { subscriber, transactions, rows, base, scan_entries: Vec::new(), progress: 0 };
+    let mut stream = SubscriberStream {
+        subscriber,
+        transactions,
+        rows,
+        base,
+        scan_entries: Vec::new(),
+        progress: 0,
+    };
     for (call, event) in &subscriber.events {
         match event {
             RecordedEvent::Row { key, value } => stream.row(call, key, *value, findings),
             RecordedEvent::Changes { at, changes } => {
-                stream.transaction(DeliveredTxn { call: *call, at: *at, changes }, findings);
+                stream.transaction(
+                    DeliveredTxn {
+                        call: *call,
+                        at: *at,
+                        changes,
+                    },
+                    findings,
+                );
             }
             RecordedEvent::Progress { at } => stream.progress(call, *at, findings),
         }
@@ -70,7 +86,10 @@ impl<'a> SubscriberStream<'a> {
         };
         let name = self.subscriber.name;
         findings.anomaly(WRONG_ROWS, || {
-            (call.indexes(), format!("Subscriber {name:?}: row {key:?} = {value} {why}."))
+            (
+                call.indexes(),
+                format!("Subscriber {name:?}: row {key:?} = {value} {why}."),
+            )
         });
     }
 
@@ -78,7 +97,10 @@ impl<'a> SubscriberStream<'a> {
         let name = self.subscriber.name;
         if self.base.is_none() {
             findings.anomaly(WRONG_ROWS, || {
-                let text = format!("{}\nThe initial scan was not complete yet.", delivered.text(name));
+                let text = format!(
+                    "{}\nThe initial scan was not complete yet.",
+                    delivered.text(name)
+                );
                 (delivered.call.indexes(), text)
             });
         }
@@ -90,7 +112,10 @@ impl<'a> SubscriberStream<'a> {
             };
             findings.anomaly(anomaly, || {
                 let text = format!("{}\n{}\n{why}", first.text(name), delivered.text(name));
-                ([first.call.indexes(), delivered.call.indexes()].concat(), text)
+                (
+                    [first.call.indexes(), delivered.call.indexes()].concat(),
+                    text,
+                )
             });
             return;
         }
@@ -117,7 +142,9 @@ impl<'a> SubscriberStream<'a> {
             let name = self.subscriber.name;
             let progress = self.progress;
             findings.anomaly(OUT_OF_ORDER, || {
-                let text = format!("The progress of subscriber {name:?} decreased from {progress} to {at}.");
+                let text = format!(
+                    "The progress of subscriber {name:?} decreased from {progress} to {at}."
+                );
                 (call.indexes(), text)
             });
         }

@@ -21,7 +21,10 @@ pub(super) fn apply<'a>(rows: &mut RowMap<'a>, delivered: &DeliveredTxn<'a>) {
 /// Returns the rows at a timestamp. `stream` must contain every change to every key.
 pub(super) fn at<'a>(stream: &SubscriberStream<'a>, at: u64) -> RowMap<'a> {
     let mut rows = RowMap::new();
-    stream.transactions.range(..=at).for_each(|(_, delivered)| apply(&mut rows, delivered));
+    stream
+        .transactions
+        .range(..=at)
+        .for_each(|(_, delivered)| apply(&mut rows, delivered));
     rows
 }
 
@@ -55,9 +58,20 @@ pub(super) fn check_before(
 }
 
 /// Compares the rows that a scan returned with `rows`, which were computed from the delivered changes.
-pub(super) fn check_read(name: &str, read: &ScanSnapshot<'_>, rows: &RowMap<'_>, findings: &mut Findings) {
-    let stored: RowMap<'_> = read.rows.iter().map(|(key, value)| (key.as_str(), *value)).collect();
-    let Some(difference) = difference(rows, &stored) else { return };
+pub(super) fn check_read(
+    name: &str,
+    read: &ScanSnapshot<'_>,
+    rows: &RowMap<'_>,
+    findings: &mut Findings,
+) {
+    let stored: RowMap<'_> = read
+        .rows
+        .iter()
+        .map(|(key, value)| (key.as_str(), *value))
+        .collect();
+    let Some(difference) = difference(rows, &stored) else {
+        return;
+    };
     findings.anomaly(WRONG_REPLAY, || {
         let text = format!(
             "[{}] process {} read all rows at timestamp {}. The changes that subscriber {name:?} received up \
@@ -77,7 +91,9 @@ pub(super) fn difference(one: &RowMap<'_>, other: &RowMap<'_>) -> Option<String>
         return None;
     }
     let keys: BTreeSet<&str> = one.keys().chain(other.keys()).copied().collect();
-    let differs = keys.into_iter().filter(|key| one.get(key) != other.get(key));
+    let differs = keys
+        .into_iter()
+        .filter(|key| one.get(key) != other.get(key));
     let shown = differs.map(|key| {
         let stored = |rows: &RowMap<'_>| show::version(rows.get(key).copied());
         format!("{key:?}: {}, {}", stored(one), stored(other))

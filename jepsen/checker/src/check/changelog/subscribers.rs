@@ -8,10 +8,16 @@ use crate::history::RecordedChange;
 /// Compares the changes that two subscribers received. `whole` receives every change. `other` must have
 /// received exactly the changes to the keys that it subscribed to. Changes after the timestamp that both
 /// subscribers have reached are ignored.
-pub(super) fn check(whole: &SubscriberStream<'_>, other: &SubscriberStream<'_>, findings: &mut Findings) {
+pub(super) fn check(
+    whole: &SubscriberStream<'_>,
+    other: &SubscriberStream<'_>,
+    findings: &mut Findings,
+) {
     let name = other.subscriber.name;
     let Some(base) = other.base else {
-        findings.note(format!("Subscriber {name:?} is not compared because its initial scan is incomplete."));
+        findings.note(format!(
+            "Subscriber {name:?} is not compared because its initial scan is incomplete."
+        ));
         return;
     };
     if other.subscriber.args.initial_scan {
@@ -19,9 +25,14 @@ pub(super) fn check(whole: &SubscriberStream<'_>, other: &SubscriberStream<'_>, 
     }
     let progress = whole.progress.min(other.progress);
     let mut compared = 0;
-    for (at, delivered) in whole.transactions.iter().filter(|(at, _)| **at > base && **at <= progress) {
+    for (at, delivered) in whole
+        .transactions
+        .iter()
+        .filter(|(at, _)| **at > base && **at <= progress)
+    {
         let is_subscribed = |change: &&RecordedChange| other.subscriber.args.contains(&change.key);
-        let expected: Vec<&RecordedChange> = delivered.changes.iter().filter(is_subscribed).collect();
+        let expected: Vec<&RecordedChange> =
+            delivered.changes.iter().filter(is_subscribed).collect();
         let actual = other.transactions.get(at);
         if expected.is_empty() && actual.is_none() {
             continue;
@@ -41,7 +52,11 @@ pub(super) fn check(whole: &SubscriberStream<'_>, other: &SubscriberStream<'_>, 
 
 /// Returns whether `actual` contains exactly the expected changes. Previous values are compared only if
 /// subscriber `other` requested them.
-fn is_equal(expected: &[&RecordedChange], actual: &[RecordedChange], other: &SubscriberStream<'_>) -> bool {
+fn is_equal(
+    expected: &[&RecordedChange],
+    actual: &[RecordedChange],
+    other: &SubscriberStream<'_>,
+) -> bool {
     let before = other.subscriber.args.before_images;
     let one = |(expected, actual): (&&RecordedChange, &RecordedChange)| {
         let is_same = expected.key == actual.key && expected.value == actual.value;
@@ -88,11 +103,21 @@ fn report(
     findings: &mut Findings,
 ) {
     findings.anomaly(DIFFER, || {
-        let line = |delivered: Option<&DeliveredTxn<'_>>, stream: &SubscriberStream<'_>| match delivered {
-            Some(delivered) => delivered.text(stream.subscriber.name),
-            None => format!("Subscriber {:?} did not receive this transaction.", stream.subscriber.name),
-        };
-        let ops = [first, second].into_iter().flatten().flat_map(|delivered| delivered.call.indexes());
-        (ops.collect(), format!("{}\n{}", line(first, whole), line(second, other)))
+        let line =
+            |delivered: Option<&DeliveredTxn<'_>>, stream: &SubscriberStream<'_>| match delivered {
+                Some(delivered) => delivered.text(stream.subscriber.name),
+                None => format!(
+                    "Subscriber {:?} did not receive this transaction.",
+                    stream.subscriber.name
+                ),
+            };
+        let ops = [first, second]
+            .into_iter()
+            .flatten()
+            .flat_map(|delivered| delivered.call.indexes());
+        (
+            ops.collect(),
+            format!("{}\n{}", line(first, whole), line(second, other)),
+        )
     });
 }

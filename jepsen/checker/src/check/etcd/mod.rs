@@ -68,16 +68,28 @@ impl Checker for EtcdChecker {
     fn check(&self, history: &History) -> CheckResult {
         let mut findings = Findings::new(history, self.anomalies());
         findings.require_successes(history);
-        let is_register =
-            |call: &ClientCall<'_>| matches!(call.f(), Function::Read | Function::Write | Function::Cas);
-        register::check_calls(history.calls().filter(is_register), &self.options, &mut findings);
-        let successful = |f| history.calls().filter(move |call| call.f() == f && call.is_ok());
+        let is_register = |call: &ClientCall<'_>| {
+            matches!(call.f(), Function::Read | Function::Write | Function::Cas)
+        };
+        register::check_calls(
+            history.calls().filter(is_register),
+            &self.options,
+            &mut findings,
+        );
+        let successful = |f| {
+            history
+                .calls()
+                .filter(move |call| call.f() == f && call.is_ok())
+        };
         let writes = WatchedWrites::of(history);
         successful(Function::Consume).for_each(|call| check_events(call, &writes, &mut findings));
         successful(Function::Lease).for_each(|call| check_lease(call, &mut findings));
         ranges::check(history, &mut findings);
         check_lock(successful(Function::Lock).collect(), &mut findings);
-        for (what, f) in [("a successful watch", Function::Consume), ("a successful lock", Function::Lock)] {
+        for (what, f) in [
+            ("a successful watch", Function::Consume),
+            ("a successful lock", Function::Lock),
+        ] {
             findings.require(what, findings.count(OpType::Ok, f), 1);
         }
         findings.finish()
@@ -91,14 +103,19 @@ struct WatchedWrites<'a> {
 
 impl<'a> WatchedWrites<'a> {
     fn of(history: &'a History) -> Self {
-        let mut writes = Self { by_value: HashMap::new(), by_revision: BTreeMap::new() };
+        let mut writes = Self {
+            by_value: HashMap::new(),
+            by_revision: BTreeMap::new(),
+        };
         for call in history.calls() {
             if let OpValue::Int(value) | OpValue::Cas { new: value, .. } = call.argument() {
                 writes.by_value.insert((call.key(), *value), call);
             } else if !ranges::is_write(&call) {
                 continue;
             }
-            writes.by_revision.extend(call.timestamp().map(|revision| (revision, call)));
+            writes
+                .by_revision
+                .extend(call.timestamp().map(|revision| (revision, call)));
         }
         writes
     }
@@ -106,8 +123,12 @@ impl<'a> WatchedWrites<'a> {
 
 /// The first event of a response is the watcher's previous position.
 fn check_events(call: ClientCall<'_>, writes: &WatchedWrites<'_>, findings: &mut Findings) {
-    let Some(OpValue::Events(events)) = call.response() else { return };
-    let [RecordedEvent::Progress { at: from }, events @ ..] = &events[..] else { return };
+    let Some(OpValue::Events(events)) = call.response() else {
+        return;
+    };
+    let [RecordedEvent::Progress { at: from }, events @ ..] = &events[..] else {
+        return;
+    };
     let mut through = *from;
     let mut seen = BTreeSet::new();
     for event in events {
@@ -118,7 +139,10 @@ fn check_events(call: ClientCall<'_>, writes: &WatchedWrites<'_>, findings: &mut
         };
         if at < through || (at == through && !changes.is_empty()) {
             findings.anomaly(REORDERED, || {
-                (call.indexes(), format!("Revision {at} follows revision {through}."))
+                (
+                    call.indexes(),
+                    format!("Revision {at} follows revision {through}."),
+                )
             });
         }
         through = through.max(at);
@@ -127,12 +151,17 @@ fn check_events(call: ClientCall<'_>, writes: &WatchedWrites<'_>, findings: &mut
             if ranges::item_number(&change.key).is_some() {
                 continue;
             }
-            let write = change.value.and_then(|value| writes.by_value.get(&(change.key.as_str(), value)));
+            let write = change
+                .value
+                .and_then(|value| writes.by_value.get(&(change.key.as_str(), value)));
             if !write.is_some_and(|write| {
                 write.outcome() != OpType::Fail && write.timestamp().is_none_or(|own| own == at)
             }) {
                 findings.anomaly(UNEXPECTED, || {
-                    (call.indexes(), format!("No write explains {change:?} at revision {at}."))
+                    (
+                        call.indexes(),
+                        format!("No write explains {change:?} at revision {at}."),
+                    )
                 });
             }
         }
@@ -140,18 +169,27 @@ fn check_events(call: ClientCall<'_>, writes: &WatchedWrites<'_>, findings: &mut
     findings.add("events", seen.len() as u64);
     let before_last = events.iter().rev().skip(1);
     let unrequested = before_last.filter(|event| matches!(event, RecordedEvent::Progress { .. }));
-    findings.add("unrequested progress notifications", unrequested.count() as u64);
+    findings.add(
+        "unrequested progress notifications",
+        unrequested.count() as u64,
+    );
     let watches_all = *call.argument() == OpValue::Nil;
     let has_progress = matches!(events.last(), Some(RecordedEvent::Progress { .. }));
     for (at, write) in writes.by_revision.range(from + 1..) {
         let indexes = || [call.indexes(), write.indexes()].concat();
         if *at <= through && watches_all && !seen.contains(at) {
             findings.anomaly(MISSING, || {
-                (indexes(), format!("The events from {from} to {through} lack revision {at}."))
+                (
+                    indexes(),
+                    format!("The events from {from} to {through} lack revision {at}."),
+                )
             });
         } else if *at > through && has_progress && write.end < call.start {
             findings.anomaly(STALE_PROGRESS, || {
-                (indexes(), format!("Revision {at} was acknowledged, but the progress is {through}."))
+                (
+                    indexes(),
+                    format!("Revision {at} was acknowledged, but the progress is {through}."),
+                )
             });
         }
     }
@@ -167,11 +205,17 @@ fn check_lease(call: ClientCall<'_>, findings: &mut Findings) {
     findings.add("reads of guaranteed leases", u64::from(guaranteed_ms > 0));
     if keys == 1 {
         findings.anomaly(PARTIAL_EXPIRY, || {
-            (call.indexes(), "Only one of the two keys of a lease exists.".into())
+            (
+                call.indexes(),
+                "Only one of the two keys of a lease exists.".into(),
+            )
         });
     } else if keys == 0 && guaranteed_ms > 0 {
         findings.anomaly(EARLY_EXPIRY, || {
-            (call.indexes(), format!("The keys were deleted at least {guaranteed_ms} ms too early."))
+            (
+                call.indexes(),
+                format!("The keys were deleted at least {guaranteed_ms} ms too early."),
+            )
         });
     }
 }
@@ -180,20 +224,35 @@ fn check_lock(mut holders: Vec<ClientCall<'_>>, findings: &mut Findings) {
     holders.sort_by_key(|holder| field(holder, "token"));
     findings.stat(
         "rejected fencing tokens",
-        holders.iter().filter(|holder| field(holder, "written") == 0).count(),
+        holders
+            .iter()
+            .filter(|holder| field(holder, "written") == 0)
+            .count(),
     );
     let mut shared = |a: &ClientCall<'_>, b: &ClientCall<'_>, what: &str| {
-        let text =
-            format!("The holders with the tokens {} and {} {what}.", field(a, "token"), field(b, "token"));
+        let text = format!(
+            "The holders with the tokens {} and {} {what}.",
+            field(a, "token"),
+            field(b, "token")
+        );
         findings.anomaly(SHARED_LOCK, || ([a.indexes(), b.indexes()].concat(), text));
     };
     for pair in holders.windows(2) {
-        if field(&pair[0], "acquired").max(field(&pair[0], "written")) >= field(&pair[1], "acquired") {
-            shared(&pair[0], &pair[1], "have held the lock at the same revision");
+        if field(&pair[0], "acquired").max(field(&pair[0], "written"))
+            >= field(&pair[1], "acquired")
+        {
+            shared(
+                &pair[0],
+                &pair[1],
+                "have held the lock at the same revision",
+            );
         }
     }
     holders.retain(|holder| field(holder, "written") > 0);
-    for pair in holders.windows(2).filter(|pair| field(&pair[0], "read") >= field(&pair[1], "read")) {
+    for pair in holders
+        .windows(2)
+        .filter(|pair| field(&pair[0], "read") >= field(&pair[1], "read"))
+    {
         shared(
             &pair[0],
             &pair[1],

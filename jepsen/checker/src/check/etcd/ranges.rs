@@ -38,8 +38,13 @@ fn reported_keys(call: &ClientCall<'_>) -> i64 {
 /// Returns the changes that a call makes if the items in `present` exist.
 fn effect(call: &ClientCall<'_>, present: &BTreeSet<i64>) -> ItemChanges {
     match call.f() {
-        Function::Fill => items(call).map(|item| (item, Some(call.argument().field("value")))).collect(),
-        _ => present.range(items(call)).map(|item| (*item, None)).collect(),
+        Function::Fill => items(call)
+            .map(|item| (item, Some(call.argument().field("value"))))
+            .collect(),
+        _ => present
+            .range(items(call))
+            .map(|item| (*item, None))
+            .collect(),
     }
 }
 
@@ -53,20 +58,36 @@ struct WatchedInterval<'a> {
 
 impl<'a> WatchedInterval<'a> {
     fn of(call: ClientCall<'a>) -> Option<Self> {
-        let OpValue::Events(events) = call.response()? else { return None };
-        let &RecordedEvent::Progress { at: after } = events.first()? else { return None };
-        let mut interval = Self { call, after, through: after, changes: BTreeMap::new() };
+        let OpValue::Events(events) = call.response()? else {
+            return None;
+        };
+        let &RecordedEvent::Progress { at: after } = events.first()? else {
+            return None;
+        };
+        let mut interval = Self {
+            call,
+            after,
+            through: after,
+            changes: BTreeMap::new(),
+        };
         for event in events {
             if let RecordedEvent::Progress { at } | RecordedEvent::Changes { at, .. } = event {
                 interval.through = interval.through.max(*at);
             }
-            let RecordedEvent::Changes { at, changes } = event else { continue };
-            for change in changes.iter().filter_map(|change| Some((item_number(&change.key)?, change.value)))
+            let RecordedEvent::Changes { at, changes } = event else {
+                continue;
+            };
+            for change in changes
+                .iter()
+                .filter_map(|change| Some((item_number(&change.key)?, change.value)))
             {
                 interval.changes.entry(*at).or_default().push(change);
             }
         }
-        interval.changes.values_mut().for_each(|changes| changes.sort_unstable());
+        interval
+            .changes
+            .values_mut()
+            .for_each(|changes| changes.sort_unstable());
         Some(interval)
     }
 
@@ -91,7 +112,8 @@ impl<'a> ItemLog<'a> {
         for interval in &intervals {
             if *interval.call.argument() == OpValue::Nil && interval.after <= log.through {
                 let new = interval.changes.range(log.through + 1..);
-                log.revisions.extend(new.map(|(at, changes)| (*at, (interval.call, changes.clone()))));
+                log.revisions
+                    .extend(new.map(|(at, changes)| (*at, (interval.call, changes.clone()))));
                 log.through = log.through.max(interval.through);
             }
         }
@@ -102,19 +124,26 @@ impl<'a> ItemLog<'a> {
     }
 
     fn changes(&self, at: u64) -> ItemChanges {
-        self.revisions.get(&at).map(|(_, changes)| changes.clone()).unwrap_or_default()
+        self.revisions
+            .get(&at)
+            .map(|(_, changes)| changes.clone())
+            .unwrap_or_default()
     }
 
     fn compare(&self, interval: &WatchedInterval<'_>, findings: &mut Findings) {
-        let logged = self.revisions.range(interval.after + 1..interval.through + 1).map(|(at, _)| at);
+        let logged = self
+            .revisions
+            .range(interval.after + 1..interval.through + 1)
+            .map(|(at, _)| at);
         let revisions: BTreeSet<u64> = logged.chain(interval.changes.keys()).copied().collect();
         for at in revisions.range(..=self.through) {
             let mut expected = self.changes(*at);
             expected.retain(|(item, _)| interval.watches(*item));
             let received = interval.changes.get(at).cloned().unwrap_or_default();
             if received != expected {
-                let text =
-                    format!("At revision {at}, one watcher has {received:?}, and another {expected:?}.");
+                let text = format!(
+                    "At revision {at}, one watcher has {received:?}, and another {expected:?}."
+                );
                 findings.anomaly(WATCHERS_DIFFER, || (interval.call.indexes(), text));
             }
         }
@@ -129,7 +158,10 @@ pub(super) fn check(history: &History, findings: &mut Findings) {
     for call in history.calls() {
         match (call.f(), call.outcome()) {
             (Function::Fill | Function::Delete | Function::Count, OpType::Ok) => {
-                calls.entry(call.timestamp().unwrap_or_default()).or_default().push(call);
+                calls
+                    .entry(call.timestamp().unwrap_or_default())
+                    .or_default()
+                    .push(call);
             }
             (Function::Fill | Function::Delete, OpType::Info) => unknown.push(call),
             _ => {}
@@ -144,7 +176,9 @@ pub(super) fn check(history: &History, findings: &mut Findings) {
         for write in calls.iter().filter(|call| is_write(call)) {
             let expected = effect(write, &present);
             if changes != expected {
-                let text = format!("Revision {at} must have the events {expected:?}, but has {changes:?}.");
+                let text = format!(
+                    "Revision {at} must have the events {expected:?}, but has {changes:?}."
+                );
                 findings.anomaly(WRONG_EVENTS, || (write.indexes(), text));
             }
             if write.f() == Function::Delete {
@@ -181,8 +215,17 @@ pub(super) fn is_write(call: &ClientCall<'_>) -> bool {
 
 /// Looks for a write with an unknown outcome that makes these changes. A fill has a unique value, and is removed, because
 /// it may take effect only once. Events don't identify a deletion, so it remains a candidate.
-fn explain(unknown: &mut Vec<ClientCall<'_>>, changes: &ItemChanges, present: &BTreeSet<i64>) -> bool {
-    let Some(index) = unknown.iter().position(|call| effect(call, present) == *changes) else { return false };
+fn explain(
+    unknown: &mut Vec<ClientCall<'_>>,
+    changes: &ItemChanges,
+    present: &BTreeSet<i64>,
+) -> bool {
+    let Some(index) = unknown
+        .iter()
+        .position(|call| effect(call, present) == *changes)
+    else {
+        return false;
+    };
     if unknown[index].f() == Function::Fill {
         unknown.swap_remove(index);
     }
@@ -204,10 +247,18 @@ fn check_real_time(calls: &BTreeMap<u64, Vec<ClientCall<'_>>>, findings: &mut Fi
     for (at, calls) in calls.iter().rev() {
         for call in calls {
             if let Some(write) = first.filter(|write| write.end < call.start) {
-                let text = format!("A call has the revision {at}, but a higher one was acknowledged before.");
-                findings.anomaly(STALE_REVISION, || ([write.indexes(), call.indexes()].concat(), text));
+                let text = format!(
+                    "A call has the revision {at}, but a higher one was acknowledged before."
+                );
+                findings.anomaly(STALE_REVISION, || {
+                    ([write.indexes(), call.indexes()].concat(), text)
+                });
             }
         }
-        first = calls.iter().filter(|call| is_write(call)).chain(first).min_by_key(|write| write.end);
+        first = calls
+            .iter()
+            .filter(|call| is_write(call))
+            .chain(first)
+            .min_by_key(|write| write.end);
     }
 }

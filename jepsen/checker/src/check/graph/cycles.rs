@@ -38,14 +38,38 @@ struct CycleKind {
 
 /// The kinds of cycles, in the order of [`CYCLES`].
 const KINDS: [CycleKind; 8] = [
-    CycleKind { first: WW, back: WW },
-    CycleKind { first: WR, back: WW | WR },
-    CycleKind { first: RW, back: WW | WR },
-    CycleKind { first: RW, back: WW | WR | RW },
-    CycleKind { first: WW, back: WW | RT },
-    CycleKind { first: WR, back: WW | WR | RT },
-    CycleKind { first: RW, back: WW | WR | RT },
-    CycleKind { first: RW, back: WW | WR | RW | RT },
+    CycleKind {
+        first: WW,
+        back: WW,
+    },
+    CycleKind {
+        first: WR,
+        back: WW | WR,
+    },
+    CycleKind {
+        first: RW,
+        back: WW | WR,
+    },
+    CycleKind {
+        first: RW,
+        back: WW | WR | RW,
+    },
+    CycleKind {
+        first: WW,
+        back: WW | RT,
+    },
+    CycleKind {
+        first: WR,
+        back: WW | WR | RT,
+    },
+    CycleKind {
+        first: RW,
+        back: WW | WR | RT,
+    },
+    CycleKind {
+        first: RW,
+        back: WW | WR | RW | RT,
+    },
 ];
 
 #[derive(Clone, Copy, Debug)]
@@ -100,20 +124,35 @@ pub(crate) fn name(cycle: &[CycleEdge]) -> &'static str {
         (1, _) => 2,
         _ => 3,
     };
-    CYCLES[if count(DependencyKind::Realtime) > 0 { kind + 4 } else { kind }]
+    CYCLES[if count(DependencyKind::Realtime) > 0 {
+        kind + 4
+    } else {
+        kind
+    }]
 }
 
 /// Returns the strongly connected components with at least two nodes. Uses only edges whose class is in the
 /// bit set `classes`.
 fn components(graph: &Graph, classes: u8) -> Vec<Vec<u32>> {
-    let edges = graph.edges.iter().filter(|edge| edge.class as u8 & classes != 0);
+    let edges = graph
+        .edges
+        .iter()
+        .filter(|edge| edge.class as u8 & classes != 0);
     let mut digraph: DiGraph<(), ()> = DiGraph::from_edges(edges.map(|edge| (edge.from, edge.to)));
     while digraph.node_count() < graph.nodes as usize {
         digraph.add_node(());
     }
-    let indexes = |members: Vec<NodeIndex>| members.into_iter().map(|node| node.index() as u32).collect();
-    let mut components: Vec<Vec<u32>> =
-        kosaraju_scc(&digraph).into_iter().filter(|members| members.len() > 1).map(indexes).collect();
+    let indexes = |members: Vec<NodeIndex>| {
+        members
+            .into_iter()
+            .map(|node| node.index() as u32)
+            .collect()
+    };
+    let mut components: Vec<Vec<u32>> = kosaraju_scc(&digraph)
+        .into_iter()
+        .filter(|members| members.len() > 1)
+        .map(indexes)
+        .collect();
     for members in &mut components {
         members.sort_unstable();
     }
@@ -142,8 +181,9 @@ impl<'a> CycleFinder<'a> {
         let nodes = graph.nodes as usize;
         let mut sorted = graph.edges.clone();
         sorted.sort_by_key(|edge| edge.from);
-        let offsets =
-            (0..=nodes).map(|node| sorted.partition_point(|edge| (edge.from as usize) < node)).collect();
+        let offsets = (0..=nodes)
+            .map(|node| sorted.partition_point(|edge| (edge.from as usize) < node))
+            .collect();
         CycleFinder {
             graph,
             sorted,
@@ -166,7 +206,8 @@ impl<'a> CycleFinder<'a> {
                     continue;
                 }
                 let limit = best.as_ref().map_or(u32::MAX, |(length, _)| length - 1);
-                if let Some((length, mut edges)) = self.shortest_path(first.to, first.from, kind.back, limit)
+                if let Some((length, mut edges)) =
+                    self.shortest_path(first.to, first.from, kind.back, limit)
                 {
                     edges.insert(0, first);
                     best = Some((length + 1, edges));
@@ -182,7 +223,13 @@ impl<'a> CycleFinder<'a> {
     /// Finds a shortest path between two nodes of the same component, and returns its length and edges.
     /// Returns `None` if no path is shorter than `limit`, or if the search has followed the maximum number of
     /// edges. Edges that start at a point in time (see [`Graph`]) have length 0.
-    fn shortest_path(&mut self, from: u32, to: u32, classes: u8, limit: u32) -> Option<(u32, Vec<Edge>)> {
+    fn shortest_path(
+        &mut self,
+        from: u32,
+        to: u32,
+        classes: u8,
+        limit: u32,
+    ) -> Option<(u32, Vec<Edge>)> {
         self.search += 1;
         let component = self.component[from as usize];
         let mut queue = VecDeque::from([(0, from)]);
@@ -203,7 +250,9 @@ impl<'a> CycleFinder<'a> {
                 let edge = self.sorted[position];
                 let seen = self.visits[edge.to as usize];
                 let better = seen.0 != self.search || seen.1 > length + cost;
-                if edge.class as u8 & classes != 0 && self.component[edge.to as usize] == component && better
+                if edge.class as u8 & classes != 0
+                    && self.component[edge.to as usize] == component
+                    && better
                 {
                     self.visits[edge.to as usize] = (self.search, length + cost, position);
                     if cost == 0 {
@@ -236,7 +285,12 @@ impl<'a> CycleFinder<'a> {
         for edge in edges {
             let from = *open.get_or_insert(edge.from);
             if edge.to < self.graph.txns {
-                hops.push(CycleEdge { from, to: edge.to, class: edge.class, why: edge.why });
+                hops.push(CycleEdge {
+                    from,
+                    to: edge.to,
+                    class: edge.class,
+                    why: edge.why,
+                });
                 open = None;
             }
         }
@@ -262,7 +316,10 @@ mod tests {
     fn found(graph: &Graph) -> Vec<(&'static str, Vec<u32>)> {
         let (cycles, stopped_early) = find_cycles(graph, 1_000_000);
         assert!(!stopped_early);
-        cycles.iter().map(|cycle| (name(cycle), cycle.iter().map(|hop| hop.from).collect())).collect()
+        cycles
+            .iter()
+            .map(|cycle| (name(cycle), cycle.iter().map(|hop| hop.from).collect()))
+            .collect()
     }
 
     #[test]
@@ -285,7 +342,14 @@ mod tests {
     #[test]
     fn the_strongest_kind_and_the_shortest_cycle_are_reported() {
         use DependencyKind::{Rw, Wr, Ww};
-        let edges = [(0, 1, Rw), (1, 0, Rw), (1, 2, Wr), (2, 3, Ww), (3, 0, Ww), (3, 1, Wr)];
+        let edges = [
+            (0, 1, Rw),
+            (1, 0, Rw),
+            (1, 2, Wr),
+            (2, 3, Ww),
+            (3, 0, Ww),
+            (3, 1, Wr),
+        ];
         assert_eq!(found(&graph(4, &edges)), [("G1c", vec![1, 2, 3])]);
     }
 

@@ -70,13 +70,22 @@ pub(crate) struct Graph {
 impl Graph {
     /// Returns a graph without edges. `txns` is the number of transactions.
     pub(crate) fn new(txns: usize) -> Self {
-        Graph { txns: txns as u32, nodes: txns as u32, edges: Vec::new() }
+        Graph {
+            txns: txns as u32,
+            nodes: txns as u32,
+            edges: Vec::new(),
+        }
     }
 
     /// Adds a dependency. Dependencies of a transaction on itself are ignored.
     pub(crate) fn add(&mut self, from: u32, to: u32, class: DependencyKind, why: DependencyInfo) {
         if from != to {
-            self.edges.push(Edge { from, to, class, why });
+            self.edges.push(Edge {
+                from,
+                to,
+                class,
+                why,
+            });
         }
     }
 
@@ -102,12 +111,22 @@ impl Graph {
                 let new = self.nodes;
                 self.nodes += 1;
                 for before in time.into_iter().chain(ended.drain(..)) {
-                    self.add(before, new, DependencyKind::Realtime, DependencyInfo::default());
+                    self.add(
+                        before,
+                        new,
+                        DependencyKind::Realtime,
+                        DependencyInfo::default(),
+                    );
                 }
                 time = Some(new);
             }
             if let Some(time) = time {
-                self.add(time, txn, DependencyKind::Realtime, DependencyInfo::default());
+                self.add(
+                    time,
+                    txn,
+                    DependencyKind::Realtime,
+                    DependencyInfo::default(),
+                );
             }
         }
     }

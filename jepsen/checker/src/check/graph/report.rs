@@ -36,7 +36,11 @@ pub(crate) const fn with_cycles<const OWN: usize, const ALL: usize>(
     let mut names = [""; ALL];
     let mut index = 0;
     while index < ALL {
-        names[index] = if index < OWN { own[index] } else { CYCLES[index - OWN] };
+        names[index] = if index < OWN {
+            own[index]
+        } else {
+            CYCLES[index - OWN]
+        };
         index += 1;
     }
     names
@@ -72,7 +76,10 @@ fn explain<'h, C: Fn(u32) -> &'h ClientCall<'h>>(
     describe: &impl Fn(&CycleStep<'_>) -> String,
 ) -> (Vec<u64>, String) {
     let name = |node: u32| {
-        let index = cycle.iter().position(|hop| hop.from == node).unwrap_or_default();
+        let index = cycle
+            .iter()
+            .position(|hop| hop.from == node)
+            .unwrap_or_default();
         format!("T{}", index + 1)
     };
     let mut lines: Vec<String> = Vec::new();
@@ -88,10 +95,21 @@ fn explain<'h, C: Fn(u32) -> &'h ClientCall<'h>>(
         let why = match hop.class {
             DependencyKind::Realtime => format!("{a} finished before {b} started (real time)"),
             class => {
-                let key = nodes.keys.get(hop.why.key as usize).copied().unwrap_or_default();
+                let key = nodes
+                    .keys
+                    .get(hop.why.key as usize)
+                    .copied()
+                    .unwrap_or_default();
                 let from = show::version(hop.why.from);
                 let to = show::version(hop.why.to);
-                describe(&CycleStep { class, a, b, key, from, to })
+                describe(&CycleStep {
+                    class,
+                    a,
+                    b,
+                    key,
+                    from,
+                    to,
+                })
             }
         };
         lines.push(format!("{a} must come before {b}: {why}."));

@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 
 use super::Findings;
 use crate::history::{
-    ClientCall, Function, History, IndexContents, MicroOp, OpType, OpValue, QueryArgs, RecordedChange,
-    RecordedEvent,
+    ClientCall, Function, History, IndexContents, MicroOp, OpType, OpValue, QueryArgs,
+    RecordedChange, RecordedEvent,
 };
 
 /// The new value of each written row; `None` if the row was deleted.
@@ -53,8 +53,12 @@ impl<'a> IndexOps<'a> {
         let mut collected = Self::default();
         for call in history.calls() {
             match (call.f(), call.argument(), call.response()) {
-                (Function::Txn, OpValue::Txn(steps), _) => collected.transaction(call, steps, findings),
-                (Function::Consume, _, Some(OpValue::Events(events))) => collected.events(call, events),
+                (Function::Txn, OpValue::Txn(steps), _) => {
+                    collected.transaction(call, steps, findings)
+                }
+                (Function::Consume, _, Some(OpValue::Events(events))) => {
+                    collected.events(call, events)
+                }
                 (_, _, Some(response)) => collected.response(call, response, findings),
                 _ => {}
             }
@@ -95,19 +99,33 @@ impl<'a> IndexOps<'a> {
     fn response(&mut self, call: ClientCall<'a>, response: &'a OpValue, findings: &mut Findings) {
         let Some(at) = call.timestamp() else {
             if matches!(call.f(), Function::Query | Function::Dump | Function::Read) {
-                findings.caveat(format!("The response at index {} has no timestamp.", call.invoke.index));
+                findings.caveat(format!(
+                    "The response at index {} has no timestamp.",
+                    call.invoke.index
+                ));
             }
             return;
         };
         match (call.f(), call.argument(), response) {
             (Function::Query, OpValue::Query(query), OpValue::Results(found)) => {
-                self.queries.push(AnsweredQuery { call, query, watermark: at, found });
+                self.queries.push(AnsweredQuery {
+                    call,
+                    query,
+                    watermark: at,
+                    found,
+                });
             }
             (Function::Dump, _, OpValue::Dump(dump)) => {
                 self.dumps.push((call, dump));
-                self.snapshots.push(RowSnapshot { call, at, rows: &dump.rows });
+                self.snapshots.push(RowSnapshot {
+                    call,
+                    at,
+                    rows: &dump.rows,
+                });
             }
-            (Function::Read, _, OpValue::Map(rows)) => self.snapshots.push(RowSnapshot { call, at, rows }),
+            (Function::Read, _, OpValue::Map(rows)) => {
+                self.snapshots.push(RowSnapshot { call, at, rows })
+            }
             _ => {}
         }
     }
@@ -119,5 +137,8 @@ fn writes(steps: &[MicroOp]) -> Writes<'_> {
         MicroOp::Delete { .. } => Some(None),
         MicroOp::Append { .. } | MicroOp::Add { .. } | MicroOp::Read { .. } => None,
     };
-    steps.iter().filter_map(|step| Some((step.key(), write(step)?))).collect()
+    steps
+        .iter()
+        .filter_map(|step| Some((step.key(), write(step)?)))
+        .collect()
 }

@@ -31,14 +31,31 @@ pub(super) fn check<'a>(
     // If the outcome of a transaction is unknown, the events of the changelog subscriber show whether it has
     // committed. But these events end at the timestamp that the subscriber has reached. If there are
     // transactions with an unknown outcome, ignore the results after this timestamp.
-    let progress = if collected.open.is_empty() { u64::MAX } else { collected.progress };
+    let progress = if collected.open.is_empty() {
+        u64::MAX
+    } else {
+        collected.progress
+    };
     let mut rows = IndexModel::default();
     let mut left = commits.iter().peekable();
-    let mut snapshots = collected.snapshots.iter().filter(|snapshot| snapshot.at <= progress).peekable();
-    let mut queries = collected.queries.iter().filter(|answered| answered.watermark <= progress).peekable();
+    let mut snapshots = collected
+        .snapshots
+        .iter()
+        .filter(|snapshot| snapshot.at <= progress)
+        .peekable();
+    let mut queries = collected
+        .queries
+        .iter()
+        .filter(|answered| answered.watermark <= progress)
+        .peekable();
     loop {
-        let next = [snapshots.peek().map(|next| next.at), queries.peek().map(|next| next.watermark)];
-        let Some(at) = next.into_iter().flatten().min() else { break };
+        let next = [
+            snapshots.peek().map(|next| next.at),
+            queries.peek().map(|next| next.watermark),
+        ];
+        let Some(at) = next.into_iter().flatten().min() else {
+            break;
+        };
         while let Some((commit_ts, commit)) = left.next_if(|(commit_ts, _)| **commit_ts <= at) {
             rows.apply(*commit_ts, &commit.writes);
         }
@@ -50,7 +67,11 @@ pub(super) fn check<'a>(
             check_query(answered, &rows, commits, findings, &mut counts);
         }
     }
-    let beyond = collected.queries.iter().filter(|answered| answered.watermark > progress).count();
+    let beyond = collected
+        .queries
+        .iter()
+        .filter(|answered| answered.watermark > progress)
+        .count();
     if beyond > 0 {
         findings.caveat(format!(
             "The subscriber only reached timestamp {progress}. {beyond} queries with later watermarks were \
@@ -67,7 +88,10 @@ pub(super) fn check<'a>(
 fn check_rows(snapshot: &RowSnapshot<'_>, rows: &IndexModel<'_>, findings: &mut Findings) {
     let differs = |key: &&str| snapshot.rows.get(*key) != rows.now.get(key);
     let read = snapshot.rows.keys().map(String::as_str);
-    let keys: BTreeSet<&str> = read.chain(rows.now.keys().copied()).filter(differs).collect();
+    let keys: BTreeSet<&str> = read
+        .chain(rows.now.keys().copied())
+        .filter(differs)
+        .collect();
     if keys.is_empty() {
         return;
     }
@@ -101,7 +125,11 @@ fn check_query(
     }
     counts.queries += 1;
     counts.own += usize::from(answered.query.at_least.is_some());
-    if let Some(at_least) = answered.query.at_least.filter(|at_least| answered.watermark < *at_least) {
+    if let Some(at_least) = answered
+        .query
+        .at_least
+        .filter(|at_least| answered.watermark < *at_least)
+    {
         findings.anomaly(STALE, || {
             let text = format!(
                 "{}\nThe watermark is {}, but it must be at least {at_least}.",
@@ -117,13 +145,20 @@ fn check_query(
     }
     let names = differing(&expected, answered.found);
     let missed = answered.query.at_least.and_then(|at_least| {
-        let last_valid_until =
-            |name: &&str| rows.last_valid_until(index, group, name, number(answered.found, name), at_least);
+        let last_valid_until = |name: &&str| {
+            rows.last_valid_until(index, group, name, number(answered.found, name), at_least)
+        };
         names.iter().filter_map(last_valid_until).max()
     });
     let anomaly = if missed.is_some() { MISSED } else { WRONG };
-    findings
-        .anomaly(anomaly, || explain(answered, &expected, &names, missed.map(|at| (at, commits.get(&at)))));
+    findings.anomaly(anomaly, || {
+        explain(
+            answered,
+            &expected,
+            &names,
+            missed.map(|at| (at, commits.get(&at))),
+        )
+    });
 }
 
 /// Explains a wrong result. Returns the positions of the history entries that prove the error, and the
@@ -143,11 +178,20 @@ fn explain(
     };
     let shown: Vec<String> = names.iter().take(MAX_SHOWN).map(one).collect();
     let what = if shown.is_empty() {
-        format!("the same results in a different order: {}", show::results(expected))
+        format!(
+            "the same results in a different order: {}",
+            show::results(expected)
+        )
     } else {
-        format!("different results (expected, returned): {}", shown.join("; "))
+        format!(
+            "different results (expected, returned): {}",
+            shown.join("; ")
+        )
     };
-    text += &format!("\nThe rows at watermark {} give {what}.", answered.watermark);
+    text += &format!(
+        "\nThe rows at watermark {} give {what}.",
+        answered.watermark
+    );
     if let (Some((at, commit)), Some(at_least)) = (missed, answered.query.at_least) {
         text += &format!(
             "\nThe result must reflect timestamp {at_least}, but matches the rows before the commit at {at}"
@@ -170,16 +214,27 @@ fn differing<'f>(expected: &'f [(String, i64)], found: &'f [(String, i64)]) -> B
             *counts.entry((name, *number)).or_default() += by;
         }
     }
-    counts.into_iter().filter(|(_, count)| *count != 0).map(|((name, _), _)| name).collect()
+    counts
+        .into_iter()
+        .filter(|(_, count)| *count != 0)
+        .map(|((name, _), _)| name)
+        .collect()
 }
 
 fn number(list: &[(String, i64)], name: &str) -> Option<i64> {
-    list.iter().find(|(other, _)| other == name).map(|(_, number)| *number)
+    list.iter()
+        .find(|(other, _)| other == name)
+        .map(|(_, number)| *number)
 }
 
 fn check_dump(call: &ClientCall<'_>, dump: &IndexContents, findings: &mut Findings) {
     let differs = |key: &&String| dump.stored.get(*key) != dump.computed.get(*key);
-    let keys: BTreeSet<&String> = dump.stored.keys().chain(dump.computed.keys()).filter(differs).collect();
+    let keys: BTreeSet<&String> = dump
+        .stored
+        .keys()
+        .chain(dump.computed.keys())
+        .filter(differs)
+        .collect();
     if keys.is_empty() {
         return;
     }

@@ -31,7 +31,10 @@ pub struct Document {
 impl Document {
     pub fn of(number: i64) -> Self {
         // Fibonacci hashing makes the fields of consecutive numbers differ.
-        let mut bits = (number / TEAMS).unsigned_abs().wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 24;
+        let mut bits = (number / TEAMS)
+            .unsigned_abs()
+            .wrapping_mul(0x9e37_79b9_7f4a_7c15)
+            >> 24;
         let mut below = |end: u64| {
             let digit = bits % end;
             bits /= end;
@@ -56,7 +59,11 @@ impl Document {
 
     /// Returns the weighted number of times that a word occurs.
     fn frequency(&self, word: &str) -> f64 {
-        let in_title = if self.title == word { TITLE_WEIGHT } else { 0.0 };
+        let in_title = if self.title == word {
+            TITLE_WEIGHT
+        } else {
+            0.0
+        };
         in_title + self.body.iter().filter(|other| **other == word).count() as f64
     }
 }
@@ -65,10 +72,14 @@ impl Document {
 pub fn filter(index: &str, group: Option<i64>) -> (&'static str, fn(&Document) -> bool) {
     match (index, group) {
         (BY_TAG, Some(1)) => ("tags = 1", |row| row.has(1)),
-        (BY_TAG, Some(2)) => ("tags in (0, 2, 3)", |row| row.has(0) || row.has(2) || row.has(3)),
+        (BY_TAG, Some(2)) => ("tags in (0, 2, 3)", |row| {
+            row.has(0) || row.has(2) || row.has(3)
+        }),
         (BY_TAG, Some(3)) => ("tags = 1 and tags = 2", |row| row.has(1) && row.has(2)),
         (BY_TAG, Some(4)) => ("tags = 0 or not tags = 3", |row| row.has(0) || !row.has(3)),
-        (BY_TAG, Some(5)) => ("tags = null or tags > 2", |row| row.tags.is_empty() || row.has(3)),
+        (BY_TAG, Some(5)) => ("tags = null or tags > 2", |row| {
+            row.tags.is_empty() || row.has(3)
+        }),
         (BY_NAME, Some(1)) => (r#"name = "ada""#, |row| row.person == 0),
         (BY_NAME, Some(2)) => (r#"name in ("BOB", "strauss")"#, |row| row.person > 0),
         (BY_NAME, Some(3)) => (r#"name = "aDa" or name prefix "ST""#, |row| row.person != 1),
@@ -93,7 +104,11 @@ pub fn rounded_score(score: f64) -> i64 {
 }
 
 /// Returns the expected results of a query.
-pub(super) fn results(index: &str, group: Option<i64>, rows: &BTreeMap<&str, i64>) -> Vec<(String, i64)> {
+pub(super) fn results(
+    index: &str,
+    group: Option<i64>,
+    rows: &BTreeMap<&str, i64>,
+) -> Vec<(String, i64)> {
     let all: Vec<Document> = rows.values().copied().map(Document::of).collect();
     let (_, matches) = filter(index, group);
     let mut found = Vec::new();
@@ -124,8 +139,13 @@ fn bm25(search: &str, row: &Document, all: &[Document]) -> Option<f64> {
         if let Some(excluded) = word.strip_prefix('-') {
             return (row.frequency(excluded) == 0.0).then_some(0.0);
         }
-        let rows = all.iter().filter(|other| other.frequency(word) > 0.0).count() as f64;
-        let idf = ((all.len() as f64 - rows + 0.5) / (rows + 0.5)).ln().max(1e-6);
+        let rows = all
+            .iter()
+            .filter(|other| other.frequency(word) > 0.0)
+            .count() as f64;
+        let idf = ((all.len() as f64 - rows + 0.5) / (rows + 0.5))
+            .ln()
+            .max(1e-6);
         let times = row.frequency(word);
         (times > 0.0).then_some(idf * (times * (K1 + 1.0) / (times + saturation)))
     };

@@ -22,8 +22,14 @@ pub const COUNT_BY_TEAM: &str = "count_by_team";
 /// The name of the index that contains the sum of the values of each team.
 pub const SUM_BY_TEAM: &str = "sum_by_team";
 /// All indexes. The checker's model of the last three is in [`documents`].
-pub const INDEXES: [&str; 6] =
-    [BY_TEAM, COUNT_BY_TEAM, SUM_BY_TEAM, documents::BY_TAG, documents::BY_NAME, documents::BY_WORDS];
+pub const INDEXES: [&str; 6] = [
+    BY_TEAM,
+    COUNT_BY_TEAM,
+    SUM_BY_TEAM,
+    documents::BY_TAG,
+    documents::BY_NAME,
+    documents::BY_WORDS,
+];
 /// The number of teams, including team 0. Rows of team 0 are treated as rows without a team.
 pub const TEAMS: i64 = 6;
 
@@ -89,8 +95,16 @@ impl Checker for IndexChecker {
         findings.stat("indexes compared with a scan", counts.dumps);
         let min_ok = self.options.min_ok;
         findings.require("a compared query", counts.queries as u64, min_ok);
-        findings.require("a compared read-your-writes query", counts.own as u64, min_ok.min(10));
-        findings.require("an index compared with a scan", counts.dumps as u64, min_ok.min(3));
+        findings.require(
+            "a compared read-your-writes query",
+            counts.own as u64,
+            min_ok.min(10),
+        );
+        findings.require(
+            "an index compared with a scan",
+            counts.dumps as u64,
+            min_ok.min(3),
+        );
         findings.finish()
     }
 }

@@ -22,8 +22,15 @@ pub(super) fn commits<'a>(
     findings: &mut Findings,
 ) -> BTreeMap<u64, CommittedTxn<'a>> {
     let mut commits: BTreeMap<u64, CommittedTxn<'a>> = BTreeMap::new();
-    for (at, call, writes) in collected.acknowledged.iter().filter(|(.., writes)| !writes.is_empty()) {
-        let commit = CommittedTxn { call: Some(*call), writes: writes.clone() };
+    for (at, call, writes) in collected
+        .acknowledged
+        .iter()
+        .filter(|(.., writes)| !writes.is_empty())
+    {
+        let commit = CommittedTxn {
+            call: Some(*call),
+            writes: writes.clone(),
+        };
         if let Some(other) = commits.insert(*at, commit).and_then(|other| other.call) {
             findings.caveat(format!(
                 "Two transactions were acknowledged with the same timestamp: {} and {}.",
@@ -35,16 +42,27 @@ pub(super) fn commits<'a>(
     let by_value: HashMap<(&str, i64), ClientCall<'a>> = collected
         .open
         .iter()
-        .flat_map(|(call, writes)| writes.iter().filter_map(|(key, value)| Some(((*key, (*value)?), *call))))
+        .flat_map(|(call, writes)| {
+            writes
+                .iter()
+                .filter_map(|(key, value)| Some(((*key, (*value)?), *call)))
+        })
         .collect();
     for (at, observed) in &collected.observed {
         if commits.contains_key(at) {
             continue;
         }
-        let writes: Writes<'a> =
-            observed.changes.iter().map(|changed| (changed.key.as_str(), changed.value)).collect();
-        let values = writes.iter().filter_map(|(key, value)| Some((*key, (*value)?)));
-        let by_values = values.filter_map(|value| by_value.get(&value).copied()).next();
+        let writes: Writes<'a> = observed
+            .changes
+            .iter()
+            .map(|changed| (changed.key.as_str(), changed.value))
+            .collect();
+        let values = writes
+            .iter()
+            .filter_map(|(key, value)| Some((*key, (*value)?)));
+        let by_values = values
+            .filter_map(|value| by_value.get(&value).copied())
+            .next();
         let call = by_values.or_else(|| removal(collected, &writes));
         if call.is_none() {
             unwritten(*at, observed, findings);
@@ -59,8 +77,9 @@ pub(super) fn commits<'a>(
 fn removal<'a>(collected: &IndexOps<'a>, deleted: &Writes<'_>) -> Option<ClientCall<'a>> {
     let is_removal = |writes: &Writes<'_>| writes.values().all(Option::is_none);
     let mut open = collected.open.iter();
-    let found =
-        open.find(|(_, writes)| is_removal(writes) && deleted.keys().all(|key| writes.contains_key(key)));
+    let found = open.find(|(_, writes)| {
+        is_removal(writes) && deleted.keys().all(|key| writes.contains_key(key))
+    });
     found.filter(|_| is_removal(deleted)).map(|(call, _)| *call)
 }
 
@@ -121,11 +140,16 @@ impl<'a> IndexModel<'a> {
                 .filter(|(team, ..)| is_requested(*team))
                 .collect();
             found.sort_unstable();
-            return found.into_iter().map(|(_, value, key)| (key.to_owned(), value)).collect();
+            return found
+                .into_iter()
+                .map(|(_, value, key)| (key.to_owned(), value))
+                .collect();
         }
         let teams = self.teams.iter().filter(|(team, _)| is_requested(**team));
-        let last = teams.filter_map(|(team, versions)| Some((team, of_team(index, versions.last()?.1)?)));
-        last.map(|(team, number)| (team.to_string(), number)).collect()
+        let last =
+            teams.filter_map(|(team, versions)| Some((team, of_team(index, versions.last()?.1)?)));
+        last.map(|(team, number)| (team.to_string(), number))
+            .collect()
     }
 
     /// Returns the last timestamp, up to `until`, at which a query's result became outdated. `returned` is
@@ -140,22 +164,34 @@ impl<'a> IndexModel<'a> {
     ) -> Option<u64> {
         let versions: VersionList<Option<i64>> = match index {
             BY_TEAM => {
-                let is_requested =
-                    |value: &i64| team(*value).is_some_and(|team| group.is_none_or(|group| group == team));
+                let is_requested = |value: &i64| {
+                    team(*value).is_some_and(|team| group.is_none_or(|group| group == team))
+                };
                 let versions = self.rows.get(name)?.iter();
-                versions.map(|(at, value)| (*at, value.filter(is_requested))).collect()
+                versions
+                    .map(|(at, value)| (*at, value.filter(is_requested)))
+                    .collect()
             }
             _ => {
                 let versions = self.teams.get(&name.parse().ok()?)?.iter();
-                versions.map(|(at, version)| (*at, of_team(index, *version))).collect()
+                versions
+                    .map(|(at, version)| (*at, of_team(index, *version)))
+                    .collect()
             }
         };
         // `before` starts as `None`, because there are no rows at first. If several versions have the same
         // timestamp, only the last one counts, because no query can see the others.
         let mut before = None;
         let mut last_valid_until = None;
-        for (position, (at, version)) in versions.iter().enumerate().filter(|(_, (at, _))| *at <= until) {
-            if versions.get(position + 1).is_some_and(|(next, _)| next == at) {
+        for (position, (at, version)) in versions
+            .iter()
+            .enumerate()
+            .filter(|(_, (at, _))| *at <= until)
+        {
+            if versions
+                .get(position + 1)
+                .is_some_and(|(next, _)| next == at)
+            {
                 continue;
             }
             if before == returned && *version != returned {

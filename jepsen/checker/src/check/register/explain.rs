@@ -16,23 +16,42 @@ pub(super) fn stuck(
     stuck: &DeadEnd,
 ) -> (Vec<u64>, String) {
     let call = |position: &usize| &calls[register.steps[*position].call];
-    let certain = register.steps.iter().filter(|step| step.is_certain()).count();
+    let certain = register
+        .steps
+        .iter()
+        .filter(|step| step.is_certain())
+        .count();
     let mut lines = vec![format!(
         "Key {key:?}: {} of {certain} successful operations can be ordered. The order ends with:",
         stuck.certain
     )];
-    lines.extend(stuck.last.iter().map(|position| format!("  {}", show::call(call(position)))));
-    let Some(blocked) = stuck.blocked else { return (Vec::new(), lines.join("\n")) };
+    lines.extend(
+        stuck
+            .last
+            .iter()
+            .map(|position| format!("  {}", show::call(call(position)))),
+    );
+    let Some(blocked) = stuck.blocked else {
+        return (Vec::new(), lines.join("\n"));
+    };
     lines.push(format!(
         "Then the register holds {}. This operation cannot take effect before it completes:",
         value(register, stuck.state)
     ));
     lines.push(format!("  {}", show::call(call(&blocked))));
-    let others: Vec<&usize> =
-        stuck.open.iter().filter(|position| **position != blocked).take(OPEN_SHOWN).collect();
+    let others: Vec<&usize> = stuck
+        .open
+        .iter()
+        .filter(|position| **position != blocked)
+        .take(OPEN_SHOWN)
+        .collect();
     if !others.is_empty() {
         lines.push("Ordering one of these concurrent operations first does not help:".to_owned());
-        lines.extend(others.iter().map(|position| format!("  {}", show::call(call(position)))));
+        lines.extend(
+            others
+                .iter()
+                .map(|position| format!("  {}", show::call(call(position)))),
+        );
     }
     let mut ops: Vec<u64> = stuck
         .last
@@ -47,7 +66,12 @@ pub(super) fn stuck(
             show::call(&calls[first.call]),
             show::call(&calls[second.call])
         ));
-        ops.extend(calls[first.call].indexes().into_iter().chain(calls[second.call].indexes()));
+        ops.extend(
+            calls[first.call]
+                .indexes()
+                .into_iter()
+                .chain(calls[second.call].indexes()),
+        );
     }
     (ops, lines.join("\n"))
 }
@@ -63,17 +87,27 @@ fn overwritten<'a>(
     register: &'a RegisterModel,
     step: &RegisterOp,
 ) -> Option<(&'a RegisterOp, &'a RegisterOp)> {
-    let (RegisterAction::Read(needed) | RegisterAction::Cas(needed, _)) = step.action else { return None };
+    let (RegisterAction::Read(needed) | RegisterAction::Cas(needed, _)) = step.action else {
+        return None;
+    };
     let sets = |step: &RegisterOp| match step.action {
         RegisterAction::Read(_) => None,
         RegisterAction::Write(new) | RegisterAction::Cas(_, new) => Some(new),
     };
-    let mut writes = register.steps.iter().filter(|other| sets(other) == Some(needed));
+    let mut writes = register
+        .steps
+        .iter()
+        .filter(|other| sets(other) == Some(needed));
     let write = writes.next().filter(|write| write.is_certain())?;
     if writes.next().is_some() {
         return None;
     }
-    let later =
-        |other: &&RegisterOp| sets(other).is_some() && other.start > write.end && other.end < step.start;
-    register.steps.iter().find(later).map(|later| (write, later))
+    let later = |other: &&RegisterOp| {
+        sets(other).is_some() && other.start > write.end && other.end < step.start
+    };
+    register
+        .steps
+        .iter()
+        .find(later)
+        .map(|later| (write, later))
 }

@@ -89,19 +89,45 @@ pub(super) fn check_calls<'a>(
     let mut states = 0;
     for (key, calls) in &keys {
         let remaining = options.max_states.saturating_sub(states);
-        states += check_key(key, calls, remaining.max(MIN_STATES_PER_KEY.min(options.max_states)), findings);
+        states += check_key(
+            key,
+            calls,
+            remaining.max(MIN_STATES_PER_KEY.min(options.max_states)),
+            findings,
+        );
     }
     findings.stat("keys", keys.len());
     findings.stat("states", states);
-    findings.require("a successful read", findings.count(OpType::Ok, Function::Read), options.min_ok);
-    findings.require("a successful write", findings.count(OpType::Ok, Function::Write), options.min_ok);
-    if keys.values().flatten().any(|call| call.f() == Function::Cas) {
-        findings.require("a successful compare-and-swap", findings.count(OpType::Ok, Function::Cas), 1);
+    findings.require(
+        "a successful read",
+        findings.count(OpType::Ok, Function::Read),
+        options.min_ok,
+    );
+    findings.require(
+        "a successful write",
+        findings.count(OpType::Ok, Function::Write),
+        options.min_ok,
+    );
+    if keys
+        .values()
+        .flatten()
+        .any(|call| call.f() == Function::Cas)
+    {
+        findings.require(
+            "a successful compare-and-swap",
+            findings.count(OpType::Ok, Function::Cas),
+            1,
+        );
     }
 }
 
 /// Checks one key, exploring at most `max_states` states. Returns the number of explored states.
-fn check_key(key: &str, calls: &[ClientCall<'_>], max_states: usize, findings: &mut Findings) -> usize {
+fn check_key(
+    key: &str,
+    calls: &[ClientCall<'_>],
+    max_states: usize,
+    findings: &mut Findings,
+) -> usize {
     if check_sources(key, calls, findings) {
         porcupine::confirm(key, calls, false, findings);
         return 0;
@@ -109,13 +135,22 @@ fn check_key(key: &str, calls: &[ClientCall<'_>], max_states: usize, findings: &
     let register = RegisterModel::new(calls);
     let result = search::search(&register, max_states, true);
     if !matches!(result.outcome, SearchOutcome::LimitReached) {
-        porcupine::confirm(key, calls, matches!(result.outcome, SearchOutcome::Linearizable), findings);
+        porcupine::confirm(
+            key,
+            calls,
+            matches!(result.outcome, SearchOutcome::Linearizable),
+            findings,
+        );
     }
     match result.outcome {
         SearchOutcome::Linearizable => {}
         SearchOutcome::Impossible => findings.anomaly(NONLINEARIZABLE, || {
             let detailed = search::search(&register, max_states.min(EXPLAIN_STATES), false).stuck;
-            let stuck = if detailed.certain > result.stuck.certain { detailed } else { result.stuck };
+            let stuck = if detailed.certain > result.stuck.certain {
+                detailed
+            } else {
+                result.stuck
+            };
             explain::stuck(key, calls, &register, &stuck)
         }),
         SearchOutcome::LimitReached => findings.caveat(format!(
@@ -144,7 +179,9 @@ fn check_sources(key: &str, calls: &[ClientCall<'_>], findings: &mut Findings) -
     }
     let mut found = false;
     for read in calls.iter().filter(|call| call.f() == Function::Read) {
-        let Some(OpValue::Int(value)) = read.response() else { continue };
+        let Some(OpValue::Int(value)) = read.response() else {
+            continue;
+        };
         match writers.get(value) {
             Some(writer) if writer.outcome() != OpType::Fail => continue,
             Some(writer) => findings.anomaly(ABORTED, || {
@@ -153,12 +190,18 @@ fn check_sources(key: &str, calls: &[ClientCall<'_>], findings: &mut Findings) -
                     show::call(writer),
                     show::call(read)
                 );
-                (writer.indexes().into_iter().chain(read.indexes()).collect(), text)
+                (
+                    writer.indexes().into_iter().chain(read.indexes()).collect(),
+                    text,
+                )
             }),
             None => findings.anomaly(UNWRITTEN, || {
                 (
                     read.indexes(),
-                    format!("{}\nThe value {value} was never written to key {key:?}.", show::call(read)),
+                    format!(
+                        "{}\nThe value {value} was never written to key {key:?}.",
+                        show::call(read)
+                    ),
                 )
             }),
         }

@@ -74,21 +74,35 @@ impl RegisterModel {
         for (position, call) in calls.iter().enumerate() {
             let action = match (call.f(), call.argument(), call.response()) {
                 _ if call.outcome() == OpType::Fail => continue,
-                (Function::Read, _, Some(OpValue::Int(value))) => RegisterAction::Read(id(Some(*value))),
+                (Function::Read, _, Some(OpValue::Int(value))) => {
+                    RegisterAction::Read(id(Some(*value)))
+                }
                 (Function::Read, _, Some(OpValue::Nil)) => RegisterAction::Read(NIL),
-                (Function::Write, OpValue::Int(value), _) => RegisterAction::Write(id(Some(*value))),
+                (Function::Write, OpValue::Int(value), _) => {
+                    RegisterAction::Write(id(Some(*value)))
+                }
                 (Function::Cas, OpValue::Cas { old, new }, _) => {
                     RegisterAction::Cas(id(*old), id(Some(*new)))
                 }
                 _ => continue,
             };
-            steps.push(RegisterOp { call: position, action, start: call.start, end: call.end });
+            steps.push(RegisterOp {
+                call: position,
+                action,
+                start: call.start,
+                end: call.end,
+            });
             // An expiry is like a deletion of exactly this value, at an unknown time.
             if let RegisterAction::Write(new) | RegisterAction::Cas(_, new) = action
                 && written_value(call).is_some_and(super::expires)
             {
                 let action = RegisterAction::Cas(new, NIL);
-                steps.push(RegisterOp { call: position, action, start: call.start, end: usize::MAX });
+                steps.push(RegisterOp {
+                    call: position,
+                    action,
+                    start: call.start,
+                    end: usize::MAX,
+                });
             }
         }
         let mut observed = vec![false; values.len()];
@@ -99,7 +113,9 @@ impl RegisterModel {
         }
         steps.retain(|step| {
             let writes_observed_value = match step.action {
-                RegisterAction::Write(value) | RegisterAction::Cas(_, value) => observed[value as usize],
+                RegisterAction::Write(value) | RegisterAction::Cas(_, value) => {
+                    observed[value as usize]
+                }
                 RegisterAction::Read(_) => false,
             };
             step.is_certain() || writes_observed_value
@@ -118,6 +134,12 @@ impl RegisterModel {
                 }
             }
         }
-        RegisterModel { steps, values, observers, producers, maybe_observed }
+        RegisterModel {
+            steps,
+            values,
+            observers,
+            producers,
+            maybe_observed,
+        }
     }
 }

@@ -44,7 +44,9 @@ impl Model for PorcupineRegister {
     }
 
     fn step(value: &Option<i64>, step: &PorcupineStep) -> (bool, Option<i64>) {
-        let Some(left) = STEPS_LEFT.get().checked_sub(1) else { return (false, *value) };
+        let Some(left) = STEPS_LEFT.get().checked_sub(1) else {
+            return (false, *value);
+        };
         STEPS_LEFT.set(left);
         let may_be_gone = value.is_none_or(expires);
         match *step {
@@ -55,19 +57,31 @@ impl Model for PorcupineRegister {
             PorcupineStep::Read(seen) => (seen == *value, *value),
             PorcupineStep::Write(new) => (true, Some(new)),
             PorcupineStep::Cas(old, new) => (old == *value, Some(new)),
-            PorcupineStep::UnknownCas(old, new) => (true, if old == *value { Some(new) } else { *value }),
+            PorcupineStep::UnknownCas(old, new) => {
+                (true, if old == *value { Some(new) } else { *value })
+            }
         }
     }
 }
 
 /// Checks a key again, and reports an anomaly if the verdict isn't `linearizable`, which is our checker's.
-pub(super) fn confirm(key: &str, calls: &[ClientCall<'_>], linearizable: bool, findings: &mut Findings) {
-    let max_steps = (calls.len() * STEPS_PER_OPERATION).min(MAX_BYTES / (STATE_BYTES + calls.len() / 8));
+pub(super) fn confirm(
+    key: &str,
+    calls: &[ClientCall<'_>],
+    linearizable: bool,
+    findings: &mut Findings,
+) {
+    let max_steps =
+        (calls.len() * STEPS_PER_OPERATION).min(MAX_BYTES / (STATE_BYTES + calls.len() / 8));
     match is_linearizable(calls, max_steps) {
         None => findings.add("keys that porcupine could not decide", 1),
         Some(theirs) if theirs == linearizable => findings.add("keys that porcupine confirmed", 1),
         Some(theirs) => {
-            let (yes, no) = if theirs { ("porcupine", "our checker") } else { ("our checker", "porcupine") };
+            let (yes, no) = if theirs {
+                ("porcupine", "our checker")
+            } else {
+                ("our checker", "porcupine")
+            };
             findings.disagreement(format!(
                 "Key {key:?} is linearizable for {yes}, but not for {no}. One of them has a bug: please report \
                  this history."
@@ -87,7 +101,9 @@ fn operations(calls: &[ClientCall<'_>]) -> Vec<Operation<PorcupineRegister>> {
     let steps = || calls.iter().filter_map(|call| Some((call, step(call)?)));
     let observed: HashSet<i64> = steps()
         .filter_map(|(_, step)| match step {
-            PorcupineStep::Read(old) | PorcupineStep::Cas(old, _) | PorcupineStep::UnknownCas(old, _) => old,
+            PorcupineStep::Read(old)
+            | PorcupineStep::Cas(old, _)
+            | PorcupineStep::UnknownCas(old, _) => old,
             PorcupineStep::Write(_) => None,
         })
         .collect();
@@ -119,7 +135,9 @@ fn step(call: &ClientCall<'_>) -> Option<PorcupineStep> {
         (Function::Read, _, Some(OpValue::Nil)) => Some(PorcupineStep::Read(None)),
         (Function::Write, OpValue::Int(value), _) => Some(PorcupineStep::Write(*value)),
         (Function::Cas, OpValue::Cas { old, new }, Some(_)) => Some(PorcupineStep::Cas(*old, *new)),
-        (Function::Cas, OpValue::Cas { old, new }, None) => Some(PorcupineStep::UnknownCas(*old, *new)),
+        (Function::Cas, OpValue::Cas { old, new }, None) => {
+            Some(PorcupineStep::UnknownCas(*old, *new))
+        }
         _ => None,
     }
 }
@@ -150,7 +168,12 @@ mod tests {
         ] {
             let history = read_after_write(seen);
             let mut findings = Findings::new(&history, &[]);
-            confirm("k", &history.calls().collect::<Vec<_>>(), ours, &mut findings);
+            confirm(
+                "k",
+                &history.calls().collect::<Vec<_>>(),
+                ours,
+                &mut findings,
+            );
             assert_eq!(findings.finish().valid, expected, "{seen} {ours}");
         }
     }
@@ -159,6 +182,9 @@ mod tests {
     fn a_search_that_reaches_its_limit_has_no_verdict() {
         let history = read_after_write("1");
         let calls: Vec<_> = history.calls().collect();
-        assert_eq!((is_linearizable(&calls, 1), is_linearizable(&calls, 2)), (None, Some(true)));
+        assert_eq!(
+            (is_linearizable(&calls, 1), is_linearizable(&calls, 2)),
+            (None, Some(true))
+        );
     }
 }

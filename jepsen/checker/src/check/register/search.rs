@@ -71,7 +71,11 @@ pub(super) struct SearchResult {
 /// Searches for a valid order, exploring at most `max_states` states. If `look_ahead` is true, the search
 /// leaves a branch as soon as the branch cannot succeed. This is faster, but the explanation of a failure is
 /// worse.
-pub(super) fn search(register: &RegisterModel, max_states: usize, look_ahead: bool) -> SearchResult {
+pub(super) fn search(
+    register: &RegisterModel,
+    max_states: usize,
+    look_ahead: bool,
+) -> SearchResult {
     let mut search = Search::new(register);
     search.look_ahead = look_ahead;
     let mut seen: HashSet<(u128, ValueId)> = HashSet::new();
@@ -92,13 +96,22 @@ pub(super) fn search(register: &RegisterModel, max_states: usize, look_ahead: bo
             let taken = search.order.len();
             let state = search.state;
             let choices = search.choices();
-            frames.push(SearchFrame { taken, state, choices, next: 0 });
+            frames.push(SearchFrame {
+                taken,
+                state,
+                choices,
+                next: 0,
+            });
         }
         if !search.try_next(&mut frames) {
             break SearchOutcome::Impossible;
         }
     };
-    SearchResult { outcome, stuck, states: seen.len() }
+    SearchResult {
+        outcome,
+        stuck,
+        states: seen.len(),
+    }
 }
 
 /// A state to which the search can return, and the choices in this state.
@@ -203,7 +216,14 @@ impl<'a> Search<'a> {
     /// Returns a key that identifies this state in the set of explored states. The key contains the
     /// register's value only if a remaining step needs this value.
     fn fingerprint(&self) -> (u128, ValueId) {
-        (self.set, if self.is_silent(self.state) { ValueId::MAX } else { self.state })
+        (
+            self.set,
+            if self.is_silent(self.state) {
+                ValueId::MAX
+            } else {
+                self.state
+            },
+        )
     }
 
     /// Returns the steps with a known outcome that can come next according to real time.
@@ -285,14 +305,20 @@ impl<'a> Search<'a> {
         }
         steps.sort_by_key(|position| self.steps[*position].end);
         steps.extend(self.unknown_choices(needed));
-        steps.into_iter().map(SearchChoice::Step).chain(silent.then_some(SearchChoice::Silent)).collect()
+        steps
+            .into_iter()
+            .map(SearchChoice::Step)
+            .chain(silent.then_some(SearchChoice::Silent))
+            .collect()
     }
 
     /// Returns the steps with an unknown outcome that can come next and lead to a needed value. Some of them
     /// write this value directly. Others write the value that a compare-and-swap expects, so that the
     /// compare-and-swap can then write the needed value.
     fn unknown_choices(&self, mut needed: Vec<ValueId>) -> Vec<usize> {
-        let Some(limit) = self.blocked().map(|position| self.steps[position].end) else { return Vec::new() };
+        let Some(limit) = self.blocked().map(|position| self.steps[position].end) else {
+            return Vec::new();
+        };
         let mut steps = Vec::new();
         let mut next = 0;
         while let Some(value) = needed.get(next) {
@@ -338,7 +364,10 @@ impl<'a> Search<'a> {
             }
         }
         let old = before as usize;
-        !self.look_ahead || before == self.state || self.observers[old] == 0 || self.producers[old] > 0
+        !self.look_ahead
+            || before == self.state
+            || self.observers[old] == 0
+            || self.producers[old] > 0
     }
 
     /// Extends the order with all silent writes that can come next. A write is silent if no remaining
@@ -377,7 +406,9 @@ impl<'a> Search<'a> {
     /// register to `state`.
     fn undo(&mut self, taken: usize, state: ValueId) {
         while self.order.len() > taken {
-            let Some(position) = self.order.pop() else { return };
+            let Some(position) = self.order.pop() else {
+                return;
+            };
             let step = self.steps[position];
             self.taken[position] = false;
             if step.is_certain() {

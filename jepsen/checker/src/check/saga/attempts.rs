@@ -5,7 +5,9 @@ use std::collections::BTreeMap;
 
 use super::collect::{FinalSaga, SagaOps, is_closed};
 use super::templates::StepWork;
-use super::{CHANGED, CONFLICTING_COMPLETION, DUPLICATE_DISPATCH, Findings, STALE_COMPLETION, UNRECORDED};
+use super::{
+    CHANGED, CONFLICTING_COMPLETION, DUPLICATE_DISPATCH, Findings, STALE_COMPLETION, UNRECORDED,
+};
 use crate::check::show;
 use crate::history::saga::{SagaHistoryLine, SagaValue};
 use crate::history::{ClientCall, OpValue};
@@ -17,7 +19,8 @@ pub(super) fn check_attempts(ended: &FinalSaga<'_>, saga: &SagaOps<'_>, findings
     for (call, task) in &saga.attempts {
         let is_line = |line: &&SagaHistoryLine| {
             line.event() == "dispatched"
-                && (line.step(), line.kind(), line.attempt()) == (&task.step, &task.kind, task.attempt)
+                && (line.step(), line.kind(), line.attempt())
+                    == (&task.step, &task.kind, task.attempt)
         };
         if !ended.read.lines.iter().any(|line| is_line(&line)) {
             findings.anomaly(UNRECORDED, || {
@@ -31,7 +34,10 @@ pub(super) fn check_attempts(ended: &FinalSaga<'_>, saga: &SagaOps<'_>, findings
         }
         // If the transaction of a step conflicts, the worker executes the transaction again. `saga.attempts`
         // then contains the same attempt twice, although it was dispatched only once.
-        let is_txn = ended.template.step(&task.step).is_some_and(|step| step.work == StepWork::Txn);
+        let is_txn = ended
+            .template
+            .step(&task.step)
+            .is_some_and(|step| step.work == StepWork::Txn);
         if let Some(other) = by_fence.insert(task.fence, call).filter(|_| !is_txn) {
             findings.anomaly(DUPLICATE_DISPATCH, || {
                 let text = format!(
@@ -83,12 +89,21 @@ pub(super) fn check_reports(ended: &FinalSaga<'_>, saga: &SagaOps<'_>, findings:
             if let Some(other) = accepted.insert((&task.step, &task.kind, task.fence), call) {
                 wrong(
                     Some(other),
-                    format!("two results of the same attempt at step {} were accepted", task.step),
+                    format!(
+                        "two results of the same attempt at step {} were accepted",
+                        task.step
+                    ),
                 );
             } else if report.output.is_some()
                 && let Some(other) = successful.insert((&task.step, &task.kind), call)
             {
-                wrong(Some(other), format!("two attempts at step {} were accepted as successful", task.step));
+                wrong(
+                    Some(other),
+                    format!(
+                        "two attempts at step {} were accepted as successful",
+                        task.step
+                    ),
+                );
             }
         }
         let output = match (&report.output, already) {
@@ -99,7 +114,13 @@ pub(super) fn check_reports(ended: &FinalSaga<'_>, saga: &SagaOps<'_>, findings:
         let kept = ended.read.outputs.get(&task.step);
         if task.kind == "action" && kept != Some(output) {
             let kept = kept.map_or("nothing", String::as_str);
-            wrong(None, format!("step {} returned {output:?}, but its final output is {kept:?}", task.step));
+            wrong(
+                None,
+                format!(
+                    "step {} returned {output:?}, but its final output is {kept:?}",
+                    task.step
+                ),
+            );
         }
     }
 }
@@ -119,7 +140,10 @@ pub(super) fn check_reads(ended: &FinalSaga<'_>, saga: &SagaOps<'_>, findings: &
         }
         let Some(read) = read else { continue };
         if !ended.read.lines.starts_with(&read.lines) {
-            changed(call, "the final history does not start with this one".to_owned());
+            changed(
+                call,
+                "the final history does not start with this one".to_owned(),
+            );
         }
         if let Some((_, lines)) = before.filter(|(earlier, _)| earlier.end < call.start)
             && read.lines.len() < lines.len()
@@ -127,20 +151,40 @@ pub(super) fn check_reads(ended: &FinalSaga<'_>, saga: &SagaOps<'_>, findings: &
             changed(call, "an earlier read returned a longer history".to_owned());
         }
         if is_closed(&read.status) && read.status != ended.read.status {
-            changed(call, format!("the final status changed from {} to {}", read.status, ended.read.status));
+            changed(
+                call,
+                format!(
+                    "the final status changed from {} to {}",
+                    read.status, ended.read.status
+                ),
+            );
         }
         before = Some((call, &read.lines));
     }
     for (call, status) in saga.awaited.iter().filter(|(_, status)| is_closed(status)) {
         if *status != ended.read.status {
-            changed(call, format!("the final status changed from {status} to {}", ended.read.status));
+            changed(
+                call,
+                format!(
+                    "the final status changed from {status} to {}",
+                    ended.read.status
+                ),
+            );
         }
     }
-    let closed = ended.read.lines.iter().rfind(|line| line.event() == "closed");
-    if is_closed(&ended.read.status) && closed.is_none_or(|line| line.detail() != ended.read.status) {
+    let closed = ended
+        .read
+        .lines
+        .iter()
+        .rfind(|line| line.event() == "closed");
+    if is_closed(&ended.read.status) && closed.is_none_or(|line| line.detail() != ended.read.status)
+    {
         changed(
             &ended.call,
-            format!("the status is {}, but the history does not end with this status", ended.read.status),
+            format!(
+                "the status is {}, but the history does not end with this status",
+                ended.read.status
+            ),
         );
     }
 }

@@ -64,9 +64,9 @@ impl<'a> SagaOpsById<'a> {
             }
         }
         // Ignore sagas that were never started and never found by a read.
-        collected
-            .sagas
-            .retain(|_, saga| !saga.starts.is_empty() || saga.reads.iter().any(|(_, read)| read.is_some()));
+        collected.sagas.retain(|_, saga| {
+            !saga.starts.is_empty() || saga.reads.iter().any(|(_, read)| read.is_some())
+        });
         collected
     }
 
@@ -75,7 +75,15 @@ impl<'a> SagaOpsById<'a> {
         self.sagas.iter().filter_map(|(id, saga)| {
             let (call, read) = saga.last?;
             let read = read?;
-            Some((FinalSaga { id, call, read, template: template(&read.saga)? }, saga))
+            Some((
+                FinalSaga {
+                    id,
+                    call,
+                    read,
+                    template: template(&read.saga)?,
+                },
+                saga,
+            ))
         })
     }
 }
@@ -83,7 +91,9 @@ impl<'a> SagaOpsById<'a> {
 impl<'a> SagaOps<'a> {
     fn take(&mut self, call: ClientCall<'a>, argument: &'a OpValue, response: Option<&'a OpValue>) {
         match (call.f(), argument, response) {
-            (Function::Start, OpValue::Saga(SagaValue::Start(start)), _) => self.starts.push((call, start)),
+            (Function::Start, OpValue::Saga(SagaValue::Start(start)), _) => {
+                self.starts.push((call, start))
+            }
             (Function::Cancel, ..) => self.cancels.push(call),
             (Function::Await, _, Some(OpValue::Saga(SagaValue::Status(status)))) => {
                 self.awaited.push((call, status))
@@ -98,7 +108,9 @@ impl<'a> SagaOps<'a> {
                     self.last = Some((call, read));
                 }
             }
-            (Function::Work, OpValue::Saga(SagaValue::Task(task)), _) => self.attempts.push((call, task)),
+            (Function::Work, OpValue::Saga(SagaValue::Task(task)), _) => {
+                self.attempts.push((call, task))
+            }
             (Function::Report, OpValue::Saga(SagaValue::Report(report)), _) => {
                 self.reports.push((call, report))
             }
@@ -132,5 +144,8 @@ impl<'a> SagaOps<'a> {
 
 /// Returns whether a saga with this status has finished.
 pub(super) fn is_closed(status: &str) -> bool {
-    matches!(status, "completed" | "compensated" | "cancelled" | "terminated")
+    matches!(
+        status,
+        "completed" | "compensated" | "cancelled" | "terminated"
+    )
 }

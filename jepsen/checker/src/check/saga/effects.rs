@@ -10,12 +10,23 @@ use crate::history::ClientCall;
 
 /// Checks the saga's own history. A completed saga must have executed all steps. A compensated saga must have
 /// compensated every step that has a compensation and may have taken effect.
-pub(super) fn check_history(ended: &FinalSaga<'_>, replay: &SagaReplay<'_>, findings: &mut Findings) {
+pub(super) fn check_history(
+    ended: &FinalSaga<'_>,
+    replay: &SagaReplay<'_>,
+    findings: &mut Findings,
+) {
     for step in ended.template.steps {
         let (name, why) = match ended.read.status.as_str() {
-            "completed" if !replay.done.contains(step.name) => (MISSING, "completed without executing"),
-            "compensated" | "cancelled" if step.has_compensation && replay.open.contains(step.name) => {
-                (MISSING_COMPENSATION, "did not compensate the completed or possibly completed")
+            "completed" if !replay.done.contains(step.name) => {
+                (MISSING, "completed without executing")
+            }
+            "compensated" | "cancelled"
+                if step.has_compensation && replay.open.contains(step.name) =>
+            {
+                (
+                    MISSING_COMPENSATION,
+                    "did not compensate the completed or possibly completed",
+                )
             }
             _ => continue,
         };
@@ -32,7 +43,12 @@ pub(super) fn check_history(ended: &FinalSaga<'_>, replay: &SagaReplay<'_>, find
 /// Checks the effects in the external service. A completed saga must have the effects of all its steps. After
 /// a compensation, the effects of all steps for which [`must_leave_no_effect`] returns true must be gone.
 pub(super) fn check_service(ended: &FinalSaga<'_>, saga: &SagaOps<'_>, findings: &mut Findings) {
-    for step in ended.template.steps.iter().filter(|step| step.work == StepWork::Activity) {
+    for step in ended
+        .template
+        .steps
+        .iter()
+        .filter(|step| step.work == StepWork::Activity)
+    {
         let (is_applied, ops) = saga.is_applied(step.name, usize::MAX);
         let (name, why) = match ended.read.status.as_str() {
             "completed" if !is_applied => (MISSING, "is not applied in the external service"),
@@ -42,8 +58,10 @@ pub(super) fn check_service(ended: &FinalSaga<'_>, saga: &SagaOps<'_>, findings:
             _ => continue,
         };
         findings.anomaly(name, || {
-            let text =
-                format!("Saga {} is {}, but its step {} {why}.", ended.id, ended.read.status, step.name);
+            let text = format!(
+                "Saga {} is {}, but its step {} {why}.",
+                ended.id, ended.read.status, step.name
+            );
             ([ops, ended.call.indexes()].concat(), text)
         });
     }
@@ -63,8 +81,16 @@ pub(super) fn check_store(
     (rows, values): (&ClientCall<'_>, &BTreeMap<String, i64>),
     findings: &mut Findings,
 ) {
-    for step in ended.template.steps.iter().filter(|step| step.work == StepWork::Txn) {
-        let count = values.get(&count_key(ended.id, step.name)).copied().unwrap_or_default();
+    for step in ended
+        .template
+        .steps
+        .iter()
+        .filter(|step| step.work == StepWork::Txn)
+    {
+        let count = values
+            .get(&count_key(ended.id, step.name))
+            .copied()
+            .unwrap_or_default();
         let done = count.rem_euclid(COMPENSATED);
         let undone = count.div_euclid(COMPENSATED);
         let name = match ended.read.status.as_str() {
@@ -89,7 +115,12 @@ pub(super) fn check_store(
 /// Checks that child sagas finished with the status that their parent recorded.
 pub(super) fn check_children(collected: &SagaOpsById<'_>, findings: &mut Findings) {
     for (parent, _) in collected.ended() {
-        let Some(step) = parent.template.steps.iter().find(|step| step.work == StepWork::Child) else {
+        let Some(step) = parent
+            .template
+            .steps
+            .iter()
+            .find(|step| step.work == StepWork::Child)
+        else {
             continue;
         };
         let children: Vec<FinalSaga<'_>> = collected
@@ -97,10 +128,16 @@ pub(super) fn check_children(collected: &SagaOpsById<'_>, findings: &mut Finding
             .map(|(ended, _)| ended)
             .filter(|child| child.read.parent == parent.id)
             .collect();
-        let closed = parent.read.lines.iter().find(|line| line.event() == "child_closed");
+        let closed = parent
+            .read
+            .lines
+            .iter()
+            .find(|line| line.event() == "child_closed");
         let prefix = format!("{}/", parent.id);
-        let is_listed =
-            collected.lists.last().is_some_and(|(_, listed)| listed.keys().any(|id| id.starts_with(&prefix)));
+        let is_listed = collected
+            .lists
+            .last()
+            .is_some_and(|(_, listed)| listed.keys().any(|id| id.starts_with(&prefix)));
         let why = match (closed, &children[..]) {
             (_, [_, _, ..]) => format!("has {} children", children.len()),
             (Some(closed), [child]) if closed.detail() != child.read.status => {
@@ -110,7 +147,9 @@ pub(super) fn check_children(collected: &SagaOpsById<'_>, findings: &mut Finding
                     child.read.status
                 )
             }
-            (None, [child]) if child.read.status == "completed" && parent.read.status == "completed" => {
+            (None, [child])
+                if child.read.status == "completed" && parent.read.status == "completed" =>
+            {
                 "is completed but did not record that its child finished".to_owned()
             }
             // If a `list` operation returned the child, the child exists, even if its final read is missing.

@@ -18,7 +18,8 @@ use crate::history::{Function, History};
 use collect::{SagaOpsById, is_closed};
 
 pub use templates::{
-    CHILD, COMPENSATED, SAGA_TEMPLATES, SagaTemplate, StepTemplate, StepWork, count_key, row_key, template,
+    CHILD, COMPENSATED, SAGA_TEMPLATES, SagaTemplate, StepTemplate, StepWork, count_key, row_key,
+    template,
 };
 
 const LOST: &str = "lost-start";
@@ -144,9 +145,16 @@ impl Checker for SagaChecker {
             let status = ended.read.status.as_str();
             findings.add(&format!("sagas {status}"), 1);
             if !is_closed(status) {
-                let name = if status == "paused" { STUCK } else { UNFINISHED };
+                let name = if status == "paused" {
+                    STUCK
+                } else {
+                    UNFINISHED
+                };
                 findings.anomaly(name, || {
-                    let text = format!("Saga {} ({}) is {status} at the end.", ended.id, ended.template.name);
+                    let text = format!(
+                        "Saga {} ({}) is {status} at the end.",
+                        ended.id, ended.template.name
+                    );
                     (ended.call.indexes(), text)
                 });
                 continue;
@@ -159,15 +167,27 @@ impl Checker for SagaChecker {
             }
         }
         effects::check_children(&collected, &mut findings);
-        let unread = collected.sagas.values().filter(|saga| saga.last.is_none()).count();
+        let unread = collected
+            .sagas
+            .values()
+            .filter(|saga| saga.last.is_none())
+            .count();
         if unread > 0 {
             findings.caveat(format!("The final read of {unread} sagas is missing."));
         }
         if collected.rows.is_none() {
             findings.caveat("The final scan of all rows is missing.");
         }
-        let attempts = collected.sagas.values().map(|saga| saga.attempts.len()).sum();
-        let effects = collected.sagas.values().map(|saga| saga.effects.len()).sum();
+        let attempts = collected
+            .sagas
+            .values()
+            .map(|saga| saga.attempts.len())
+            .sum();
+        let effects = collected
+            .sagas
+            .values()
+            .map(|saga| saga.effects.len())
+            .sum();
         findings.stat("attempts", attempts);
         findings.stat("effects", effects);
         findings.require("a finished saga", ends, self.options.min_ok.min(10));

@@ -30,7 +30,11 @@ impl<'a> SagaReplay<'a> {
         line: &'a SagaHistoryLine,
     ) -> Option<(&'static str, String)> {
         let template = ended.template;
-        let kind = if line.kind().is_empty() { "action" } else { line.kind() };
+        let kind = if line.kind().is_empty() {
+            "action"
+        } else {
+            line.kind()
+        };
         let step = template.step(line.step());
         let mut wrong = None;
         match (line.event(), step) {
@@ -75,17 +79,28 @@ impl<'a> SagaReplay<'a> {
         kind: &str,
     ) -> Option<(&'static str, String)> {
         let template = ended.template;
-        let wrong = |why: String| Some((ORDER, format!("{kind} of step {} started {why}", step.name)));
+        let wrong =
+            |why: String| Some((ORDER, format!("{kind} of step {} started {why}", step.name)));
         if self.is_closed {
             return wrong("after the saga finished".to_owned());
         }
         if kind == "compensation" {
             self.is_compensating = true;
-            if let Some(pivot) = template.pivot().filter(|pivot| self.done.contains(pivot.name)) {
-                let text = format!("step {} was compensated after the pivot {}", step.name, pivot.name);
+            if let Some(pivot) = template
+                .pivot()
+                .filter(|pivot| self.done.contains(pivot.name))
+            {
+                let text = format!(
+                    "step {} was compensated after the pivot {}",
+                    step.name, pivot.name
+                );
                 return Some((PAST_PIVOT, text));
             }
-            if let Some((name, kind)) = self.running.iter().find(|(_, kind)| *kind != "compensation") {
+            if let Some((name, kind)) = self
+                .running
+                .iter()
+                .find(|(_, kind)| *kind != "compensation")
+            {
                 return wrong(format!("while {kind} of step {name} was running"));
             }
             let later = template.steps.iter().find(|other| {
@@ -102,8 +117,10 @@ impl<'a> SagaReplay<'a> {
         if self.is_compensating {
             return wrong("after compensation had started".to_owned());
         }
-        let earlier =
-            template.steps.iter().find(|other| other.stage < step.stage && !self.done.contains(other.name));
+        let earlier = template
+            .steps
+            .iter()
+            .find(|other| other.stage < step.stage && !self.done.contains(other.name));
         earlier.and_then(|earlier| wrong(format!("before step {} completed", earlier.name)))
     }
 }
@@ -122,7 +139,10 @@ pub(super) fn check<'a>(ended: &FinalSaga<'a>, findings: &mut Findings) -> SagaR
             });
         }
     }
-    if let Some(pivot) = ended.template.pivot().filter(|pivot| replay.done.contains(pivot.name))
+    if let Some(pivot) = ended
+        .template
+        .pivot()
+        .filter(|pivot| replay.done.contains(pivot.name))
         && ["compensated", "cancelled"].contains(&ended.read.status.as_str())
     {
         findings.anomaly(PAST_PIVOT, || {
@@ -141,21 +161,32 @@ pub(super) fn check<'a>(ended: &FinalSaga<'a>, findings: &mut Findings) -> SagaR
 /// unless the saga compensates its steps in parallel.
 pub(super) fn check_service(ended: &FinalSaga<'_>, saga: &SagaOps<'_>, findings: &mut Findings) {
     for (call, task) in &saga.attempts {
-        let Some(step) = ended.template.step(&task.step) else { continue };
-        for other in ended.template.steps.iter().filter(|other| other.work == StepWork::Activity) {
+        let Some(step) = ended.template.step(&task.step) else {
+            continue;
+        };
+        for other in ended
+            .template
+            .steps
+            .iter()
+            .filter(|other| other.work == StepWork::Activity)
+        {
             let is_wrong = match task.kind.as_str() {
                 "action" if other.stage < step.stage => {
-                    let had_effect =
-                        |(at, effect): &(crate::history::ClientCall<'_>, &crate::history::saga::Effect)| {
-                            effect.step == other.name
-                                && effect.kind == "action"
-                                && !effect.refused
-                                && at.start < call.start
-                        };
+                    let had_effect = |(at, effect): &(
+                        crate::history::ClientCall<'_>,
+                        &crate::history::saga::Effect,
+                    )| {
+                        effect.step == other.name
+                            && effect.kind == "action"
+                            && !effect.refused
+                            && at.start < call.start
+                    };
                     !saga.effects.iter().any(had_effect)
                 }
                 "compensation"
-                    if other.stage > step.stage && other.has_compensation && !ended.template.is_parallel =>
+                    if other.stage > step.stage
+                        && other.has_compensation
+                        && !ended.template.is_parallel =>
                 {
                     saga.is_applied(other.name, call.start).0
                 }

@@ -9,7 +9,9 @@ use crate::history::{ClientCall, OpType, OpValue};
 
 pub(super) fn check(collected: &SagaOpsById<'_>, findings: &mut Findings) {
     for (id, saga) in &collected.sagas {
-        let Some((last, read)) = saga.last else { continue };
+        let Some((last, read)) = saga.last else {
+            continue;
+        };
         match read {
             None => absent(id, saga, &last, findings),
             // Child sagas are started by their parents, so the history contains no `start` operations for
@@ -73,13 +75,22 @@ fn present(
         });
     }
     let is_first = |call: &ClientCall<'_>| {
-        matches!(call.response(), Some(OpValue::Saga(SagaValue::Started { already: false })))
+        matches!(
+            call.response(),
+            Some(OpValue::Saga(SagaValue::Started { already: false }))
+        )
     };
-    let first: Vec<u64> =
-        acknowledged().filter(|(call, _)| is_first(call)).flat_map(|(call, _)| call.indexes()).collect();
+    let first: Vec<u64> = acknowledged()
+        .filter(|(call, _)| is_first(call))
+        .flat_map(|(call, _)| call.indexes())
+        .collect();
     if first.len() > 2 {
-        findings
-            .anomaly(DUPLICATE_START, || (first, format!("Several starts claim to have started saga {id}.")));
+        findings.anomaly(DUPLICATE_START, || {
+            (
+                first,
+                format!("Several starts claim to have started saga {id}."),
+            )
+        });
     }
 }
 
@@ -105,7 +116,11 @@ fn cancels(
                     "{}\nThe cancel was acknowledged, but saga {id} is {}{}.",
                     show::call(call),
                     read.status,
-                    if is_recorded { "" } else { " and its history does not contain the request" }
+                    if is_recorded {
+                        ""
+                    } else {
+                        " and its history does not contain the request"
+                    }
                 );
                 ([call.indexes(), last.indexes()].concat(), text)
             });
@@ -123,8 +138,11 @@ fn with_rows(
     (rows, values): (&ClientCall<'_>, &std::collections::BTreeMap<String, i64>),
     findings: &mut Findings,
 ) {
-    let with_row: Vec<_> =
-        saga.starts.iter().filter_map(|(call, start)| Some((call, row_key(id, start.row?)))).collect();
+    let with_row: Vec<_> = saga
+        .starts
+        .iter()
+        .filter_map(|(call, start)| Some((call, row_key(id, start.row?))))
+        .collect();
     let mut present = Vec::new();
     for (call, key) in &with_row {
         let has_row = values.contains_key(key);
@@ -136,8 +154,14 @@ fn with_rows(
             _ => continue,
         };
         findings.anomaly(TORN, || {
-            let text = format!("{}\nThe transaction that starts saga {id} {why}.", show::call(call));
-            ([call.indexes(), rows.indexes(), last.indexes()].concat(), text)
+            let text = format!(
+                "{}\nThe transaction that starts saga {id} {why}.",
+                show::call(call)
+            );
+            (
+                [call.indexes(), rows.indexes(), last.indexes()].concat(),
+                text,
+            )
         });
     }
     if present.len() > 1 {
@@ -146,16 +170,24 @@ fn with_rows(
             ([present.concat(), rows.indexes()].concat(), text)
         });
     }
-    let alone = saga.starts.iter().any(|(call, start)| start.row.is_none() && call.outcome() != OpType::Fail);
+    let alone = saga
+        .starts
+        .iter()
+        .any(|(call, start)| start.row.is_none() && call.outcome() != OpType::Fail);
     if exists
         && present.is_empty()
         && !alone
-        && with_row.iter().any(|(call, _)| call.outcome() != OpType::Fail)
+        && with_row
+            .iter()
+            .any(|(call, _)| call.outcome() != OpType::Fail)
     {
         findings.anomaly(TORN, || {
             let starts = with_row.iter().flat_map(|(call, _)| call.indexes());
             let text = format!("Saga {id} exists, but the row of its start is missing.");
-            (starts.chain(rows.indexes()).chain(last.indexes()).collect(), text)
+            (
+                starts.chain(rows.indexes()).chain(last.indexes()).collect(),
+                text,
+            )
         });
     }
 }
@@ -166,18 +198,34 @@ fn lists(collected: &SagaOpsById<'_>, findings: &mut Findings) {
     for (call, listed) in &collected.lists {
         let mut wrong = |id: &str, ops: Vec<u64>, why: String| {
             findings.anomaly(LIST, || {
-                ([call.indexes(), ops].concat(), format!("{}\nSaga {id} {why}.", show::call(call)))
+                (
+                    [call.indexes(), ops].concat(),
+                    format!("{}\nSaga {id} {why}.", show::call(call)),
+                )
             });
         };
         for (id, saga) in &collected.sagas {
-            let before = saga.starts.iter().find(|(start, _)| start.is_ok() && start.end < call.start);
+            let before = saga
+                .starts
+                .iter()
+                .find(|(start, _)| start.is_ok() && start.end < call.start);
             let status = listed.get(*id).map(String::as_str);
             if let (Some((start, _)), None) = (before, status) {
-                wrong(id, start.indexes(), "is missing, although it was started before".to_owned());
+                wrong(
+                    id,
+                    start.indexes(),
+                    "is missing, although it was started before".to_owned(),
+                );
             }
-            let (Some((last, read)), Some(status)) = (saga.last, status) else { continue };
+            let (Some((last, read)), Some(status)) = (saga.last, status) else {
+                continue;
+            };
             let Some(read) = read else {
-                wrong(id, last.indexes(), format!("is listed as {status}, but does not exist"));
+                wrong(
+                    id,
+                    last.indexes(),
+                    format!("is listed as {status}, but does not exist"),
+                );
                 continue;
             };
             let was_closed = saga.reads.iter().any(|(earlier, read)| {
@@ -187,7 +235,10 @@ fn lists(collected: &SagaOpsById<'_>, findings: &mut Findings) {
                 wrong(
                     id,
                     last.indexes(),
-                    format!("is listed as {status}, but its final status is {}", read.status),
+                    format!(
+                        "is listed as {status}, but its final status is {}",
+                        read.status
+                    ),
                 );
             }
         }

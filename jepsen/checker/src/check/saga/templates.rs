@@ -47,23 +47,38 @@ const fn step(name: &'static str, stage: usize, work: StepWork) -> StepTemplate 
 
 impl StepTemplate {
     const fn with_compensation(self) -> Self {
-        Self { has_compensation: true, ..self }
+        Self {
+            has_compensation: true,
+            ..self
+        }
     }
 
     const fn pivot(self) -> Self {
-        Self { is_pivot: true, ..self }
+        Self {
+            is_pivot: true,
+            ..self
+        }
     }
 
     const fn with_check(self) -> Self {
-        Self { has_check: true, ..self }
+        Self {
+            has_check: true,
+            ..self
+        }
     }
 
     const fn with_heartbeat(self) -> Self {
-        Self { has_heartbeat: true, ..self }
+        Self {
+            has_heartbeat: true,
+            ..self
+        }
     }
 
     const fn with_failing_compensation(self) -> Self {
-        Self { compensation_may_fail: true, ..self }
+        Self {
+            compensation_may_fail: true,
+            ..self
+        }
     }
 }
 
@@ -104,7 +119,9 @@ pub const SAGA_TEMPLATES: [SagaTemplate; 6] = [
         steps: &[
             step("debit", 0, Txn).with_compensation(),
             step("credit", 1, Txn).with_compensation(),
-            step("note", 1, Activity).with_compensation().with_heartbeat(),
+            step("note", 1, Activity)
+                .with_compensation()
+                .with_heartbeat(),
             step("close", 2, Txn).with_compensation(),
         ],
         is_parallel: false,
@@ -140,7 +157,9 @@ pub const SAGA_TEMPLATES: [SagaTemplate; 6] = [
     SagaTemplate {
         name: "hard",
         steps: &[
-            step("dig", 0, Activity).with_compensation().with_failing_compensation(),
+            step("dig", 0, Activity)
+                .with_compensation()
+                .with_failing_compensation(),
             step("pour", 1, Txn).with_compensation(),
             step("blast", 2, Activity).pivot(),
             step("sweep", 3, Txn),
@@ -154,7 +173,9 @@ pub const SAGA_TEMPLATES: [SagaTemplate; 6] = [
             step("one", 0, Txn).with_compensation(),
             step("two", 0, Activity).with_compensation(),
             step("three", 1, Txn).with_compensation(),
-            step("four", 2, Activity).with_compensation().with_heartbeat(),
+            step("four", 2, Activity)
+                .with_compensation()
+                .with_heartbeat(),
         ],
         is_parallel: true,
         timeout_ms: None,

@@ -21,19 +21,32 @@ pub(super) struct RegisterTxn<'a> {
 
 impl<'a> RegisterTxn<'a> {
     fn new(call: ClientCall<'a>) -> Option<Self> {
-        let value = call.response().filter(|response| **response != OpValue::Nil).unwrap_or(call.argument());
-        let OpValue::Txn(steps) = value else { return None };
+        let value = call
+            .response()
+            .filter(|response| **response != OpValue::Nil)
+            .unwrap_or(call.argument());
+        let OpValue::Txn(steps) = value else {
+            return None;
+        };
         let steps = steps.iter().filter_map(|step| match step {
             MicroOp::Write { key, value } => Some(RegisterStep::Write { key, value: *value }),
-            MicroOp::Read { key, seen: ReadValue::One(value) } if call.is_ok() => {
-                Some(RegisterStep::Read { key, value: Some(*value) })
-            }
-            MicroOp::Read { key, seen: ReadValue::Nothing } if call.is_ok() => {
-                Some(RegisterStep::Read { key, value: None })
-            }
+            MicroOp::Read {
+                key,
+                seen: ReadValue::One(value),
+            } if call.is_ok() => Some(RegisterStep::Read {
+                key,
+                value: Some(*value),
+            }),
+            MicroOp::Read {
+                key,
+                seen: ReadValue::Nothing,
+            } if call.is_ok() => Some(RegisterStep::Read { key, value: None }),
             _ => None,
         });
-        Some(RegisterTxn { call, steps: steps.collect() })
+        Some(RegisterTxn {
+            call,
+            steps: steps.collect(),
+        })
     }
 
     pub fn failed(&self) -> bool {
@@ -58,7 +71,10 @@ impl<'a> RegisterTxn<'a> {
                 RegisterStep::Write { key, .. } => first.entry(key).or_insert(None),
             };
         }
-        first.into_iter().filter_map(|(key, read)| Some((key, read?, self.last_write(key)))).collect()
+        first
+            .into_iter()
+            .filter_map(|(key, read)| Some((key, read?, self.last_write(key))))
+            .collect()
     }
 
     /// Returns whether the transaction writes a key that it has read, and also reads a key that it does not
@@ -105,7 +121,9 @@ impl<'a> RegisterTxns<'a> {
                     (txns.keys.len() - 1) as u32
                 });
                 match *step {
-                    RegisterStep::Read { key, value } => seen.extend(value.map(|value| (key, value))),
+                    RegisterStep::Read { key, value } => {
+                        seen.extend(value.map(|value| (key, value)))
+                    }
                     RegisterStep::Write { key, value } => {
                         if let Some(other) = txns.writers.insert((key, value), position) {
                             findings.caveat(format!(
@@ -123,7 +141,9 @@ impl<'a> RegisterTxns<'a> {
         for writer in seen.iter().filter_map(|version| txns.writers.get(version)) {
             committed[*writer] |= !txns.all[*writer].failed();
         }
-        txns.committed = (0..txns.all.len()).filter(|position| committed[*position]).collect();
+        txns.committed = (0..txns.all.len())
+            .filter(|position| committed[*position])
+            .collect();
         txns
     }
 }

@@ -45,20 +45,29 @@ pub(super) fn graph(txns: &RegisterTxns<'_>, findings: &mut Findings) -> Graph {
     for (node, position) in (0_u32..).zip(&txns.committed) {
         nodes[*position] = Some(node);
     }
-    let mut builder =
-        RegisterGraphBuilder { txns, nodes, graph: Graph::new(txns.committed.len()), inferred: 0 };
+    let mut builder = RegisterGraphBuilder {
+        txns,
+        nodes,
+        graph: Graph::new(txns.committed.len()),
+        inferred: 0,
+    };
     let registers = registers(txns);
     for (key, register) in &registers {
         builder.add_known(*key, register, findings);
     }
-    if !registers.iter().all(|(key, register)| builder.add_inferred(*key, register)) {
+    if !registers
+        .iter()
+        .all(|(key, register)| builder.add_inferred(*key, register))
+    {
         findings.caveat(format!(
             "Only {MAX_INFERRED_EDGES} dependencies of writes with an unknown predecessor were checked. The \
              others were ignored."
         ));
     }
     let span = |position: &usize| (txns.all[*position].call.start, txns.all[*position].call.end);
-    builder.graph.add_real_time(&txns.committed.iter().map(span).collect::<Vec<_>>());
+    builder
+        .graph
+        .add_real_time(&txns.committed.iter().map(span).collect::<Vec<_>>());
     builder.graph
 }
 
@@ -69,17 +78,30 @@ fn registers(txns: &RegisterTxns<'_>) -> BTreeMap<u32, KeyVersions> {
         let txn = &txns.all[*position];
         let mut written: BTreeSet<&str> = BTreeSet::new();
         for step in &txn.steps {
-            written.extend(if let RegisterStep::Write { key, .. } = step { Some(*key) } else { None });
+            written.extend(if let RegisterStep::Write { key, .. } = step {
+                Some(*key)
+            } else {
+                None
+            });
         }
         for (key, read, left) in txn.accesses() {
             written.remove(key);
-            let version = registers.entry(txns.numbers[key]).or_default().versions.entry(read).or_default();
+            let version = registers
+                .entry(txns.numbers[key])
+                .or_default()
+                .versions
+                .entry(read)
+                .or_default();
             version.readers.push(node);
             version.replaced.extend(left.map(|left| (node, left)));
         }
         for key in written {
             let left = txn.last_write(key).map(|left| (node, left));
-            registers.entry(txns.numbers[key]).or_default().heads.extend(left);
+            registers
+                .entry(txns.numbers[key])
+                .or_default()
+                .heads
+                .extend(left);
         }
     }
     registers
@@ -98,7 +120,10 @@ impl RegisterGraphBuilder<'_> {
     /// Returns the graph node of the transaction that wrote `value` to a key. Returns `None` if this
     /// transaction did not commit.
     fn writer(&self, key: u32, value: Option<i64>) -> Option<u32> {
-        self.nodes[*self.txns.writers.get(&(self.txns.keys[key as usize], value?))?]
+        self.nodes[*self
+            .txns
+            .writers
+            .get(&(self.txns.keys[key as usize], value?))?]
     }
 
     /// Adds the dependencies between transactions that used the same version of a key. The readers of a
@@ -106,18 +131,27 @@ impl RegisterGraphBuilder<'_> {
     fn add_known(&mut self, key: u32, register: &KeyVersions, findings: &mut Findings) {
         for (value, version) in &register.versions {
             let writer = self.writer(key, *value);
-            for (from, reader) in
-                writer.iter().flat_map(|writer| version.readers.iter().map(|to| (*writer, *to)))
+            for (from, reader) in writer
+                .iter()
+                .flat_map(|writer| version.readers.iter().map(|to| (*writer, *to)))
             {
                 self.graph.add(
                     from,
                     reader,
                     DependencyKind::Wr,
-                    DependencyInfo { key, from: *value, to: *value },
+                    DependencyInfo {
+                        key,
+                        from: *value,
+                        to: *value,
+                    },
                 );
             }
             for (next, new) in &version.replaced {
-                let why = DependencyInfo { key, from: *value, to: Some(*new) };
+                let why = DependencyInfo {
+                    key,
+                    from: *value,
+                    to: Some(*new),
+                };
                 if let Some(writer) = writer {
                     self.graph.add(writer, *next, DependencyKind::Ww, why);
                 }
@@ -127,7 +161,13 @@ impl RegisterGraphBuilder<'_> {
                     .for_each(|reader| self.graph.add(*reader, *next, DependencyKind::Rw, why));
             }
             if let [(a, _), (b, _), ..] = version.replaced.as_slice() {
-                report_lost_update(self.txns, self.txns.keys[key as usize], *value, [*a, *b], findings);
+                report_lost_update(
+                    self.txns,
+                    self.txns.keys[key as usize],
+                    *value,
+                    [*a, *b],
+                    findings,
+                );
             }
         }
     }
@@ -141,21 +181,30 @@ impl RegisterGraphBuilder<'_> {
             return true;
         }
         let heads = register.heads.iter().map(|head| Some(*head));
-        let runs: Vec<VersionChain> =
-            [None].into_iter().chain(heads).map(|head| self.chain(key, register, head)).collect();
+        let runs: Vec<VersionChain> = [None]
+            .into_iter()
+            .chain(heads)
+            .map(|head| self.chain(key, register, head))
+            .collect();
         let none = VersionUse::default();
         for before in &runs {
             let readers = &register.versions.get(&before.last).unwrap_or(&none).readers;
             let writer = self.writer(key, before.last);
             for (at, (head, value)) in runs.iter().filter_map(|run| Some((run, run.head?))) {
-                if before.head == at.head || (before.head.is_some() && before.observed_at >= at.last_start) {
+                if before.head == at.head
+                    || (before.head.is_some() && before.observed_at >= at.last_start)
+                {
                     continue;
                 }
                 self.inferred += readers.len() + 1;
                 if self.inferred > MAX_INFERRED_EDGES {
                     return false;
                 }
-                let why = DependencyInfo { key, from: before.last, to: Some(value) };
+                let why = DependencyInfo {
+                    key,
+                    from: before.last,
+                    to: Some(value),
+                };
                 if let Some(writer) = &writer {
                     self.graph.add(*writer, head, DependencyKind::Ww, why);
                 }
@@ -169,8 +218,12 @@ impl RegisterGraphBuilder<'_> {
 
     /// Returns the chain of versions that starts with `head`, or with the initial state if `head` is `None`.
     fn chain(&self, key: u32, register: &KeyVersions, head: Option<(u32, i64)>) -> VersionChain {
-        let mut run =
-            VersionChain { head, last: head.map(|(_, value)| value), observed_at: usize::MAX, last_start: 0 };
+        let mut run = VersionChain {
+            head,
+            last: head.map(|(_, value)| value),
+            observed_at: usize::MAX,
+            last_start: 0,
+        };
         let mut passed = BTreeSet::new();
         loop {
             let none = VersionUse::default();

@@ -60,7 +60,8 @@ impl Checker for WriteSkewChecker {
     }
 
     fn anomalies(&self) -> &'static [&'static str] {
-        const NAMES: [&str; 14] = graph::with_cycles([SKEW, LOST_UPDATE, INTERNAL, UNWRITTEN, G1A, G1B]);
+        const NAMES: [&str; 14] =
+            graph::with_cycles([SKEW, LOST_UPDATE, INTERNAL, UNWRITTEN, G1A, G1B]);
         &NAMES
     }
 
@@ -70,14 +71,27 @@ impl Checker for WriteSkewChecker {
         check_values(&txns, &mut findings);
         let graph = depend::graph(&txns, &mut findings);
         let call = |node: u32| &txns.all[txns.committed[node as usize]].call;
-        let nodes = GraphNodes { call, keys: &txns.keys };
+        let nodes = GraphNodes {
+            call,
+            keys: &txns.keys,
+        };
         let name = |cycle: &[CycleEdge]| match graph::name(cycle) {
             "G2-item" if cycle.len() == 2 => SKEW,
             other => other,
         };
-        graph::report(&graph, self.options.max_search, &nodes, name, describe, &mut findings);
-        let decided =
-            txns.all.iter().filter(|txn| txn.call.is_ok() && txn.reads_more_than_it_writes()).count();
+        graph::report(
+            &graph,
+            self.options.max_search,
+            &nodes,
+            name,
+            describe,
+            &mut findings,
+        );
+        let decided = txns
+            .all
+            .iter()
+            .filter(|txn| txn.call.is_ok() && txn.reads_more_than_it_writes())
+            .count();
         findings.require_successes(history);
         findings.require(
             "a successful transaction that writes a key and reads another",
@@ -102,8 +116,11 @@ fn check_values(txns: &RegisterTxns<'_>, findings: &mut Findings) {
             };
             match known.insert(key, value) {
                 Some(before) if before != value => findings.anomaly(INTERNAL, || {
-                    let text =
-                        format!("{}\nExpected {key} to be {}.", show::call(&txn.call), show::version(before));
+                    let text = format!(
+                        "{}\nExpected {key} to be {}.",
+                        show::call(&txn.call),
+                        show::version(before)
+                    );
                     (txn.call.indexes(), text)
                 }),
                 Some(_) => {}
@@ -123,11 +140,18 @@ fn check_source(
     findings: &mut Findings,
 ) {
     let Some(value) = value else { return };
-    let Some(writer) = txns.writers.get(&(key, value)).map(|position| &txns.all[*position]) else {
+    let Some(writer) = txns
+        .writers
+        .get(&(key, value))
+        .map(|position| &txns.all[*position])
+    else {
         findings.anomaly(UNWRITTEN, || {
             (
                 reader.call.indexes(),
-                format!("{}\nThe value {value} was never written to {key}.", show::call(&reader.call)),
+                format!(
+                    "{}\nThe value {value} was never written to {key}.",
+                    show::call(&reader.call)
+                ),
             )
         });
         return;
@@ -146,7 +170,9 @@ fn check_source(
         (G1A, "but the first failed".to_owned())
     } else {
         match writer.last_write(key) {
-            Some(last) if last != value => (G1B, format!("but the first then overwrote it with {last}")),
+            Some(last) if last != value => {
+                (G1B, format!("but the first then overwrote it with {last}"))
+            }
             _ => return,
         }
     };
@@ -156,13 +182,32 @@ fn check_source(
             show::call(&writer.call),
             show::call(&reader.call)
         );
-        (writer.call.indexes().into_iter().chain(reader.call.indexes()).collect(), text)
+        (
+            writer
+                .call
+                .indexes()
+                .into_iter()
+                .chain(reader.call.indexes())
+                .collect(),
+            text,
+        )
     });
 }
 
-fn describe(CycleStep { class, a, b, key, from, to }: &CycleStep<'_>) -> String {
+fn describe(
+    CycleStep {
+        class,
+        a,
+        b,
+        key,
+        from,
+        to,
+    }: &CycleStep<'_>,
+) -> String {
     match class {
-        DependencyKind::Ww => format!("{b} replaced {from} in {key}, which {a} wrote, with {to} (ww)"),
+        DependencyKind::Ww => {
+            format!("{b} replaced {from} in {key}, which {a} wrote, with {to} (ww)")
+        }
         DependencyKind::Wr => format!("{b} read {key} as {from}, which {a} wrote (wr)"),
         DependencyKind::Rw | DependencyKind::Realtime => {
             format!("{a} read {key} as {from}, which {b} replaced with {to} (rw)")

@@ -38,7 +38,10 @@ impl EdnReader<'_> {
     }
 
     fn problem(&self, what: &str) -> String {
-        format!("invalid EDN at column {}: {what}", self.line[..self.at].chars().count() + 1)
+        format!(
+            "invalid EDN at column {}: {what}",
+            self.line[..self.at].chars().count() + 1
+        )
     }
 
     fn skip_blank(&mut self) {
@@ -73,7 +76,9 @@ impl EdnReader<'_> {
                 }
                 Ok(Form::Keyword(name))
             }
-            Some(letter) if letter == '-' || letter == '+' || letter.is_ascii_digit() => self.number(),
+            Some(letter) if letter == '-' || letter == '+' || letter.is_ascii_digit() => {
+                self.number()
+            }
             Some(_) => self.symbol(),
         }
     }
@@ -100,7 +105,9 @@ impl EdnReader<'_> {
         let mut forms = self.forms('}', depth)?.into_iter();
         let mut entries = Vec::with_capacity(forms.len() / 2);
         while let Some(key) = forms.next() {
-            let value = forms.next().ok_or_else(|| self.problem("a map has a key without a value"))?;
+            let value = forms
+                .next()
+                .ok_or_else(|| self.problem("a map has a key without a value"))?;
             entries.push((key, value));
         }
         Ok(Form::Map(entries))
@@ -139,9 +146,12 @@ impl EdnReader<'_> {
             Some(letter @ ('"' | '\\')) => Ok(letter),
             Some('u') => {
                 let digits = self.line.get(self.at..self.at + 4).unwrap_or_default();
-                let letter = u32::from_str_radix(digits, 16).ok().and_then(char::from_u32);
+                let letter = u32::from_str_radix(digits, 16)
+                    .ok()
+                    .and_then(char::from_u32);
                 self.at += if letter.is_some() { 4 } else { 0 };
-                letter.ok_or_else(|| self.problem("\\u needs four hexadecimal digits of a character"))
+                letter
+                    .ok_or_else(|| self.problem("\\u needs four hexadecimal digits of a character"))
             }
             _ => Err(self.problem("a string has an unknown escape")),
         }
@@ -149,7 +159,10 @@ impl EdnReader<'_> {
 
     fn word(&mut self) -> &str {
         let begin = self.at;
-        while self.peek().is_some_and(|c| !c.is_whitespace() && !"()[]{}\",;".contains(c)) {
+        while self
+            .peek()
+            .is_some_and(|c| !c.is_whitespace() && !"()[]{}\",;".contains(c))
+        {
             self.take();
         }
         &self.line[begin..self.at]

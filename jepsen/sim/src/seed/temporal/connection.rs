@@ -23,10 +23,15 @@ pub struct TemporalNodes {
 
 impl TemporalNodes {
     pub fn new(addresses: &[String], deadline: Duration) -> Self {
-        let endpoints = addresses.iter().filter_map(|address| Connector::endpoint(address).ok());
-        let channels =
-            endpoints.map(|endpoint| Connector::default().connect_lazy(&endpoint.connect_timeout(deadline)));
-        Self { channels: channels.collect(), deadline }
+        let endpoints = addresses
+            .iter()
+            .filter_map(|address| Connector::endpoint(address).ok());
+        let channels = endpoints
+            .map(|endpoint| Connector::default().connect_lazy(&endpoint.connect_timeout(deadline)));
+        Self {
+            channels: channels.collect(),
+            deadline,
+        }
     }
 
     /// Sends a request to a random node. The type of the request determines the method.
@@ -34,17 +39,28 @@ impl TemporalNodes {
         &self,
         message: Q,
     ) -> Result<R, Status> {
-        let path = format!("/{}.WorkflowService/{}", Q::PACKAGE, Q::NAME.trim_end_matches("Request"));
-        let path = path.parse().map_err(|_| Status::internal(format!("{path} is not a path")))?;
+        let path = format!(
+            "/{}.WorkflowService/{}",
+            Q::PACKAGE,
+            Q::NAME.trim_end_matches("Request")
+        );
+        let path = path
+            .parse()
+            .map_err(|_| Status::internal(format!("{path} is not a path")))?;
         let mut node = Grpc::new(self.channels[rand::random_range(0..self.channels.len())].clone());
         let mut request = Request::new(message);
         request.set_timeout(self.deadline);
         let call = async {
-            node.ready().await.map_err(|error| Status::unavailable(error.to_string()))?;
-            node.unary(request, path, ProstCodec::<Q, R>::default()).await
+            node.ready()
+                .await
+                .map_err(|error| Status::unavailable(error.to_string()))?;
+            node.unary(request, path, ProstCodec::<Q, R>::default())
+                .await
         };
         let reply = tokio::time::timeout(self.deadline, call).await;
-        Ok(reply.map_err(|_| Status::deadline_exceeded("no reply before the deadline"))??.into_inner())
+        Ok(reply
+            .map_err(|_| Status::deadline_exceeded("no reply before the deadline"))??
+            .into_inner())
     }
 
     /// Like [`call`](Self::call), but sends the same request again if a node is unavailable, as the SDKs do.
@@ -53,7 +69,12 @@ impl TemporalNodes {
         message: Q,
     ) -> Result<R, Status> {
         match self.call(message.clone()).await {
-            Err(first) if matches!(first.code(), tonic::Code::Unavailable | tonic::Code::Unknown) => {
+            Err(first)
+                if matches!(
+                    first.code(),
+                    tonic::Code::Unavailable | tonic::Code::Unknown
+                ) =>
+            {
                 // A refusal of the second attempt says nothing about the effect of the first one.
                 self.call(message).await.map_err(|_| first)
             }
@@ -63,11 +84,20 @@ impl TemporalNodes {
 }
 
 pub fn encode(value: impl Into<Value>) -> Option<Payloads> {
-    Some(Payloads { payloads: vec![Payload { data: value.into().to_string().into(), ..Default::default() }] })
+    Some(Payloads {
+        payloads: vec![Payload {
+            data: value.into().to_string().into(),
+            ..Default::default()
+        }],
+    })
 }
 
 /// Returns the default value for a missing or damaged payload. The checker then finds a wrong result.
 pub fn decode<T: DeserializeOwned + Default>(payloads: &Option<Payloads>) -> T {
-    let first = payloads.as_ref().and_then(|payloads| payloads.payloads.first());
-    first.and_then(|payload| serde_json::from_slice(&payload.data).ok()).unwrap_or_default()
+    let first = payloads
+        .as_ref()
+        .and_then(|payloads| payloads.payloads.first());
+    first
+        .and_then(|payload| serde_json::from_slice(&payload.data).ok())
+        .unwrap_or_default()
 }

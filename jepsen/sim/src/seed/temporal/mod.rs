@@ -16,7 +16,9 @@ use futures::future::BoxFuture;
 use kvorum_client::Client;
 use kvorum_jepsen::history::{Function, OpValue};
 use kvorum_jepsen::hosts::{Result, TestCluster};
-use kvorum_jepsen::workload::{RequestOutcome, Workload, WorkloadKind, WorkloadReadLevel, WorkloadRequest};
+use kvorum_jepsen::workload::{
+    RequestOutcome, Workload, WorkloadKind, WorkloadReadLevel, WorkloadRequest,
+};
 use kvorum_temporal_workflow::api::enums::WorkflowIdReusePolicy;
 use kvorum_temporal_workflow::api::workflow::WorkflowExecutionInfo;
 use kvorum_temporal_workflow::api::{self, service};
@@ -37,29 +39,42 @@ pub struct GrpcWorkflows {
 
 impl GrpcWorkflows {
     pub fn new() -> Self {
-        Self { requests: WorkloadKind::Temporal.make(), nodes: OnceLock::new(), worker_kills: Arc::default() }
+        Self {
+            requests: WorkloadKind::Temporal.make(),
+            nodes: OnceLock::new(),
+            worker_kills: Arc::default(),
+        }
     }
 
     async fn execute(&self, request: &WorkloadRequest) -> Result<OpValue, Status> {
-        let nodes = self.nodes.get().ok_or_else(|| Status::internal("the workload is not connected"))?;
+        let nodes = self
+            .nodes
+            .get()
+            .ok_or_else(|| Status::internal("the workload is not connected"))?;
         let id = request.key.as_deref().unwrap_or_default();
         match (request.f, &request.value) {
             (Function::Start, OpValue::Int(input)) => {
                 Ok(OpValue::Int(start(nodes, id, *input).await?.into()))
             }
-            (Function::Signal, OpValue::Int(number)) => {
-                signal(nodes, id, *number).await.map(|()| OpValue::Int(*number))
-            }
-            (Function::Read, argument) => Ok(OpValue::Map(match describe(nodes, id).await?.history_length {
-                1.. if *argument != OpValue::Nil => self.final_read(nodes, id).await?,
-                events => [("events".into(), events)].into(),
-            })),
+            (Function::Signal, OpValue::Int(number)) => signal(nodes, id, *number)
+                .await
+                .map(|()| OpValue::Int(*number)),
+            (Function::Read, argument) => Ok(OpValue::Map(
+                match describe(nodes, id).await?.history_length {
+                    1.. if *argument != OpValue::Nil => self.final_read(nodes, id).await?,
+                    events => [("events".into(), events)].into(),
+                },
+            )),
             _ => unreachable!("the workload has no request {request:?}"),
         }
     }
 
     /// Waits until a workflow is closed, and replays its history and that of its child.
-    async fn final_read(&self, nodes: &TemporalNodes, id: &str) -> Result<BTreeMap<String, i64>, Status> {
+    async fn final_read(
+        &self,
+        nodes: &TemporalNodes,
+        id: &str,
+    ) -> Result<BTreeMap<String, i64>, Status> {
         while describe(nodes, id).await?.close_time.is_none() {
             sleep(Duration::from_millis(500)).await;
         }
@@ -69,9 +84,13 @@ impl GrpcWorkflows {
         let mut runs = BTreeSet::new();
         for child in parent.children {
             let events = worker::history(nodes, &child.workflow_id, Vec::new()).await?;
-            failures += i64::from(ReplayedWorkflow::new(&child.workflow_id, &events).is_inconsistent);
+            failures +=
+                i64::from(ReplayedWorkflow::new(&child.workflow_id, &events).is_inconsistent);
             // If the child was started twice, its latest run is not the one that the parent knows.
-            let latest = describe(nodes, &child.workflow_id).await?.execution.unwrap_or_default();
+            let latest = describe(nodes, &child.workflow_id)
+                .await?
+                .execution
+                .unwrap_or_default();
             runs.extend([child.run_id, latest.run_id]);
         }
         let found = [
@@ -80,7 +99,11 @@ impl GrpcWorkflows {
             ("worker-kills", self.worker_kills.load(Ordering::Relaxed)),
             ("replay-failures", failures),
         ];
-        Ok(parent.output.into_iter().chain(found.map(|(name, value)| (name.to_owned(), value))).collect())
+        Ok(parent
+            .output
+            .into_iter()
+            .chain(found.map(|(name, value)| (name.to_owned(), value)))
+            .collect())
     }
 }
 
@@ -89,7 +112,9 @@ async fn start(nodes: &TemporalNodes, id: &str, input: i64) -> Result<bool, Stat
     let request = service::StartWorkflowExecutionRequest {
         namespace: NAMESPACE.into(),
         workflow_id: id.into(),
-        workflow_type: Some(api::common::WorkflowType { name: "Parent".into() }),
+        workflow_type: Some(api::common::WorkflowType {
+            name: "Parent".into(),
+        }),
         task_queue: api::normal_queue(QUEUE),
         input: encode(input),
         workflow_task_timeout: TASK_TIMEOUT,
@@ -120,7 +145,10 @@ async fn describe(nodes: &TemporalNodes, id: &str) -> Result<WorkflowExecutionIn
         namespace: NAMESPACE.into(),
         execution: api::execution(id, ""),
     };
-    match nodes.call::<_, service::DescribeWorkflowExecutionResponse>(request).await {
+    match nodes
+        .call::<_, service::DescribeWorkflowExecutionResponse>(request)
+        .await
+    {
         Err(status) if status.code() == Code::NotFound => Ok(WorkflowExecutionInfo::default()),
         result => Ok(result?.workflow_execution_info.unwrap_or_default()),
     }
@@ -130,7 +158,8 @@ impl Workload for GrpcWorkflows {
     fn connect(&self, cluster: &TestCluster, deadline: Duration, _: u64) -> Result<()> {
         let addresses = cluster.temporal_addresses();
         let kills = Arc::clone(&self.worker_kills);
-        self.nodes.get_or_init(|| TemporalNodes::new(&addresses, deadline));
+        self.nodes
+            .get_or_init(|| TemporalNodes::new(&addresses, deadline));
         tokio::spawn(async move {
             loop {
                 let _worker = SimulatedProgram::start(worker::work(addresses.clone()));
@@ -154,7 +183,9 @@ impl Workload for GrpcWorkflows {
         Box::pin(async {
             match self.execute(request).await {
                 Ok(value) => RequestOutcome::Ok(value, None),
-                Err(status) if request.is_read_only() || status.message().contains("already completed") => {
+                Err(status)
+                    if request.is_read_only() || status.message().contains("already completed") =>
+                {
                     RequestOutcome::Fail(status.message().into())
                 }
                 Err(status) => RequestOutcome::Info(status.message().into()),

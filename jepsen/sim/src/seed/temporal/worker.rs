@@ -58,15 +58,24 @@ pub async fn history(
 async fn workflow_task(nodes: &TemporalNodes) -> Result<(), Status> {
     let namespace = NAMESPACE.into();
     let task_queue = api::normal_queue(QUEUE);
-    let poll = service::PollWorkflowTaskQueueRequest { namespace, task_queue, ..Default::default() };
+    let poll = service::PollWorkflowTaskQueueRequest {
+        namespace,
+        task_queue,
+        ..Default::default()
+    };
     let task: service::PollWorkflowTaskQueueResponse = nodes.call(poll).await?;
-    let Some(execution) = task.workflow_execution else { return Ok(()) };
+    let Some(execution) = task.workflow_execution else {
+        return Ok(());
+    };
     let mut events = task.history.unwrap_or_default().events;
     if !task.next_page_token.is_empty() {
         events.extend(history(nodes, &execution.workflow_id, task.next_page_token).await?);
     }
     let workflow = ReplayedWorkflow::new(&execution.workflow_id, &events);
-    assert!(!workflow.is_inconsistent, "a worker can't replay the history of its task: {events:?}");
+    assert!(
+        !workflow.is_inconsistent,
+        "a worker can't replay the history of its task: {events:?}"
+    );
     let completion = service::RespondWorkflowTaskCompletedRequest {
         namespace: NAMESPACE.into(),
         task_token: task.task_token,
@@ -79,7 +88,11 @@ async fn workflow_task(nodes: &TemporalNodes) -> Result<(), Status> {
 async fn activity_task(nodes: &TemporalNodes) -> Result<(), Status> {
     let namespace = NAMESPACE.into();
     let task_queue = api::normal_queue(QUEUE);
-    let poll = service::PollActivityTaskQueueRequest { namespace, task_queue, ..Default::default() };
+    let poll = service::PollActivityTaskQueueRequest {
+        namespace,
+        task_queue,
+        ..Default::default()
+    };
     let task: service::PollActivityTaskQueueResponse = nodes.call(poll).await?;
     if task.task_token.is_empty() {
         return Ok(());

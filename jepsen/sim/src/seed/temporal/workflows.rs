@@ -8,7 +8,9 @@
 use std::collections::BTreeMap;
 
 use kvorum_temporal_workflow::api::command::command::Attributes as Order;
-use kvorum_temporal_workflow::api::common::{ActivityType, RetryPolicy, WorkflowExecution, WorkflowType};
+use kvorum_temporal_workflow::api::common::{
+    ActivityType, RetryPolicy, WorkflowExecution, WorkflowType,
+};
 use kvorum_temporal_workflow::api::enums::CommandType;
 use kvorum_temporal_workflow::api::history::HistoryEvent;
 use kvorum_temporal_workflow::api::history::history_event::Attributes as Event;
@@ -18,8 +20,14 @@ use serde_json::{Value, json};
 use super::connection::{QUEUE, decode, encode};
 
 /// The time after which the task of a killed worker is dispatched again.
-pub const TASK_TIMEOUT: Option<api::Duration> = Some(api::Duration { seconds: 4, nanos: 0 });
-const SECOND: Option<api::Duration> = Some(api::Duration { seconds: 1, nanos: 0 });
+pub const TASK_TIMEOUT: Option<api::Duration> = Some(api::Duration {
+    seconds: 4,
+    nanos: 0,
+});
+const SECOND: Option<api::Duration> = Some(api::Duration {
+    seconds: 1,
+    nanos: 0,
+});
 
 /// The state of a workflow after its history.
 #[derive(Default)]
@@ -40,7 +48,10 @@ pub struct ReplayedWorkflow {
 
 impl ReplayedWorkflow {
     pub fn new(id: &str, events: &[HistoryEvent]) -> Self {
-        let mut workflow = Self { id: id.to_owned(), ..Self::default() };
+        let mut workflow = Self {
+            id: id.to_owned(),
+            ..Self::default()
+        };
         for (number, event) in (1..).zip(events) {
             match &event.attributes {
                 Some(attributes) if event.event_id == number => workflow.apply(attributes),
@@ -54,13 +65,17 @@ impl ReplayedWorkflow {
         match event {
             Event::WorkflowExecutionStartedEventAttributes(event) => {
                 self.input = decode(&event.input);
-                self.parent =
-                    event.parent_workflow_execution.as_ref().map(|parent| parent.workflow_id.clone());
+                self.parent = event
+                    .parent_workflow_execution
+                    .as_ref()
+                    .map(|parent| parent.workflow_id.clone());
             }
             Event::WorkflowExecutionSignaledEventAttributes(event) => {
                 *self.signals.entry(event.signal_name.clone()).or_default() += 1;
             }
-            Event::ActivityTaskScheduledEventAttributes(_) => self.begin(CommandType::ScheduleActivityTask),
+            Event::ActivityTaskScheduledEventAttributes(_) => {
+                self.begin(CommandType::ScheduleActivityTask)
+            }
             Event::TimerStartedEventAttributes(_) => self.begin(CommandType::StartTimer),
             Event::StartChildWorkflowExecutionInitiatedEventAttributes(_) => {
                 self.begin(CommandType::StartChildWorkflowExecution)
@@ -71,7 +86,9 @@ impl ReplayedWorkflow {
             Event::ChildWorkflowExecutionStartedEventAttributes(event) => {
                 self.children.extend(event.workflow_execution.clone())
             }
-            Event::ActivityTaskCompletedEventAttributes(event) => self.finish(decode(&event.result)),
+            Event::ActivityTaskCompletedEventAttributes(event) => {
+                self.finish(decode(&event.result))
+            }
             Event::ChildWorkflowExecutionCompletedEventAttributes(event) => {
                 self.finish(decode(&event.result))
             }
@@ -86,7 +103,9 @@ impl ReplayedWorkflow {
     }
 
     fn begin(&mut self, kind: CommandType) {
-        self.is_inconsistent |= self.next_command().is_none_or(|command| command.command_type() != kind);
+        self.is_inconsistent |= self
+            .next_command()
+            .is_none_or(|command| command.command_type() != kind);
         self.is_waiting = true;
     }
 
@@ -122,7 +141,9 @@ impl ReplayedWorkflow {
 fn double(number: i64) -> (CommandType, Order) {
     let attributes = command::ScheduleActivityTaskCommandAttributes {
         activity_id: number.to_string(),
-        activity_type: Some(ActivityType { name: "double".into() }),
+        activity_type: Some(ActivityType {
+            name: "double".into(),
+        }),
         task_queue: api::normal_queue(QUEUE),
         input: encode(number),
         start_to_close_timeout: TASK_TIMEOUT,
@@ -133,19 +154,29 @@ fn double(number: i64) -> (CommandType, Order) {
         }),
         ..Default::default()
     };
-    (CommandType::ScheduleActivityTask, Order::ScheduleActivityTaskCommandAttributes(attributes))
+    (
+        CommandType::ScheduleActivityTask,
+        Order::ScheduleActivityTaskCommandAttributes(attributes),
+    )
 }
 
 fn sleep() -> (CommandType, Order) {
-    let attributes =
-        command::StartTimerCommandAttributes { timer_id: "1".into(), start_to_fire_timeout: SECOND };
-    (CommandType::StartTimer, Order::StartTimerCommandAttributes(attributes))
+    let attributes = command::StartTimerCommandAttributes {
+        timer_id: "1".into(),
+        start_to_fire_timeout: SECOND,
+    };
+    (
+        CommandType::StartTimer,
+        Order::StartTimerCommandAttributes(attributes),
+    )
 }
 
 fn start_child(workflow_id: String, input: i64) -> (CommandType, Order) {
     let attributes = command::StartChildWorkflowExecutionCommandAttributes {
         workflow_id,
-        workflow_type: Some(WorkflowType { name: "Child".into() }),
+        workflow_type: Some(WorkflowType {
+            name: "Child".into(),
+        }),
         task_queue: api::normal_queue(QUEUE),
         input: encode(input),
         workflow_task_timeout: TASK_TIMEOUT,
@@ -170,6 +201,11 @@ fn signal(parent: &str) -> (CommandType, Order) {
 }
 
 fn complete(output: Value) -> (CommandType, Order) {
-    let attributes = command::CompleteWorkflowExecutionCommandAttributes { result: encode(output) };
-    (CommandType::CompleteWorkflowExecution, Order::CompleteWorkflowExecutionCommandAttributes(attributes))
+    let attributes = command::CompleteWorkflowExecutionCommandAttributes {
+        result: encode(output),
+    };
+    (
+        CommandType::CompleteWorkflowExecution,
+        Order::CompleteWorkflowExecutionCommandAttributes(attributes),
+    )
 }

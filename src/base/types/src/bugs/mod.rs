@@ -168,7 +168,10 @@ impl Bug {
             &Self::IN_SCHEDULING,
             &Self::IN_SNAPSHOTS,
         ];
-        groups.concat().into_iter().find(|bug| format!("{bug:?}") == name)
+        groups
+            .concat()
+            .into_iter()
+            .find(|bug| format!("{bug:?}") == name)
     }
 }
 
@@ -183,14 +186,19 @@ thread_local! {
 
 /// Enables a bug in the current thread, or disables it with `None`. Panics if the build doesn't contain the bug.
 pub fn set(bug: Option<Bug>) {
-    assert!(ARE_INCLUDED || bug.is_none(), "a release build contains no injected bugs");
+    assert!(
+        ARE_INCLUDED || bug.is_none(),
+        "a release build contains no injected bugs"
+    );
     IN_THREAD.set(bug);
 }
 
 /// Like [`set`], for the whole process. The bug cannot be disabled again. Panics if it is called twice.
 pub fn set_for_process(bug: Bug) {
     set(Some(bug));
-    IN_PROCESS.set(bug).expect("a process has only one injected bug");
+    IN_PROCESS
+        .set(bug)
+        .expect("a process has only one injected bug");
 }
 
 /// Returns whether the bug is enabled, in this thread or in the process.

@@ -50,7 +50,10 @@ pub fn user_range(range: &KeyRange) -> KeyRange {
         Some(end) => user_key(end),
         None => Bytes::from_static(&[USER + 1]),
     };
-    KeyRange { start: user_key(&range.start), end: Some(end) }
+    KeyRange {
+        start: user_key(&range.start),
+        end: Some(end),
+    }
 }
 
 /// Returns the range of the system keyspace.
@@ -124,7 +127,9 @@ pub fn lease_record(lease: u64) -> Bytes {
 
 /// Returns the id of the lease whose record has this key.
 pub fn lease_of_record(key: &[u8]) -> Option<u64> {
-    Some(u64::from_be_bytes(key.strip_prefix(LEASES)?.try_into().ok()?))
+    Some(u64::from_be_bytes(
+        key.strip_prefix(LEASES)?.try_into().ok()?,
+    ))
 }
 
 /// Returns the range of the records of all leases.
@@ -193,12 +198,19 @@ pub fn is_inside_index(key: &[u8]) -> bool {
 /// Returns the largest key at or before `key` at which a shard may begin, or `None` if there is none.
 pub fn split_key_before(key: &Bytes) -> Option<Bytes> {
     let mut lengths = match *key.first()? {
-        INDEX => vec![key.len().min(crate::limits::MAX_KEY_BYTES), INDEX_VERSION_BYTES, 1],
+        INDEX => vec![
+            key.len().min(crate::limits::MAX_KEY_BYTES),
+            INDEX_VERSION_BYTES,
+            1,
+        ],
         SAGA => vec![2, 1],
         _ => vec![key.len()],
     };
     lengths.retain(|length| *length <= key.len());
-    lengths.into_iter().map(|length| key.slice(..length)).find(|start| is_split_key(start))
+    lengths
+        .into_iter()
+        .map(|length| key.slice(..length))
+        .find(|start| is_split_key(start))
 }
 
 /// The kind of the row that stores an index's checkpoint.
@@ -326,8 +338,9 @@ pub fn saga_prefix(partition: u8, rows: u8) -> BytesMut {
 /// Returns the partition of a saga, which is derived from the FNV-1a hash of its id. All rows of the saga are
 /// in this partition, and therefore in one shard.
 pub fn saga_partition(id: &str) -> u8 {
-    let hash =
-        id.bytes().fold(0x811c_9dc5_u32, |hash, byte| (hash ^ u32::from(byte)).wrapping_mul(0x0100_0193));
+    let hash = id.bytes().fold(0x811c_9dc5_u32, |hash, byte| {
+        (hash ^ u32::from(byte)).wrapping_mul(0x0100_0193)
+    });
     // Use all bits of the hash, not only the lowest byte.
     (hash ^ (hash >> 8) ^ (hash >> 16) ^ (hash >> 24)) as u8
 }
@@ -418,7 +431,8 @@ mod tests {
         let sagas = saga_range();
         assert_eq!(index_range().intersect(&sagas), None);
         assert!(
-            sagas.contains(&saga_row("x", SAGA_SCHEDULE, b"y")) && sagas.contains(&saga_prefix(0xff, 0xff))
+            sagas.contains(&saga_row("x", SAGA_SCHEDULE, b"y"))
+                && sagas.contains(&saga_prefix(0xff, 0xff))
         );
         assert!(saga_row_range("x", SAGA_HISTORY).contains(&saga_row("x", SAGA_HISTORY, b"1")));
         assert!(!saga_row_range("x", SAGA_HISTORY).contains(&saga_row("xy", SAGA_HISTORY, b"1")));
@@ -427,29 +441,63 @@ mod tests {
     #[test]
     fn shards_begin_only_between_rows_that_need_not_stay_together() {
         let rows = index_prefix(7, 1, INDEX_ENTRY);
-        for key in [&b"\x01"[..], &user_key(b"k"), &[INDEX], &index_version_range(7, 1).start, &[SAGA, 9]] {
+        for key in [
+            &b"\x01"[..],
+            &user_key(b"k"),
+            &[INDEX],
+            &index_version_range(7, 1).start,
+            &[SAGA, 9],
+        ] {
             assert!(is_split_key(key), "{key:?}");
         }
-        for key in [&b""[..], b"\x00", TIMESTAMP_CEILING, &rows, &saga_prefix(9, SAGA_OPEN)] {
+        for key in [
+            &b""[..],
+            b"\x00",
+            TIMESTAMP_CEILING,
+            &rows,
+            &saga_prefix(9, SAGA_OPEN),
+        ] {
             assert!(!is_split_key(key), "{key:?}");
         }
         assert!(saga_shard_starts(9).iter().all(|start| is_split_key(start)));
-        assert_eq!(split_key_before(&rows.freeze()), Some(index_version_range(7, 1).start));
+        assert_eq!(
+            split_key_before(&rows.freeze()),
+            Some(index_version_range(7, 1).start)
+        );
         assert_eq!(
             split_key_before(&saga_prefix(9, SAGA_OPEN).freeze()),
             Some(Bytes::from_static(&[SAGA, 9]))
         );
         assert_eq!(split_key_before(&user_key(b"k")), Some(user_key(b"k")));
-        assert_eq!(split_key_before(&Bytes::from_static(TIMESTAMP_CEILING)), None);
+        assert_eq!(
+            split_key_before(&Bytes::from_static(TIMESTAMP_CEILING)),
+            None
+        );
     }
 
     #[test]
     fn sagas_are_spread_evenly() {
         let mut counts = vec![0; SAGA_PARTITIONS];
         (0..25_600).for_each(|n| counts[usize::from(saga_partition(&format!("order-{n}")))] += 1);
-        assert!(counts.iter().all(|count| (50..200).contains(count)), "{counts:?}");
-        assert_eq!(saga_shard_starts(2), [Bytes::from_static(&[SAGA]), Bytes::from_static(&[SAGA, 128])]);
-        assert_eq!((saga_shard_starts(0).len(), saga_shard_starts(1_000).len()), (1, SAGA_PARTITIONS));
-        assert!(saga_shard_starts(SAGA_PARTITIONS).windows(2).all(|pair| pair[0] < pair[1]));
+        assert!(
+            counts.iter().all(|count| (50..200).contains(count)),
+            "{counts:?}"
+        );
+        assert_eq!(
+            saga_shard_starts(2),
+            [
+                Bytes::from_static(&[SAGA]),
+                Bytes::from_static(&[SAGA, 128])
+            ]
+        );
+        assert_eq!(
+            (saga_shard_starts(0).len(), saga_shard_starts(1_000).len()),
+            (1, SAGA_PARTITIONS)
+        );
+        assert!(
+            saga_shard_starts(SAGA_PARTITIONS)
+                .windows(2)
+                .all(|pair| pair[0] < pair[1])
+        );
     }
 }

@@ -62,7 +62,10 @@ pub fn put_id(buffer: &mut BytesMut, id: RequestId) {
 
 /// Removes a request id from the front of `input`. Returns `None` if fewer than 24 bytes are left.
 pub fn take_id(input: &mut &[u8]) -> Option<RequestId> {
-    Some(RequestId { seen_ts: Timestamp(take_u64(input)?), unique: take_u128(input)? })
+    Some(RequestId {
+        seen_ts: Timestamp(take_u64(input)?),
+        unique: take_u128(input)?,
+    })
 }
 
 #[cfg(test)]

@@ -177,7 +177,8 @@ fn write<T: Serialize + ?Sized>(version: u8, value: &T, buffer: &mut Vec<u8>) {
     buffer.push(version);
     // This can't fail: writing to a buffer in memory always succeeds, and all encoded types derive
     // `Serialize`.
-    bincode::serde::encode_into_std_write(value, buffer, CONFIG).expect("writing to memory can't fail");
+    bincode::serde::encode_into_std_write(value, buffer, CONFIG)
+        .expect("writing to memory can't fail");
 }
 
 fn read<T: DeserializeOwned>(version: u8, bytes: &[u8], what: &str) -> Result<(T, usize)> {
@@ -190,7 +191,9 @@ fn read<T: DeserializeOwned>(version: u8, bytes: &[u8], what: &str) -> Result<(T
 
 fn after_version<'b>(expected: u8, bytes: &'b [u8], what: &str) -> Result<&'b [u8]> {
     match bytes.split_first() {
-        None => Err(Error::corrupt(format!("{what} is empty: it has no format version"))),
+        None => Err(Error::corrupt(format!(
+            "{what} is empty: it has no format version"
+        ))),
         Some((version, body)) if *version == expected => Ok(body),
         Some((version, _)) => Err(Error::corrupt(format!(
             "{what} has format version {version}, but this build reads versions 1 to {expected}: \
@@ -202,7 +205,9 @@ fn after_version<'b>(expected: u8, bytes: &'b [u8], what: &str) -> Result<&'b [u
 fn check_all_used(bytes: &[u8], used: usize, what: &str) -> Result<()> {
     match bytes.len() - used {
         0 => Ok(()),
-        extra => Err(Error::corrupt(format!("{what} has {extra} extra bytes after the first {used}"))),
+        extra => Err(Error::corrupt(format!(
+            "{what} has {extra} extra bytes after the first {used}"
+        ))),
     }
 }
 
@@ -259,7 +264,12 @@ mod tests {
         }
         let value = ExampleV3("new".into(), 7, true);
         let error = decode::<ExampleV2>(&encode(&value), "example").expect_err("a newer version");
-        assert!(error.message.contains("version 3, but this build reads versions 1 to 2"), "{error}");
+        assert!(
+            error
+                .message
+                .contains("version 3, but this build reads versions 1 to 2"),
+            "{error}"
+        );
         assert_eq!(newest(&encode(&value)), Ok(value));
     }
 
@@ -274,7 +284,10 @@ mod tests {
         let error = decode_message::<(u64, String)>(&newer, "pair").expect_err("newer format");
         assert!(error.message.contains("format version 2"), "{error}");
         for cut in 0..bytes.len() {
-            assert!(decode_message::<(u64, String)>(&bytes[..cut], "pair").is_err(), "cut at {cut}");
+            assert!(
+                decode_message::<(u64, String)>(&bytes[..cut], "pair").is_err(),
+                "cut at {cut}"
+            );
         }
         assert!(decode_message::<(u64, String)>(&[bytes, vec![0]].concat(), "pair").is_err());
         // An encoded length of 2^63 - 1 bytes, without any data after it.

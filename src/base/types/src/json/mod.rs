@@ -26,7 +26,9 @@ pub fn check_names(json: &[u8]) -> serde_json::Result<()> {
     };
     let parts = json.split(|byte| *byte == b'"');
     if parts.clone().zip(parts.skip(1)).any(is_reserved) {
-        return Err(Error::custom(format!("names that begin with {RESERVED_PREFIX:?} are reserved")));
+        return Err(Error::custom(format!(
+            "names that begin with {RESERVED_PREFIX:?} are reserved"
+        )));
     }
     Ok(())
 }

@@ -57,12 +57,20 @@ impl JsonValue {
 
     /// Returns a member of an object.
     pub fn get(&self, name: &str) -> Option<&Self> {
-        if let Self::Object(members) = self { members.get(name) } else { None }
+        if let Self::Object(members) = self {
+            members.get(name)
+        } else {
+            None
+        }
     }
 
     /// Returns the text of a string.
     pub fn as_str(&self) -> Option<&str> {
-        if let Self::String(text) = self { Some(text) } else { None }
+        if let Self::String(text) = self {
+            Some(text)
+        } else {
+            None
+        }
     }
 
     /// Returns an integer, if it fits.
@@ -89,23 +97,33 @@ impl JsonValue {
     }
 
     fn parse_number<T: FromStr>(&self) -> Option<T> {
-        if let Self::Number(number) = self { number.0.parse().ok() } else { None }
+        if let Self::Number(number) = self {
+            number.0.parse().ok()
+        } else {
+            None
+        }
     }
 
     fn from_raw(raw: &RawValue, depth: usize) -> serde_json::Result<Self> {
         let text = raw.get();
         let child = |raw: &RawValue| Self::from_raw(raw, depth + 1);
         match text.as_bytes() {
-            [b'[' | b'{', ..] if depth == MAX_DEPTH => {
-                Err(de::Error::custom(format!("the value is nested more than {MAX_DEPTH} levels deep")))
-            }
+            [b'[' | b'{', ..] if depth == MAX_DEPTH => Err(de::Error::custom(format!(
+                "the value is nested more than {MAX_DEPTH} levels deep"
+            ))),
             [b'[', ..] => {
                 let items: Vec<&RawValue> = serde_json::from_str(text)?;
-                items.into_iter().map(child).collect::<serde_json::Result<_>>().map(Self::Array)
+                items
+                    .into_iter()
+                    .map(child)
+                    .collect::<serde_json::Result<_>>()
+                    .map(Self::Array)
             }
             [b'{', ..] => {
                 let members: BTreeMap<String, &RawValue> = serde_json::from_str(text)?;
-                let members = members.into_iter().map(|(name, raw)| child(raw).map(|value| (name, value)));
+                let members = members
+                    .into_iter()
+                    .map(|(name, raw)| child(raw).map(|value| (name, value)));
                 members.collect::<serde_json::Result<_>>().map(Self::Object)
             }
             [b'"', ..] => serde_json::from_str(text).map(Self::String),
@@ -148,7 +166,10 @@ impl<'de> Deserialize<'de> for JsonValue {
 
 impl Serialize for JsonNumber {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        match (self.0.as_bytes(), serde_json::from_str::<&RawValue>(&self.0)) {
+        match (
+            self.0.as_bytes(),
+            serde_json::from_str::<&RawValue>(&self.0),
+        ) {
             ([b'-' | b'0'..=b'9', ..], Ok(raw)) => raw.serialize(serializer),
             _ => Err(ser::Error::custom(format!("{self} is not a finite number"))),
         }
@@ -200,9 +221,12 @@ impl From<Value> for JsonValue {
             Value::Number(number) => Self::number(number),
             Value::String(text) => Self::String(text),
             Value::Array(items) => items.into(),
-            Value::Object(members) => {
-                Self::Object(members.into_iter().map(|(name, value)| (name, value.into())).collect())
-            }
+            Value::Object(members) => Self::Object(
+                members
+                    .into_iter()
+                    .map(|(name, value)| (name, value.into()))
+                    .collect(),
+            ),
         }
     }
 }
@@ -214,8 +238,17 @@ mod tests {
     #[test]
     fn parsing_and_printing_keeps_all_digits() {
         let text = r#"{"a":[89490200001234567890,-0.1000000000000000055,1e400],"b":"1\n","c":null,"d":true}"#;
-        assert_eq!(format!(" {text} ").parse::<JsonValue>().unwrap().to_string(), text);
-        assert_eq!(serde_json::from_str::<JsonValue>(text).unwrap().to_string(), text);
+        assert_eq!(
+            format!(" {text} ")
+                .parse::<JsonValue>()
+                .unwrap()
+                .to_string(),
+            text
+        );
+        assert_eq!(
+            serde_json::from_str::<JsonValue>(text).unwrap().to_string(),
+            text
+        );
         assert_eq!(JsonValue::from(u128::MAX).decode::<u128>(), Ok(u128::MAX));
         assert_eq!(JsonValue::from(u128::MAX).as_u64(), None);
         assert_eq!(JsonValue::from(0.1_f32).to_string(), "0.1");
@@ -224,7 +257,10 @@ mod tests {
     #[test]
     fn invalid_numbers_and_deep_values_are_rejected() {
         for text in ["NaN", "-inf", "null", "1 or a = 2", ""] {
-            assert!(serde_json::to_string(&JsonValue::number(text)).is_err(), "{text}");
+            assert!(
+                serde_json::to_string(&JsonValue::number(text)).is_err(),
+                "{text}"
+            );
         }
         let nested = |depth| ("[".repeat(depth) + &"]".repeat(depth)).parse::<JsonValue>();
         assert!(nested(MAX_DEPTH).is_ok() && nested(MAX_DEPTH + 1).is_err());

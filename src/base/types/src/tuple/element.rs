@@ -85,7 +85,8 @@ pub fn range(packed: &[u8]) -> KeyRange {
 
 /// Returns the rest of `key` if it is in the [`range`] of a packed tuple.
 pub fn strip_prefix<'k>(key: &'k [u8], packed: &[u8]) -> Option<&'k [u8]> {
-    key.strip_prefix(packed).filter(|rest| rest.first() != Some(&ESCAPE))
+    key.strip_prefix(packed)
+        .filter(|rest| rest.first() != Some(&ESCAPE))
 }
 
 fn put_element(key: &mut Vec<u8>, element: &Element) {
@@ -160,7 +161,9 @@ fn take_element(rest: &mut &[u8], depth: usize) -> Option<Element> {
         BYTES => Element::Bytes(take_string(rest)?),
         STRING => Element::String(String::from_utf8(take_string(rest)?).ok()?),
         NESTED if depth < MAX_DEPTH => {
-            Element::Tuple(take_terminated(rest, Element::Null, |rest| take_element(rest, depth + 1))?)
+            Element::Tuple(take_terminated(rest, Element::Null, |rest| {
+                take_element(rest, depth + 1)
+            })?)
         }
         LONG_NEGATIVE..=LONG_POSITIVE => Element::Int(take_int(rest, code)?),
         FLOAT => Element::Float(f32::from_be_bytes(take_float(rest)?)),
@@ -208,7 +211,15 @@ fn take_int(rest: &mut &[u8], code: u8) -> Option<i128> {
         LONG_NEGATIVE | LONG_POSITIVE => *rest.split_off_first()? ^ mask,
         _ => code.abs_diff(ZERO),
     };
-    let digits = rest.split_off(..usize::from(length)).filter(|digits| digits.len() <= 16)?;
-    let magnitude = digits.iter().fold(0_u128, |sum, digit| (sum << 8) | u128::from(*digit ^ mask));
-    if code < ZERO { 0_i128.checked_sub_unsigned(magnitude) } else { i128::try_from(magnitude).ok() }
+    let digits = rest
+        .split_off(..usize::from(length))
+        .filter(|digits| digits.len() <= 16)?;
+    let magnitude = digits
+        .iter()
+        .fold(0_u128, |sum, digit| (sum << 8) | u128::from(*digit ^ mask));
+    if code < ZERO {
+        0_i128.checked_sub_unsigned(magnitude)
+    } else {
+        i128::try_from(magnitude).ok()
+    }
 }

@@ -2,7 +2,12 @@
 
 /// Returns bytes as text. Backslashes are doubled. Control characters and invalid UTF-8 are written as `\xNN`.
 pub fn escape(input: &[u8]) -> String {
-    let escaped = |bytes: &[u8]| bytes.iter().map(|byte| format!("\\x{byte:02x}")).collect::<String>();
+    let escaped = |bytes: &[u8]| {
+        bytes
+            .iter()
+            .map(|byte| format!("\\x{byte:02x}"))
+            .collect::<String>()
+    };
     let mut text = String::with_capacity(input.len());
     for chunk in input.utf8_chunks() {
         for character in chunk.valid().chars() {

@@ -9,7 +9,10 @@ fn keys_equal_those_of_the_python_library() {
     for line in include_str!("vectors.txt").lines() {
         let (digits, text) = line.split_once(' ').unwrap();
         assert_eq!(hex::encode(parse(text).unwrap().unwrap()), digits, "{text}");
-        assert_eq!(display(&hex::decode(digits).unwrap()).as_deref(), Some(text));
+        assert_eq!(
+            display(&hex::decode(digits).unwrap()).as_deref(),
+            Some(text)
+        );
     }
 }
 
@@ -32,12 +35,24 @@ fn both_forms_of_the_largest_u64_are_read_and_the_short_one_is_written() {
 
 #[test]
 fn unpacking_checks_types_sizes_and_nesting() {
-    assert_eq!(unpack::<(String, u8)>(&pack(("k", 255))), Ok(("k".to_owned(), 255)));
-    for other in [pack(("k", 256)), pack(("k", -1)), pack(("k", (1,))), pack(("k", 1, 1)), pack("k")] {
+    assert_eq!(
+        unpack::<(String, u8)>(&pack(("k", 255))),
+        Ok(("k".to_owned(), 255))
+    );
+    for other in [
+        pack(("k", 256)),
+        pack(("k", -1)),
+        pack(("k", (1,))),
+        pack(("k", 1, 1)),
+        pack("k"),
+    ] {
         assert!(unpack::<(String, u8)>(&other).is_err(), "{other:?}");
     }
     assert!(unpack::<f32>(&pack(1.0_f64)).is_err() && unpack::<u8>(&pack((1, 1))).is_err());
-    assert_eq!(unpack::<Option<(u8, u8)>>(&pack(Some((1, 2)))), Ok(Some((1, 2))));
+    assert_eq!(
+        unpack::<Option<(u8, u8)>>(&pack(Some((1, 2)))),
+        Ok(Some((1, 2)))
+    );
     assert_ne!(decode(&pack(("k", 1))), decode(&pack(("k", (1,)))));
 }
 
@@ -45,24 +60,51 @@ fn unpacking_checks_types_sizes_and_nesting() {
 fn a_range_contains_the_tuples_with_the_same_first_elements() {
     let range = range(&pack("a"));
     assert!(range.contains(&pack(("a", None::<u8>))) && range.contains(&pack(("a", Uuid::max()))));
-    assert!(range.contains(&pack("a")) && !range.contains(&pack("a\0b")) && !range.contains(&pack("ab")));
+    assert!(
+        range.contains(&pack("a"))
+            && !range.contains(&pack("a\0b"))
+            && !range.contains(&pack("ab"))
+    );
 }
 
 #[test]
 fn nesting_is_limited() {
     for (depth, is_valid) in [(MAX_DEPTH, true), (MAX_DEPTH + 1, false)] {
-        assert_eq!(decode(&[vec![5_u8; depth], vec![0; depth]].concat()).is_ok(), is_valid);
-        assert_eq!(parse(&format!("(\"\", {}{})", "(".repeat(depth), ")".repeat(depth))).is_ok(), is_valid);
+        assert_eq!(
+            decode(&[vec![5_u8; depth], vec![0; depth]].concat()).is_ok(),
+            is_valid
+        );
+        assert_eq!(
+            parse(&format!(
+                "(\"\", {}{})",
+                "(".repeat(depth),
+                ")".repeat(depth)
+            ))
+            .is_ok(),
+            is_valid
+        );
     }
 }
 
 #[test]
 fn only_text_that_begins_like_a_tuple_must_be_one() {
-    assert_eq!((parse("(555) 123"), parse("()"), display(b"&")), (Ok(None), Ok(None), None));
+    assert_eq!(
+        (parse("(555) 123"), parse("()"), display(b"&")),
+        (Ok(None), Ok(None), None)
+    );
     assert_eq!(parse("( 1, true)"), Ok(Some(pack((1, true)))));
     assert!(parse("('a', 1)").is_err());
     assert_eq!(parse(r#"("a" ,1 , )"#), Ok(Some(pack(("a", 1)))));
-    for rest in ["", ",", " 1)", ",,)", ", b)", ")x", r#", "\xff")"#, &format!(", {})", u128::MAX)] {
+    for rest in [
+        "",
+        ",",
+        " 1)",
+        ",,)",
+        ", b)",
+        ")x",
+        r#", "\xff")"#,
+        &format!(", {})", u128::MAX),
+    ] {
         assert!(parse(&format!("(\"a\"{rest}")).is_err(), "{rest}");
     }
 }
@@ -73,7 +115,11 @@ type Sample = (String, (Option<i128>, Vec<u8>), bool);
 fn sample() -> impl Strategy<Value = Sample> {
     let number = (any::<i128>(), 0..128_u32).prop_map(|(number, shift)| number >> shift);
     let bytes = prop::collection::vec(prop::sample::select(vec![0_u8, 1, 255]), 0..3);
-    (r#"[\x00"\\é]{0,2}"#, (prop::option::of(number), bytes), any::<bool>())
+    (
+        r#"[\x00"\\é]{0,2}"#,
+        (prop::option::of(number), bytes),
+        any::<bool>(),
+    )
 }
 
 proptest! {

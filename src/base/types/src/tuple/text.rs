@@ -16,7 +16,15 @@ impl fmt::Display for Element {
             Self::Bytes(bytes) => write!(f, "b{}", quoted(bytes)),
             Self::String(text) => f.write_str(&quoted(text.as_bytes())),
             Self::Tuple(elements) => {
-                write!(f, "({})", elements.iter().map(Self::to_string).collect::<Vec<_>>().join(", "))
+                write!(
+                    f,
+                    "({})",
+                    elements
+                        .iter()
+                        .map(Self::to_string)
+                        .collect::<Vec<_>>()
+                        .join(", ")
+                )
             }
             Self::Int(number) => write!(f, "{number}"),
             Self::Float(number) => write!(f, "{number:?}f32"),
@@ -43,7 +51,9 @@ pub fn display(key: &[u8]) -> Option<String> {
 /// # Errors
 /// `Invalid` if the text begins with a parenthesis and a quote, but is malformed.
 pub fn parse(text: &str) -> Result<Option<Bytes>> {
-    let Some(inside) = text.strip_prefix('(') else { return Ok(None) };
+    let Some(inside) = text.strip_prefix('(') else {
+        return Ok(None);
+    };
     let mut rest = text;
     match take_element(&mut rest, 0) {
         Some(Element::Tuple(elements)) if rest.trim().is_empty() && !elements.is_empty() => {
@@ -66,7 +76,9 @@ fn skip(rest: &mut &str, token: &str) -> bool {
 
 fn take_element(rest: &mut &str, depth: usize) -> Option<Element> {
     if skip(rest, "\"") {
-        return String::from_utf8(take_quoted(rest)?).ok().map(Element::String);
+        return String::from_utf8(take_quoted(rest)?)
+            .ok()
+            .map(Element::String);
     }
     if skip(rest, "b\"") {
         return take_quoted(rest).map(Element::Bytes);
@@ -101,7 +113,11 @@ fn take_quoted(rest: &mut &str) -> Option<Vec<u8>> {
 
 fn parse_word(word: &str) -> Option<Element> {
     // An integer that is too large must not become a float or a UUID.
-    if word.trim_start_matches(['-', '+']).bytes().all(|byte| byte.is_ascii_digit()) {
+    if word
+        .trim_start_matches(['-', '+'])
+        .bytes()
+        .all(|byte| byte.is_ascii_digit())
+    {
         return word.parse().ok().map(Element::Int);
     }
     (word == "null")

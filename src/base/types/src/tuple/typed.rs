@@ -48,7 +48,10 @@ pub fn unpack<K: TupleKey>(key: &[u8]) -> Result<K> {
         elements.pop().filter(|_| elements.is_empty())
     };
     element.and_then(K::from_element).ok_or_else(|| {
-        Error::invalid(format!("the elements of the key don't match the type {}", std::any::type_name::<K>()))
+        Error::invalid(format!(
+            "the elements of the key don't match the type {}",
+            std::any::type_name::<K>()
+        ))
     })
 }
 
@@ -78,7 +81,11 @@ impl<K, T: AsKey<K>> AsKey<Option<K>> for Option<T> {
 
 impl<K: TupleKey> TupleKey for Option<K> {
     fn from_element(element: Element) -> Option<Self> {
-        if element == Element::Null { Some(None) } else { K::from_element(element).map(Some) }
+        if element == Element::Null {
+            Some(None)
+        } else {
+            K::from_element(element).map(Some)
+        }
     }
 }
 

@@ -66,7 +66,12 @@ impl Client {
         NamedConsumers { client: self }
     }
 
-    async fn open_consumer(&self, name: &str, options: SubscribeOptions, reset: bool) -> Result<Consumer> {
+    async fn open_consumer(
+        &self,
+        name: &str,
+        options: SubscribeOptions,
+        reset: bool,
+    ) -> Result<Consumer> {
         let key_ranges = options.key_ranges()?;
         let start = match options.since {
             Since::Oldest => self.position_before_oldest_change(&options).await?,
@@ -76,7 +81,10 @@ impl Client {
         let ranges = if options.ranges.is_empty() {
             Vec::new()
         } else {
-            key_ranges.into_iter().map(convert::range_to_proto).collect()
+            key_ranges
+                .into_iter()
+                .map(convert::range_to_proto)
+                .collect()
         };
         let opening = Bytes::copy_from_slice(&rand::random::<u128>().to_be_bytes());
         let open = v1::OpenConsumer {
@@ -112,9 +120,15 @@ impl Client {
     }
 
     pub(crate) async fn change_consumer(&self, what: What) -> Result<v1::ConsumerRecord> {
-        let record = self.connection.consumer_request(what).await?.into_iter().next();
-        record
-            .ok_or_else(|| Error::corrupt("a node replied to a request about one consumer without its state"))
+        let record = self
+            .connection
+            .consumer_request(what)
+            .await?
+            .into_iter()
+            .next();
+        record.ok_or_else(|| {
+            Error::corrupt("a node replied to a request about one consumer without its state")
+        })
     }
 
     /// Returns the position before the oldest change that can still be read. If there are no changes, returns
@@ -122,7 +136,10 @@ impl Client {
     ///
     /// Position 0 would not work for an empty changelog: an empty changelog is truncated regularly too, and a
     /// consumer at position 0 would then be rejected as too old.
-    async fn position_before_oldest_change(&self, options: &SubscribeOptions) -> Result<CursorState> {
+    async fn position_before_oldest_change(
+        &self,
+        options: &SubscribeOptions,
+    ) -> Result<CursorState> {
         let until = self.connection.deadline.until()?;
         let mut changes = self.subscribe(options.clone())?;
         let first = tokio::time::timeout_at(until, changes.recv()).await.map_err(|_| {
@@ -178,9 +195,16 @@ impl NamedConsumers<'_> {
     ///
     /// As for [`Consumer::acknowledge`].
     pub async fn acknowledge(self, name: &str, epoch: u64, cursor: &Cursor) -> Result<()> {
-        let acknowledge =
-            v1::Acknowledge { name: name.to_owned(), epoch, cursor: cursor.encode(), sink: None };
-        self.client.change_consumer(What::Acknowledge(acknowledge)).await.map(drop)
+        let acknowledge = v1::Acknowledge {
+            name: name.to_owned(),
+            epoch,
+            cursor: cursor.encode(),
+            sink: None,
+        };
+        self.client
+            .change_consumer(What::Acknowledge(acknowledge))
+            .await
+            .map(drop)
     }
 
     /// Deletes a named consumer. Returns whether it existed.
@@ -190,13 +214,23 @@ impl NamedConsumers<'_> {
     /// `Conflict` if the consumer is being changed at the same time.
     /// `Undetermined` if the reply is lost. The call is then not retried.
     pub async fn delete(self, name: &str) -> Result<bool> {
-        Ok(!self.client.connection.consumer_request(What::Drop(name.to_owned())).await?.is_empty())
+        Ok(!self
+            .client
+            .connection
+            .consumer_request(What::Drop(name.to_owned()))
+            .await?
+            .is_empty())
     }
 
     /// Lists all named consumers with their lag, sorted by name.
     pub fn list(self) -> Listing<ConsumerStatus> {
         let connection = self.client.connection.clone();
-        let status = |LaggingConsumer { record, lag_ms, lag_entries, truncated }| ConsumerStatus {
+        let status = |LaggingConsumer {
+                          record,
+                          lag_ms,
+                          lag_entries,
+                          truncated,
+                      }| ConsumerStatus {
             name: record.name,
             epoch: record.epoch,
             done_ts: if_set(Timestamp(record.done_ts)),
@@ -205,7 +239,14 @@ impl NamedConsumers<'_> {
             truncated,
             sink: record.sink.as_ref().map(SinkReport::from_proto),
         };
-        Listing::whole(async move { Ok(connection.consumers().await?.into_iter().map(status).collect()) })
+        Listing::whole(async move {
+            Ok(connection
+                .consumers()
+                .await?
+                .into_iter()
+                .map(status)
+                .collect())
+        })
     }
 }
 
@@ -245,7 +286,11 @@ impl Consumer {
         let cursor = self.cursor();
         // The changelog may have been truncated since the consumer was opened, so find the oldest change
         // again.
-        let since = if self.oldest.as_ref() == Some(&cursor) { Since::Oldest } else { Since::Cursor(cursor) };
+        let since = if self.oldest.as_ref() == Some(&cursor) {
+            Since::Oldest
+        } else {
+            Since::Cursor(cursor)
+        };
         self.client.subscribe(self.options.clone().since(since))
     }
 
@@ -262,7 +307,10 @@ impl Consumer {
     /// - `Undetermined` if it is unknown whether the acknowledgement was stored. It is safe to continue and
     ///   acknowledge a later event.
     pub async fn acknowledge(&self, cursor: &Cursor) -> Result<()> {
-        self.client.consumers().acknowledge(&self.name, self.epoch, cursor).await?;
+        self.client
+            .consumers()
+            .acknowledge(&self.name, self.epoch, cursor)
+            .await?;
         *self.cursor.lock() = cursor.clone();
         Ok(())
     }

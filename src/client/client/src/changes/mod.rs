@@ -74,7 +74,10 @@ impl SubscribeOptions {
 
     /// Selects the keys in `ranges`, or all keys if there are no ranges. The starting point is [`Since::Now`].
     pub fn ranges(ranges: Vec<KeyRange>) -> Self {
-        Self { ranges, ..Self::default() }
+        Self {
+            ranges,
+            ..Self::default()
+        }
     }
 
     /// Adds the keys that begin with `prefix`.
@@ -211,7 +214,13 @@ impl Client {
         }
         let (sender, batches) = mpsc::channel(BUFFERED_BATCHES);
         let (progress_target, progress_receiver) = watch::channel(Timestamp::ZERO);
-        let cursor = Cursor::new(cluster, &key_ranges, CursorState::Streaming { after: Timestamp::ZERO });
+        let cursor = Cursor::new(
+            cluster,
+            &key_ranges,
+            CursorState::Streaming {
+                after: Timestamp::ZERO,
+            },
+        );
         let subscriber = subscriber::Subscriber {
             // The client's deadline doesn't apply to the stream, which has no end.
             client: self.with_deadline(CALL_DEADLINE),
@@ -223,18 +232,35 @@ impl Client {
             progress_target: progress_receiver,
             future_target: Timestamp::ZERO,
         };
-        let task =
-            AbortOnDropHandle::new(tokio::spawn(kvorum_memory::inherit(subscriber.run(options.since))));
-        Ok(ChangeStream { events: VecDeque::new(), batches, progress_target, _task: task })
+        let task = AbortOnDropHandle::new(tokio::spawn(kvorum_memory::inherit(
+            subscriber.run(options.since),
+        )));
+        Ok(ChangeStream {
+            events: VecDeque::new(),
+            batches,
+            progress_target,
+            _task: task,
+        })
     }
 
     /// Returns the position in the changelog where a subscription starts.
-    pub(super) async fn resolve_start(&self, key_ranges: &[KeyRange], since: &Since) -> Result<CursorState> {
+    pub(super) async fn resolve_start(
+        &self,
+        key_ranges: &[KeyRange],
+        since: &Since,
+    ) -> Result<CursorState> {
         Ok(match since {
-            Since::Now => CursorState::Streaming { after: self.timestamp().await? },
+            Since::Now => CursorState::Streaming {
+                after: self.timestamp().await?,
+            },
             Since::Timestamp(after) => CursorState::Streaming { after: *after },
-            Since::Scan => CursorState::Scanning { at: self.timestamp().await?, next: Bytes::new() },
-            Since::Oldest => CursorState::Streaming { after: self.oldest_change(key_ranges).await? },
+            Since::Scan => CursorState::Scanning {
+                at: self.timestamp().await?,
+                next: Bytes::new(),
+            },
+            Since::Oldest => CursorState::Streaming {
+                after: self.oldest_change(key_ranges).await?,
+            },
             Since::Cursor(cursor) => {
                 cursor.check(self.connection.cluster()?, key_ranges)?;
                 cursor.state().clone()
@@ -249,15 +275,27 @@ impl Client {
     /// # Errors
     ///
     /// As for [`get_at`](Self::get_at).
-    pub async fn value_before(&self, commit_ts: Timestamp, change: &Change) -> Result<Option<Bytes>> {
-        self.value_after_changes(&change.key, commit_ts.prev()).await
+    pub async fn value_before(
+        &self,
+        commit_ts: Timestamp,
+        change: &Change,
+    ) -> Result<Option<Bytes>> {
+        self.value_after_changes(&change.key, commit_ts.prev())
+            .await
     }
 
     /// Returns the value that the changes up to `at` have left at a key, even if it has expired.
     #[doc(hidden)]
     pub async fn value_after_changes(&self, key: &Bytes, at: Timestamp) -> Result<Option<Bytes>> {
-        let options = ScanOptions::within(KeyRange::single(key.clone())).at(at).with_expired();
-        Ok(self.scan(options).next().await.transpose()?.map(|row| row.record.value))
+        let options = ScanOptions::within(KeyRange::single(key.clone()))
+            .at(at)
+            .with_expired();
+        Ok(self
+            .scan(options)
+            .next()
+            .await
+            .transpose()?
+            .map(|row| row.record.value))
     }
 }
 

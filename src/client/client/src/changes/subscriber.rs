@@ -92,7 +92,9 @@ impl Subscriber {
 
     async fn stream_from(&mut self, since: Since) -> Result<()> {
         let is_oldest = since == Since::Oldest;
-        let position = self.retry(|| self.client.resolve_start(&self.key_ranges, &since)).await?;
+        let position = self
+            .retry(|| self.client.resolve_start(&self.key_ranges, &since))
+            .await?;
         let mut after = match position {
             CursorState::Streaming { after } => after,
             CursorState::Scanning { at, next } => self.scan(at, next).await?,
@@ -103,7 +105,10 @@ impl Subscriber {
             match self.stream_changes(&mut merger, after).await {
                 // The changelog was truncated before any change was delivered. Continue with the oldest
                 // change that is left.
-                Err(Error { oldest: Some(oldest), .. }) if is_oldest && merger.watermark() == after => {
+                Err(Error {
+                    oldest: Some(oldest),
+                    ..
+                }) if is_oldest && merger.watermark() == after => {
                     after = oldest;
                 }
                 ended => return ended,
@@ -111,14 +116,22 @@ impl Subscriber {
         }
     }
 
-    async fn stream_changes(&mut self, merger: &mut ChangelogMerger, after: Timestamp) -> Result<()> {
+    async fn stream_changes(
+        &mut self,
+        merger: &mut ChangelogMerger,
+        after: Timestamp,
+    ) -> Result<()> {
         let mut waits = LongPolls::default();
         loop {
             let now = self.retry(|| self.client.timestamp()).await?;
             // If progress up to a future timestamp is requested, remember the timestamp, so that the request
             // doesn't interrupt the next wait. The regular progress events will reach that timestamp.
             let target = *self.progress_target.borrow();
-            self.future_target = if target > now { target } else { Timestamp::ZERO };
+            self.future_target = if target > now {
+                target
+            } else {
+                Timestamp::ZERO
+            };
             if after > now {
                 return Err(Error::invalid(format!(
                     "timestamp {after} is in the future; the newest one is {now}. Start at \
@@ -128,11 +141,18 @@ impl Subscriber {
             // If progress up to a timestamp was requested, read only up to this timestamp. The round then
             // doesn't wait for concurrent writes with later timestamps.
             let is_requested = target > merger.watermark() && target <= now;
-            let has_changes = self.fetch_up_to(merger, if is_requested { target } else { now }).await?;
-            let shards = self.split_by_shard(merger.next_requests(usize::MAX).into_iter()).len();
+            let has_changes = self
+                .fetch_up_to(merger, if is_requested { target } else { now })
+                .await?;
+            let shards = self
+                .split_by_shard(merger.next_requests(usize::MAX).into_iter())
+                .len();
             if has_changes && shards > 1 {
-                sleep(ROUND_PAUSE.max(ROUND_PAUSE_PER_SHARD * u32::try_from(shards).unwrap_or(u32::MAX)))
-                    .await;
+                sleep(
+                    ROUND_PAUSE
+                        .max(ROUND_PAUSE_PER_SHARD * u32::try_from(shards).unwrap_or(u32::MAX)),
+                )
+                .await;
                 continue;
             }
             loop {
@@ -171,7 +191,10 @@ impl Subscriber {
         while merger.watermark() < target {
             let client = self.client.with_deadline(deadline);
             let share = BUFFER_BYTES / merger.ranges().len().max(1);
-            let wanted = merger.next_requests(share).into_iter().filter(|request| request.after < target);
+            let wanted = merger
+                .next_requests(share)
+                .into_iter()
+                .filter(|request| request.after < target);
             let requests = self.split_by_shard(wanted);
             let up_to = AtomicU64::new(read_ahead_limit(merger, target).0);
             let mut pages = futures::stream::iter(requests)
@@ -231,7 +254,9 @@ impl Subscriber {
                     return Err(too_large(changes.commit_ts, max_changes));
                 }
                 size_bytes += changes.encoded_bytes();
-                let position = CursorState::Streaming { after: changes.commit_ts };
+                let position = CursorState::Streaming {
+                    after: changes.commit_ts,
+                };
                 batch.push(self.delivery(ChangeEvent::Changes(changes), position));
             }
             if batch.is_empty() {
@@ -243,20 +268,35 @@ impl Subscriber {
     }
 
     async fn send_progress(&self, after: Timestamp) -> Result<()> {
-        self.send(vec![self.delivery(ChangeEvent::Progress(after), CursorState::Streaming { after })]).await
+        self.send(vec![self.delivery(
+            ChangeEvent::Progress(after),
+            CursorState::Streaming { after },
+        )])
+        .await
     }
 
     fn delivery(&self, event: ChangeEvent, position: CursorState) -> Delivery {
-        Delivery { event, position, origin: Arc::clone(&self.origin) }
+        Delivery {
+            event,
+            position,
+            origin: Arc::clone(&self.origin),
+        }
     }
 
     async fn send(&self, batch: Vec<Delivery>) -> Result<()> {
-        self.sender.send(Ok(batch)).await.map_err(|_| stream_dropped())
+        self.sender
+            .send(Ok(batch))
+            .await
+            .map_err(|_| stream_dropped())
     }
 
     /// Waits until a shard has changes, progress is requested, or the time limit [`WAIT_MS`] is reached. Long
     /// polls that have not ended are kept for the next call, because they can't be cancelled at the node.
-    async fn wait(&mut self, merger: &mut ChangelogMerger, waits: &mut LongPolls) -> Result<WaitOutcome> {
+    async fn wait(
+        &mut self,
+        merger: &mut ChangelogMerger,
+        waits: &mut LongPolls,
+    ) -> Result<WaitOutcome> {
         // Return after this time even if nothing has happened. The caller then reports its progress or, if a
         // shard was unreachable, tries other replicas.
         let until = Instant::now() + Duration::from_millis(WAIT_MS.into());
@@ -308,24 +348,35 @@ impl Subscriber {
                     before_images: self.before_images,
                     ..changes_request(request.range.clone(), request.after)
                 };
-                waits.in_progress.push(wait_for_changes(self.client.clone(), request, wait));
+                waits
+                    .in_progress
+                    .push(wait_for_changes(self.client.clone(), request, wait));
             }
         }
     }
 
     /// Splits requests at the shard boundaries in the cached map. If the map is outdated, a reply may cover
     /// only a part of the range. The rest is then requested again.
-    fn split_by_shard(&self, requests: impl Iterator<Item = ChangelogRequest>) -> Vec<ChangelogRequest> {
+    fn split_by_shard(
+        &self,
+        requests: impl Iterator<Item = ChangelogRequest>,
+    ) -> Vec<ChangelogRequest> {
         let router = self.client.connection.shared.map.router();
         let split = |request: ChangelogRequest| {
             let ranges = router.split_by_shard(&request.range);
-            ranges.into_iter().map(move |range| ChangelogRequest { range, after: request.after })
+            ranges.into_iter().map(move |range| ChangelogRequest {
+                range,
+                after: request.after,
+            })
         };
         requests.flat_map(split).collect()
     }
 
     /// Repeats an operation until it succeeds or fails permanently.
-    async fn retry<T, F: Future<Output = Result<T>>>(&self, operation: impl Fn() -> F) -> Result<T> {
+    async fn retry<T, F: Future<Output = Result<T>>>(
+        &self,
+        operation: impl Fn() -> F,
+    ) -> Result<T> {
         let mut warned = Instant::now();
         loop {
             match operation().await {
@@ -359,7 +410,12 @@ impl Subscriber {
     }
 
     async fn scan_range(&self, at: Timestamp, start: &mut Bytes, end: Option<Bytes>) -> Result<()> {
-        let options = ScanOptions { start: start.clone(), end, with_expired: true, ..ScanOptions::default() };
+        let options = ScanOptions {
+            start: start.clone(),
+            end,
+            with_expired: true,
+            ..ScanOptions::default()
+        };
         let mut scan = self.client.scan_as_of(options, ReadAt::Snapshot(at));
         let mut batch = Vec::new();
         let mut size_bytes = 0;
@@ -372,7 +428,10 @@ impl Subscriber {
                 }
             };
             *start = key_after(&row.key);
-            let position = CursorState::Scanning { at, next: start.clone() };
+            let position = CursorState::Scanning {
+                at,
+                next: start.clone(),
+            };
             size_bytes += row.key.len() + row.record.value.len();
             batch.push(self.delivery(ChangeEvent::Row(row), position));
             if batch.len() >= MAX_BATCH_EVENTS || size_bytes >= MAX_BATCH_BYTES {
@@ -391,7 +450,9 @@ fn read_ahead_limit(merger: &ChangelogMerger, target: Timestamp) -> Timestamp {
         return target;
     }
     let buffering = merger.ranges().iter().filter(|range| range.buffered > 0);
-    buffering.map(|range| range.position).fold(target, Timestamp::min)
+    buffering
+        .map(|range| range.position)
+        .fold(target, Timestamp::min)
 }
 
 /// A long poll at one shard. Returns the range of the poll, a page of changes, and the timestamp up to which
@@ -406,11 +467,19 @@ struct LongPolls {
     waiting_ranges: HashSet<KeyRange>,
 }
 
-fn wait_for_changes(client: Client, request: ChangelogRequest, wait: v1::ChangesPageRequest) -> LongPoll {
+fn wait_for_changes(
+    client: Client,
+    request: ChangelogRequest,
+    wait: v1::ChangesPageRequest,
+) -> LongPoll {
     Box::pin(async move {
         let waited = async {
             let reply = client.connection.changes_page(wait).await?;
-            if reply.range.as_ref().is_some_and(|covered| covered.end != request.range.end) {
+            if reply
+                .range
+                .as_ref()
+                .is_some_and(|covered| covered.end != request.range.end)
+            {
                 // The shard was split, and no long poll waits at the new shard yet.
                 client.connection.shared.refresh_map(None);
             }
@@ -454,7 +523,11 @@ fn page_from_proto(after: Timestamp, reply: v1::ChangesPageReply) -> Result<Chan
         epoch: Epoch(reply.epoch),
         after,
         through: Timestamp(reply.through_ts),
-        transactions: reply.transactions.into_iter().map(convert::changes_from_proto).collect(),
+        transactions: reply
+            .transactions
+            .into_iter()
+            .map(convert::changes_from_proto)
+            .collect(),
     })
 }
 
@@ -471,13 +544,25 @@ impl Client {
         before_images: bool,
     ) -> Result<(Changes, Option<KeyRange>)> {
         let client = self.with_deadline_at(self.connection.deadline.until()?.into_std());
-        let part = ChangelogRequest { range, after: commit_ts.prev() };
+        let part = ChangelogRequest {
+            range,
+            after: commit_ts.prev(),
+        };
         let mut locked = LOCKED_BACKOFF;
         loop {
-            let mut page = client.changes_up_to(part.clone(), commit_ts, before_images).await?;
+            let mut page = client
+                .changes_up_to(part.clone(), commit_ts, before_images)
+                .await?;
             if page.through >= commit_ts {
-                let changes = page.transactions.pop().map(|found| found.changes).unwrap_or_default();
-                let rest = page.range.end.and_then(|end| part.range.intersect(&KeyRange::new(end, None)));
+                let changes = page
+                    .transactions
+                    .pop()
+                    .map(|found| found.changes)
+                    .unwrap_or_default();
+                let rest = page
+                    .range
+                    .end
+                    .and_then(|end| part.range.intersect(&KeyRange::new(end, None)));
                 return Ok((Changes { commit_ts, changes }, rest));
             }
             locked.wait().await;
@@ -491,7 +576,11 @@ impl Client {
         before_images: bool,
     ) -> Result<ChangelogPage> {
         let request = changes_request(part.range, part.after);
-        let request = v1::ChangesPageRequest { up_to_ts: up_to.0, before_images, ..request };
+        let request = v1::ChangesPageRequest {
+            up_to_ts: up_to.0,
+            before_images,
+            ..request
+        };
         page_from_proto(part.after, self.connection.changes_page(request).await?)
     }
 
@@ -502,7 +591,10 @@ impl Client {
         loop {
             match self.connection.count_changes_after(ranges, oldest).await {
                 Ok(_) => return Ok(oldest),
-                Err(Error { oldest: Some(truncated), .. }) if truncated > oldest => oldest = truncated,
+                Err(Error {
+                    oldest: Some(truncated),
+                    ..
+                }) if truncated > oldest => oldest = truncated,
                 Err(error) => return Err(error),
             }
         }

@@ -21,7 +21,8 @@ thread_local! {
 ///
 /// A runtime with several threads keeps the real clock, because tokio can't pause it.
 pub(super) fn start() {
-    let is_running = TICKER.with_borrow(|ticker| ticker.as_ref().is_some_and(|task| !task.is_finished()));
+    let is_running =
+        TICKER.with_borrow(|ticker| ticker.as_ref().is_some_and(|task| !task.is_finished()));
     if !is_running && Handle::current().runtime_flavor() == RuntimeFlavor::CurrentThread {
         tokio::time::pause();
         TICKER.set(Some(tokio::spawn(tick())));
@@ -44,6 +45,7 @@ async fn tick() {
 async fn a_stalled_thread_misses_no_deadline() {
     let cluster = super::FakeCluster::start().await;
     let client = cluster.client().await.with_deadline(20 * TICK);
-    let (put, ()) = tokio::join!(biased; client.put("a", "1"), async { std::thread::sleep(100 * TICK) });
+    let (put, ()) =
+        tokio::join!(biased; client.put("a", "1"), async { std::thread::sleep(100 * TICK) });
     put.expect("the stall doesn't count");
 }

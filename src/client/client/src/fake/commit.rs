@@ -25,19 +25,26 @@ pub(super) fn locked() -> Error {
 impl FakeState {
     pub(super) fn commit(&mut self, id: RequestId, part: &TxnPart) -> Result<Reply> {
         self.ids.push(id);
-        self.commits.push(ReceivedCommit { id, part: part.clone() });
+        self.commits.push(ReceivedCommit {
+            id,
+            part: part.clone(),
+        });
         if let Some(outcome) = self.outcomes.get(&id) {
             return convert::commit_reply(outcome.clone()).map(Reply::Commit);
         }
         if id.seen_ts.0 > self.clock {
-            return convert::commit_reply(Outcome::Refused(Refusal::FutureId { seen_ts: id.seen_ts }))
-                .map(Reply::Commit);
+            return convert::commit_reply(Outcome::Refused(Refusal::FutureId {
+                seen_ts: id.seen_ts,
+            }))
+            .map(Reply::Commit);
         }
         let ts = self.next_ts();
         let outcome = match self.abort_reason(id.seen_ts, part) {
             Some(reason) => TxnOutcome::Aborted { reason },
             None => {
-                part.writes.iter().for_each(|write| self.apply_write(ts, write));
+                part.writes
+                    .iter()
+                    .for_each(|write| self.apply_write(ts, write));
                 self.effects += 1;
                 TxnOutcome::Committed { commit_ts: ts }
             }
@@ -47,12 +54,22 @@ impl FakeState {
     }
 
     fn abort_reason(&self, start: Timestamp, part: &TxnPart) -> Option<AbortReason> {
-        let newest = |key: &Bytes| self.rows.get(key).and_then(|rows| rows.last()).map(|(ts, _)| *ts);
-        let in_ranges =
-            part.ranges.iter().flat_map(|range| self.rows.keys().filter(|key| range.contains(key)));
+        let newest = |key: &Bytes| {
+            self.rows
+                .get(key)
+                .and_then(|rows| rows.last())
+                .map(|(ts, _)| *ts)
+        };
+        let in_ranges = part
+            .ranges
+            .iter()
+            .flat_map(|range| self.rows.keys().filter(|key| range.contains(key)));
         for key in part.reads.iter().chain(in_ranges) {
             if let Some(commit_ts) = newest(key).filter(|newest| *newest > start) {
-                return Some(AbortReason::Changed { key: key.clone(), commit_ts });
+                return Some(AbortReason::Changed {
+                    key: key.clone(),
+                    commit_ts,
+                });
             }
         }
         part.writes.iter().find_map(|write| match write {
@@ -60,8 +77,9 @@ impl FakeState {
                 let held = self.read(key, Timestamp::MAX)?;
                 let is_counter =
                     std::str::from_utf8(&held.value).is_ok_and(|text| text.parse::<i64>().is_ok());
-                (!is_counter)
-                    .then(|| AbortReason::Counter(Box::new(Refusal::NotACounter { key: key.clone() })))
+                (!is_counter).then(|| {
+                    AbortReason::Counter(Box::new(Refusal::NotACounter { key: key.clone() }))
+                })
             }
             _ => None,
         })

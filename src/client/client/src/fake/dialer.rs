@@ -20,7 +20,9 @@ impl Link for FakeLink {
         Box::pin(async move {
             match state.lock().serve(node, request) {
                 FakeReply::Reply(reply) => Ok(*reply),
-                FakeReply::None | FakeReply::Disconnect => Err(LinkError::Unknown("no reply".into())),
+                FakeReply::None | FakeReply::Disconnect => {
+                    Err(LinkError::Unknown("no reply".into()))
+                }
             }
         })
     }
@@ -30,7 +32,11 @@ impl Dialer for FakeDialer {
     fn link(&self, to: &NodeAddress) -> Arc<dyn Link> {
         let state = self.0.lock();
         let addr = &*to.addr;
-        let node = state.addrs.iter().find(|(_, known)| *known == addr).map_or(NodeId(0), |(node, _)| *node);
+        let node = state
+            .addrs
+            .iter()
+            .find(|(_, known)| *known == addr)
+            .map_or(NodeId(0), |(node, _)| *node);
         Arc::new(FakeLink(Arc::clone(&self.0), node))
     }
 
@@ -40,6 +46,11 @@ impl Dialer for FakeDialer {
     }
 
     fn status(&self, _addr: &str) -> BoxFuture<'static, Result<v1::GetStatusReply>> {
-        Box::pin(async { Ok(v1::GetStatusReply { cluster_id: CLUSTER.into(), ..Default::default() }) })
+        Box::pin(async {
+            Ok(v1::GetStatusReply {
+                cluster_id: CLUSTER.into(),
+                ..Default::default()
+            })
+        })
     }
 }

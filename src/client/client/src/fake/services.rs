@@ -15,11 +15,17 @@ impl Kv for FakeNode {
         only_sessions()
     }
 
-    async fn get_many(&self, _: Request<v1::GetManyRequest>) -> Result<Response<v1::GetManyReply>, Status> {
+    async fn get_many(
+        &self,
+        _: Request<v1::GetManyRequest>,
+    ) -> Result<Response<v1::GetManyReply>, Status> {
         only_sessions()
     }
 
-    async fn delete(&self, _: Request<v1::DeleteRequest>) -> Result<Response<v1::DeleteReply>, Status> {
+    async fn delete(
+        &self,
+        _: Request<v1::DeleteRequest>,
+    ) -> Result<Response<v1::DeleteReply>, Status> {
         only_sessions()
     }
 
@@ -34,7 +40,10 @@ impl Kv for FakeNode {
         only_sessions()
     }
 
-    async fn batch(&self, _: Request<v1::BatchRequest>) -> Result<Response<v1::BatchReply>, Status> {
+    async fn batch(
+        &self,
+        _: Request<v1::BatchRequest>,
+    ) -> Result<Response<v1::BatchReply>, Status> {
         only_sessions()
     }
 
@@ -45,11 +54,17 @@ impl Kv for FakeNode {
         only_sessions()
     }
 
-    async fn commit(&self, _: Request<v1::CommitRequest>) -> Result<Response<v1::CommitReply>, Status> {
+    async fn commit(
+        &self,
+        _: Request<v1::CommitRequest>,
+    ) -> Result<Response<v1::CommitReply>, Status> {
         only_sessions()
     }
 
-    async fn scan(&self, _: Request<v1::ScanRequest>) -> Result<Response<Self::ScanStream>, Status> {
+    async fn scan(
+        &self,
+        _: Request<v1::ScanRequest>,
+    ) -> Result<Response<Self::ScanStream>, Status> {
         only_sessions()
     }
 
@@ -72,7 +87,10 @@ impl Cluster for FakeNode {
         only_sessions()
     }
 
-    async fn get_map(&self, _: Request<v1::GetMapRequest>) -> Result<Response<v1::GetMapReply>, Status> {
+    async fn get_map(
+        &self,
+        _: Request<v1::GetMapRequest>,
+    ) -> Result<Response<v1::GetMapReply>, Status> {
         Ok(Response::new(self.state.lock().map()))
     }
 
@@ -80,12 +98,22 @@ impl Cluster for FakeNode {
         &self,
         _: Request<v1::GetStatusRequest>,
     ) -> Result<Response<v1::GetStatusReply>, Status> {
-        let node = v1::Node { id: self.id.0, ..Default::default() };
-        let reply = v1::GetStatusReply { cluster_id: CLUSTER.into(), node: Some(node), ..Default::default() };
+        let node = v1::Node {
+            id: self.id.0,
+            ..Default::default()
+        };
+        let reply = v1::GetStatusReply {
+            cluster_id: CLUSTER.into(),
+            node: Some(node),
+            ..Default::default()
+        };
         Ok(Response::new(reply))
     }
 
-    async fn compact(&self, _: Request<v1::CompactRequest>) -> Result<Response<v1::CompactReply>, Status> {
+    async fn compact(
+        &self,
+        _: Request<v1::CompactRequest>,
+    ) -> Result<Response<v1::CompactReply>, Status> {
         only_sessions()
     }
 
@@ -96,7 +124,10 @@ impl Cluster for FakeNode {
         only_sessions()
     }
 
-    async fn checksum(&self, _: Request<v1::ChecksumRequest>) -> Result<Response<v1::ChecksumReply>, Status> {
+    async fn checksum(
+        &self,
+        _: Request<v1::ChecksumRequest>,
+    ) -> Result<Response<v1::ChecksumReply>, Status> {
         only_sessions()
     }
 

@@ -26,7 +26,10 @@ impl Filter {
     /// Creates a filter from a text with the syntax of `kvorum query --where`. Each `?` outside of quotes stands
     /// for the next parameter. For `id in ?`, the parameter is an array.
     pub fn bind(text: impl AsRef<str>, parameters: impl IntoIterator<Item = JsonValue>) -> Self {
-        Self(substitute(text.as_ref(), &parameters.into_iter().collect::<Vec<_>>()))
+        Self(substitute(
+            text.as_ref(),
+            &parameters.into_iter().collect::<Vec<_>>(),
+        ))
     }
 
     /// Returns a filter that requires the conditions of both filters.
@@ -37,7 +40,11 @@ impl Filter {
             if texts.len() == 1 {
                 return texts.concat();
             }
-            texts.into_iter().map(operand_of_and).collect::<Vec<_>>().join(" and ")
+            texts
+                .into_iter()
+                .map(operand_of_and)
+                .collect::<Vec<_>>()
+                .join(" and ")
         }))
     }
 
@@ -45,7 +52,13 @@ impl Filter {
     pub fn or(self, other: impl Into<Self>) -> Self {
         let both: Result<Vec<String>> = [self.0, other.into().0].into_iter().collect();
         let matches_all = |texts: &[String]| texts.iter().any(|text| text.trim().is_empty());
-        Self(both.map(|texts| if matches_all(&texts) { String::new() } else { texts.join(" or ") }))
+        Self(both.map(|texts| {
+            if matches_all(&texts) {
+                String::new()
+            } else {
+                texts.join(" or ")
+            }
+        }))
     }
 }
 
@@ -60,7 +73,9 @@ impl std::ops::Not for Filter {
 
 /// Adds parentheses if the text may contain an `or`, which has a lower precedence than `and`.
 fn operand_of_and(text: String) -> String {
-    let has_or = text.split(|c: char| !c.is_ascii_alphabetic()).any(|word| word.eq_ignore_ascii_case("or"));
+    let has_or = text
+        .split(|c: char| !c.is_ascii_alphabetic())
+        .any(|word| word.eq_ignore_ascii_case("or"));
     if has_or { format!("({text})") } else { text }
 }
 
@@ -124,7 +139,11 @@ impl FilterField<'_> {
     }
 
     fn condition(self, operator: &str, operand: Result<String>) -> Filter {
-        Filter(check_field(self.0).and(operand).map(|operand| format!("{} {operator} {operand}", self.0)))
+        Filter(
+            check_field(self.0)
+                .and(operand)
+                .map(|operand| format!("{} {operator} {operand}", self.0)),
+        )
     }
 }
 
@@ -138,15 +157,18 @@ pub(super) fn check_field(name: &str) -> Result<()> {
 }
 
 fn literal(value: impl Serialize) -> Result<String> {
-    let json = serde_json::to_string(&value)
-        .map_err(|error| Error::invalid(format!("a value of the filter is not valid JSON: {error}")))?;
+    let json = serde_json::to_string(&value).map_err(|error| {
+        Error::invalid(format!("a value of the filter is not valid JSON: {error}"))
+    })?;
     if json.starts_with(['[', '{']) {
         return Err(Error::invalid(
             "a value of the filter is an array or an object: use a string, a number, a boolean or null",
         ));
     }
     if json == "null" && is_non_finite(&value) {
-        return Err(Error::invalid("a value of the filter is NaN or infinite: use a finite number"));
+        return Err(Error::invalid(
+            "a value of the filter is NaN or infinite: use a finite number",
+        ));
     }
     Ok(json)
 }
@@ -158,11 +180,22 @@ fn is_non_finite(value: &impl Serialize) -> bool {
 }
 
 fn list_literal(values: impl IntoIterator<Item = impl Serialize>) -> Result<String> {
-    Ok(format!("({})", values.into_iter().map(literal).collect::<Result<Vec<_>>>()?.join(", ")))
+    Ok(format!(
+        "({})",
+        values
+            .into_iter()
+            .map(literal)
+            .collect::<Result<Vec<_>>>()?
+            .join(", ")
+    ))
 }
 
 fn parameter(value: &JsonValue) -> Result<String> {
-    if let JsonValue::Array(values) = value { list_literal(values) } else { literal(value) }
+    if let JsonValue::Array(values) = value {
+        list_literal(values)
+    } else {
+        literal(value)
+    }
 }
 
 fn substitute(text: &str, parameters: &[JsonValue]) -> Result<String> {
@@ -197,16 +230,40 @@ mod tests {
     #[test]
     fn values_are_quoted_and_placeholders_in_strings_are_kept() {
         for (filter, text) in [
-            (field("a").eq(r#"x" and b = "y"#), r#"a = "x\" and b = \"y""#),
-            (field("a").ne(None::<u8>).and("").and(field("b").lt(-1.5)), "a != null and b < -1.5"),
-            (field("a").one_of([1, u128::MAX]), "a in (1, 340282366920938463463374607431768211455)"),
-            (field("a").eq(1).or("b = 2").and(!field("c").eq(3)), "(a = 1 or b = 2) and not (c = 3)"),
-            (field("a").eq(1).and(r#"b = ""OR(c = 3)"#), r#"a = 1 and (b = ""OR(c = 3))"#),
+            (
+                field("a").eq(r#"x" and b = "y"#),
+                r#"a = "x\" and b = \"y""#,
+            ),
+            (
+                field("a").ne(None::<u8>).and("").and(field("b").lt(-1.5)),
+                "a != null and b < -1.5",
+            ),
+            (
+                field("a").one_of([1, u128::MAX]),
+                "a in (1, 340282366920938463463374607431768211455)",
+            ),
+            (
+                field("a").eq(1).or("b = 2").and(!field("c").eq(3)),
+                "(a = 1 or b = 2) and not (c = 3)",
+            ),
+            (
+                field("a").eq(1).and(r#"b = ""OR(c = 3)"#),
+                r#"a = 1 and (b = ""OR(c = 3))"#,
+            ),
             (field("a").eq(1).or(""), ""),
-            (Filter::bind("a in ?", [JsonValue::Array(vec!["x".into(), ")".into()])]), r#"a in ("x", ")")"#),
+            (
+                Filter::bind("a in ?", [JsonValue::Array(vec!["x".into(), ")".into()])]),
+                r#"a in ("x", ")")"#,
+            ),
             (field("a").starts_with("\\"), r#"a prefix "\\""#),
-            (Filter::bind("a = ? and b = ?", ["?".into(), true.into()]), r#"a = "?" and b = true"#),
-            (Filter::bind(r#"a = "\"?\\" and b = ?"#, [1.into()]), r#"a = "\"?\\" and b = 1"#),
+            (
+                Filter::bind("a = ? and b = ?", ["?".into(), true.into()]),
+                r#"a = "?" and b = true"#,
+            ),
+            (
+                Filter::bind(r#"a = "\"?\\" and b = ?"#, [1.into()]),
+                r#"a = "\"?\\" and b = 1"#,
+            ),
         ] {
             assert_eq!(filter.0, Ok(text.to_owned()));
         }

@@ -27,16 +27,27 @@ impl Client {
     ///   index, or has more than 64 KiB as JSON.
     /// - `Unavailable` if the index is still being built, or if no node replies before the deadline.
     pub async fn lookup(&self, index: &str, value: impl Serialize) -> Result<Option<Row>> {
-        Ok(stored_row(self.connection.lookup(index, request(value)?).await?))
+        Ok(stored_row(
+            self.connection.lookup(index, request(value)?).await?,
+        ))
     }
 }
 
 pub(crate) fn request(value: impl Serialize) -> Result<v1::UniqueLookup> {
-    let value_json = serde_json::to_string(&value)
-        .map_err(|error| Error::invalid(format!("the value of the lookup is not valid JSON: {error}")))?;
-    Ok(v1::UniqueLookup { value_json, ..Default::default() })
+    let value_json = serde_json::to_string(&value).map_err(|error| {
+        Error::invalid(format!(
+            "the value of the lookup is not valid JSON: {error}"
+        ))
+    })?;
+    Ok(v1::UniqueLookup {
+        value_json,
+        ..Default::default()
+    })
 }
 
 pub(crate) fn stored_row(found: v1::UniqueLookupResult) -> Option<Row> {
-    Some(Row { record: convert::record_from_proto(found.record?), key: found.key })
+    Some(Row {
+        record: convert::record_from_proto(found.record?),
+        key: found.key,
+    })
 }

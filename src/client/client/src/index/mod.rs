@@ -95,7 +95,12 @@ impl Indexes<'_> {
         mut progress: impl FnMut(IndexProgress),
     ) -> Result<IndexRecord> {
         let report = move |reported| IndexProgress::decode(reported).map(&mut progress);
-        IndexRecord::decode(self.client.connection.ensure_index_with(spec.into(), report).await?)
+        IndexRecord::decode(
+            self.client
+                .connection
+                .ensure_index_with(spec.into(), report)
+                .await?,
+        )
     }
 
     /// Creates an index. It is built in the background from the existing rows; [`status`](Self::status) returns
@@ -125,7 +130,12 @@ impl Indexes<'_> {
     ///
     /// As for [`list`](Self::list).
     pub async fn status(self, name: &str) -> Result<Option<IndexStatus>> {
-        self.client.connection.index(name).await?.map(IndexStatus::decode).transpose()
+        self.client
+            .connection
+            .index(name)
+            .await?
+            .map(IndexStatus::decode)
+            .transpose()
     }
 
     /// Deletes an index, and returns whether it existed. The rows of the index are deleted in the background.
@@ -152,7 +162,12 @@ impl Indexes<'_> {
         activation: Activation,
     ) -> Result<IndexRecord> {
         let hold = activation == Activation::Manual;
-        IndexRecord::decode(self.client.connection.rebuild_index(name, spec.map(Into::into), hold).await?)
+        IndexRecord::decode(
+            self.client
+                .connection
+                .rebuild_index(name, spec.map(Into::into), hold)
+                .await?,
+        )
     }
 
     /// Switches queries to the new version of an index that was rebuilt with [`Activation::Manual`].
@@ -181,7 +196,12 @@ impl Indexes<'_> {
     /// `Invalid` if the index doesn't exist; `Unavailable` if the cluster doesn't reply before the client's
     /// deadline.
     pub async fn resume(self, name: &str, row: HaltedRow) -> Result<IndexProgress> {
-        IndexProgress::decode(self.client.connection.resume_index(name, row == HaltedRow::Skip).await?)
+        IndexProgress::decode(
+            self.client
+                .connection
+                .resume_index(name, row == HaltedRow::Skip)
+                .await?,
+        )
     }
 
     /// Tries again to index all rows that are recorded as dead letters, with their current values. Returns
@@ -196,7 +216,11 @@ impl Indexes<'_> {
 
     /// Lists the rows that could not be indexed, sorted by key. Yields `Invalid` if the index doesn't exist.
     pub fn dead_letters(self, name: &str) -> Listing<DeadLetter> {
-        let first = (self.client.connection.clone(), name.to_owned(), Bytes::new());
+        let first = (
+            self.client.connection.clone(),
+            name.to_owned(),
+            Bytes::new(),
+        );
         Listing::paged(first, |(connection, name, from)| async move {
             let (letters, next) = connection.dead_letters(&name, from).await?;
             let rows = letters.into_iter().map(DeadLetter::decode).collect();

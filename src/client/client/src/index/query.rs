@@ -74,7 +74,9 @@ pub struct QueryItem {
 impl QueryItem {
     /// Returns an indexed or covering field by name.
     pub fn field(&self, name: &str) -> Option<&JsonValue> {
-        ["fields", "covering"].iter().find_map(|part| self.json.get(*part)?.get(name))
+        ["fields", "covering"]
+            .iter()
+            .find_map(|part| self.json.get(*part)?.get(name))
     }
 
     /// Decodes the row's value from JSON. Returns `None` if [`value`](Self::value) is `None`, for example
@@ -157,7 +159,10 @@ impl IndexQuery {
 
     /// Adds conditions that all results must meet.
     pub fn filter(mut self, filter: impl Into<Filter>) -> Self {
-        match Filter(Ok(std::mem::take(&mut self.request.filter))).and(filter).0 {
+        match Filter(Ok(std::mem::take(&mut self.request.filter)))
+            .and(filter)
+            .0
+        {
             Ok(text) => self.request.filter = text,
             Err(error) => self.validity = Err(error),
         }
@@ -167,7 +172,11 @@ impl IndexQuery {
     /// Adds a field to sort by. The whole order must match the index's order or its reverse.
     pub fn order_by(mut self, field: &str, order: SortOrder) -> Self {
         self.validity = self.validity.and(check_field(field));
-        let separator = if self.request.order.is_empty() { "" } else { ", " };
+        let separator = if self.request.order.is_empty() {
+            ""
+        } else {
+            ", "
+        };
         self.request.order += &format!("{separator}{field} {order}");
         self
     }
@@ -175,14 +184,20 @@ impl IndexQuery {
     /// Groups the results by fields. Without fields, all results form a single group.
     pub fn group_by<'a>(mut self, fields: impl IntoIterator<Item = &'a str>) -> Self {
         let fields: Vec<&str> = fields.into_iter().collect();
-        self.validity = self.validity.and(fields.iter().copied().try_for_each(check_field));
+        self.validity = self
+            .validity
+            .and(fields.iter().copied().try_for_each(check_field));
         self.request.group_by = Some(fields.join(", "));
         self
     }
 
     /// Sets the aggregates to return for each group.
     pub fn aggregates(mut self, aggregates: impl IntoIterator<Item = Aggregate>) -> Self {
-        self.request.aggregates = aggregates.into_iter().map(Aggregate::name).collect::<Vec<_>>().join(", ");
+        self.request.aggregates = aggregates
+            .into_iter()
+            .map(Aggregate::name)
+            .collect::<Vec<_>>()
+            .join(", ");
         self
     }
 
@@ -205,7 +220,11 @@ impl IndexQuery {
     /// Makes each match of a search in `field` count `weight` times: from 0 to 1,000,000. Defaults to 1.
     pub fn weight(mut self, field: &str, weight: f64) -> Self {
         self.validity = self.validity.and(check_field(field));
-        let separator = if self.request.weights.is_empty() { "" } else { ", " };
+        let separator = if self.request.weights.is_empty() {
+            ""
+        } else {
+            ", "
+        };
         self.request.weights += &format!("{separator}{field}={weight}");
         self
     }
@@ -258,7 +277,8 @@ impl IndexQuery {
     /// Allows the index to be read as it was up to `staleness` ago. Any replica can then serve the query without
     /// contacting the leader. Implies [`Freshness::Stale`].
     pub fn max_staleness(mut self, staleness: Duration) -> Self {
-        self.request.max_staleness_ms = Some(u32::try_from(staleness.as_millis()).unwrap_or(u32::MAX));
+        self.request.max_staleness_ms =
+            Some(u32::try_from(staleness.as_millis()).unwrap_or(u32::MAX));
         self
     }
 
@@ -275,7 +295,12 @@ impl IndexQuery {
         let page = self
             .client
             .connection
-            .query_index(&self.name, self.request.clone(), self.freshness, self.at_least)
+            .query_index(
+                &self.name,
+                self.request.clone(),
+                self.freshness,
+                self.at_least,
+            )
             .await?;
         Ok(QueryPage {
             items: each(page.items, item)?,
@@ -300,7 +325,12 @@ impl IndexQuery {
     pub async fn all(&self, max_items: usize) -> Result<QueryPage> {
         let mut all = self.page().await?;
         while let Some(next) = all.next.clone().filter(|_| all.items.len() < max_items) {
-            let page = self.clone().page_token(next).at_least(Timestamp::ZERO).page().await?;
+            let page = self
+                .clone()
+                .page_token(next)
+                .at_least(Timestamp::ZERO)
+                .page()
+                .await?;
             all.items.extend(page.items);
             all.next = page.next;
         }
@@ -344,7 +374,8 @@ impl IndexQuery {
             });
             Ok((
                 convert(warning, page.items),
-                page.next.map(|next| query.page_token(next).at_least(Timestamp::ZERO)),
+                page.next
+                    .map(|next| query.page_token(next).at_least(Timestamp::ZERO)),
             ))
         })
     }
@@ -352,7 +383,13 @@ impl IndexQuery {
 
 fn item(item: v1::IndexItem) -> Result<QueryItem> {
     let json = serde_json::from_str(&item.json).map_err(|error| {
-        Error::corrupt(format!("a node returned a query result that is not a JSON object: {error}"))
+        Error::corrupt(format!(
+            "a node returned a query result that is not a JSON object: {error}"
+        ))
     })?;
-    Ok(QueryItem { key: item.key, json, value: item.value })
+    Ok(QueryItem {
+        key: item.key,
+        json,
+        value: item.value,
+    })
 }

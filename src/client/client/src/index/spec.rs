@@ -62,13 +62,20 @@ impl IndexSpec {
 
     /// Indexes only rows whose keys begin with these bytes.
     pub fn prefix(self, prefix: impl AsRef<[u8]>) -> Self {
-        Self { prefix: Bytes::copy_from_slice(prefix.as_ref()), prefix_is_tuple: false, ..self }
+        Self {
+            prefix: Bytes::copy_from_slice(prefix.as_ref()),
+            prefix_is_tuple: false,
+            ..self
+        }
     }
 
     /// Indexes only rows whose keys begin with the elements of a packed tuple, such as the
     /// [`key_prefix`](crate::Table::key_prefix) of a table. Unlike its bytes, `("a",)` doesn't select `("a\0b",)`.
     pub fn tuple_prefix(self, packed: impl AsRef<[u8]>) -> Self {
-        Self { prefix_is_tuple: true, ..self.prefix(packed) }
+        Self {
+            prefix_is_tuple: true,
+            ..self.prefix(packed)
+        }
     }
 
     /// Adds a field to sort or group by, in the form `[NAME=]SOURCE[:TYPE][ nocase][ asc| desc]`. Examples:
@@ -85,7 +92,10 @@ impl IndexSpec {
 
     /// Sets the field to aggregate. Only for the kinds `sum`, `min` and `max`.
     pub fn measure(self, field: impl Into<String>) -> Self {
-        Self { measure: Some(field.into()), ..self }
+        Self {
+            measure: Some(field.into()),
+            ..self
+        }
     }
 
     /// Adds a field whose value is stored in the index entries, so that queries don't have to read the rows.
@@ -96,7 +106,10 @@ impl IndexSpec {
 
     /// Makes a `text` index reduce words to their stems, so that `lamps` finds `lamp`.
     pub fn stemming(self, language: Language) -> Self {
-        Self { stemming: Some(language), ..self }
+        Self {
+            stemming: Some(language),
+            ..self
+        }
     }
 
     /// Makes the index partial: it contains only the rows that match `filter`, such as `deleted_at = null`.
@@ -104,7 +117,10 @@ impl IndexSpec {
     /// The syntax is that of queries, with at most 2 KiB. Besides the index's fields, the filter can use other top-level
     /// members of the value, and JSON paths. Missing fields count as null.
     pub fn filter(self, filter: impl Into<String>) -> Self {
-        Self { filter: Some(filter.into()), ..self }
+        Self {
+            filter: Some(filter.into()),
+            ..self
+        }
     }
 
     /// Sets what to do with rows that lack a field. By default, the field counts as null.
@@ -114,7 +130,10 @@ impl IndexSpec {
 
     /// Sets what to do with rows that can't be indexed. By default, they become dead letters.
     pub fn on_error(self, policy: RowErrorPolicy) -> Self {
-        Self { on_error: Some(policy), ..self }
+        Self {
+            on_error: Some(policy),
+            ..self
+        }
     }
 
     pub(super) fn decode(spec: v1::IndexSpec) -> Result<Self> {
@@ -126,7 +145,9 @@ impl IndexSpec {
             on: spec.on,
             measure: if_set(spec.measure),
             covering: spec.covering,
-            stemming: if_set(spec.stemming).map(|name| variant(&name, Language::from_name)).transpose()?,
+            stemming: if_set(spec.stemming)
+                .map(|name| variant(&name, Language::from_name))
+                .transpose()?,
             filter: if_set(spec.filter),
             missing: variant(&spec.missing, MissingFieldPolicy::from_name)?,
             on_error: Some(variant(&spec.on_error, RowErrorPolicy::from_name)?),

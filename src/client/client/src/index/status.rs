@@ -119,7 +119,10 @@ impl IndexRecord {
 impl IndexStatus {
     pub(super) fn decode(status: v1::IndexStatus) -> Result<Self> {
         let record = IndexRecord::decode(status.record.unwrap_or_default())?;
-        Ok(Self { record, progress: each(status.progress, IndexProgress::decode)? })
+        Ok(Self {
+            record,
+            progress: each(status.progress, IndexProgress::decode)?,
+        })
     }
 }
 
@@ -154,6 +157,10 @@ impl IndexProgress {
 
 impl DeadLetter {
     pub(super) fn decode(letter: v1::DeadLetter) -> Self {
-        Self { key: letter.key, commit_ts: Timestamp(letter.commit_ts), reason: letter.reason }
+        Self {
+            key: letter.key,
+            commit_ts: Timestamp(letter.commit_ts),
+            reason: letter.reason,
+        }
     }
 }

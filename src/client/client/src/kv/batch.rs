@@ -46,7 +46,10 @@ impl Batch {
     /// Adds a condition on the current value of a key. A batch without conditions executes its `then` steps.
     pub fn when(mut self, key: impl AsRef<[u8]>, expect: Expect) -> Self {
         let expect = Some(convert::expect_to_proto(expect));
-        self.request.conditions.push(v1::Condition { key: bytes(key), expect });
+        self.request.conditions.push(v1::Condition {
+            key: bytes(key),
+            expect,
+        });
         self
     }
 
@@ -68,7 +71,9 @@ impl Batch {
 
     /// Adds a step that deletes a key if all conditions are met.
     pub fn then_delete(mut self, key: impl AsRef<[u8]>) -> Self {
-        self.request.then.push(step(v1::step::Step::Delete(bytes(key))));
+        self.request
+            .then
+            .push(step(v1::step::Step::Delete(bytes(key))));
         self
     }
 
@@ -90,7 +95,9 @@ impl Batch {
 
     /// Adds a step that reads a key if all conditions are met.
     pub fn then_get(mut self, key: impl AsRef<[u8]>) -> Self {
-        self.request.then.push(step(v1::step::Step::Get(bytes(key))));
+        self.request
+            .then
+            .push(step(v1::step::Step::Get(bytes(key))));
         self
     }
 
@@ -112,7 +119,9 @@ impl Batch {
 
     /// Adds a step that deletes a key if any condition is not met.
     pub fn otherwise_delete(mut self, key: impl AsRef<[u8]>) -> Self {
-        self.request.otherwise.push(step(v1::step::Step::Delete(bytes(key))));
+        self.request
+            .otherwise
+            .push(step(v1::step::Step::Delete(bytes(key))));
         self
     }
 
@@ -134,7 +143,9 @@ impl Batch {
 
     /// Adds a step that reads a key if any condition is not met.
     pub fn otherwise_get(mut self, key: impl AsRef<[u8]>) -> Self {
-        self.request.otherwise.push(step(v1::step::Step::Get(bytes(key))));
+        self.request
+            .otherwise
+            .push(step(v1::step::Step::Get(bytes(key))));
         self
     }
 }
@@ -149,7 +160,11 @@ fn step(step: v1::step::Step) -> v1::Step {
 
 fn put(key: impl AsRef<[u8]>, value: impl Into<Bytes>, expiry: Expiry) -> v1::Step {
     let expiry = convert::expiry_to_proto(expiry);
-    step(v1::step::Step::Put(v1::PutStep { key: bytes(key), value: value.into(), expiry }))
+    step(v1::step::Step::Put(v1::PutStep {
+        key: bytes(key),
+        value: value.into(),
+        expiry,
+    }))
 }
 
 fn add(key: impl AsRef<[u8]>, delta: i64, expiry: Expiry) -> v1::Step {

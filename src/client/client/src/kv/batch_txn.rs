@@ -10,22 +10,33 @@ use kvorum_protocol::convert;
 use kvorum_types::batch::{BatchAsTxn, BatchExecutor, set_commit_ts};
 use kvorum_types::codec::keyspace::strip_user;
 use kvorum_types::limits::KEYS_PER_READ;
-use kvorum_types::{BatchResult, BatchStep, Condition, Error, Operation, Record, Result, Timestamp};
+use kvorum_types::{
+    BatchResult, BatchStep, Condition, Error, Operation, Record, Result, Timestamp,
+};
 
 impl Client {
     /// Executes a batch as a transaction.
     pub(crate) async fn batch_as_transaction(&self, batch: &Batch) -> Result<BatchOutcome> {
-        let Operation::Batch { conditions, then, otherwise } =
-            convert::batch_from_proto(batch.request.clone())?
+        let Operation::Batch {
+            conditions,
+            then,
+            otherwise,
+        } = convert::batch_from_proto(batch.request.clone())?
         else {
             return Err(Error::corrupt("a batch was converted to another operation"));
         };
         let committed = self
-            .transact(async |txn| execute(&txn, &conditions, &then, &otherwise, batch.omits_results).await)
+            .transact(async |txn| {
+                execute(&txn, &conditions, &then, &otherwise, batch.omits_results).await
+            })
             .await?;
         let (succeeded, mut results) = committed.value;
         set_commit_ts(&mut results, committed.commit_ts);
-        Ok(BatchOutcome { succeeded, commit_ts: committed.commit_ts, results })
+        Ok(BatchOutcome {
+            succeeded,
+            commit_ts: committed.commit_ts,
+            results,
+        })
     }
 }
 
@@ -39,12 +50,21 @@ async fn execute(
     omits_results: bool,
 ) -> Result<(bool, Vec<BatchResult>)> {
     let mut records = Records::new();
-    read(txn, conditions.iter().map(|condition| &condition.key), &mut records).await?;
+    read(
+        txn,
+        conditions.iter().map(|condition| &condition.key),
+        &mut records,
+    )
+    .await?;
     let succeeded = BatchExecutor::new(Timestamp::MAX, records.clone()).matches(conditions);
     let steps = if succeeded { then } else { otherwise };
     // A put needs the stored record only for its result.
     let is_blind = |step: &BatchStep| omits_results && matches!(step, BatchStep::Put { .. });
-    let needed: Vec<&Bytes> = steps.iter().filter(|step| !is_blind(step)).map(BatchStep::key).collect();
+    let needed: Vec<&Bytes> = steps
+        .iter()
+        .filter(|step| !is_blind(step))
+        .map(BatchStep::key)
+        .collect();
     read(txn, needed.into_iter(), &mut records).await?;
     let BatchAsTxn { results, writes } =
         BatchAsTxn::new(&records, steps).map_err(|refusal| convert::refusal_to_error(&refusal))?;
@@ -63,7 +83,10 @@ async fn read(txn: &Txn, keys: impl Iterator<Item = &Bytes>, records: &mut Recor
     let missing: BTreeSet<&Bytes> = keys.filter(|key| !records.contains_key(*key)).collect();
     let missing: Vec<&Bytes> = missing.into_iter().collect();
     for keys in missing.chunks(KEYS_PER_READ) {
-        let user_keys = keys.iter().map(|key| to_user(key)).collect::<Result<Vec<_>>>()?;
+        let user_keys = keys
+            .iter()
+            .map(|key| to_user(key))
+            .collect::<Result<Vec<_>>>()?;
         let found = txn.get_many(user_keys).await?;
         records.extend(keys.iter().copied().cloned().zip(found));
     }

@@ -33,7 +33,10 @@ impl Client {
     /// ```
     pub fn bounded(&self, max_staleness: Duration) -> BoundedReads {
         let max_staleness_ms = u64::try_from(max_staleness.as_millis()).unwrap_or(u64::MAX);
-        BoundedReads { client: self.clone(), at: ReadAt::Bounded { max_staleness_ms } }
+        BoundedReads {
+            client: self.clone(),
+            at: ReadAt::Bounded { max_staleness_ms },
+        }
     }
 }
 
@@ -52,11 +55,16 @@ impl BoundedReads {
     /// # Errors
     /// As for [`get`](Self::get). `Corrupt` if the value is not a counter.
     pub async fn counter(&self, key: impl AsRef<[u8]>) -> Result<i64> {
-        self.get(key).await?.map_or(Ok(0), |record| record.counter())
+        self.get(key)
+            .await?
+            .map_or(Ok(0), |record| record.counter())
     }
 
     /// Reads several keys at one timestamp. The limits of [`Client::get_many`] apply.
-    pub async fn get_many<K: AsRef<[u8]>>(&self, keys: impl IntoIterator<Item = K>) -> Result<GetManyResult> {
+    pub async fn get_many<K: AsRef<[u8]>>(
+        &self,
+        keys: impl IntoIterator<Item = K>,
+    ) -> Result<GetManyResult> {
         self.client.get_many_as_of(keys, self.at).await
     }
 

@@ -53,10 +53,20 @@ impl Client {
     ///
     /// # Errors
     /// As for [`delete_prefix`](Self::delete_prefix).
-    pub async fn delete_range(&self, range: KeyRange, mut progress: impl FnMut(u64)) -> Result<Written<u64>> {
+    pub async fn delete_range(
+        &self,
+        range: KeyRange,
+        mut progress: impl FnMut(u64),
+    ) -> Result<Written<u64>> {
         let mut deleted = 0;
-        match self.delete_pages(ScanOptions::within(range), &mut deleted, &mut progress).await {
-            Ok(commit_ts) => Ok(Written { value: deleted, commit_ts }),
+        match self
+            .delete_pages(ScanOptions::within(range), &mut deleted, &mut progress)
+            .await
+        {
+            Ok(commit_ts) => Ok(Written {
+                value: deleted,
+                commit_ts,
+            }),
             Err(error) if deleted == 0 => Err(error),
             Err(error) => Err(Error {
                 message: format!(
@@ -75,14 +85,19 @@ impl Client {
         progress: &mut impl FnMut(u64),
     ) -> Result<Timestamp> {
         options.key_range()?;
-        let mut options = options.keys_only().limit_rows(PAGE_KEYS).limit_bytes(PAGE_KEY_BYTES);
+        let mut options = options
+            .keys_only()
+            .limit_rows(PAGE_KEYS)
+            .limit_bytes(PAGE_KEY_BYTES);
         let began = self.timestamp().await?;
         let mut last_commit = began;
         loop {
             // Read each page at a new timestamp. If all pages were read at one timestamp, the versions at
             // this timestamp could be garbage-collected before the last page is read.
             let rows = self.scan(options.clone()).collect_rows().await?;
-            let Some(last) = rows.last() else { return Ok(last_commit) };
+            let Some(last) = rows.last() else {
+                return Ok(last_commit);
+            };
             options.start = key_after(&last.key);
             let existed = |row: Row| (row.record.create_ts <= began).then_some(row.key);
             let keys: Vec<Bytes> = rows.into_iter().filter_map(existed).collect();
@@ -97,7 +112,8 @@ impl Client {
                         progress(*deleted);
                     }
                     // The shard was split, so the keys are now in several shards. Retry with fewer keys.
-                    Err(error) if error.kind == ErrorKind::Invalid && self.in_one_shard(left) < count => {}
+                    Err(error)
+                        if error.kind == ErrorKind::Invalid && self.in_one_shard(left) < count => {}
                     Err(error) => return Err(error),
                 }
             }
@@ -115,9 +131,12 @@ impl Client {
 
     /// Deletes keys in one shard and returns how many of them existed.
     async fn delete_batch(&self, keys: &[Bytes]) -> Result<Written<u64>> {
-        let batch = keys.iter().fold(Batch::new(), |batch, key| batch.then_delete(key));
+        let batch = keys
+            .iter()
+            .fold(Batch::new(), |batch, key| batch.then_delete(key));
         let outcome = self.batch_in_one_shard(&batch).await?;
-        let existed = |result: &&BatchResult| matches!(result, BatchResult::Delete { existed: true });
+        let existed =
+            |result: &&BatchResult| matches!(result, BatchResult::Delete { existed: true });
         Ok(Written {
             value: outcome.results.iter().filter(existed).count() as u64,
             commit_ts: outcome.commit_ts,
@@ -132,13 +151,22 @@ mod tests {
 
     async fn fill(client: &Client, prefix: &str, count: usize) {
         for n in 0..count {
-            client.put(format!("{prefix}{n:04}"), "v").await.expect("put");
+            client
+                .put(format!("{prefix}{n:04}"), "v")
+                .await
+                .expect("put");
         }
     }
 
     async fn keys(client: &Client) -> Vec<String> {
-        let rows = client.scan(ScanOptions::all()).collect_rows().await.expect("scanned");
-        rows.iter().map(|row| String::from_utf8_lossy(&row.key).into_owned()).collect()
+        let rows = client
+            .scan(ScanOptions::all())
+            .collect_rows()
+            .await
+            .expect("scanned");
+        rows.iter()
+            .map(|row| String::from_utf8_lossy(&row.key).into_owned())
+            .collect()
     }
 
     #[tokio::test]
@@ -157,9 +185,30 @@ mod tests {
             .expect("deleted");
         assert_eq!((deleted.value, progress), (1500, vec![1000, 1500]));
         assert_eq!(keys(&client).await, ["a", "user", "user.", "user0", "z"]);
-        assert_eq!(client.delete_prefix("user/").await.expect("nothing there").value, 0);
-        assert_eq!(client.delete_prefix("").await.expect("over three shards").value, 5);
-        assert_eq!(client.delete_prefix([b'x'; 5000]).await.expect_err("too long").kind, ErrorKind::Invalid);
+        assert_eq!(
+            client
+                .delete_prefix("user/")
+                .await
+                .expect("nothing there")
+                .value,
+            0
+        );
+        assert_eq!(
+            client
+                .delete_prefix("")
+                .await
+                .expect("over three shards")
+                .value,
+            5
+        );
+        assert_eq!(
+            client
+                .delete_prefix([b'x'; 5000])
+                .await
+                .expect_err("too long")
+                .kind,
+            ErrorKind::Invalid
+        );
     }
 
     #[tokio::test]
@@ -169,7 +218,10 @@ mod tests {
         cluster.state.lock().page_rows = 700;
         fill(&client, &"b".repeat(4092), 300).await;
         let mut progress = Vec::new();
-        client.delete_range(KeyRange::prefix("b"), |deleted| progress.push(deleted)).await.expect("deleted");
+        client
+            .delete_range(KeyRange::prefix("b"), |deleted| progress.push(deleted))
+            .await
+            .expect("deleted");
         assert_eq!(progress, [256, 300]);
     }
 
@@ -188,7 +240,14 @@ mod tests {
                 tokio::task::block_in_place(|| tokio::runtime::Handle::current().block_on(write));
             }
         };
-        assert_eq!(client.delete_range(KeyRange::prefix("b"), others).await.expect("deleted").value, 1001);
+        assert_eq!(
+            client
+                .delete_range(KeyRange::prefix("b"), others)
+                .await
+                .expect("deleted")
+                .value,
+            1001
+        );
         assert_eq!(keys(&client).await, ["b0000", "b9999"]);
     }
 
@@ -210,7 +269,14 @@ mod tests {
                 state.shards.push(right);
             }
         };
-        assert_eq!(client.delete_range(KeyRange::prefix(""), split).await.expect("deleted").value, 9);
+        assert_eq!(
+            client
+                .delete_range(KeyRange::prefix(""), split)
+                .await
+                .expect("deleted")
+                .value,
+            9
+        );
         assert_eq!(keys(&client).await, [""; 0]);
     }
 
@@ -224,8 +290,14 @@ mod tests {
             assert_eq!(deleted, 2);
             cluster.inject(2, [NodeFault::Reply(ErrorKind::Denied)]);
         };
-        let error = client.delete_range(KeyRange::prefix(""), refuse).await.expect_err("denied");
-        assert!(error.kind == ErrorKind::Denied && error.message.contains("2 keys were deleted"), "{error}");
+        let error = client
+            .delete_range(KeyRange::prefix(""), refuse)
+            .await
+            .expect_err("denied");
+        assert!(
+            error.kind == ErrorKind::Denied && error.message.contains("2 keys were deleted"),
+            "{error}"
+        );
         assert_eq!(client.delete_prefix("").await.expect("the rest").value, 2);
     }
 }

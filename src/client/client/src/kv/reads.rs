@@ -52,7 +52,10 @@ impl Client {
     /// - `Unavailable` if no node could serve the read before the deadline.
     /// - `Invalid` if the key is empty or too long.
     pub async fn get(&self, key: impl AsRef<[u8]>) -> Result<Option<Record>> {
-        Ok(self.get_as_of(key.as_ref(), ReadAt::Latest, None).await?.record)
+        Ok(self
+            .get_as_of(key.as_ref(), ReadAt::Latest, None)
+            .await?
+            .record)
     }
 
     /// Reads a counter. A missing key counts as 0.
@@ -60,7 +63,9 @@ impl Client {
     /// # Errors
     /// As for [`get`](Self::get). `Corrupt` if the value is not a counter.
     pub async fn counter(&self, key: impl AsRef<[u8]>) -> Result<i64> {
-        self.get(key).await?.map_or(Ok(0), |record| record.counter())
+        self.get(key)
+            .await?
+            .map_or(Ok(0), |record| record.counter())
     }
 
     /// Reads the value that a key had at the timestamp `at`; `None` if the key did not exist then.
@@ -69,7 +74,10 @@ impl Client {
     /// As for [`get`](Self::get). Also `TooOld` if the data at that timestamp has been garbage-collected, and
     /// `Invalid` if the timestamp is in the future.
     pub async fn get_at(&self, key: impl AsRef<[u8]>, at: Timestamp) -> Result<Option<Record>> {
-        Ok(self.get_as_of(key.as_ref(), ReadAt::Snapshot(at), None).await?.record)
+        Ok(self
+            .get_as_of(key.as_ref(), ReadAt::Snapshot(at), None)
+            .await?
+            .record)
     }
 
     /// Reads a value at the read level `at`: the latest value, the value at a timestamp, or a value that may
@@ -104,14 +112,28 @@ impl Client {
         let key = Bytes::copy_from_slice(key);
         let build = |header, _: &RequestTarget| {
             let key = key.clone();
-            Ok(Request::Get(v1::GetRequest { header, key, at_ts, max_staleness_ms }))
+            Ok(Request::Get(v1::GetRequest {
+                header,
+                key,
+                at_ts,
+                max_staleness_ms,
+            }))
         };
-        let mode = SendMode::ReplicaRead(ReadRouting { route, ..self.connection.routing() });
-        let reply = self.connection.send_with(mode, Destination::Key(&key), &build).await?;
+        let mode = SendMode::ReplicaRead(ReadRouting {
+            route,
+            ..self.connection.routing()
+        });
+        let reply = self
+            .connection
+            .send_with(mode, Destination::Key(&key), &build)
+            .await?;
         let reply = expect_reply!(reply, Reply::Get)?;
         Ok(ReadResult {
             record: reply.record.map(convert::record_from_proto),
-            read_info: reply.read_info.as_ref().and_then(convert::read_info_from_proto),
+            read_info: reply
+                .read_info
+                .as_ref()
+                .and_then(convert::read_info_from_proto),
             route: Vec::new(),
         })
     }
@@ -124,7 +146,10 @@ impl Client {
     /// - `Invalid` if there are more than [`MAX_GET_KEYS`](kvorum_types::limits::MAX_GET_KEYS) keys, or if
     ///   keys and values together exceed [`MAX_GET_BYTES`](kvorum_types::limits::MAX_GET_BYTES). To read more
     ///   at the same timestamp, use [`snapshot`](Self::snapshot).
-    pub async fn get_many<K: AsRef<[u8]>>(&self, keys: impl IntoIterator<Item = K>) -> Result<GetManyResult> {
+    pub async fn get_many<K: AsRef<[u8]>>(
+        &self,
+        keys: impl IntoIterator<Item = K>,
+    ) -> Result<GetManyResult> {
         self.get_many_as_of(keys, ReadAt::Latest).await
     }
 
@@ -147,16 +172,26 @@ impl Client {
         keys: impl IntoIterator<Item = K>,
         at: ReadAt,
     ) -> Result<GetManyResult> {
-        let keys: Vec<_> = keys.into_iter().map(|key| Bytes::copy_from_slice(key.as_ref())).collect();
-        self.read_keys(&keys, checked_level(at)?, ReadPurpose::Result).await
+        let keys: Vec<_> = keys
+            .into_iter()
+            .map(|key| Bytes::copy_from_slice(key.as_ref()))
+            .collect();
+        self.read_keys(&keys, checked_level(at)?, ReadPurpose::Result)
+            .await
     }
 
     /// Like [`get_many`](Self::get_many), for the first read of a transaction that may write.
     pub(crate) async fn get_many_before_commit(&self, keys: &[Bytes]) -> Result<GetManyResult> {
-        self.read_keys(keys, ReadAt::Latest, ReadPurpose::Commit).await
+        self.read_keys(keys, ReadAt::Latest, ReadPurpose::Commit)
+            .await
     }
 
-    async fn read_keys(&self, keys: &[Bytes], at: ReadAt, purpose: ReadPurpose) -> Result<GetManyResult> {
+    async fn read_keys(
+        &self,
+        keys: &[Bytes],
+        at: ReadAt,
+        purpose: ReadPurpose,
+    ) -> Result<GetManyResult> {
         let until = self.connection.deadline.until()?;
         validate::keys(keys)?;
         let mut multi_get = MultiGet {
@@ -250,12 +285,20 @@ impl MultiGet<'_> {
         };
         let mut reads = Vec::with_capacity(groups.len());
         for group in groups {
-            reads.push((self.found[group[0]].as_ref().and_then(|found| found.by).or(one_node), group));
+            reads.push((
+                self.found[group[0]]
+                    .as_ref()
+                    .and_then(|found| found.by)
+                    .or(one_node),
+                group,
+            ));
         }
         let mut answers = stream::iter(reads)
             .map(|(prefer, group)| async move {
                 let reading = ReadRouting { prefer, ..reading };
-                let answer = shared.get_from_shard(keys, &group, at, reading, until).await;
+                let answer = shared
+                    .get_from_shard(keys, &group, at, reading, until)
+                    .await;
                 (group, answer)
             })
             .buffer_unordered(SHARDS_AT_A_TIME);
@@ -279,8 +322,13 @@ impl MultiGet<'_> {
         groups.sort_by_cached_key(|group| &self.keys[group[0]]);
         let mut positions = groups.concat();
         let mut reading = connection.routing();
-        reading.prefer = self.likely_coordinator(&self.keys[positions[0]]).or(reading.prefer);
-        let reply = connection.shared.get_from_node(self.keys, &positions, reading, self.until).await?;
+        reading.prefer = self
+            .likely_coordinator(&self.keys[positions[0]])
+            .or(reading.prefer);
+        let reply = connection
+            .shared
+            .get_from_node(self.keys, &positions, reading, self.until)
+            .await?;
         let left = positions.split_off(reply.records.len());
         self.record_reply(&positions, reply)?;
         Ok(left)
@@ -293,7 +341,11 @@ impl MultiGet<'_> {
         if self.purpose != ReadPurpose::Commit || !connection.balances_freely() {
             return None;
         }
-        connection.shared.map.router().leader_of(Destination::Key(smallest_key))
+        connection
+            .shared
+            .map
+            .router()
+            .leader_of(Destination::Key(smallest_key))
     }
 
     fn record_reply(&mut self, group: &[usize], reply: v1::GetManyReply) -> Result<()> {
@@ -303,7 +355,10 @@ impl MultiGet<'_> {
         if self.at == ReadAt::Latest {
             self.at = ReadAt::Snapshot(at);
         }
-        let read_info = reply.read_info.iter().filter_map(convert::read_info_from_proto);
+        let read_info = reply
+            .read_info
+            .iter()
+            .filter_map(convert::read_info_from_proto);
         let before = self.read_info.len();
         self.read_info.extend(read_info);
         // Only a bounded read returns to the same node.
@@ -328,15 +383,38 @@ impl MultiGet<'_> {
     /// the smallest of these timestamps, which all shards can serve. Returns the keys that were read at a
     /// higher timestamp and must be read again.
     fn settle_timestamp(&mut self) -> Vec<usize> {
-        let least = self.found.iter().flatten().map(|found| found.at).min().unwrap_or_default();
-        let differs = |found: &Option<KeyReadResult>| found.as_ref().is_some_and(|found| found.at != least);
+        let least = self
+            .found
+            .iter()
+            .flatten()
+            .map(|found| found.at)
+            .min()
+            .unwrap_or_default();
+        let differs =
+            |found: &Option<KeyReadResult>| found.as_ref().is_some_and(|found| found.at != least);
         self.at = ReadAt::Snapshot(least);
-        (0..self.found.len()).filter(|index| differs(&self.found[*index])).collect()
+        (0..self.found.len())
+            .filter(|index| differs(&self.found[*index]))
+            .collect()
     }
 
     fn into_result(self) -> GetManyResult {
-        let at_ts = self.found.iter().flatten().map(|found| found.at).min().unwrap_or_default();
-        let records = self.found.into_iter().map(|found| found.and_then(|found| found.record)).collect();
-        GetManyResult { at_ts, records, read_info: self.read_info }
+        let at_ts = self
+            .found
+            .iter()
+            .flatten()
+            .map(|found| found.at)
+            .min()
+            .unwrap_or_default();
+        let records = self
+            .found
+            .into_iter()
+            .map(|found| found.and_then(|found| found.record))
+            .collect();
+        GetManyResult {
+            at_ts,
+            records,
+            read_info: self.read_info,
+        }
     }
 }

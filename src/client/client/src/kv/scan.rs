@@ -64,23 +64,37 @@ impl ScanOptions {
 
     /// Selects the keys that begin with `prefix`.
     pub fn prefix(prefix: impl AsRef<[u8]>) -> Self {
-        Self { prefix: Bytes::copy_from_slice(prefix.as_ref()), ..Self::default() }
+        Self {
+            prefix: Bytes::copy_from_slice(prefix.as_ref()),
+            ..Self::default()
+        }
     }
 
     /// Selects the keys from `start` (inclusive) to `end` (exclusive).
     pub fn range(start: impl AsRef<[u8]>, end: impl AsRef<[u8]>) -> Self {
         let end = Some(Bytes::copy_from_slice(end.as_ref()));
-        Self { start: Bytes::copy_from_slice(start.as_ref()), end, ..Self::default() }
+        Self {
+            start: Bytes::copy_from_slice(start.as_ref()),
+            end,
+            ..Self::default()
+        }
     }
 
     /// Selects the keys in `range`.
     pub fn within(range: KeyRange) -> Self {
-        Self { start: range.start, end: range.end, ..Self::default() }
+        Self {
+            start: range.start,
+            end: range.end,
+            ..Self::default()
+        }
     }
 
     /// Selects `start` and all keys after it.
     pub fn from(start: impl AsRef<[u8]>) -> Self {
-        Self { start: Bytes::copy_from_slice(start.as_ref()), ..Self::default() }
+        Self {
+            start: Bytes::copy_from_slice(start.as_ref()),
+            ..Self::default()
+        }
     }
 
     /// Makes the scan return the rows in descending order of keys.
@@ -259,7 +273,10 @@ impl Client {
             by: None,
         });
         let page = Box::pin(cursor.page()).await?;
-        Ok((page.rows.into_iter().map(|row| row.key).collect(), page.left.map(|left| left.range)))
+        Ok((
+            page.rows.into_iter().map(|row| row.key).collect(),
+            page.left.map(|left| left.range),
+        ))
     }
 
     /// Starts a scan at any read level. Ignores `options.at`.
@@ -285,7 +302,13 @@ impl Client {
 
 impl Scan {
     fn new(stage: ScanStage) -> Self {
-        Self { rows: VecDeque::new(), stage, at_ts: None, read_info: None, more: false }
+        Self {
+            rows: VecDeque::new(),
+            stage,
+            at_ts: None,
+            read_info: None,
+            more: false,
+        }
     }
 
     /// Returns a scan that only yields an error.
@@ -325,7 +348,9 @@ impl Scan {
         self.rows.extend(page.rows);
         self.more = page.limited;
         let left = page.left.filter(|_| !page.limited);
-        self.stage = left.map_or(ScanStage::Done(None), |left| ScanStage::Fetching(left.fetch()));
+        self.stage = left.map_or(ScanStage::Done(None), |left| {
+            ScanStage::Fetching(left.fetch())
+        });
     }
 }
 
@@ -338,12 +363,16 @@ impl Stream for Scan {
                 return Poll::Ready(Some(Ok(row)));
             }
             match &mut self.stage {
-                ScanStage::Ready(cursor) => self.stage = ScanStage::Fetching(cursor.clone().fetch()),
+                ScanStage::Ready(cursor) => {
+                    self.stage = ScanStage::Fetching(cursor.clone().fetch())
+                }
                 ScanStage::Fetching(page) => match ready!(Pin::new(page).poll(cx)) {
                     Ok(Ok(page)) => self.accept(page),
                     Ok(Err(error)) => self.stage = ScanStage::Done(Some(error)),
                     Err(stopped) => {
-                        let why = format!("the task of the scan stopped: {stopped}; start the scan again");
+                        let why = format!(
+                            "the task of the scan stopped: {stopped}; start the scan again"
+                        );
                         self.stage = ScanStage::Done(Some(Error::unavailable(why)));
                     }
                 },
@@ -393,14 +422,24 @@ impl ScanCursor {
         let connection = &self.client.connection;
         let is_latest = self.at == ReadAt::Latest;
         let mode = if self.lock_owner.is_empty() {
-            SendMode::ReplicaRead(ReadRouting { prefer: self.by, is_latest, ..connection.routing() })
+            SendMode::ReplicaRead(ReadRouting {
+                prefer: self.by,
+                is_latest,
+                ..connection.routing()
+            })
         } else {
             SendMode::LeaderRead
         };
-        let reply = expect_reply!(connection.send_with(mode, destination, &build).await?, Reply::ScanPage)?;
+        let reply = expect_reply!(
+            connection.send_with(mode, destination, &build).await?,
+            Reply::ScanPage
+        )?;
         let clip = clip.into_inner();
         let at_ts = Timestamp(reply.at_ts);
-        let read_info = reply.read_info.as_ref().and_then(convert::read_info_from_proto);
+        let read_info = reply
+            .read_info
+            .as_ref()
+            .and_then(convert::read_info_from_proto);
         self.by = read_info.map(|info| info.node);
         // The timestamp is 0 if the requested range was empty.
         if at_ts > Timestamp::ZERO {
@@ -410,7 +449,14 @@ impl ScanCursor {
         let done = !self.advance(clip, reply.next)?;
         limited |= reply.limited || (self.limits.rows_left == Some(0) && !done);
         let left = (!done).then_some(self);
-        Ok(FetchedPage { rows, count: reply.count, at_ts, read_info, left, limited })
+        Ok(FetchedPage {
+            rows,
+            count: reply.count,
+            at_ts,
+            read_info,
+            left,
+            limited,
+        })
     }
 
     /// Applies the scan's limits to the rows of a page. Returns the rows to keep, and whether a limit has
@@ -449,7 +495,9 @@ impl ScanCursor {
         if self.reverse {
             self.range.end = next.or(Some(clip.start));
         } else {
-            let Some(next) = next.or(clip.end) else { return Ok(false) };
+            let Some(next) = next.or(clip.end) else {
+                return Ok(false);
+            };
             self.range.start = next;
         }
         Ok(!self.range.is_empty())
@@ -466,14 +514,20 @@ pub(crate) struct RowBudget {
 
 impl RowBudget {
     pub fn new(options: &ScanOptions) -> Self {
-        Self { rows_left: options.limit_rows, bytes_left: options.limit_bytes, has_rows: false }
+        Self {
+            rows_left: options.limit_rows,
+            bytes_left: options.limit_bytes,
+            has_rows: false,
+        }
     }
 
     /// Counts a row against the limits. Returns whether the scan may return the row. The first row is always
     /// allowed.
     pub fn admit(&mut self, row: &Row) -> bool {
         let bytes = (row.key.len() + row.record.value.len()) as u64;
-        if self.rows_left == Some(0) || (self.has_rows && self.bytes_left.is_some_and(|left| bytes > left)) {
+        if self.rows_left == Some(0)
+            || (self.has_rows && self.bytes_left.is_some_and(|left| bytes > left))
+        {
             return false;
         }
         self.has_rows = true;

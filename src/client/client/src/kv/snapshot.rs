@@ -27,7 +27,10 @@ impl Client {
     /// # }
     /// ```
     pub fn snapshot(&self, at: Timestamp) -> Snapshot {
-        Snapshot { client: self.clone(), at }
+        Snapshot {
+            client: self.clone(),
+            at,
+        }
     }
 }
 
@@ -52,7 +55,9 @@ impl Snapshot {
     /// # Errors
     /// As for [`get`](Self::get). `Corrupt` if the value is not a counter.
     pub async fn counter(&self, key: impl AsRef<[u8]>) -> Result<i64> {
-        self.get(key).await?.map_or(Ok(0), |record| record.counter())
+        self.get(key)
+            .await?
+            .map_or(Ok(0), |record| record.counter())
     }
 
     /// Reads several keys and returns their values in the same order. The limits of [`Client::get_many`]

@@ -122,10 +122,23 @@ impl Client {
         let value = value.into();
         validate::entry(&key, &value)?;
         let build = |header, _: &RequestTarget| {
-            Ok(Request::Put(v1::PutRequest { header, key: key.clone(), value: value.clone(), expiry }))
+            Ok(Request::Put(v1::PutRequest {
+                header,
+                key: key.clone(),
+                value: value.clone(),
+                expiry,
+            }))
         };
         match self.send_command(&key, &build).await? {
-            Outcome::Put { commit_ts, version, create_ts } => Ok(PutResult { commit_ts, version, create_ts }),
+            Outcome::Put {
+                commit_ts,
+                version,
+                create_ts,
+            } => Ok(PutResult {
+                commit_ts,
+                version,
+                create_ts,
+            }),
             _ => Err(unexpected_reply()),
         }
     }
@@ -137,8 +150,12 @@ impl Client {
     pub async fn delete(&self, key: impl AsRef<[u8]>) -> Result<DeleteResult> {
         let key = Bytes::copy_from_slice(key.as_ref());
         validate::key(&key)?;
-        let build =
-            |header, _: &RequestTarget| Ok(Request::Delete(v1::DeleteRequest { header, key: key.clone() }));
+        let build = |header, _: &RequestTarget| {
+            Ok(Request::Delete(v1::DeleteRequest {
+                header,
+                key: key.clone(),
+            }))
+        };
         match self.send_command(&key, &build).await? {
             Outcome::Deleted { commit_ts, existed } => Ok(DeleteResult { commit_ts, existed }),
             _ => Err(unexpected_reply()),
@@ -181,7 +198,8 @@ impl Client {
         value: impl Into<Bytes>,
         expiry: impl Into<Expiry>,
     ) -> Result<CasResult> {
-        self.swap(key.as_ref(), expect, Some(value.into()), expiry.into()).await
+        self.swap(key.as_ref(), expect, Some(value.into()), expiry.into())
+            .await
     }
 
     async fn swap(
@@ -206,11 +224,19 @@ impl Client {
             }))
         };
         match self.send_command(&key, &build).await? {
-            Outcome::Put { commit_ts, version, create_ts } => {
-                Ok(CasResult::Written(PutResult { commit_ts, version, create_ts }))
-            }
+            Outcome::Put {
+                commit_ts,
+                version,
+                create_ts,
+            } => Ok(CasResult::Written(PutResult {
+                commit_ts,
+                version,
+                create_ts,
+            })),
             Outcome::Deleted { commit_ts, .. } => Ok(CasResult::Deleted { commit_ts }),
-            Outcome::NotMatched { commit_ts, current } => Ok(CasResult::Mismatch { commit_ts, current }),
+            Outcome::NotMatched { commit_ts, current } => {
+                Ok(CasResult::Mismatch { commit_ts, current })
+            }
             _ => Err(unexpected_reply()),
         }
     }
@@ -247,7 +273,12 @@ impl Client {
         let key = Bytes::copy_from_slice(key.as_ref());
         validate::key(&key)?;
         let build = |header, _: &RequestTarget| {
-            Ok(Request::Add(v1::AddRequest { header, key: key.clone(), delta, expiry }))
+            Ok(Request::Add(v1::AddRequest {
+                header,
+                key: key.clone(),
+                delta,
+                expiry,
+            }))
         };
         match self.send_command(&key, &build).await? {
             Outcome::Added { commit_ts, value } => Ok(AddResult { commit_ts, value }),
@@ -290,12 +321,27 @@ impl Client {
         let build = |header, _: &RequestTarget| {
             // The shard may have been split since the last attempt.
             self.check_one_shard(batch)?;
-            Ok(Request::Batch(v1::BatchRequest { header, ..batch.request.clone() }))
+            Ok(Request::Batch(v1::BatchRequest {
+                header,
+                ..batch.request.clone()
+            }))
         };
         match self.send_command(&first, &build).await? {
-            Outcome::Batch { commit_ts, succeeded, results } => {
-                let results = if batch.omits_results { Vec::new() } else { results };
-                Ok(BatchOutcome { succeeded, commit_ts, results })
+            Outcome::Batch {
+                commit_ts,
+                succeeded,
+                results,
+            } => {
+                let results = if batch.omits_results {
+                    Vec::new()
+                } else {
+                    results
+                };
+                Ok(BatchOutcome {
+                    succeeded,
+                    commit_ts,
+                    results,
+                })
             }
             _ => Err(unexpected_reply()),
         }
@@ -309,7 +355,9 @@ impl Client {
 
     async fn send_command(&self, key: &[u8], build: BuildRequest<'_>) -> Result<Outcome> {
         convert::outcome_from_reply(
-            self.connection.send_with(SendMode::Write, Destination::Key(key), build).await?,
+            self.connection
+                .send_with(SendMode::Write, Destination::Key(key), build)
+                .await?,
         )
     }
 
@@ -318,7 +366,9 @@ impl Client {
         let router = self.connection.shared.map.router();
         let mut first: Option<(&Bytes, ShardId)> = None;
         for key in batch_keys(&batch.request) {
-            let Some((shard, _)) = router.shard_of(key) else { continue };
+            let Some((shard, _)) = router.shard_of(key) else {
+                continue;
+            };
             match first {
                 Some((other, theirs)) if theirs != shard => {
                     return Err(Error::invalid(format!(

@@ -133,7 +133,9 @@ pub trait Projection: Send + Sync + 'static {
 ///
 /// The errors of reads and writes in a transaction.
 pub async fn clear_prefix(txn: &Txn, prefix: impl AsRef<[u8]>) -> Result<bool> {
-    let options = ScanOptions::prefix(prefix).keys_only().limit_rows(CLEAR_PAGE_KEYS);
+    let options = ScanOptions::prefix(prefix)
+        .keys_only()
+        .limit_rows(CLEAR_PAGE_KEYS);
     let rows = txn.scan(options).collect_rows().await?;
     rows.iter().try_for_each(|row| txn.delete(&row.key))?;
     Ok(rows.len() as u64 == CLEAR_PAGE_KEYS)
@@ -238,7 +240,9 @@ impl<P: Projection> ProjectionBuilder<P> {
     ///
     /// If a shard is unavailable, the projection retries.
     pub async fn start(self) -> Result<ProjectionHandle> {
-        Ok(SinkHandle::spawn(self.take_over(TRANSACTION_DEADLINE).await?))
+        Ok(SinkHandle::spawn(
+            self.take_over(TRANSACTION_DEADLINE).await?,
+        ))
     }
 
     /// Validates the options, and makes a new run the owner of the checkpoint.
@@ -247,7 +251,11 @@ impl<P: Projection> ProjectionBuilder<P> {
         validate::key(&self.checkpoint)?;
         let options = self.projection.subscription();
         let sink = SinkInfo::new(&self.client, &self.name, &options)?;
-        if sink.ranges.iter().any(|range| range.contains(&self.checkpoint)) {
+        if sink
+            .ranges
+            .iter()
+            .any(|range| range.contains(&self.checkpoint))
+        {
             return Err(Error::invalid(format!(
                 "the checkpoint of the projection {:?} is the key {}, which is in a subscribed range, so \
                  each update of the checkpoint would cause another one: subscribe to fewer keys, or choose \
@@ -262,7 +270,10 @@ impl<P: Projection> ProjectionBuilder<P> {
             projection: self.projection,
             name: self.name,
             key: self.checkpoint,
-            options: TargetOptions { before_images: options.before_images, ..self.limits },
+            options: TargetOptions {
+                before_images: options.before_images,
+                ..self.limits
+            },
             owner,
             deadline,
         };
@@ -270,7 +281,8 @@ impl<P: Projection> ProjectionBuilder<P> {
             match writer.take_over(&sink, &options.since, self.restart).await {
                 Ok(()) => break,
                 // The transaction can safely be repeated, even if this attempt was committed.
-                Err(error) if error.kind == ErrorKind::Undetermined && attempt < MAX_OPEN_ATTEMPTS => {}
+                Err(error)
+                    if error.kind == ErrorKind::Undetermined && attempt < MAX_OPEN_ATTEMPTS => {}
                 Err(error) => return Err(error),
             }
         }
@@ -280,7 +292,13 @@ impl<P: Projection> ProjectionBuilder<P> {
             max_changes: None,
             backoff: Backoff::BACKGROUND,
         };
-        Ok(Driver::new(self.client, sink, Box::new(writer), owner, options))
+        Ok(Driver::new(
+            self.client,
+            sink,
+            Box::new(writer),
+            owner,
+            options,
+        ))
     }
 }
 

@@ -40,21 +40,31 @@ impl<P: Projection> Target for ProjectionWriter<P> {
     }
 
     async fn open(&mut self, _sink: &SinkInfo) -> Result<TargetState> {
-        let record = self.client.with_deadline(self.deadline).get(&self.key).await?;
+        let record = self
+            .client
+            .with_deadline(self.deadline)
+            .get(&self.key)
+            .await?;
         self.check_ownership(record).map(TargetState::Checkpoint)
     }
 
     async fn write(&mut self, batch: &mut SinkBatch<'_>) -> Result<()> {
         let this = &*self;
         let shared = &*batch;
-        let applied = this.transaction().try_run(|txn| this.apply(txn, shared)).await;
+        let applied = this
+            .transaction()
+            .try_run(|txn| this.apply(txn, shared))
+            .await;
         match (applied, batch.deliveries) {
             (Ok(_), _) => Ok(()),
             (Err(BatchError::TooLarge(error)), [event]) => {
                 let advice = "All changes for one event must fit into one transaction: let `apply` read and write less";
                 Err(self.error_for_event(
                     event,
-                    Error { message: format!("{}. {advice}", error.message), ..error },
+                    Error {
+                        message: format!("{}. {advice}", error.message),
+                        ..error
+                    },
                 ))
             }
             (Err(BatchError::TooLarge(error)), _) => Err(batch.too_large(error)),
@@ -64,23 +74,50 @@ impl<P: Projection> Target for ProjectionWriter<P> {
 
     async fn clear(&mut self, batch: &SinkBatch<'_>) -> Result<()> {
         let this = &*self;
-        while this.transaction().run(|txn| this.clear_part(txn, batch)).await?.value {}
+        while this
+            .transaction()
+            .run(|txn| this.clear_part(txn, batch))
+            .await?
+            .value
+        {}
         Ok(())
     }
 }
 
 impl<P: Projection> ProjectionWriter<P> {
     /// Takes over the projection from a previous run, even if that run is still writing, or creates the projection.
-    pub(super) async fn take_over(&self, sink: &SinkInfo, since: &Since, restart: bool) -> Result<()> {
-        let taken = self.transaction().max_attempts(u32::MAX).run(|txn| async move {
-            let (position, rows) = match txn.get(&self.key).await? {
-                _ if restart => (Position::Clearing(txn.start_ts().await?), 0),
-                Some(record) => self.decode(&record).map(|found| (found.position, found.rows))?,
-                None => (Position::new(sink, self.client.resolve_start(&sink.ranges, since).await?), 0),
-            };
-            position.check(sink)?;
-            txn.put(&self.key, Checkpoint { owner: self.owner, rows, omitted: 0, position }.encode())
-        });
+    pub(super) async fn take_over(
+        &self,
+        sink: &SinkInfo,
+        since: &Since,
+        restart: bool,
+    ) -> Result<()> {
+        let taken = self
+            .transaction()
+            .max_attempts(u32::MAX)
+            .run(|txn| async move {
+                let (position, rows) = match txn.get(&self.key).await? {
+                    _ if restart => (Position::Clearing(txn.start_ts().await?), 0),
+                    Some(record) => self
+                        .decode(&record)
+                        .map(|found| (found.position, found.rows))?,
+                    None => (
+                        Position::new(sink, self.client.resolve_start(&sink.ranges, since).await?),
+                        0,
+                    ),
+                };
+                position.check(sink)?;
+                txn.put(
+                    &self.key,
+                    Checkpoint {
+                        owner: self.owner,
+                        rows,
+                        omitted: 0,
+                        position,
+                    }
+                    .encode(),
+                )
+            });
         taken.await.map(drop)
     }
 
@@ -138,7 +175,9 @@ impl<P: Projection> ProjectionWriter<P> {
                 convert::printable(&self.key)
             ))
         };
-        let Some(stored) = stored else { return Err(lost("its checkpoint was deleted")) };
+        let Some(stored) = stored else {
+            return Err(lost("its checkpoint was deleted"));
+        };
         if self.decode(&stored)?.owner != self.owner {
             return Err(lost("another process has started it"));
         }
@@ -148,7 +187,12 @@ impl<P: Projection> ProjectionWriter<P> {
     /// Writes the checkpoint as the last write of a transaction. Fails if the transaction exceeds a limit or
     /// writes a key in a subscribed range.
     fn write_checkpoint(&self, txn: &Txn, batch: &SinkBatch<'_>) -> Result<(), BatchError> {
-        if let Some(key) = batch.sink().ranges.iter().find_map(|range| txn.first_write_in(range)) {
+        if let Some(key) = batch
+            .sink()
+            .ranges
+            .iter()
+            .find_map(|range| txn.first_write_in(range))
+        {
             return Err(BatchError::Other(Error::invalid(format!(
                 "the projection {:?} writes the key {}, which is in a subscribed range, so it would have \
                  to process its own writes forever: write only keys outside of the subscribed ranges",
@@ -164,7 +208,11 @@ impl<P: Projection> ProjectionWriter<P> {
     }
 
     fn transaction(&self) -> TransactionBuilder {
-        self.client.transaction().label(self.describe()).deadline(self.deadline).max_attempts(MAX_ATTEMPTS)
+        self.client
+            .transaction()
+            .label(self.describe())
+            .deadline(self.deadline)
+            .max_attempts(MAX_ATTEMPTS)
     }
 
     /// Adds a description of the event to an error.
@@ -174,7 +222,10 @@ impl<P: Projection> ProjectionWriter<P> {
             ChangeEvent::Changes(changes) => format!("the transaction at {}", changes.commit_ts),
             ChangeEvent::Progress(ts) => format!("progress up to {ts}"),
         };
-        let message = format!("the projection {:?} can't apply {description}: {}", self.name, error.message);
+        let message = format!(
+            "the projection {:?} can't apply {description}: {}",
+            self.name, error.message
+        );
         Error { message, ..error }
     }
 }

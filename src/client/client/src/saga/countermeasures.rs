@@ -55,11 +55,12 @@ pub async fn locked_by(txn: &Txn, key: impl AsRef<[u8]>) -> Result<Option<String
 pub async fn semantic_lock(txn: &Txn, key: impl AsRef<[u8]>, saga_id: &str) -> Result<(), Failure> {
     let key = key.as_ref();
     match locked_by(txn, key).await? {
-        Some(other) if other != saga_id => {
-            Err(Failure::new(format!("saga {other} has locked {}", kvorum_types::printable(key)))
-                .kind("locked")
-                .did_nothing())
-        }
+        Some(other) if other != saga_id => Err(Failure::new(format!(
+            "saga {other} has locked {}",
+            kvorum_types::printable(key)
+        ))
+        .kind("locked")
+        .did_nothing()),
         Some(_) => Ok(()),
         None => Ok(txn.put(lock_key(key), saga_id.to_owned())?),
     }
@@ -97,7 +98,13 @@ impl ReadVersion {
         let key = key.as_ref();
         let record = txn.get(key).await?;
         let commit_ts = record.as_ref().map_or(0, |record| record.commit_ts.0);
-        Ok((record, Self { key_hex: hex::encode(key), commit_ts }))
+        Ok((
+            record,
+            Self {
+                key_hex: hex::encode(key),
+                commit_ts,
+            },
+        ))
     }
 
     /// Returns the commit timestamp of the value, or zero if the key did not exist.
@@ -115,7 +122,9 @@ impl ReadVersion {
     /// - The errors of [`Txn::get`].
     pub async fn assert_unchanged(&self, txn: &Txn) -> Result<Option<Record>, Failure> {
         let key = hex::decode(&self.key_hex).map_err(|error| {
-            Failure::refused(format!("the key of the recorded version is invalid: {error}"))
+            Failure::refused(format!(
+                "the key of the recorded version is invalid: {error}"
+            ))
         })?;
         let (record, now) = Self::read(txn, &key).await?;
         if now == *self {
@@ -168,7 +177,9 @@ fn inverse_deltas(task: &Task) -> Result<Vec<(Bytes, i64)>, Failure> {
     let applied: Vec<(String, i64)> = task.output_json(task.step())?.unwrap_or_default();
     let deltas = applied.into_iter().map(|(key, delta)| {
         let key = hex::decode(&key).map_err(|error| {
-            Failure::refused(format!("the step's output contains an invalid key: {error}"))
+            Failure::refused(format!(
+                "the step's output contains an invalid key: {error}"
+            ))
         })?;
         let overflow = || Failure::refused(format!("{delta} can't be negated in 64 bits"));
         Ok((Bytes::from(key), delta.checked_neg().ok_or_else(overflow)?))

@@ -68,7 +68,11 @@ impl Sagas<'_> {
 
     /// Like [`define`](Self::define), for a definition in JSON.
     pub async fn define_json(self, json: &str) -> Result<()> {
-        self.client.connection.define_saga_json(json).await.map(drop)
+        self.client
+            .connection
+            .define_saga_json(json)
+            .await
+            .map(drop)
     }
 
     /// Lists all versions of the definition `name`, or of all definitions.
@@ -76,7 +80,9 @@ impl Sagas<'_> {
         let connection = self.client.connection.clone();
         let name = name.unwrap_or_default().to_owned();
         Listing::whole(async move {
-            each(connection.saga_definitions(&name).await?, |stored| Definition::from_json(&stored.json))
+            each(connection.saga_definitions(&name).await?, |stored| {
+                Definition::from_json(&stored.json)
+            })
         })
     }
 
@@ -88,7 +94,10 @@ impl Sagas<'_> {
     /// `Invalid` if the definition doesn't exist, or if another saga has the same id.
     pub async fn start(self, start: SagaStart) -> Result<SagaStarted> {
         let started = self.client.connection.start_saga(start.into()).await?;
-        Ok(SagaStarted { version: started.version, already_started: started.already_started })
+        Ok(SagaStarted {
+            version: started.version,
+            already_started: started.already_started,
+        })
     }
 
     /// Returns the state of a saga, with its input and the outputs of its steps.
@@ -120,12 +129,15 @@ impl Sagas<'_> {
 
     /// Lists the sagas that match a filter at one timestamp, in no particular order.
     pub fn list(self, filter: SagaFilter) -> Listing<SagaView> {
-        Listing::paged(self.client.connection.sagas(filter.0), |mut sagas| async move {
-            Ok(match sagas.next().await? {
-                Some(saga) => (vec![SagaView::decode(saga)?], Some(sagas)),
-                None => (Vec::new(), None),
-            })
-        })
+        Listing::paged(
+            self.client.connection.sagas(filter.0),
+            |mut sagas| async move {
+                Ok(match sagas.next().await? {
+                    Some(saga) => (vec![SagaView::decode(saga)?], Some(sagas)),
+                    None => (Vec::new(), None),
+                })
+            },
+        )
     }
 
     /// Lists the history of a saga, oldest entry first. Yields `Invalid` if the saga doesn't exist.
@@ -133,7 +145,10 @@ impl Sagas<'_> {
         let first = (self.client.connection.clone(), id.to_owned(), 0);
         Listing::paged(first, |(connection, id, from)| async move {
             let (entries, next) = connection.saga_history(&id, from).await?;
-            Ok((each(entries, SagaHistoryEntry::decode)?, next.map(|next| (connection, id, next))))
+            Ok((
+                each(entries, SagaHistoryEntry::decode)?,
+                next.map(|next| (connection, id, next)),
+            ))
         })
     }
 
@@ -146,7 +161,12 @@ impl Sagas<'_> {
         let id = id.to_owned();
         let name = name.to_owned();
         let payload = payload.into();
-        let signal = v1::SagaSignal { id, name, payload, ..Default::default() };
+        let signal = v1::SagaSignal {
+            id,
+            name,
+            payload,
+            ..Default::default()
+        };
         self.client.connection.send_signal(signal).await.map(drop)
     }
 
@@ -208,7 +228,10 @@ impl Sagas<'_> {
     /// `Invalid` if the step does not need to be resolved.
     pub async fn resolve(self, id: &str, step: &str, resolution: StepResolution) -> Result<()> {
         let is_done = resolution == StepResolution::Done;
-        let control = v1::SagaControl { is_done, ..new_control(id, "resolve", step) };
+        let control = v1::SagaControl {
+            is_done,
+            ..new_control(id, "resolve", step)
+        };
         self.client.connection.send_control(control).await.map(drop)
     }
 
@@ -219,13 +242,25 @@ impl Sagas<'_> {
     /// `Invalid` if the saga has not reached the step, is being cancelled, or has ended. After the pivot,
     /// also `Invalid` for the pivot and all earlier steps.
     pub async fn reset(self, id: &str, step: &str) -> Result<()> {
-        self.client.connection.send_control(new_control(id, "reset", step)).await.map(drop)
+        self.client
+            .connection
+            .send_control(new_control(id, "reset", step))
+            .await
+            .map(drop)
     }
 
     /// Returns whether the action has changed the saga.
     async fn control(self, id: &str, action: &str, reason: &str) -> Result<bool> {
-        let control = v1::SagaControl { reason: reason.to_owned(), ..new_control(id, action, "") };
-        Ok(!self.client.connection.send_control(control).await?.no_change)
+        let control = v1::SagaControl {
+            reason: reason.to_owned(),
+            ..new_control(id, action, "")
+        };
+        Ok(!self
+            .client
+            .connection
+            .send_control(control)
+            .await?
+            .no_change)
     }
 
     /// Creates or replaces a schedule, and returns it. Each run is a saga whose id consists of the schedule's
@@ -236,7 +271,12 @@ impl Sagas<'_> {
     /// `Invalid` if the schedule is invalid, or if the saga's definition doesn't exist.
     /// `Undetermined` if the reply is lost. The call is then not retried.
     pub async fn put_schedule(self, schedule: SagaSchedule) -> Result<SagaScheduleStatus> {
-        SagaScheduleStatus::decode(self.client.connection.put_saga_schedule(schedule.encode()).await?)
+        SagaScheduleStatus::decode(
+            self.client
+                .connection
+                .put_saga_schedule(schedule.encode())
+                .await?,
+        )
     }
 
     /// Returns all schedules, sorted by name.
@@ -246,7 +286,12 @@ impl Sagas<'_> {
     /// `Unavailable` if the cluster doesn't reply before the client's deadline.
     pub fn schedules(self) -> Listing<SagaScheduleStatus> {
         let connection = self.client.connection.clone();
-        Listing::whole(async move { each(connection.saga_schedules().await?, SagaScheduleStatus::decode) })
+        Listing::whole(async move {
+            each(
+                connection.saga_schedules().await?,
+                SagaScheduleStatus::decode,
+            )
+        })
     }
 
     /// Deletes a schedule. Running sagas are not affected. Returns whether the schedule existed.
@@ -265,7 +310,10 @@ impl Sagas<'_> {
     ///
     /// `Invalid` if the schedule doesn't exist.
     pub async fn trigger_schedule(self, name: &str) -> Result<()> {
-        let trigger = v1::SagaTrigger { name: name.to_owned(), ..Default::default() };
+        let trigger = v1::SagaTrigger {
+            name: name.to_owned(),
+            ..Default::default()
+        };
         self.client.connection.trigger_schedule(trigger).await
     }
 
@@ -277,7 +325,10 @@ impl Sagas<'_> {
     /// `Invalid` if the name or the rate is invalid.
     /// `Undetermined` if the reply is lost. The call is then not retried.
     pub async fn set_queue_rate(self, name: &str, rate_per_s: f64) -> Result<()> {
-        self.client.connection.set_saga_queue(name, rate_per_s).await
+        self.client
+            .connection
+            .set_saga_queue(name, rate_per_s)
+            .await
     }
 
     /// Lists the queues that have a rate limit.
@@ -285,7 +336,12 @@ impl Sagas<'_> {
         let connection = self.client.connection.clone();
         Listing::whole(async move {
             let queues = connection.saga_queues().await?.into_iter();
-            Ok(queues.map(|queue| SagaQueue { name: queue.name, rate_per_s: queue.rate_per_s }).collect())
+            Ok(queues
+                .map(|queue| SagaQueue {
+                    name: queue.name,
+                    rate_per_s: queue.rate_per_s,
+                })
+                .collect())
         })
     }
 
@@ -296,7 +352,13 @@ impl Sagas<'_> {
     ///
     /// `Invalid` if the queue's name is invalid; `Unavailable` if no shard with sagas replies.
     pub async fn poll_tasks(self, queue: &str, worker: &str, max: usize) -> Result<Vec<SagaTask>> {
-        each(self.client.connection.poll_saga_tasks(queue, worker, max).await?, SagaTask::decode)
+        each(
+            self.client
+                .connection
+                .poll_saga_tasks(queue, worker, max)
+                .await?,
+            SagaTask::decode,
+        )
     }
 
     /// Reports a task as completed, for workers that don't use [`SagaWorker`]. If the task
@@ -307,8 +369,16 @@ impl Sagas<'_> {
     /// `Denied` if the attempt is no longer valid. `Invalid` if the token is invalid, or if the output can't
     /// be recorded, for example because it is too large. If the output can't be recorded, the task has failed
     /// and is not retried.
-    pub async fn complete_task(self, token: &str, output: impl Into<Bytes>) -> Result<Option<Bytes>> {
-        let reply = self.client.connection.report_saga_task(token, Report::Output(output.into())).await?;
+    pub async fn complete_task(
+        self,
+        token: &str,
+        output: impl Into<Bytes>,
+    ) -> Result<Option<Bytes>> {
+        let reply = self
+            .client
+            .connection
+            .report_saga_task(token, Report::Output(output.into()))
+            .await?;
         Ok(reply.no_change.then_some(reply.recorded))
     }
 
@@ -319,7 +389,11 @@ impl Sagas<'_> {
     /// As for [`complete_task`](Self::complete_task).
     pub async fn fail_task(self, token: &str, failure: Failure) -> Result<()> {
         let report = Report::Failure(convert::failure_to_proto(failure));
-        self.client.connection.report_saga_task(token, report).await.map(drop)
+        self.client
+            .connection
+            .report_saga_task(token, report)
+            .await
+            .map(drop)
     }
 
     /// Reports that a worker is still executing a task. Returns true if the worker should stop the task,
@@ -329,12 +403,22 @@ impl Sagas<'_> {
     ///
     /// As for [`complete_task`](Self::complete_task).
     pub async fn heartbeat_task(self, token: &str) -> Result<bool> {
-        Ok(self.client.connection.report_saga_task(token, Report::Heartbeat(true)).await?.cancel_requested)
+        Ok(self
+            .client
+            .connection
+            .report_saga_task(token, Report::Heartbeat(true))
+            .await?
+            .cancel_requested)
     }
 }
 
 fn new_control(id: &str, action: &str, step: &str) -> v1::SagaControl {
-    v1::SagaControl { id: id.into(), action: action.into(), step: step.into(), ..Default::default() }
+    v1::SagaControl {
+        id: id.into(),
+        action: action.into(),
+        step: step.into(),
+        ..Default::default()
+    }
 }
 
 #[cfg(test)]

@@ -37,7 +37,9 @@ impl Attempt {
         let may_be_undone =
             self.kind == TaskKind::Action.name() && task.kind == TaskKind::Compensation.name();
         match self.saga_id.strip_prefix(&task.saga_id) {
-            Some("") => self.fencing_token < task.fencing_token && (self.step == task.step || may_be_undone),
+            Some("") => {
+                self.fencing_token < task.fencing_token && (self.step == task.step || may_be_undone)
+            }
             Some(suffix) => suffix.starts_with("/child-") && may_be_undone,
             None => false,
         }
@@ -59,14 +61,24 @@ impl RunningAttempts {
             fencing_token: task.fencing_token,
             ended: CancellationToken::new(),
         };
-        self.by_token.lock().entry(task.token.clone()).or_insert(attempt);
-        AttemptGuard { attempts: self, token: &task.token }
+        self.by_token
+            .lock()
+            .entry(task.token.clone())
+            .or_insert(attempt);
+        AttemptGuard {
+            attempts: self,
+            token: &task.token,
+        }
     }
 
     /// Returns the ends of the earlier attempts that `task` must not overtake.
     pub(super) fn preceding(&self, task: &SagaTask) -> Vec<CancellationToken> {
         let attempts = self.by_token.lock();
-        attempts.values().filter(|other| other.precedes(task)).map(|other| other.ended.clone()).collect()
+        attempts
+            .values()
+            .filter(|other| other.precedes(task))
+            .map(|other| other.ended.clone())
+            .collect()
     }
 }
 
@@ -96,14 +108,38 @@ mod tests {
     #[test]
     fn a_task_waits_for_the_handlers_that_it_must_not_overtake() {
         for (running, next, waits) in [
-            (task("1", "a", Action, 1), task("1", "a", Compensation, 2), true),
+            (
+                task("1", "a", Action, 1),
+                task("1", "a", Compensation, 2),
+                true,
+            ),
             (task("1", "a", Action, 1), task("1", "a", Check, 2), true),
-            (task("1", "a", Compensation, 1), task("1", "a", Action, 2), true),
-            (task("1", "b", Action, 1), task("1", "a", Compensation, 2), true),
-            (task("1/child-0-66351a2b3c4d5", "b", Action, 9), task("1", "a", Compensation, 2), true),
+            (
+                task("1", "a", Compensation, 1),
+                task("1", "a", Action, 2),
+                true,
+            ),
+            (
+                task("1", "b", Action, 1),
+                task("1", "a", Compensation, 2),
+                true,
+            ),
+            (
+                task("1/child-0-66351a2b3c4d5", "b", Action, 9),
+                task("1", "a", Compensation, 2),
+                true,
+            ),
             (task("1", "a", Action, 1), task("1", "a", Action, 2), false),
-            (task("1", "a", Action, 3), task("1", "a", Compensation, 2), false),
-            (task("12", "a", Action, 1), task("1", "a", Compensation, 2), false),
+            (
+                task("1", "a", Action, 3),
+                task("1", "a", Compensation, 2),
+                false,
+            ),
+            (
+                task("12", "a", Action, 1),
+                task("1", "a", Compensation, 2),
+                false,
+            ),
         ] {
             let attempts = RunningAttempts::default();
             let guard = attempts.begin(&running);

@@ -51,12 +51,18 @@ impl SagaStart {
 
     /// Uses a specific version of the definition.
     pub fn version(self, version: u32) -> Self {
-        Self { version: Some(version), ..self }
+        Self {
+            version: Some(version),
+            ..self
+        }
     }
 
     /// Sets the input, which workers receive with each task.
     pub fn input(self, input: impl Into<Bytes>) -> Self {
-        Self { input: input.into(), ..self }
+        Self {
+            input: input.into(),
+            ..self
+        }
     }
 
     /// Sets the input as JSON.
@@ -83,9 +89,23 @@ impl SagaStart {
 #[doc(hidden)]
 impl From<SagaStart> for v1::SagaStart {
     fn from(start: SagaStart) -> Self {
-        let SagaStart { name, id, version, input, attributes, priority } = start;
+        let SagaStart {
+            name,
+            id,
+            version,
+            input,
+            attributes,
+            priority,
+        } = start;
         let attributes = attributes.into_iter().collect();
-        Self { name, id, version: version.unwrap_or(0), input, attributes, priority }
+        Self {
+            name,
+            id,
+            version: version.unwrap_or(0),
+            input,
+            attributes,
+            priority,
+        }
     }
 }
 
@@ -122,12 +142,22 @@ impl SagaSchedule {
     /// Creates a schedule in UTC that skips a run if the previous one has not ended. The id of `start` is ignored.
     pub fn new(name: impl Into<String>, cron: impl Into<String>, start: SagaStart) -> Self {
         let overlap = OverlapPolicy::default();
-        Self { name: name.into(), cron: cron.into(), time_zone: None, start, overlap, paused: false }
+        Self {
+            name: name.into(),
+            cron: cron.into(),
+            time_zone: None,
+            start,
+            overlap,
+            paused: false,
+        }
     }
 
     /// Sets the IANA time zone, such as `Europe/Berlin`.
     pub fn time_zone(self, zone: impl Into<String>) -> Self {
-        Self { time_zone: Some(zone.into()), ..self }
+        Self {
+            time_zone: Some(zone.into()),
+            ..self
+        }
     }
 
     /// Sets what happens if the previous run has not ended.
@@ -137,7 +167,10 @@ impl SagaSchedule {
 
     /// Pauses the schedule.
     pub fn paused(self) -> Self {
-        Self { paused: true, ..self }
+        Self {
+            paused: true,
+            ..self
+        }
     }
 
     pub(super) fn encode(self) -> v1::SagaSchedule {
@@ -171,14 +204,27 @@ pub struct SagaScheduleStatus {
 
 impl SagaScheduleStatus {
     pub(super) fn decode(stored: v1::SagaSchedule) -> Result<Self> {
-        let v1::SagaStart { name, id, version, input, attributes, priority } =
-            stored.start.unwrap_or_default();
+        let v1::SagaStart {
+            name,
+            id,
+            version,
+            input,
+            attributes,
+            priority,
+        } = stored.start.unwrap_or_default();
         let attributes = attributes.into_iter().collect();
         let schedule = SagaSchedule {
             name: stored.name,
             cron: stored.cron,
             time_zone: if_set(stored.time_zone),
-            start: SagaStart { name, id, version: if_set(version), input, attributes, priority },
+            start: SagaStart {
+                name,
+                id,
+                version: if_set(version),
+                input,
+                attributes,
+                priority,
+            },
             overlap: OverlapPolicy::parse(&stored.overlap)?,
             paused: stored.paused,
         };

@@ -84,7 +84,10 @@ pub struct Task {
 
 impl Task {
     pub(super) fn new(task: v1::SagaTask, cancelled: CancellationToken) -> Result<Self> {
-        Ok(Self { task: Arc::new(SagaTask::decode(task)?), cancelled })
+        Ok(Self {
+            task: Arc::new(SagaTask::decode(task)?),
+            cancelled,
+        })
     }
 
     /// Returns all details of the task.
@@ -141,7 +144,9 @@ impl Task {
     ///
     /// As for [`input_json`](Self::input_json).
     pub fn output_json<T: DeserializeOwned>(&self, step: &str) -> Result<Option<T>, Failure> {
-        self.output(step).map(|output| from_json("the step's output", output)).transpose()
+        self.output(step)
+            .map(|output| from_json("the step's output", output))
+            .transpose()
     }
 
     /// Returns whether the attempt has been cancelled, because the saga is being compensated or another

@@ -154,7 +154,9 @@ fn task(task: v1::SagaTaskView) -> Result<SagaTaskView> {
 impl SagaHistoryEntry {
     pub(super) fn decode(entry: v1::SagaHistoryEntry) -> Result<Self> {
         Ok(Self {
-            kind: if_set(entry.kind).map(|kind| variant(&kind, TaskKind::from_name)).transpose()?,
+            kind: if_set(entry.kind)
+                .map(|kind| variant(&kind, TaskKind::from_name))
+                .transpose()?,
             number: entry.number,
             at_unix_ms: entry.at_unix_ms,
             event: entry.event,

@@ -29,14 +29,23 @@ async fn cluster(replies: impl IntoIterator<Item = Reply>) -> (FakeCluster, Clie
 
 fn saga(status: &str) -> Reply {
     let closed_unix_ms = if status == "running" { 0 } else { 1 };
-    Reply::View(SagaView { status: status.into(), closed_unix_ms, ..SagaView::default() })
+    Reply::View(SagaView {
+        status: status.into(),
+        closed_unix_ms,
+        ..SagaView::default()
+    })
 }
 
 #[tokio::test]
 async fn a_running_saga_is_returned_if_the_last_request_gets_no_reply() {
     let (_cluster, client) = cluster([saga("running"), saga("running")]).await;
     assert_eq!(
-        client.connection().wait_for_saga("trip-1").await.expect("the last known state").status,
+        client
+            .connection()
+            .wait_for_saga("trip-1")
+            .await
+            .expect("the last known state")
+            .status,
         "running"
     );
 }
@@ -44,7 +53,15 @@ async fn a_running_saga_is_returned_if_the_last_request_gets_no_reply() {
 #[tokio::test]
 async fn waiting_ends_with_the_saga() {
     let (cluster, client) = cluster([saga("running"), saga("completed"), saga("running")]).await;
-    assert_eq!(client.connection().wait_for_saga("trip-1").await.expect("its end").status, "completed");
+    assert_eq!(
+        client
+            .connection()
+            .wait_for_saga("trip-1")
+            .await
+            .expect("its end")
+            .status,
+        "completed"
+    );
     assert_eq!(
         cluster.state.lock().sagas.as_ref().map(|left| left.len()),
         Some(1),
@@ -56,7 +73,12 @@ async fn waiting_ends_with_the_saga() {
 async fn waiting_without_any_reply_is_unavailable() {
     let (_cluster, client) = cluster([]).await;
     assert_eq!(
-        client.connection().wait_for_saga("trip-1").await.expect_err("no reply").kind,
+        client
+            .connection()
+            .wait_for_saga("trip-1")
+            .await
+            .expect_err("no reply")
+            .kind,
         ErrorKind::Unavailable
     );
 }
@@ -64,12 +86,30 @@ async fn waiting_without_any_reply_is_unavailable() {
 #[tokio::test]
 async fn a_poll_with_one_reply_returns_no_tasks_instead_of_an_error() {
     let (_cluster, client) = cluster([Reply::Tasks(SagaTasks::default())]).await;
-    assert_eq!(client.connection().poll_saga_tasks("trip", "worker", 1).await, Ok(Vec::new()));
-    let task = SagaTask { step: "pay".into(), ..SagaTask::default() };
+    assert_eq!(
+        client
+            .connection()
+            .poll_saga_tasks("trip", "worker", 1)
+            .await,
+        Ok(Vec::new())
+    );
+    let task = SagaTask {
+        step: "pay".into(),
+        ..SagaTask::default()
+    };
     let none = SagaTasks::default();
-    let one = SagaTasks { tasks: vec![task.clone()], has_tasks: true };
+    let one = SagaTasks {
+        tasks: vec![task.clone()],
+        has_tasks: true,
+    };
     let (_cluster, client) = cluster([none, one.clone(), one].map(Reply::Tasks)).await;
-    assert_eq!(client.connection().poll_saga_tasks("trip", "worker", 1).await, Ok(vec![task]));
+    assert_eq!(
+        client
+            .connection()
+            .poll_saga_tasks("trip", "worker", 1)
+            .await,
+        Ok(vec![task])
+    );
 }
 
 #[tokio::test]
@@ -79,6 +119,8 @@ async fn a_worker_whose_polls_are_denied_keeps_running() {
     let stop = CancellationToken::new();
     for concurrency in [1, 64, usize::MAX] {
         let worker = client.sagas().worker("trip").concurrency(concurrency);
-        tokio::time::timeout(SHORT, worker.run(stop.clone())).await.expect_err("still running");
+        tokio::time::timeout(SHORT, worker.run(stop.clone()))
+            .await
+            .expect_err("still running");
     }
 }

@@ -37,8 +37,10 @@ const SHARD_REFRESH_INTERVAL: Duration = Duration::from_secs(5);
 /// The pause after a poll was refused. It also limits the rate of warnings.
 const REFUSAL_PAUSE: Duration = Duration::from_secs(2);
 
-type ActivityHandler = Box<dyn Fn(Task) -> BoxFuture<'static, Result<Bytes, Failure>> + Send + Sync>;
-type TxnHandler = Box<dyn Fn(Task, Txn) -> BoxFuture<'static, Result<Bytes, Failure>> + Send + Sync>;
+type ActivityHandler =
+    Box<dyn Fn(Task) -> BoxFuture<'static, Result<Bytes, Failure>> + Send + Sync>;
+type TxnHandler =
+    Box<dyn Fn(Task, Txn) -> BoxFuture<'static, Result<Bytes, Failure>> + Send + Sync>;
 
 enum Handler {
     Activity(ActivityHandler),
@@ -122,12 +124,18 @@ impl SagaWorker {
     /// Sets the worker's name for logs and status output. Defaults to the process id. A random suffix makes
     /// it unique.
     pub fn name(self, name: impl Into<String>) -> Self {
-        Self { name: unique_name(name), ..self }
+        Self {
+            name: unique_name(name),
+            ..self
+        }
     }
 
     /// Sets the maximum number of tasks executed concurrently. Defaults to 64.
     pub fn concurrency(self, concurrency: usize) -> Self {
-        Self { concurrency: concurrency.clamp(1, Semaphore::MAX_PERMITS), ..self }
+        Self {
+            concurrency: concurrency.clamp(1, Semaphore::MAX_PERMITS),
+            ..self
+        }
     }
 
     /// Sets how long [`run`](Self::run) waits for running tasks after it was stopped. Defaults to 10 s.
@@ -197,7 +205,10 @@ impl SagaWorker {
         });
         running.poll_all().await;
         running.tracker.close();
-        if timeout(running.worker.grace, running.tracker.wait()).await.is_err() {
+        if timeout(running.worker.grace, running.tracker.wait())
+            .await
+            .is_err()
+        {
             running.abort.cancel();
             // Wait until the aborted tasks have reported their failure.
             let _ = timeout(REPORT_TIMEOUT, running.tracker.wait()).await;
@@ -228,16 +239,25 @@ impl RunningWorker {
     /// all slots.
     async fn poll_all(self: &Arc<Self>) {
         let mut loops: HashMap<Bytes, AbortOnDropHandle<()>> = HashMap::new();
-        while let Some(shard_keys) =
-            self.stop.run_until_cancelled(self.worker.client.connection.saga_shard_starts()).await
+        while let Some(shard_keys) = self
+            .stop
+            .run_until_cancelled(self.worker.client.connection.saga_shard_starts())
+            .await
         {
             match shard_keys {
                 Ok(shard_keys) => {
                     let slots_per_shard = self.worker.concurrency / shard_keys.len().max(1);
-                    self.slots_per_shard.store(slots_per_shard, Ordering::Relaxed);
+                    self.slots_per_shard
+                        .store(slots_per_shard, Ordering::Relaxed);
                     // An empty key stands for all shards.
-                    let shard_keys = if slots_per_shard >= 2 { shard_keys } else { vec![Bytes::new()] };
-                    loops.retain(|shard_key, handle| shard_keys.contains(shard_key) && !handle.is_finished());
+                    let shard_keys = if slots_per_shard >= 2 {
+                        shard_keys
+                    } else {
+                        vec![Bytes::new()]
+                    };
+                    loops.retain(|shard_key, handle| {
+                        shard_keys.contains(shard_key) && !handle.is_finished()
+                    });
                     for shard_key in shard_keys {
                         loops.entry(shard_key).or_insert_with_key(|shard_key| {
                             AbortOnDropHandle::new(if shard_key.is_empty() {
@@ -250,7 +270,12 @@ impl RunningWorker {
                 }
                 Err(error) => self.pause(&error).await,
             }
-            if self.stop.run_until_cancelled(sleep(SHARD_REFRESH_INTERVAL)).await.is_none() {
+            if self
+                .stop
+                .run_until_cancelled(sleep(SHARD_REFRESH_INTERVAL))
+                .await
+                .is_none()
+            {
                 break;
             }
         }
@@ -275,7 +300,10 @@ impl RunningWorker {
     }
 
     async fn poll_shard_loop(self: Arc<Self>, shard_key: Bytes) {
-        while let Some(slot) = self.free_slots(self.slots_per_shard.load(Ordering::Relaxed)).await {
+        while let Some(slot) = self
+            .free_slots(self.slots_per_shard.load(Ordering::Relaxed))
+            .await
+        {
             match self.poll_shard(&shard_key, slot.num_permits()).await {
                 Ok(tasks) => self.spawn_tasks(tasks, slot),
                 Err(error) => self.pause(&error).await,
@@ -284,13 +312,25 @@ impl RunningWorker {
     }
 
     async fn poll_all_shards_loop(self: Arc<Self>) {
-        let SagaWorker { client, queue, name, concurrency, .. } = &self.worker;
+        let SagaWorker {
+            client,
+            queue,
+            name,
+            concurrency,
+            ..
+        } = &self.worker;
         let client = client.with_deadline(POLL_WAIT + Duration::from_secs(5));
         while let Some(slot) = self.free_slots(*concurrency).await {
             // Don't cancel this poll when the worker stops, because the reply may contain tasks.
-            match client.connection.poll_ready_tasks(queue, name, slot.num_permits()).await {
+            match client
+                .connection
+                .poll_ready_tasks(queue, name, slot.num_permits())
+                .await
+            {
                 Ok(tasks) if tasks.is_empty() => {
-                    let wait = client.connection.wait_for_saga_tasks(queue, name, POLL_WAIT);
+                    let wait = client
+                        .connection
+                        .wait_for_saga_tasks(queue, name, POLL_WAIT);
                     if let Some(Err(error)) = self.stop.run_until_cancelled(wait).await {
                         self.pause(&error).await;
                     }
@@ -313,9 +353,15 @@ impl RunningWorker {
 
     async fn poll_shard(&self, shard_key: &Bytes, max: usize) -> Result<Vec<SagaTask>> {
         let poll = new_poll(&self.worker.queue, &self.worker.name, max, POLL_WAIT);
-        let client = self.worker.client.with_deadline(POLL_WAIT + Duration::from_secs(5));
-        let mut reply =
-            std::pin::pin!(client.connection.saga_request_at(shard_key, RequestKind::Poll(poll.clone())));
+        let client = self
+            .worker
+            .client
+            .with_deadline(POLL_WAIT + Duration::from_secs(5));
+        let mut reply = std::pin::pin!(
+            client
+                .connection
+                .saga_request_at(shard_key, RequestKind::Poll(poll.clone()))
+        );
         let reply = tokio::select! {
             // With `biased`, `reply` runs first and sends the poll. Otherwise, the disconnect could be sent
             // before the poll.
@@ -356,8 +402,8 @@ impl RunningWorker {
         let cancelled = CancellationToken::new();
 
         // A panic counts as a failed attempt.
-        let attempt =
-            std::panic::AssertUnwindSafe(self.run_handler(&task, &cancelled, lease_end)).catch_unwind();
+        let attempt = std::panic::AssertUnwindSafe(self.run_handler(&task, &cancelled, lease_end))
+            .catch_unwind();
         let mut attempt = Box::pin(attempt);
         let result = tokio::select! {
             result = &mut attempt => {
@@ -405,37 +451,62 @@ impl RunningWorker {
                 step = task.step,
                 "waiting for the handler of an earlier attempt"
             );
-            if cancelled.run_until_cancelled(earlier.cancelled()).await.is_none() {
-                return Err(Failure::new("an earlier handler of this saga is still running").did_nothing());
+            if cancelled
+                .run_until_cancelled(earlier.cancelled())
+                .await
+                .is_none()
+            {
+                return Err(
+                    Failure::new("an earlier handler of this saga is still running").did_nothing(),
+                );
             }
         }
 
         let new_task = || Task::new(task.clone(), cancelled.clone());
         match self.worker.handlers.get(&task.handler) {
             Some(Handler::Activity(run)) if !task.is_txn => run(new_task()?).await,
-            Some(Handler::Txn(run)) if task.is_txn => self.commit(run, &new_task()?, lease_end).await,
+            Some(Handler::Txn(run)) if task.is_txn => {
+                self.commit(run, &new_task()?, lease_end).await
+            }
             _ => {
-                let what = if task.is_txn { "transaction" } else { "activity" };
+                let what = if task.is_txn {
+                    "transaction"
+                } else {
+                    "activity"
+                };
                 tracing::error!(
                     handler = task.handler,
                     queue = task.queue,
                     "received a task without a handler for it"
                 );
-                let message = format!("worker {} has no {what} handler {:?}", self.worker.name, task.handler);
+                let message = format!(
+                    "worker {} has no {what} handler {:?}",
+                    self.worker.name, task.handler
+                );
                 Err(Failure::new(message).kind("no_handler").did_nothing())
             }
         }
     }
 
-    async fn commit(&self, run: &TxnHandler, task: &Task, lease_end: Instant) -> Result<Bytes, Failure> {
+    async fn commit(
+        &self,
+        run: &TxnHandler,
+        task: &Task,
+        lease_end: Instant,
+    ) -> Result<Bytes, Failure> {
         let client = self.worker.client.with_deadline_at(lease_end.into_std());
-        let committed = client.transaction().label(task.idempotency_key()).try_run(|txn| async move {
-            let output = run(task.clone(), txn.clone()).await?;
-            let token = task.info().token.clone();
-            let output = sendable_output(TaskToken::from_text(&token)?.1.task.kind, output)?;
-            txn.set_step(v1::SagaStepDone { token, output });
-            Ok::<_, Failure>(())
-        });
+        let committed =
+            client
+                .transaction()
+                .label(task.idempotency_key())
+                .try_run(|txn| async move {
+                    let output = run(task.clone(), txn.clone()).await?;
+                    let token = task.info().token.clone();
+                    let output =
+                        sendable_output(TaskToken::from_text(&token)?.1.task.kind, output)?;
+                    txn.set_step(v1::SagaStepDone { token, output });
+                    Ok::<_, Failure>(())
+                });
         // The commit has already recorded the output.
         committed.await.map(|_| Bytes::new())
     }
@@ -451,7 +522,11 @@ impl RunningWorker {
         loop {
             sleep(interval).await;
             let client = self.worker.client.with_deadline(timeout);
-            match client.connection.report_saga_task(&task.token, Report::Heartbeat(true)).await {
+            match client
+                .connection
+                .report_saga_task(&task.token, Report::Heartbeat(true))
+                .await
+            {
                 Ok(reply) if reply.cancel_requested => cancelled.cancel(),
                 Ok(_) => {}
                 Err(error) if error.kind == ErrorKind::Denied => {
@@ -484,9 +559,17 @@ impl RunningWorker {
         let client = self.worker.client.with_deadline(REPORT_TIMEOUT);
         let SagaWorker { queue, name, .. } = &self.worker;
         let next = wants_next.then(|| new_poll(queue, name, 1, Duration::ZERO));
-        match client.connection.report_and_continue(&task.token, report, next).await {
+        match client
+            .connection
+            .report_and_continue(&task.token, report, next)
+            .await
+        {
             Ok(reply) => {
-                let ended = if is_done { &stats.completed } else { &stats.failed };
+                let ended = if is_done {
+                    &stats.completed
+                } else {
+                    &stats.failed
+                };
                 ended.fetch_add(1, Ordering::Relaxed);
                 return reply.next_task;
             }

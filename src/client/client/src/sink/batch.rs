@@ -34,7 +34,13 @@ impl SinkEvent {
     /// Returns an id for deduplication, such as `orders-243270112301057-c0`. It is the same in every attempt and process.
     /// The rows of a rebuild have new ids.
     pub fn id(&self) -> String {
-        format!("{}-{}-{}{}", self.sink, self.ts.0, if self.snapshot { 'r' } else { 'c' }, self.index)
+        format!(
+            "{}-{}-{}{}",
+            self.sink,
+            self.ts.0,
+            if self.snapshot { 'r' } else { 'c' },
+            self.index
+        )
     }
 }
 
@@ -93,9 +99,15 @@ impl SinkBatch<'_> {
     /// omitted from a value, the target receives an empty one, so that it can remove the key's outdated row.
     #[doc(hidden)]
     pub async fn next_json_events(&mut self) -> Result<Option<Vec<SinkEvent>>> {
-        let Some(mut events) = self.read_events().await? else { return Ok(None) };
+        let Some(mut events) = self.read_events().await? else {
+            return Ok(None);
+        };
         for event in &mut events {
-            event.unreadable = self.sink.omitted.remove_from_change(&mut event.change).err();
+            event.unreadable = self
+                .sink
+                .omitted
+                .remove_from_change(&mut event.change)
+                .err();
         }
         Ok(Some(events))
     }
@@ -108,18 +120,40 @@ impl SinkBatch<'_> {
                 return Ok(Some(self.buffered_events(&sink)).filter(|events| !events.is_empty()));
             };
             let unread = self.sink.ranges.iter().rev().cloned().collect();
-            self.reader = Reader::Parts { ts, unread, held: None, index: 0 };
+            self.reader = Reader::Parts {
+                ts,
+                unread,
+                held: None,
+                index: 0,
+            };
         }
-        let Reader::Parts { ts, unread, held, index } = &mut self.reader else { return Ok(None) };
+        let Reader::Parts {
+            ts,
+            unread,
+            held,
+            index,
+        } = &mut self.reader
+        else {
+            return Ok(None);
+        };
         while let Some(range) = unread.last() {
-            let (part, rest) = self.source.changes_at(range.clone(), *ts, self.before_images).await?;
+            let (part, rest) = self
+                .source
+                .changes_at(range.clone(), *ts, self.before_images)
+                .await?;
             unread.pop();
             unread.extend(rest);
-            let mut changes: Vec<_> = held.take().map(|held| *held).into_iter().chain(part.changes).collect();
+            let mut changes: Vec<_> = held
+                .take()
+                .map(|held| *held)
+                .into_iter()
+                .chain(part.changes)
+                .collect();
             if !unread.is_empty() {
                 *held = changes.pop().map(Box::new);
             }
-            let events: Vec<_> = change_events(&sink, *ts, changes, *index, unread.is_empty()).collect();
+            let events: Vec<_> =
+                change_events(&sink, *ts, changes, *index, unread.is_empty()).collect();
             *index += events.len() as u64;
             if !events.is_empty() {
                 return Ok(Some(events));
@@ -167,7 +201,8 @@ impl SinkBatch<'_> {
         if stored == self.expected {
             return Ok(());
         }
-        let message = "the checkpoint was changed by another process, an earlier attempt or a restore";
+        let message =
+            "the checkpoint was changed by another process, an earlier attempt or a restore";
         Err(Error::new(ErrorKind::Conflict, message))
     }
 
@@ -234,7 +269,10 @@ pub(super) fn oversized(delivery: &Delivery) -> Option<Timestamp> {
 }
 
 pub(super) fn count_rows(deliveries: &[Delivery]) -> u64 {
-    deliveries.iter().filter(|delivery| matches!(delivery.event, ChangeEvent::Row(_))).count() as u64
+    deliveries
+        .iter()
+        .filter(|delivery| matches!(delivery.event, ChangeEvent::Row(_)))
+        .count() as u64
 }
 
 fn change_events(
@@ -245,10 +283,21 @@ fn change_events(
     is_end: bool,
 ) -> impl Iterator<Item = SinkEvent> {
     let end = first + changes.len() as u64;
-    changes.into_iter().zip(first..).map(move |(change, index)| {
-        let last = is_end && index + 1 == end;
-        SinkEvent { change, ts, snapshot: false, index, last, sink: Arc::clone(sink), unreadable: None }
-    })
+    changes
+        .into_iter()
+        .zip(first..)
+        .map(move |(change, index)| {
+            let last = is_end && index + 1 == end;
+            SinkEvent {
+                change,
+                ts,
+                snapshot: false,
+                index,
+                last,
+                sink: Arc::clone(sink),
+                unreadable: None,
+            }
+        })
 }
 
 fn row_change(row: &Row) -> Change {

@@ -49,7 +49,9 @@ impl Position {
 
     /// Rejects a position of another cluster, or of other keys.
     pub(crate) fn check(&self, sink: &SinkInfo) -> Result<()> {
-        let Self::At(cursor) = self else { return Ok(()) };
+        let Self::At(cursor) = self else {
+            return Ok(());
+        };
         if cursor.clone().in_cluster(sink.cluster) != *cursor {
             let message = format!(
                 "the checkpoint of {:?} doesn't belong to the cluster {}: the source was restored, or its address is wrong",
@@ -125,7 +127,9 @@ impl Checkpoint {
             let (omitted, rest) = rest.split_first_chunk()?;
             let position = match rest {
                 [AT, cursor @ ..] => Position::At(Cursor::decode(cursor).ok()?),
-                [CLEARING, ts @ ..] => Position::Clearing(Timestamp(u64::from_be_bytes(ts.try_into().ok()?))),
+                [CLEARING, ts @ ..] => {
+                    Position::Clearing(Timestamp(u64::from_be_bytes(ts.try_into().ok()?)))
+                }
                 _ => return None,
             };
             Some(Self {
@@ -136,8 +140,10 @@ impl Checkpoint {
             })
         };
         parse().ok_or_else(|| {
-            let message =
-                format!("the stored checkpoint ({} bytes) is damaged, or of another version", bytes.len());
+            let message = format!(
+                "the stored checkpoint ({} bytes) is damaged, or of another version",
+                bytes.len()
+            );
             Error::new(ErrorKind::TooOld, message)
         })
     }
@@ -151,12 +157,25 @@ mod tests {
     #[test]
     fn only_valid_checkpoints_are_decoded() {
         let at = |state| Position::At(Cursor::new(ClusterId(7), &[KeyRange::all()], state));
-        let streaming = at(CursorState::Streaming { after: Timestamp(9) });
-        let scanning = at(CursorState::Scanning { at: Timestamp(9), next: "k".into() });
+        let streaming = at(CursorState::Streaming {
+            after: Timestamp(9),
+        });
+        let scanning = at(CursorState::Scanning {
+            at: Timestamp(9),
+            next: "k".into(),
+        });
         let positions = [streaming, scanning, Position::Clearing(Timestamp(9))];
-        assert_eq!(positions.each_ref().map(Position::watermark), [Some(Timestamp(9)), None, None]);
+        assert_eq!(
+            positions.each_ref().map(Position::watermark),
+            [Some(Timestamp(9)), None, None]
+        );
         for position in positions {
-            let checkpoint = Checkpoint { owner: 3, rows: 5, omitted: 8, position };
+            let checkpoint = Checkpoint {
+                owner: 3,
+                rows: 5,
+                omitted: 8,
+                position,
+            };
             let bytes = checkpoint.encode();
             assert_eq!(Checkpoint::decode(&bytes), Ok(checkpoint));
             assert!((0..bytes.len()).all(|len| Checkpoint::decode(&bytes[..len]).is_err()));

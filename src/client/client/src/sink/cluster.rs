@@ -23,7 +23,10 @@ pub struct ClusterTarget {
 impl ClusterTarget {
     /// Returns a target that connects with `builder` when it is first used.
     pub fn new(builder: ClientBuilder) -> Self {
-        Self { builder, client: None }
+        Self {
+            builder,
+            client: None,
+        }
     }
 
     async fn begin(&mut self, sink: &SinkInfo) -> Result<TargetTxn> {
@@ -39,8 +42,17 @@ impl ClusterTarget {
         self.client = Some(client.clone());
         let key = Bytes::from(format!("kvorum-sink/{}", sink.name));
         let ts = client.timestamp().await.map_err(of_target)?;
-        let checkpoint = client.get_at(&key, ts).await.map_err(of_target)?.map(|record| record.value);
-        Ok(TargetTxn { client, ts, key, checkpoint })
+        let checkpoint = client
+            .get_at(&key, ts)
+            .await
+            .map_err(of_target)?
+            .map(|record| record.value);
+        Ok(TargetTxn {
+            client,
+            ts,
+            key,
+            checkpoint,
+        })
     }
 }
 
@@ -52,7 +64,10 @@ impl Target for ClusterTarget {
 
     fn options(&self) -> TargetOptions {
         // With the overhead of each change, this size keeps a batch below the number of keys that a transaction may have.
-        TargetOptions { batch_bytes: 1024 * 1024, ..TargetOptions::default() }
+        TargetOptions {
+            batch_bytes: 1024 * 1024,
+            ..TargetOptions::default()
+        }
     }
 
     async fn open(&mut self, sink: &SinkInfo) -> Result<TargetState> {
@@ -61,8 +76,18 @@ impl Target for ClusterTarget {
             return Ok(TargetState::Checkpoint(checkpoint));
         }
         for range in txn.ranges(sink) {
-            let first = ScanOptions::within(range).at(txn.ts).keys_only().limit_rows(1);
-            if !txn.client.scan(first).collect_rows().await.map_err(of_target)?.is_empty() {
+            let first = ScanOptions::within(range)
+                .at(txn.ts)
+                .keys_only()
+                .limit_rows(1);
+            if !txn
+                .client
+                .scan(first)
+                .collect_rows()
+                .await
+                .map_err(of_target)?
+                .is_empty()
+            {
                 return Ok(TargetState::Occupied);
             }
         }
@@ -82,7 +107,12 @@ impl Target for ClusterTarget {
         };
         // A unique index refuses a transaction as a whole. Its error names the existing key, but not the written one.
         for event in events.values().filter(|event| event.change.value.is_some()) {
-            batch.refuse(event, &format!("its transaction violates a unique index ({error})")).await?;
+            batch
+                .refuse(
+                    event,
+                    &format!("its transaction violates a unique index ({error})"),
+                )
+                .await?;
         }
         events.retain(|_, event| event.change.value.is_none());
         txn.commit(writes(&events), &ranges, batch).await
@@ -91,14 +121,19 @@ impl Target for ClusterTarget {
     async fn clear(&mut self, batch: &SinkBatch<'_>) -> Result<()> {
         let txn = self.begin(batch.sink()).await?;
         batch.check(txn.checkpoint.as_deref())?;
-        txn.commit(Vec::new(), &txn.ranges(batch.sink()), batch).await
+        txn.commit(Vec::new(), &txn.ranges(batch.sink()), batch)
+            .await
     }
 
     async fn count_rows(&mut self, sink: &SinkInfo) -> Result<Option<u64>> {
         let txn = self.begin(sink).await?;
         let mut count = 0;
         for range in txn.ranges(sink) {
-            count += txn.client.count(ScanOptions::within(range)).await.map_err(of_target)?;
+            count += txn
+                .client
+                .count(ScanOptions::within(range))
+                .await
+                .map_err(of_target)?;
         }
         Ok(Some(count))
     }
@@ -110,7 +145,9 @@ impl Target for ClusterTarget {
         for range in txn.ranges(sink) {
             let mut rows = txn.client.scan(ScanOptions::within(range).at(txn.ts));
             while let Some(row) = rows.next().await.transpose().map_err(of_target)? {
-                comparison.row(&row.key, |value| row.record.value == value).await?;
+                comparison
+                    .row(&row.key, |value| row.record.value == value)
+                    .await?;
             }
         }
         Ok(())
@@ -129,7 +166,10 @@ impl TargetTxn {
     /// Returns the sink's ranges without the key of the checkpoint.
     fn ranges(&self, sink: &SinkInfo) -> Vec<KeyRange> {
         let checkpoint = [KeyRange::single(self.key.clone())];
-        sink.ranges.iter().flat_map(|range| range.without(range.overlapping(&checkpoint))).collect()
+        sink.ranges
+            .iter()
+            .flat_map(|range| range.without(range.overlapping(&checkpoint)))
+            .collect()
     }
 
     /// Returns the last event of each key, except for deletions that the returned ranges cover.
@@ -138,17 +178,23 @@ impl TargetTxn {
         batch: &mut SinkBatch<'_>,
     ) -> Result<(BTreeMap<Bytes, SinkEvent>, Vec<KeyRange>)> {
         let is_oversized = batch.deliveries.first().and_then(oversized).is_some();
-        let mut deleted = DeletedRanges::new(self.client.snapshot(self.ts), self.ranges(batch.sink()));
+        let mut deleted =
+            DeletedRanges::new(self.client.snapshot(self.ts), self.ranges(batch.sink()));
         let mut events = BTreeMap::new();
         while let Some(part) = batch.next_events().await? {
             for event in part {
                 if event.change.key == self.key {
                     if event.change.value.is_some() {
                         batch
-                            .refuse(&event, "the target stores this sink's checkpoint under that key")
+                            .refuse(
+                                &event,
+                                "the target stores this sink's checkpoint under that key",
+                            )
                             .await?;
                     }
-                } else if !(is_oversized && deleted.covers(&event.change).await.map_err(of_target)?) {
+                } else if !(is_oversized
+                    && deleted.covers(&event.change).await.map_err(of_target)?)
+                {
                     events.insert(event.change.key.clone(), event);
                 }
             }
@@ -161,7 +207,10 @@ impl TargetTxn {
         }
         let ranges = deleted.into_ranges();
         events.retain(|key, _| {
-            ranges.is_empty() || KeyRange::single(key.clone()).overlapping(&ranges).is_empty()
+            ranges.is_empty()
+                || KeyRange::single(key.clone())
+                    .overlapping(&ranges)
+                    .is_empty()
         });
         Ok((events, ranges))
     }
@@ -179,8 +228,16 @@ impl TargetTxn {
             ..Default::default()
         };
         writes.push(write(&self.key, Some(batch.checkpoint()), Expiry::Never));
-        let delete_ranges = deleted.iter().cloned().map(convert::range_to_proto).collect();
-        let mut commit = v1::CommitRequest { writes, delete_ranges, ..guarded.clone() };
+        let delete_ranges = deleted
+            .iter()
+            .cloned()
+            .map(convert::range_to_proto)
+            .collect();
+        let mut commit = v1::CommitRequest {
+            writes,
+            delete_ranges,
+            ..guarded.clone()
+        };
         match validate::commit(&commit) {
             Ok(()) => return self.send(commit).await,
             Err(error) if batch.deliveries.len() != 1 => return Err(error),
@@ -190,7 +247,9 @@ impl TargetTxn {
         // second one. After a crash between the two, the same values are written again. Ranges have their own limit.
         let writes = commit.writes.pop().into_iter().collect();
         commit.read_keys.clear();
-        commit.read_ranges.push(convert::range_to_proto(KeyRange::single(self.key.clone())));
+        commit
+            .read_ranges
+            .push(convert::range_to_proto(KeyRange::single(self.key.clone())));
         validate::commit(&commit).map_err(|error| does_not_fit(batch, &error.message))?;
         self.send(commit).await?;
         self.send(v1::CommitRequest { writes, ..guarded }).await
@@ -198,13 +257,24 @@ impl TargetTxn {
 
     async fn send(&self, commit: v1::CommitRequest) -> Result<()> {
         let connection = &self.client.connection;
-        let id = RequestId { seen_ts: self.ts, unique: rand::random() };
-        connection.shared.commit(commit, id, connection.deadline.until()?).await.map(drop).map_err(of_target)
+        let id = RequestId {
+            seen_ts: self.ts,
+            unique: rand::random(),
+        };
+        connection
+            .shared
+            .commit(commit, id, connection.deadline.until()?)
+            .await
+            .map(drop)
+            .map_err(of_target)
     }
 }
 
 fn writes(events: &BTreeMap<Bytes, SinkEvent>) -> Vec<v1::Write> {
-    events.iter().map(|(key, event)| write(key, event.change.value.clone(), event.change.expiry)).collect()
+    events
+        .iter()
+        .map(|(key, event)| write(key, event.change.value.clone(), event.change.expiry))
+        .collect()
 }
 
 fn write(key: &Bytes, value: Option<Bytes>, expiry: Expiry) -> v1::Write {
@@ -220,13 +290,23 @@ fn write(key: &Bytes, value: Option<Bytes>, expiry: Expiry) -> v1::Write {
 }
 
 fn does_not_fit(batch: &SinkBatch<'_>, reason: &str) -> Error {
-    let message =
-        format!("the transaction at {} doesn't fit into a transaction of the target ({reason})", batch.ts());
+    let message = format!(
+        "the transaction at {} doesn't fit into a transaction of the target ({reason})",
+        batch.ts()
+    );
     Error::new(ErrorKind::TooOld, message)
 }
 
 /// Names the cluster that an error came from. An outdated timestamp of the target only requires another attempt.
 fn of_target(error: Error) -> Error {
-    let kind = if error.kind == ErrorKind::TooOld { ErrorKind::Unavailable } else { error.kind };
-    Error { kind, message: format!("the target cluster: {}", error.message), ..error }
+    let kind = if error.kind == ErrorKind::TooOld {
+        ErrorKind::Unavailable
+    } else {
+        error.kind
+    };
+    Error {
+        kind,
+        message: format!("the target cluster: {}", error.message),
+        ..error
+    }
 }

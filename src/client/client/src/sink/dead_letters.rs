@@ -34,14 +34,22 @@ pub(super) struct DeadLetters {
 impl DeadLetters {
     pub(super) fn new(driver: &Driver, prefix: &[u8]) -> Result<Self> {
         let prefix = Bytes::from([prefix, driver.sink.name.as_bytes(), b"/"].concat());
-        if !KeyRange::prefix(prefix.clone()).overlapping(&driver.sink.ranges).is_empty() {
+        if !KeyRange::prefix(prefix.clone())
+            .overlapping(&driver.sink.ranges)
+            .is_empty()
+        {
             return Err(Error::invalid(format!(
                 "the sink would copy its own dead letters at {}: choose a prefix outside of the copied keys",
                 convert::printable(&prefix)
             )));
         }
         let status = Arc::clone(&driver.progress.status);
-        Ok(Self { client: driver.client.clone(), prefix, status, counting: tokio::sync::Mutex::default() })
+        Ok(Self {
+            client: driver.client.clone(),
+            prefix,
+            status,
+            counting: tokio::sync::Mutex::default(),
+        })
     }
 
     /// Stores an event. A repeated call writes the same key.
@@ -59,12 +67,18 @@ impl DeadLetters {
             )));
         }
         let reason: String = reason.chars().take(MAX_REASON_CHARS).collect();
-        let mut letter = json!({ "ts": event.ts.0, "reason": reason, "deleted": change.value.is_none() });
+        let mut letter =
+            json!({ "ts": event.ts.0, "reason": reason, "deleted": change.value.is_none() });
         let value = match &change.value {
-            Some(value) if value.len() <= MAX_VALUE_BYTES && event.unreadable.is_none() => Some(value),
+            Some(value) if value.len() <= MAX_VALUE_BYTES && event.unreadable.is_none() => {
+                Some(value)
+            }
             _ => None,
         };
-        for (field, bytes) in [("key", &change.key)].into_iter().chain(value.map(|value| ("value", value))) {
+        for (field, bytes) in [("key", &change.key)]
+            .into_iter()
+            .chain(value.map(|value| ("value", value)))
+        {
             match std::str::from_utf8(bytes) {
                 Ok(text) => letter[field] = text.into(),
                 Err(_) => letter[format!("{field}_hex")] = hex::encode(bytes).into(),

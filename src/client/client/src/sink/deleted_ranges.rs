@@ -34,7 +34,14 @@ struct TargetKeys {
 
 impl DeletedRanges {
     pub(super) fn new(target: Snapshot, owned: Vec<KeyRange>) -> Self {
-        Self { target, owned, keys: None, run_start: Bytes::new(), run_keys: 0, ranges: Vec::new() }
+        Self {
+            target,
+            owned,
+            keys: None,
+            run_start: Bytes::new(),
+            run_keys: 0,
+            ranges: Vec::new(),
+        }
     }
 
     /// Takes the next change in key order, and returns whether a range covers it. A later change can create a range that
@@ -52,7 +59,10 @@ impl DeletedRanges {
             return Ok(false);
         }
         self.ranges.pop_if(|range| range.start == self.run_start);
-        self.ranges.push(KeyRange::new(self.run_start.clone(), Some(key_after(&change.key))));
+        self.ranges.push(KeyRange::new(
+            self.run_start.clone(),
+            Some(key_after(&change.key)),
+        ));
         Ok(true)
     }
 
@@ -66,15 +76,21 @@ impl DeletedRanges {
             let mut is_adjacent = true;
             // After more than a page, a new scan is cheaper.
             for _ in 0..limits::MAX_PAGE_ROWS {
-                let Some(passed) = keys.next.take_if(|next| *next <= *key) else { return Ok(is_adjacent) };
+                let Some(passed) = keys.next.take_if(|next| *next <= *key) else {
+                    return Ok(is_adjacent);
+                };
                 is_adjacent &= passed == *key;
                 keys.next = keys.scan.next().await.transpose()?.map(|row| row.key);
             }
         }
         self.keys = None;
         let owned = self.owned.iter().find(|range| range.contains(key));
-        if let Some(range) = owned.and_then(|range| range.intersect(&KeyRange::new(key_after(key), None))) {
-            let mut scan = self.target.scan(ScanOptions::within(range.clone()).keys_only());
+        if let Some(range) =
+            owned.and_then(|range| range.intersect(&KeyRange::new(key_after(key), None)))
+        {
+            let mut scan = self
+                .target
+                .scan(ScanOptions::within(range.clone()).keys_only());
             let next = scan.next().await.transpose()?.map(|row| row.key);
             self.keys = Some(TargetKeys { range, scan, next });
         }

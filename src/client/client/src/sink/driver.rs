@@ -26,7 +26,9 @@ use super::handle::Progress;
 use super::read_ahead::ReadAhead;
 use super::registration::Registration;
 use super::{SinkBatch, SinkInfo, SinkState, Target, TargetOptions, TargetState};
-use crate::{ChangeEvent, Client, Cursor, Delivery, Oversized, ScanOptions, Since, SubscribeOptions};
+use crate::{
+    ChangeEvent, Client, Cursor, Delivery, Oversized, ScanOptions, Since, SubscribeOptions,
+};
 use kvorum_pacing::Backoff;
 use kvorum_routing::calls::protection::HistoryProtection;
 use kvorum_routing::retry::is_transient;
@@ -146,11 +148,19 @@ impl Driver {
 
     /// Reads the checkpoint, and makes this run its owner.
     pub(crate) async fn open(&mut self) -> Result<()> {
-        let (saved, receipt) = self.registration.as_deref().map(Registration::saved).unwrap_or_default();
+        let (saved, receipt) = self
+            .registration
+            .as_deref()
+            .map(Registration::saved)
+            .unwrap_or_default();
         // A target without rows has nothing to lose, so a mistyped address can still be corrected.
         let is_blank =
             matches!(saved.as_deref().map(Checkpoint::decode), Some(Ok(saved)) if saved.is_blank());
-        self.sink.receipt = if self.sink.rebuild || is_blank { Bytes::new() } else { receipt };
+        self.sink.receipt = if self.sink.rebuild || is_blank {
+            Bytes::new()
+        } else {
+            receipt
+        };
         self.sink.is_new = saved.is_none();
         let state = self.target.open(&self.sink).await?;
         self.is_untracked = state == TargetState::Untracked;
@@ -182,7 +192,9 @@ impl Driver {
                 (found.position, found.rows)
             }
             _ if self.sink.rebuild => (Position::Clearing(self.client.timestamp().await?), 0),
-            _ if state == TargetState::Empty || self.is_untracked => (self.start_position().await?, 0),
+            _ if state == TargetState::Empty || self.is_untracked => {
+                (self.start_position().await?, 0)
+            }
             _ => {
                 return Err(Error::new(
                     ErrorKind::TooOld,
@@ -191,7 +203,12 @@ impl Driver {
             }
         };
         let omitted = self.sink.omitted.fingerprint();
-        let checkpoint = Checkpoint { owner: self.checkpoint.owner, rows, omitted, position };
+        let checkpoint = Checkpoint {
+            owner: self.checkpoint.owner,
+            rows,
+            omitted,
+            position,
+        };
         if self.expected == Some(checkpoint.encode()) {
             return self.adopt(checkpoint).await;
         }
@@ -209,7 +226,10 @@ impl Driver {
         }
         let mut keys = 0;
         for range in &self.sink.ranges {
-            keys += self.client.count(ScanOptions::within(range.clone())).await?;
+            keys += self
+                .client
+                .count(ScanOptions::within(range.clone()))
+                .await?;
         }
         let shortage = match self.target.count_rows(&self.sink).await? {
             Some(rows) if keys < rows.div_ceil(2) => {
@@ -230,22 +250,33 @@ impl Driver {
         if let Some(protection) = &mut self.protection {
             protection.begin().await?;
         }
-        let state = self.client.resolve_start(&self.sink.ranges, &self.options.since).await?;
+        let state = self
+            .client
+            .resolve_start(&self.sink.ranges, &self.options.since)
+            .await?;
         Ok(Position::new(&self.sink, state))
     }
 
     /// Returns a permanent error. After a temporary one, waits until the target can be opened again.
     async fn recover(&mut self, mut error: Error) -> Result<()> {
         while is_transient(&error) {
-            if self.warned.is_none_or(|warned| warned.elapsed() >= WARN_INTERVAL) {
+            if self
+                .warned
+                .is_none_or(|warned| warned.elapsed() >= WARN_INTERVAL)
+            {
                 tracing::warn!(name = self.sink.name, %error, "changes can't be applied; retrying");
                 self.warned = Some(Instant::now());
             }
-            let delay =
-                self.options.backoff.next_delay().max(Duration::from_millis(error.retry_after_ms.into()));
+            let delay = self
+                .options
+                .backoff
+                .next_delay()
+                .max(Duration::from_millis(error.retry_after_ms.into()));
             self.progress.status.lock().retry_error = Some(error);
             tokio::time::sleep(delay).await;
-            let Err(next) = self.open().await else { return Ok(()) };
+            let Err(next) = self.open().await else {
+                return Ok(());
+            };
             error = next;
         }
         Err(error)
@@ -257,15 +288,27 @@ impl Driver {
         target.clear(&batch).await?;
         let position = self.start_position().await?;
         self.sink.rebuild = false;
-        Ok(self.write(&[], Checkpoint { position, ..checkpoint }).await?)
+        Ok(self
+            .write(
+                &[],
+                Checkpoint {
+                    position,
+                    ..checkpoint
+                },
+            )
+            .await?)
     }
 
     /// Applies the events after a cursor. Returns `Ok` if the checkpoint has changed unexpectedly.
     async fn follow(&mut self, cursor: Cursor) -> Result<()> {
-        let mut options = SubscribeOptions::ranges(self.sink.ranges.clone()).since(Since::Cursor(cursor));
+        let mut options =
+            SubscribeOptions::ranges(self.sink.ranges.clone()).since(Since::Cursor(cursor));
         options.before_images = self.limits.before_images;
         let stream = match self.options.max_changes {
-            Some(max_changes) => self.client.subscribe_bounded(options, max_changes, Oversized::Omit)?,
+            Some(max_changes) => {
+                self.client
+                    .subscribe_bounded(options, max_changes, Oversized::Omit)?
+            }
             None => self.client.subscribe(options)?,
         };
         let mut ahead = ReadAhead::new(stream, self.progress.requested.subscribe(), self.limits);
@@ -290,7 +333,9 @@ impl Driver {
     /// Writes the first events of a queue that is not empty. Mere progress is written only from time to time.
     pub(crate) async fn process_queue(&mut self, queue: &[Delivery]) -> Result<BatchStatus> {
         let before = self.checkpoint.position.clone();
-        if queue.iter().all(|delivery| matches!(delivery.event, ChangeEvent::Progress(_)))
+        if queue
+            .iter()
+            .all(|delivery| matches!(delivery.event, ChangeEvent::Progress(_)))
             && before.watermark().is_some()
             && self.last_write.elapsed() < self.options.idle
             && let Some(last) = queue.last()
@@ -298,10 +343,17 @@ impl Driver {
             crate::changes::advance(&self.progress.watermark, Position::At(last.cursor()).ts());
             return Ok(BatchStatus::Committed(queue.len()));
         }
-        let count =
-            queue.iter().take(self.batch_events).take_while(|next| oversized(next).is_none()).count().max(1);
+        let count = queue
+            .iter()
+            .take(self.batch_events)
+            .take_while(|next| oversized(next).is_none())
+            .count()
+            .max(1);
         let Err(error) = self.apply(&queue[..count]).await else {
-            self.batch_events = self.batch_events.saturating_mul(2).min(self.limits.batch_events);
+            self.batch_events = self
+                .batch_events
+                .saturating_mul(2)
+                .min(self.limits.batch_events);
             return Ok(BatchStatus::Committed(count));
         };
         // A smaller batch also has fewer conflicts, and takes less time.
@@ -309,13 +361,23 @@ impl Driver {
         if count == 1 || matches!(error, BatchError::Other(_)) {
             self.recover(error.into()).await?;
         }
-        Ok(if self.checkpoint.position == before { BatchStatus::Retry } else { BatchStatus::PositionChanged })
+        Ok(if self.checkpoint.position == before {
+            BatchStatus::Retry
+        } else {
+            BatchStatus::PositionChanged
+        })
     }
 
     pub(crate) async fn apply(&mut self, deliveries: &[Delivery]) -> Result<(), BatchError> {
-        let Some(last) = deliveries.last() else { return Ok(()) };
+        let Some(last) = deliveries.last() else {
+            return Ok(());
+        };
         let rows = self.checkpoint.rows + count_rows(deliveries);
-        let next = Checkpoint { rows, position: Position::At(last.cursor()), ..self.checkpoint };
+        let next = Checkpoint {
+            rows,
+            position: Position::At(last.cursor()),
+            ..self.checkpoint
+        };
         if next == self.checkpoint {
             return Ok(());
         }
@@ -336,7 +398,10 @@ impl Driver {
         }
         self.last_write = Instant::now();
         if let Some(registration) = &self.registration {
-            registration.save(self.is_untracked.then(|| (next.encode(), self.target.receipt())));
+            registration.save(
+                self.is_untracked
+                    .then(|| (next.encode(), self.target.receipt())),
+            );
         }
         Ok(self.adopt(next).await?)
     }
@@ -366,7 +431,9 @@ impl Driver {
         drop(status);
         if checkpoint.position != self.checkpoint.position {
             // The watermark decreases if the target was restored.
-            self.progress.watermark.send_replace(watermark.unwrap_or_default());
+            self.progress
+                .watermark
+                .send_replace(watermark.unwrap_or_default());
         }
         (self.expected, self.checkpoint) = (Some(checkpoint.encode()), checkpoint);
         Ok(())

@@ -122,7 +122,11 @@ impl SinkHandle {
     pub fn status(&self) -> SinkStatus {
         let watermark = *self.watermark.borrow();
         let status = self.shared.lock().clone();
-        SinkStatus { watermark, state: status.shown_state(), ..status }
+        SinkStatus {
+            watermark,
+            state: status.shown_state(),
+            ..status
+        }
     }
 
     /// Returns how far the read model lags behind the store, or `None` before the end of the initial scan.
@@ -149,7 +153,8 @@ impl SinkHandle {
     pub async fn wait_for(&self, ts: Timestamp, deadline: Duration) -> Result<Timestamp> {
         crate::changes::advance(&self.requested, ts);
         let mut watermark = self.watermark.clone();
-        let reached = tokio::time::timeout(deadline, watermark.wait_for(|reached| *reached >= ts)).await;
+        let reached =
+            tokio::time::timeout(deadline, watermark.wait_for(|reached| *reached >= ts)).await;
         match reached {
             Ok(Ok(reached)) => Ok(*reached),
             Ok(Err(_)) => Err(self.stop_error()),
@@ -157,7 +162,9 @@ impl SinkHandle {
                 let status = self.status();
                 let why = match status.retry_error {
                     Some(error) => format!("it retries after an error: {}", error.message),
-                    None if status.state == SinkState::Standby => "another process runs it".to_owned(),
+                    None if status.state == SinkState::Standby => {
+                        "another process runs it".to_owned()
+                    }
                     None => "there are more events to apply, or a shard lags behind".to_owned(),
                 };
                 Err(Error::unavailable(format!(

@@ -153,11 +153,25 @@ impl SinkBuilder {
                 self.lease
             )));
         }
-        let sink = SinkInfo { rebuild: self.rebuild, ..self.info()? };
+        let sink = SinkInfo {
+            rebuild: self.rebuild,
+            ..self.info()?
+        };
         let address = self.target.describe();
-        let mut driver = Driver::new(self.client, sink, self.target, rand::random(), DRIVER_OPTIONS);
+        let mut driver = Driver::new(
+            self.client,
+            sink,
+            self.target,
+            rand::random(),
+            DRIVER_OPTIONS,
+        );
         driver.allows_empty_source = self.allows_empty_source;
-        driver.protection = Some(driver.client.connection().protection(format!("sink/{}", self.name)));
+        driver.protection = Some(
+            driver
+                .client
+                .connection()
+                .protection(format!("sink/{}", self.name)),
+        );
         driver.registration = Some(Arc::new(Registration::new(&driver, &address, self.lease)));
         if let Some(prefix) = &self.dead_letters {
             driver.dead_letters = Some(Arc::new(DeadLetters::new(&driver, prefix)?));
@@ -181,7 +195,10 @@ impl SinkBuilder {
     fn info(&self) -> Result<SinkInfo> {
         validate::name("a sink", &self.name)?;
         let omitted = OmittedFields::parse(&self.omitted)?;
-        Ok(SinkInfo { omitted, ..SinkInfo::new(&self.client, &self.name, &self.keys)? })
+        Ok(SinkInfo {
+            omitted,
+            ..SinkInfo::new(&self.client, &self.name, &self.keys)?
+        })
     }
 }
 
@@ -208,7 +225,8 @@ impl SinkReport {
         Self {
             target: report.target.clone(),
             state: SinkState::from_name(&report.state).unwrap_or_default(),
-            error: ErrorKind::from_name(&report.error_kind).map(|kind| Error::new(kind, &report.error)),
+            error: ErrorKind::from_name(&report.error_kind)
+                .map(|kind| Error::new(kind, &report.error)),
             snapshot_rows: report.snapshot_rows,
             dead_letters: report.dead_letters,
         }
@@ -216,6 +234,9 @@ impl SinkReport {
 
     /// Returns whether a process is writing to the target without errors.
     pub fn is_up(&self) -> bool {
-        matches!(self.state, SinkState::Clearing | SinkState::Scanning | SinkState::Streaming)
+        matches!(
+            self.state,
+            SinkState::Clearing | SinkState::Scanning | SinkState::Streaming
+        )
     }
 }

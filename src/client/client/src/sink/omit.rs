@@ -21,7 +21,10 @@ impl OmittedFields {
         let mut fields = Vec::new();
         for path in paths {
             let names = path.strip_prefix("$.").unwrap_or(path);
-            if names.split('.').any(|name| name.is_empty() || name.contains(['[', ']', '*', '"', '$', ','])) {
+            if names
+                .split('.')
+                .any(|name| name.is_empty() || name.contains(['[', ']', '*', '"', '$', ',']))
+            {
                 return Err(Error::invalid(format!(
                     "can't omit the field {path:?}: give names that are separated by dots, such as login.hash. Lists \
                      need no brackets, and each field needs its own --omit"
@@ -46,9 +49,13 @@ impl OmittedFields {
     /// is then empty.
     pub(super) fn remove_from_change(&self, change: &mut Change) -> Result<(), String> {
         if let BeforeImage::Value(value) = &change.before {
-            change.before = self.remove(value).map_or(BeforeImage::TooLarge, BeforeImage::Value);
+            change.before = self
+                .remove(value)
+                .map_or(BeforeImage::TooLarge, BeforeImage::Value);
         }
-        let Some(value) = &mut change.value else { return Ok(()) };
+        let Some(value) = &mut change.value else {
+            return Ok(());
+        };
         *value = self.remove(&std::mem::take(value))?;
         Ok(())
     }
@@ -63,26 +70,35 @@ impl OmittedFields {
             |error| format!("fields can't be omitted from a value that is not valid JSON: {error}");
         let json: &RawValue = serde_json::from_slice(value).map_err(unreadable)?;
         let paths: Vec<&str> = self.0.iter().map(String::as_str).collect();
-        Ok(without(json, &paths, 0).map_err(unreadable)?.map_or_else(|| value.clone(), Bytes::from))
+        Ok(without(json, &paths, 0)
+            .map_err(unreadable)?
+            .map_or_else(|| value.clone(), Bytes::from))
     }
 }
 
 /// Returns the text of `json` without the paths, or `None` if it can stay as it is.
 fn without(json: &RawValue, paths: &[&str], depth: usize) -> serde_json::Result<Option<String>> {
     if depth > MAX_DEPTH {
-        return Err(serde::de::Error::custom(format!("it has more than {MAX_DEPTH} levels")));
+        return Err(serde::de::Error::custom(format!(
+            "it has more than {MAX_DEPTH} levels"
+        )));
     }
     let mut parts = Vec::new();
     match json.get().as_bytes().first() {
         Some(b'[') => {
             for element in serde_json::from_str::<Vec<&RawValue>>(json.get())? {
-                parts.push(without(element, paths, depth + 1)?.unwrap_or_else(|| element.get().to_owned()));
+                parts.push(
+                    without(element, paths, depth + 1)?.unwrap_or_else(|| element.get().to_owned()),
+                );
             }
             Ok(Some(format!("[{}]", parts.join(","))))
         }
         Some(b'{') => {
             let members: BTreeMap<String, &RawValue> = serde_json::from_str(json.get())?;
-            if members.keys().all(|name| paths_within(name, paths).is_empty()) {
+            if members
+                .keys()
+                .all(|name| paths_within(name, paths).is_empty())
+            {
                 return Ok(None);
             }
             for (name, member) in members {
@@ -90,7 +106,11 @@ fn without(json: &RawValue, paths: &[&str], depth: usize) -> serde_json::Result<
                 if rests.iter().any(|rest| rest.is_empty()) {
                     continue;
                 }
-                let changed = if rests.is_empty() { None } else { without(member, &rests, depth + 1)? };
+                let changed = if rests.is_empty() {
+                    None
+                } else {
+                    without(member, &rests, depth + 1)?
+                };
                 parts.push(format!(
                     "{}:{}",
                     serde_json::to_string(&name)?,
@@ -106,7 +126,15 @@ fn without(json: &RawValue, paths: &[&str], depth: usize) -> serde_json::Result<
 /// Returns the rest of each path that begins with a member's name. The name may contain dots itself.
 fn paths_within<'a>(name: &str, paths: &[&'a str]) -> Vec<&'a str> {
     let rests = paths.iter().filter_map(|path| path.strip_prefix(name));
-    rests.filter_map(|rest| if rest.is_empty() { Some(rest) } else { rest.strip_prefix('.') }).collect()
+    rests
+        .filter_map(|rest| {
+            if rest.is_empty() {
+                Some(rest)
+            } else {
+                rest.strip_prefix('.')
+            }
+        })
+        .collect()
 }
 
 #[cfg(test)]
@@ -114,21 +142,33 @@ mod tests {
     use super::*;
 
     fn remove(value: &str) -> Result<Bytes, String> {
-        let fields =
-            OmittedFields::parse(&["hash".to_owned(), "$.keys.secret".to_owned()]).expect("valid paths");
+        let fields = OmittedFields::parse(&["hash".to_owned(), "$.keys.secret".to_owned()])
+            .expect("valid paths");
         fields.remove(&Bytes::copy_from_slice(value.as_bytes()))
     }
 
     #[test]
     fn a_field_is_removed_however_it_is_written() {
         for (value, expected) in [
-            (r#" {"n": 0.10000000000000000001, "hash": "x"}"#, r#"{"n":0.10000000000000000001}"#),
+            (
+                r#" {"n": 0.10000000000000000001, "hash": "x"}"#,
+                r#"{"n":0.10000000000000000001}"#,
+            ),
             (r#"{"h\u0061sh": 1, "hash": 2}"#, "{}"),
             (r#"{"keys": {"secret": 1}, "keys": 2}"#, r#"{"keys":2}"#),
-            (r#"{"keys": [{"id": 1, "secret": 2}, [{"secret": 3}], 4]}"#, r#"{"keys":[{"id":1},[{}],4]}"#),
+            (
+                r#"{"keys": [{"id": 1, "secret": 2}, [{"secret": 3}], 4]}"#,
+                r#"{"keys":[{"id":1},[{}],4]}"#,
+            ),
             (r#"[{"hash": 1}]"#, "[{}]"),
-            (r#"{"other": {"hash": 1}, "secret": 2}"#, r#"{"other": {"hash": 1}, "secret": 2}"#),
-            (r#"{"keys.secret": 1, "has": 2, "": 3}"#, r#"{"":3,"has":2}"#),
+            (
+                r#"{"other": {"hash": 1}, "secret": 2}"#,
+                r#"{"other": {"hash": 1}, "secret": 2}"#,
+            ),
+            (
+                r#"{"keys.secret": 1, "has": 2, "": 3}"#,
+                r#"{"":3,"has":2}"#,
+            ),
             ("hash", "hash"),
         ] {
             assert_eq!(remove(value).as_deref(), Ok(expected.as_bytes()), "{value}");

@@ -26,7 +26,14 @@ impl ReadAhead {
         limits: TargetOptions,
     ) -> Self {
         stream.request_progress(*requested.borrow_and_update());
-        Self { stream, requested, limits, queue: Vec::new(), size_bytes: 0, error: None }
+        Self {
+            stream,
+            requested,
+            limits,
+            queue: Vec::new(),
+            size_bytes: 0,
+            error: None,
+        }
     }
 
     /// Waits for an event, and returns those that have arrived, up to the limits.

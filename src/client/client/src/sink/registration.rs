@@ -79,7 +79,10 @@ impl Registration {
                         lost = self.renew(expiry) => lost?,
                         failed = driver.run() => return failed,
                     }
-                    tracing::warn!(sink = self.name, "the lease has ended; waiting to take over again");
+                    tracing::warn!(
+                        sink = self.name,
+                        "the lease has ended; waiting to take over again"
+                    );
                     self.status.lock().state = SinkState::Standby;
                 }
                 Ok(false) => {}
@@ -110,20 +113,37 @@ impl Registration {
 
     /// Returns whether this process has obtained the lease.
     async fn acquire(&self, sink: &SinkInfo, reset: bool) -> Result<bool> {
-        let report = v1::SinkReport { state: SinkState::Starting.name().to_owned(), ..self.identity() };
+        let report = v1::SinkReport {
+            state: SinkState::Starting.name().to_owned(),
+            ..self.identity()
+        };
         let open = v1::OpenConsumer {
             name: self.name.clone(),
-            ranges: sink.ranges.iter().cloned().map(convert::range_to_proto).collect(),
+            ranges: sink
+                .ranges
+                .iter()
+                .cloned()
+                .map(convert::range_to_proto)
+                .collect(),
             reset,
             start: Bytes::new(),
             opening: Bytes::copy_from_slice(&rand::random::<u128>().to_be_bytes()),
             sink: Some(report),
         };
-        let v1::ConsumerRecord { epoch, cursor, sink, acknowledged_ts, .. } =
-            self.client.change_consumer(What::Open(open)).await?;
+        let v1::ConsumerRecord {
+            epoch,
+            cursor,
+            sink,
+            acknowledged_ts,
+            ..
+        } = self.client.change_consumer(What::Open(open)).await?;
         let own = sink.filter(|sink| sink.process == self.process);
         let is_active = own.is_some();
-        let remaining_ms = |ts| Timestamp(ts).ms().checked_sub(Timestamp(acknowledged_ts).ms());
+        let remaining_ms = |ts| {
+            Timestamp(ts)
+                .ms()
+                .checked_sub(Timestamp(acknowledged_ts).ms())
+        };
         *self.record.lock() = own.map_or_else(OwnRecord::default, |own| OwnRecord {
             epoch,
             sequence: 0,
@@ -134,7 +154,11 @@ impl Registration {
                 .map(|ms| Instant::now() + Duration::from_millis(ms)),
         });
         let mut status = self.status.lock();
-        status.state = if is_active { SinkState::Starting } else { SinkState::Standby };
+        status.state = if is_active {
+            SinkState::Starting
+        } else {
+            SinkState::Standby
+        };
         status.retry_error = None;
         Ok(is_active)
     }
@@ -174,7 +198,10 @@ impl Registration {
     /// Stores the record now. If another process has taken over, fails temporarily, until `renew` notices it too.
     pub(super) async fn confirm(&self) -> Result<()> {
         self.report(None).await.map_err(|error| match error.kind {
-            ErrorKind::Denied => Error { kind: ErrorKind::Conflict, ..error },
+            ErrorKind::Denied => Error {
+                kind: ErrorKind::Conflict,
+                ..error
+            },
             _ => error,
         })
     }
@@ -198,12 +225,23 @@ impl Registration {
             let mut record = self.record.lock();
             record.sequence += 1;
             let report = v1::SinkReport {
-                state: final_state.unwrap_or(status.shown_state()).name().to_owned(),
-                error: error.map(|error| shortened(&error.message)).unwrap_or_default(),
-                error_kind: error.map(|error| error.kind.name().to_owned()).unwrap_or_default(),
+                state: final_state
+                    .unwrap_or(status.shown_state())
+                    .name()
+                    .to_owned(),
+                error: error
+                    .map(|error| shortened(&error.message))
+                    .unwrap_or_default(),
+                error_kind: error
+                    .map(|error| error.kind.name().to_owned())
+                    .unwrap_or_default(),
                 snapshot_rows: status.snapshot_rows,
                 dead_letters: status.dead_letters,
-                lease_ms: if final_state.is_some() { 0 } else { identity.lease_ms },
+                lease_ms: if final_state.is_some() {
+                    0
+                } else {
+                    identity.lease_ms
+                },
                 sequence: record.sequence,
                 checkpoint: record.checkpoint.clone(),
                 receipt: record.receipt.clone(),
@@ -211,20 +249,36 @@ impl Registration {
             };
             let name = self.name.clone();
             let cursor = record.cursor.clone();
-            v1::Acknowledge { name, epoch: record.epoch, cursor, sink: Some(report) }
+            v1::Acknowledge {
+                name,
+                epoch: record.epoch,
+                cursor,
+                sink: Some(report),
+            }
         };
-        self.client.change_consumer(What::Acknowledge(acknowledge)).await.map(drop)
+        self.client
+            .change_consumer(What::Acknowledge(acknowledge))
+            .await
+            .map(drop)
     }
 
     fn identity(&self) -> v1::SinkReport {
         let lease_ms = u32::try_from(self.lease.as_millis()).unwrap_or(u32::MAX);
-        v1::SinkReport { target: self.target.clone(), process: self.process, lease_ms, ..Default::default() }
+        v1::SinkReport {
+            target: self.target.clone(),
+            process: self.process,
+            lease_ms,
+            ..Default::default()
+        }
     }
 
     /// Returns the checkpoint and the receipt of an untracked target.
     pub(super) fn saved(&self) -> (Option<Bytes>, Bytes) {
         let record = self.record.lock();
-        (Some(record.checkpoint.clone()).filter(|checkpoint| !checkpoint.is_empty()), record.receipt.clone())
+        (
+            Some(record.checkpoint.clone()).filter(|checkpoint| !checkpoint.is_empty()),
+            record.receipt.clone(),
+        )
     }
 
     /// Sets the checkpoint and the receipt for the next report, or `None` if the target stores its own checkpoint.
@@ -235,8 +289,9 @@ impl Registration {
 
     /// Sets the cursor for the next report, from which the nodes compute the lag.
     pub(super) fn set_position(&self, sink: &SinkInfo, position: &Position) {
-        let cursor =
-            |after| Cursor::new(sink.cluster, &sink.ranges, CursorState::Streaming { after }).encode();
+        let cursor = |after| {
+            Cursor::new(sink.cluster, &sink.ranges, CursorState::Streaming { after }).encode()
+        };
         self.record.lock().cursor = position.watermark().map(cursor).unwrap_or_default();
     }
 }

@@ -90,7 +90,11 @@ pub struct TargetOptions {
 
 impl Default for TargetOptions {
     fn default() -> Self {
-        Self { batch_events: 4096, batch_bytes: 4 * 1024 * 1024, before_images: false }
+        Self {
+            batch_events: 4096,
+            batch_bytes: 4 * 1024 * 1024,
+            before_images: false,
+        }
     }
 }
 

@@ -71,17 +71,25 @@ impl Comparison {
     /// `Invalid` if the target has no complete snapshot. `TooOld` if the source can't be read at the checkpoint.
     pub async fn start(&mut self, checkpoint: Option<&[u8]>) -> Result<()> {
         let checkpoint = checkpoint.map(Checkpoint::decode).transpose()?;
-        checkpoint.iter().try_for_each(|checkpoint| checkpoint.check(&self.sink))?;
+        checkpoint
+            .iter()
+            .try_for_each(|checkpoint| checkpoint.check(&self.sink))?;
         let at = checkpoint.and_then(|checkpoint| checkpoint.position.watermark()).ok_or_else(|| {
             Error::invalid(format!(
                 "the target has no complete snapshot of the sink {:?}: check the name, or run the sink first",
                 self.sink.name
             ))
         })?;
-        let state = CursorState::Scanning { at, next: Bytes::new() };
+        let state = CursorState::Scanning {
+            at,
+            next: Bytes::new(),
+        };
         let since = Since::Cursor(Cursor::new(self.sink.cluster, &self.sink.ranges, state));
         let options = SubscribeOptions::ranges(self.sink.ranges.clone()).since(since);
-        self.source = Some(self.client.subscribe_bounded(options, 1, crate::Oversized::Omit)?);
+        self.source = Some(
+            self.client
+                .subscribe_bounded(options, 1, crate::Oversized::Omit)?,
+        );
         self.result.ts = at;
         self.advance().await
     }
@@ -92,17 +100,32 @@ impl Comparison {
     /// # Errors
     ///
     /// `Invalid` if the keys are out of order, and the errors of a scan of the source.
-    pub async fn row(&mut self, key: &[u8], matches: impl FnOnce(&[u8]) -> bool + Send) -> Result<()> {
-        if self.previous_key.replace(key.to_vec()).is_some_and(|previous| previous.as_slice() >= key) {
+    pub async fn row(
+        &mut self,
+        key: &[u8],
+        matches: impl FnOnce(&[u8]) -> bool + Send,
+    ) -> Result<()> {
+        if self
+            .previous_key
+            .replace(key.to_vec())
+            .is_some_and(|previous| previous.as_slice() >= key)
+        {
             let key = convert::printable(key);
-            return Err(Error::invalid(format!("the target returned the key {key} twice or out of order")));
+            return Err(Error::invalid(format!(
+                "the target returned the key {key} twice or out of order"
+            )));
         }
         self.skip_missing(Some(key)).await?;
         let Some(row) = self.next.take_if(|row| row.key == key) else {
             self.record(key, Difference::Extra);
             return Ok(());
         };
-        if self.sink.omitted.remove(&row.record.value).is_ok_and(|value| matches(&value)) {
+        if self
+            .sink
+            .omitted
+            .remove(&row.record.value)
+            .is_ok_and(|value| matches(&value))
+        {
             self.result.equal += 1;
         } else {
             self.record(key, Difference::Changed);
@@ -112,15 +135,25 @@ impl Comparison {
 
     pub(super) async fn finish(mut self) -> Result<Verification> {
         if self.result.ts == Timestamp::ZERO {
-            return Err(Error::invalid("the target's `verify` must call `Comparison::start`"));
+            return Err(Error::invalid(
+                "the target's `verify` must call `Comparison::start`",
+            ));
         }
         self.skip_missing(None).await?;
         Ok(self.result)
     }
 
     async fn skip_missing(&mut self, end: Option<&[u8]>) -> Result<()> {
-        while let Some(row) = self.next.take_if(|row| end.is_none_or(|end| &row.key[..] < end)) {
-            if row.record.expiry.unix_ms().is_none_or(|expiry| expiry > self.expired_unix_ms) {
+        while let Some(row) = self
+            .next
+            .take_if(|row| end.is_none_or(|end| &row.key[..] < end))
+        {
+            if row
+                .record
+                .expiry
+                .unix_ms()
+                .is_none_or(|expiry| expiry > self.expired_unix_ms)
+            {
                 self.record(&row.key, Difference::Missing);
             }
             self.advance().await?;
@@ -129,8 +162,11 @@ impl Comparison {
     }
 
     async fn advance(&mut self) -> Result<()> {
-        let Some(source) = &mut self.source else { return Ok(()) };
-        let delivery = tokio::time::timeout_at(self.client.connection.deadline.until()?, source.recv()).await;
+        let Some(source) = &mut self.source else {
+            return Ok(());
+        };
+        let delivery =
+            tokio::time::timeout_at(self.client.connection.deadline.until()?, source.recv()).await;
         match delivery
             .map_err(|_| Error::unavailable("the source sent no rows before the deadline: retry"))??
             .event
@@ -144,7 +180,9 @@ impl Comparison {
     fn record(&mut self, key: &[u8], difference: Difference) {
         self.result.differences += 1;
         if self.result.examples.len() < MAX_EXAMPLES {
-            self.result.examples.push((Bytes::copy_from_slice(key), difference));
+            self.result
+                .examples
+                .push((Bytes::copy_from_slice(key), difference));
         }
     }
 }

@@ -7,7 +7,8 @@ use super::scan::TableScan;
 use super::schema::{Table, decode, decode_found, encode};
 use super::update::{self, UpdatedValue};
 use crate::{
-    Bytes, CasResult, Client, DeleteResult, Expect, Expiry, LeaseId, PutResult, ScanOptions, Written,
+    Bytes, CasResult, Client, DeleteResult, Expect, Expiry, LeaseId, PutResult, ScanOptions,
+    Written,
 };
 use kvorum_types::tuple::{AsKey, TupleKey};
 use kvorum_types::{Record, Result, Timestamp};
@@ -48,7 +49,13 @@ pub struct TypedRecord<V> {
 
 impl<V: DeserializeOwned> TypedRecord<V> {
     pub(super) fn decode(key: &[u8], record: &Record) -> Result<Self> {
-        let Record { commit_ts, create_ts, version, expiry, .. } = *record;
+        let Record {
+            commit_ts,
+            create_ts,
+            version,
+            expiry,
+            ..
+        } = *record;
         Ok(Self {
             value: decode(key, record)?,
             commit_ts,
@@ -63,7 +70,10 @@ impl<V: DeserializeOwned> TypedRecord<V> {
 impl Client {
     /// Returns a client for the rows of a table.
     pub fn table<K, V>(&self, table: Table<K, V>) -> TableClient<K, V> {
-        TableClient { client: self.clone(), table }
+        TableClient {
+            client: self.clone(),
+            table,
+        }
     }
 }
 
@@ -75,21 +85,36 @@ impl<K: TupleKey, V: Serialize + DeserializeOwned> TableClient<K, V> {
 
     /// Returns the key and the value of the row that has `value` in a unique index on this table, like [`Client::lookup`].
     pub async fn lookup(&self, index: &str, value: impl Serialize) -> Result<Option<(K, V)>> {
-        let Some(row) = self.client.lookup(index, value).await? else { return Ok(None) };
-        Ok(Some((self.table.decode_key(&row.key)?, decode(&row.key, &row.record)?)))
+        let Some(row) = self.client.lookup(index, value).await? else {
+            return Ok(None);
+        };
+        Ok(Some((
+            self.table.decode_key(&row.key)?,
+            decode(&row.key, &row.record)?,
+        )))
     }
 
     /// Reads a value with its version.
     pub async fn get_record(&self, key: impl AsKey<K>) -> Result<Option<TypedRecord<V>>> {
         let key = self.table.key(key);
-        self.client.get(&key).await?.map(|record| TypedRecord::decode(&key, &record)).transpose()
+        self.client
+            .get(&key)
+            .await?
+            .map(|record| TypedRecord::decode(&key, &record))
+            .transpose()
     }
 
     /// Reads several values at one timestamp, like [`Client::get_many`].
-    pub async fn get_many(&self, keys: impl IntoIterator<Item: AsKey<K>>) -> Result<Vec<Option<V>>> {
+    pub async fn get_many(
+        &self,
+        keys: impl IntoIterator<Item: AsKey<K>>,
+    ) -> Result<Vec<Option<V>>> {
         let keys: Vec<_> = keys.into_iter().map(|key| self.table.key(key)).collect();
         let records = self.client.get_many(&keys).await?.records;
-        keys.iter().zip(records).map(|(key, record)| decode_found(key, record)).collect()
+        keys.iter()
+            .zip(records)
+            .map(|(key, record)| decode_found(key, record))
+            .collect()
     }
 
     /// Scans the rows that [`Table::all`], [`Table::prefix`] or [`Table::range`] selects, like [`Client::scan`].
@@ -117,25 +142,44 @@ impl<K: TupleKey, V: Serialize + DeserializeOwned> TableClient<K, V> {
         expiry: impl Into<Expiry>,
     ) -> Result<PutResult> {
         let key = self.table.key(key);
-        self.client.put_with_expiry(&key, encode(&key, value)?, expiry).await
+        self.client
+            .put_with_expiry(&key, encode(&key, value)?, expiry)
+            .await
     }
 
     /// Writes a row that is deleted when the lease ends, like [`Client::put_with_lease`].
-    pub async fn put_with_lease(&self, key: impl AsKey<K>, value: &V, lease: LeaseId) -> Result<Timestamp> {
+    pub async fn put_with_lease(
+        &self,
+        key: impl AsKey<K>,
+        value: &V,
+        lease: LeaseId,
+    ) -> Result<Timestamp> {
         let key = self.table.key(key);
-        self.client.put_with_lease(&key, encode(&key, value)?, lease).await
+        self.client
+            .put_with_lease(&key, encode(&key, value)?, lease)
+            .await
     }
 
     /// Writes a row unless it exists. Returns whether it was written.
     pub async fn insert(&self, key: impl AsKey<K>, value: &V) -> Result<Written<bool>> {
         let result = self.compare_and_swap(key, Expect::Absent, value).await?;
-        Ok(Written { value: result.swapped(), commit_ts: result.commit_ts() })
+        Ok(Written {
+            value: result.swapped(),
+            commit_ts: result.commit_ts(),
+        })
     }
 
     /// Writes a row if it meets the condition, like [`Client::compare_and_swap`].
-    pub async fn compare_and_swap(&self, key: impl AsKey<K>, expect: Expect, value: &V) -> Result<CasResult> {
+    pub async fn compare_and_swap(
+        &self,
+        key: impl AsKey<K>,
+        expect: Expect,
+        value: &V,
+    ) -> Result<CasResult> {
         let key = self.table.key(key);
-        self.client.compare_and_swap(&key, expect, Some(encode(&key, value)?)).await
+        self.client
+            .compare_and_swap(&key, expect, Some(encode(&key, value)?))
+            .await
     }
 
     /// Writes a row that expires if it meets the condition, like [`Client::compare_and_swap_with_expiry`].
@@ -147,7 +191,9 @@ impl<K: TupleKey, V: Serialize + DeserializeOwned> TableClient<K, V> {
         expiry: impl Into<Expiry>,
     ) -> Result<CasResult> {
         let key = self.table.key(key);
-        self.client.compare_and_swap_with_expiry(&key, expect, encode(&key, value)?, expiry).await
+        self.client
+            .compare_and_swap_with_expiry(&key, expect, encode(&key, value)?, expiry)
+            .await
     }
 
     /// Reads a value, changes it, and writes it back with a compare-and-swap. If another client has changed
@@ -193,7 +239,9 @@ impl<K: TupleKey> TableClient<K, i64> {
         delta: i64,
         expiry: impl Into<Expiry>,
     ) -> Result<crate::AddResult> {
-        self.client.add_with_expiry(self.table.key(key), delta, expiry).await
+        self.client
+            .add_with_expiry(self.table.key(key), delta, expiry)
+            .await
     }
 }
 
@@ -206,10 +254,12 @@ async fn replace(
 ) -> Result<Result<Timestamp, Option<Record>>> {
     if old.as_ref().is_none_or(Record::is_permanent) {
         let expect = old.map_or(Expect::Absent, |record| Expect::CommitTs(record.commit_ts));
-        return Ok(match client.compare_and_swap(key, expect, Some(value)).await? {
-            CasResult::Mismatch { current, .. } => Err(current),
-            done => Ok(done.commit_ts()),
-        });
+        return Ok(
+            match client.compare_and_swap(key, expect, Some(value)).await? {
+                CasResult::Mismatch { current, .. } => Err(current),
+                done => Ok(done.commit_ts()),
+            },
+        );
     }
     let value = &value;
     let old = &old;

@@ -61,7 +61,12 @@ impl<K: TupleKey, V: DeserializeOwned> Stream for TableScan<K, V> {
     fn poll_next(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Self::Item>> {
         let row = ready!(self.rows.poll_next_unpin(cx));
         Poll::Ready(row.map(|row| {
-            row.and_then(|row| Ok((self.table.decode_key(&row.key)?, decode(&row.key, &row.record)?)))
+            row.and_then(|row| {
+                Ok((
+                    self.table.decode_key(&row.key)?,
+                    decode(&row.key, &row.record)?,
+                ))
+            })
         }))
     }
 }

@@ -59,10 +59,16 @@ impl<K: TupleKey, V> Table<K, V> {
     pub const fn new(name: &'static str) -> Self {
         let mut rest = name.as_bytes();
         while let [byte, tail @ ..] = rest {
-            assert!(*byte != 0, "the name of a table must not contain a zero byte");
+            assert!(
+                *byte != 0,
+                "the name of a table must not contain a zero byte"
+            );
             rest = tail;
         }
-        Self { name, types: PhantomData }
+        Self {
+            name,
+            types: PhantomData,
+        }
     }
 
     /// Returns the bytes with which all keys of the table begin, for indexes, subscriptions and permissions.
@@ -80,14 +86,16 @@ impl<K: TupleKey, V> Table<K, V> {
     /// # Errors
     /// `Corrupt` if the key belongs to another table, or doesn't match `K`.
     pub fn decode_key(&self, key: &[u8]) -> Result<K> {
-        key.strip_prefix(&self.key_prefix()[..]).and_then(|rest| tuple::unpack(rest).ok()).ok_or_else(|| {
-            Error::corrupt(format!(
-                "{} is not a key of the table {:?}, whose keys have the type {}",
-                printable(key),
-                self.name,
-                std::any::type_name::<K>()
-            ))
-        })
+        key.strip_prefix(&self.key_prefix()[..])
+            .and_then(|rest| tuple::unpack(rest).ok())
+            .ok_or_else(|| {
+                Error::corrupt(format!(
+                    "{} is not a key of the table {:?}, whose keys have the type {}",
+                    printable(key),
+                    self.name,
+                    std::any::type_name::<K>()
+                ))
+            })
     }
 
     /// Selects all rows.
@@ -97,7 +105,9 @@ impl<K: TupleKey, V> Table<K, V> {
 
     /// Selects the rows whose keys begin with these elements. Write a single element as `("ada",)`.
     pub fn prefix<P: PrefixOf<K>>(&self, elements: impl AsKey<P>) -> ScanOptions {
-        self.select(tuple::range(&[self.key_prefix(), tuple::pack(elements)].concat()))
+        self.select(tuple::range(
+            &[self.key_prefix(), tuple::pack(elements)].concat(),
+        ))
     }
 
     /// Selects the rows in a range of keys, such as `10..` or `("ada", 1)..=("ada", 9)`.
@@ -117,7 +127,12 @@ impl<K: TupleKey, V> Table<K, V> {
     }
 
     fn select(&self, KeyRange { start, end }: KeyRange) -> ScanOptions {
-        ScanOptions { start, end, prefix: self.key_prefix(), ..ScanOptions::all() }
+        ScanOptions {
+            start,
+            end,
+            prefix: self.key_prefix(),
+            ..ScanOptions::all()
+        }
     }
 
     pub(super) fn check_selection(&self, options: &ScanOptions) -> Result<()> {
@@ -133,14 +148,22 @@ impl<K: TupleKey, V> Table<K, V> {
 
 pub(super) fn encode<V: Serialize>(key: &[u8], value: &V) -> Result<Bytes> {
     serde_json::to_vec(value).map(Bytes::from).map_err(|error| {
-        Error::invalid(format!("the value for key {} can't be represented as JSON: {error}", printable(key)))
+        Error::invalid(format!(
+            "the value for key {} can't be represented as JSON: {error}",
+            printable(key)
+        ))
     })
 }
 
 pub(super) fn decode<V: DeserializeOwned>(key: &[u8], record: &Record) -> Result<V> {
-    record.json().map_err(|error| Error::corrupt(format!("key {}: {}", printable(key), error.message)))
+    record
+        .json()
+        .map_err(|error| Error::corrupt(format!("key {}: {}", printable(key), error.message)))
 }
 
-pub(super) fn decode_found<V: DeserializeOwned>(key: &[u8], record: Option<Record>) -> Result<Option<V>> {
+pub(super) fn decode_found<V: DeserializeOwned>(
+    key: &[u8],
+    record: Option<Record>,
+) -> Result<Option<V>> {
     record.map(|record| decode(key, &record)).transpose()
 }

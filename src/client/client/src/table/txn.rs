@@ -30,7 +30,10 @@ impl<K, V> Clone for TableTxn<K, V> {
 impl Txn {
     /// Returns this transaction's view of a table.
     pub fn table<K, V>(&self, table: Table<K, V>) -> TableTxn<K, V> {
-        TableTxn { txn: self.clone(), table }
+        TableTxn {
+            txn: self.clone(),
+            table,
+        }
     }
 }
 
@@ -42,14 +45,23 @@ impl<K: TupleKey, V: Serialize + DeserializeOwned> TableTxn<K, V> {
 
     /// Returns the key and the value of the row that has `value` in a unique index on this table, like [`Txn::lookup`].
     pub async fn lookup(&self, index: &str, value: impl Serialize) -> Result<Option<(K, V)>> {
-        let Some(row) = self.txn.lookup(index, value).await? else { return Ok(None) };
-        Ok(Some((self.table.decode_key(&row.key)?, decode(&row.key, &row.record)?)))
+        let Some(row) = self.txn.lookup(index, value).await? else {
+            return Ok(None);
+        };
+        Ok(Some((
+            self.table.decode_key(&row.key)?,
+            decode(&row.key, &row.record)?,
+        )))
     }
 
     /// Reads a value with its version, like [`Txn::get`].
     pub async fn get_record(&self, key: impl AsKey<K>) -> Result<Option<TypedRecord<V>>> {
         let key = self.table.key(key);
-        self.txn.get(&key).await?.map(|record| TypedRecord::decode(&key, &record)).transpose()
+        self.txn
+            .get(&key)
+            .await?
+            .map(|record| TypedRecord::decode(&key, &record))
+            .transpose()
     }
 
     /// Locks a row and reads its value, like [`Txn::get_for_update`].
@@ -59,10 +71,16 @@ impl<K: TupleKey, V: Serialize + DeserializeOwned> TableTxn<K, V> {
     }
 
     /// Reads several values, and returns them in the order of the keys.
-    pub async fn get_many(&self, keys: impl IntoIterator<Item: AsKey<K>>) -> Result<Vec<Option<V>>> {
+    pub async fn get_many(
+        &self,
+        keys: impl IntoIterator<Item: AsKey<K>>,
+    ) -> Result<Vec<Option<V>>> {
         let keys: Vec<_> = keys.into_iter().map(|key| self.table.key(key)).collect();
         let records = self.txn.get_many(&keys).await?;
-        keys.iter().zip(records).map(|(key, record)| decode_found(key, record)).collect()
+        keys.iter()
+            .zip(records)
+            .map(|(key, record)| decode_found(key, record))
+            .collect()
     }
 
     /// Scans the rows that [`Table::all`], [`Table::prefix`] or [`Table::range`] selects, like [`Txn::scan`].
@@ -74,9 +92,20 @@ impl<K: TupleKey, V: Serialize + DeserializeOwned> TableTxn<K, V> {
     /// `keys_only`.
     pub async fn scan_skip_locked(&self, options: ScanOptions) -> Result<Vec<(K, V)>> {
         self.table.check_selection(&options)?;
-        let rows = self.txn.scan_skip_locked(ScanOptions { keys_only: false, ..options }).await?;
+        let rows = self
+            .txn
+            .scan_skip_locked(ScanOptions {
+                keys_only: false,
+                ..options
+            })
+            .await?;
         rows.iter()
-            .map(|row| Ok((self.table.decode_key(&row.key)?, decode(&row.key, &row.record)?)))
+            .map(|row| {
+                Ok((
+                    self.table.decode_key(&row.key)?,
+                    decode(&row.key, &row.record)?,
+                ))
+            })
             .collect()
     }
 
@@ -92,7 +121,12 @@ impl<K: TupleKey, V: Serialize + DeserializeOwned> TableTxn<K, V> {
     }
 
     /// Writes a row that expires, like [`Txn::put_with_expiry`].
-    pub fn put_with_expiry(&self, key: impl AsKey<K>, value: &V, expiry: impl Into<Expiry>) -> Result<()> {
+    pub fn put_with_expiry(
+        &self,
+        key: impl AsKey<K>,
+        value: &V,
+        expiry: impl Into<Expiry>,
+    ) -> Result<()> {
         let key = self.table.key(key);
         self.txn.put_with_expiry(&key, encode(&key, value)?, expiry)
     }
@@ -116,7 +150,11 @@ impl<K: TupleKey, V: Serialize + DeserializeOwned> TableTxn<K, V> {
     /// Reads a value, changes it and writes it back. `change` receives `None` if the row does not exist. Returns the
     /// new value. The row keeps its lease or its expiry, and its unknown fields, as in
     /// [`TableClient::update`](super::TableClient::update).
-    pub async fn update(&self, key: impl AsKey<K>, change: impl FnOnce(Option<V>) -> V) -> Result<V> {
+    pub async fn update(
+        &self,
+        key: impl AsKey<K>,
+        change: impl FnOnce(Option<V>) -> V,
+    ) -> Result<V> {
         let key = self.table.key(key);
         let old = self.txn.get(&key).await?;
         let UpdatedValue { value, encoded } = update::apply(&key, old.as_ref(), change)?;
@@ -135,7 +173,11 @@ impl<K: TupleKey, V: Serialize + DeserializeOwned> TableTxn<K, V> {
     }
 
     /// Returns the number of keys.
-    async fn for_each_key(&self, options: ScanOptions, visit: impl Fn(&[u8]) -> Result<()>) -> Result<u64> {
+    async fn for_each_key(
+        &self,
+        options: ScanOptions,
+        visit: impl Fn(&[u8]) -> Result<()>,
+    ) -> Result<u64> {
         self.table.check_selection(&options)?;
         let mut rows = self.txn.scan(options.keys_only());
         let mut count = 0;
@@ -154,7 +196,12 @@ impl<K: TupleKey> TableTxn<K, i64> {
     }
 
     /// Adds to a counter that expires, like [`Txn::add_with_expiry`].
-    pub fn add_with_expiry(&self, key: impl AsKey<K>, delta: i64, expiry: impl Into<Expiry>) -> Result<()> {
+    pub fn add_with_expiry(
+        &self,
+        key: impl AsKey<K>,
+        delta: i64,
+        expiry: impl Into<Expiry>,
+    ) -> Result<()> {
         self.txn.add_with_expiry(self.table.key(key), delta, expiry)
     }
 }

@@ -30,14 +30,20 @@ pub(super) fn apply<V: Serialize + DeserializeOwned>(
 ) -> Result<UpdatedValue<V>> {
     let Some(old) = old else {
         let value = change(None);
-        return Ok(UpdatedValue { encoded: encode(key, &value)?, value });
+        return Ok(UpdatedValue {
+            encoded: encode(key, &value)?,
+            value,
+        });
     };
     let old_value: V = decode(key, old)?;
     let known = encode(key, &old_value)?;
     let value = change(Some(old_value));
     let changed = encode(key, &value)?;
     if known == old.value {
-        return Ok(UpdatedValue { value, encoded: changed });
+        return Ok(UpdatedValue {
+            value,
+            encoded: changed,
+        });
     }
 
     let would_lose = |list: Vec<String>| {
@@ -51,13 +57,23 @@ pub(super) fn apply<V: Serialize + DeserializeOwned>(
     };
     let mut merged = parse(&changed)?;
     let mut kept = Vec::new();
-    find_unknown(&parse(&old.value)?, &parse(&known)?, &merged, &[], &mut kept).map_err(would_lose)?;
+    find_unknown(
+        &parse(&old.value)?,
+        &parse(&known)?,
+        &merged,
+        &[],
+        &mut kept,
+    )
+    .map_err(would_lose)?;
 
     let reread = |json: &JsonValue| parse(&encode(key, &json.decode::<V>()?)?).map(sorted);
     let intended = reread(&merged)?;
     let is_intended = |json: &JsonValue| reread(json).is_ok_and(|read| read == intended);
     merge(&mut merged, &kept, &is_intended).map_err(would_lose)?;
-    Ok(UpdatedValue { value, encoded: merged.to_string().into() })
+    Ok(UpdatedValue {
+        value,
+        encoded: merged.to_string().into(),
+    })
 }
 
 /// Writes the parts to `target`, except those that change its decoded value, such as the old name of a known field. It finds
@@ -78,7 +94,9 @@ fn merge(
     match parts {
         [only] if only.is_required => Err(only.path.clone()),
         [] | [_] => Ok(()),
-        _ => parts.chunks(parts.len().div_ceil(2)).try_for_each(|half| merge(target, half, is_intended)),
+        _ => parts
+            .chunks(parts.len().div_ceil(2))
+            .try_for_each(|half| merge(target, half, is_intended)),
     }
 }
 
@@ -94,9 +112,12 @@ fn sorted(json: JsonValue) -> JsonValue {
             elements.sort_by_cached_key(JsonValue::to_string);
             JsonValue::Array(elements)
         }
-        JsonValue::Object(members) => {
-            JsonValue::Object(members.into_iter().map(|(name, value)| (name, sorted(value))).collect())
-        }
+        JsonValue::Object(members) => JsonValue::Object(
+            members
+                .into_iter()
+                .map(|(name, value)| (name, sorted(value)))
+                .collect(),
+        ),
         scalar => scalar,
     }
 }
@@ -113,7 +134,9 @@ struct KeptPart {
 impl KeptPart {
     fn write_to(&self, mut target: &mut JsonValue) {
         for name in &self.path {
-            let JsonValue::Object(members) = target else { return };
+            let JsonValue::Object(members) = target else {
+                return;
+            };
             target = members.entry(name.clone()).or_default();
         }
         *target = self.value.clone();
@@ -133,27 +156,43 @@ fn find_unknown(
             for (name, value) in stored {
                 let path = [path, std::slice::from_ref(name)].concat();
                 match (known.get(name), changed.get(name)) {
-                    (None, None) => kept.push(KeptPart { path, value: value.clone(), is_required: false }),
-                    (Some(known), Some(changed)) => find_unknown(value, known, changed, &path, kept)?,
+                    (None, None) => kept.push(KeptPart {
+                        path,
+                        value: value.clone(),
+                        is_required: false,
+                    }),
+                    (Some(known), Some(changed)) => {
+                        find_unknown(value, known, changed, &path, kept)?
+                    }
                     // The change has set or removed the member.
                     (None, Some(_)) | (Some(_), None) => {}
                 }
             }
         }
-        (JsonValue::Array(elements), JsonValue::Array(known_elements), JsonValue::Array(changed))
-            if !changed.is_empty() && stored != known =>
-        {
+        (
+            JsonValue::Array(elements),
+            JsonValue::Array(known_elements),
+            JsonValue::Array(changed),
+        ) if !changed.is_empty() && stored != known => {
             let is_required = has_unknown(stored, known);
             if let Some(appended) = changed.strip_prefix(&known_elements[..]) {
                 let value = JsonValue::Array([&elements[..], appended].concat());
-                kept.push(KeptPart { path: path.to_vec(), value, is_required });
+                kept.push(KeptPart {
+                    path: path.to_vec(),
+                    value,
+                    is_required,
+                });
             } else if is_required {
                 return Err(path.to_vec());
             }
         }
         // The type can't represent this untouched value exactly: it rounds a number, or lacks a variant.
         _ if changed == known && stored != known => {
-            kept.push(KeptPart { path: path.to_vec(), value: stored.clone(), is_required: false });
+            kept.push(KeptPart {
+                path: path.to_vec(),
+                value: stored.clone(),
+                is_required: false,
+            });
         }
         _ => {}
     }
@@ -163,11 +202,16 @@ fn find_unknown(
 fn has_unknown(stored: &JsonValue, known: &JsonValue) -> bool {
     match (stored, known) {
         (JsonValue::Object(stored), JsonValue::Object(known)) => {
-            stored.iter().any(|(name, value)| known.get(name).is_none_or(|known| has_unknown(value, known)))
+            stored.iter().any(|(name, value)| {
+                known
+                    .get(name)
+                    .is_none_or(|known| has_unknown(value, known))
+            })
         }
-        (JsonValue::Array(stored), JsonValue::Array(known)) => {
-            stored.iter().zip(known).any(|(stored, known)| has_unknown(stored, known))
-        }
+        (JsonValue::Array(stored), JsonValue::Array(known)) => stored
+            .iter()
+            .zip(known)
+            .any(|(stored, known)| has_unknown(stored, known)),
         _ => false,
     }
 }

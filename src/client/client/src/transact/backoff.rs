@@ -46,7 +46,11 @@ pub(super) struct ConflictBackoff {
 
 impl ConflictBackoff {
     pub(super) fn new(priority: Priority) -> Self {
-        Self { priority, doublings: 0, last_key: None }
+        Self {
+            priority,
+            doublings: 0,
+            last_key: None,
+        }
     }
 
     /// Returns the wait after a conflict in an attempt that took `attempt_time`.
@@ -55,12 +59,20 @@ impl ConflictBackoff {
     /// A conflict on the same key as the previous conflict doubles it twice, because other transactions are
     /// probably waiting for that key too. `jitter` is a random number from 0 to 1 that selects the wait in
     /// this range. It prevents transactions that conflicted with each other from restarting at the same time.
-    pub(super) fn next_wait(&mut self, error: &Error, attempt_time: Duration, jitter: f64) -> Duration {
+    pub(super) fn next_wait(
+        &mut self,
+        error: &Error,
+        attempt_time: Duration,
+        jitter: f64,
+    ) -> Duration {
         let attempt_ms = u64::try_from(attempt_time.as_millis()).unwrap_or(u64::MAX);
         let base = attempt_ms.clamp(MIN_BASE_MS, MAX_BASE_MS);
-        let ceiling =
-            Backoff::from_millis(base, (base * MAX_FACTOR).min(MAX_CEILING_MS)).ceiling(self.doublings);
-        let key = error.conflict.as_ref().and_then(|conflict| conflict.key.clone());
+        let ceiling = Backoff::from_millis(base, (base * MAX_FACTOR).min(MAX_CEILING_MS))
+            .ceiling(self.doublings);
+        let key = error
+            .conflict
+            .as_ref()
+            .and_then(|conflict| conflict.key.clone());
         let same_key = key.is_some() && key == self.last_key;
         self.doublings += if same_key { 2 } else { 1 };
         self.last_key = key;
@@ -91,7 +103,10 @@ mod tests {
     fn ceilings(priority: Priority, attempt_ms: u64, conflicts: &[&'static str]) -> Vec<u128> {
         let mut backoff = ConflictBackoff::new(priority);
         let attempt_time = Duration::from_millis(attempt_ms);
-        conflicts.iter().map(|key| backoff.next_wait(&on(key), attempt_time, 1.0).as_millis()).collect()
+        conflicts
+            .iter()
+            .map(|key| backoff.next_wait(&on(key), attempt_time, 1.0).as_millis())
+            .collect()
     }
 
     #[test]
@@ -100,7 +115,10 @@ mod tests {
         let normal = Priority::Normal;
         let high = Priority::High;
         assert_eq!(ceilings(normal, 0, &["a", "b", "c", "d"]), [4, 8, 16, 32]);
-        assert_eq!(ceilings(normal, 0, &["a", "a", "a", "a", "a", "a"]), [4, 8, 32, 128, 256, 256]);
+        assert_eq!(
+            ceilings(normal, 0, &["a", "a", "a", "a", "a", "a"]),
+            [4, 8, 32, 128, 256, 256]
+        );
         assert_eq!(ceilings(low, 0, &["a", "b"]), [16, 32]);
         assert_eq!(ceilings(high, 0, &["a", "b"]), [1, 2]);
     }
@@ -109,13 +127,22 @@ mod tests {
     fn waits_depend_on_the_duration_of_the_attempt() {
         let same = ["a", "a", "a", "a"];
         assert_eq!(ceilings(Priority::Normal, 20, &same), [20, 40, 160, 640]);
-        assert_eq!(ceilings(Priority::Normal, 60_000, &same), [100, 200, 800, 2000]);
+        assert_eq!(
+            ceilings(Priority::Normal, 60_000, &same),
+            [100, 200, 800, 2000]
+        );
     }
 
     #[test]
     fn jitter_covers_the_whole_range() {
         let mut backoff = ConflictBackoff::new(Priority::Normal);
-        assert_eq!(backoff.next_wait(&on("a"), Duration::ZERO, 0.0), Duration::ZERO);
-        assert_eq!(backoff.next_wait(&on("b"), Duration::ZERO, 0.5), Duration::from_millis(4));
+        assert_eq!(
+            backoff.next_wait(&on("a"), Duration::ZERO, 0.0),
+            Duration::ZERO
+        );
+        assert_eq!(
+            backoff.next_wait(&on("b"), Duration::ZERO, 0.5),
+            Duration::from_millis(4)
+        );
     }
 }

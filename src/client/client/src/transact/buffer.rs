@@ -36,17 +36,25 @@ impl BufferedWrite {
     /// Returns the combination of this write and a later addition.
     fn plus(&self, key: &Bytes, delta: i64, expiry: Expiry) -> Result<Self> {
         match self {
-            Self::Put(value, kept) => {
-                Ok(Self::Put(add_to_counter(key, Some(value), delta)?, kept.or(expiry)))
+            Self::Put(value, kept) => Ok(Self::Put(
+                add_to_counter(key, Some(value), delta)?,
+                kept.or(expiry),
+            )),
+            Self::LeasedPut(value, _) => {
+                Ok(Self::Put(add_to_counter(key, Some(value), delta)?, expiry))
             }
-            Self::LeasedPut(value, _) => Ok(Self::Put(add_to_counter(key, Some(value), delta)?, expiry)),
             Self::Delete => Ok(Self::Put(add_to_counter(key, None, delta)?, expiry)),
-            Self::Add(before, kept) => {
-                before.checked_add(delta).map(|sum| Self::Add(sum, kept.or(expiry))).ok_or_else(|| {
-                    let refusal = Refusal::CounterOverflow { key: user_key(key), value: *before, delta };
+            Self::Add(before, kept) => before
+                .checked_add(delta)
+                .map(|sum| Self::Add(sum, kept.or(expiry)))
+                .ok_or_else(|| {
+                    let refusal = Refusal::CounterOverflow {
+                        key: user_key(key),
+                        value: *before,
+                        delta,
+                    };
                     convert::refusal_to_error(&refusal)
-                })
-            }
+                }),
         }
     }
 
@@ -67,12 +75,17 @@ impl BufferedWrite {
                 expiry: convert::expiry_to_proto(*expiry),
             }),
             Self::Delete => Write::Delete(key),
-            Self::Add(delta, expiry) => {
-                Write::Add(v1::AddStep { key, delta: *delta, expiry: convert::expiry_to_proto(*expiry) })
-            }
-            Self::LeasedPut(value, lease) => {
-                Write::LeasedPut(v1::LeasedPut { key, value: value.clone(), lease: *lease, lease_ts: 0 })
-            }
+            Self::Add(delta, expiry) => Write::Add(v1::AddStep {
+                key,
+                delta: *delta,
+                expiry: convert::expiry_to_proto(*expiry),
+            }),
+            Self::LeasedPut(value, lease) => Write::LeasedPut(v1::LeasedPut {
+                key,
+                value: value.clone(),
+                lease: *lease,
+                lease_ts: 0,
+            }),
         };
         v1::Write { write: Some(write) }
     }
@@ -115,7 +128,8 @@ pub(super) fn apply_write(
 /// Returns a counter's value after an addition, as text.
 fn add_to_counter(key: &Bytes, held: Option<&Bytes>, delta: i64) -> Result<Bytes> {
     let sum = counter::sum(&user_key(key), held.map(|held| &**held), delta);
-    sum.map(counter::text).map_err(|refusal| convert::refusal_to_error(&refusal))
+    sum.map(counter::text)
+        .map_err(|refusal| convert::refusal_to_error(&refusal))
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
@@ -155,7 +169,10 @@ impl TxnBuffer {
                  the first write",
             ));
         }
-        *self = Self { phase: TxnPhase::ReadOnly, ..Self::default() };
+        *self = Self {
+            phase: TxnPhase::ReadOnly,
+            ..Self::default()
+        };
         Ok(())
     }
 
@@ -190,7 +207,10 @@ impl TxnBuffer {
 
     /// Returns the keys that were read, and the written keys, both sorted.
     pub(super) fn keys(&self) -> (Vec<Bytes>, Vec<Bytes>) {
-        (self.reads.iter().cloned().collect(), self.writes.keys().cloned().collect())
+        (
+            self.reads.iter().cloned().collect(),
+            self.writes.keys().cloned().collect(),
+        )
     }
 
     /// Buffers a write and combines it with the transaction's earlier writes to the key.
@@ -202,7 +222,9 @@ impl TxnBuffer {
         }
         let key = Bytes::copy_from_slice(key);
         let write = match (self.writes.get(&key), &write) {
-            (Some(before), BufferedWrite::Add(delta, expiry)) => before.plus(&key, *delta, *expiry)?,
+            (Some(before), BufferedWrite::Add(delta, expiry)) => {
+                before.plus(&key, *delta, *expiry)?
+            }
             _ => write,
         };
         self.bytes += write.size_bytes();
@@ -220,7 +242,10 @@ impl TxnBuffer {
         self.check_limits()
     }
 
-    pub(super) fn add_workflow_operation(&mut self, operation: v1::WorkflowOperation) -> Result<()> {
+    pub(super) fn add_workflow_operation(
+        &mut self,
+        operation: v1::WorkflowOperation,
+    ) -> Result<()> {
         self.check_writable(|| "change a workflow".into())?;
         self.bytes += validate::workflow_operation(&operation)?;
         self.commit.workflow_operations.push(operation);
@@ -236,7 +261,10 @@ impl TxnBuffer {
     /// key.
     pub(super) fn own_writes(&self, keys: &[Bytes]) -> Result<Vec<Option<BufferedWrite>>> {
         self.check_open()?;
-        Ok(keys.iter().map(|key| self.writes.get(key).cloned()).collect())
+        Ok(keys
+            .iter()
+            .map(|key| self.writes.get(key).cloned())
+            .collect())
     }
 
     pub(super) fn writes_in(&self, range: &KeyRange) -> Vec<(Bytes, BufferedWrite)> {
@@ -269,7 +297,8 @@ impl TxnBuffer {
 
     /// Registers a scan and returns its index for [`record_scanned`](Self::record_scanned).
     pub(super) fn begin_scan(&mut self) -> usize {
-        self.ranges.push(KeyRange::new(Bytes::new(), Some(Bytes::new())));
+        self.ranges
+            .push(KeyRange::new(Bytes::new(), Some(Bytes::new())));
         self.ranges.len() - 1
     }
 
@@ -289,7 +318,11 @@ impl TxnBuffer {
         if self.writes.is_empty() {
             return Ok(());
         }
-        validate::txn_counts(self.reads.len() + self.absent_values.len(), 0, self.writes.len())?;
+        validate::txn_counts(
+            self.reads.len() + self.absent_values.len(),
+            0,
+            self.writes.len(),
+        )?;
         validate::txn_bytes(self.bytes)
     }
 
@@ -309,16 +342,31 @@ impl TxnBuffer {
     /// Ends the transaction. Returns the commit request, without a start timestamp, or `None` if there is
     /// nothing to commit.
     pub(super) fn end(&mut self) -> Option<v1::CommitRequest> {
-        let ended = std::mem::replace(self, Self { phase: TxnPhase::Ended, ..Self::default() });
-        let Self { writes, reads, ranges, absent_values, commit, .. } =
-            ended.has_effects().then_some(ended)?;
+        let ended = std::mem::replace(
+            self,
+            Self {
+                phase: TxnPhase::Ended,
+                ..Self::default()
+            },
+        );
+        let Self {
+            writes,
+            reads,
+            ranges,
+            absent_values,
+            commit,
+            ..
+        } = ended.has_effects().then_some(ended)?;
         let ranges = KeyRange::merge(ranges);
         // A key in a scanned range needs no separate check.
         let alone = |key: &Bytes| !ranges.iter().any(|range| range.contains(key));
         Some(v1::CommitRequest {
             read_keys: reads.into_iter().filter(alone).collect(),
             read_ranges: ranges.into_iter().map(convert::range_to_proto).collect(),
-            writes: writes.into_iter().map(|(key, write)| write.to_proto(key)).collect(),
+            writes: writes
+                .into_iter()
+                .map(|(key, write)| write.to_proto(key))
+                .collect(),
             absent_values,
             ..commit
         })
@@ -335,35 +383,64 @@ mod tests {
     }
 
     fn written(buffer: &TxnBuffer, name: &'static str) -> Option<BufferedWrite> {
-        buffer.own_writes(&[key(name)]).expect("open").pop().flatten()
+        buffer
+            .own_writes(&[key(name)])
+            .expect("open")
+            .pop()
+            .flatten()
     }
 
     #[test]
     fn writes_to_a_key_are_combined() {
         let mut buffer = TxnBuffer::default();
         let put = |value: &'static str| BufferedWrite::Put(value.into(), Expiry::Never);
-        buffer.write(b"a", BufferedWrite::Add(2, Expiry::Never)).expect("buffered");
-        buffer.write(b"a", BufferedWrite::Add(3, Expiry::Never)).expect("buffered");
-        assert_eq!(written(&buffer, "a"), Some(BufferedWrite::Add(5, Expiry::Never)));
+        buffer
+            .write(b"a", BufferedWrite::Add(2, Expiry::Never))
+            .expect("buffered");
+        buffer
+            .write(b"a", BufferedWrite::Add(3, Expiry::Never))
+            .expect("buffered");
+        assert_eq!(
+            written(&buffer, "a"),
+            Some(BufferedWrite::Add(5, Expiry::Never))
+        );
         buffer.write(b"a", put("7")).expect("buffered");
-        buffer.write(b"a", BufferedWrite::Add(-9, Expiry::Never)).expect("buffered");
+        buffer
+            .write(b"a", BufferedWrite::Add(-9, Expiry::Never))
+            .expect("buffered");
         assert_eq!(written(&buffer, "a"), Some(put("-2")));
         buffer.write(b"a", BufferedWrite::Delete).expect("buffered");
-        buffer.write(b"a", BufferedWrite::Add(4, Expiry::Never)).expect("buffered");
+        buffer
+            .write(b"a", BufferedWrite::Add(4, Expiry::Never))
+            .expect("buffered");
         assert_eq!(written(&buffer, "a"), Some(put("4")));
         buffer.write(b"a", put("text")).expect("buffered");
         assert_eq!(
-            buffer.write(b"a", BufferedWrite::Add(1, Expiry::Never)).expect_err("not a counter").kind,
+            buffer
+                .write(b"a", BufferedWrite::Add(1, Expiry::Never))
+                .expect_err("not a counter")
+                .kind,
             ErrorKind::Invalid
         );
-        buffer.write(b"b", BufferedWrite::Add(i64::MAX, Expiry::Never)).expect("buffered");
+        buffer
+            .write(b"b", BufferedWrite::Add(i64::MAX, Expiry::Never))
+            .expect("buffered");
         assert_eq!(
-            buffer.write(b"b", BufferedWrite::Add(1, Expiry::Never)).expect_err("too large").kind,
+            buffer
+                .write(b"b", BufferedWrite::Add(1, Expiry::Never))
+                .expect_err("too large")
+                .kind,
             ErrorKind::Invalid
         );
         let commit = buffer.end().expect("two writes");
         assert_eq!(commit.writes.len(), 2);
-        assert_eq!(buffer.write(b"c", BufferedWrite::Delete).expect_err("ended").kind, ErrorKind::Invalid);
+        assert_eq!(
+            buffer
+                .write(b"c", BufferedWrite::Delete)
+                .expect_err("ended")
+                .kind,
+            ErrorKind::Invalid
+        );
     }
 
     #[test]
@@ -382,10 +459,22 @@ mod tests {
         };
         assert_eq!(show(None, Some(&base)), Ok(Some("5".into())));
         assert_eq!(show(Some(BufferedWrite::Delete), Some(&base)), Ok(None));
-        assert_eq!(show(Some(BufferedWrite::Put("x".into(), Expiry::Never)), None), Ok(Some("x".into())));
-        assert_eq!(show(Some(BufferedWrite::Add(2, Expiry::Never)), Some(&base)), Ok(Some("7".into())));
-        assert_eq!(show(Some(BufferedWrite::Add(2, Expiry::Never)), None), Ok(Some("2".into())));
-        let text = Record { value: "five".into(), ..base };
+        assert_eq!(
+            show(Some(BufferedWrite::Put("x".into(), Expiry::Never)), None),
+            Ok(Some("x".into()))
+        );
+        assert_eq!(
+            show(Some(BufferedWrite::Add(2, Expiry::Never)), Some(&base)),
+            Ok(Some("7".into()))
+        );
+        assert_eq!(
+            show(Some(BufferedWrite::Add(2, Expiry::Never)), None),
+            Ok(Some("2".into()))
+        );
+        let text = Record {
+            value: "five".into(),
+            ..base
+        };
         assert!(
             show(Some(BufferedWrite::Add(2, Expiry::Never)), Some(&text))
                 .expect_err("not a counter")
@@ -397,7 +486,9 @@ mod tests {
     #[test]
     fn commit_requests_have_merged_ranges_and_sorted_keys() {
         let mut buffer = TxnBuffer::default();
-        buffer.record_reads(&[key("x"), key("b"), key("x")]).expect("recorded");
+        buffer
+            .record_reads(&[key("x"), key("b"), key("x")])
+            .expect("recorded");
         let one = buffer.begin_scan();
         let two = buffer.begin_scan();
         let three = buffer.begin_scan();
@@ -411,23 +502,41 @@ mod tests {
         }
         let commit = buffer.end().expect("there are writes");
         assert_eq!(commit.read_keys, [key("x")], "b is in a scanned range");
-        assert_eq!(commit.read_ranges, [v1::KeyRange { start: key("a"), end: Some(key("d")) }]);
+        assert_eq!(
+            commit.read_ranges,
+            [v1::KeyRange {
+                start: key("a"),
+                end: Some(key("d"))
+            }]
+        );
         assert_eq!(commit.writes[0], BufferedWrite::Delete.to_proto(key("y")));
         assert!(buffer.end().is_none());
     }
 
     #[test]
     fn limits_apply_only_to_transactions_that_write() {
-        let keys: Vec<Bytes> = (0..=limits::MAX_TXN_KEYS).map(|n| Bytes::from(format!("k{n:05}"))).collect();
+        let keys: Vec<Bytes> = (0..=limits::MAX_TXN_KEYS)
+            .map(|n| Bytes::from(format!("k{n:05}")))
+            .collect();
         let mut buffer = TxnBuffer::default();
-        buffer.record_reads(&keys).expect("without writes, there are no limits");
-        let error = buffer.write(b"w", BufferedWrite::Delete).expect_err("over the limit");
-        assert!(error.kind == ErrorKind::Invalid && error.message.contains("10001"), "{error}");
+        buffer
+            .record_reads(&keys)
+            .expect("without writes, there are no limits");
+        let error = buffer
+            .write(b"w", BufferedWrite::Delete)
+            .expect_err("over the limit");
+        assert!(
+            error.kind == ErrorKind::Invalid && error.message.contains("10001"),
+            "{error}"
+        );
         let mut buffer = TxnBuffer::default();
         let value = Bytes::from(vec![0; limits::MAX_VALUE_BYTES]);
         for n in 0..7 {
             buffer
-                .write(format!("{n}").as_bytes(), BufferedWrite::Put(value.clone(), Expiry::Never))
+                .write(
+                    format!("{n}").as_bytes(),
+                    BufferedWrite::Put(value.clone(), Expiry::Never),
+                )
                 .expect("14 MiB");
         }
         for _ in 0..20 {
@@ -436,7 +545,9 @@ mod tests {
                 .expect("replaces the earlier value");
         }
         assert!(
-            buffer.write(b"z", BufferedWrite::Put(value, Expiry::Never)).is_err(),
+            buffer
+                .write(b"z", BufferedWrite::Put(value, Expiry::Never))
+                .is_err(),
             "16 MiB of values, plus the keys"
         );
     }
@@ -445,14 +556,22 @@ mod tests {
     fn read_only_transactions_record_no_reads_and_reject_writes() {
         let mut buffer = TxnBuffer::default();
         buffer.write(b"a", BufferedWrite::Delete).expect("buffered");
-        assert_eq!(buffer.read_only().expect_err("written already").kind, ErrorKind::Invalid);
+        assert_eq!(
+            buffer.read_only().expect_err("written already").kind,
+            ErrorKind::Invalid
+        );
         let mut buffer = TxnBuffer::default();
         buffer.record_reads(&[key("a")]).expect("recorded");
         buffer.read_only().expect("nothing written");
         buffer.record_reads(&[key("b")]).expect("ignored");
         assert!(buffer.reads.is_empty() && buffer.bytes == 0);
-        let error = buffer.write(b"a", BufferedWrite::Delete).expect_err("read-only");
-        assert!(error.kind == ErrorKind::Invalid && error.message.contains("\"a\""), "{error}");
+        let error = buffer
+            .write(b"a", BufferedWrite::Delete)
+            .expect_err("read-only");
+        assert!(
+            error.kind == ErrorKind::Invalid && error.message.contains("\"a\""),
+            "{error}"
+        );
     }
 
     #[test]
@@ -460,7 +579,9 @@ mod tests {
         let mut saga = TxnBuffer::default();
         let mut workflow = TxnBuffer::default();
         saga.start_saga(v1::SagaStart::default()).expect("buffered");
-        workflow.add_workflow_operation(v1::WorkflowOperation::default()).expect("buffered");
+        workflow
+            .add_workflow_operation(v1::WorkflowOperation::default())
+            .expect("buffered");
         for mut buffer in [saga, workflow] {
             buffer.read_only().expect_err("the operation would be lost");
             assert!(buffer.end().is_some());

@@ -43,21 +43,38 @@ impl LockPlan {
         Txn::new(TxnReader::new(
             self.client.clone(),
             self.locks.clone(),
-            self.keys.iter().chain(self.range_parts.keys()).cloned().collect(),
+            self.keys
+                .iter()
+                .chain(self.range_parts.keys())
+                .cloned()
+                .collect(),
             self.is_automatic,
         ))
     }
 
     /// Learns from a failed attempt. Returns whether the next one locks more keys, and therefore needs no backoff.
     pub(super) fn after_failure(&mut self, txn: &Txn, error: &Error, attempts: u32) -> bool {
-        let RetryHints { locked, restart, reads, writes, ranges, .. } =
-            std::mem::take(&mut *txn.inner.reader.hints.lock());
-        let conflict = error.conflict.as_ref().map(|conflict| (conflict.reason, conflict.key.as_ref()));
+        let RetryHints {
+            locked,
+            restart,
+            reads,
+            writes,
+            ranges,
+            ..
+        } = std::mem::take(&mut *txn.inner.reader.hints.lock());
+        let conflict = error
+            .conflict
+            .as_ref()
+            .map(|conflict| (conflict.reason, conflict.key.as_ref()));
         let mut suspects = match conflict {
             _ if !self.is_automatic => Vec::new(),
-            Some((_, Some(key))) if reads.contains(key) || writes.contains(key) => vec![key.clone()],
+            Some((_, Some(key))) if reads.contains(key) || writes.contains(key) => {
+                vec![key.clone()]
+            }
             // The commit may have waited too long in the queue of any of its keys.
-            Some((ConflictReason::RolledBack, _)) if writes.len() + reads.len() <= limits::MAX_TXN_LOCKS => {
+            Some((ConflictReason::RolledBack, _))
+                if writes.len() + reads.len() <= limits::MAX_TXN_LOCKS =>
+            {
                 [writes, reads].concat()
             }
             _ => Vec::new(),
@@ -78,8 +95,12 @@ impl LockPlan {
             has_grown |= self.keys.len() < limits::MAX_TXN_LOCKS && self.keys.insert(key);
         }
         // The locks can be kept only if no commit was sent, because their owner is part of its id.
-        if !(has_grown && restart.is_some() && matches!(conflict, Some((ConflictReason::Changed, _)))) {
-            let next = HeldLocks::with_ranges(self.client.connection.clone(), self.range_parts.clone());
+        if !(has_grown
+            && restart.is_some()
+            && matches!(conflict, Some((ConflictReason::Changed, _))))
+        {
+            let next =
+                HeldLocks::with_ranges(self.client.connection.clone(), self.range_parts.clone());
             std::mem::replace(&mut self.locks, next).close();
         }
         has_grown
@@ -89,7 +110,11 @@ impl LockPlan {
     fn add_ranges(&mut self, added: impl Iterator<Item = KeyRange>) -> bool {
         self.ranges = KeyRange::merge(self.ranges.iter().cloned().chain(added).collect());
         self.ranges.truncate(limits::MAX_TXN_LOCKS);
-        let parts = self.ranges.iter().flat_map(|range| self.divide(range)).take(limits::MAX_TXN_LOCKS);
+        let parts = self
+            .ranges
+            .iter()
+            .flat_map(|range| self.divide(range))
+            .take(limits::MAX_TXN_LOCKS);
         let parts = parts.map(|part| (part.start.clone(), part)).collect();
         let has_changed = self.range_parts != parts;
         self.range_parts = parts;

@@ -41,7 +41,9 @@ impl Txn {
         let reader = &self.inner.reader;
         lookup.at_ts = self.start_ts().await?.0;
         let connection = &reader.client.connection;
-        let found = connection.with_active_index(index, |index| self.lookup_in(index, lookup.clone())).await;
+        let found = connection
+            .with_active_index(index, |index| self.lookup_in(index, lookup.clone()))
+            .await;
         found.inspect_err(|error| {
             if error.kind == ErrorKind::TooOld {
                 reader.hints.lock().restart = Some(error.clone());
@@ -50,16 +52,34 @@ impl Txn {
     }
 
     async fn lookup_in(&self, index: ActiveIndex, lookup: v1::UniqueLookup) -> Result<Option<Row>> {
-        let writes = self.inner.buffer.lock().writes_in(&KeyRange::prefix(index.prefix));
+        let writes = self
+            .inner
+            .buffer
+            .lock()
+            .writes_in(&KeyRange::prefix(index.prefix));
         let mut own = Vec::new();
         for (key, write) in &writes {
-            let record =
-                if write.needs_base() { self.get(key).await? } else { apply_write(key, Some(write), None)? };
-            own.extend(record.map(|record| Row { key: key.clone(), record }));
+            let record = if write.needs_base() {
+                self.get(key).await?
+            } else {
+                apply_write(key, Some(write), None)?
+            };
+            own.extend(record.map(|record| Row {
+                key: key.clone(),
+                record,
+            }));
         }
         let (mut found, hashes) = self.send_with_rows(index.id, lookup, &own).await?;
-        let value = found.value.take().filter(|value| !value.hash.is_empty()).ok_or_else(unexpected_reply)?;
-        let has_value = |hashes: &Bytes| hashes.chunks(value.hash.len()).any(|hash| hash == &value.hash[..]);
+        let value = found
+            .value
+            .take()
+            .filter(|value| !value.hash.is_empty())
+            .ok_or_else(unexpected_reply)?;
+        let has_value = |hashes: &Bytes| {
+            hashes
+                .chunks(value.hash.len())
+                .any(|hash| hash == &value.hash[..])
+        };
         if let Some(position) = hashes.iter().position(has_value) {
             return Ok(Some(own.swap_remove(position)));
         }
@@ -80,17 +100,38 @@ impl Txn {
         lookup: v1::UniqueLookup,
         rows: &[Row],
     ) -> Result<(v1::UniqueLookupResult, Vec<Bytes>)> {
-        let mut hashes: Vec<Option<Bytes>> = rows.iter().map(|row| self.known_hashes(id, row)).collect();
+        let mut hashes: Vec<Option<Bytes>> =
+            rows.iter().map(|row| self.known_hashes(id, row)).collect();
         loop {
-            let (sent, uncommitted): (Vec<_>, Vec<_>) = next_rows(rows, &hashes).into_iter().unzip();
-            let request = v1::UniqueLookup { uncommitted, ..lookup.clone() };
-            let found = self.inner.reader.client.connection.lookup_in(id, request).await?;
+            let (sent, uncommitted): (Vec<_>, Vec<_>) =
+                next_rows(rows, &hashes).into_iter().unzip();
+            let request = v1::UniqueLookup {
+                uncommitted,
+                ..lookup.clone()
+            };
+            let found = self
+                .inner
+                .reader
+                .client
+                .connection
+                .lookup_in(id, request)
+                .await?;
             for (number, position) in sent.into_iter().enumerate() {
                 let row = &rows[position];
-                let received = found.uncommitted_hashes.get(number).ok_or_else(unexpected_reply)?;
-                let hashed =
-                    HashedRow { value: row.record.value.clone(), hashes: Bytes::copy_from_slice(received) };
-                self.inner.hashed_rows.lock().entry(id).or_default().insert(row.key.clone(), hashed);
+                let received = found
+                    .uncommitted_hashes
+                    .get(number)
+                    .ok_or_else(unexpected_reply)?;
+                let hashed = HashedRow {
+                    value: row.record.value.clone(),
+                    hashes: Bytes::copy_from_slice(received),
+                };
+                self.inner
+                    .hashed_rows
+                    .lock()
+                    .entry(id)
+                    .or_default()
+                    .insert(row.key.clone(), hashed);
                 hashes[position] = Some(received.clone());
             }
             if hashes.iter().all(Option::is_some) {
@@ -110,12 +151,22 @@ impl Txn {
 fn next_rows(rows: &[Row], hashes: &[Option<Bytes>]) -> Vec<(usize, v1::StoredRow)> {
     let mut next = Vec::new();
     let mut size_bytes = 0;
-    for (position, row) in rows.iter().enumerate().filter(|(position, _)| hashes[*position].is_none()) {
+    for (position, row) in rows
+        .iter()
+        .enumerate()
+        .filter(|(position, _)| hashes[*position].is_none())
+    {
         size_bytes += row.key.len() + row.record.value.len();
         if size_bytes > MAX_LOOKUP_ROWS_BYTES && !next.is_empty() {
             break;
         }
-        next.push((position, v1::StoredRow { key: row.key.clone(), value: row.record.value.clone() }));
+        next.push((
+            position,
+            v1::StoredRow {
+                key: row.key.clone(),
+                value: row.record.value.clone(),
+            },
+        ));
     }
     next
 }

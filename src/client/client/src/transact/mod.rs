@@ -274,7 +274,10 @@ impl TransactionBuilder {
         Fut: Future<Output = Result<T, E>>,
     {
         let until = self.client.connection.deadline.until()?;
-        let mut plan = LockPlan::new(self.client.with_deadline_at(until.into_std()), !self.is_optimistic);
+        let mut plan = LockPlan::new(
+            self.client.with_deadline_at(until.into_std()),
+            !self.is_optimistic,
+        );
         let mut state = TxnRetryState {
             until,
             attempts: 0,
@@ -292,7 +295,13 @@ impl TransactionBuilder {
             }
             let error = match timeout_at(until, body(txn.clone())).await {
                 Ok(Ok(value)) => match txn.commit(until).await {
-                    Ok(commit_ts) => return Ok(CommitResult { value, commit_ts, attempts: state.attempts }),
+                    Ok(commit_ts) => {
+                        return Ok(CommitResult {
+                            value,
+                            commit_ts,
+                            attempts: state.attempts,
+                        });
+                    }
                     Err(error) => error,
                 },
                 Ok(Err(rejection)) => match txn.abandon().await {
@@ -331,11 +340,16 @@ impl TransactionBuilder {
             });
         }
         // A commit that is cut off by the deadline has an unknown outcome, which is worse than a conflict.
-        let needed = state.began.elapsed().clamp(MIN_ATTEMPT_TIME, AMPLE_ATTEMPT_TIME);
+        let needed = state
+            .began
+            .elapsed()
+            .clamp(MIN_ATTEMPT_TIME, AMPLE_ATTEMPT_TIME);
         if state.attempts >= self.max_attempts || left < needed {
             return Err(self.give_up_error(error, state.attempts));
         }
-        let wait = state.backoff.next_wait(&error, state.began.elapsed(), kvorum_pacing::jitter());
+        let wait = state
+            .backoff
+            .next_wait(&error, state.began.elapsed(), kvorum_pacing::jitter());
         state.last = Some(error);
         // Leave time for the next attempt.
         Ok(wait.min(left / 2))
@@ -344,7 +358,10 @@ impl TransactionBuilder {
     /// Returns whether another attempt may succeed. If so, the failed attempt has written nothing.
     fn can_retry(&self, error: &Error) -> bool {
         // A change of a unique index has neither a key nor a timestamp.
-        let is_unspecific = error.conflict.as_ref().is_some_and(|it| it.key.is_none() && it.ts.is_none());
+        let is_unspecific = error
+            .conflict
+            .as_ref()
+            .is_some_and(|it| it.key.is_none() && it.ts.is_none());
         if error.kind == ErrorKind::TooOld || is_unspecific {
             // The next attempt must not reuse an old timestamp as its start timestamp.
             self.client.connection.shared.observed.invalidate();
@@ -353,21 +370,29 @@ impl TransactionBuilder {
     }
 
     fn name(&self) -> String {
-        self.label
-            .as_ref()
-            .map_or_else(|| "the transaction".into(), |label| format!("the transaction {label:?}"))
+        self.label.as_ref().map_or_else(
+            || "the transaction".into(),
+            |label| format!("the transaction {label:?}"),
+        )
     }
 
     /// Adds the transaction's label to an error, if the transaction has a label.
     fn add_label(&self, error: Error) -> Error {
         match &self.label {
-            Some(_) => Error { message: format!("{}: {}", self.name(), error.message), ..error },
+            Some(_) => Error {
+                message: format!("{}: {}", self.name(), error.message),
+                ..error
+            },
             None => error,
         }
     }
 
     fn give_up_error(&self, last: Error, attempts: u32) -> Error {
-        let limit = if attempts >= self.max_attempts { "(the maximum)" } else { "before the deadline" };
+        let limit = if attempts >= self.max_attempts {
+            "(the maximum)"
+        } else {
+            "before the deadline"
+        };
         let message = format!(
             "{} conflicted with others in {attempts} attempts {limit}; nothing was written (last: {}). \
              Retry later, or allow more time",

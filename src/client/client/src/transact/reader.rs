@@ -97,7 +97,15 @@ impl TxnReader {
         is_automatic: bool,
     ) -> Self {
         let (start, refreshable, hints) = Default::default();
-        Self { client, locks, planned, is_automatic, start, refreshable, hints }
+        Self {
+            client,
+            locks,
+            planned,
+            is_automatic,
+            start,
+            refreshable,
+            hints,
+        }
     }
 
     pub(super) async fn start_ts(&self) -> Result<Timestamp> {
@@ -105,7 +113,11 @@ impl TxnReader {
     }
 
     /// Reads keys at the start timestamp.
-    pub(super) async fn read(&self, keys: &[Bytes], may_write: bool) -> Result<Vec<Option<Record>>> {
+    pub(super) async fn read(
+        &self,
+        keys: &[Bytes],
+        may_write: bool,
+    ) -> Result<Vec<Option<Record>>> {
         match self.begin(keys, may_write).await? {
             (_, Some(records)) => Ok(records),
             (start, None) => Ok(self.client.get_many_at(keys, start).await?.records),
@@ -128,7 +140,9 @@ impl TxnReader {
         let mut planned = self.planned.clone();
         if may_write && self.is_automatic {
             planned.extend(
-                keys.iter().filter(|key| self.client.connection.shared.contended.contains(key)).cloned(),
+                keys.iter()
+                    .filter(|key| self.client.connection.shared.contended.contains(key))
+                    .cloned(),
             );
         }
         let planned = Vec::from_iter(planned);
@@ -141,9 +155,15 @@ impl TxnReader {
         } else if keys.is_empty() {
             (self.client.timestamp().await?, Vec::new())
         } else if may_write {
-            self.client.get_many_before_commit(keys).await.map(|it| (it.at_ts, it.records))?
+            self.client
+                .get_many_before_commit(keys)
+                .await
+                .map(|it| (it.at_ts, it.records))?
         } else {
-            self.client.get_many(keys).await.map(|it| (it.at_ts, it.records))?
+            self.client
+                .get_many(keys)
+                .await
+                .map(|it| (it.at_ts, it.records))?
         };
         Ok((*self.start.get_or_init(|| at), Some(records)))
     }
@@ -158,14 +178,20 @@ impl TxnReader {
         let mut last = None;
         while !keys.is_empty() {
             let requested = &keys[..keys.len().min(max_keys)];
-            match self.locks.acquire(requested, LockedReadOptions::default()).await {
+            match self
+                .locks
+                .acquire(requested, LockedReadOptions::default())
+                .await
+            {
                 Ok(read) => {
                     let (locked, rest) = keys.split_at(read.records.len());
                     last = Some(LockedKeys { keys: locked, read });
                     keys = rest;
                 }
                 // Find out which keys the user may write.
-                Err(error) if error.kind == ErrorKind::Denied && requested.len() > 1 => max_keys = 1,
+                Err(error) if error.kind == ErrorKind::Denied && requested.len() > 1 => {
+                    max_keys = 1
+                }
                 Err(error) if error.kind == ErrorKind::Denied => keys = &keys[1..],
                 Err(error) => {
                     tracing::debug!(%error, "the attempt continues without locks");
@@ -182,34 +208,50 @@ impl TxnReader {
             return Err(error);
         }
         self.locks.keep_alive();
-        self.locks.acquire(keys, options).await.inspect_err(|error| {
-            if error.kind == ErrorKind::Conflict {
-                self.hints.lock().restart = Some(error.clone());
-                self.locks.release();
-            }
-        })
+        self.locks
+            .acquire(keys, options)
+            .await
+            .inspect_err(|error| {
+                if error.kind == ErrorKind::Conflict {
+                    self.hints.lock().restart = Some(error.clone());
+                    self.locks.release();
+                }
+            })
     }
 
     /// Locks keys in ascending order, and returns their records without timestamps and versions.
     pub(super) async fn read_for_update(&self, keys: &[Bytes]) -> Result<Vec<Option<Record>>> {
         let mut refreshable = self.refreshable.lock().await;
-        let mut unread: Vec<Bytes> =
-            keys.iter().filter(|key| !refreshable.values.contains_key(*key)).cloned().collect();
+        let mut unread: Vec<Bytes> = keys
+            .iter()
+            .filter(|key| !refreshable.values.contains_key(*key))
+            .cloned()
+            .collect();
         unread.sort_unstable();
         unread.dedup();
         if !unread.is_empty() {
             unread.iter().try_for_each(|key| self.count_lock(key))?;
             self.lock_and_read(&mut refreshable, &unread).await?;
         }
-        Ok(keys.iter().map(|key| unversioned(refreshable.values[key].clone())).collect())
+        Ok(keys
+            .iter()
+            .map(|key| unversioned(refreshable.values[key].clone()))
+            .collect())
     }
 
     /// Locks sorted keys, and adds their records to `refreshable`.
-    async fn lock_and_read(&self, refreshable: &mut RefreshableReads, mut keys: &[Bytes]) -> Result<()> {
+    async fn lock_and_read(
+        &self,
+        refreshable: &mut RefreshableReads,
+        mut keys: &[Bytes],
+    ) -> Result<()> {
         let is_first = self.confirm(refreshable).await?.is_none();
         if is_first && self.planned.iter().any(|planned| !keys.contains(planned)) {
             for planned in &self.planned {
-                match self.lock(std::slice::from_ref(planned), LockedReadOptions::default()).await {
+                match self
+                    .lock(std::slice::from_ref(planned), LockedReadOptions::default())
+                    .await
+                {
                     Err(error) if error.kind != ErrorKind::Denied => return Err(error),
                     Ok(_) | Err(_) => {}
                 }
@@ -220,7 +262,15 @@ impl TxnReader {
         let mut read_bytes = 0;
         while !keys.is_empty() {
             let read_ts = self.start.get().copied().or(refreshable.at);
-            let read = self.lock(keys, LockedReadOptions { allow_provisional, read_ts }).await?;
+            let read = self
+                .lock(
+                    keys,
+                    LockedReadOptions {
+                        allow_provisional,
+                        read_ts,
+                    },
+                )
+                .await?;
             if read_ts.is_none() {
                 refreshable.at = read.at;
             } else if let (Some(key), Some(at)) = (&read.changed_key, read.at)
@@ -304,7 +354,9 @@ impl TxnReader {
             return Ok(Some(*start));
         }
         if let (None, Some((key, value))) = (refreshable.at, refreshable.values.first_key_value()) {
-            let mut read = self.lock(std::slice::from_ref(key), LockedReadOptions::default()).await?;
+            let mut read = self
+                .lock(std::slice::from_ref(key), LockedReadOptions::default())
+                .await?;
             self.check(key, unversioned(read.records.pop().flatten()) == *value)?;
             refreshable.at = read.at;
         }
@@ -319,9 +371,18 @@ impl TxnReader {
             "key {} has changed since the transaction's first read: nothing was written; retry with a new transaction",
             convert::printable(key)
         );
-        let conflict =
-            Conflict { reason: ConflictReason::Changed, key: Some(key.clone()), ts: None, is_final: true };
-        Err(self.hints.lock().restart.insert(Error::conflict(message, conflict)).clone())
+        let conflict = Conflict {
+            reason: ConflictReason::Changed,
+            key: Some(key.clone()),
+            ts: None,
+            is_final: true,
+        };
+        Err(self
+            .hints
+            .lock()
+            .restart
+            .insert(Error::conflict(message, conflict))
+            .clone())
     }
 
     /// Returns the timestamp of the reads, if there is one. Fails if the closure may have seen a wrong value.
@@ -336,18 +397,26 @@ impl TxnReader {
         if let Some(error) = self.hints.lock().restart.clone() {
             return Err(error);
         }
-        if self.start.get().is_some() || self.planned.is_empty() && self.hints.lock().lock_count() == 0 {
+        if self.start.get().is_some()
+            || self.planned.is_empty() && self.hints.lock().lock_count() == 0
+        {
             return Ok(self.start.get().copied());
         }
-        let refreshable =
-            tokio::time::timeout_at(self.client.connection.deadline.until()?, self.refreshable.lock()).await;
+        let refreshable = tokio::time::timeout_at(
+            self.client.connection.deadline.until()?,
+            self.refreshable.lock(),
+        )
+        .await;
         let mut refreshable = refreshable.map_err(|_| {
             Error::unavailable("a read has outlived the transaction's closure; nothing was written")
         })?;
         match (commit, refreshable.values.first_key_value()) {
             (Some(_), None) => {
                 let planned = Vec::from_iter(self.planned.iter().cloned());
-                Ok(self.try_lock_all(&planned).await.and_then(|locked| locked.read.at))
+                Ok(self
+                    .try_lock_all(&planned)
+                    .await
+                    .and_then(|locked| locked.read.at))
             }
             (Some(commit), Some((key, value)))
                 if refreshable.values.len() == 1
@@ -355,10 +424,15 @@ impl TxnReader {
                     && writes.contains(key)
                     && value.as_ref().is_none_or(is_only_a_small_value) =>
             {
-                let expect = value.clone().map_or(Expect::Absent, |seen| Expect::PermanentValue(seen.value));
+                let expect = value
+                    .clone()
+                    .map_or(Expect::Absent, |seen| Expect::PermanentValue(seen.value));
                 let expect = convert::expect_to_proto(expect);
                 commit.read_keys.clear();
-                commit.conditions.push(v1::Condition { key: key.clone(), expect: Some(expect) });
+                commit.conditions.push(v1::Condition {
+                    key: key.clone(),
+                    expect: Some(expect),
+                });
                 Ok(refreshable.at)
             }
             _ => self.confirm(&mut refreshable).await,

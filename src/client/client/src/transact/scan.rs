@@ -60,8 +60,17 @@ fn begin(inner: &TxnInner, options: &ScanOptions) -> Result<Option<(KeyRange, us
     buffer.check_open()?;
     let Some(range) = range else { return Ok(None) };
     let own = buffer.writes_in(&range);
-    let own = if options.reverse { own.into_iter().rev().collect() } else { own.into() };
-    let merger = ScanMerger { own, stored: None, reverse: options.reverse, keys_only: options.keys_only };
+    let own = if options.reverse {
+        own.into_iter().rev().collect()
+    } else {
+        own.into()
+    };
+    let merger = ScanMerger {
+        own,
+        stored: None,
+        reverse: options.reverse,
+        keys_only: options.keys_only,
+    };
     Ok(Some((range, buffer.begin_scan(), merger)))
 }
 
@@ -130,13 +139,22 @@ impl ScanMerger {
         if order == Ordering::Greater {
             return Ok(self.stored.take());
         }
-        let Some((key, mut write)) = self.own.pop_front() else { return Ok(None) };
-        let base = if order == Ordering::Equal { self.stored.take() } else { None };
+        let Some((key, mut write)) = self.own.pop_front() else {
+            return Ok(None);
+        };
+        let base = if order == Ordering::Equal {
+            self.stored.take()
+        } else {
+            None
+        };
         match &mut write {
             // With `keys_only`, the stored rows are received without their values, so the sum can't be
             // computed. It isn't needed either, because the scan returns no values. So put an empty value.
             BufferedWrite::Add(..) if self.keys_only => {
-                let expiry = base.as_ref().map(|row| row.record.expiry).unwrap_or_default();
+                let expiry = base
+                    .as_ref()
+                    .map(|row| row.record.expiry)
+                    .unwrap_or_default();
                 write = BufferedWrite::Put(Bytes::new(), expiry);
             }
             BufferedWrite::Put(value, _) | BufferedWrite::LeasedPut(value, _) if self.keys_only => {
@@ -159,6 +177,8 @@ impl Txn {
     /// If the options are invalid or contain a timestamp, the stream yields only an error. Read it inside the
     /// transaction's closure: afterwards, it fails with `Invalid`.
     pub fn scan(&self, options: ScanOptions) -> TxnScan {
-        TxnScan { rows: Box::pin(rows(Arc::clone(&self.inner), options)) }
+        TxnScan {
+            rows: Box::pin(rows(Arc::clone(&self.inner), options)),
+        }
     }
 }

@@ -51,7 +51,12 @@ impl Txn {
         while let Some(range) = rest.take().filter(|_| rows.len() < limit) {
             let (keys, next) = reader
                 .client
-                .lock_page(range, options.reverse, limit - rows.len(), reader.locks.owner)
+                .lock_page(
+                    range,
+                    options.reverse,
+                    limit - rows.len(),
+                    reader.locks.owner,
+                )
                 .await?;
             rest = next;
             if keys.is_empty() {
@@ -79,10 +84,14 @@ impl Txn {
     fn check_locking_scan(&self, options: &ScanOptions) -> Result<usize> {
         self.inner.buffer.lock().check_open()?;
         if !self.inner.buffer.lock().may_write() {
-            return Err(Error::invalid("a read-only transaction can't lock keys: use `scan`, or `transact`"));
+            return Err(Error::invalid(
+                "a read-only transaction can't lock keys: use `scan`, or `transact`",
+            ));
         }
         if options.at.is_some() || options.limit_bytes.is_some() {
-            return Err(Error::invalid("a locking scan can't have `at` or `limit_bytes`: leave them out"));
+            return Err(Error::invalid(
+                "a locking scan can't have `at` or `limit_bytes`: leave them out",
+            ));
         }
         let held = self.inner.reader.hints.lock().lock_count();
         let max = limits::MAX_TXN_LOCKS;
@@ -92,9 +101,9 @@ impl Txn {
                 "the scan could lock {rows} keys, but a transaction can lock at most {max}, and this one has locked \
                  {held}: lower the limit of the scan"
             ))),
-            None => {
-                Err(Error::invalid(format!("a locking scan needs a limit: set one from 1 to {max} rows")))
-            }
+            None => Err(Error::invalid(format!(
+                "a locking scan needs a limit: set one from 1 to {max} rows"
+            ))),
         }
     }
 }

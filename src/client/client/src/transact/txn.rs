@@ -12,8 +12,8 @@ use super::lookup::HashedRows;
 use super::reader::TxnReader;
 use kvorum_protocol::{convert, v1, validate};
 use kvorum_types::{
-    Conflict, ConflictReason, Error, ErrorKind, Expiry, KeyRange, Record, RequestId, Result, Timestamp,
-    limits,
+    Conflict, ConflictReason, Error, ErrorKind, Expiry, KeyRange, Record, RequestId, Result,
+    Timestamp, limits,
 };
 
 /// A transaction in progress, as the closure of [`Client::transact`](super::super::Client::transact) receives
@@ -38,7 +38,13 @@ pub(super) struct TxnInner {
 impl Txn {
     /// Starts a transaction whose reads have the deadline of the reader's client.
     pub(super) fn new(reader: TxnReader) -> Self {
-        Self { inner: Arc::new(TxnInner { reader, buffer: Mutex::default(), hashed_rows: Mutex::default() }) }
+        Self {
+            inner: Arc::new(TxnInner {
+                reader,
+                buffer: Mutex::default(),
+                hashed_rows: Mutex::default(),
+            }),
+        }
     }
 
     /// Returns the timestamp of all reads. It is higher than every timestamp that was issued before the
@@ -68,7 +74,9 @@ impl Txn {
     /// # Errors
     /// As for [`get`](Self::get). `Corrupt` if the value is not a counter.
     pub async fn counter(&self, key: impl AsRef<[u8]>) -> Result<i64> {
-        self.get(key).await?.map_or(Ok(0), |record| record.counter())
+        self.get(key)
+            .await?
+            .map_or(Ok(0), |record| record.counter())
     }
 
     /// Locks a key until the end of the attempt, and reads it. Transactions that lock the same key take turns in the
@@ -128,16 +136,23 @@ impl Txn {
         &self,
         keys: impl IntoIterator<Item = K>,
     ) -> Result<Vec<Option<Record>>> {
-        let keys: Vec<_> = keys.into_iter().map(|key| Bytes::copy_from_slice(key.as_ref())).collect();
+        let keys: Vec<_> = keys
+            .into_iter()
+            .map(|key| Bytes::copy_from_slice(key.as_ref()))
+            .collect();
         validate::keys(&keys)?;
         let own = self.inner.buffer.lock().own_writes(&keys)?;
         if !self.inner.buffer.lock().may_write() {
-            return Err(Error::invalid("a read-only transaction can't lock keys: use `get`, or `transact`"));
+            return Err(Error::invalid(
+                "a read-only transaction can't lock keys: use `get`, or `transact`",
+            ));
         }
         let stored = self.inner.reader.read_for_update(&keys).await?;
         self.inner.buffer.lock().record_reads(&keys)?;
         let records = keys.iter().zip(own).zip(stored);
-        records.map(|((key, own), stored)| buffer::apply_write(key, own.as_ref(), stored)).collect()
+        records
+            .map(|((key, own), stored)| buffer::apply_write(key, own.as_ref(), stored))
+            .collect()
     }
 
     /// Reads several keys and returns their values in the same order. The keys may be in different shards.
@@ -146,19 +161,34 @@ impl Txn {
         &self,
         keys: impl IntoIterator<Item = K>,
     ) -> Result<Vec<Option<Record>>> {
-        let keys: Vec<_> = keys.into_iter().map(|key| Bytes::copy_from_slice(key.as_ref())).collect();
+        let keys: Vec<_> = keys
+            .into_iter()
+            .map(|key| Bytes::copy_from_slice(key.as_ref()))
+            .collect();
         validate::keys(&keys)?;
         let own = self.inner.buffer.lock().own_writes(&keys)?;
-        let needs_read = |own: &Option<BufferedWrite>| own.as_ref().is_none_or(BufferedWrite::needs_base);
-        let to_read: Vec<Bytes> =
-            keys.iter().zip(&own).filter(|(_, own)| needs_read(own)).map(|(key, _)| key.clone()).collect();
+        let needs_read =
+            |own: &Option<BufferedWrite>| own.as_ref().is_none_or(BufferedWrite::needs_base);
+        let to_read: Vec<Bytes> = keys
+            .iter()
+            .zip(&own)
+            .filter(|(_, own)| needs_read(own))
+            .map(|(key, _)| key.clone())
+            .collect();
         let may_write = self.inner.buffer.lock().may_write();
-        let mut found =
-            if to_read.is_empty() { Vec::new() } else { self.inner.reader.read(&to_read, may_write).await? }
-                .into_iter();
+        let mut found = if to_read.is_empty() {
+            Vec::new()
+        } else {
+            self.inner.reader.read(&to_read, may_write).await?
+        }
+        .into_iter();
         self.inner.buffer.lock().record_reads(&to_read)?;
         let show = |(key, own): (&Bytes, &Option<BufferedWrite>)| {
-            let base = if needs_read(own) { found.next().flatten() } else { None };
+            let base = if needs_read(own) {
+                found.next().flatten()
+            } else {
+                None
+            };
             buffer::apply_write(key, own.as_ref(), base)
         };
         keys.iter().zip(&own).map(show).collect()
@@ -208,7 +238,10 @@ impl Txn {
         lease: crate::LeaseId,
     ) -> Result<()> {
         kvorum_protocol::lease::check_id(lease.0)?;
-        self.inner.buffer.lock().write(key.as_ref(), BufferedWrite::LeasedPut(value.into(), lease.0))
+        self.inner.buffer.lock().write(
+            key.as_ref(),
+            BufferedWrite::LeasedPut(value.into(), lease.0),
+        )
     }
 
     /// Deletes a key when the transaction is committed. The key need not exist.
@@ -216,7 +249,10 @@ impl Txn {
     /// # Errors
     /// As for [`put`](Self::put).
     pub fn delete(&self, key: impl AsRef<[u8]>) -> Result<()> {
-        self.inner.buffer.lock().write(key.as_ref(), BufferedWrite::Delete)
+        self.inner
+            .buffer
+            .lock()
+            .write(key.as_ref(), BufferedWrite::Delete)
     }
 
     /// Adds `delta` to a counter when the transaction is committed. A counter is a value that consists of a
@@ -242,7 +278,10 @@ impl Txn {
         expiry: impl Into<Expiry>,
     ) -> Result<()> {
         let expiry = kvorum_protocol::convert::checked_expiry(expiry.into())?;
-        self.inner.buffer.lock().write(key.as_ref(), BufferedWrite::Add(delta, expiry))
+        self.inner
+            .buffer
+            .lock()
+            .write(key.as_ref(), BufferedWrite::Add(delta, expiry))
     }
 
     /// Starts a saga when the transaction is committed.
@@ -259,7 +298,10 @@ impl Txn {
     /// As for [`put`](Self::put), and `Invalid` if the action has more than 256 KiB. The constructors of the action
     /// describe when the commit fails.
     pub fn workflow(&self, action: crate::WorkflowAction) -> Result<()> {
-        self.inner.buffer.lock().add_workflow_operation(action.into_operation()?)
+        self.inner
+            .buffer
+            .lock()
+            .add_workflow_operation(action.into_operation()?)
     }
 
     /// Declares that this transaction executes a step of a saga. The step is completed together with the
@@ -284,7 +326,13 @@ impl Txn {
     }
 
     pub(crate) fn first_write_in(&self, range: &KeyRange) -> Option<Bytes> {
-        self.inner.buffer.lock().writes_in(range).into_iter().next().map(|(key, _)| key)
+        self.inner
+            .buffer
+            .lock()
+            .writes_in(range)
+            .into_iter()
+            .next()
+            .map(|(key, _)| key)
     }
 
     /// Ends the transaction without a commit. Fails if the closure's result may depend on a wrong value.
@@ -300,13 +348,18 @@ impl Txn {
         let (reads, writes) = self.inner.buffer.lock().keys();
         let mut commit = self.inner.buffer.lock().end();
         let started = reader.end(commit.as_mut(), &writes).await?;
-        let Some(mut commit) = commit else { return Ok(started.unwrap_or_default()) };
+        let Some(mut commit) = commit else {
+            return Ok(started.unwrap_or_default());
+        };
         let shared = &reader.client.connection.shared;
-        let has_lease = |write: &v1::Write| matches!(write.write, Some(v1::write::Write::LeasedPut(_)));
+        let has_lease =
+            |write: &v1::Write| matches!(write.write, Some(v1::write::Write::LeasedPut(_)));
         let seen_ts = match started {
             Some(seen) => seen,
             // Leases are read at the start timestamp, so it must be later than their grants. Workflows are read then, too.
-            None if commit.writes.iter().any(has_lease) || !commit.workflow_operations.is_empty() => {
+            None if commit.writes.iter().any(has_lease)
+                || !commit.workflow_operations.is_empty() =>
+            {
                 reader.client.timestamp().await?
             }
             // The commit checks whether the data that was read has changed since the start timestamp. Nothing
@@ -333,7 +386,16 @@ impl Txn {
             .iter()
             .map(|range| KeyRange::new(range.start.clone(), range.end.clone()))
             .collect();
-        let result = shared.commit(commit, RequestId { seen_ts, unique: reader.locks.owner }, until).await;
+        let result = shared
+            .commit(
+                commit,
+                RequestId {
+                    seen_ts,
+                    unique: reader.locks.owner,
+                },
+                until,
+            )
+            .await;
         if result.is_ok() {
             reader.locks.committed(&reads, &writes);
         } else {
@@ -342,7 +404,13 @@ impl Txn {
             hints.writes = writes;
             hints.ranges = ranges;
         }
-        result.map_err(|error| if is_provisional { after_provisional_read(error) } else { error })
+        result.map_err(|error| {
+            if is_provisional {
+                after_provisional_read(error)
+            } else {
+                error
+            }
+        })
     }
 }
 
@@ -352,7 +420,12 @@ fn after_provisional_read(error: Error) -> Error {
     if !matches!(error.kind, ErrorKind::Invalid | ErrorKind::Denied) {
         return error;
     }
-    let conflict = Conflict { reason: ConflictReason::Changed, key: None, ts: None, is_final: true };
+    let conflict = Conflict {
+        reason: ConflictReason::Changed,
+        key: None,
+        ts: None,
+        is_final: true,
+    };
     Error::conflict(
         format!("a locked key may have changed, which could explain this error: {error}"),
         conflict,
@@ -361,6 +434,8 @@ fn after_provisional_read(error: Error) -> Error {
 
 impl fmt::Debug for Txn {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Txn").field("start_ts", &self.inner.reader.start.get()).finish_non_exhaustive()
+        f.debug_struct("Txn")
+            .field("start_ts", &self.inner.reader.start.get())
+            .finish_non_exhaustive()
     }
 }

@@ -59,7 +59,11 @@ impl CatalogueEntry {
     ///
     /// `Invalid` if the definition is invalid.
     pub fn create(spec: ParsedIndexSpec, now: Timestamp) -> Result<Self> {
-        let mut entry = Self { id: now.0, created: now, ..Self::default() };
+        let mut entry = Self {
+            id: now.0,
+            created: now,
+            ..Self::default()
+        };
         entry.build(spec, true)?;
         Ok(entry)
     }
@@ -70,9 +74,16 @@ impl CatalogueEntry {
     /// A client that retries a rebuild request can use this to find out whether its first attempt has already
     /// created the version.
     pub fn rebuilt_after(&self, after: u32, spec: Option<&ParsedIndexSpec>) -> Option<u32> {
-        let later = self.active.iter().chain(&self.building).filter(|version| version.number > after);
+        let later = self
+            .active
+            .iter()
+            .chain(&self.building)
+            .filter(|version| version.number > after);
         let active = self.active.as_ref().map(|active| &active.spec);
-        later.filter(|version| Some(&version.spec) == spec.or(active)).map(|version| version.number).last()
+        later
+            .filter(|version| Some(&version.spec) == spec.or(active))
+            .map(|version| version.number)
+            .last()
     }
 
     /// Starts to build a new version and returns its number. The version has the definition `spec`, or the
@@ -93,7 +104,10 @@ impl CatalogueEntry {
             )));
         }
         let Some(active) = &self.active else {
-            return Err(Error::corrupt(format!("index {} has no versions: drop it", self.id)));
+            return Err(Error::corrupt(format!(
+                "index {} has no versions: drop it",
+                self.id
+            )));
         };
         let spec = spec.unwrap_or_else(|| active.spec.clone());
         if spec.name != active.spec.name {
@@ -110,7 +124,10 @@ impl CatalogueEntry {
             Error::invalid("the index has reached the limit of 2^32 versions: create another one")
         })?;
         let definition = IndexDefinition::new(self.id, number, spec)?;
-        self.building = Some(SpecVersion { number, spec: definition.spec().clone() });
+        self.building = Some(SpecVersion {
+            number,
+            spec: definition.spec().clone(),
+        });
         self.swap_when_built = swap_when_built;
         self.is_built = false;
         self.last_version = number;
@@ -133,7 +150,10 @@ impl CatalogueEntry {
         if let Some(building) = self.building.take_if(|building| building.number == number) {
             self.deleting_versions.push(number);
             self.build(building.spec, self.swap_when_built)?;
-        } else if let Some(active) = self.active.as_ref().filter(|active| active.number == number)
+        } else if let Some(active) = self
+            .active
+            .as_ref()
+            .filter(|active| active.number == number)
             && self.building.is_none()
         {
             self.build(active.spec.clone(), true)?;
@@ -147,7 +167,12 @@ impl CatalogueEntry {
     /// Records that the build of a version has finished. The version becomes active if the index has no
     /// active version yet, or if `swap_when_built` is set. Returns whether the entry changed.
     pub fn mark_built(&mut self, number: u32) -> bool {
-        if self.building.as_ref().is_none_or(|building| building.number != number) || self.is_built {
+        if self
+            .building
+            .as_ref()
+            .is_none_or(|building| building.number != number)
+            || self.is_built
+        {
             return false;
         }
         self.is_built = true;
@@ -159,7 +184,8 @@ impl CatalogueEntry {
 
     fn replace_active(&mut self) {
         if let Some(built) = self.building.take() {
-            self.deleting_versions.extend(self.active.replace(built).map(|old| old.number));
+            self.deleting_versions
+                .extend(self.active.replace(built).map(|old| old.number));
         }
     }
 
@@ -173,7 +199,12 @@ impl CatalogueEntry {
     /// index was dropped.
     pub fn swap(&mut self, number: u32) -> Result<()> {
         self.check_not_dropped()?;
-        if number != 0 && self.active.as_ref().is_some_and(|active| active.number == number) {
+        if number != 0
+            && self
+                .active
+                .as_ref()
+                .is_some_and(|active| active.number == number)
+        {
             return Ok(());
         }
         let number = self.check_building(number)?;
@@ -195,8 +226,11 @@ impl CatalogueEntry {
     /// `Invalid` if the version is not being built, or is the index's only version.
     pub fn cancel(&mut self, number: u32) -> Result<()> {
         self.check_not_dropped()?;
-        let is =
-            |version: &Option<SpecVersion>| version.as_ref().is_some_and(|version| version.number == number);
+        let is = |version: &Option<SpecVersion>| {
+            version
+                .as_ref()
+                .is_some_and(|version| version.number == number)
+        };
         if (1..=self.last_version).contains(&number) && !is(&self.active) && !is(&self.building) {
             return Ok(());
         }
@@ -206,21 +240,25 @@ impl CatalogueEntry {
             ));
         }
         self.check_building(number)?;
-        self.deleting_versions.extend(self.building.take().map(|cancelled| cancelled.number));
+        self.deleting_versions
+            .extend(self.building.take().map(|cancelled| cancelled.number));
         Ok(())
     }
 
     /// Drops the index: the rows of all versions are deleted.
     pub fn mark_dropped(&mut self) {
-        self.deleting_versions.extend(self.active.take().map(|version| version.number));
-        self.deleting_versions.extend(self.building.take().map(|version| version.number));
+        self.deleting_versions
+            .extend(self.active.take().map(|version| version.number));
+        self.deleting_versions
+            .extend(self.building.take().map(|version| version.number));
         self.dropped = true;
     }
 
     /// Records that the rows of a version have been deleted. Returns whether the entry can be removed: the
     /// index was dropped, and no version has rows left.
     pub fn mark_deleted(&mut self, number: u32) -> bool {
-        self.deleting_versions.retain(|deleting| *deleting != number);
+        self.deleting_versions
+            .retain(|deleting| *deleting != number);
         self.dropped && self.deleting_versions.is_empty()
     }
 
@@ -243,7 +281,9 @@ impl CatalogueEntry {
                 "version {number} of the index is not being built: version {} is",
                 building.number
             ))),
-            None => Err(Error::invalid("no version of the index is being built: start a rebuild first")),
+            None => Err(Error::invalid(
+                "no version of the index is being built: start a rebuild first",
+            )),
         }
     }
 }

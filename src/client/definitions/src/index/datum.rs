@@ -103,10 +103,15 @@ impl Datum {
             Self::List(elements) => format!("a list of {} elements", elements.len()),
             Self::Bool(value) => format!("the bool {value}"),
             Self::Number(number) => describe_number(&number.to_string()),
-            Self::String(text) if text.chars().count() <= SHOWN_CHARS => format!("the string {text:?}"),
+            Self::String(text) if text.chars().count() <= SHOWN_CHARS => {
+                format!("the string {text:?}")
+            }
             Self::String(text) => {
                 let shown: String = text.chars().take(SHOWN_CHARS).collect();
-                format!("a string of {} bytes that starts with {shown:?}", text.len())
+                format!(
+                    "a string of {} bytes that starts with {shown:?}",
+                    text.len()
+                )
             }
         }
     }
@@ -152,7 +157,9 @@ impl Datum {
     }
 
     fn take_ascending(input: &mut &[u8]) -> Option<Self> {
-        let Some(mut rest) = input.strip_prefix(&[LIST]) else { return Self::take_single(input) };
+        let Some(mut rest) = input.strip_prefix(&[LIST]) else {
+            return Self::take_single(input);
+        };
         let mut elements = Vec::new();
         while *rest.first()? != LIST_END {
             elements.push(Self::take_single(&mut rest)?);
@@ -170,7 +177,9 @@ impl Datum {
             NULL => Self::Null,
             FALSE => Self::Bool(false),
             TRUE => Self::Bool(true),
-            STRING => Self::String(String::from_utf8(ordered::take_bytes(&mut rest)?.to_vec()).ok()?),
+            STRING => {
+                Self::String(String::from_utf8(ordered::take_bytes(&mut rest)?.to_vec()).ok()?)
+            }
             _ => return None,
         };
         *input = rest;
@@ -190,7 +199,10 @@ impl fmt::Display for Datum {
 pub fn describe_number(text: &str) -> String {
     match text.get(..SHOWN_CHARS) {
         Some(shown) if text.len() > SHOWN_CHARS => {
-            format!("a number of {} characters that starts with {shown}", text.len())
+            format!(
+                "a number of {} characters that starts with {shown}",
+                text.len()
+            )
         }
         _ => format!("the number {text}"),
     }
@@ -219,7 +231,10 @@ pub fn type_range(base: &[u8], order: SortOrder, datum_type: DatumType) -> KeyRa
     invert_if_desc(order, &mut first);
     invert_if_desc(order, &mut last);
     let (first, last) = (first.min(last), first.max(last));
-    KeyRange { start: [base, &first].concat().into(), end: KeyRange::prefix([base, &last].concat()).end }
+    KeyRange {
+        start: [base, &first].concat().into(),
+        end: KeyRange::prefix([base, &last].concat()).end,
+    }
 }
 
 /// Returns the range of all keys that start with `base`, followed by a string that starts with `prefix`.

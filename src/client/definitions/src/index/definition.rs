@@ -9,7 +9,9 @@ use serde::{Deserialize, Serialize};
 
 use super::{DatumType, Field, Language, PartialFilter, SortOrder, check_limit};
 use crate::unknown_name;
-use kvorum_types::limits::{MAX_INDEX_COVERING_FIELDS, MAX_INDEX_FIELDS, MAX_KEY_BYTES, MAX_NAME_BYTES};
+use kvorum_types::limits::{
+    MAX_INDEX_COVERING_FIELDS, MAX_INDEX_FIELDS, MAX_KEY_BYTES, MAX_NAME_BYTES,
+};
 use kvorum_types::{Error, KeyPrefix, KeyRange, Result, codec, is_valid_name, tuple};
 
 kvorum_types::named_enum! {
@@ -86,7 +88,8 @@ impl FromStr for IndexKind {
     type Err = Error;
 
     fn from_str(text: &str) -> Result<Self> {
-        Self::from_name(text).ok_or_else(|| unknown_name("kind of index", text, &Self::ALL.map(Self::name)))
+        Self::from_name(text)
+            .ok_or_else(|| unknown_name("kind of index", text, &Self::ALL.map(Self::name)))
     }
 }
 
@@ -94,8 +97,13 @@ impl FromStr for MissingFieldPolicy {
     type Err = Error;
 
     fn from_str(text: &str) -> Result<Self> {
-        Self::from_name(text)
-            .ok_or_else(|| unknown_name("policy for missing fields", text, &Self::ALL.map(Self::name)))
+        Self::from_name(text).ok_or_else(|| {
+            unknown_name(
+                "policy for missing fields",
+                text,
+                &Self::ALL.map(Self::name),
+            )
+        })
     }
 }
 
@@ -104,7 +112,11 @@ impl FromStr for RowErrorPolicy {
 
     fn from_str(text: &str) -> Result<Self> {
         Self::from_name(text).ok_or_else(|| {
-            unknown_name("policy for rows that can't be indexed", text, &Self::ALL.map(Self::name))
+            unknown_name(
+                "policy for rows that can't be indexed",
+                text,
+                &Self::ALL.map(Self::name),
+            )
         })
     }
 }
@@ -151,7 +163,11 @@ pub struct ParsedIndexSpec {
 impl ParsedIndexSpec {
     /// Returns the user keys that the index covers.
     pub fn keys(&self) -> KeyRange {
-        KeyPrefix { bytes: self.prefix.clone(), is_tuple: self.prefix_is_tuple }.range()
+        KeyPrefix {
+            bytes: self.prefix.clone(),
+            is_tuple: self.prefix_is_tuple,
+        }
+        .range()
     }
 
     /// Returns the rest of a user key after the prefix, or `None` if the index doesn't cover the key.
@@ -193,7 +209,11 @@ impl IndexDefinition {
         check_counts(&spec)?;
         check_measure(&mut spec)?;
         check_text_fields(&spec)?;
-        if let Some(field) = spec.covering.iter().find(|field| field.order == SortOrder::Desc) {
+        if let Some(field) = spec
+            .covering
+            .iter()
+            .find(|field| field.order == SortOrder::Desc)
+        {
             return Err(Error::invalid(format!(
                 "the covering field {} can't be desc: only the fields in `on` have an order",
                 field.name
@@ -201,7 +221,10 @@ impl IndexDefinition {
         }
         check_lists(&spec)?;
         let partial = PartialFilter::parse(&mut spec)?;
-        Ok(Self(Arc::new(StoredDefinition { id, version, spec }), Arc::new(partial)))
+        Ok(Self(
+            Arc::new(StoredDefinition { id, version, spec }),
+            Arc::new(partial),
+        ))
     }
 
     /// Returns the filter that rows must match to be in the index.
@@ -211,7 +234,9 @@ impl IndexDefinition {
 
     /// Returns the list among the [`entry_columns`](Self::entry_columns), and its position.
     pub fn list_column(&self) -> Option<(usize, &Field)> {
-        self.entry_columns().enumerate().find(|(_, field)| field.is_list())
+        self.entry_columns()
+            .enumerate()
+            .find(|(_, field)| field.is_list())
     }
 
     /// Returns the index's id.
@@ -236,9 +261,11 @@ impl IndexDefinition {
 
     /// Decodes and validates the output of [`encode`](Self::encode). Fails with `Corrupt`.
     pub fn decode(stored: &[u8]) -> Result<Self> {
-        let StoredDefinition { id, version, spec } = codec::decode(stored, "the definition of an index")?;
-        Self::new(id, version, spec)
-            .map_err(|error| Error::corrupt(format!("the definition of an index is invalid: {error}")))
+        let StoredDefinition { id, version, spec } =
+            codec::decode(stored, "the definition of an index")?;
+        Self::new(id, version, spec).map_err(|error| {
+            Error::corrupt(format!("the definition of an index is invalid: {error}"))
+        })
     }
 
     /// Returns the index's name.
@@ -263,7 +290,10 @@ impl IndexDefinition {
     pub fn entry_columns(&self) -> impl Iterator<Item = &Field> {
         let spec = self.spec();
         let measure = spec.measure.as_ref().filter(|_| spec.kind.has_entries());
-        spec.on.iter().filter(move |_| spec.kind != IndexKind::Text).chain(measure)
+        spec.on
+            .iter()
+            .filter(move |_| spec.kind != IndexKind::Text)
+            .chain(measure)
     }
 }
 
@@ -275,7 +305,12 @@ fn check_names(spec: &ParsedIndexSpec) -> Result<()> {
             name.chars().take(2 * MAX_NAME_BYTES).collect::<String>()
         )));
     }
-    check_limit(format!("the prefix of index {name}"), spec.prefix.len(), "bytes", MAX_KEY_BYTES)?;
+    check_limit(
+        format!("the prefix of index {name}"),
+        spec.prefix.len(),
+        "bytes",
+        MAX_KEY_BYTES,
+    )?;
     let mut seen = Vec::new();
     for field in spec.on.iter().chain(&spec.measure).chain(&spec.covering) {
         field.check()?;
@@ -291,7 +326,12 @@ fn check_names(spec: &ParsedIndexSpec) -> Result<()> {
 }
 
 fn check_lists(spec: &ParsedIndexSpec) -> Result<()> {
-    match spec.on.iter().filter(|field| field.is_list()).collect::<Vec<_>>()[..] {
+    match spec
+        .on
+        .iter()
+        .filter(|field| field.is_list())
+        .collect::<Vec<_>>()[..]
+    {
         [first, second, ..] if spec.kind != IndexKind::Text => Err(Error::invalid(format!(
             "index {} is on the lists {} and {}, but can only be on one: add the other one to `covering`, or create a \
              second index",
@@ -310,7 +350,12 @@ fn check_counts(spec: &ParsedIndexSpec) -> Result<()> {
             spec.on.len()
         )));
     }
-    check_limit(format!("index {name}"), spec.covering.len(), "covering fields", MAX_INDEX_COVERING_FIELDS)?;
+    check_limit(
+        format!("index {name}"),
+        spec.covering.len(),
+        "covering fields",
+        MAX_INDEX_COVERING_FIELDS,
+    )?;
     if !spec.covering.is_empty() && !spec.kind.has_entries() {
         return Err(Error::invalid(format!(
             "index {name} can't have covering fields, since a {kind} index has no entries: remove them, or \
@@ -331,7 +376,11 @@ fn check_text_fields(spec: &ParsedIndexSpec) -> Result<()> {
     let is_text = |field: &Field| {
         field.order == SortOrder::Asc && matches!(field.datum_type, None | Some(DatumType::String))
     };
-    match spec.on.iter().find(|field| spec.kind == IndexKind::Text && !is_text(field)) {
+    match spec
+        .on
+        .iter()
+        .find(|field| spec.kind == IndexKind::Text && !is_text(field))
+    {
         Some(field) => Err(Error::invalid(format!(
             "the text index {} can't be on {field}: its fields are strings and have no order; to filter by \
              another field, add it to `covering`",

@@ -88,7 +88,11 @@ impl Field {
 
     /// Returns a value of this field in the form in which it is compared, and stored in keys.
     pub fn comparable<'d>(&self, datum: &'d Datum) -> Cow<'d, Datum> {
-        if self.ignores_case { Cow::Owned(datum.fold_case()) } else { Cow::Borrowed(datum) }
+        if self.ignores_case {
+            Cow::Owned(datum.fold_case())
+        } else {
+            Cow::Borrowed(datum)
+        }
     }
 
     pub(super) fn check(&self) -> Result<()> {
@@ -107,10 +111,12 @@ impl Field {
             )));
         }
         match self.datum_type {
-            Some(wanted) if wanted != DatumType::String && self.ignores_case => Err(Error::invalid(format!(
-                "the field {name} is a {}, so it can't be nocase: only strings have a case",
-                wanted.name()
-            ))),
+            Some(wanted) if wanted != DatumType::String && self.ignores_case => {
+                Err(Error::invalid(format!(
+                    "the field {name} is a {}, so it can't be nocase: only strings have a case",
+                    wanted.name()
+                )))
+            }
             Some(wanted) if wanted != DatumType::String && self.source.is_always_text() => {
                 Err(Error::invalid(format!(
                     "the field {name} can't be a {}: parts of keys are strings",
@@ -124,14 +130,17 @@ impl Field {
     /// Returns the type that all values of the field have, apart from null. Returns `None` if several types
     /// are possible.
     pub fn known_type(&self) -> Option<DatumType> {
-        self.datum_type.or(self.source.is_always_text().then_some(DatumType::String))
+        self.datum_type
+            .or(self.source.is_always_text().then_some(DatumType::String))
     }
 }
 
 fn is_field_name(name: &str) -> bool {
     let bytes = name.as_bytes();
     bytes.len() <= MAX_NAME_BYTES
-        && bytes.first().is_some_and(|byte| byte.is_ascii_alphabetic() || *byte == b'_')
+        && bytes
+            .first()
+            .is_some_and(|byte| byte.is_ascii_alphabetic() || *byte == b'_')
         && bytes.iter().all(|byte| is_name_byte(*byte))
 }
 
@@ -162,7 +171,9 @@ impl FromStr for Field {
     fn from_str(text: &str) -> Result<Self> {
         let rest = text.trim();
         let (name, rest) = match rest.split_once('=') {
-            Some((name, rest)) if !name.starts_with('$') => (Some(name.trim().to_owned()), rest.trim()),
+            Some((name, rest)) if !name.starts_with('$') => {
+                (Some(name.trim().to_owned()), rest.trim())
+            }
             _ => (None, rest),
         };
         let (rest, order) = match (rest.strip_suffix(" asc"), rest.strip_suffix(" desc")) {
@@ -170,15 +181,26 @@ impl FromStr for Field {
             (_, Some(rest)) => (rest.trim_end(), SortOrder::Desc),
             _ => (rest, SortOrder::Asc),
         };
-        let (rest, ignores_case) =
-            rest.strip_suffix(" nocase").map_or((rest, false), |rest| (rest.trim_end(), true));
-        let typed = rest.rsplit_once(':').map(|(source, name)| (source, DatumType::from_name(name)));
-        let (rest, datum_type) = typed.filter(|(_, known)| known.is_some()).unwrap_or((rest, None));
+        let (rest, ignores_case) = rest
+            .strip_suffix(" nocase")
+            .map_or((rest, false), |rest| (rest.trim_end(), true));
+        let typed = rest
+            .rsplit_once(':')
+            .map(|(source, name)| (source, DatumType::from_name(name)));
+        let (rest, datum_type) = typed
+            .filter(|(_, known)| known.is_some())
+            .unwrap_or((rest, None));
         let source: FieldSource = rest.parse()?;
-        let name = name
-            .or_else(|| source.default_name())
-            .ok_or_else(|| Error::invalid(format!("the field {text:?} needs a name: use NAME={rest}")))?;
-        let field = Self { name, source, order, datum_type, ignores_case };
+        let name = name.or_else(|| source.default_name()).ok_or_else(|| {
+            Error::invalid(format!("the field {text:?} needs a name: use NAME={rest}"))
+        })?;
+        let field = Self {
+            name,
+            source,
+            order,
+            datum_type,
+            ignores_case,
+        };
         field.check()?;
         Ok(field)
     }

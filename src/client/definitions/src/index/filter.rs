@@ -50,7 +50,9 @@ impl Predicate {
             Self::LessOrEqual(bound) => is_comparable(bound) && datum <= bound,
             Self::Greater(bound) => is_comparable(bound) && datum > bound,
             Self::GreaterOrEqual(bound) => is_comparable(bound) && datum >= bound,
-            Self::Prefix(prefix) => matches!(datum, Datum::String(text) if text.starts_with(prefix.as_str())),
+            Self::Prefix(prefix) => {
+                matches!(datum, Datum::String(text) if text.starts_with(prefix.as_str()))
+            }
             Self::Range(bounds) => bounds.iter().all(|bound| bound.matches(datum)),
         }
     }
@@ -64,9 +66,13 @@ impl Predicate {
             Self::Greater(bound) => (">", bound.elements().into()),
             Self::GreaterOrEqual(bound) => (">=", bound.elements().into()),
             Self::Prefix(prefix) => ("prefix", vec![Datum::String(prefix.clone())].into()),
-            Self::Range(bounds) => {
-                ("range", bounds.iter().flat_map(|bound| bound.parts().1.into_owned()).collect())
-            }
+            Self::Range(bounds) => (
+                "range",
+                bounds
+                    .iter()
+                    .flat_map(|bound| bound.parts().1.into_owned())
+                    .collect(),
+            ),
         }
     }
 
@@ -97,7 +103,11 @@ pub struct FilterCondition {
 impl FilterCondition {
     /// Returns whether a field with this [comparable](Field::comparable) value meets the condition.
     pub fn matches(&self, datum: &Datum) -> bool {
-        datum.elements().iter().any(|element| self.predicate.matches(element)) != self.is_negated
+        datum
+            .elements()
+            .iter()
+            .any(|element| self.predicate.matches(element))
+            != self.is_negated
     }
 
     /// Returns the values that `=` or `in` allows, or `None` for other conditions.
@@ -125,8 +135,16 @@ impl FilterCondition {
                 "{name} is compared with null, which has no order: use = or !="
             )));
         }
-        let predicate = if field.ignores_case { self.predicate.fold_case() } else { self.predicate.clone() };
-        Ok(Self { field: name.clone(), predicate, is_negated: self.is_negated })
+        let predicate = if field.ignores_case {
+            self.predicate.fold_case()
+        } else {
+            self.predicate.clone()
+        };
+        Ok(Self {
+            field: name.clone(),
+            predicate,
+            is_negated: self.is_negated,
+        })
     }
 }
 
@@ -135,7 +153,11 @@ impl fmt::Display for FilterCondition {
         if let Predicate::Range(bounds) = &self.predicate {
             let condition = |bound: &Predicate| FilterExpr::condition(&self.field, bound.clone());
             let all = FilterExpr::all(bounds.iter().map(condition));
-            return if self.is_negated { write!(f, "not ({all})") } else { write!(f, "{all}") };
+            return if self.is_negated {
+                write!(f, "not ({all})")
+            } else {
+                write!(f, "{all}")
+            };
         }
         let field = &self.field;
         let (operator, values) = self.predicate.parts();
@@ -169,20 +191,35 @@ impl Default for FilterExpr {
 impl FilterExpr {
     /// Returns a filter with one condition.
     pub fn condition(field: impl Into<String>, predicate: Predicate) -> Self {
-        Self::Condition(FilterCondition { field: field.into(), predicate, is_negated: false })
+        Self::Condition(FilterCondition {
+            field: field.into(),
+            predicate,
+            is_negated: false,
+        })
     }
 
     /// Joins filters with `and`.
     pub fn all(parts: impl IntoIterator<Item = Self>) -> Self {
-        let flat =
-            parts.into_iter().flat_map(|part| if let Self::All(inner) = part { inner } else { vec![part] });
-        flat.exactly_one().unwrap_or_else(|parts| Self::All(parts.collect()))
+        let flat = parts.into_iter().flat_map(|part| {
+            if let Self::All(inner) = part {
+                inner
+            } else {
+                vec![part]
+            }
+        });
+        flat.exactly_one()
+            .unwrap_or_else(|parts| Self::All(parts.collect()))
     }
 
     /// Joins filters with `or`.
     pub fn any(parts: impl IntoIterator<Item = Self>) -> Self {
-        let flat =
-            parts.into_iter().flat_map(|part| if let Self::Any(inner) = part { inner } else { vec![part] });
+        let flat = parts.into_iter().flat_map(|part| {
+            if let Self::Any(inner) = part {
+                inner
+            } else {
+                vec![part]
+            }
+        });
         match flat.exactly_one().map_err(Vec::from_iter) {
             Ok(only) => only,
             Err(parts) if parts.iter().any(Self::is_empty) => Self::default(),
@@ -194,7 +231,10 @@ impl FilterExpr {
     #[must_use]
     pub fn negated(self) -> Self {
         match self {
-            Self::Condition(one) => Self::Condition(FilterCondition { is_negated: !one.is_negated, ..one }),
+            Self::Condition(one) => Self::Condition(FilterCondition {
+                is_negated: !one.is_negated,
+                ..one
+            }),
             Self::All(parts) => Self::any(parts.into_iter().map(Self::negated)),
             Self::Any(parts) => Self::all(parts.into_iter().map(Self::negated)),
         }
@@ -207,14 +247,20 @@ impl FilterExpr {
 
     /// Returns the parts that the outermost `and` joins.
     pub fn conjuncts(&self) -> &[Self] {
-        if let Self::All(parts) = self { parts } else { std::slice::from_ref(self) }
+        if let Self::All(parts) = self {
+            parts
+        } else {
+            std::slice::from_ref(self)
+        }
     }
 
     /// Returns the conditions at all levels.
     pub fn conditions(&self) -> Vec<&FilterCondition> {
         match self {
             Self::Condition(condition) => vec![condition],
-            Self::All(parts) | Self::Any(parts) => parts.iter().flat_map(Self::conditions).collect(),
+            Self::All(parts) | Self::Any(parts) => {
+                parts.iter().flat_map(Self::conditions).collect()
+            }
         }
     }
 
@@ -235,7 +281,10 @@ impl FilterExpr {
     }
 
     /// Like [`matches`](Self::matches), but returns the first error of `meets` unless the other conditions decide.
-    pub fn try_matches<E>(&self, meets: &dyn Fn(&FilterCondition) -> Result<bool, E>) -> Result<bool, E> {
+    pub fn try_matches<E>(
+        &self,
+        meets: &dyn Fn(&FilterCondition) -> Result<bool, E>,
+    ) -> Result<bool, E> {
         let (parts, decisive) = match self {
             Self::Condition(condition) => return meets(condition),
             Self::All(parts) => (parts, false),
@@ -256,9 +305,17 @@ impl FilterExpr {
     /// # Errors
     ///
     /// Those of `find`, and `Invalid` if a value does not suit its field.
-    pub fn resolve<'f>(&self, index: &str, find: &dyn Fn(&str) -> Result<&'f Field>) -> Result<Self> {
-        let each =
-            |parts: &[Self]| parts.iter().map(|part| part.resolve(index, find)).collect::<Result<Vec<_>>>();
+    pub fn resolve<'f>(
+        &self,
+        index: &str,
+        find: &dyn Fn(&str) -> Result<&'f Field>,
+    ) -> Result<Self> {
+        let each = |parts: &[Self]| {
+            parts
+                .iter()
+                .map(|part| part.resolve(index, find))
+                .collect::<Result<Vec<_>>>()
+        };
         match self {
             Self::Condition(one) => one.resolve(index, find(&one.field)?).map(Self::Condition),
             Self::All(parts) => each(parts).map(Self::All),
@@ -269,16 +326,29 @@ impl FilterExpr {
     /// Fails with `Invalid` if the filter has too many conditions or values.
     pub fn check_size(&self) -> Result<()> {
         let conditions = self.conditions();
-        check_limit("the filter", conditions.len(), "conditions", MAX_QUERY_CONDITIONS)?;
-        let values = conditions.iter().map(|condition| condition.predicate.parts().1.len()).sum();
+        check_limit(
+            "the filter",
+            conditions.len(),
+            "conditions",
+            MAX_QUERY_CONDITIONS,
+        )?;
+        let values = conditions
+            .iter()
+            .map(|condition| condition.predicate.parts().1.len())
+            .sum();
         check_limit("the filter", values, "values", MAX_FILTER_VALUES)
     }
 }
 
 impl fmt::Display for FilterExpr {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let operand =
-            |part: &Self| if let Self::Any(_) = part { format!("({part})") } else { part.to_string() };
+        let operand = |part: &Self| {
+            if let Self::Any(_) = part {
+                format!("({part})")
+            } else {
+                part.to_string()
+            }
+        };
         match self {
             Self::Condition(condition) => write!(f, "{condition}"),
             Self::All(parts) => f.write_str(&parts.iter().map(operand).join(" and ")),

@@ -44,7 +44,11 @@ impl FilterExpr {
         }
 
         for [left, right] in joined.iter().array_combinations() {
-            for (one, other) in left.conditions().into_iter().cartesian_product(right.conditions()) {
+            for (one, other) in left
+                .conditions()
+                .into_iter()
+                .cartesian_product(right.conditions())
+            {
                 check_independent(one, other, find)?;
             }
         }
@@ -65,11 +69,19 @@ fn comparison_of<'p>(parts: &'p mut [FilterExpr], field: &str) -> Option<&'p mut
 }
 
 fn bounds(predicate: &Predicate) -> &[Predicate] {
-    if let Predicate::Range(bounds) = predicate { bounds } else { std::slice::from_ref(predicate) }
+    if let Predicate::Range(bounds) = predicate {
+        bounds
+    } else {
+        std::slice::from_ref(predicate)
+    }
 }
 
 /// Rejects two conditions, joined by `and`, that different elements of one list could meet against the user's intention.
-fn check_independent(one: &FilterCondition, other: &FilterCondition, find: FindField<'_, '_>) -> Result<()> {
+fn check_independent(
+    one: &FilterCondition,
+    other: &FilterCondition,
+    find: FindField<'_, '_>,
+) -> Result<()> {
     // A negated condition applies to all elements.
     if one.is_negated || other.is_negated {
         return Ok(());

@@ -36,9 +36,16 @@ pub use source::{FieldPath, FieldSource};
 use kvorum_types::{Error, Result};
 
 /// Fails with `Invalid` if a part of a definition or a query exceeds its limit.
-pub fn check_limit(what: impl std::fmt::Display, count: usize, unit: &str, max: usize) -> Result<()> {
+pub fn check_limit(
+    what: impl std::fmt::Display,
+    count: usize,
+    unit: &str,
+    max: usize,
+) -> Result<()> {
     if count > max {
-        return Err(Error::invalid(format!("{what} has {count} {unit}, over the limit of {max}")));
+        return Err(Error::invalid(format!(
+            "{what} has {count} {unit}, over the limit of {max}"
+        )));
     }
     Ok(())
 }

@@ -57,7 +57,9 @@ impl Ord for Number {
 
 fn is_json_number(text: &[u8]) -> bool {
     // Check the first and the last byte, because the JSON parser accepts whitespace around the number.
-    let has_start = text.first().is_some_and(|byte| *byte == b'-' || byte.is_ascii_digit());
+    let has_start = text
+        .first()
+        .is_some_and(|byte| *byte == b'-' || byte.is_ascii_digit());
     let has_end = text.last().is_some_and(u8::is_ascii_digit);
     has_start && has_end && serde_json::from_slice::<IgnoredAny>(text).is_ok()
 }
@@ -69,21 +71,41 @@ impl Number {
         if !is_json_number(text.as_bytes()) {
             return None;
         }
-        let (is_negative, text) = text.strip_prefix('-').map_or((false, text), |text| (true, text));
+        let (is_negative, text) = text
+            .strip_prefix('-')
+            .map_or((false, text), |text| (true, text));
         let (mantissa, exponent) = text.split_once(['e', 'E']).unwrap_or((text, "0"));
         let (integer, fraction) = mantissa.split_once('.').unwrap_or((mantissa, ""));
-        let digits = || integer.bytes().chain(fraction.bytes()).map(|digit| digit - b'0');
+        let digits = || {
+            integer
+                .bytes()
+                .chain(fraction.bytes())
+                .map(|digit| digit - b'0')
+        };
         let zeros = digits().take_while(|digit| *digit == 0).count();
         let mut digits: Vec<u8> = digits().skip(zeros).collect();
-        let significant = digits.iter().rposition(|digit| *digit != 0).map_or(0, |last| last + 1);
+        let significant = digits
+            .iter()
+            .rposition(|digit| *digit != 0)
+            .map_or(0, |last| last + 1);
         digits.truncate(significant);
         if digits.is_empty() {
-            return Some(Self { is_negative: false, exponent: 0, digits });
+            return Some(Self {
+                is_negative: false,
+                exponent: 0,
+                digits,
+            });
         }
         let point = i64::try_from(integer.len()).ok()? - i64::try_from(zeros).ok()?;
         let exponent = exponent.parse::<i64>().ok()?.checked_add(point)?;
-        let exponent = i16::try_from(exponent).ok().filter(|_| exponent.abs() <= MAX_EXPONENT)?;
-        Some(Self { is_negative, exponent, digits })
+        let exponent = i16::try_from(exponent)
+            .ok()
+            .filter(|_| exponent.abs() <= MAX_EXPONENT)?;
+        Some(Self {
+            is_negative,
+            exponent,
+            digits,
+        })
     }
 
     /// Converts a parsed JSON number. An f64 becomes the shortest decimal number that is parsed as the same
@@ -155,7 +177,11 @@ impl Number {
             POSITIVE => 0,
             ZERO => {
                 *input = body;
-                return Some(Self { is_negative: false, exponent: 0, digits: Vec::new() });
+                return Some(Self {
+                    is_negative: false,
+                    exponent: 0,
+                    digits: Vec::new(),
+                });
             }
             _ => return None,
         };
@@ -175,14 +201,23 @@ impl Number {
             digits.pop();
         }
         *input = &rest[1..];
-        Some(Self { is_negative: mask != 0, exponent, digits })
+        Some(Self {
+            is_negative: mask != 0,
+            exponent,
+            digits,
+        })
     }
 }
 
 impl fmt::Display for Number {
     /// Formats the number as in JSON, without rounding.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let text = |digits: &[u8]| digits.iter().map(|digit| char::from(b'0' + digit)).collect::<String>();
+        let text = |digits: &[u8]| {
+            digits
+                .iter()
+                .map(|digit| char::from(b'0' + digit))
+                .collect::<String>()
+        };
         let exponent = i64::from(self.exponent);
         let length = self.digits.len() as i64;
         let sign = if self.is_negative { "-" } else { "" };
@@ -191,11 +226,21 @@ impl fmt::Display for Number {
         }
         if exponent <= length.max(MAX_PLAIN_DIGITS) && exponent >= -MAX_PLAIN_ZEROS {
             let [integer, fraction] = self.plain_digits([usize::MAX; 2]).unwrap_or_default();
-            let integer = if integer.is_empty() { "0".into() } else { text(&integer) };
+            let integer = if integer.is_empty() {
+                "0".into()
+            } else {
+                text(&integer)
+            };
             let point = if fraction.is_empty() { "" } else { "." };
             return write!(f, "{sign}{integer}{point}{}", text(&fraction));
         }
         let point = if length == 1 { "" } else { "." };
-        write!(f, "{sign}{}{point}{}e{}", text(&self.digits[..1]), text(&self.digits[1..]), exponent - 1)
+        write!(
+            f,
+            "{sign}{}{point}{}e{}",
+            text(&self.digits[..1]),
+            text(&self.digits[1..]),
+            exponent - 1
+        )
     }
 }

@@ -24,11 +24,15 @@ impl PartialFilter {
             "bytes",
             MAX_QUERY_BYTES,
         )?;
-        let fields =
-            filter.conditions().iter().map(|one| field(spec, &one.field)).collect::<Result<Vec<_>>>()?;
+        let fields = filter
+            .conditions()
+            .iter()
+            .map(|one| field(spec, &one.field))
+            .collect::<Result<Vec<_>>>()?;
         let find = |name: &str| {
             let found = fields.iter().find(|field| field.is_called(name));
-            found.ok_or_else(|| Error::invalid(format!("index {} has no field {name:?}", spec.name)))
+            found
+                .ok_or_else(|| Error::invalid(format!("index {} has no field {name:?}", spec.name)))
         };
         let filter = filter.resolve(&spec.name, &find)?.join_list_ranges(&find)?;
         Ok(Self { filter, fields })
@@ -41,8 +45,12 @@ impl PartialFilter {
 }
 
 fn field(spec: &ParsedIndexSpec, name: &str) -> Result<Field> {
-    if let Some(field) =
-        spec.on.iter().chain(&spec.measure).chain(&spec.covering).find(|field| field.is_called(name))
+    if let Some(field) = spec
+        .on
+        .iter()
+        .chain(&spec.measure)
+        .chain(&spec.covering)
+        .find(|field| field.is_called(name))
     {
         return Ok(field.clone());
     }

@@ -60,12 +60,18 @@ impl FieldPath {
         check_limit("the JSON path", text.len(), "bytes", MAX_INDEX_PATH_BYTES)?;
         let quoted = match with_quoted_names(text) {
             Some(quoted) => {
-                format!("; names with characters other than letters, digits and _ must be quoted: {quoted}")
+                format!(
+                    "; names with characters other than letters, digits and _ must be quoted: {quoted}"
+                )
             }
             None => String::new(),
         };
         let (plain, _) = without_quoted_names(text);
-        for (part, what) in [("?", "a filter"), (",", "a list of selectors"), ("(", "a function")] {
+        for (part, what) in [
+            ("?", "a filter"),
+            (",", "a list of selectors"),
+            ("(", "a function"),
+        ] {
             if plain.contains(part) {
                 return Err(Error::invalid(format!(
                     "the JSON path {text:?} has {what}, which is not supported: use a path such as $.address.country \
@@ -102,7 +108,10 @@ impl FieldPath {
         let quoted = |quote: char| {
             let inner = text.strip_suffix(']')?.trim_end().strip_suffix(quote)?;
             // An escaped quote belongs to the name and does not mark its start.
-            inner.rsplit_once(quote).filter(|(before, _)| !before.ends_with('\\')).map(|(_, name)| name)
+            inner
+                .rsplit_once(quote)
+                .filter(|(before, _)| !before.ends_with('\\'))
+                .map(|(_, name)| name)
         };
         let plain = || text.rsplit_once('.').map(|(_, name)| name);
         quoted('\'').or_else(|| quoted('"')).or_else(plain)
@@ -119,15 +128,27 @@ impl FieldPath {
     }
 
     /// Returns a string, number or boolean in `value` where the path expects a list. The path selects nothing in it.
-    pub fn misplaced_scalar<'v>(&self, value: &'v serde_json::Value) -> Option<&'v serde_json::Value> {
-        let mut parts = self.containers.iter().flat_map(|container| container.query(value).all());
+    pub fn misplaced_scalar<'v>(
+        &self,
+        value: &'v serde_json::Value,
+    ) -> Option<&'v serde_json::Value> {
+        let mut parts = self
+            .containers
+            .iter()
+            .flat_map(|container| container.query(value).all());
         parts.find(|part| part.is_string() || part.is_number() || part.is_boolean())
     }
 
     /// Whether `value` has a list of objects where the path expects one object. The path selects nothing in it.
     pub fn lacks_wildcard_for(&self, value: &serde_json::Value) -> bool {
-        let parts = self.objects.iter().flat_map(|object| object.query(value).all());
-        parts.filter_map(serde_json::Value::as_array).flatten().any(serde_json::Value::is_object)
+        let parts = self
+            .objects
+            .iter()
+            .flat_map(|object| object.query(value).all());
+        parts
+            .filter_map(serde_json::Value::as_array)
+            .flatten()
+            .any(serde_json::Value::is_object)
     }
 
     /// Returns the path of the outermost array or object whose elements the path selects: `$.items` for `$.items[*].sku`
@@ -136,7 +157,9 @@ impl FieldPath {
         if let Some(first) = self.containers.first() {
             return Some(first.clone());
         }
-        self.text.match_indices("..").find_map(|(at, _)| compile(&self.text[..at]).ok())
+        self.text
+            .match_indices("..")
+            .find_map(|(at, _)| compile(&self.text[..at]).ok())
     }
 
     /// Returns the steps of a path such as `$.address.country`, or `None` if the path has any other syntax.
@@ -149,9 +172,13 @@ impl FieldPath {
 fn containers(path: &str) -> Vec<JsonPath> {
     let before = path.match_indices(['*', ':']).map(|(at, _)| &path[..at]);
     let unquoted = before.filter(|before| without_quoted_names(before).1.is_none());
-    let containers = unquoted.filter_map(|before| Some(before[..before.rfind(['.', '['])?].trim_end()));
+    let containers =
+        unquoted.filter_map(|before| Some(before[..before.rfind(['.', '['])?].trim_end()));
     // A wildcard after `..` applies to values of all types.
-    containers.filter(|text| !text.ends_with('.')).filter_map(|text| compile(text).ok()).collect()
+    containers
+        .filter(|text| !text.ends_with('.'))
+        .filter_map(|text| compile(text).ok())
+        .collect()
 }
 
 /// Returns `$.a` and `$.a.b[*].c` for the valid path `$.a.b[*].c['d']`.
@@ -176,9 +203,13 @@ fn objects(path: &str) -> Vec<JsonPath> {
 }
 
 fn plain_names(path: &str) -> Option<Vec<String>> {
-    let is_plain =
-        |name: &str| !name.is_empty() && name.chars().all(|c| c.is_ascii_alphanumeric() || c == '_');
-    path.strip_prefix("$.")?.split('.').map(|name| is_plain(name).then(|| name.to_owned())).collect()
+    let is_plain = |name: &str| {
+        !name.is_empty() && name.chars().all(|c| c.is_ascii_alphanumeric() || c == '_')
+    };
+    path.strip_prefix("$.")?
+        .split('.')
+        .map(|name| is_plain(name).then(|| name.to_owned()))
+        .collect()
 }
 
 /// Returns the path with quotes around the names that need them, such as `$['first-name']` for
@@ -189,25 +220,28 @@ fn with_quoted_names(text: &str) -> Option<String> {
     let mut is_changed = false;
     let mut rest = text.strip_prefix('$')?;
     while !rest.is_empty() {
-        let (name, behind) = if let Some(steps) = rest.strip_prefix("..").or_else(|| rest.strip_prefix('.')) {
-            if rest.starts_with("..") {
-                quoted.push_str("..");
-            }
-            steps.split_at(steps.find(['.', '[']).unwrap_or(steps.len()))
-        } else {
-            let (inner, behind) = rest.strip_prefix('[')?.split_once(']')?;
-            if inner.starts_with(['\'', '"', '*', '?'])
-                || inner.parse::<i64>().is_ok()
-                || inner.contains([':', ','])
-            {
-                quoted.push_str(&rest[..rest.len() - behind.len()]);
-                rest = behind;
-                continue;
-            }
-            (inner, behind)
-        };
+        let (name, behind) =
+            if let Some(steps) = rest.strip_prefix("..").or_else(|| rest.strip_prefix('.')) {
+                if rest.starts_with("..") {
+                    quoted.push_str("..");
+                }
+                steps.split_at(steps.find(['.', '[']).unwrap_or(steps.len()))
+            } else {
+                let (inner, behind) = rest.strip_prefix('[')?.split_once(']')?;
+                if inner.starts_with(['\'', '"', '*', '?'])
+                    || inner.parse::<i64>().is_ok()
+                    || inner.contains([':', ','])
+                {
+                    quoted.push_str(&rest[..rest.len() - behind.len()]);
+                    rest = behind;
+                    continue;
+                }
+                (inner, behind)
+            };
         rest = behind;
-        let is_plain = name.chars().all(|c| c.is_ascii_alphanumeric() || c == '_' || !c.is_ascii())
+        let is_plain = name
+            .chars()
+            .all(|c| c.is_ascii_alphanumeric() || c == '_' || !c.is_ascii())
             && !name.starts_with(|c: char| c.is_ascii_digit());
         match name {
             // In `..[`, no name follows the dots.
@@ -217,7 +251,10 @@ fn with_quoted_names(text: &str) -> Option<String> {
                 quoted.push_str(name);
             }
             _ => {
-                quoted.push_str(&format!("['{}']", name.replace('\\', "\\\\").replace('\'', "\\'")));
+                quoted.push_str(&format!(
+                    "['{}']",
+                    name.replace('\\', "\\\\").replace('\'', "\\'")
+                ));
                 is_changed = true;
             }
         }
@@ -281,7 +318,10 @@ impl fmt::Display for FieldSource {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Path(path) => f.write_str(&path.text),
-            Self::KeyPart { part, separator: DEFAULT_SEPARATOR } => write!(f, "key-part:{part}"),
+            Self::KeyPart {
+                part,
+                separator: DEFAULT_SEPARATOR,
+            } => write!(f, "key-part:{part}"),
             Self::KeyPart { part, separator } if separator.is_ascii_graphic() => {
                 write!(f, "key-part:{part}({})", char::from(*separator))
             }
@@ -310,7 +350,11 @@ impl FromStr for FieldSource {
             ))
         };
         let position = |digits: &str| {
-            digits.parse::<u16>().ok().filter(|_| !digits.starts_with('+')).ok_or_else(invalid)
+            digits
+                .parse::<u16>()
+                .ok()
+                .filter(|_| !digits.starts_with('+'))
+                .ok_or_else(invalid)
         };
         if let Some(digits) = text.strip_prefix("key-element:") {
             return position(digits).map(Self::KeyElement);
@@ -323,7 +367,10 @@ impl FromStr for FieldSource {
                 (part, separator.ok_or_else(invalid)?)
             }
         };
-        Ok(Self::KeyPart { part: position(part)?, separator })
+        Ok(Self::KeyPart {
+            part: position(part)?,
+            separator,
+        })
     }
 }
 
@@ -358,7 +405,12 @@ mod tests {
 
     #[test]
     fn quotes_are_checked_before_the_path_is_parsed() {
-        assert!(FieldPath::parse("$['a").unwrap_err().message.contains("the closing ' is missing"));
+        assert!(
+            FieldPath::parse("$['a")
+                .unwrap_err()
+                .message
+                .contains("the closing ' is missing")
+        );
         FieldPath::parse(r#"$["it's"]"#).expect("a quote inside other quotes");
     }
 }

@@ -37,8 +37,11 @@ impl FromStr for FilterExpr {
 
     fn from_str(text: &str) -> Result<Self> {
         check_limit("the filter", text.len(), "bytes", MAX_FILTER_BYTES)?;
-        let filter =
-            parse_all(text, ["filter", "`and`, `or`, or the end"], |input: &mut &str| any(input, 0))?;
+        let filter = parse_all(
+            text,
+            ["filter", "`and`, `or`, or the end"],
+            |input: &mut &str| any(input, 0),
+        )?;
         filter.check_size()?;
         Ok(filter)
     }
@@ -57,21 +60,36 @@ pub fn parse_all<'t, T: Default>(
     let end = eof.context(after_item);
     let mut all = delimited(multispace0, items, (multispace0, end));
     all.parse(text).map_err(|error| {
-        let at = (0..=error.offset()).rev().find(|at| text.is_char_boundary(*at)).unwrap_or_default();
+        let at = (0..=error.offset())
+            .rev()
+            .find(|at| text.is_char_boundary(*at))
+            .unwrap_or_default();
         let found: String = text[at..].chars().take(SHOWN_CHARS).collect();
-        let found = if found.is_empty() { "its end".into() } else { format!("{found:?}") };
+        let found = if found.is_empty() {
+            "its end".into()
+        } else {
+            format!("{found:?}")
+        };
         let expected = error.inner().context().join(" or ");
         Error::invalid(format!(
             "invalid {what} at character {}, at {found}: expected {}",
             text[..at].chars().count() + 1,
-            if expected.is_empty() { "something else" } else { &expected }
+            if expected.is_empty() {
+                "something else"
+            } else {
+                &expected
+            }
         ))
     })
 }
 
 /// Parses a keyword in upper or lower case. Does not match if the keyword is only the start of a longer name.
 fn bare_keyword<'t>(word: &'static str) -> impl Parser<&'t str, (), SyntaxFailure> {
-    (literal(Caseless(word)), not(one_of(|c: char| u8::try_from(c).is_ok_and(is_name_byte)))).void()
+    (
+        literal(Caseless(word)),
+        not(one_of(|c: char| u8::try_from(c).is_ok_and(is_name_byte))),
+    )
+        .void()
 }
 
 /// Parses a keyword with optional whitespace around it.
@@ -81,7 +99,9 @@ pub fn keyword<'t>(word: &'static str) -> impl Parser<&'t str, (), SyntaxFailure
 
 /// Parses a comma with optional whitespace around it.
 pub fn comma(input: &mut &str) -> ParseResult<()> {
-    delimited(multispace0, ',', multispace0).void().parse_next(input)
+    delimited(multispace0, ',', multispace0)
+        .void()
+        .parse_next(input)
 }
 
 /// Parses the name of a field.
@@ -113,7 +133,11 @@ fn operand(input: &mut &str, depth: usize) -> ParseResult<FilterExpr> {
     while opt(keyword("not")).parse_next(input)?.is_some() {
         is_negated = !is_negated;
     }
-    let filter = if input.starts_with('(') { in_parentheses(input, depth + 1) } else { condition(input) }?;
+    let filter = if input.starts_with('(') {
+        in_parentheses(input, depth + 1)
+    } else {
+        condition(input)
+    }?;
     Ok(if is_negated { filter.negated() } else { filter })
 }
 
@@ -122,7 +146,12 @@ fn in_parentheses(input: &mut &str, depth: usize) -> ParseResult<FilterExpr> {
         return cut_err(fail.context("at most 32 levels of parentheses")).parse_next(input);
     }
     let close = (multispace0, cut_err(')'.context("`and`, `or`, or )")));
-    delimited(('(', multispace0), |input: &mut &str| any(input, depth), close).parse_next(input)
+    delimited(
+        ('(', multispace0),
+        |input: &mut &str| any(input, depth),
+        close,
+    )
+    .parse_next(input)
 }
 
 /// Finds the end of a JSON path, without validating it.
@@ -134,7 +163,11 @@ fn path(input: &mut &str) -> ParseResult<String> {
 }
 
 fn condition(input: &mut &str) -> ParseResult<FilterExpr> {
-    let field = if input.starts_with('$') { path(input) } else { name(input) }?;
+    let field = if input.starts_with('$') {
+        path(input)
+    } else {
+        name(input)
+    }?;
     let (is_negated, predicate) = preceded(
         multispace0,
         alt((
@@ -157,8 +190,11 @@ fn predicate(input: &mut &str) -> ParseResult<Predicate> {
         preceded((">", multispace0), bound).map(Predicate::Greater),
         preceded(keyword("prefix"), prefix).map(Predicate::Prefix),
         // The last alternative reports an unknown operator.
-        preceded(cut_err(keyword("in").context("=, !=, <, <=, >, >=, prefix or in")), values)
-            .map(Predicate::one_of),
+        preceded(
+            cut_err(keyword("in").context("=, !=, <, <=, >, >=, prefix or in")),
+            values,
+        )
+        .map(Predicate::one_of),
     ))
     .parse_next(input)
 }
@@ -167,15 +203,21 @@ fn predicate(input: &mut &str) -> ParseResult<Predicate> {
 fn values(input: &mut &str) -> ParseResult<Vec<Datum>> {
     let open = cut_err(('(', multispace0).context("values in parentheses, such as (1, 2)"));
     let close = cut_err((multispace0, ')').context("a comma or )"));
-    preceded(open, alt((')'.value(Vec::new()), terminated(separated(1.., value, comma), close))))
-        .parse_next(input)
+    preceded(
+        open,
+        alt((
+            ')'.value(Vec::new()),
+            terminated(separated(1.., value, comma), close),
+        )),
+    )
+    .parse_next(input)
 }
 
 /// Parses the value in a comparison such as `score >= 10`. Rejects null, which can only be compared with `=`
 /// and `!=`.
 fn bound(input: &mut &str) -> ParseResult<Datum> {
-    let not_null =
-        not(keyword("null")).context("a value other than null, which can only be compared with = and !=");
+    let not_null = not(keyword("null"))
+        .context("a value other than null, which can only be compared with = and !=");
     cut_err(not_null).parse_next(input)?;
     value(input)
 }
@@ -204,7 +246,9 @@ fn string(input: &mut &str) -> ParseResult<String> {
 }
 
 fn number(input: &mut &str) -> ParseResult<Datum> {
-    let span = take_while(1.., |c: char| c.is_ascii_alphanumeric() || matches!(c, '-' | '+' | '.'));
+    let span = take_while(1.., |c: char| {
+        c.is_ascii_alphanumeric() || matches!(c, '-' | '+' | '.')
+    });
     let datum = span.verify_map(|span: &str| Number::parse(span).map(Datum::Number));
     alt((datum, fail)).parse_next(input)
 }

@@ -96,7 +96,10 @@ impl Definition {
     pub fn new(spec: SagaSpec) -> Result<Self> {
         check_name("the saga", &spec.name)?;
         if spec.version == 0 {
-            return Err(Error::invalid(format!("saga {} has version 0: versions start at 1", spec.name)));
+            return Err(Error::invalid(format!(
+                "saga {} has version 0: versions start at 1",
+                spec.name
+            )));
         }
         let queue = spec.queue.clone().unwrap_or_else(|| spec.name.clone());
         check_name("the queue", &queue)?;
@@ -110,7 +113,9 @@ impl Definition {
                 StageSpec::Step(step) => std::slice::from_ref(&**step),
             };
             if in_stage.is_empty() {
-                return Err(Error::invalid("`parallel` has no steps: add at least one, or remove it"));
+                return Err(Error::invalid(
+                    "`parallel` has no steps: add at least one, or remove it",
+                ));
             }
             let first = steps.len();
             for step in in_stage {
@@ -128,7 +133,12 @@ impl Definition {
             )));
         }
         let pivot = check_all_steps(&steps, &stages)?;
-        Ok(Self { spec, steps, stages, pivot })
+        Ok(Self {
+            spec,
+            steps,
+            stages,
+            pivot,
+        })
     }
 
     /// Parses and validates a definition in JSON.
@@ -191,7 +201,10 @@ impl Definition {
 
     /// Returns the indexes of a stage's steps; an empty range if there is no such stage.
     pub fn stage(&self, stage: usize) -> Range<usize> {
-        self.stages.get(stage).cloned().unwrap_or(self.steps.len()..self.steps.len())
+        self.stages
+            .get(stage)
+            .cloned()
+            .unwrap_or(self.steps.len()..self.steps.len())
     }
 
     /// Returns the number of stages.
@@ -232,7 +245,9 @@ pub fn check_name(what: &str, name: &str) -> Result<()> {
     if name.is_empty() || name.len() > limits::MAX_NAME_BYTES || !name.chars().all(is_allowed) {
         return Err(Error::invalid(format!(
             "{what} is named {:?}: a name has 1 to {} letters, digits, -, _ and .",
-            name.chars().take(limits::MAX_NAME_BYTES + 1).collect::<String>(),
+            name.chars()
+                .take(limits::MAX_NAME_BYTES + 1)
+                .collect::<String>(),
             limits::MAX_NAME_BYTES
         )));
     }
@@ -241,10 +256,12 @@ pub fn check_name(what: &str, name: &str) -> Result<()> {
 
 fn check_ms(what: &str, value_ms: Option<u64>, min: u64) -> Result<()> {
     match value_ms {
-        Some(value) if !(min..=limits::MAX_SAGA_WAIT_MS).contains(&value) => Err(Error::invalid(format!(
-            "{what} is {value}: it must be {min} to {} milliseconds (ten years)",
-            limits::MAX_SAGA_WAIT_MS
-        ))),
+        Some(value) if !(min..=limits::MAX_SAGA_WAIT_MS).contains(&value) => {
+            Err(Error::invalid(format!(
+                "{what} is {value}: it must be {min} to {} milliseconds (ten years)",
+                limits::MAX_SAGA_WAIT_MS
+            )))
+        }
         _ => Ok(()),
     }
 }
@@ -274,13 +291,17 @@ fn check_step(step: &Step, queue: &str, stage: usize) -> Result<StepDefinition> 
     if step.signal.is_none() && step.timeout_ms.is_some() {
         return invalid("`timeout_ms` only applies to `signal` steps: use `timeouts`");
     }
-    if (step.sleep_ms.is_some() || step.signal.is_some()) && (step.compensation.is_some() || step.pivot) {
+    if (step.sleep_ms.is_some() || step.signal.is_some())
+        && (step.compensation.is_some() || step.pivot)
+    {
         return invalid(
             "a `sleep_ms` or `signal` step can't have a compensation or be the pivot, since it has no effect",
         );
     }
     if step.pivot && step.compensation.is_some() {
-        return invalid("the pivot can't have a compensation: once it is done, the saga only goes forward");
+        return invalid(
+            "the pivot can't have a compensation: once it is done, the saga only goes forward",
+        );
     }
     if step.child.is_some() && step.pivot {
         return invalid("a child saga can't be the pivot, since it may be compensated itself");
@@ -289,18 +310,32 @@ fn check_step(step: &Step, queue: &str, stage: usize) -> Result<StepDefinition> 
         return invalid("`check` only applies to a pivot that is an `activity`: remove it");
     }
     let kind = if let Some(sleep_ms) = step.sleep_ms {
-        check_ms(&format!("sleep_ms of step {}", step.name), Some(sleep_ms), 0)?;
+        check_ms(
+            &format!("sleep_ms of step {}", step.name),
+            Some(sleep_ms),
+            0,
+        )?;
         StepKind::Sleep { sleep_ms }
     } else if let Some(signal) = &step.signal {
         check_name("a signal", signal)?;
-        check_ms(&format!("timeout_ms of step {}", step.name), step.timeout_ms, 1)?;
-        StepKind::Signal { signal: signal.clone(), timeout_ms: step.timeout_ms }
+        check_ms(
+            &format!("timeout_ms of step {}", step.name),
+            step.timeout_ms,
+            1,
+        )?;
+        StepKind::Signal {
+            signal: signal.clone(),
+            timeout_ms: step.timeout_ms,
+        }
     } else if let Some(child) = &step.child {
         check_name("a child saga", &child.saga)?;
         if child.version == Some(0) {
             return invalid("its child saga has version 0: versions start at 1");
         }
-        StepKind::Child { saga: child.saga.clone(), version: child.version }
+        StepKind::Child {
+            saga: child.saga.clone(),
+            version: child.version,
+        }
     } else {
         let task = TaskSpec {
             activity: step.activity.clone(),
@@ -311,14 +346,24 @@ fn check_step(step: &Step, queue: &str, stage: usize) -> Result<StepDefinition> 
         };
         StepKind::Task(check_task(&step.name, &task, queue)?)
     };
-    let checked =
-        |task: &Option<TaskSpec>| task.as_ref().map(|task| check_task(&step.name, task, queue)).transpose();
+    let checked = |task: &Option<TaskSpec>| {
+        task.as_ref()
+            .map(|task| check_task(&step.name, task, queue))
+            .transpose()
+    };
     let compensation = checked(&step.compensation)?;
     let check = checked(&step.check)?;
     if check.as_ref().is_some_and(|check| check.is_txn) {
         return invalid("its `check` must be an `activity`, not a `txn`");
     }
-    Ok(StepDefinition { name: step.name.clone(), kind, compensation, is_pivot: step.pivot, check, stage })
+    Ok(StepDefinition {
+        name: step.name.clone(),
+        kind,
+        compensation,
+        is_pivot: step.pivot,
+        check,
+        stage,
+    })
 }
 
 fn check_task(step: &str, task: &TaskSpec, queue: &str) -> Result<TaskDefinition> {
@@ -345,16 +390,34 @@ fn check_task(step: &str, task: &TaskSpec, queue: &str) -> Result<TaskDefinition
         )));
     }
     let timeouts = task.timeouts.clone().unwrap_or_default();
-    check_ms(&of_step("start_to_close_ms"), Some(timeouts.start_to_close_ms), 1)?;
-    check_ms(&of_step("schedule_to_close_ms"), timeouts.schedule_to_close_ms, 1)?;
+    check_ms(
+        &of_step("start_to_close_ms"),
+        Some(timeouts.start_to_close_ms),
+        1,
+    )?;
+    check_ms(
+        &of_step("schedule_to_close_ms"),
+        timeouts.schedule_to_close_ms,
+        1,
+    )?;
     check_ms(&of_step("heartbeat_ms"), timeouts.heartbeat_ms, 1)?;
-    Ok(TaskDefinition { handler: handler.clone(), is_txn, queue, retry, timeouts })
+    Ok(TaskDefinition {
+        handler: handler.clone(),
+        is_txn,
+        queue,
+        retry,
+        timeouts,
+    })
 }
 
 /// Checks the rules that involve several steps. Returns the index of the pivot.
 fn check_all_steps(steps: &[StepDefinition], stages: &[Range<usize>]) -> Result<Option<usize>> {
     for (index, step) in steps.iter().enumerate() {
-        if steps.iter().take(index).any(|before| before.name == step.name) {
+        if steps
+            .iter()
+            .take(index)
+            .any(|before| before.name == step.name)
+        {
             return Err(Error::invalid(format!(
                 "two steps are named {}: step names must be unique",
                 step.name
@@ -362,7 +425,9 @@ fn check_all_steps(steps: &[StepDefinition], stages: &[Range<usize>]) -> Result<
         }
     }
     let mut pivots = steps.iter().enumerate().filter(|(_, step)| step.is_pivot);
-    let Some((pivot, step)) = pivots.next() else { return Ok(None) };
+    let Some((pivot, step)) = pivots.next() else {
+        return Ok(None);
+    };
     if let Some((_, other)) = pivots.next() {
         return Err(Error::invalid(format!(
             "steps {} and {} are both pivots: a saga can have only one",
@@ -376,7 +441,11 @@ fn check_all_steps(steps: &[StepDefinition], stages: &[Range<usize>]) -> Result<
             step.name
         )));
     }
-    if let Some(after) = steps.iter().skip(pivot + 1).find(|step| step.compensation.is_some()) {
+    if let Some(after) = steps
+        .iter()
+        .skip(pivot + 1)
+        .find(|step| step.compensation.is_some())
+    {
         return Err(Error::invalid(format!(
             "step {} has a compensation that would never run, since it comes after the pivot {}: move the \
              step before the pivot, or remove the compensation",

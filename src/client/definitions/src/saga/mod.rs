@@ -10,7 +10,8 @@ mod task;
 
 pub use definition::{Definition, StepDefinition, StepKind, TaskDefinition, check_name};
 pub use spec::{
-    ChildSaga, CompensationOrder, Parallel, RetryPolicy, Saga, SagaSpec, StageSpec, Step, TaskSpec, Timeouts,
+    ChildSaga, CompensationOrder, Parallel, RetryPolicy, Saga, SagaSpec, StageSpec, Step, TaskSpec,
+    Timeouts,
 };
 pub use status::{OverlapPolicy, SagaStatus, TaskStatus};
 pub use task::{Failure, TaskKind, TaskRef, TaskToken, check_payload};

@@ -28,7 +28,11 @@ impl Saga {
     /// # Ok::<_, kvorum_types::Error>(())
     /// ```
     pub fn define(name: impl Into<String>, version: u32) -> SagaSpec {
-        SagaSpec { name: name.into(), version, ..SagaSpec::default() }
+        SagaSpec {
+            name: name.into(),
+            version,
+            ..SagaSpec::default()
+        }
     }
 }
 
@@ -228,7 +232,11 @@ pub struct Timeouts {
 
 impl Default for Timeouts {
     fn default() -> Self {
-        Self { start_to_close_ms: 60_000, schedule_to_close_ms: None, heartbeat_ms: None }
+        Self {
+            start_to_close_ms: 60_000,
+            schedule_to_close_ms: None,
+            heartbeat_ms: None,
+        }
     }
 }
 
@@ -240,25 +248,37 @@ impl SagaSpec {
     /// Sets the queue of all steps that don't set another queue.
     #[must_use]
     pub fn queue(self, queue: impl Into<String>) -> Self {
-        Self { queue: Some(queue.into()), ..self }
+        Self {
+            queue: Some(queue.into()),
+            ..self
+        }
     }
 
     /// Sets the time within which the saga must complete its pivot, or all steps if it has no pivot.
     #[must_use]
     pub fn timeout_ms(self, timeout_ms: u64) -> Self {
-        Self { timeout_ms: Some(timeout_ms), ..self }
+        Self {
+            timeout_ms: Some(timeout_ms),
+            ..self
+        }
     }
 
     /// Sets how long a saga is kept after it has ended.
     #[must_use]
     pub fn retention_ms(self, retention_ms: u64) -> Self {
-        Self { retention_ms: Some(retention_ms), ..self }
+        Self {
+            retention_ms: Some(retention_ms),
+            ..self
+        }
     }
 
     /// Sets the order in which steps are compensated.
     #[must_use]
     pub fn compensation_order(self, compensation_order: CompensationOrder) -> Self {
-        Self { compensation_order, ..self }
+        Self {
+            compensation_order,
+            ..self
+        }
     }
 
     /// Adds a step.
@@ -271,42 +291,65 @@ impl SagaSpec {
     /// Adds steps that run in parallel.
     #[must_use]
     pub fn parallel(mut self, steps: impl IntoIterator<Item = Step>) -> Self {
-        self.steps.push(StageSpec::Parallel(Parallel { parallel: steps.into_iter().collect() }));
+        self.steps.push(StageSpec::Parallel(Parallel {
+            parallel: steps.into_iter().collect(),
+        }));
         self
     }
 }
 
 impl Step {
     fn named(name: impl Into<String>) -> Self {
-        Self { name: name.into(), ..Self::default() }
+        Self {
+            name: name.into(),
+            ..Self::default()
+        }
     }
 
     /// Creates a step that a worker runs at least once. The handler has the same name as the step.
     pub fn activity(name: impl Into<String>) -> Self {
         let name = name.into();
-        Self { activity: Some(name.clone()), ..Self::named(name) }
+        Self {
+            activity: Some(name.clone()),
+            ..Self::named(name)
+        }
     }
 
     /// Creates a step that a worker runs in a transaction of this store, so that it takes effect exactly
     /// once. The handler has the same name as the step.
     pub fn txn(name: impl Into<String>) -> Self {
         let name = name.into();
-        Self { txn: Some(name.clone()), ..Self::named(name) }
+        Self {
+            txn: Some(name.clone()),
+            ..Self::named(name)
+        }
     }
 
     /// Creates a step that sleeps.
     pub fn sleep_ms(name: impl Into<String>, sleep_ms: u64) -> Self {
-        Self { sleep_ms: Some(sleep_ms), ..Self::named(name) }
+        Self {
+            sleep_ms: Some(sleep_ms),
+            ..Self::named(name)
+        }
     }
 
     /// Creates a step that waits for a signal.
     pub fn signal(name: impl Into<String>, signal: impl Into<String>) -> Self {
-        Self { signal: Some(signal.into()), ..Self::named(name) }
+        Self {
+            signal: Some(signal.into()),
+            ..Self::named(name)
+        }
     }
 
     /// Creates a step that runs a child saga. The child uses the newest version of its definition.
     pub fn child(name: impl Into<String>, saga: impl Into<String>) -> Self {
-        Self { child: Some(ChildSaga { saga: saga.into(), version: None }), ..Self::named(name) }
+        Self {
+            child: Some(ChildSaga {
+                saga: saga.into(),
+                version: None,
+            }),
+            ..Self::named(name)
+        }
     }
 
     /// Sets the name of the handler. Default: the step's name.
@@ -323,54 +366,84 @@ impl Step {
     /// Sets the handler of an activity that undoes the step.
     #[must_use]
     pub fn compensate_with(self, handler: impl Into<String>) -> Self {
-        self.compensation(TaskSpec { activity: Some(handler.into()), ..TaskSpec::default() })
+        self.compensation(TaskSpec {
+            activity: Some(handler.into()),
+            ..TaskSpec::default()
+        })
     }
 
     /// Sets the handler of a transaction that undoes the step.
     #[must_use]
     pub fn compensate_with_txn(self, handler: impl Into<String>) -> Self {
-        self.compensation(TaskSpec { txn: Some(handler.into()), ..TaskSpec::default() })
+        self.compensation(TaskSpec {
+            txn: Some(handler.into()),
+            ..TaskSpec::default()
+        })
     }
 
     /// Sets the task that undoes the step, with its own queue, retry policy and timeouts.
     #[must_use]
     pub fn compensation(self, compensation: TaskSpec) -> Self {
-        Self { compensation: Some(compensation), ..self }
+        Self {
+            compensation: Some(compensation),
+            ..self
+        }
     }
 
     /// Makes the step the pivot: once it is done, the saga is never compensated.
     #[must_use]
     pub fn pivot(self) -> Self {
-        Self { pivot: true, ..self }
+        Self {
+            pivot: true,
+            ..self
+        }
     }
 
     /// Sets the handler of an activity that finds out whether the pivot took effect.
     #[must_use]
     pub fn check_with(self, handler: impl Into<String>) -> Self {
-        Self { check: Some(TaskSpec { activity: Some(handler.into()), ..TaskSpec::default() }), ..self }
+        Self {
+            check: Some(TaskSpec {
+                activity: Some(handler.into()),
+                ..TaskSpec::default()
+            }),
+            ..self
+        }
     }
 
     /// Sets the queue that workers poll for the step.
     #[must_use]
     pub fn queue(self, queue: impl Into<String>) -> Self {
-        Self { queue: Some(queue.into()), ..self }
+        Self {
+            queue: Some(queue.into()),
+            ..self
+        }
     }
 
     /// Sets the retry policy.
     #[must_use]
     pub fn retry(self, retry: RetryPolicy) -> Self {
-        Self { retry: Some(retry), ..self }
+        Self {
+            retry: Some(retry),
+            ..self
+        }
     }
 
     /// Sets the timeouts.
     #[must_use]
     pub fn timeouts(self, timeouts: Timeouts) -> Self {
-        Self { timeouts: Some(timeouts), ..self }
+        Self {
+            timeouts: Some(timeouts),
+            ..self
+        }
     }
 
     /// Sets how long the step waits for its signal before it fails.
     #[must_use]
     pub fn timeout_ms(self, timeout_ms: u64) -> Self {
-        Self { timeout_ms: Some(timeout_ms), ..self }
+        Self {
+            timeout_ms: Some(timeout_ms),
+            ..self
+        }
     }
 }

@@ -29,7 +29,10 @@ kvorum_types::named_enum! {
 impl SagaStatus {
     /// Whether the saga has ended.
     pub const fn is_closed(self) -> bool {
-        matches!(self, Self::Completed | Self::Compensated | Self::Cancelled | Self::Terminated)
+        matches!(
+            self,
+            Self::Completed | Self::Compensated | Self::Cancelled | Self::Terminated
+        )
     }
 }
 
@@ -89,6 +92,7 @@ impl OverlapPolicy {
         if name.is_empty() {
             return Ok(Self::default());
         }
-        Self::from_name(name).ok_or_else(|| unknown_name("overlap policy", name, &Self::ALL.map(Self::name)))
+        Self::from_name(name)
+            .ok_or_else(|| unknown_name("overlap policy", name, &Self::ALL.map(Self::name)))
     }
 }

@@ -38,7 +38,12 @@ pub struct TaskToken {
 impl TaskToken {
     /// Formats the token and its saga's id as the text that a worker receives.
     pub fn to_text(&self, saga_id: &str) -> String {
-        format!("{}.{}.{}.{saga_id}", self.fence, self.task.step, self.task.kind.name())
+        format!(
+            "{}.{}.{}.{saga_id}",
+            self.fence,
+            self.task.step,
+            self.task.kind.name()
+        )
     }
 
     /// Parses a text that [`to_text`](Self::to_text) returned. Returns the saga's id and the token.
@@ -53,7 +58,13 @@ impl TaskToken {
             let step = parts.next()?.parse::<u32>().ok()? as usize;
             let kind = TaskKind::from_name(parts.next()?)?;
             let id = parts.next().filter(|id| !id.is_empty())?;
-            Some((id.to_owned(), Self { task: TaskRef { step, kind }, fence }))
+            Some((
+                id.to_owned(),
+                Self {
+                    task: TaskRef { step, kind },
+                    fence,
+                },
+            ))
         };
         parse().ok_or_else(|| {
             Error::invalid(format!(
@@ -83,31 +94,48 @@ impl Failure {
     /// Creates a failure after which the task is retried. The attempt may have taken effect, so compensating
     /// the saga also compensates the step.
     pub fn new(message: impl Into<String>) -> Self {
-        Self { message: message.into(), ..Self::default() }
+        Self {
+            message: message.into(),
+            ..Self::default()
+        }
     }
 
     /// Creates a permanent failure: the task is not retried. The attempt had no effect, so the step is
     /// compensated only if an earlier attempt may have taken effect.
     pub fn refused(message: impl Into<String>) -> Self {
-        Self { message: message.into(), is_final: true, did_nothing: true, ..Self::default() }
+        Self {
+            message: message.into(),
+            is_final: true,
+            did_nothing: true,
+            ..Self::default()
+        }
     }
 
     /// Sets the category. If the retry policy lists this category in `final_kinds`, the task is not retried.
     #[must_use]
     pub fn kind(self, kind: impl Into<String>) -> Self {
-        Self { kind: kind.into(), ..self }
+        Self {
+            kind: kind.into(),
+            ..self
+        }
     }
 
     /// Marks the failure as permanent: the task is not retried.
     #[must_use]
     pub fn no_retry(self) -> Self {
-        Self { is_final: true, ..self }
+        Self {
+            is_final: true,
+            ..self
+        }
     }
 
     /// States that the attempt certainly had no effect.
     #[must_use]
     pub fn did_nothing(self) -> Self {
-        Self { did_nothing: true, ..self }
+        Self {
+            did_nothing: true,
+            ..self
+        }
     }
 
     /// Creates the failure of an attempt whose result can't be recorded. The task is not retried, because
@@ -122,7 +150,12 @@ impl From<Error> for Failure {
     /// `Corrupt`. The attempt may have taken effect.
     fn from(error: Error) -> Self {
         let is_final = matches!(error.kind, ErrorKind::Invalid | ErrorKind::Corrupt);
-        Self { message: error.message, kind: error.kind.name().to_owned(), is_final, did_nothing: false }
+        Self {
+            message: error.message,
+            kind: error.kind.name().to_owned(),
+            is_final,
+            did_nothing: false,
+        }
     }
 }
 

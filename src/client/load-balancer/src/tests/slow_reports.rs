@@ -21,14 +21,23 @@ fn is_reported_slow(balancer: &Balancer, node: NodeId, now_us: u64) -> bool {
 fn nodes_reported_as_slow_are_avoided_until_the_reports_stop() {
     let mut balancer = warmed_up();
     balancer.slow_nodes_reported(&[B], 3 * SECOND);
-    let rule = SelectionRule::Better { than: B, by: Criterion::ReportedSlow };
+    let rule = SelectionRule::Better {
+        than: B,
+        by: Criterion::ReportedSlow,
+    };
     let selection = choose(&mut balancer, 3 * SECOND, random(1, 0));
-    assert_eq!((selection.node, selection.pool, selection.rule), (C, CandidatePool::Healthy, rule));
+    assert_eq!(
+        (selection.node, selection.pool, selection.rule),
+        (C, CandidatePool::Healthy, rule)
+    );
     // The balancer compares two random nodes. If the first one is `A`, the second one is never `B`, because
     // `B` is reported as slow.
     let beside_a = [0, 1, 2, 3].map(|step| choose(&mut balancer, 3 * SECOND, random(0, step)).rule);
     assert_eq!(beside_a, [SelectionRule::Random { other: C }; 4]);
-    assert!(is_reported_slow(&balancer, B, 13 * SECOND - 1) && !is_reported_slow(&balancer, B, 13 * SECOND));
+    assert!(
+        is_reported_slow(&balancer, B, 13 * SECOND - 1)
+            && !is_reported_slow(&balancer, B, 13 * SECOND)
+    );
     // Each reply contains a report. After a second without replies, a single report is enough to change
     // whether `B` counts as slow.
     balancer.slow_nodes_reported(&[], 4 * SECOND);
@@ -80,15 +89,27 @@ fn slow_nodes_are_used_if_the_others_are_not_better() {
             .choose(ReadPolicy::Balanced, &three(), tried, 3 * SECOND, random)
             .map(|selection| selection.node)
     };
-    assert_eq!([0, 1, 2].map(|first| ask(&mut balancer, &[], random(first, 0))), [Some(A); 3]);
-    assert_eq!([0, 1].map(|first| ask(&mut balancer, &[A], random(first, 0))), [Some(B), Some(C)]);
+    assert_eq!(
+        [0, 1, 2].map(|first| ask(&mut balancer, &[], random(first, 0))),
+        [Some(A); 3]
+    );
+    assert_eq!(
+        [0, 1].map(|first| ask(&mut balancer, &[A], random(first, 0))),
+        [Some(B), Some(C)]
+    );
     // If most nodes are slow, the remaining node is not overloaded with reads.
     let mut busy = balancer.clone();
     (0..12).for_each(|_| busy.sent(A, 3 * SECOND));
     let selection = choose(&mut busy, 3 * SECOND, random(0, 0));
     assert_eq!(
         (selection.node, selection.rule),
-        (B, SelectionRule::Better { than: A, by: Criterion::Queue })
+        (
+            B,
+            SelectionRule::Better {
+                than: A,
+                by: Criterion::Queue
+            }
+        )
     );
     busy.slow_nodes_reported(&[B], 3 * SECOND);
     busy.slow_nodes_reported(&[B], 3 * SECOND);
@@ -97,16 +118,31 @@ fn slow_nodes_are_used_if_the_others_are_not_better() {
     let selection = choose(&mut busy, 3 * SECOND, random(1, 0));
     assert_eq!(
         (selection.node, selection.rule),
-        (C, SelectionRule::Better { than: B, by: Criterion::ReportedSlow })
+        (
+            C,
+            SelectionRule::Better {
+                than: B,
+                by: Criterion::ReportedSlow
+            }
+        )
     );
     fail(&mut balancer, A, 3 * SECOND, ReadFailure::Overloaded);
     let selection = choose(&mut balancer, 3 * SECOND, random(0, 0));
     assert_eq!(
         (selection.node, selection.rule),
-        (B, SelectionRule::Better { than: A, by: Criterion::Failures })
+        (
+            B,
+            SelectionRule::Better {
+                than: A,
+                by: Criterion::Failures
+            }
+        )
     );
     balancer.slow_nodes_reported(&[A, B, C], 4 * SECOND);
-    assert_eq!([0, 1, 2].map(|first| choose(&mut balancer, 4 * SECOND, random(first, 0)).node), [A, B, C]);
+    assert_eq!(
+        [0, 1, 2].map(|first| choose(&mut balancer, 4 * SECOND, random(first, 0)).node),
+        [A, B, C]
+    );
 }
 
 #[test]
@@ -114,8 +150,9 @@ fn clients_leave_their_zone_if_its_nodes_are_slow() {
     let mut balancer = warmed_up();
     let mut ask = |slow: &[NodeId], random| {
         balancer.slow_nodes_reported(slow, 3 * SECOND);
-        let selection =
-            balancer.choose(ReadPolicy::Nearest, &three(), &[], 3 * SECOND, random).expect("a node");
+        let selection = balancer
+            .choose(ReadPolicy::Nearest, &three(), &[], 3 * SECOND, random)
+            .expect("a node");
         balancer = warmed_up();
         (selection.node, selection.pool)
     };
@@ -123,8 +160,14 @@ fn clients_leave_their_zone_if_its_nodes_are_slow() {
         [0, 1].map(|first| ask(&[], random(first, 0))),
         [(A, CandidatePool::SameZone), (B, CandidatePool::SameZone)]
     );
-    assert_eq!([0, 1].map(|first| ask(&[B], random(first, 0))), [(A, CandidatePool::SameZone); 2]);
-    assert_eq!([0, 1, 2].map(|first| ask(&[A, B], random(first, 0))), [(C, CandidatePool::Healthy); 3]);
+    assert_eq!(
+        [0, 1].map(|first| ask(&[B], random(first, 0))),
+        [(A, CandidatePool::SameZone); 2]
+    );
+    assert_eq!(
+        [0, 1, 2].map(|first| ask(&[A, B], random(first, 0))),
+        [(C, CandidatePool::Healthy); 3]
+    );
     assert_eq!(
         [0, 1].map(|first| ask(&[A, B, C], random(first, 0))),
         [(A, CandidatePool::SameZone), (B, CandidatePool::SameZone)]

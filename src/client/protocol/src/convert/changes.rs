@@ -6,7 +6,8 @@ use super::printable;
 use crate::{v1, validate};
 use kvorum_types::codec::keyspace::{USER, strip_user, user_range};
 use kvorum_types::{
-    BeforeImage, Change, Changes, Error, Expiry, KeyRange, ReplacedVersion, Result, Timestamp, limits,
+    BeforeImage, Change, Changes, Error, Expiry, KeyRange, ReplacedVersion, Result, Timestamp,
+    limits,
 };
 
 /// A validated request for a page of changes. Keys include their keyspace byte.
@@ -32,10 +33,13 @@ pub struct ChangesQuery {
 
 pub fn changes_query_from_proto(request: v1::ChangesPageRequest) -> Result<ChangesQuery> {
     let range = range_from_proto(request.range.unwrap_or_default())?;
-    let up_to = Some(validate::timestamp("up_to_ts", request.up_to_ts)?).filter(|ts| *ts != Timestamp::ZERO);
+    let up_to = Some(validate::timestamp("up_to_ts", request.up_to_ts)?)
+        .filter(|ts| *ts != Timestamp::ZERO);
     let after = validate::timestamp("after_ts", request.after_ts)?;
     if let Some(up_to) = up_to.filter(|up_to| *up_to < after) {
-        return Err(Error::invalid(format!("up_to_ts {up_to} is lower than after_ts {after}: swap them")));
+        return Err(Error::invalid(format!(
+            "up_to_ts {up_to} is lower than after_ts {after}: swap them"
+        )));
     }
     Ok(ChangesQuery {
         range: user_range(&range),
@@ -56,27 +60,39 @@ pub fn range_from_proto(range: v1::KeyRange) -> Result<KeyRange> {
 }
 
 pub fn range_to_proto(range: KeyRange) -> v1::KeyRange {
-    v1::KeyRange { start: range.start, end: range.end }
+    v1::KeyRange {
+        start: range.start,
+        end: range.end,
+    }
 }
 
 /// Converts an internal range in the user keyspace to a range of user keys, without keyspace bytes.
 pub fn user_range_of(range: &KeyRange) -> KeyRange {
     let start = strip_user(&range.start).unwrap_or_default();
     let end = range.end.as_ref().filter(|end| end.first() == Some(&USER));
-    KeyRange { start, end: end.map(|end| end.slice(1..)) }
+    KeyRange {
+        start,
+        end: end.map(|end| end.slice(1..)),
+    }
 }
 
 /// Converts the changes of a transaction. Their keys must not have keyspace bytes (see [`to_user_changes`]).
 pub fn changes_to_proto(changes: Changes) -> v1::Changes {
     let commit_ts = changes.commit_ts.0;
-    v1::Changes { commit_ts, changes: changes.changes.into_iter().map(change_to_proto).collect() }
+    v1::Changes {
+        commit_ts,
+        changes: changes.changes.into_iter().map(change_to_proto).collect(),
+    }
 }
 
 /// Removes the keyspace byte from all keys. Returns `Corrupt` if a key is not in the user keyspace.
 pub fn to_user_changes(mut changes: Changes) -> Result<Changes> {
     for change in &mut changes.changes {
         change.key = strip_user(&change.key).ok_or_else(|| {
-            Error::corrupt(format!("changed key {} is outside the user keyspace", printable(&change.key)))
+            Error::corrupt(format!(
+                "changed key {} is outside the user keyspace",
+                printable(&change.key)
+            ))
         })?;
     }
     Ok(changes)
@@ -96,7 +112,9 @@ fn change_to_proto(change: Change) -> v1::Change {
         value: change.value,
         create_ts: change.create_ts.0,
         version: change.version,
-        before: before.map(|before| v1::BeforeImage { image: Some(before) }),
+        before: before.map(|before| v1::BeforeImage {
+            image: Some(before),
+        }),
         lease: change.lease,
         expires_unix_ms: change.expiry.unix_ms().unwrap_or_default(),
         expired,
@@ -114,7 +132,10 @@ fn change_to_proto(change: Change) -> v1::Change {
 
 pub fn changes_from_proto(changes: v1::Changes) -> Changes {
     let commit_ts = Timestamp(changes.commit_ts);
-    Changes { commit_ts, changes: changes.changes.into_iter().map(change_from_proto).collect() }
+    Changes {
+        commit_ts,
+        changes: changes.changes.into_iter().map(change_from_proto).collect(),
+    }
 }
 
 fn change_from_proto(change: v1::Change) -> Change {
@@ -150,8 +171,12 @@ fn change_from_proto(change: v1::Change) -> Change {
 
 /// Validates ranges and prefixes of a subscription, and merges them: see [`validate::subscribed_ranges`].
 pub fn subscribed_ranges(ranges: Vec<v1::KeyRange>, prefixes: Vec<Bytes>) -> Result<Vec<KeyRange>> {
-    let named = ranges.into_iter().map(|range| KeyRange::new(range.start, range.end));
-    let named: Vec<KeyRange> = named.chain(prefixes.into_iter().map(KeyRange::prefix)).collect();
+    let named = ranges
+        .into_iter()
+        .map(|range| KeyRange::new(range.start, range.end));
+    let named: Vec<KeyRange> = named
+        .chain(prefixes.into_iter().map(KeyRange::prefix))
+        .collect();
     validate::subscribed_ranges(&named)
 }
 
@@ -183,7 +208,10 @@ mod tests {
                 expiry: Expiry::from_unix_ms(limits::MAX_EXPIRY_UNIX_MS),
             }),
         };
-        let changes = Changes { commit_ts: ts, changes: vec![change] };
+        let changes = Changes {
+            commit_ts: ts,
+            changes: vec![change],
+        };
         let page = v1::ChangesPageReply {
             transactions: vec![changes_to_proto(changes.clone())],
             ..Default::default()

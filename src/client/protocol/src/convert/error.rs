@@ -9,8 +9,8 @@ use super::{descriptor_from_proto, descriptor_to_proto};
 use crate::v1;
 use kvorum_types::codec::keyspace;
 use kvorum_types::{
-    AbortReason, BudgetExceeded, BudgetKind, Conflict, ConflictReason, DuplicateValue, Error, ErrorKind,
-    LeaderHint, Lock, MergeRefusalReason, Moved, NodeId, Refusal, Timestamp, printable,
+    AbortReason, BudgetExceeded, BudgetKind, Conflict, ConflictReason, DuplicateValue, Error,
+    ErrorKind, LeaderHint, Lock, MergeRefusalReason, Moved, NodeId, Refusal, Timestamp, printable,
 };
 
 /// The trailing metadata entry with the kind of an error.
@@ -35,8 +35,14 @@ fn over_budget(BudgetExceeded { kind, amount }: BudgetExceeded) -> String {
     let (budget, advice) = match kind {
         BudgetKind::ReadRows => ("rows read", "use fewer keys in one request"),
         BudgetKind::ReadBytes => ("bytes read", "use fewer keys in one request"),
-        BudgetKind::WrittenBytes => ("bytes written", "write fewer keys in one request, or use shorter keys"),
-        BudgetKind::ReturnedBytes => ("bytes returned", "read fewer keys in one batch, or use a scan"),
+        BudgetKind::WrittenBytes => (
+            "bytes written",
+            "write fewer keys in one request, or use shorter keys",
+        ),
+        BudgetKind::ReturnedBytes => (
+            "bytes returned",
+            "read fewer keys in one batch, or use a scan",
+        ),
     };
     format!(
         "the request exceeds the budget for {budget}: it needs at least {amount}, and the limit is {}. Nothing \
@@ -94,20 +100,25 @@ pub fn refusal_to_error(refusal: &Refusal) -> Error {
             "the shard can't be split or merged while its replicas are being changed. Nothing was changed: retry \
              later",
         ),
-        Refusal::Constrained { .. } => {
-            Error::unavailable("a unique index is being created for the key. Nothing was written: retry")
-        }
+        Refusal::Constrained { .. } => Error::unavailable(
+            "a unique index is being created for the key. Nothing was written: retry",
+        ),
         Refusal::TooManyConstraints => {
             Error::unavailable("too many unique indexes were built recently: retry later")
         }
         Refusal::CannotAbsorb(reason) => {
             let why = match reason {
-                MergeRefusalReason::NotAdjacent => "one of them was split or merged in the meantime",
-                MergeRefusalReason::DifferentReplicas => "their replicas are no longer on the same nodes",
+                MergeRefusalReason::NotAdjacent => {
+                    "one of them was split or merged in the meantime"
+                }
+                MergeRefusalReason::DifferentReplicas => {
+                    "their replicas are no longer on the same nodes"
+                }
                 MergeRefusalReason::TooLate => "the left shard did not respond in time",
             };
-            let message =
-                format!("the shards can't be merged now, because {why}. Nothing was changed: retry later");
+            let message = format!(
+                "the shards can't be merged now, because {why}. Nothing was changed: retry later"
+            );
             Error::new(ErrorKind::Conflict, message)
         }
     }
@@ -119,16 +130,27 @@ fn moved_to_proto(moved: &Moved) -> v1::Moved {
     v1::Moved {
         shard: shard.map(descriptor_to_proto),
         leader_node: moved.leader.as_ref().map_or(0, |leader| leader.node.0),
-        leader_grpc_addr: moved.leader.as_ref().map_or_else(String::new, |leader| leader.grpc_addr.clone()),
+        leader_grpc_addr: moved
+            .leader
+            .as_ref()
+            .map_or_else(String::new, |leader| leader.grpc_addr.clone()),
     }
 }
 
 /// Converts the routing information of an error. Omits the leader if its id or address is missing, and the
 /// shard if its descriptor is invalid.
 fn moved_from_proto(moved: v1::Moved) -> Moved {
-    let leader = (moved.leader_node != 0 && !moved.leader_grpc_addr.is_empty())
-        .then_some(LeaderHint { node: NodeId(moved.leader_node), grpc_addr: moved.leader_grpc_addr });
-    Moved { shard: moved.shard.and_then(|shard| descriptor_from_proto(shard).ok()), leader }
+    let leader =
+        (moved.leader_node != 0 && !moved.leader_grpc_addr.is_empty()).then_some(LeaderHint {
+            node: NodeId(moved.leader_node),
+            grpc_addr: moved.leader_grpc_addr,
+        });
+    Moved {
+        shard: moved
+            .shard
+            .and_then(|shard| descriptor_from_proto(shard).ok()),
+        leader,
+    }
 }
 
 pub fn error_to_proto(error: &Error) -> v1::Error {
@@ -164,13 +186,21 @@ fn conflict_to_proto(conflict: &Conflict, duplicate: Option<&DuplicateValue>) ->
         ts: conflict.ts.unwrap_or_default().0,
         is_final: conflict.is_final,
         index: duplicate.map(|it| it.index.clone()).unwrap_or_default(),
-        value_json: duplicate.and_then(|it| it.value.as_ref()).map(ToString::to_string).unwrap_or_default(),
+        value_json: duplicate
+            .and_then(|it| it.value.as_ref())
+            .map(ToString::to_string)
+            .unwrap_or_default(),
     }
 }
 
 fn duplicate_from_proto(conflict: &v1::Conflict) -> Option<DuplicateValue> {
-    let v1::Conflict { index, value_json, .. } = conflict;
-    (!index.is_empty()).then(|| DuplicateValue { index: index.clone(), value: value_json.parse().ok() })
+    let v1::Conflict {
+        index, value_json, ..
+    } = conflict;
+    (!index.is_empty()).then(|| DuplicateValue {
+        index: index.clone(),
+        value: value_json.parse().ok(),
+    })
 }
 
 fn conflict_from_proto(conflict: v1::Conflict) -> Conflict {
@@ -196,14 +226,23 @@ fn conflict_from_proto(conflict: v1::Conflict) -> Conflict {
 /// the error, because the request may have taken effect.
 pub fn error_from_proto(error: v1::Error) -> Error {
     let Some(kind) = ErrorKind::from_name(&error.kind) else {
-        return Error::undetermined(format!("{} (unknown kind of error: {:?})", error.message, error.kind));
+        return Error::undetermined(format!(
+            "{} (unknown kind of error: {:?})",
+            error.message, error.kind
+        ));
     };
     Error {
         kind,
         message: error.message,
         moved: error.moved.map(|moved| Box::new(moved_from_proto(*moved))),
-        duplicate: error.conflict.as_deref().and_then(duplicate_from_proto).map(Box::new),
-        conflict: error.conflict.map(|conflict| Box::new(conflict_from_proto(*conflict))),
+        duplicate: error
+            .conflict
+            .as_deref()
+            .and_then(duplicate_from_proto)
+            .map(Box::new),
+        conflict: error
+            .conflict
+            .map(|conflict| Box::new(conflict_from_proto(*conflict))),
         overloaded: error.overloaded,
         disk_full: error.disk_full,
         retry_after_ms: error.retry_after_ms,
@@ -227,7 +266,10 @@ const fn code(kind: ErrorKind) -> Code {
 /// Converts an error to a gRPC status. The code depends on the kind, and the metadata contains the details.
 pub fn error_to_status(error: &Error) -> Status {
     let mut metadata = MetadataMap::new();
-    metadata.insert(ERROR_METADATA, MetadataValue::from_static(error.kind.name()));
+    metadata.insert(
+        ERROR_METADATA,
+        MetadataValue::from_static(error.kind.name()),
+    );
     if error.retry_after_ms > 0 {
         // gRPC libraries with a retry policy wait for this time.
         metadata.insert("grpc-retry-pushback-ms", error.retry_after_ms.into());
@@ -292,7 +334,10 @@ pub fn abort_to_error(reason: &AbortReason) -> Error {
                  retry with a new transaction",
                 printable_internal(key)
             );
-            Error::conflict(message, conflict(ConflictReason::Changed, Some(key), Some(*commit_ts), true))
+            Error::conflict(
+                message,
+                conflict(ConflictReason::Changed, Some(key), Some(*commit_ts), true),
+            )
         }
         AbortReason::Locked(lock) => locked(lock, true),
         AbortReason::Counter(refusal) => {
@@ -301,11 +346,17 @@ pub fn abort_to_error(reason: &AbortReason) -> Error {
                 _ => None,
             };
             let error = refusal_to_error(refusal);
-            Error::conflict(error.message, conflict(ConflictReason::Counter, key, None, true))
+            Error::conflict(
+                error.message,
+                conflict(ConflictReason::Counter, key, None, true),
+            )
         }
         AbortReason::OverBudget(excess) => {
             let details = conflict(ConflictReason::Other, None, None, true);
-            Error { kind: ErrorKind::Invalid, ..Error::conflict(over_budget(*excess), details) }
+            Error {
+                kind: ErrorKind::Invalid,
+                ..Error::conflict(over_budget(*excess), details)
+            }
         }
         AbortReason::ConstraintChanged => Error::conflict(
             "a unique index has changed since the transaction started: nothing was written; retry with a new \
@@ -338,10 +389,25 @@ fn locked(lock: &Lock, is_final: bool) -> Error {
     );
     Error::conflict(
         message,
-        conflict(ConflictReason::Locked, Some(&lock.key), Some(lock.prepare_ts), is_final),
+        conflict(
+            ConflictReason::Locked,
+            Some(&lock.key),
+            Some(lock.prepare_ts),
+            is_final,
+        ),
     )
 }
 
-fn conflict(reason: ConflictReason, key: Option<&Bytes>, ts: Option<Timestamp>, is_final: bool) -> Conflict {
-    Conflict { reason, key: key.and_then(keyspace::strip_user), ts, is_final }
+fn conflict(
+    reason: ConflictReason,
+    key: Option<&Bytes>,
+    ts: Option<Timestamp>,
+    is_final: bool,
+) -> Conflict {
+    Conflict {
+        reason,
+        key: key.and_then(keyspace::strip_user),
+        ts,
+        is_final,
+    }
 }

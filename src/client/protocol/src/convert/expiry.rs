@@ -10,7 +10,9 @@ pub fn expiry_to_proto(expiry: Expiry) -> Option<v1::Expiry> {
         Expiry::After { ttl_ms } => Proto::TtlMs(ttl_ms),
         Expiry::At { unix_ms } => Proto::UnixMs(unix_ms),
     };
-    Some(v1::Expiry { expiry: Some(expiry) })
+    Some(v1::Expiry {
+        expiry: Some(expiry),
+    })
 }
 
 /// Converts and validates the expiry of a write.
@@ -19,7 +21,11 @@ pub fn expiry_from_proto(expiry: Option<v1::Expiry>) -> Result<Expiry> {
         None => Expiry::Never,
         Some(Some(Proto::TtlMs(ttl_ms))) => Expiry::After { ttl_ms },
         Some(Some(Proto::UnixMs(unix_ms))) => Expiry::At { unix_ms },
-        Some(None) => return Err(Error::invalid("the expiry is empty: set one of ttl_ms, unix_ms")),
+        Some(None) => {
+            return Err(Error::invalid(
+                "the expiry is empty: set one of ttl_ms, unix_ms",
+            ));
+        }
     })
 }
 
@@ -34,10 +40,12 @@ pub fn checked_expiry(expiry: Expiry) -> Result<Expiry> {
              out if the key should not expire"
             )))
         }
-        Expiry::At { unix_ms } if !(first..=last).contains(&unix_ms) => Err(Error::invalid(format!(
-            "the key would expire {unix_ms} ms after the start of 1970. Nothing was written: choose a time from \
+        Expiry::At { unix_ms } if !(first..=last).contains(&unix_ms) => {
+            Err(Error::invalid(format!(
+                "the key would expire {unix_ms} ms after the start of 1970. Nothing was written: choose a time from \
              2025 ({first}) to the year 9999 ({last})"
-        ))),
+            )))
+        }
         _ => Ok(expiry),
     }
 }

@@ -10,7 +10,12 @@ use kvorum_types::{KeyPrefix, KeyRange, Result};
 ///
 /// `Invalid` with the reason and the allowed values.
 pub fn index_spec_from_proto(spec: v1::IndexSpec) -> Result<ParsedIndexSpec> {
-    let fields = |texts: Vec<String>| texts.iter().map(|text| text.parse::<Field>()).collect::<Result<_>>();
+    let fields = |texts: Vec<String>| {
+        texts
+            .iter()
+            .map(|text| text.parse::<Field>())
+            .collect::<Result<_>>()
+    };
     let spec = ParsedIndexSpec {
         name: spec.name,
         prefix: spec.prefix,
@@ -31,7 +36,11 @@ pub fn index_spec_from_proto(spec: v1::IndexSpec) -> Result<ParsedIndexSpec> {
 
 /// Returns the user keys that an index covers.
 pub fn indexed_keys(spec: &v1::IndexSpec) -> KeyRange {
-    KeyPrefix { bytes: spec.prefix.clone(), is_tuple: spec.prefix_is_tuple }.range()
+    KeyPrefix {
+        bytes: spec.prefix.clone(),
+        is_tuple: spec.prefix_is_tuple,
+    }
+    .range()
 }
 
 fn parse_if_set<T: std::str::FromStr>(text: &str) -> Result<Option<T>, T::Err> {
@@ -60,7 +69,11 @@ pub fn index_spec_to_proto(spec: &ParsedIndexSpec) -> v1::IndexSpec {
         prefix_is_tuple: spec.prefix_is_tuple,
         kind: spec.kind.name().to_owned(),
         on: texts(&spec.on),
-        measure: spec.measure.as_ref().map(Field::to_string).unwrap_or_default(),
+        measure: spec
+            .measure
+            .as_ref()
+            .map(Field::to_string)
+            .unwrap_or_default(),
         covering: texts(&spec.covering),
         stemming: spec.stemming.map_or("", Language::name).to_owned(),
         filter: spec.filter.clone(),
@@ -92,16 +105,40 @@ mod tests {
         let spec = index_spec_from_proto(sent.clone()).expect("right");
         let again = index_spec_to_proto(&spec);
         assert_eq!(index_spec_from_proto(again.clone()), Ok(spec));
-        assert_eq!((&*again.missing, &*again.on_error, again.on.len()), ("null", "dead-letter", 2));
+        assert_eq!(
+            (&*again.missing, &*again.on_error, again.on.len()),
+            ("null", "dead-letter", 2)
+        );
         for wrong in [
-            v1::IndexSpec { kind: "hash".into(), ..sent.clone() },
-            v1::IndexSpec { stemming: "english".into(), ..sent.clone() },
-            v1::IndexSpec { on: vec![], ..sent.clone() },
-            v1::IndexSpec { measure: String::new(), ..sent.clone() },
-            v1::IndexSpec { on_error: "ignore".into(), ..sent.clone() },
-            v1::IndexSpec { name: "A b".into(), ..sent },
+            v1::IndexSpec {
+                kind: "hash".into(),
+                ..sent.clone()
+            },
+            v1::IndexSpec {
+                stemming: "english".into(),
+                ..sent.clone()
+            },
+            v1::IndexSpec {
+                on: vec![],
+                ..sent.clone()
+            },
+            v1::IndexSpec {
+                measure: String::new(),
+                ..sent.clone()
+            },
+            v1::IndexSpec {
+                on_error: "ignore".into(),
+                ..sent.clone()
+            },
+            v1::IndexSpec {
+                name: "A b".into(),
+                ..sent
+            },
         ] {
-            assert_eq!(index_spec_from_proto(wrong).expect_err("wrong").kind, ErrorKind::Invalid);
+            assert_eq!(
+                index_spec_from_proto(wrong).expect_err("wrong").kind,
+                ErrorKind::Invalid
+            );
         }
     }
 }

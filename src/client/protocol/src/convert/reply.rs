@@ -45,18 +45,28 @@ pub fn row_to_proto(mut key: Bytes, record: Record) -> Result<v1::Row> {
     }
     // Unlike a slice, this doesn't allocate a reference count.
     key.advance(1);
-    Ok(v1::Row { key, record: Some(record_to_proto(record)) })
+    Ok(v1::Row {
+        key,
+        record: Some(record_to_proto(record)),
+    })
 }
 
 pub fn row_from_proto(row: v1::Row) -> Result<(Bytes, Record)> {
-    let missing =
-        || Error::corrupt(format!("the peer sent the row {} without a record", printable(&row.key)));
+    let missing = || {
+        Error::corrupt(format!(
+            "the peer sent the row {} without a record",
+            printable(&row.key)
+        ))
+    };
     let record = row.record.ok_or_else(missing)?;
     Ok((row.key, record_from_proto(record)))
 }
 
 pub fn get_reply(record: Option<Record>, read_info: v1::ReadInfo) -> v1::GetReply {
-    v1::GetReply { record: record.map(record_to_proto), read_info: Some(read_info) }
+    v1::GetReply {
+        record: record.map(record_to_proto),
+        read_info: Some(read_info),
+    }
 }
 
 /// Creates the reply of a `GetMany` call. The records are in the order of the requested keys.
@@ -65,9 +75,17 @@ pub fn get_many_reply(
     at: Timestamp,
     read_info: Vec<v1::ReadInfo>,
 ) -> v1::GetManyReply {
-    let records =
-        records.into_iter().map(|record| v1::MaybeRecord { record: record.map(record_to_proto) }).collect();
-    v1::GetManyReply { records, at_ts: at.0, read_info }
+    let records = records
+        .into_iter()
+        .map(|record| v1::MaybeRecord {
+            record: record.map(record_to_proto),
+        })
+        .collect();
+    v1::GetManyReply {
+        records,
+        at_ts: at.0,
+        read_info,
+    }
 }
 
 pub fn read_info_to_proto(read_info: ReadInfo) -> v1::ReadInfo {
@@ -120,32 +138,73 @@ pub fn read_info_from_proto(read_info: &v1::ReadInfo) -> Option<ReadInfo> {
 
 /// Converts the outcome of a write. Returns an error if the write was refused.
 pub fn write_reply(operation: &Operation, outcome: Outcome) -> Result<Reply> {
-    let swap =
-        |swapped, at: Timestamp| v1::CompareAndSwapReply { swapped, commit_ts: at.0, ..Default::default() };
+    let swap = |swapped, at: Timestamp| v1::CompareAndSwapReply {
+        swapped,
+        commit_ts: at.0,
+        ..Default::default()
+    };
     Ok(match (operation, outcome) {
-        (Operation::Put { .. }, Outcome::Put { commit_ts, version, create_ts }) => {
-            Reply::Put(v1::PutReply { commit_ts: commit_ts.0, version, create_ts: create_ts.0 })
-        }
+        (
+            Operation::Put { .. },
+            Outcome::Put {
+                commit_ts,
+                version,
+                create_ts,
+            },
+        ) => Reply::Put(v1::PutReply {
+            commit_ts: commit_ts.0,
+            version,
+            create_ts: create_ts.0,
+        }),
         (Operation::Delete { .. }, Outcome::Deleted { commit_ts, existed }) => {
-            Reply::Delete(v1::DeleteReply { commit_ts: commit_ts.0, existed })
+            Reply::Delete(v1::DeleteReply {
+                commit_ts: commit_ts.0,
+                existed,
+            })
         }
-        (Operation::CompareAndSwap { .. }, Outcome::Put { commit_ts, version, create_ts }) => {
+        (
+            Operation::CompareAndSwap { .. },
+            Outcome::Put {
+                commit_ts,
+                version,
+                create_ts,
+            },
+        ) => {
             let create_ts = create_ts.0;
-            Reply::CompareAndSwap(v1::CompareAndSwapReply { version, create_ts, ..swap(true, commit_ts) })
+            Reply::CompareAndSwap(v1::CompareAndSwapReply {
+                version,
+                create_ts,
+                ..swap(true, commit_ts)
+            })
         }
         (Operation::CompareAndSwap { .. }, Outcome::Deleted { commit_ts, .. }) => {
             Reply::CompareAndSwap(swap(true, commit_ts))
         }
         (Operation::CompareAndSwap { .. }, Outcome::NotMatched { commit_ts, current }) => {
             let current = current.map(record_to_proto);
-            Reply::CompareAndSwap(v1::CompareAndSwapReply { current, ..swap(false, commit_ts) })
+            Reply::CompareAndSwap(v1::CompareAndSwapReply {
+                current,
+                ..swap(false, commit_ts)
+            })
         }
-        (Operation::Add { .. }, Outcome::Added { commit_ts, value }) => {
-            Reply::Add(v1::AddReply { commit_ts: commit_ts.0, value })
-        }
-        (Operation::Batch { .. }, Outcome::Batch { commit_ts, succeeded, results }) => {
+        (Operation::Add { .. }, Outcome::Added { commit_ts, value }) => Reply::Add(v1::AddReply {
+            commit_ts: commit_ts.0,
+            value,
+        }),
+        (
+            Operation::Batch { .. },
+            Outcome::Batch {
+                commit_ts,
+                succeeded,
+                results,
+            },
+        ) => {
             let results = results.into_iter().map(result_to_proto).collect();
-            Reply::Batch(v1::BatchReply { succeeded, commit_ts: commit_ts.0, results })
+            Reply::Batch(v1::BatchReply {
+                succeeded,
+                commit_ts: commit_ts.0,
+                results,
+            })
         }
         (_, Outcome::Refused(refusal)) => return Err(refusal_to_error(&refusal)),
         _ => return Err(reused_id("a write", "write")),
@@ -155,25 +214,33 @@ pub fn write_reply(operation: &Operation, outcome: Outcome) -> Result<Reply> {
 fn result_to_proto(result: BatchResult) -> v1::StepResult {
     use v1::step_result::Result as Proto;
     let result = match result {
-        BatchResult::Put { version, create_ts } => {
-            Proto::Put(v1::PutResult { version, create_ts: create_ts.0 })
-        }
+        BatchResult::Put { version, create_ts } => Proto::Put(v1::PutResult {
+            version,
+            create_ts: create_ts.0,
+        }),
         BatchResult::Delete { existed } => Proto::Deleted(existed),
         BatchResult::Add { value } => Proto::Added(value),
-        BatchResult::Get { record } => Proto::Got(v1::MaybeRecord { record: record.map(record_to_proto) }),
+        BatchResult::Get { record } => Proto::Got(v1::MaybeRecord {
+            record: record.map(record_to_proto),
+        }),
     };
-    v1::StepResult { result: Some(result) }
+    v1::StepResult {
+        result: Some(result),
+    }
 }
 
 fn result_from_proto(result: v1::StepResult) -> Result<BatchResult> {
     use v1::step_result::Result as Proto;
     Ok(match result.result {
-        Some(Proto::Put(put)) => {
-            BatchResult::Put { version: put.version, create_ts: Timestamp(put.create_ts) }
-        }
+        Some(Proto::Put(put)) => BatchResult::Put {
+            version: put.version,
+            create_ts: Timestamp(put.create_ts),
+        },
         Some(Proto::Deleted(existed)) => BatchResult::Delete { existed },
         Some(Proto::Added(value)) => BatchResult::Add { value },
-        Some(Proto::Got(got)) => BatchResult::Get { record: got.record.map(record_from_proto) },
+        Some(Proto::Got(got)) => BatchResult::Get {
+            record: got.record.map(record_from_proto),
+        },
         None => return Err(Error::corrupt("the peer sent an empty step result")),
     })
 }
@@ -191,35 +258,64 @@ pub fn outcome_from_reply(reply: Reply) -> Result<Outcome> {
             version: put.version,
             create_ts: Timestamp(put.create_ts),
         },
-        Reply::Delete(delete) => {
-            Outcome::Deleted { commit_ts: Timestamp(delete.commit_ts), existed: delete.existed }
-        }
+        Reply::Delete(delete) => Outcome::Deleted {
+            commit_ts: Timestamp(delete.commit_ts),
+            existed: delete.existed,
+        },
         Reply::CompareAndSwap(swap) => compare_and_swap_outcome(swap),
-        Reply::Add(add) => Outcome::Added { commit_ts: Timestamp(add.commit_ts), value: add.value },
+        Reply::Add(add) => Outcome::Added {
+            commit_ts: Timestamp(add.commit_ts),
+            value: add.value,
+        },
         Reply::Batch(batch) => Outcome::Batch {
             commit_ts: Timestamp(batch.commit_ts),
             succeeded: batch.succeeded,
-            results: batch.results.into_iter().map(result_from_proto).collect::<Result<_>>()?,
+            results: batch
+                .results
+                .into_iter()
+                .map(result_from_proto)
+                .collect::<Result<_>>()?,
         },
-        Reply::Commit(commit) => {
-            Outcome::Txn(TxnOutcome::Committed { commit_ts: Timestamp(commit.commit_ts) })
+        Reply::Commit(commit) => Outcome::Txn(TxnOutcome::Committed {
+            commit_ts: Timestamp(commit.commit_ts),
+        }),
+        _ => {
+            return Err(Error::corrupt(
+                "the peer responded to a write with the reply of another call",
+            ));
         }
-        _ => return Err(Error::corrupt("the peer responded to a write with the reply of another call")),
     })
 }
 
 fn compare_and_swap_outcome(swap: v1::CompareAndSwapReply) -> Outcome {
     let commit_ts = Timestamp(swap.commit_ts);
     match (swap.swapped, swap.version) {
-        (false, _) => Outcome::NotMatched { commit_ts, current: swap.current.map(record_from_proto) },
-        (true, 0) => Outcome::Deleted { commit_ts, existed: true },
-        (true, version) => Outcome::Put { commit_ts, version, create_ts: Timestamp(swap.create_ts) },
+        (false, _) => Outcome::NotMatched {
+            commit_ts,
+            current: swap.current.map(record_from_proto),
+        },
+        (true, 0) => Outcome::Deleted {
+            commit_ts,
+            existed: true,
+        },
+        (true, version) => Outcome::Put {
+            commit_ts,
+            version,
+            create_ts: Timestamp(swap.create_ts),
+        },
     }
 }
 
 /// Converts the record at an internal key to a row of a backup.
 pub fn backup_row(key: Bytes, record: Record) -> v1::BackupRow {
-    let Record { value, commit_ts, create_ts, version, lease, expiry } = record;
+    let Record {
+        value,
+        commit_ts,
+        create_ts,
+        version,
+        lease,
+        expiry,
+    } = record;
     let expires_unix_ms = expiry.unix_ms().unwrap_or_default();
     let original_ts = commit_ts.0;
     let create_ts = create_ts.0;
@@ -239,7 +335,9 @@ pub fn backup_row(key: Bytes, record: Record) -> v1::BackupRow {
 /// unknown.
 pub fn commit_reply(outcome: Outcome) -> Result<v1::CommitReply> {
     match outcome {
-        Outcome::Txn(TxnOutcome::Committed { commit_ts }) => Ok(v1::CommitReply { commit_ts: commit_ts.0 }),
+        Outcome::Txn(TxnOutcome::Committed { commit_ts }) => Ok(v1::CommitReply {
+            commit_ts: commit_ts.0,
+        }),
         Outcome::Txn(TxnOutcome::Aborted { reason }) => Err(abort_to_error(&reason)),
         Outcome::Txn(TxnOutcome::AbortedLate) => Err(Error::undetermined(
             "the transaction was rolled back, but an earlier attempt may have committed it: read the keys \

@@ -156,9 +156,9 @@ pub fn validate_request(request: Request) -> Result<ValidatedRequest> {
                 expiry: expiry_from_proto(put.expiry)?,
             })
         }
-        Request::Delete(delete) => {
-            ValidatedRequest::Write(Operation::Delete { key: checked_key(&delete.key)? })
-        }
+        Request::Delete(delete) => ValidatedRequest::Write(Operation::Delete {
+            key: checked_key(&delete.key)?,
+        }),
         Request::CompareAndSwap(swap) => ValidatedRequest::Write(compare_and_swap(swap)?),
         Request::Add(add) => ValidatedRequest::Write(Operation::Add {
             key: checked_key(&add.key)?,
@@ -173,17 +173,28 @@ pub fn validate_request(request: Request) -> Result<ValidatedRequest> {
         Request::GetMany(get) => {
             validate::keys(&get.keys)?;
             let keys = get.keys.iter().map(|key| user_key(key)).collect();
-            ValidatedRequest::GetMany { keys, at: validate::read_at(get.at_ts, get.max_staleness_ms)? }
+            ValidatedRequest::GetMany {
+                keys,
+                at: validate::read_at(get.at_ts, get.max_staleness_ms)?,
+            }
         }
         Request::ScanPage(page) => ValidatedRequest::ScanPage(page_from_proto(page)?),
         Request::Lock(lock) => lock_from_proto(lock)?,
         Request::Commit(commit) => commit_from_proto(commit)?,
-        Request::ChangesPage(page) => ValidatedRequest::ChangesPage(changes_query_from_proto(page)?),
-        Request::Consumer(request) => ValidatedRequest::Consumer(request.what.ok_or_else(|| {
-            Error::invalid("the consumer request is empty: set one of open, acknowledge, drop, list")
-        })?),
+        Request::ChangesPage(page) => {
+            ValidatedRequest::ChangesPage(changes_query_from_proto(page)?)
+        }
+        Request::Consumer(request) => {
+            ValidatedRequest::Consumer(request.what.ok_or_else(|| {
+                Error::invalid(
+                    "the consumer request is empty: set one of open, acknowledge, drop, list",
+                )
+            })?)
+        }
         Request::Backup(request) => ValidatedRequest::Backup(
-            request.what.ok_or_else(|| Error::invalid("the backup request is empty: set read or write"))?,
+            request
+                .what
+                .ok_or_else(|| Error::invalid("the backup request is empty: set read or write"))?,
         ),
         Request::IndexCatalogue(_)
         | Request::IndexVersion(_)
@@ -205,33 +216,59 @@ fn compare_and_swap(swap: v1::CompareAndSwapRequest) -> Result<Operation> {
             "a deletion can't have an expiry. Nothing was written: give a value, or no expiry",
         ));
     }
-    Ok(Operation::CompareAndSwap { key: user_key(&swap.key), expect, value: swap.value, expiry })
+    Ok(Operation::CompareAndSwap {
+        key: user_key(&swap.key),
+        expect,
+        value: swap.value,
+        expiry,
+    })
 }
 
 /// Converts and validates a batch.
 pub fn batch_from_proto(batch: v1::BatchRequest) -> Result<Operation> {
     validate::batch(&batch)?;
     Ok(Operation::Batch {
-        conditions: batch.conditions.into_iter().map(condition_from_proto).collect::<Result<_>>()?,
-        then: batch.then.into_iter().map(step_from_proto).collect::<Result<_>>()?,
-        otherwise: batch.otherwise.into_iter().map(step_from_proto).collect::<Result<_>>()?,
+        conditions: batch
+            .conditions
+            .into_iter()
+            .map(condition_from_proto)
+            .collect::<Result<_>>()?,
+        then: batch
+            .then
+            .into_iter()
+            .map(step_from_proto)
+            .collect::<Result<_>>()?,
+        otherwise: batch
+            .otherwise
+            .into_iter()
+            .map(step_from_proto)
+            .collect::<Result<_>>()?,
     })
 }
 
 fn condition_from_proto(condition: v1::Condition) -> Result<Condition> {
     let expect = expect_from_proto(&condition.key, condition.expect)?;
-    Ok(Condition { key: user_key(&condition.key), expect })
+    Ok(Condition {
+        key: user_key(&condition.key),
+        expect,
+    })
 }
 
 fn page_from_proto(page: v1::ScanPageRequest) -> Result<ScanQuery> {
-    let scan = page
-        .scan
-        .ok_or_else(|| Error::invalid("the page request has no scan: set `scan` to the remaining range"))?;
+    let scan = page.scan.ok_or_else(|| {
+        Error::invalid("the page request has no scan: set `scan` to the remaining range")
+    })?;
     if page.count_only && (scan.reverse || scan.limit_rows.or(scan.limit_bytes).is_some()) {
-        return Err(Error::invalid("a count can't have `reverse` or a limit: leave them out"));
+        return Err(Error::invalid(
+            "a count can't have `reverse` or a limit: leave them out",
+        ));
     }
-    let lock_owner = (!page.lock_owner.is_empty()).then(|| lock_owner(&page.lock_owner)).transpose()?;
-    let is_short = scan.limit_rows.is_some_and(|rows| rows <= limits::MAX_TXN_LOCKS as u64);
+    let lock_owner = (!page.lock_owner.is_empty())
+        .then(|| lock_owner(&page.lock_owner))
+        .transpose()?;
+    let is_short = scan
+        .limit_rows
+        .is_some_and(|rows| rows <= limits::MAX_TXN_LOCKS as u64);
     if lock_owner.is_some() && !(scan.keys_only && is_short) {
         return Err(Error::invalid(format!(
             "a locking scan needs `keys_only`, and `limit_rows` from 1 to {}. Nothing was locked",
@@ -247,9 +284,14 @@ fn page_from_proto(page: v1::ScanPageRequest) -> Result<ScanQuery> {
 }
 
 fn lock_owner(owner: &[u8]) -> Result<u128> {
-    <[u8; 16]>::try_from(owner).map(u128::from_be_bytes).map_err(|_| {
-        Error::invalid(format!("the owner of the lock has {} bytes: use 16 random bytes", owner.len()))
-    })
+    <[u8; 16]>::try_from(owner)
+        .map(u128::from_be_bytes)
+        .map_err(|_| {
+            Error::invalid(format!(
+                "the owner of the lock has {} bytes: use 16 random bytes",
+                owner.len()
+            ))
+        })
 }
 
 fn lock_from_proto(lock: v1::LockRequest) -> Result<ValidatedRequest> {
@@ -272,17 +314,32 @@ fn lock_from_proto(lock: v1::LockRequest) -> Result<ValidatedRequest> {
         validate::timestamp("read_ts", lock.read_ts)?;
     }
     let owner = lock_owner(&lock.owner)?;
-    let range = lock.range.clone().map(super::range_from_proto).transpose()?;
-    if range.as_ref().is_some_and(|range| lock.keys.len() > 1 || !range.contains(&lock.keys[0])) {
+    let range = lock
+        .range
+        .clone()
+        .map(super::range_from_proto)
+        .transpose()?;
+    if range
+        .as_ref()
+        .is_some_and(|range| lock.keys.len() > 1 || !range.contains(&lock.keys[0]))
+    {
         return Err(Error::invalid(format!(
             "the lock has a range, but the key {} is outside it or is not the only one. Nothing was locked: use one key \
              in the range",
             super::printable(&lock.keys[0])
         )));
     }
-    let range = range.map(|range| super::range_to_proto(kvorum_types::codec::keyspace::user_range(&range)));
+    let range =
+        range.map(|range| super::range_to_proto(kvorum_types::codec::keyspace::user_range(&range)));
     let keys = lock.keys.iter().map(|key| user_key(key)).collect();
-    Ok(ValidatedRequest::Lock { owner, request: Box::new(v1::LockRequest { keys, range, ..lock }) })
+    Ok(ValidatedRequest::Lock {
+        owner,
+        request: Box::new(v1::LockRequest {
+            keys,
+            range,
+            ..lock
+        }),
+    })
 }
 
 fn step_from_proto(step: v1::Step) -> Result<BatchStep> {
@@ -293,14 +350,20 @@ fn step_from_proto(step: v1::Step) -> Result<BatchStep> {
             value: put.value,
             expiry: expiry_from_proto(put.expiry)?,
         }),
-        Some(Proto::Delete(key)) => Ok(BatchStep::Delete { key: user_key(&key) }),
+        Some(Proto::Delete(key)) => Ok(BatchStep::Delete {
+            key: user_key(&key),
+        }),
         Some(Proto::Add(add)) => Ok(BatchStep::Add {
             key: user_key(&add.key),
             delta: add.delta,
             expiry: expiry_from_proto(add.expiry)?,
         }),
-        Some(Proto::Get(key)) => Ok(BatchStep::Get { key: user_key(&key) }),
-        None => Err(Error::invalid("a step of the batch is empty: set one of put, delete, add, get")),
+        Some(Proto::Get(key)) => Ok(BatchStep::Get {
+            key: user_key(&key),
+        }),
+        None => Err(Error::invalid(
+            "a step of the batch is empty: set one of put, delete, add, get",
+        )),
     }
 }
 
@@ -329,7 +392,9 @@ pub fn expect_to_proto(expect: Expect) -> v1::Expect {
         Expect::Value(value) => Proto::Value(value),
         Expect::PermanentValue(value) => Proto::PermanentValue(value),
     };
-    v1::Expect { expect: Some(expect) }
+    v1::Expect {
+        expect: Some(expect),
+    }
 }
 
 /// Converts and validates a scan. Its range contains the keys that are within the bounds and have the prefix.
@@ -338,10 +403,16 @@ pub fn scan_from_proto(scan: v1::ScanRequest) -> Result<ScanQuery> {
     let bounds = KeyRange::new(scan.start, scan.end);
     // The empty range, for a scan whose bounds contain no key with the prefix.
     let nothing = KeyRange::new(Bytes::new(), Some(Bytes::new()));
-    let range = bounds.intersect(&KeyRange::prefix(scan.prefix)).unwrap_or(nothing);
+    let range = bounds
+        .intersect(&KeyRange::prefix(scan.prefix))
+        .unwrap_or(nothing);
     Ok(ScanQuery {
         range: user_range(&range),
-        direction: if scan.reverse { Direction::Reverse } else { Direction::Forward },
+        direction: if scan.reverse {
+            Direction::Reverse
+        } else {
+            Direction::Forward
+        },
         keys_only: scan.keys_only,
         count_only: false,
         with_expired: false,
@@ -353,7 +424,10 @@ pub fn scan_from_proto(scan: v1::ScanRequest) -> Result<ScanQuery> {
 }
 
 pub fn request_id_to_proto(id: RequestId) -> v1::RequestId {
-    v1::RequestId { seen_ts: id.seen_ts.0, unique: Bytes::copy_from_slice(&id.unique.to_be_bytes()) }
+    v1::RequestId {
+        seen_ts: id.seen_ts.0,
+        unique: Bytes::copy_from_slice(&id.unique.to_be_bytes()),
+    }
 }
 
 /// Validates a commit. Sorts its keys and merges its ranges, as [`TxnPart`] requires.
@@ -364,14 +438,25 @@ fn commit_from_proto(commit: v1::CommitRequest) -> Result<ValidatedRequest> {
     let id = validate::commit_id(header.id, start_ts)?;
     let mut reads: Vec<Bytes> = commit.read_keys.iter().map(|key| user_key(key)).collect();
     reads.sort_unstable();
-    let mut writes = commit.writes.into_iter().map(write_from_proto).collect::<Result<Vec<_>>>()?;
+    let mut writes = commit
+        .writes
+        .into_iter()
+        .map(write_from_proto)
+        .collect::<Result<Vec<_>>>()?;
     writes.sort_unstable_by(|a, b| a.key().cmp(b.key()));
     let [ranges, deletions] = [commit.read_ranges, commit.delete_ranges].map(|ranges| {
         KeyRange::merge(
-            ranges.into_iter().map(|range| user_range(&KeyRange::new(range.start, range.end))).collect(),
+            ranges
+                .into_iter()
+                .map(|range| user_range(&KeyRange::new(range.start, range.end)))
+                .collect(),
         )
     });
-    let conditions = commit.conditions.into_iter().map(condition_from_proto).collect::<Result<_>>()?;
+    let conditions = commit
+        .conditions
+        .into_iter()
+        .map(condition_from_proto)
+        .collect::<Result<_>>()?;
     let sagas = FeatureOperations {
         starts: commit.saga_starts,
         step: commit.saga_step,
@@ -380,7 +465,14 @@ fn commit_from_proto(commit: v1::CommitRequest) -> Result<ValidatedRequest> {
     };
     Ok(ValidatedRequest::Commit {
         id,
-        part: TxnPart { reads, ranges, writes, deletions, conditions, can_lock: commit.can_lock },
+        part: TxnPart {
+            reads,
+            ranges,
+            writes,
+            deletions,
+            conditions,
+            can_lock: commit.can_lock,
+        },
         sagas,
     })
 }
@@ -388,20 +480,36 @@ fn commit_from_proto(commit: v1::CommitRequest) -> Result<ValidatedRequest> {
 fn write_from_proto(write: v1::Write) -> Result<TxnWrite> {
     use v1::write::Write;
     match write.write {
-        Some(Write::Put(put)) => {
-            Ok(TxnWrite::put(user_key(&put.key), put.value, expiry_from_proto(put.expiry)?))
-        }
-        Some(Write::Delete(key)) => Ok(TxnWrite::Delete { key: user_key(&key) }),
+        Some(Write::Put(put)) => Ok(TxnWrite::put(
+            user_key(&put.key),
+            put.value,
+            expiry_from_proto(put.expiry)?,
+        )),
+        Some(Write::Delete(key)) => Ok(TxnWrite::Delete {
+            key: user_key(&key),
+        }),
         Some(Write::Add(add)) => Ok(TxnWrite::Add {
             key: user_key(&add.key),
             delta: add.delta,
             expiry: expiry_from_proto(add.expiry)?,
         }),
-        Some(Write::LeasedPut(v1::LeasedPut { key, value, lease, lease_ts })) => {
-            let lease_ts =
-                Some(validate::timestamp("lease_ts", lease_ts)?).filter(|ts| *ts != Timestamp::ZERO);
-            Ok(TxnWrite::LeasedPut { key: user_key(&key), value, lease, lease_ts })
+        Some(Write::LeasedPut(v1::LeasedPut {
+            key,
+            value,
+            lease,
+            lease_ts,
+        })) => {
+            let lease_ts = Some(validate::timestamp("lease_ts", lease_ts)?)
+                .filter(|ts| *ts != Timestamp::ZERO);
+            Ok(TxnWrite::LeasedPut {
+                key: user_key(&key),
+                value,
+                lease,
+                lease_ts,
+            })
         }
-        None => Err(Error::invalid("a write of the transaction is empty: set one of put, delete, add")),
+        None => Err(Error::invalid(
+            "a write of the transaction is empty: set one of put, delete, add",
+        )),
     }
 }

@@ -10,7 +10,9 @@ const MESSAGE_BYTES: usize = 1_024;
 const KIND_BYTES: usize = 64;
 
 fn truncate(mut text: String, bytes: usize) -> String {
-    let boundary = (0..=bytes.min(text.len())).rev().find(|at| text.is_char_boundary(*at));
+    let boundary = (0..=bytes.min(text.len()))
+        .rev()
+        .find(|at| text.is_char_boundary(*at));
     text.truncate(boundary.unwrap_or(0));
     text
 }
@@ -27,7 +29,12 @@ pub fn failure_from_proto(failure: v1::SagaFailure) -> Failure {
 
 /// Converts a failure and truncates its texts, so that they fit into a gRPC message.
 pub fn failure_to_proto(failure: Failure) -> v1::SagaFailure {
-    let Failure { message, kind, is_final, did_nothing } = failure;
+    let Failure {
+        message,
+        kind,
+        is_final,
+        did_nothing,
+    } = failure;
     v1::SagaFailure {
         message: truncate(message, MESSAGE_BYTES),
         kind: truncate(kind, KIND_BYTES),
@@ -42,9 +49,13 @@ mod tests {
 
     #[test]
     fn long_text_is_truncated_at_a_character_boundary() {
-        for (text, bytes, wanted) in
-            [("", 3, ""), ("abc", 3, "abc"), ("abcd", 3, "abc"), ("aéé", 4, "aé"), ("漢", 2, "")]
-        {
+        for (text, bytes, wanted) in [
+            ("", 3, ""),
+            ("abc", 3, "abc"),
+            ("abcd", 3, "abc"),
+            ("aéé", 4, "aé"),
+            ("漢", 2, ""),
+        ] {
             assert_eq!(truncate(text.to_owned(), bytes), wanted);
         }
     }

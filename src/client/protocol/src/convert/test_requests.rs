@@ -6,7 +6,9 @@ use super::{expect_to_proto, expiry_to_proto};
 use crate::v1;
 use crate::v1::session_request::Request;
 use kvorum_types::codec::keyspace::strip_user;
-use kvorum_types::{BatchStep, Condition, Error, KeyRange, Operation, Result, Timestamp, TxnPart, TxnWrite};
+use kvorum_types::{
+    BatchStep, Condition, Error, KeyRange, Operation, Result, Timestamp, TxnPart, TxnWrite,
+};
 
 /// Converts an operation to a request. Returns `Corrupt` if a key is outside the user
 /// keyspace.
@@ -19,8 +21,16 @@ pub fn operation_to_proto(operation: Operation, header: v1::Header) -> Result<Re
             value,
             expiry: super::expiry_to_proto(expiry),
         }),
-        Operation::Delete { key } => Request::Delete(v1::DeleteRequest { header, key: to_user_key(&key)? }),
-        Operation::CompareAndSwap { key, expect, value, expiry } => {
+        Operation::Delete { key } => Request::Delete(v1::DeleteRequest {
+            header,
+            key: to_user_key(&key)?,
+        }),
+        Operation::CompareAndSwap {
+            key,
+            expect,
+            value,
+            expiry,
+        } => {
             let key = to_user_key(&key)?;
             let expect = Some(expect_to_proto(expect));
             Request::CompareAndSwap(v1::CompareAndSwapRequest {
@@ -37,15 +47,28 @@ pub fn operation_to_proto(operation: Operation, header: v1::Header) -> Result<Re
             delta,
             expiry: expiry_to_proto(expiry),
         }),
-        Operation::Batch { conditions, then, otherwise } => {
+        Operation::Batch {
+            conditions,
+            then,
+            otherwise,
+        } => {
             let condition = |Condition { key, expect }| {
-                Ok(v1::Condition { key: to_user_key(&key)?, expect: Some(expect_to_proto(expect)) })
+                Ok(v1::Condition {
+                    key: to_user_key(&key)?,
+                    expect: Some(expect_to_proto(expect)),
+                })
             };
             Request::Batch(v1::BatchRequest {
                 header,
-                conditions: conditions.into_iter().map(condition).collect::<Result<_>>()?,
+                conditions: conditions
+                    .into_iter()
+                    .map(condition)
+                    .collect::<Result<_>>()?,
                 then: then.into_iter().map(step_to_proto).collect::<Result<_>>()?,
-                otherwise: otherwise.into_iter().map(step_to_proto).collect::<Result<_>>()?,
+                otherwise: otherwise
+                    .into_iter()
+                    .map(step_to_proto)
+                    .collect::<Result<_>>()?,
             })
         }
         Operation::Txn(_)
@@ -58,7 +81,9 @@ pub fn operation_to_proto(operation: Operation, header: v1::Header) -> Result<Re
         | Operation::Freeze { .. }
         | Operation::Unfreeze { .. }
         | Operation::Absorb { .. } => {
-            return Err(Error::invalid("this command is internal and can't be sent by a client"));
+            return Err(Error::invalid(
+                "this command is internal and can't be sent by a client",
+            ));
         }
     })
 }
@@ -66,13 +91,17 @@ pub fn operation_to_proto(operation: Operation, header: v1::Header) -> Result<Re
 fn step_to_proto(step: BatchStep) -> Result<v1::Step> {
     use v1::step::Step as Proto;
     let step = match step {
-        BatchStep::Put { key, value, expiry } => {
-            Proto::Put(v1::PutStep { key: to_user_key(&key)?, value, expiry: super::expiry_to_proto(expiry) })
-        }
+        BatchStep::Put { key, value, expiry } => Proto::Put(v1::PutStep {
+            key: to_user_key(&key)?,
+            value,
+            expiry: super::expiry_to_proto(expiry),
+        }),
         BatchStep::Delete { key } => Proto::Delete(to_user_key(&key)?),
-        BatchStep::Add { key, delta, expiry } => {
-            Proto::Add(v1::AddStep { key: to_user_key(&key)?, delta, expiry: expiry_to_proto(expiry) })
-        }
+        BatchStep::Add { key, delta, expiry } => Proto::Add(v1::AddStep {
+            key: to_user_key(&key)?,
+            delta,
+            expiry: expiry_to_proto(expiry),
+        }),
         BatchStep::Get { key } => Proto::Get(to_user_key(&key)?),
     };
     Ok(v1::Step { step: Some(step) })
@@ -80,7 +109,10 @@ fn step_to_proto(step: BatchStep) -> Result<v1::Step> {
 
 pub(super) fn to_user_key(key: &Bytes) -> Result<Bytes> {
     strip_user(key).ok_or_else(|| {
-        Error::corrupt(format!("the key {} is outside the user keyspace", super::printable(key)))
+        Error::corrupt(format!(
+            "the key {} is outside the user keyspace",
+            super::printable(key)
+        ))
     })
 }
 
@@ -93,29 +125,41 @@ pub fn commit_to_proto(
     let range = |range: KeyRange| {
         // If the range extends to the end of the user keyspace, leave `end` unset.
         let end = range.end.as_ref().and_then(strip_user);
-        Ok(v1::KeyRange { start: to_user_key(&range.start)?, end })
+        Ok(v1::KeyRange {
+            start: to_user_key(&range.start)?,
+            end,
+        })
     };
     let write = |write: TxnWrite| {
         use v1::write::Write;
         let write = match write {
-            TxnWrite::Put { key, value } => {
-                Write::Put(v1::PutStep { key: to_user_key(&key)?, value, expiry: None })
-            }
+            TxnWrite::Put { key, value } => Write::Put(v1::PutStep {
+                key: to_user_key(&key)?,
+                value,
+                expiry: None,
+            }),
             TxnWrite::ExpiringPut { key, value, expiry } => Write::Put(v1::PutStep {
                 key: to_user_key(&key)?,
                 value,
                 expiry: super::expiry_to_proto(expiry),
             }),
             TxnWrite::Delete { key } => Write::Delete(to_user_key(&key)?),
-            TxnWrite::Add { key, delta, expiry } => {
-                Write::Add(v1::AddStep { key: to_user_key(&key)?, delta, expiry: expiry_to_proto(expiry) })
-            }
+            TxnWrite::Add { key, delta, expiry } => Write::Add(v1::AddStep {
+                key: to_user_key(&key)?,
+                delta,
+                expiry: expiry_to_proto(expiry),
+            }),
             TxnWrite::RestoredPut { .. } => {
                 return Err(Error::invalid("only a restore can write restored values"));
             }
-            TxnWrite::LeasedPut { key, value, lease, .. } => {
-                Write::LeasedPut(v1::LeasedPut { key: to_user_key(&key)?, value, lease, lease_ts: 0 })
-            }
+            TxnWrite::LeasedPut {
+                key, value, lease, ..
+            } => Write::LeasedPut(v1::LeasedPut {
+                key: to_user_key(&key)?,
+                value,
+                lease,
+                lease_ts: 0,
+            }),
         };
         Ok(v1::Write { write: Some(write) })
     };

@@ -10,9 +10,9 @@ use crate::v1;
 use crate::v1::session_request::Request;
 use kvorum_types::codec::keyspace::{TIMESTAMP_CEILING, user_key};
 use kvorum_types::{
-    AbortReason, BatchResult, BatchStep, Condition, Conflict, ConflictReason, Epoch, Error, ErrorKind,
-    Expect, Expiry, KeyRange, LeaderHint, Lock, Moved, NodeId, Operation, Outcome, Record, Refusal,
-    RequestId, ShardDescriptor, ShardId, Timestamp, TxnOutcome, TxnPart, TxnWrite,
+    AbortReason, BatchResult, BatchStep, Condition, Conflict, ConflictReason, Epoch, Error,
+    ErrorKind, Expect, Expiry, KeyRange, LeaderHint, Lock, Moved, NodeId, Operation, Outcome,
+    Record, Refusal, RequestId, ShardDescriptor, ShardId, Timestamp, TxnOutcome, TxnPart, TxnWrite,
 };
 
 fn key() -> impl Strategy<Value = Bytes> {
@@ -39,9 +39,17 @@ fn expect() -> impl Strategy<Value = Expect> {
 
 fn step() -> impl Strategy<Value = BatchStep> {
     prop_oneof![
-        (key(), value()).prop_map(|(key, value)| BatchStep::Put { key, value, expiry: Expiry::Never }),
+        (key(), value()).prop_map(|(key, value)| BatchStep::Put {
+            key,
+            value,
+            expiry: Expiry::Never
+        }),
         key().prop_map(|key| BatchStep::Delete { key }),
-        (key(), any::<i64>()).prop_map(|(key, delta)| BatchStep::Add { key, delta, expiry: Expiry::Never }),
+        (key(), any::<i64>()).prop_map(|(key, delta)| BatchStep::Add {
+            key,
+            delta,
+            expiry: Expiry::Never
+        }),
         key().prop_map(|key| BatchStep::Get { key }),
     ]
 }
@@ -53,12 +61,25 @@ fn operation() -> impl Strategy<Value = Operation> {
     );
     let steps = || proptest::collection::vec(step(), 1..4);
     prop_oneof![
-        (key(), value()).prop_map(|(key, value)| Operation::Put { key, value, expiry: Expiry::Never }),
+        (key(), value()).prop_map(|(key, value)| Operation::Put {
+            key,
+            value,
+            expiry: Expiry::Never
+        }),
         key().prop_map(|key| Operation::Delete { key }),
         (key(), expect(), proptest::option::of(value())).prop_map(|(key, expect, value)| {
-            Operation::CompareAndSwap { key, expect, value, expiry: Expiry::Never }
+            Operation::CompareAndSwap {
+                key,
+                expect,
+                value,
+                expiry: Expiry::Never,
+            }
         }),
-        (key(), any::<i64>()).prop_map(|(key, delta)| Operation::Add { key, delta, expiry: Expiry::Never }),
+        (key(), any::<i64>()).prop_map(|(key, delta)| Operation::Add {
+            key,
+            delta,
+            expiry: Expiry::Never
+        }),
         (conditions, steps(), steps()).prop_map(|(conditions, then, otherwise)| Operation::Batch {
             conditions,
             then,
@@ -80,7 +101,8 @@ fn record() -> impl Strategy<Value = Record> {
 
 fn result() -> impl Strategy<Value = BatchResult> {
     prop_oneof![
-        (any::<u64>(), ts()).prop_map(|(version, create_ts)| BatchResult::Put { version, create_ts }),
+        (any::<u64>(), ts())
+            .prop_map(|(version, create_ts)| BatchResult::Put { version, create_ts }),
         any::<bool>().prop_map(|existed| BatchResult::Delete { existed }),
         any::<i64>().prop_map(|value| BatchResult::Add { value }),
         proptest::option::of(record()).prop_map(|record| BatchResult::Get { record }),
@@ -88,7 +110,11 @@ fn result() -> impl Strategy<Value = BatchResult> {
 }
 
 fn empty_put() -> Operation {
-    Operation::Put { key: Bytes::new(), value: Bytes::new(), expiry: Expiry::Never }
+    Operation::Put {
+        key: Bytes::new(),
+        value: Bytes::new(),
+        expiry: Expiry::Never,
+    }
 }
 
 fn empty_swap() -> Operation {
@@ -115,19 +141,42 @@ fn outcome() -> impl Strategy<Value = (Operation, Outcome)> {
             Operation::Delete { key: Bytes::new() },
             Outcome::Deleted { commit_ts, existed }
         )),
-        ts().prop_map(|commit_ts| (empty_swap(), Outcome::Deleted { commit_ts, existed: true })),
-        (ts(), proptest::option::of(record()))
-            .prop_map(|(commit_ts, current)| (empty_swap(), Outcome::NotMatched { commit_ts, current })),
+        ts().prop_map(|commit_ts| (
+            empty_swap(),
+            Outcome::Deleted {
+                commit_ts,
+                existed: true
+            }
+        )),
+        (ts(), proptest::option::of(record())).prop_map(|(commit_ts, current)| (
+            empty_swap(),
+            Outcome::NotMatched { commit_ts, current }
+        )),
         (ts(), any::<i64>()).prop_map(|(commit_ts, value)| (
-            Operation::Add { key: Bytes::new(), delta: 1, expiry: Expiry::Never },
+            Operation::Add {
+                key: Bytes::new(),
+                delta: 1,
+                expiry: Expiry::Never
+            },
             Outcome::Added { commit_ts, value }
         )),
-        (ts(), any::<bool>(), proptest::collection::vec(result(), 0..4)).prop_map(
-            |(commit_ts, succeeded, results)| (
-                Operation::Batch { conditions: Vec::new(), then: Vec::new(), otherwise: Vec::new() },
-                Outcome::Batch { commit_ts, succeeded, results }
-            )
-        ),
+        (
+            ts(),
+            any::<bool>(),
+            proptest::collection::vec(result(), 0..4)
+        )
+            .prop_map(|(commit_ts, succeeded, results)| (
+                Operation::Batch {
+                    conditions: Vec::new(),
+                    then: Vec::new(),
+                    otherwise: Vec::new()
+                },
+                Outcome::Batch {
+                    commit_ts,
+                    succeeded,
+                    results
+                }
+            )),
     ]
 }
 
@@ -136,7 +185,10 @@ fn part() -> impl Strategy<Value = TxnPart> {
         prop_oneof![
             value().prop_map({
                 let key = key.clone();
-                move |value| TxnWrite::Put { key: key.clone(), value }
+                move |value| TxnWrite::Put {
+                    key: key.clone(),
+                    value,
+                }
             }),
             Just(TxnWrite::Delete { key: key.clone() }),
             any::<i64>().prop_map(move |delta| TxnWrite::Add {
@@ -149,11 +201,21 @@ fn part() -> impl Strategy<Value = TxnPart> {
     let writes = proptest::collection::btree_set(key(), 1..5)
         .prop_flat_map(move |keys| keys.into_iter().map(write).collect::<Vec<_>>());
     let reads = proptest::collection::btree_set(key(), 0..5);
-    let end = prop_oneof![key(), Just(Bytes::from_static(&[kvorum_types::codec::keyspace::USER + 1]))];
+    let end = prop_oneof![
+        key(),
+        Just(Bytes::from_static(&[
+            kvorum_types::codec::keyspace::USER + 1
+        ]))
+    ];
     let ranges = proptest::collection::vec((key(), end), 0..5);
     (reads, ranges, writes).prop_map(|(reads, ranges, writes)| TxnPart {
         reads: reads.into_iter().collect(),
-        ranges: KeyRange::merge(ranges.into_iter().map(|(a, b)| KeyRange::new(a, Some(b))).collect()),
+        ranges: KeyRange::merge(
+            ranges
+                .into_iter()
+                .map(|(a, b)| KeyRange::new(a, Some(b)))
+                .collect(),
+        ),
         writes,
         ..TxnPart::default()
     })
@@ -210,22 +272,46 @@ fn keys_are_printed_readably() {
 
 #[test]
 fn refusals_contain_the_user_key_and_have_the_right_kind() {
-    let not_a_counter = refusal_to_error(&Refusal::NotACounter { key: user_key(b"stock") });
+    let not_a_counter = refusal_to_error(&Refusal::NotACounter {
+        key: user_key(b"stock"),
+    });
     assert_eq!(not_a_counter.kind, ErrorKind::Invalid);
     assert!(not_a_counter.message.contains("\"stock\""));
-    let overflow = Refusal::CounterOverflow { key: user_key(b"stock"), value: i64::MAX, delta: 1 };
-    assert!(refusal_to_error(&overflow).message.contains("9223372036854775807"));
+    let overflow = Refusal::CounterOverflow {
+        key: user_key(b"stock"),
+        value: i64::MAX,
+        delta: 1,
+    };
+    assert!(
+        refusal_to_error(&overflow)
+            .message
+            .contains("9223372036854775807")
+    );
     for (refusal, kind) in [
         (Refusal::OutOfRange, ErrorKind::Moved),
         (Refusal::TooOld { age_ms: 700_000 }, ErrorKind::TooOld),
-        (Refusal::StaleTimestamp { closed: Timestamp(9) }, ErrorKind::Unavailable),
+        (
+            Refusal::StaleTimestamp {
+                closed: Timestamp(9),
+            },
+            ErrorKind::Unavailable,
+        ),
     ] {
         assert_eq!(refusal_to_error(&refusal).kind, kind);
         let reply = write_reply(&empty_put(), Outcome::Refused(refusal));
         assert_eq!(reply.expect_err("refused").kind, kind);
     }
-    let mixed = write_reply(&empty_put(), Outcome::Added { commit_ts: Timestamp(1), value: 1 });
-    assert_eq!(mixed.expect_err("an id used twice").kind, ErrorKind::Invalid);
+    let mixed = write_reply(
+        &empty_put(),
+        Outcome::Added {
+            commit_ts: Timestamp(1),
+            value: 1,
+        },
+    );
+    assert_eq!(
+        mixed.expect_err("an id used twice").kind,
+        ErrorKind::Invalid
+    );
 }
 
 fn descriptor() -> ShardDescriptor {
@@ -239,9 +325,18 @@ fn descriptor() -> ShardDescriptor {
 
 #[test]
 fn errors_round_trip_through_messages_and_statuses() {
-    let leader = Some(LeaderHint { node: NodeId(2), grpc_addr: "db2:7400".into() });
+    let leader = Some(LeaderHint {
+        node: NodeId(2),
+        grpc_addr: "db2:7400".into(),
+    });
     let errors = [
-        Error::moved("elsewhere", Moved { shard: Some(descriptor()), leader }),
+        Error::moved(
+            "elsewhere",
+            Moved {
+                shard: Some(descriptor()),
+                leader,
+            },
+        ),
         Error::moved("who knows where", Moved::default()),
         Error::invalid("key \"gr\u{fc}n\u{2026}\" is wrong,\nin two lines"),
         Error::unavailable("no quorum"),
@@ -250,16 +345,24 @@ fn errors_round_trip_through_messages_and_statuses() {
         Error::corrupt("bad"),
         Error::new(ErrorKind::TooOld, "gone"),
         Error::new(ErrorKind::Conflict, "locked"),
-        abort_to_error(&AbortReason::Changed { key: user_key(b"k"), commit_ts: Timestamp(7) }),
+        abort_to_error(&AbortReason::Changed {
+            key: user_key(b"k"),
+            commit_ts: Timestamp(7),
+        }),
         abort_to_error(&AbortReason::Locked(lock())),
         abort_to_error(&AbortReason::RolledBack),
-        abort_to_error(&AbortReason::Counter(Box::new(Refusal::NotACounter { key: user_key(b"k") }))),
+        abort_to_error(&AbortReason::Counter(Box::new(Refusal::NotACounter {
+            key: user_key(b"k"),
+        }))),
         refusal_to_error(&Refusal::Locked(lock())),
     ];
     for error in errors {
         assert_eq!(error_from_proto(error_to_proto(&error)), error);
         let status = error_to_status(&error);
-        assert_eq!(status.metadata().get(ERROR_METADATA).expect("named"), error.kind.name());
+        assert_eq!(
+            status.metadata().get(ERROR_METADATA).expect("named"),
+            error.kind.name()
+        );
         assert_ne!(status.code(), Code::Ok);
         assert_eq!(error_from_status(&status), error);
         // Parse the status from HTTP headers, as a client does.
@@ -273,7 +376,13 @@ fn errors_round_trip_through_messages_and_statuses() {
 fn large_hints_are_omitted_from_a_status() {
     let mut shard = descriptor();
     shard.range = KeyRange::new(user_key(&[b'a'; 4096]), Some(user_key(&[b'b'; 4096])));
-    let error = Error::moved("elsewhere", Moved { shard: Some(shard), leader: None });
+    let error = Error::moved(
+        "elsewhere",
+        Moved {
+            shard: Some(shard),
+            leader: None,
+        },
+    );
     let back = error_from_status(&error_to_status(&error));
     assert_eq!((back.kind, back.moved), (ErrorKind::Moved, None));
 }
@@ -281,27 +390,48 @@ fn large_hints_are_omitted_from_a_status() {
 #[test]
 fn long_keys_are_omitted_from_a_conflict() {
     let key = user_key(&[b'a'; 4096]);
-    let error = abort_to_error(&AbortReason::Changed { key, commit_ts: Timestamp(7) });
+    let error = abort_to_error(&AbortReason::Changed {
+        key,
+        commit_ts: Timestamp(7),
+    });
     let back = error_from_status(&error_to_status(&error));
     let conflict = back.conflict.expect("has details");
-    assert_eq!((conflict.reason, conflict.key, conflict.is_final), (ConflictReason::Changed, None, true));
+    assert_eq!(
+        (conflict.reason, conflict.key, conflict.is_final),
+        (ConflictReason::Changed, None, true)
+    );
 }
 
 fn lock() -> Lock {
-    let txn = RequestId { seen_ts: Timestamp(5), unique: 6 };
-    Lock { key: user_key(b"held"), txn, primary: user_key(b"p"), prepare_ts: Timestamp(9) }
+    let txn = RequestId {
+        seen_ts: Timestamp(5),
+        unique: 6,
+    };
+    Lock {
+        key: user_key(b"held"),
+        txn,
+        primary: user_key(b"p"),
+        prepare_ts: Timestamp(9),
+    }
 }
 
 #[test]
 fn commit_outcomes_are_converted_to_errors() {
-    let committed = Outcome::Txn(TxnOutcome::Committed { commit_ts: Timestamp(8) });
+    let committed = Outcome::Txn(TxnOutcome::Committed {
+        commit_ts: Timestamp(8),
+    });
     assert_eq!(commit_reply(committed).expect("committed").commit_ts, 8);
     let error_of = |outcome| commit_reply(outcome).expect_err("not committed");
     let aborted = |reason| error_of(Outcome::Txn(TxnOutcome::Aborted { reason }));
-    let counter = Refusal::NotACounter { key: user_key(b"text") };
+    let counter = Refusal::NotACounter {
+        key: user_key(b"text"),
+    };
     for (error, kind, reason, key, is_final) in [
         (
-            aborted(AbortReason::Changed { key: user_key(b"k"), commit_ts: Timestamp(7) }),
+            aborted(AbortReason::Changed {
+                key: user_key(b"k"),
+                commit_ts: Timestamp(7),
+            }),
             ErrorKind::Conflict,
             ConflictReason::Changed,
             Some("k"),
@@ -321,7 +451,13 @@ fn commit_outcomes_are_converted_to_errors() {
             Some("held"),
             false,
         ),
-        (aborted(AbortReason::RolledBack), ErrorKind::Conflict, ConflictReason::RolledBack, None, true),
+        (
+            aborted(AbortReason::RolledBack),
+            ErrorKind::Conflict,
+            ConflictReason::RolledBack,
+            None,
+            true,
+        ),
         (
             aborted(AbortReason::Counter(Box::new(counter))),
             ErrorKind::Invalid,
@@ -331,60 +467,142 @@ fn commit_outcomes_are_converted_to_errors() {
         ),
     ] {
         assert_eq!(error.kind, kind, "{error}");
-        let Conflict { reason: found, key: named, is_final: kept, .. } = *error.conflict.expect("a detail");
+        let Conflict {
+            reason: found,
+            key: named,
+            is_final: kept,
+            ..
+        } = *error.conflict.expect("a detail");
         assert_eq!((found, kept), (reason, is_final));
         assert_eq!(named, key.map(Bytes::from));
     }
-    assert_eq!(error_of(Outcome::Txn(TxnOutcome::AbortedLate)).kind, ErrorKind::Undetermined);
-    assert_eq!(error_of(Outcome::Refused(Refusal::TooOld { age_ms: 700_000 })).kind, ErrorKind::TooOld);
-    let future = error_of(Outcome::Refused(Refusal::FutureId { seen_ts: Timestamp(77) }));
-    assert!(future.kind == ErrorKind::Invalid && future.message.contains("start_ts 77"), "{future}");
-    let mixed = error_of(Outcome::Added { commit_ts: Timestamp(1), value: 1 });
+    assert_eq!(
+        error_of(Outcome::Txn(TxnOutcome::AbortedLate)).kind,
+        ErrorKind::Undetermined
+    );
+    assert_eq!(
+        error_of(Outcome::Refused(Refusal::TooOld { age_ms: 700_000 })).kind,
+        ErrorKind::TooOld
+    );
+    let future = error_of(Outcome::Refused(Refusal::FutureId {
+        seen_ts: Timestamp(77),
+    }));
+    assert!(
+        future.kind == ErrorKind::Invalid && future.message.contains("start_ts 77"),
+        "{future}"
+    );
+    let mixed = error_of(Outcome::Added {
+        commit_ts: Timestamp(1),
+        value: 1,
+    });
     assert_eq!(mixed.kind, ErrorKind::Invalid);
 }
 
 #[test]
 fn the_id_of_a_commit_contains_its_start_timestamp() {
     let commit = |request_id| {
-        let write = v1::Write { write: Some(v1::write::Write::Delete("k".into())) };
-        let header = Some(v1::Header { request_id, ..Default::default() });
-        let commit = v1::CommitRequest { header, start_ts: 9, writes: vec![write], ..Default::default() };
+        let write = v1::Write {
+            write: Some(v1::write::Write::Delete("k".into())),
+        };
+        let header = Some(v1::Header {
+            request_id,
+            ..Default::default()
+        });
+        let commit = v1::CommitRequest {
+            header,
+            start_ts: 9,
+            writes: vec![write],
+            ..Default::default()
+        };
         validate_request(Request::Commit(commit))
     };
     let unique_of = |call| match call {
-        Ok(ValidatedRequest::Commit { id: RequestId { seen_ts: Timestamp(9), unique }, .. }) => unique,
+        Ok(ValidatedRequest::Commit {
+            id:
+                RequestId {
+                    seen_ts: Timestamp(9),
+                    unique,
+                },
+            ..
+        }) => unique,
         other => panic!("{other:?}"),
     };
-    let id = |seen| Some(request_id_to_proto(RequestId { seen_ts: Timestamp(seen), unique: 3 }));
+    let id = |seen| {
+        Some(request_id_to_proto(RequestId {
+            seen_ts: Timestamp(seen),
+            unique: 3,
+        }))
+    };
     assert_eq!((unique_of(commit(id(9))), unique_of(commit(id(0)))), (3, 3));
-    assert_ne!(unique_of(commit(None)), unique_of(commit(None)), "each without an id is another transaction");
+    assert_ne!(
+        unique_of(commit(None)),
+        unique_of(commit(None)),
+        "each without an id is another transaction"
+    );
     let error = commit(id(8)).expect_err("another timestamp");
-    assert!(error.kind == ErrorKind::Invalid && error.message.contains("start_ts is 9"), "{error}");
+    assert!(
+        error.kind == ErrorKind::Invalid && error.message.contains("start_ts is 9"),
+        "{error}"
+    );
 }
 
 #[test]
 fn unknown_errors_are_undetermined() {
-    let odd = v1::Error { kind: "quantum".into(), message: "hm".into(), ..Default::default() };
+    let odd = v1::Error {
+        kind: "quantum".into(),
+        message: "hm".into(),
+        ..Default::default()
+    };
     assert_eq!(error_from_proto(odd).kind, ErrorKind::Undetermined);
-    assert_eq!(error_from_status(&Status::internal("x")).kind, ErrorKind::Undetermined);
-    assert_eq!(error_from_status(&Status::deadline_exceeded("x")).kind, ErrorKind::Undetermined);
-    assert_eq!(error_from_status(&Status::unavailable("x")).kind, ErrorKind::Unavailable);
-    assert_eq!(error_from_status(&Status::invalid_argument("x")).kind, ErrorKind::Invalid);
+    assert_eq!(
+        error_from_status(&Status::internal("x")).kind,
+        ErrorKind::Undetermined
+    );
+    assert_eq!(
+        error_from_status(&Status::deadline_exceeded("x")).kind,
+        ErrorKind::Undetermined
+    );
+    assert_eq!(
+        error_from_status(&Status::unavailable("x")).kind,
+        ErrorKind::Unavailable
+    );
+    assert_eq!(
+        error_from_status(&Status::invalid_argument("x")).kind,
+        ErrorKind::Invalid
+    );
 }
 
 #[test]
 fn shards_round_trip_and_empty_ones_are_rejected() {
     let shard = descriptor();
-    assert_eq!(descriptor_from_proto(descriptor_to_proto(&shard)).expect("valid"), shard);
-    let whole = ShardDescriptor { range: KeyRange::all(), ..shard };
-    assert_eq!(descriptor_from_proto(descriptor_to_proto(&whole)).expect("valid"), whole);
-    let backwards = v1::Shard { start: "b".into(), end: Some("a".into()), ..Default::default() };
-    assert_eq!(descriptor_from_proto(backwards).expect_err("empty").kind, ErrorKind::Invalid);
+    assert_eq!(
+        descriptor_from_proto(descriptor_to_proto(&shard)).expect("valid"),
+        shard
+    );
+    let whole = ShardDescriptor {
+        range: KeyRange::all(),
+        ..shard
+    };
+    assert_eq!(
+        descriptor_from_proto(descriptor_to_proto(&whole)).expect("valid"),
+        whole
+    );
+    let backwards = v1::Shard {
+        start: "b".into(),
+        end: Some("a".into()),
+        ..Default::default()
+    };
+    assert_eq!(
+        descriptor_from_proto(backwards).expect_err("empty").kind,
+        ErrorKind::Invalid
+    );
 }
 
 #[test]
 fn the_system_keyspace_is_not_accessible() {
-    let operation = Operation::Delete { key: Bytes::from_static(TIMESTAMP_CEILING) };
+    let operation = Operation::Delete {
+        key: Bytes::from_static(TIMESTAMP_CEILING),
+    };
     let error = operation_to_proto(operation, v1::Header::default()).expect_err("not a user's");
     assert_eq!(error.kind, ErrorKind::Corrupt);
     let record = Record {
@@ -397,7 +615,10 @@ fn the_system_keyspace_is_not_accessible() {
     };
     assert!(row_to_proto(Bytes::from_static(TIMESTAMP_CEILING), record).is_err());
     // No user key can refer to the system keyspace.
-    let delete = v1::DeleteRequest { header: None, key: Bytes::from_static(TIMESTAMP_CEILING) };
+    let delete = v1::DeleteRequest {
+        header: None,
+        key: Bytes::from_static(TIMESTAMP_CEILING),
+    };
     match validate_request(Request::Delete(delete)).expect("any bytes are a key") {
         ValidatedRequest::Write(operation) => {
             assert_eq!(operation.keys()[0][0], kvorum_types::codec::keyspace::USER)
@@ -418,10 +639,22 @@ fn scans_are_limited_to_user_keys() {
         .expect("valid")
         .range
     };
-    assert_eq!(scan("", None, ""), kvorum_types::codec::keyspace::user_range(&KeyRange::all()));
-    assert_eq!(scan("", None, "ab"), KeyRange::new(user_key(b"ab"), Some(user_key(b"ac"))));
-    assert_eq!(scan("abc", None, "ab"), KeyRange::new(user_key(b"abc"), Some(user_key(b"ac"))));
-    assert_eq!(scan("a", Some("abc"), "ab"), KeyRange::new(user_key(b"ab"), Some(user_key(b"abc"))));
+    assert_eq!(
+        scan("", None, ""),
+        kvorum_types::codec::keyspace::user_range(&KeyRange::all())
+    );
+    assert_eq!(
+        scan("", None, "ab"),
+        KeyRange::new(user_key(b"ab"), Some(user_key(b"ac")))
+    );
+    assert_eq!(
+        scan("abc", None, "ab"),
+        KeyRange::new(user_key(b"abc"), Some(user_key(b"ac")))
+    );
+    assert_eq!(
+        scan("a", Some("abc"), "ab"),
+        KeyRange::new(user_key(b"ab"), Some(user_key(b"abc")))
+    );
     assert!(scan("x", None, "ab").is_empty() && scan("a", Some("a"), "").is_empty());
 }
 
@@ -436,11 +669,20 @@ fn incomplete_requests_are_rejected() {
         Request::Add(v1::AddRequest::default()),
         Request::Batch(v1::BatchRequest::default()),
         Request::Commit(v1::CommitRequest::default()),
-        Request::CompareAndSwap(v1::CompareAndSwapRequest { key: "k".into(), ..Default::default() }),
+        Request::CompareAndSwap(v1::CompareAndSwapRequest {
+            key: "k".into(),
+            ..Default::default()
+        }),
     ] {
-        assert_eq!(validate_request(request).expect_err("malformed").kind, ErrorKind::Invalid);
+        assert_eq!(
+            validate_request(request).expect_err("malformed").kind,
+            ErrorKind::Invalid
+        );
     }
-    assert_eq!(validate_request(Request::Empty(v1::EmptyRequest::default())), Ok(ValidatedRequest::Empty));
+    assert_eq!(
+        validate_request(Request::Empty(v1::EmptyRequest::default())),
+        Ok(ValidatedRequest::Empty)
+    );
     assert_eq!(
         validate_request(Request::Timestamp(v1::TimestampRequest::default())),
         Ok(ValidatedRequest::Timestamp)

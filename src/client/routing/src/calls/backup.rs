@@ -14,8 +14,13 @@ use kvorum_types::{ClusterVersion, KeyRange, RequestId, Result, Timestamp, limit
 
 impl Connection {
     /// Reads the first page of a range. With [`Timestamp::ZERO`], reads the latest values.
-    pub async fn read_for_backup(&self, range: &KeyRange, at: Timestamp) -> Result<v1::BackupReply> {
-        self.read_bytes_for_backup(range, at, limits::MAX_PAGE_BYTES).await
+    pub async fn read_for_backup(
+        &self,
+        range: &KeyRange,
+        at: Timestamp,
+    ) -> Result<v1::BackupReply> {
+        self.read_bytes_for_backup(range, at, limits::MAX_PAGE_BYTES)
+            .await
     }
 
     /// Like [`read_for_backup`](Self::read_for_backup), but the page ends with the row that reaches `max_bytes`.
@@ -27,25 +32,46 @@ impl Connection {
     ) -> Result<v1::BackupReply> {
         let end = range.end.clone().unwrap_or_default();
         let max_bytes = max_bytes.min(limits::MAX_PAGE_BYTES) as u32;
-        let read = v1::BackupRead { start: range.start.clone(), end, at_ts: at.0, max_bytes };
+        let read = v1::BackupRead {
+            start: range.start.clone(),
+            end,
+            at_ts: at.0,
+            max_bytes,
+        };
         let mode = SendMode::ReplicaRead(self.routing());
         let destination = Destination::Internal(&range.start);
-        expect_reply!(self.backup_request(mode, destination, What::Read(read)).await?, Reply::Backup)
+        expect_reply!(
+            self.backup_request(mode, destination, What::Read(read))
+                .await?,
+            Reply::Backup
+        )
     }
 
     /// Divides the keys that a range has in its first shard into parts of similar size.
     pub async fn divide_for_backup(&self, range: &KeyRange) -> Result<Vec<v1::BackupPart>> {
         let divide = What::Divide(convert::range_to_proto(range.clone()));
-        let reply =
-            self.backup_request(SendMode::LeaderRead, Destination::Internal(&range.start), divide).await?;
+        let reply = self
+            .backup_request(
+                SendMode::LeaderRead,
+                Destination::Internal(&range.start),
+                divide,
+            )
+            .await?;
         Ok(expect_reply!(reply, Reply::Backup)?.parts)
     }
 
     /// Returns the current cluster version. All nodes support its formats, and it never decreases.
     pub async fn cluster_version(&self) -> Result<ClusterVersion> {
         let range = KeyRange::single(keyspace::CLUSTER_VERSION.into());
-        let value = self.read_for_backup(&range, Timestamp::ZERO).await?.rows.pop().and_then(|row| row.value);
-        value.map_or(Ok(ClusterVersion::FIRST), |value| codec::decode(&value, "the cluster version"))
+        let value = self
+            .read_for_backup(&range, Timestamp::ZERO)
+            .await?
+            .rows
+            .pop()
+            .and_then(|row| row.value);
+        value.map_or(Ok(ClusterVersion::FIRST), |value| {
+            codec::decode(&value, "the cluster version")
+        })
     }
 
     /// Writes rows atomically. They must be sorted by key, and their keys must be unique. Fails with `Conflict`
@@ -56,29 +82,52 @@ impl Connection {
         start_ts: Timestamp,
         guard: Option<&Bytes>,
     ) -> Result<()> {
-        let Some(first) = rows.first() else { return Ok(()) };
-        let write = What::Write(v1::RestoreWrite { rows: rows.to_vec(), guard: guard.cloned() });
-        let mode = SendMode::Commit(RequestId { seen_ts: start_ts, unique: rand::random() });
-        let reply = self.backup_request(mode, Destination::Internal(&first.key), write).await?;
+        let Some(first) = rows.first() else {
+            return Ok(());
+        };
+        let write = What::Write(v1::RestoreWrite {
+            rows: rows.to_vec(),
+            guard: guard.cloned(),
+        });
+        let mode = SendMode::Commit(RequestId {
+            seen_ts: start_ts,
+            unique: rand::random(),
+        });
+        let reply = self
+            .backup_request(mode, Destination::Internal(&first.key), write)
+            .await?;
         expect_reply!(reply, Reply::Commit).map(drop)
     }
 
     /// Stores a new [mark](v1::BackupMark), and returns it. Fails with `TooOld` if the cluster lacks the mark `after`.
     pub async fn mark_backup(&self, after: Option<u64>) -> Result<u64> {
-        let mark = v1::BackupMark { id: rand::random(), after };
-        let reply = self.backup_request(SendMode::Idempotent, Destination::System, What::Mark(mark)).await?;
+        let mark = v1::BackupMark {
+            id: rand::random(),
+            after,
+        };
+        let reply = self
+            .backup_request(SendMode::Idempotent, Destination::System, What::Mark(mark))
+            .await?;
         expect_reply!(reply, Reply::Backup).map(|_| mark.id)
     }
 
     /// Reports that the backup with this timestamp is complete, so that the nodes can show its age.
     pub async fn record_backup(&self, ts: Timestamp) -> Result<()> {
-        let reply = self.backup_request(SendMode::Idempotent, Destination::System, What::CompletedTs(ts.0));
+        let reply = self.backup_request(
+            SendMode::Idempotent,
+            Destination::System,
+            What::CompletedTs(ts.0),
+        );
         expect_reply!(reply.await?, Reply::Backup).map(drop)
     }
 
     /// Makes sure that all new timestamps of the cluster are above `ts`.
     pub async fn advance_time_past(&self, ts: Timestamp) -> Result<()> {
-        let reply = self.backup_request(SendMode::Idempotent, Destination::System, What::AdvancePastTs(ts.0));
+        let reply = self.backup_request(
+            SendMode::Idempotent,
+            Destination::System,
+            What::AdvancePastTs(ts.0),
+        );
         expect_reply!(reply.await?, Reply::Backup).map(drop)
     }
 
@@ -89,11 +138,16 @@ impl Connection {
 
     /// Like [`discard_history`](Self::discard_history), but skips the shards whose history starts after `ts`.
     pub async fn discard_history_through(&self, ts: Timestamp) -> Result<()> {
-        let mode = SendMode::IdempotentAs(RequestId { seen_ts: ts, unique: rand::random() });
+        let mode = SendMode::IdempotentAs(RequestId {
+            seen_ts: ts,
+            unique: rand::random(),
+        });
         let mut next = Some(Bytes::from_static(&[keyspace::USER]));
         while let Some(key) = next.filter(|key| key.first() == Some(&keyspace::USER)) {
             let discard = What::DiscardHistoryAt(key.clone());
-            let reply = self.backup_request(mode, Destination::Internal(&key), discard).await?;
+            let reply = self
+                .backup_request(mode, Destination::Internal(&key), discard)
+                .await?;
             next = expect_reply!(reply, Reply::Backup)?.next;
         }
         // A transaction may start at the newest timestamp that this client has seen.
@@ -106,12 +160,25 @@ impl Connection {
         to: Destination<'_>,
         what: What,
     ) -> Result<Reply> {
-        self.send(mode, to, &Request::Backup(v1::BackupRequest { header: None, what: Some(what) })).await
+        self.send(
+            mode,
+            to,
+            &Request::Backup(v1::BackupRequest {
+                header: None,
+                what: Some(what),
+            }),
+        )
+        .await
     }
 
     /// Returns the record of the unfinished restore, or `None` if no restore is unfinished.
     pub async fn restore_progress(&self) -> Result<Option<Bytes>> {
         let range = KeyRange::single(keyspace::RESTORE_PROGRESS.into());
-        Ok(self.read_for_backup(&range, Timestamp::ZERO).await?.rows.pop().and_then(|row| row.value))
+        Ok(self
+            .read_for_backup(&range, Timestamp::ZERO)
+            .await?
+            .rows
+            .pop()
+            .and_then(|row| row.value))
     }
 }

@@ -37,7 +37,12 @@ impl Connection {
     async fn lag_of(&self, record: v1::ConsumerRecord, now: Timestamp) -> Result<LaggingConsumer> {
         let done = Timestamp(record.done_ts);
         if done == Timestamp::ZERO {
-            return Ok(LaggingConsumer { record, lag_ms: None, lag_entries: None, truncated: false });
+            return Ok(LaggingConsumer {
+                record,
+                lag_ms: None,
+                lag_entries: None,
+                truncated: false,
+            });
         }
         let ranges = convert::subscribed_ranges(record.ranges.clone(), Vec::new())?;
         let lag_ms = Some(now.ms().saturating_sub(done.ms()));
@@ -48,7 +53,12 @@ impl Connection {
             Err(error) if error.kind == ErrorKind::Unavailable => (None, false),
             Err(error) => return Err(error),
         };
-        Ok(LaggingConsumer { record, lag_ms, lag_entries, truncated })
+        Ok(LaggingConsumer {
+            record,
+            lag_ms,
+            lag_entries,
+            truncated,
+        })
     }
 
     /// Returns the stored state of a consumer, or `None` if it doesn't exist.
@@ -76,8 +86,15 @@ impl Connection {
             What::Drop(_) => SendMode::Unrepeatable,
             _ => SendMode::Write,
         };
-        let request = Request::Consumer(v1::ConsumerRequest { header: None, what: Some(what) });
-        Ok(expect_reply!(self.send(mode, Destination::System, &request).await?, Reply::Consumer)?.consumers)
+        let request = Request::Consumer(v1::ConsumerRequest {
+            header: None,
+            what: Some(what),
+        });
+        Ok(expect_reply!(
+            self.send(mode, Destination::System, &request).await?,
+            Reply::Consumer
+        )?
+        .consumers)
     }
 
     /// Returns the approximate number of changes after a timestamp in all shards that contain keys in
@@ -90,7 +107,10 @@ impl Connection {
         for range in ranges.iter().flat_map(|range| router.split_by_shard(range)) {
             let shard = router.shard_of(&range.start).map(|(shard, _)| shard);
             if shard.is_none_or(|shard| counted.insert(shard)) {
-                let request = v1::ChangesPageRequest { count_only: true, ..changes_request(range, after) };
+                let request = v1::ChangesPageRequest {
+                    count_only: true,
+                    ..changes_request(range, after)
+                };
                 entries += self.changes_page(request).await?.behind;
             }
         }
@@ -98,22 +118,38 @@ impl Connection {
     }
 
     /// Reads a page of changes from the first shard in the request's range.
-    pub async fn changes_page(&self, request: v1::ChangesPageRequest) -> Result<v1::ChangesPageReply> {
+    pub async fn changes_page(
+        &self,
+        request: v1::ChangesPageRequest,
+    ) -> Result<v1::ChangesPageReply> {
         let range = convert::range_from_proto(request.range.clone().unwrap_or_default())?;
         let build = |header, target: &RequestTarget| {
             let range = Some(convert::range_to_proto(target.clip(&range)));
-            Ok(Request::ChangesPage(v1::ChangesPageRequest { header, range, ..request.clone() }))
+            Ok(Request::ChangesPage(v1::ChangesPageRequest {
+                header,
+                range,
+                ..request.clone()
+            }))
         };
         let is_long_poll = request.up_to_ts == 0 && !request.count_only;
-        let mode = SendMode::ReplicaRead(ReadRouting { is_long_poll, ..self.routing() });
-        let reply = self.send_with(mode, Destination::Key(&range.start), &build).await?;
+        let mode = SendMode::ReplicaRead(ReadRouting {
+            is_long_poll,
+            ..self.routing()
+        });
+        let reply = self
+            .send_with(mode, Destination::Key(&range.start), &build)
+            .await?;
         Ok(*expect_reply!(reply, Reply::ChangesPage)?)
     }
 }
 
 pub fn changes_request(range: KeyRange, after: Timestamp) -> v1::ChangesPageRequest {
     let range = Some(convert::range_to_proto(range));
-    v1::ChangesPageRequest { range, after_ts: after.0, ..v1::ChangesPageRequest::default() }
+    v1::ChangesPageRequest {
+        range,
+        after_ts: after.0,
+        ..v1::ChangesPageRequest::default()
+    }
 }
 
 /// Checks that an existing consumer is opened with the same keys as before.
@@ -144,7 +180,9 @@ fn describe(ranges: &[KeyRange]) -> String {
         let start = convert::printable(&range.start);
         match &range.end {
             None if range.start.is_empty() => "all keys".to_owned(),
-            _ if *range == KeyRange::prefix(range.start.clone()) => format!("keys with prefix {start}"),
+            _ if *range == KeyRange::prefix(range.start.clone()) => {
+                format!("keys with prefix {start}")
+            }
             _ if *range == kvorum_types::tuple::range(&range.start) => {
                 format!("tuples that begin with {start}")
             }
@@ -166,13 +204,22 @@ mod tests {
     use super::*;
 
     fn open_with(stored: &[KeyRange], requested: &[KeyRange]) -> Result<()> {
-        let ranges = |ranges: &[KeyRange]| ranges.iter().cloned().map(convert::range_to_proto).collect();
+        let ranges = |ranges: &[KeyRange]| {
+            ranges
+                .iter()
+                .cloned()
+                .map(convert::range_to_proto)
+                .collect()
+        };
         let record = v1::ConsumerRecord {
             name: "mail".to_owned(),
             ranges: ranges(stored),
             ..v1::ConsumerRecord::default()
         };
-        let open = v1::OpenConsumer { ranges: ranges(requested), ..v1::OpenConsumer::default() };
+        let open = v1::OpenConsumer {
+            ranges: ranges(requested),
+            ..v1::OpenConsumer::default()
+        };
         check_same_keys(&record, &open)
     }
 
@@ -191,14 +238,25 @@ mod tests {
             open_with(stored, requested).expect("the same keys");
         }
         let other: [(&[KeyRange], &[KeyRange], &str); 4] = [
-            (from_ref(&a), from_ref(&b), "to keys with prefix \"a/\", not to keys with prefix \"b/\""),
+            (
+                from_ref(&a),
+                from_ref(&b),
+                "to keys with prefix \"a/\", not to keys with prefix \"b/\"",
+            ),
             (from_ref(&a), &[], "not to all keys"),
             (&[], from_ref(&a), "subscribes to all keys"),
-            (from_ref(&a), &[a.clone(), b.clone()], "\"a/\" and keys with prefix \"b/\""),
+            (
+                from_ref(&a),
+                &[a.clone(), b.clone()],
+                "\"a/\" and keys with prefix \"b/\"",
+            ),
         ];
         for (stored, requested, text) in other {
             let error = open_with(stored, requested).expect_err(text);
-            assert!(error.kind == ErrorKind::Invalid && error.message.contains(text), "{error}");
+            assert!(
+                error.kind == ErrorKind::Invalid && error.message.contains(text),
+                "{error}"
+            );
         }
     }
 }

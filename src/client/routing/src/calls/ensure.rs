@@ -68,7 +68,11 @@ struct BuildWatch {
 
 impl BuildWatch {
     fn new(now: Instant) -> Self {
-        Self { status: "the cluster has not replied".to_owned(), changed_at: now, healthy_at: now }
+        Self {
+            status: "the cluster has not replied".to_owned(),
+            changed_at: now,
+            healthy_at: now,
+        }
     }
 
     fn observe(&mut self, now: Instant, status: String, is_failing: bool) {
@@ -99,10 +103,14 @@ impl BuildWatch {
 /// or discard that version.
 fn next_action(record: Option<&IndexRecord>, wanted: &IndexSpec) -> Result<EnsureAction> {
     let has_definition = |version: &IndexVersion| match &version.spec {
-        Some(spec) => convert::is_same_index(wanted, &convert::index_spec_from_proto(spec.clone())?),
+        Some(spec) => {
+            convert::is_same_index(wanted, &convert::index_spec_from_proto(spec.clone())?)
+        }
         None => Ok(false),
     };
-    let Some(record) = record else { return Ok(EnsureAction::Create) };
+    let Some(record) = record else {
+        return Ok(EnsureAction::Create);
+    };
     if record.dropped {
         return Ok(EnsureAction::AwaitDeletion);
     }
@@ -118,7 +126,10 @@ fn next_action(record: Option<&IndexRecord>, wanted: &IndexSpec) -> Result<Ensur
              changed",
             record.name, held.number
         ))),
-        Some(building) => Ok(EnsureAction::AwaitBuild(has_definition(building)?, building.number)),
+        Some(building) => Ok(EnsureAction::AwaitBuild(
+            has_definition(building)?,
+            building.number,
+        )),
         None => Ok(EnsureAction::Rebuild),
     }
 }
@@ -147,8 +158,12 @@ impl Connection {
         loop {
             let cause = match self.ensure_index_step(&spec).await {
                 Ok(EnsureStatus::Ready(record)) => return Ok(*record),
-                Ok(EnsureStatus::Pending { status, progress, .. }) => {
-                    let is_failing = progress.as_ref().is_some_and(|progress| !progress.failing.is_empty());
+                Ok(EnsureStatus::Pending {
+                    status, progress, ..
+                }) => {
+                    let is_failing = progress
+                        .as_ref()
+                        .is_some_and(|progress| !progress.failing.is_empty());
                     if let Some(progress) = progress {
                         report(*progress)?;
                     }
@@ -156,7 +171,9 @@ impl Connection {
                     String::new()
                 }
                 // Retry, because the cluster may be electing a leader.
-                Err(error) if error.kind == ErrorKind::Unavailable => format!(" ({})", error.message),
+                Err(error) if error.kind == ErrorKind::Unavailable => {
+                    format!(" ({})", error.message)
+                }
                 Err(error) => return Err(error),
             };
             if watch.has_expired(Instant::now(), self.deadline) {
@@ -200,14 +217,27 @@ impl Connection {
                 if progress.state == "halted" {
                     return self.after_halt(record, &progress, is_building).await;
                 }
-                let other = if is_building { "" } else { ", which has another definition," };
-                let status = format!("version {number}{other} is being built: {}", describe_build(&progress));
+                let other = if is_building {
+                    ""
+                } else {
+                    ", which has another definition,"
+                };
+                let status = format!(
+                    "version {number}{other} is being built: {}",
+                    describe_build(&progress)
+                );
                 let record = found.map(Box::new);
                 let progress = Some(Box::new(progress));
-                return Ok(EnsureStatus::Pending { record, is_building, status, progress });
+                return Ok(EnsureStatus::Pending {
+                    record,
+                    is_building,
+                    status,
+                    progress,
+                });
             }
             _ => {
-                let status = "an index of this name was dropped, and its rows are still being deleted";
+                let status =
+                    "an index of this name was dropped, and its rows are still being deleted";
                 return Ok(pending(found, false, status));
             }
         };
@@ -237,7 +267,11 @@ impl Connection {
             return Err(error);
         }
         if !is_wanted {
-            return Ok(pending(None, false, "a halted build with another definition was cancelled"));
+            return Ok(pending(
+                None,
+                false,
+                "a halted build with another definition was cancelled",
+            ));
         }
         error.message += ". This build was cancelled: call `ensure` again after the correction";
         Err(error)
@@ -245,8 +279,15 @@ impl Connection {
 
     /// Withdraws the build of a unique index with another definition than the active version.
     async fn withdraw_abandoned(&self, record: &IndexRecord) -> Result<()> {
-        let (Some(active), Some(building)) = (&record.active, &record.building) else { return Ok(()) };
-        if building.spec != active.spec && building.spec.as_ref().is_some_and(|spec| spec.kind == "unique") {
+        let (Some(active), Some(building)) = (&record.active, &record.building) else {
+            return Ok(());
+        };
+        if building.spec != active.spec
+            && building
+                .spec
+                .as_ref()
+                .is_some_and(|spec| spec.kind == "unique")
+        {
             self.withdraw(record, building.number).await?;
         }
         Ok(())
@@ -255,18 +296,28 @@ impl Connection {
     /// Cancels a build, and waits briefly until it no longer checks writes. Returns `false` if only an operator may end it: it
     /// is on hold, or is all that remains of an index that was in use.
     async fn withdraw(&self, record: &IndexRecord, version: u32) -> Result<bool> {
-        let build =
-            v1::IndexVersionRef { name: record.name.clone(), id: record.id, version, ..Default::default() };
+        let build = v1::IndexVersionRef {
+            name: record.name.clone(),
+            id: record.id,
+            version,
+            ..Default::default()
+        };
         match record.active {
             Some(_) if record.swap_when_built => {
-                self.index_catalogue_request(CatalogueRequest::Cancel(build)).await?
+                self.index_catalogue_request(CatalogueRequest::Cancel(build))
+                    .await?
             }
-            None if version == 1 => self.index_catalogue_request(CatalogueRequest::Drop(build)).await?,
+            None if version == 1 => {
+                self.index_catalogue_request(CatalogueRequest::Drop(build))
+                    .await?
+            }
             _ => return Ok(false),
         };
         for _ in 0..WITHDRAWAL_POLLS {
             // The build is cancelled, even if the deadline passes now.
-            let Ok(Some(now)) = self.find_index(&record.name).await else { break };
+            let Ok(Some(now)) = self.find_index(&record.name).await else {
+                break;
+            };
             if now.id != record.id || !now.deleting_versions.contains(&version) {
                 break;
             }
@@ -298,7 +349,14 @@ pub fn describe_build(progress: &IndexProgress) -> String {
 pub fn build_halted_error(name: &str, halted: &IndexProgress) -> Error {
     if halted.halted_key.is_empty() {
         let message = format!("index {name} can't be built yet: {}", halted.halted_reason);
-        return Error::duplicate(message, DuplicateValue { index: name.to_owned(), value: None }, None);
+        return Error::duplicate(
+            message,
+            DuplicateValue {
+                index: name.to_owned(),
+                value: None,
+            },
+            None,
+        );
     }
     Error::invalid(format!(
         "building version {} of index {name} has halted at the row {}: {}; skip the row (`kvorum index \
@@ -317,7 +375,12 @@ mod tests {
     use proptest::prelude::*;
 
     fn spec(field: &str) -> IndexSpec {
-        IndexSpec { name: "x".into(), kind: "value".into(), on: vec![field.into()], ..IndexSpec::default() }
+        IndexSpec {
+            name: "x".into(),
+            kind: "value".into(),
+            on: vec![field.into()],
+            ..IndexSpec::default()
+        }
     }
 
     fn record(index: &CatalogueEntry) -> IndexRecord {
@@ -351,7 +414,9 @@ mod tests {
             let read = index.as_ref().map(record);
             let action = next_action(read.as_ref(), wanted).expect("no version is on hold");
             program.is_done |= action == EnsureAction::Nothing;
-            let active = read.and_then(|record| record.active).map_or(0, |active| active.number);
+            let active = read
+                .and_then(|record| record.active)
+                .map_or(0, |active| active.number);
             program.next = Some((action, active));
             return;
         };
@@ -360,7 +425,9 @@ mod tests {
             (EnsureAction::Create, index @ None) => {
                 *index = Some(CatalogueEntry::create(wanted, Timestamp(7)).expect("a definition"));
             }
-            (EnsureAction::Rebuild, Some(index)) if index.rebuilt_after(after, Some(&wanted)).is_none() => {
+            (EnsureAction::Rebuild, Some(index))
+                if index.rebuilt_after(after, Some(&wanted)).is_none() =>
+            {
                 // This fails if another version is being built. The program then reads the record again.
                 let _ = index.rebuild(Some(wanted), false);
             }
@@ -413,38 +480,81 @@ mod tests {
             })
         };
         let default = Deadline::After(Duration::from_secs(10));
-        assert_eq!(gives_up_at(default, |second| Some((second / 60, false))), None);
+        assert_eq!(
+            gives_up_at(default, |second| Some((second / 60, false))),
+            None
+        );
         assert_eq!(gives_up_at(default, |_| None), Some(10));
-        assert_eq!(gives_up_at(default, |second| (second <= 50).then_some((second, false))), Some(60));
-        assert_eq!(gives_up_at(default, |second| Some((second, second > 50))), Some(60));
-        assert_eq!(gives_up_at(default, |second| Some((second.min(50), false))), Some(350));
+        assert_eq!(
+            gives_up_at(default, |second| (second <= 50).then_some((second, false))),
+            Some(60)
+        );
+        assert_eq!(
+            gives_up_at(default, |second| Some((second, second > 50))),
+            Some(60)
+        );
+        assert_eq!(
+            gives_up_at(default, |second| Some((second.min(50), false))),
+            Some(350)
+        );
         assert_eq!(gives_up_at(Deadline::After(Duration::MAX), |_| None), None);
-        assert_eq!(gives_up_at(Deadline::At(at(20)), |second| Some((second, false))), Some(20));
+        assert_eq!(
+            gives_up_at(Deadline::At(at(20)), |second| Some((second, false))),
+            Some(20)
+        );
     }
 
     #[test]
     fn next_action_depends_on_the_record() {
-        let old = convert::index_spec_from_proto(IndexSpec { on_error: "halt".into(), ..spec("$.old") })
-            .expect("a definition");
+        let old = convert::index_spec_from_proto(IndexSpec {
+            on_error: "halt".into(),
+            ..spec("$.old")
+        })
+        .expect("a definition");
         let new = convert::index_spec_from_proto(spec("$.new")).expect("a definition");
         let action_for =
             |index: &CatalogueEntry, field: &str| next_action(Some(&record(index)), &spec(field));
         assert_eq!(next_action(None, &spec("$.new")), Ok(EnsureAction::Create));
         let mut index = CatalogueEntry::create(old, Timestamp(7)).expect("a definition");
-        assert_eq!(action_for(&index, "$.old"), Ok(EnsureAction::AwaitBuild(true, 1)));
-        assert_eq!(action_for(&index, "$.new"), Ok(EnsureAction::AwaitBuild(false, 1)));
+        assert_eq!(
+            action_for(&index, "$.old"),
+            Ok(EnsureAction::AwaitBuild(true, 1))
+        );
+        assert_eq!(
+            action_for(&index, "$.new"),
+            Ok(EnsureAction::AwaitBuild(false, 1))
+        );
         index.mark_built(1);
         // This definition is equivalent to the old one, although it doesn't specify `on_error`.
-        assert_eq!(action_for(&index, "old=$.old asc"), Ok(EnsureAction::Nothing));
+        assert_eq!(
+            action_for(&index, "old=$.old asc"),
+            Ok(EnsureAction::Nothing)
+        );
         assert_eq!(action_for(&index, "$.new"), Ok(EnsureAction::Rebuild));
-        let letters = IndexSpec { on_error: "dead-letter".into(), ..spec("$.old") };
-        assert_eq!(next_action(Some(&record(&index)), &letters), Ok(EnsureAction::Rebuild));
+        let letters = IndexSpec {
+            on_error: "dead-letter".into(),
+            ..spec("$.old")
+        };
+        assert_eq!(
+            next_action(Some(&record(&index)), &letters),
+            Ok(EnsureAction::Rebuild)
+        );
         index.rebuild(Some(new), true).expect("the rebuild starts");
-        assert_eq!(action_for(&index, "$.old"), Ok(EnsureAction::Nothing), "the active version matches");
-        assert_eq!(action_for(&index, "$.new"), Ok(EnsureAction::AwaitBuild(true, 2)));
+        assert_eq!(
+            action_for(&index, "$.old"),
+            Ok(EnsureAction::Nothing),
+            "the active version matches"
+        );
+        assert_eq!(
+            action_for(&index, "$.new"),
+            Ok(EnsureAction::AwaitBuild(true, 2))
+        );
         index.mark_built(2);
         let held = action_for(&index, "$.new").expect_err("the version is on hold");
-        assert!(held.kind == ErrorKind::Invalid && held.message.contains("index swap x"), "{held}");
+        assert!(
+            held.kind == ErrorKind::Invalid && held.message.contains("index swap x"),
+            "{held}"
+        );
         index.mark_dropped();
         assert_eq!(action_for(&index, "$.new"), Ok(EnsureAction::AwaitDeletion));
     }

@@ -14,9 +14,19 @@ impl Connection {
     /// Sends `body` to a feature on the leader of the shard that contains the internal key `key`, and returns its reply.
     /// The call is retried, so it must be idempotent.
     pub async fn call_feature(&self, feature: &str, key: Bytes, body: Bytes) -> Result<Bytes> {
-        let request = v1::FeatureRequest { header: None, feature: feature.into(), key: key.clone(), body };
-        let reply =
-            self.send(SendMode::Idempotent, Destination::Internal(&key), &Request::Feature(request)).await?;
+        let request = v1::FeatureRequest {
+            header: None,
+            feature: feature.into(),
+            key: key.clone(),
+            body,
+        };
+        let reply = self
+            .send(
+                SendMode::Idempotent,
+                Destination::Internal(&key),
+                &Request::Feature(request),
+            )
+            .await?;
         expect_reply!(reply, Reply::Feature)
     }
 }

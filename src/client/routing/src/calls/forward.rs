@@ -29,7 +29,10 @@ impl Connection {
             | Request::CompareAndSwap(v1::CompareAndSwapRequest { key, .. })
             | Request::Add(v1::AddRequest { key, .. }) => key,
             // An empty batch gets an empty key. The node that receives the batch rejects it.
-            Request::Batch(batch) => batch_keys(batch).next().map(|key| &key[..]).unwrap_or_default(),
+            Request::Batch(batch) => batch_keys(batch)
+                .next()
+                .map(|key| &key[..])
+                .unwrap_or_default(),
             _ => {
                 return Err(Error::invalid(
                     "this type of request can't be forwarded, because it is not a request to a single shard",
@@ -43,21 +46,38 @@ impl Connection {
         self.send(mode, Destination::Key(key), &request).await
     }
 
-    async fn forward_commit(&self, commit: v1::CommitRequest, id: Option<RequestId>) -> Result<Reply> {
+    async fn forward_commit(
+        &self,
+        commit: v1::CommitRequest,
+        id: Option<RequestId>,
+    ) -> Result<Reply> {
         validate::commit(&commit)?;
         let id = validate::commit_id(id, validate::start_timestamp(commit.start_ts)?)?;
-        let commit_ts = self.shared.commit(commit, id, self.deadline.until()?).await?;
-        Ok(Reply::Commit(v1::CommitReply { commit_ts: commit_ts.0 }))
+        let commit_ts = self
+            .shared
+            .commit(commit, id, self.deadline.until()?)
+            .await?;
+        Ok(Reply::Commit(v1::CommitReply {
+            commit_ts: commit_ts.0,
+        }))
     }
 }
 
 /// Returns the keys of a batch's conditions and steps.
 pub fn batch_keys(batch: &v1::BatchRequest) -> impl Iterator<Item = &Bytes> {
     use v1::step::Step;
-    let steps = batch.then.iter().chain(&batch.otherwise).flat_map(|step| &step.step);
-    batch.conditions.iter().map(|condition| &condition.key).chain(steps.map(|step| match step {
-        Step::Put(put) => &put.key,
-        Step::Delete(key) | Step::Get(key) => key,
-        Step::Add(add) => &add.key,
-    }))
+    let steps = batch
+        .then
+        .iter()
+        .chain(&batch.otherwise)
+        .flat_map(|step| &step.step);
+    batch
+        .conditions
+        .iter()
+        .map(|condition| &condition.key)
+        .chain(steps.map(|step| match step {
+            Step::Put(put) => &put.key,
+            Step::Delete(key) | Step::Get(key) => key,
+            Step::Add(add) => &add.key,
+        }))
 }

@@ -45,22 +45,31 @@ impl Connection {
 
     /// Returns all indexes, sorted by name.
     pub async fn indexes(&self) -> Result<Vec<IndexRecord>> {
-        self.index_catalogue_request(CatalogueRequest::List(true)).await
+        self.index_catalogue_request(CatalogueRequest::List(true))
+            .await
     }
 
     /// Returns an index with the progress of each version, or `None` if it doesn't exist.
     pub async fn index(&self, name: &str) -> Result<Option<IndexStatus>> {
-        let Some(record) = self.find_index(name).await? else { return Ok(None) };
+        let Some(record) = self.find_index(name).await? else {
+            return Ok(None);
+        };
         let mut progress = Vec::new();
         for version in record.active.iter().chain(&record.building) {
             let mut version_progress = self.index_progress(record.id, version.number).await?;
             if version_progress.watermark > 0 {
-                let keys = version.spec.as_ref().map_or_else(KeyRange::all, indexed_keys);
+                let keys = version
+                    .spec
+                    .as_ref()
+                    .map_or_else(KeyRange::all, indexed_keys);
                 self.measure_lag(&mut version_progress, keys).await?;
             }
             progress.push(version_progress);
         }
-        Ok(Some(IndexStatus { record: Some(record), progress }))
+        Ok(Some(IndexStatus {
+            record: Some(record),
+            progress,
+        }))
     }
 
     async fn measure_lag(&self, progress: &mut IndexProgress, keys: KeyRange) -> Result<()> {
@@ -80,8 +89,11 @@ impl Connection {
     /// Drops an index, and returns whether it existed. The rows of the index are deleted in the background.
     /// After that, the name can be used again.
     pub async fn drop_index(&self, name: &str) -> Result<bool> {
-        let Some(found) = self.find_index(name).await? else { return Ok(false) };
-        self.index_catalogue_request(CatalogueRequest::Drop(version_ref(name, &found, 0))).await?;
+        let Some(found) = self.find_index(name).await? else {
+            return Ok(false);
+        };
+        self.index_catalogue_request(CatalogueRequest::Drop(version_ref(name, &found, 0)))
+            .await?;
         Ok(true)
     }
 
@@ -95,26 +107,47 @@ impl Connection {
         hold: bool,
     ) -> Result<IndexRecord> {
         let found = self.require_index(name).await?;
-        let after_version = found.active.iter().chain(&found.building).map(|version| version.number).max();
+        let after_version = found
+            .active
+            .iter()
+            .chain(&found.building)
+            .map(|version| version.number)
+            .max();
         let after_version = after_version.unwrap_or_default();
-        let rebuild = v1::RebuildIndex { name: name.to_owned(), spec, hold, after_version };
+        let rebuild = v1::RebuildIndex {
+            name: name.to_owned(),
+            spec,
+            hold,
+            after_version,
+        };
         // A repetition would start another build if the first one has been cancelled or replaced.
-        first_index(self.send_to_catalogue(SendMode::Unrepeatable, CatalogueRequest::Rebuild(rebuild)).await?)
+        first_index(
+            self.send_to_catalogue(SendMode::Unrepeatable, CatalogueRequest::Rebuild(rebuild))
+                .await?,
+        )
     }
 
     /// Switches queries to the new version of an index that was rebuilt with `hold`.
     pub async fn swap_index(&self, name: &str) -> Result<IndexRecord> {
         let found = self.require_index(name).await?;
         // The request names the version, so that a retry doesn't swap again.
-        let version = found.building.as_ref().map_or(0, |building| building.number);
-        self.change_index(CatalogueRequest::Swap(version_ref(name, &found, version))).await
+        let version = found
+            .building
+            .as_ref()
+            .map_or(0, |building| building.number);
+        self.change_index(CatalogueRequest::Swap(version_ref(name, &found, version)))
+            .await
     }
 
     /// Cancels the build of a new version of an index.
     pub async fn cancel_index_build(&self, name: &str) -> Result<IndexRecord> {
         let found = self.require_index(name).await?;
-        let version = found.building.as_ref().map_or(0, |building| building.number);
-        self.change_index(CatalogueRequest::Cancel(version_ref(name, &found, version))).await
+        let version = found
+            .building
+            .as_ref()
+            .map_or(0, |building| building.number);
+        self.change_index(CatalogueRequest::Cancel(version_ref(name, &found, version)))
+            .await
     }
 
     /// Resumes an index that has halted at a row that can't be indexed. With `skip_row`, the row is skipped
@@ -124,7 +157,11 @@ impl Connection {
         let resume_if_halted = |progress: &IndexProgress| {
             let halted_key = progress.halted_key.clone();
             let halted_ts = progress.halted_ts;
-            let resume = v1::ResumeVersion { halted_key, halted_ts, skip_row };
+            let resume = v1::ResumeVersion {
+                halted_key,
+                halted_ts,
+                skip_row,
+            };
             (progress.state == "halted").then_some(RequestKind::Resume(resume))
         };
         self.request_for_versions(name, resume_if_halted).await
@@ -133,19 +170,29 @@ impl Connection {
     /// Tries again to index all rows that are recorded as dead letters, with their current values. Returns
     /// the index's progress.
     pub async fn replay_dead_letters(&self, name: &str) -> Result<IndexProgress> {
-        let replay =
-            |progress: &IndexProgress| (progress.dead_letters > 0).then_some(RequestKind::Replay(true));
+        let replay = |progress: &IndexProgress| {
+            (progress.dead_letters > 0).then_some(RequestKind::Replay(true))
+        };
         self.request_for_versions(name, replay).await
     }
 
     /// Returns a page of the rows that could not be indexed, sorted by key. Pass an empty `from` to get the
     /// first page. The second value in the result is the `from` of the next page, or `None` after the last
     /// page.
-    pub async fn dead_letters(&self, name: &str, from: Bytes) -> Result<(Vec<DeadLetter>, Option<Bytes>)> {
+    pub async fn dead_letters(
+        &self,
+        name: &str,
+        from: Bytes,
+    ) -> Result<(Vec<DeadLetter>, Option<Bytes>)> {
         let found = self.require_index(name).await?;
-        let version = found.active.as_ref().or(found.building.as_ref()).map_or(0, |version| version.number);
-        let reply =
-            self.index_version_request((found.id, version), RequestKind::DeadLettersFrom(from)).await?;
+        let version = found
+            .active
+            .as_ref()
+            .or(found.building.as_ref())
+            .map_or(0, |version| version.number);
+        let reply = self
+            .index_version_request((found.id, version), RequestKind::DeadLettersFrom(from))
+            .await?;
         expect_reply!(reply, ReplyKind::DeadLetters).map(|page| (page.letters, page.next))
     }
 
@@ -163,11 +210,17 @@ impl Connection {
         };
         let mut next = Some(Bytes::new());
         while let Some(from) = next.take() {
-            let dump = v1::DumpIndex { from, read_ts: rows.read_ts.0 };
-            let reply = self.index_version_request((rows.id, rows.version), RequestKind::Dump(dump)).await?;
+            let dump = v1::DumpIndex {
+                from,
+                read_ts: rows.read_ts.0,
+            };
+            let reply = self
+                .index_version_request((rows.id, rows.version), RequestKind::Dump(dump))
+                .await?;
             let page = expect_reply!(reply, ReplyKind::Dump)?;
             (rows.read_ts, rows.watermark) = (Timestamp(page.read_ts), Timestamp(page.watermark));
-            rows.rows.extend(page.rows.into_iter().map(|row| (row.key, row.value)));
+            rows.rows
+                .extend(page.rows.into_iter().map(|row| (row.key, row.value)));
             next = page.next;
         }
         Ok(rows)
@@ -190,7 +243,9 @@ impl Connection {
                 unchanged = progress;
                 continue;
             };
-            let reply = self.index_version_request((found.id, version.number), request).await?;
+            let reply = self
+                .index_version_request((found.id, version.number), request)
+                .await?;
             changed.get_or_insert(expect_reply!(reply, ReplyKind::Progress)?);
         }
         Ok(changed.unwrap_or(unchanged))
@@ -198,7 +253,9 @@ impl Connection {
 
     /// Returns the progress of a version without its lag, which would need a request to each of the indexed shards.
     pub async fn index_progress(&self, id: u64, version: u32) -> Result<IndexProgress> {
-        let reply = self.index_version_request((id, version), RequestKind::Progress(true)).await?;
+        let reply = self
+            .index_version_request((id, version), RequestKind::Progress(true))
+            .await?;
         expect_reply!(reply, ReplyKind::Progress)
     }
 
@@ -208,20 +265,33 @@ impl Connection {
     }
 
     pub async fn find_index(&self, name: &str) -> Result<Option<IndexRecord>> {
-        Ok(self.index_catalogue_request(CatalogueRequest::Find(name.to_owned())).await?.into_iter().next())
+        Ok(self
+            .index_catalogue_request(CatalogueRequest::Find(name.to_owned()))
+            .await?
+            .into_iter()
+            .next())
     }
 
     pub async fn require_index(&self, name: &str) -> Result<IndexRecord> {
         self.find_index(name).await?.ok_or_else(|| {
-            Error::invalid(format!("there is no index {name}; `kvorum index list` shows all of them"))
+            Error::invalid(format!(
+                "there is no index {name}; `kvorum index list` shows all of them"
+            ))
         })
     }
 
     /// Sends a request about indexes to the leader of the system shard. Requests are idempotent, so they are
     /// retried.
-    pub async fn index_catalogue_request(&self, what: CatalogueRequest) -> Result<Vec<IndexRecord>> {
+    pub async fn index_catalogue_request(
+        &self,
+        what: CatalogueRequest,
+    ) -> Result<Vec<IndexRecord>> {
         let is_read = matches!(what, CatalogueRequest::List(_) | CatalogueRequest::Find(_));
-        let mode = if is_read { SendMode::LeaderRead } else { SendMode::Write };
+        let mode = if is_read {
+            SendMode::LeaderRead
+        } else {
+            SendMode::Write
+        };
         self.send_to_catalogue(mode, what).await
     }
 
@@ -230,7 +300,10 @@ impl Connection {
         mode: SendMode<'_>,
         what: CatalogueRequest,
     ) -> Result<Vec<IndexRecord>> {
-        let request = Request::IndexCatalogue(v1::IndexCatalogueRequest { header: None, what: Some(what) });
+        let request = Request::IndexCatalogue(v1::IndexCatalogueRequest {
+            header: None,
+            what: Some(what),
+        });
         let reply = self.send(mode, Destination::System, &request).await?;
         Ok(expect_reply!(reply, Reply::IndexCatalogue)?.indexes)
     }
@@ -250,18 +323,39 @@ impl Connection {
             }
             _ => SendMode::LeaderRead,
         };
-        let request = v1::IndexVersionRequest { header: None, id, version, what: Some(what) };
-        let reply = self.send(mode, Destination::Internal(&key), &Request::IndexVersion(request)).await?;
-        expect_reply!(reply, Reply::IndexVersion)?.what.ok_or_else(unexpected_reply)
+        let request = v1::IndexVersionRequest {
+            header: None,
+            id,
+            version,
+            what: Some(what),
+        };
+        let reply = self
+            .send(
+                mode,
+                Destination::Internal(&key),
+                &Request::IndexVersion(request),
+            )
+            .await?;
+        expect_reply!(reply, Reply::IndexVersion)?
+            .what
+            .ok_or_else(unexpected_reply)
     }
 }
 
 fn first_index(indexes: Vec<IndexRecord>) -> Result<IndexRecord> {
-    indexes.into_iter().next().ok_or_else(|| Error::corrupt("a node replied without the requested index"))
+    indexes
+        .into_iter()
+        .next()
+        .ok_or_else(|| Error::corrupt("a node replied without the requested index"))
 }
 
 fn version_ref(name: &str, found: &IndexRecord, version: u32) -> v1::IndexVersionRef {
-    v1::IndexVersionRef { name: name.to_owned(), id: found.id, version, reason: String::new() }
+    v1::IndexVersionRef {
+        name: name.to_owned(),
+        id: found.id,
+        version,
+        reason: String::new(),
+    }
 }
 
 pub fn not_built(name: &str) -> Error {

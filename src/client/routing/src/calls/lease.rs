@@ -22,25 +22,46 @@ impl Connection {
     /// Creates a lease. Unless it is kept alive, it expires after `ttl`, and its keys are deleted.
     pub async fn grant_lease(&self, ttl: Duration) -> Result<Lease> {
         let ttl_ms = u64::try_from(ttl.as_millis()).unwrap_or(u64::MAX);
-        let granted = self.lease_request(0, What::GrantTtlMs(ttl_ms)).await?.leases.pop();
-        granted.ok_or_else(|| Error::unavailable("the random id of the new lease is already in use: retry"))
+        let granted = self
+            .lease_request(0, What::GrantTtlMs(ttl_ms))
+            .await?
+            .leases
+            .pop();
+        granted.ok_or_else(|| {
+            Error::unavailable("the random id of the new lease is already in use: retry")
+        })
     }
 
     /// Like [`grant_lease`](Self::grant_lease), but all calls with the same request id return the same lease.
     pub async fn grant_lease_once(&self, ttl_ms: u64, request_id: RequestId) -> Result<Lease> {
         let id = 1 + (request_id.unique % u128::from(ID_LIMIT - 1)) as u64;
-        let request = v1::LeaseRequest { id, what: Some(What::GrantTtlMs(ttl_ms)), ..Default::default() };
-        let reply =
-            self.send(SendMode::WriteAs(request_id), Destination::System, &Request::Lease(request)).await?;
+        let request = v1::LeaseRequest {
+            id,
+            what: Some(What::GrantTtlMs(ttl_ms)),
+            ..Default::default()
+        };
+        let reply = self
+            .send(
+                SendMode::WriteAs(request_id),
+                Destination::System,
+                &Request::Lease(request),
+            )
+            .await?;
         let granted = expect_reply!(reply, Reply::Lease)?.leases.pop();
         granted.ok_or_else(|| {
-            Error::invalid("the request id was used for another lease. Nothing was done: use a new random id")
+            Error::invalid(
+                "the request id was used for another lease. Nothing was done: use a new random id",
+            )
         })
     }
 
     /// Restarts the time to live of a lease. Returns `None` if the lease doesn't exist or has expired.
     pub async fn keep_lease_alive(&self, id: u64) -> Result<Option<Lease>> {
-        Ok(self.lease_request(id, What::KeepAlive(true)).await?.leases.pop())
+        Ok(self
+            .lease_request(id, What::KeepAlive(true))
+            .await?
+            .leases
+            .pop())
     }
 
     /// Keeps a lease alive until the future is dropped, renewing it three times per time to live.
@@ -84,7 +105,11 @@ impl Connection {
 
     /// Returns a lease with its keys, or `None` if it doesn't exist or has expired.
     pub async fn lease(&self, id: u64) -> Result<Option<Lease>> {
-        Ok(self.lease_request(id, What::GetWithKeys(true)).await?.leases.pop())
+        Ok(self
+            .lease_request(id, What::GetWithKeys(true))
+            .await?
+            .leases
+            .pop())
     }
 
     /// Returns the user's leases without their keys, ordered by id. Administrators get all leases.
@@ -98,23 +123,46 @@ impl Connection {
     }
 
     /// Like [`lease_request`](Self::lease_request), in the name of `user`. Only administrators can choose the user.
-    pub async fn lease_request_as(&self, user: &str, id: u64, what: What) -> Result<v1::LeaseReply> {
-        let request = v1::LeaseRequest { id, user: user.into(), what: Some(what), ..Default::default() };
+    pub async fn lease_request_as(
+        &self,
+        user: &str,
+        id: u64,
+        what: What,
+    ) -> Result<v1::LeaseReply> {
+        let request = v1::LeaseRequest {
+            id,
+            user: user.into(),
+            what: Some(what),
+            ..Default::default()
+        };
         self.send_lease_request(request).await
     }
 
     /// Like [`lease_request`](Self::lease_request), with all fields.
-    pub async fn send_lease_request(&self, mut request: v1::LeaseRequest) -> Result<v1::LeaseReply> {
+    pub async fn send_lease_request(
+        &self,
+        mut request: v1::LeaseRequest,
+    ) -> Result<v1::LeaseReply> {
         match request.what {
-            Some(What::GrantTtlMs(_)) if request.id == 0 => request.id = rand::random_range(1..ID_LIMIT),
+            Some(What::GrantTtlMs(_)) if request.id == 0 => {
+                request.id = rand::random_range(1..ID_LIMIT)
+            }
             Some(What::Revoke(_)) if request.revoke_at_ts == 0 => {
                 request.revoke_at_ts = self.timestamp().await?.0
             }
             _ => {}
         }
         let is_write = matches!(request.what, Some(What::GrantTtlMs(_) | What::Revoke(_)));
-        let mode = if is_write { SendMode::Write } else { SendMode::LeaderRead };
-        expect_reply!(self.send(mode, Destination::System, &Request::Lease(request)).await?, Reply::Lease)
+        let mode = if is_write {
+            SendMode::Write
+        } else {
+            SendMode::LeaderRead
+        };
+        expect_reply!(
+            self.send(mode, Destination::System, &Request::Lease(request))
+                .await?,
+            Reply::Lease
+        )
     }
 }
 

@@ -30,7 +30,10 @@ pub struct ContendedKeys(Mutex<HashMap<Bytes, Instant>>);
 
 impl ContendedKeys {
     pub fn contains(&self, key: &Bytes) -> bool {
-        self.0.lock().get(key).is_some_and(|seen| seen.elapsed() < CONTENTION_MEMORY)
+        self.0
+            .lock()
+            .get(key)
+            .is_some_and(|seen| seen.elapsed() < CONTENTION_MEMORY)
     }
 
     fn insert(&self, key: Bytes) {
@@ -108,7 +111,10 @@ impl HeldLocks {
             if !state.is_closed {
                 state.keys.extend(keys.iter().cloned());
             }
-            v1::LockRequest { holds_others, ..self.request(keys, Action::Acquire, state.releases) }
+            v1::LockRequest {
+                holds_others,
+                ..self.request(keys, Action::Acquire, state.releases)
+            }
         };
         request.allow_provisional = options.allow_provisional;
         request.read_ts = options.read_ts.unwrap_or_default().0;
@@ -121,7 +127,9 @@ impl HeldLocks {
         }
 
         let key_at = |position: Option<u32>| {
-            position.map(|position| keys.get(position as usize).ok_or_else(unexpected_reply)).transpose()
+            position
+                .map(|position| keys.get(position as usize).ok_or_else(unexpected_reply))
+                .transpose()
         };
         while self.state.lock().keys.contains(&keys[0]) {
             let reply = send(&self.connection, &request).await?;
@@ -138,10 +146,19 @@ impl HeldLocks {
                 return Err(unexpected_reply());
             }
             let changed_key = key_at(reply.first_changed)?.cloned();
-            let records = reply.records.into_iter().map(|entry| entry.record.map(convert::record_from_proto));
-            return Ok(LockedRead { records: records.collect(), at, changed_key });
+            let records = reply
+                .records
+                .into_iter()
+                .map(|entry| entry.record.map(convert::record_from_proto));
+            return Ok(LockedRead {
+                records: records.collect(),
+                at,
+                changed_key,
+            });
         }
-        Err(Error::invalid("the transaction has ended while it was waiting for a lock"))
+        Err(Error::invalid(
+            "the transaction has ended while it was waiting for a lock",
+        ))
     }
 
     /// Returns those of the first keys that the map places in one shard. A key with a range needs a call of its own.
@@ -151,7 +168,8 @@ impl HeldLocks {
         }
         let router = self.connection.shared.map.router();
         let shard = router.shard_of(&keys[0]);
-        let can_join = |key: &&Bytes| router.shard_of(key) == shard && !self.ranges.contains_key(*key);
+        let can_join =
+            |key: &&Bytes| router.shard_of(key) == shard && !self.ranges.contains_key(*key);
         &keys[..1 + keys[1..].iter().take_while(can_join).count()]
     }
 
@@ -163,7 +181,9 @@ impl HeldLocks {
         drop(state);
         if is_closed {
             self.release();
-            return Err(Error::invalid("the transaction has ended during its locking scan"));
+            return Err(Error::invalid(
+                "the transaction has ended during its locking scan",
+            ));
         }
         self.keep_alive();
         Ok(())
@@ -173,7 +193,8 @@ impl HeldLocks {
     pub fn keep_alive(self: &Arc<Self>) {
         let locks = self.clone();
         let renew = async move {
-            let mut ticks = tokio::time::interval_at(Instant::now() + RENEWAL_INTERVAL, RENEWAL_INTERVAL);
+            let mut ticks =
+                tokio::time::interval_at(Instant::now() + RENEWAL_INTERVAL, RENEWAL_INTERVAL);
             while locks.connection.deadline.until().is_ok() {
                 ticks.tick().await;
                 let keys = locks.state.lock().keys.clone();
@@ -182,15 +203,23 @@ impl HeldLocks {
         };
         let mut state = self.state.lock();
         if !state.is_closed {
-            state.renewal.get_or_insert_with(|| tokio::spawn(renew).abort_handle());
+            state
+                .renewal
+                .get_or_insert_with(|| tokio::spawn(renew).abort_handle());
         }
     }
 
     /// Records that a commit has released the locks of its keys. Both lists are sorted.
     pub fn committed(&self, reads: &[Bytes], writes: &[Bytes]) {
         let mut state = self.state.lock();
-        state.keys.retain(|key| reads.binary_search(key).is_err() && writes.binary_search(key).is_err());
-        for key in state.waited_for.iter().filter(|key| writes.binary_search(key).is_ok()) {
+        state
+            .keys
+            .retain(|key| reads.binary_search(key).is_err() && writes.binary_search(key).is_err());
+        for key in state
+            .waited_for
+            .iter()
+            .filter(|key| writes.binary_search(key).is_ok())
+        {
             self.connection.shared.contended.insert(key.clone());
         }
     }
@@ -204,9 +233,17 @@ impl HeldLocks {
     /// Releases all locks in the background.
     pub fn release(self: &Arc<Self>) {
         let mut state = self.state.lock();
-        let next =
-            HeldLockState { releases: state.releases + 1, is_closed: state.is_closed, ..Default::default() };
-        let HeldLockState { keys, renewal, releases, .. } = std::mem::replace(&mut *state, next);
+        let next = HeldLockState {
+            releases: state.releases + 1,
+            is_closed: state.is_closed,
+            ..Default::default()
+        };
+        let HeldLockState {
+            keys,
+            renewal,
+            releases,
+            ..
+        } = std::mem::replace(&mut *state, next);
         drop(state);
         renewal.iter().for_each(AbortHandle::abort);
         if !keys.is_empty()
@@ -244,9 +281,19 @@ impl HeldLocks {
 }
 
 async fn send(connection: &Connection, request: &v1::LockRequest) -> Result<v1::LockReply> {
-    let build = |header, _: &RequestTarget| Ok(Request::Lock(v1::LockRequest { header, ..request.clone() }));
-    let reply =
-        connection.send_with(SendMode::LeaderRead, Destination::Key(&request.keys[0]), &build).await?;
+    let build = |header, _: &RequestTarget| {
+        Ok(Request::Lock(v1::LockRequest {
+            header,
+            ..request.clone()
+        }))
+    };
+    let reply = connection
+        .send_with(
+            SendMode::LeaderRead,
+            Destination::Key(&request.keys[0]),
+            &build,
+        )
+        .await?;
     expect_reply!(reply, Reply::Lock)
 }
 
@@ -258,6 +305,11 @@ fn deadlock(key: &Bytes) -> Error {
     );
     Error::conflict(
         message,
-        Conflict { reason: ConflictReason::Deadlock, key: Some(key.clone()), ts: None, is_final: true },
+        Conflict {
+            reason: ConflictReason::Deadlock,
+            key: Some(key.clone()),
+            ts: None,
+            is_final: true,
+        },
     )
 }

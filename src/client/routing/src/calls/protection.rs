@@ -30,7 +30,8 @@ const STREAMING_LAG_MS: u64 = 5000;
 impl Connection {
     /// Returns all protected timestamps, sorted by owner.
     pub async fn protections(&self) -> Result<Vec<v1::ProtectedTimestamp>> {
-        self.protection_request(v1::ProtectionRequest::default()).await
+        self.protection_request(v1::ProtectionRequest::default())
+            .await
     }
 
     /// Returns a handle for the protection of an owner, such as `sink/orders`. Sends no request.
@@ -48,7 +49,11 @@ impl Connection {
         &self,
         request: v1::ProtectionRequest,
     ) -> Result<Vec<v1::ProtectedTimestamp>> {
-        let reply = self.backup_request(SendMode::Idempotent, Destination::System, What::Protection(request));
+        let reply = self.backup_request(
+            SendMode::Idempotent,
+            Destination::System,
+            What::Protection(request),
+        );
         Ok(expect_reply!(reply.await?, Reply::Backup)?.protections)
     }
 }
@@ -80,7 +85,11 @@ impl HistoryProtection {
     /// Protects all timestamps that are issued after this call. For earlier ones, garbage collection may be under way.
     pub async fn begin(&mut self) -> Result<()> {
         self.forget_state();
-        let request = self.request(Action::Protect, self.connection.timestamp().await?, INITIAL_TTL);
+        let request = self.request(
+            Action::Protect,
+            self.connection.timestamp().await?,
+            INITIAL_TTL,
+        );
         self.connection.protection_request(request).await.map(drop)
     }
 
@@ -91,7 +100,9 @@ impl HistoryProtection {
             return Ok(());
         }
         self.known = KnownState::Unknown;
-        self.connection.protection_request(self.request(Action::Protect, ts, self.ttl)).await?;
+        self.connection
+            .protection_request(self.request(Action::Protect, ts, self.ttl))
+            .await?;
         self.known = KnownState::Renewed(Instant::now());
         Ok(())
     }
@@ -104,7 +115,11 @@ impl HistoryProtection {
         }
         let now = self.connection.timestamp().await?;
         let following_since = *self.following_since.get_or_insert(now);
-        let max_lag_ms = if position >= following_since { STREAMING_LAG_MS } else { CAUGHT_UP_LAG_MS };
+        let max_lag_ms = if position >= following_since {
+            STREAMING_LAG_MS
+        } else {
+            CAUGHT_UP_LAG_MS
+        };
         if now.ms() < position.ms() + max_lag_ms {
             self.release(position).await?;
         } else if !self.is_fresh() {
@@ -114,10 +129,21 @@ impl HistoryProtection {
     }
 
     /// Renews the protection, and moves it forward to `ts`. Returns its timestamp, or `None` if it doesn't exist.
-    pub async fn advance(&mut self, ts: Timestamp, gap: Option<v1::BackupGap>) -> Result<Option<Timestamp>> {
-        let request = v1::ProtectionRequest { gap, ..self.request(Action::Advance, ts, self.ttl) };
+    pub async fn advance(
+        &mut self,
+        ts: Timestamp,
+        gap: Option<v1::BackupGap>,
+    ) -> Result<Option<Timestamp>> {
+        let request = v1::ProtectionRequest {
+            gap,
+            ..self.request(Action::Advance, ts, self.ttl)
+        };
         let stored = self.connection.protection_request(request).await?.pop();
-        self.known = if stored.is_some() { KnownState::Renewed(Instant::now()) } else { KnownState::Absent };
+        self.known = if stored.is_some() {
+            KnownState::Renewed(Instant::now())
+        } else {
+            KnownState::Absent
+        };
         Ok(stored.map(|stored| Timestamp(stored.ts)))
     }
 

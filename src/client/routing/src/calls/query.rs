@@ -39,7 +39,10 @@ impl Connection {
         freshness: Freshness,
         at_least: Timestamp,
     ) -> Result<v1::IndexPage> {
-        let request = &v1::IndexQuery { watermark: 0, ..request };
+        let request = &v1::IndexQuery {
+            watermark: 0,
+            ..request
+        };
         let has_timestamp = !request.page_token.is_empty() || request.read_ts > 0;
         if at_least > Timestamp::ZERO && has_timestamp {
             return Err(Error::invalid(
@@ -62,7 +65,11 @@ impl Connection {
 
         let allows_stale = may_be_old || matches!(freshness, Freshness::Stale);
         let must_be_current = !allows_stale || self.active_index(name).await?.is_unique;
-        let expired_by = if must_be_current { at_least.max(self.timestamp().await?) } else { at_least };
+        let expired_by = if must_be_current {
+            at_least.max(self.timestamp().await?)
+        } else {
+            at_least
+        };
         let limited = self.with_deadline_at(until.into_std());
         Box::pin(limited.wait_for_expiries(name, request, page, expired_by, at_least)).await
     }
@@ -103,24 +110,40 @@ impl Connection {
         at_least: Timestamp,
     ) -> Result<v1::IndexPage> {
         self.with_active_index(name, |index| async move {
-            let page = match self.wait_for_index(name, &index, request.clone(), wanted).await {
+            let page = match self
+                .wait_for_index(name, &index, request.clone(), wanted)
+                .await
+            {
                 Ok(request) => self.query_version(index.id, request).await?,
                 // The index has halted. Return the page that reports this, unless it lacks `at_least`.
                 Err(error) if error.kind == ErrorKind::Invalid => {
                     let page = self.query_version(index.id, request.clone()).await?;
-                    let needed = if page.halted.is_empty() { wanted } else { at_least };
+                    let needed = if page.halted.is_empty() {
+                        wanted
+                    } else {
+                        at_least
+                    };
                     (page.watermark >= needed.0).then_some(page).ok_or(error)?
                 }
                 Err(error) => return Err(error),
             };
-            if request.with_rows { self.add_rows(index.id, request.clone(), page).await } else { Ok(page) }
+            if request.with_rows {
+                self.add_rows(index.id, request.clone(), page).await
+            } else {
+                Ok(page)
+            }
         })
         .await
     }
 
     /// Finds a value in the active version of a unique index.
-    pub async fn lookup(&self, name: &str, lookup: v1::UniqueLookup) -> Result<v1::UniqueLookupResult> {
-        self.with_active_index(name, |index| self.lookup_in(index.id, lookup.clone())).await
+    pub async fn lookup(
+        &self,
+        name: &str,
+        lookup: v1::UniqueLookup,
+    ) -> Result<v1::UniqueLookupResult> {
+        self.with_active_index(name, |index| self.lookup_in(index.id, lookup.clone()))
+            .await
     }
 
     /// Finds a value in one version. Fails with `TooOld` if the version was not in use at the lookup's timestamp.
@@ -129,7 +152,11 @@ impl Connection {
         id: (u64, u32),
         lookup: v1::UniqueLookup,
     ) -> Result<v1::UniqueLookupResult> {
-        expect_reply!(self.index_version_request(id, RequestKind::Lookup(lookup)).await?, ReplyKind::Lookup)
+        expect_reply!(
+            self.index_version_request(id, RequestKind::Lookup(lookup))
+                .await?,
+            ReplyKind::Lookup
+        )
     }
 
     /// Calls `read` with the cached version of an index, and again if that version has been replaced.
@@ -145,7 +172,11 @@ impl Connection {
         };
         self.shared.indexes.lock().remove(name);
         let current = self.active_index(name).await?;
-        if current.id == cached.id { Err(error) } else { read(current).await }
+        if current.id == cached.id {
+            Err(error)
+        } else {
+            read(current).await
+        }
     }
 
     async fn active_index(&self, name: &str) -> Result<ActiveIndex> {
@@ -156,14 +187,22 @@ impl Connection {
         let active = match record.active {
             Some(active) => ActiveIndex {
                 id: (record.id, active.number),
-                is_unique: active.spec.as_ref().is_some_and(|spec| spec.kind == IndexKind::Unique.name()),
+                is_unique: active
+                    .spec
+                    .as_ref()
+                    .is_some_and(|spec| spec.kind == IndexKind::Unique.name()),
                 prefix: active.spec.unwrap_or_default().prefix,
                 stored_watermark: Timestamp::ZERO,
             },
-            None if record.dropped => return Err(Error::invalid(format!("index {name} was dropped"))),
+            None if record.dropped => {
+                return Err(Error::invalid(format!("index {name} was dropped")));
+            }
             None => return Err(not_built(name)),
         };
-        self.shared.indexes.lock().insert(name.to_owned(), active.clone());
+        self.shared
+            .indexes
+            .lock()
+            .insert(name.to_owned(), active.clone());
         Ok(active)
     }
 
@@ -181,10 +220,17 @@ impl Connection {
         if ts <= index.stored_watermark {
             return Ok(request);
         }
-        let reply = self.index_version_request(index.id, RequestKind::ReachTs(ts.0)).await?;
+        let reply = self
+            .index_version_request(index.id, RequestKind::ReachTs(ts.0))
+            .await?;
         let reached = expect_reply!(reply, ReplyKind::Reached)?;
         let stored = Timestamp(reached.stored_watermark);
-        if let Some(cached) = self.shared.indexes.lock().get_mut(name).filter(|cached| cached.id == index.id)
+        if let Some(cached) = self
+            .shared
+            .indexes
+            .lock()
+            .get_mut(name)
+            .filter(|cached| cached.id == index.id)
         {
             cached.stored_watermark = cached.stored_watermark.max(stored);
         }
@@ -195,8 +241,16 @@ impl Connection {
         Ok(request)
     }
 
-    async fn query_version(&self, id: (u64, u32), request: v1::IndexQuery) -> Result<v1::IndexPage> {
-        expect_reply!(self.index_version_request(id, RequestKind::Query(request)).await?, ReplyKind::Page)
+    async fn query_version(
+        &self,
+        id: (u64, u32),
+        request: v1::IndexQuery,
+    ) -> Result<v1::IndexPage> {
+        expect_reply!(
+            self.index_version_request(id, RequestKind::Query(request))
+                .await?,
+            ReplyKind::Page
+        )
     }
 
     /// Adds the values of the rows at the page's watermark. If they are too large, returns a shorter page.
@@ -206,8 +260,14 @@ impl Connection {
         mut request: v1::IndexQuery,
         mut page: v1::IndexPage,
     ) -> Result<v1::IndexPage> {
-        let keys: Vec<Bytes> = page.items.iter().filter_map(|item| item.key.clone()).collect();
-        let records = self.get_first_at(&keys, Timestamp(page.watermark), PORTABLE_REPLY_BYTES).await?;
+        let keys: Vec<Bytes> = page
+            .items
+            .iter()
+            .filter_map(|item| item.key.clone())
+            .collect();
+        let records = self
+            .get_first_at(&keys, Timestamp(page.watermark), PORTABLE_REPLY_BYTES)
+            .await?;
         if records.len() < keys.len() {
             // Repeat the query at the same timestamp with a lower limit, to get the token for the rest.
             request.limit = records.len() as u32;
@@ -217,11 +277,17 @@ impl Connection {
             }
             page = self.query_version(id, request).await?;
         }
-        for (item, record) in page.items.iter_mut().filter(|item| item.key.is_some()).zip(records) {
+        for (item, record) in page
+            .items
+            .iter_mut()
+            .filter(|item| item.key.is_some())
+            .zip(records)
+        {
             item.value = record.map(|record| record.value);
         }
         // A row that the index still lists is missing only if it has expired.
-        page.items.retain(|item| item.key.is_none() || item.value.is_some());
+        page.items
+            .retain(|item| item.key.is_none() || item.value.is_some());
         Ok(page)
     }
 }

@@ -34,21 +34,31 @@ impl Connection {
         let at = snapshot_level(at)?;
         let until = self.deadline.until()?;
         let reading = self.routing();
-        let value_bytes = |record: &Option<Record>| record.as_ref().map_or(0, |record| record.value.len());
+        let value_bytes =
+            |record: &Option<Record>| record.as_ref().map_or(0, |record| record.value.len());
         let mut found = vec![None; keys.len()];
         let mut read_bytes = 0;
         while read_bytes <= max_bytes {
-            let left: Vec<usize> = (0..keys.len()).filter(|index| found[*index].is_none()).collect();
+            let left: Vec<usize> = (0..keys.len())
+                .filter(|index| found[*index].is_none())
+                .collect();
             if left.is_empty() {
                 break;
             }
             let mut groups = self.shared.map.router().group_by_shard(keys, &left);
             groups.sort_unstable_by_key(|group| group[0]);
             groups.truncate(CONCURRENT_SHARDS);
-            let reads =
-                groups.iter().map(|group| self.shared.get_from_shard(keys, group, at, reading, until));
-            for (group, reply) in groups.iter().zip(futures::future::try_join_all(reads).await?) {
-                for (index, entry) in group.iter().zip(reply.into_iter().flat_map(|reply| reply.records)) {
+            let reads = groups
+                .iter()
+                .map(|group| self.shared.get_from_shard(keys, group, at, reading, until));
+            for (group, reply) in groups
+                .iter()
+                .zip(futures::future::try_join_all(reads).await?)
+            {
+                for (index, entry) in group
+                    .iter()
+                    .zip(reply.into_iter().flat_map(|reply| reply.records))
+                {
                     let record = entry.record.map(convert::record_from_proto);
                     read_bytes += value_bytes(&record);
                     found[*index] = Some(record);
@@ -60,8 +70,11 @@ impl Connection {
             }
         }
         let mut size_bytes = 0;
-        let fitting =
-            found.into_iter().map_while(|record| record).enumerate().take_while(|(index, record)| {
+        let fitting = found
+            .into_iter()
+            .map_while(|record| record)
+            .enumerate()
+            .take_while(|(index, record)| {
                 size_bytes += value_bytes(record);
                 *index == 0 || size_bytes <= max_bytes
             });
@@ -72,8 +85,14 @@ impl Connection {
     /// overhead of the transport.
     pub async fn empty(&self, payload: impl Into<Bytes>) -> Result<()> {
         let payload = payload.into();
-        let build = |_, _: &RequestTarget| Ok(Request::Empty(v1::EmptyRequest { payload: payload.clone() }));
-        let reply = self.send_with(SendMode::LeaderRead, Destination::Any, &build).await?;
+        let build = |_, _: &RequestTarget| {
+            Ok(Request::Empty(v1::EmptyRequest {
+                payload: payload.clone(),
+            }))
+        };
+        let reply = self
+            .send_with(SendMode::LeaderRead, Destination::Any, &build)
+            .await?;
         expect_reply!(reply, Reply::Empty).map(drop)
     }
 }
@@ -90,7 +109,12 @@ impl ConnectionState {
         let chosen = self.choose_replica(Destination::Key(key), reading, &[])?;
         if let Some(probe) = &chosen.probe {
             let (at_ts, max_staleness_ms) = level_to_proto(at);
-            let get = |header| v1::GetRequest { header, key: key.clone(), at_ts, max_staleness_ms };
+            let get = |header| v1::GetRequest {
+                header,
+                key: key.clone(),
+                at_ts,
+                max_staleness_ms,
+            };
             self.send_probe(probe, &|header| Some(Request::Get(get(header))));
         }
         Some(chosen.target.node)
@@ -107,14 +131,22 @@ impl ConnectionState {
     ) -> Result<Option<v1::GetManyReply>> {
         let check_target = |target: &RequestTarget| {
             if let Some((_, range)) = &target.shard
-                && !group.iter().all(|index| range.contains(&user_key(&keys[*index])))
+                && !group
+                    .iter()
+                    .all(|index| range.contains(&user_key(&keys[*index])))
             {
-                return Err(Error::moved("the keys are no longer in one shard", Default::default()));
+                return Err(Error::moved(
+                    "the keys are no longer in one shard",
+                    Default::default(),
+                ));
             }
             Ok(())
         };
         let selected = group.iter().map(|index| keys[*index].clone()).collect();
-        match self.get_many(selected, at, reading, &check_target, until).await {
+        match self
+            .get_many(selected, at, reading, &check_target, until)
+            .await
+        {
             Ok(reply) => Ok(Some(reply)),
             // This error comes from `check_target`, because `send` retries after a node's `Moved`.
             Err(error) if error.kind == ErrorKind::Moved => Ok(None),
@@ -132,7 +164,8 @@ impl ConnectionState {
         until: Instant,
     ) -> Result<v1::GetManyReply> {
         let selected = positions.iter().map(|index| keys[*index].clone()).collect();
-        self.get_many(selected, ReadAt::Latest, reading, &|_| Ok(()), until).await
+        self.get_many(selected, ReadAt::Latest, reading, &|_| Ok(()), until)
+            .await
     }
 
     async fn get_many(
@@ -155,8 +188,13 @@ impl ConnectionState {
                 limit_bytes: None,
             }))
         };
-        let mode = SendMode::ReplicaRead(ReadRouting { is_latest: at == ReadAt::Latest, ..reading });
-        let reply = self.send(mode, Destination::Key(&keys[0]), &build, until).await?;
+        let mode = SendMode::ReplicaRead(ReadRouting {
+            is_latest: at == ReadAt::Latest,
+            ..reading
+        });
+        let reply = self
+            .send(mode, Destination::Key(&keys[0]), &build, until)
+            .await?;
         let reply = expect_reply!(reply, Reply::GetMany)?;
         if !(1..=keys.len()).contains(&reply.records.len()) {
             return Err(Error::corrupt(format!(

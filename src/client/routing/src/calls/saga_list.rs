@@ -28,7 +28,13 @@ impl Connection {
     /// Returns the sagas that match a filter, in no particular order.
     pub fn sagas(&self, filter: SagaFilter) -> SagaList {
         let next = Some(keyspace::saga_range().start);
-        SagaList { client: self.clone(), filter, at_ts: 0, next, page: VecDeque::new() }
+        SagaList {
+            client: self.clone(),
+            filter,
+            at_ts: 0,
+            next,
+            page: VecDeque::new(),
+        }
     }
 }
 
@@ -39,10 +45,18 @@ impl SagaList {
             if let Some(saga) = self.page.pop_front() {
                 return Ok(Some(saga));
             }
-            let Some(key) = self.next.clone() else { return Ok(None) };
-            let page =
-                v1::SagaListPage { filter: Some(self.filter.clone()), limit: PAGE_SAGAS, at_ts: self.at_ts };
-            let reply = self.client.saga_request_at(&key, RequestKind::List(page)).await?;
+            let Some(key) = self.next.clone() else {
+                return Ok(None);
+            };
+            let page = v1::SagaListPage {
+                filter: Some(self.filter.clone()),
+                limit: PAGE_SAGAS,
+                at_ts: self.at_ts,
+            };
+            let reply = self
+                .client
+                .saga_request_at(&key, RequestKind::List(page))
+                .await?;
             let page = expect_reply!(reply, ReplyKind::Page)?;
             self.at_ts = page.at_ts;
             self.page = page.sagas.into();
@@ -59,14 +73,18 @@ impl SagaList {
     /// Returns the `count` sagas that were started last, newest first. This reads all sagas that match the
     /// filter, but keeps only `count` of them in memory.
     pub async fn newest(mut self, count: usize) -> Result<Vec<SagaView>> {
-        let mut newest = TopNSagas { count, sagas: BTreeMap::new() };
+        let mut newest = TopNSagas {
+            count,
+            sagas: BTreeMap::new(),
+        };
         let mut largest_bytes = 0;
         while count > 0
             && let Some(saga) = self.next().await?
         {
             // On a node, reserve memory as if all kept sagas had the size of the largest one.
             let reserved_bytes = largest_bytes * newest.sagas.len();
-            largest_bytes = largest_bytes.max(size_of::<SagaView>() + prost::Message::encoded_len(&saga));
+            largest_bytes =
+                largest_bytes.max(size_of::<SagaView>() + prost::Message::encoded_len(&saga));
             newest.add(saga);
             kvorum_memory::charge(largest_bytes * newest.sagas.len() - reserved_bytes)?;
             // Sagas that are older than all kept sagas can't be in the result. Exclude them from the
@@ -94,7 +112,8 @@ struct TopNSagas {
 
 impl TopNSagas {
     fn add(&mut self, saga: SagaView) {
-        self.sagas.insert((saga.created_unix_ms, saga.id.clone()), saga);
+        self.sagas
+            .insert((saga.created_unix_ms, saga.id.clone()), saga);
         if self.sagas.len() > self.count {
             self.sagas.pop_first();
         }
@@ -103,7 +122,10 @@ impl TopNSagas {
     /// Returns the start time of the oldest saga that is kept, or 0 while there are fewer than `count`. Sagas
     /// that were started earlier can be ignored.
     fn oldest_unix_ms(&self) -> u64 {
-        let oldest = self.sagas.first_key_value().filter(|_| self.sagas.len() >= self.count);
+        let oldest = self
+            .sagas
+            .first_key_value()
+            .filter(|_| self.sagas.len() >= self.count);
         oldest.map_or(0, |((created_ms, _), _)| *created_ms)
     }
 }
@@ -114,10 +136,17 @@ mod tests {
 
     #[test]
     fn the_newest_sagas_are_kept_in_any_order() {
-        let mut newest = TopNSagas { count: 3, sagas: BTreeMap::new() };
+        let mut newest = TopNSagas {
+            count: 3,
+            sagas: BTreeMap::new(),
+        };
         let mut from = Vec::new();
         for (created_unix_ms, id) in [(5, "e"), (1, "a"), (7, "g"), (7, "f"), (3, "c"), (9, "i")] {
-            newest.add(SagaView { id: id.to_owned(), created_unix_ms, ..SagaView::default() });
+            newest.add(SagaView {
+                id: id.to_owned(),
+                created_unix_ms,
+                ..SagaView::default()
+            });
             from.push(newest.oldest_unix_ms());
         }
         let ids: Vec<String> = newest.sagas.into_values().map(|saga| saga.id).collect();

@@ -31,16 +31,27 @@ pub fn is_permanent(error: &Error) -> bool {
 impl Connection {
     /// Polls a queue for up to `max` tasks, for workers that don't use `SagaWorker`.
     /// Waits for the first task until the client's deadline, and returns an empty list if there is none.
-    pub async fn poll_saga_tasks(&self, queue: &str, worker: &str, max: usize) -> Result<Vec<SagaTask>> {
+    pub async fn poll_saga_tasks(
+        &self,
+        queue: &str,
+        worker: &str,
+        max: usize,
+    ) -> Result<Vec<SagaTask>> {
         kvorum_definitions::saga::check_name("the queue", queue)?;
         let until = self.deadline.until()?;
         let client = self.with_deadline_at(until.into_std());
         let poll_deadline = PollDeadline::new(Instant::now(), until);
         let mut tasks = client.poll_ready_tasks(queue, worker, max).await;
-        while tasks.as_ref().map_or_else(|error| !is_permanent(error), Vec::is_empty)
+        while tasks
+            .as_ref()
+            .map_or_else(|error| !is_permanent(error), Vec::is_empty)
             && let Some(wait) = poll_deadline.next_wait(Instant::now(), POLL_WAIT)
         {
-            if client.wait_for_saga_tasks(queue, worker, wait).await.is_err() {
+            if client
+                .wait_for_saga_tasks(queue, worker, wait)
+                .await
+                .is_err()
+            {
                 sleep(Backoff::REQUEST.steady_delay().min(wait)).await;
             }
             let again = client.poll_ready_tasks(queue, worker, max).await;
@@ -54,7 +65,12 @@ impl Connection {
 
     /// Polls one shard after the other, until a shard returns tasks. Returns only the tasks of this shard,
     /// because the tasks of several shards could exceed `max`.
-    pub async fn poll_ready_tasks(&self, queue: &str, worker: &str, max: usize) -> Result<Vec<SagaTask>> {
+    pub async fn poll_ready_tasks(
+        &self,
+        queue: &str,
+        worker: &str,
+        max: usize,
+    ) -> Result<Vec<SagaTask>> {
         let mut shard_keys = self.saga_shard_starts().await?;
         let first = rand::random::<u32>() as usize % shard_keys.len().max(1);
         shard_keys.rotate_left(first);
@@ -64,8 +80,12 @@ impl Connection {
         let mut has_reply = false;
         for shard_key in &shard_keys {
             // The timeout is short, so that an unavailable shard doesn't block the others.
-            let client = self.with_deadline_at(until.min(Instant::now() + SHARD_TIMEOUT).into_std());
-            match client.saga_request_at(shard_key, RequestKind::Poll(poll.clone())).await {
+            let client =
+                self.with_deadline_at(until.min(Instant::now() + SHARD_TIMEOUT).into_std());
+            match client
+                .saga_request_at(shard_key, RequestKind::Poll(poll.clone()))
+                .await
+            {
                 Ok(ReplyKind::Tasks(tasks)) if !tasks.tasks.is_empty() => return Ok(tasks.tasks),
                 Ok(_) => has_reply = true,
                 Err(error) if is_permanent(&error) => return Err(error),
@@ -76,17 +96,33 @@ impl Connection {
     }
 
     /// Waits until a shard may have tasks for a queue, or until `wait` has passed.
-    pub async fn wait_for_saga_tasks(&self, queue: &str, worker: &str, wait: Duration) -> Result<()> {
+    pub async fn wait_for_saga_tasks(
+        &self,
+        queue: &str,
+        worker: &str,
+        wait: Duration,
+    ) -> Result<()> {
         let shard_keys = self.saga_shard_starts().await?;
         if shard_keys.is_empty() {
             return Err(Error::unavailable("the cluster has no shard with sagas"));
         }
-        let peek = v1::SagaPoll { peek_only: true, ..new_poll(queue, worker, 1, wait) };
-        let peeks =
-            shard_keys.iter().map(|key| self.saga_request_at(key, RequestKind::Poll(peek.clone())).boxed());
+        let peek = v1::SagaPoll {
+            peek_only: true,
+            ..new_poll(queue, worker, 1, wait)
+        };
+        let peeks = shard_keys.iter().map(|key| {
+            self.saga_request_at(key, RequestKind::Poll(peek.clone()))
+                .boxed()
+        });
         let started = Instant::now();
         let (peeked, _, _) = futures::future::select_all(peeks).await;
-        let has_tasks = matches!(peeked?, ReplyKind::Tasks(v1::SagaTasks { has_tasks: true, .. }));
+        let has_tasks = matches!(
+            peeked?,
+            ReplyKind::Tasks(v1::SagaTasks {
+                has_tasks: true,
+                ..
+            })
+        );
         if !has_tasks && started.elapsed() < wait / 2 {
             // The shard replied early, because too many workers are waiting. Pause before the next request.
             sleep(Backoff::REQUEST.steady_delay().min(wait)).await;
@@ -96,7 +132,11 @@ impl Connection {
 
     /// Reports the result of a task, or a heartbeat. If an output is too large, reports a failure of the task
     /// instead, and returns `Invalid`.
-    pub async fn report_saga_task(&self, token: &str, report: Report) -> Result<v1::SagaUpdateReply> {
+    pub async fn report_saga_task(
+        &self,
+        token: &str,
+        report: Report,
+    ) -> Result<v1::SagaUpdateReply> {
         self.report_and_continue(token, report, None).await
     }
 
@@ -112,21 +152,30 @@ impl Connection {
         let (report, rejected) = match report {
             Report::Output(output) => match sendable_output(parsed.task.kind, output) {
                 Ok(output) => (Report::Output(output), None),
-                Err(failure) => (Report::Failure(failure_to_proto(failure.clone())), Some(failure.message)),
+                Err(failure) => (
+                    Report::Failure(failure_to_proto(failure.clone())),
+                    Some(failure.message),
+                ),
             },
             report => (report, None),
         };
         // If the output was rejected, don't request the next task: this function then returns an error, so
         // the caller would not receive the task.
         let next = next.filter(|_| rejected.is_none());
-        let report = v1::SagaTaskReport { token: token.to_owned(), what: Some(report), next };
-        let reply =
-            expect_reply!(self.saga_request(&id, RequestKind::Report(report)).await?, ReplyKind::Update)?;
+        let report = v1::SagaTaskReport {
+            token: token.to_owned(),
+            what: Some(report),
+            next,
+        };
+        let reply = expect_reply!(
+            self.saga_request(&id, RequestKind::Report(report)).await?,
+            ReplyKind::Update
+        )?;
         match rejected {
             None => Ok(reply),
-            Some(why) => {
-                Err(Error::invalid(format!("the result was not recorded, and the task has failed: {why}")))
-            }
+            Some(why) => Err(Error::invalid(format!(
+                "the result was not recorded, and the task has failed: {why}"
+            ))),
         }
     }
 }

@@ -32,9 +32,10 @@ pub enum Credentials {
 impl fmt::Debug for Credentials {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::Password { user, .. } => {
-                f.debug_struct("Password").field("user", user).finish_non_exhaustive()
-            }
+            Self::Password { user, .. } => f
+                .debug_struct("Password")
+                .field("user", user)
+                .finish_non_exhaustive(),
             Self::Token(_) => f.write_str("Token(..)"),
         }
     }
@@ -52,10 +53,14 @@ pub struct BearerToken {
 impl BearerToken {
     fn new(token: &str, renew_at: Option<Instant>) -> Result<Self> {
         let header = AsciiMetadataValue::try_from(format!("Bearer {}", token.trim()));
-        let mut header =
-            header.map_err(|_| Error::invalid("the token is malformed: get one with `kvorum login`"))?;
+        let mut header = header
+            .map_err(|_| Error::invalid("the token is malformed: get one with `kvorum login`"))?;
         header.set_sensitive(true);
-        Ok(Self { header: Some(header), node: None, renew_at })
+        Ok(Self {
+            header: Some(header),
+            node: None,
+            renew_at,
+        })
     }
 
     pub(crate) fn for_node(self, to: &super::link::NodeAddress) -> Result<Self> {
@@ -68,12 +73,19 @@ impl BearerToken {
 }
 
 impl Interceptor for BearerToken {
-    fn call(&mut self, mut request: tonic::Request<()>) -> Result<tonic::Request<()>, tonic::Status> {
+    fn call(
+        &mut self,
+        mut request: tonic::Request<()>,
+    ) -> Result<tonic::Request<()>, tonic::Status> {
         if let Some(header) = &self.header {
-            request.metadata_mut().insert("authorization", header.clone());
+            request
+                .metadata_mut()
+                .insert("authorization", header.clone());
         }
         if let Some(node) = &self.node {
-            request.metadata_mut().insert(kvorum_protocol::relay::NODE_HEADER, node.clone());
+            request
+                .metadata_mut()
+                .insert(kvorum_protocol::relay::NODE_HEADER, node.clone());
         }
         Ok(request)
     }
@@ -91,7 +103,10 @@ pub(crate) struct TokenSource {
 
 impl TokenSource {
     pub fn new(credentials: Option<Credentials>) -> Self {
-        Self { credentials, current: Mutex::default() }
+        Self {
+            credentials,
+            current: Mutex::default(),
+        }
     }
 
     /// Returns the token. If necessary, first logs in over `channel`.
@@ -102,11 +117,20 @@ impl TokenSource {
             Some(Credentials::Password { user, password }) => (user.clone(), password.clone()),
         };
         let sent = Instant::now();
-        if let Some(token) = self.current.lock().as_ref().filter(|token| token.renew_at > Some(sent)) {
+        if let Some(token) = self
+            .current
+            .lock()
+            .as_ref()
+            .filter(|token| token.renew_at > Some(sent))
+        {
             return Ok(token.clone());
         }
         let reply = AccessClient::new(channel.clone())
-            .login(v1::LoginRequest { user, password, ..Default::default() })
+            .login(v1::LoginRequest {
+                user,
+                password,
+                ..Default::default()
+            })
             .await;
         let reply = reply.map_err(|status| read_error(&status))?.into_inner();
         // Renew early, so that requests on the old session can finish before its token expires.

@@ -44,9 +44,15 @@ impl GrpcDialer {
     }
 
     pub fn with_connector(connector: Connector, credentials: Option<Credentials>) -> Self {
-        let routes =
-            NodeRoutes { connector, tokens: TokenSource::new(credentials), relays: Mutex::default() };
-        Self { routes: Arc::new(routes), ..Self::default() }
+        let routes = NodeRoutes {
+            connector,
+            tokens: TokenSource::new(credentials),
+            relays: Mutex::default(),
+        };
+        Self {
+            routes: Arc::new(routes),
+            ..Self::default()
+        }
     }
 
     /// Opens a connection to whichever node has the address. `timeout` is the time limit for each call.
@@ -63,13 +69,19 @@ impl GrpcDialer {
             }
             Ok(())
         };
-        in_time(timeout, find_member).await.map_err(|error| no_connection(addr, &error))?;
+        in_time(timeout, find_member)
+            .await
+            .map_err(|error| no_connection(addr, &error))?;
         let (channel, token) = self.open(addr, timeout).await?;
         Ok(AuthenticatedChannel::new(channel, token))
     }
 
     /// Like [`connect`](Self::connect), for one particular node. The caller must be allowed to read its status.
-    pub async fn connect_to(&self, to: &NodeAddress, timeout: Duration) -> Result<AuthenticatedChannel> {
+    pub async fn connect_to(
+        &self,
+        to: &NodeAddress,
+        timeout: Duration,
+    ) -> Result<AuthenticatedChannel> {
         let known = self.reached_at.lock().get(to).cloned();
         let addr = match known {
             Some(addr) => addr,
@@ -81,29 +93,45 @@ impl GrpcDialer {
 
     /// Records that `addr` has provided a map, and can therefore relay calls to the nodes in it.
     pub fn set_relay(&self, addr: &str, map: &v1::GetMapReply) {
-        self.routes.relays.lock().insert(map.cluster_id.clone(), addr.to_owned());
+        self.routes
+            .relays
+            .lock()
+            .insert(map.cluster_id.clone(), addr.to_owned());
     }
 
     /// Converts the status of a failed read at `addr` to an error.
     pub async fn explain(&self, addr: &str, status: &tonic::Status) -> Error {
-        self.check_port(addr, self.routes.tokens.error_for(status)).await
+        self.check_port(addr, self.routes.tokens.error_for(status))
+            .await
     }
 
     async fn check_port(&self, addr: &str, error: Error) -> Error {
-        if self.routes.connector.is_encrypted() { error } else { wrong_port::explain(addr, error).await }
+        if self.routes.connector.is_encrypted() {
+            error
+        } else {
+            wrong_port::explain(addr, error).await
+        }
     }
 
     async fn open(&self, addr: &str, timeout: Duration) -> Result<(Channel, BearerToken)> {
-        let endpoint =
-            Connector::endpoint(addr)?.connect_timeout(timeout.min(2 * CONNECT_TIMEOUT)).timeout(timeout);
-        let channel =
-            self.routes.connector.connect(&endpoint).await.map_err(|error| no_connection(addr, &error))?;
+        let endpoint = Connector::endpoint(addr)?
+            .connect_timeout(timeout.min(2 * CONNECT_TIMEOUT))
+            .timeout(timeout);
+        let channel = self
+            .routes
+            .connector
+            .connect(&endpoint)
+            .await
+            .map_err(|error| no_connection(addr, &error))?;
         let token = self.routes.tokens.get(&channel).await?;
         Ok((channel, token))
     }
 
     async fn find(&self, to: &NodeAddress) -> Result<(String, v1::GetStatusReply)> {
-        let (addr, status) = self.routes.reach(to, &|channel, token| self.get_status(channel, token)).await?;
+        let (addr, status) = self
+            .routes
+            .reach(to, &|channel, token| self.get_status(channel, token))
+            .await?;
         self.reached_at.lock().insert(to.clone(), addr.clone());
         Ok((addr, status))
     }
@@ -119,7 +147,12 @@ impl GrpcDialer {
         let idle = self.channels.lock().remove(addr);
         let result = match idle {
             Some(channel) => start(channel).await,
-            None => self.routes.connector.connect_and(&endpoint(addr)?, &start).await,
+            None => {
+                self.routes
+                    .connector
+                    .connect_and(&endpoint(addr)?, &start)
+                    .await
+            }
         };
         match result {
             Ok((reply, channel)) => {
@@ -130,21 +163,41 @@ impl GrpcDialer {
         }
     }
 
-    fn get_map(&self, channel: Channel, token: BearerToken) -> BoxFuture<'_, Result<v1::GetMapReply>> {
+    fn get_map(
+        &self,
+        channel: Channel,
+        token: BearerToken,
+    ) -> BoxFuture<'_, Result<v1::GetMapReply>> {
         async { self.message(cluster(channel, token).get_map(v1::GetMapRequest {}).await) }.boxed()
     }
 
-    fn get_status(&self, channel: Channel, token: BearerToken) -> BoxFuture<'_, Result<v1::GetStatusReply>> {
-        async { self.message(cluster(channel, token).get_status(v1::GetStatusRequest {}).await) }.boxed()
+    fn get_status(
+        &self,
+        channel: Channel,
+        token: BearerToken,
+    ) -> BoxFuture<'_, Result<v1::GetStatusReply>> {
+        async {
+            self.message(
+                cluster(channel, token)
+                    .get_status(v1::GetStatusRequest {})
+                    .await,
+            )
+        }
+        .boxed()
     }
 
     fn message<T>(&self, reply: Result<tonic::Response<T>, tonic::Status>) -> Result<T> {
-        reply.map(tonic::Response::into_inner).map_err(|status| self.routes.tokens.error_for(&status))
+        reply
+            .map(tonic::Response::into_inner)
+            .map_err(|status| self.routes.tokens.error_for(&status))
     }
 }
 
 fn no_connection(addr: &str, error: &Error) -> Error {
-    Error::new(error.kind, format!("can't connect to a node at {addr}: {error}"))
+    Error::new(
+        error.kind,
+        format!("can't connect to a node at {addr}: {error}"),
+    )
 }
 
 async fn in_time<T>(timeout: Duration, call: impl Future<Output = Result<T>>) -> Result<T> {
@@ -154,7 +207,8 @@ async fn in_time<T>(timeout: Duration, call: impl Future<Output = Result<T>>) ->
 }
 
 fn cluster(channel: Channel, token: BearerToken) -> ClusterClient<AuthenticatedChannel> {
-    ClusterClient::with_interceptor(channel, token).max_decoding_message_size(limits::MAX_MESSAGE_BYTES)
+    ClusterClient::with_interceptor(channel, token)
+        .max_decoding_message_size(limits::MAX_MESSAGE_BYTES)
 }
 
 impl Dialer for GrpcDialer {
@@ -166,7 +220,9 @@ impl Dialer for GrpcDialer {
         let dialer = self.clone();
         let addr = addr.to_owned();
         Box::pin(async move {
-            let map = dialer.call_at(&addr, &|channel, token| dialer.get_map(channel, token)).await?;
+            let map = dialer
+                .call_at(&addr, &|channel, token| dialer.get_map(channel, token))
+                .await?;
             dialer.set_relay(&addr, &map);
             Ok(map)
         })
@@ -175,9 +231,11 @@ impl Dialer for GrpcDialer {
     fn status(&self, addr: &str) -> BoxFuture<'static, Result<v1::GetStatusReply>> {
         let dialer = self.clone();
         let addr = addr.to_owned();
-        Box::pin(
-            async move { dialer.call_at(&addr, &|channel, token| dialer.get_status(channel, token)).await },
-        )
+        Box::pin(async move {
+            dialer
+                .call_at(&addr, &|channel, token| dialer.get_status(channel, token))
+                .await
+        })
     }
 
     fn status_of(&self, to: &NodeAddress) -> BoxFuture<'static, Result<v1::GetStatusReply>> {

@@ -33,7 +33,11 @@ impl NodeAddress {
     pub fn in_map(map: &v1::GetMapReply, node: &v1::Node) -> Self {
         let cluster_id = map.cluster_id.clone();
         let addr = node.grpc_addr.as_str().into();
-        Self { cluster_id, node: kvorum_types::NodeId(node.id), addr }
+        Self {
+            cluster_id,
+            node: kvorum_types::NodeId(node.id),
+            addr,
+        }
     }
 }
 
@@ -47,7 +51,10 @@ pub struct AttemptDeadline {
 
 impl From<Instant> for AttemptDeadline {
     fn from(deadline: Instant) -> Self {
-        Self { soft: deadline, hard: deadline }
+        Self {
+            soft: deadline,
+            hard: deadline,
+        }
     }
 }
 

@@ -28,7 +28,8 @@ const STREAM_WINDOW_BYTES: u32 = 8 * 1024 * 1024;
 const CONNECTION_WINDOW_BYTES: u32 = 16 * 1024 * 1024;
 
 /// The first call on a new connection.
-pub type NodeCall<'c, 'a, T> = &'c (dyn Fn(Channel, BearerToken) -> BoxFuture<'a, Result<T>> + Sync);
+pub type NodeCall<'c, 'a, T> =
+    &'c (dyn Fn(Channel, BearerToken) -> BoxFuture<'a, Result<T>> + Sync);
 
 #[derive(Default)]
 pub struct NodeRoutes {
@@ -67,7 +68,12 @@ impl NodeRoutes {
                 result => result.map(|value| Ok((to.addr.to_string(), value))),
             }
         })];
-        let relay = self.relays.lock().get(&to.cluster_id).filter(|relay| **relay != *to.addr).cloned();
+        let relay = self
+            .relays
+            .lock()
+            .get(&to.cluster_id)
+            .filter(|relay| **relay != *to.addr)
+            .cloned();
         if let Some(relay) = relay {
             attempts.push(Box::pin(async move {
                 let result = self.call_at(&relay, to, call).await;
@@ -97,11 +103,19 @@ impl NodeRoutes {
                 call(channel, token).await
             })
         };
-        self.connector.connect_and(&endpoint(addr)?, &start).await.map_err(|error| {
-            // Another host may have taken over the address.
-            let is_stranger = error.kind == ErrorKind::Invalid || kvorum_tls::is_untrusted(&error);
-            if is_stranger { Error::unavailable(error.message) } else { error }
-        })
+        self.connector
+            .connect_and(&endpoint(addr)?, &start)
+            .await
+            .map_err(|error| {
+                // Another host may have taken over the address.
+                let is_stranger =
+                    error.kind == ErrorKind::Invalid || kvorum_tls::is_untrusted(&error);
+                if is_stranger {
+                    Error::unavailable(error.message)
+                } else {
+                    error
+                }
+            })
     }
 }
 

@@ -63,7 +63,13 @@ pub struct SessionLink {
 
 impl SessionLink {
     pub fn new(to: NodeAddress, routes: Arc<NodeRoutes>) -> Self {
-        Self { core: Arc::new(SessionCore { to, routes, state: Mutex::default() }) }
+        Self {
+            core: Arc::new(SessionCore {
+                to,
+                routes,
+                state: Mutex::default(),
+            }),
+        }
     }
 }
 
@@ -93,7 +99,11 @@ enum SessionPhase {
 }
 
 impl Link for SessionLink {
-    fn call(&self, request: Request, limit: AttemptDeadline) -> BoxFuture<'static, Result<Reply, LinkError>> {
+    fn call(
+        &self,
+        request: Request,
+        limit: AttemptDeadline,
+    ) -> BoxFuture<'static, Result<Reply, LinkError>> {
         let request = Box::new(request);
         let current = self.core.state.lock().usable_session();
         if let Some(session) = current {
@@ -108,7 +118,11 @@ impl Link for SessionLink {
                     return Ok(Reply::Error(convert::error_to_proto(&error)));
                 }
                 Ok(Err(error)) => return Err(LinkError::NotSent(error.message)),
-                Err(_) => return Err(LinkError::NotSent("no connection within the deadline".into())),
+                Err(_) => {
+                    return Err(LinkError::NotSent(
+                        "no connection within the deadline".into(),
+                    ));
+                }
             };
             session.call(request, limit).await
         }
@@ -151,9 +165,14 @@ impl SessionCore {
     fn spawn_connect(self: &Arc<Self>) -> Connecting {
         let core = Arc::clone(self);
         let task = tokio::spawn(async move {
-            let result = timeout(CONNECT_TIMEOUT, core.connect()).await.unwrap_or_else(|_| {
-                Err(Error::unavailable(format!("no connection within {} s", CONNECT_TIMEOUT.as_secs())))
-            });
+            let result = timeout(CONNECT_TIMEOUT, core.connect())
+                .await
+                .unwrap_or_else(|_| {
+                    Err(Error::unavailable(format!(
+                        "no connection within {} s",
+                        CONNECT_TIMEOUT.as_secs()
+                    )))
+                });
             let mut state = core.state.lock();
             match &result {
                 // The stream has already broken. Its `ReplyReader` does not call `back_off`, because the
@@ -167,18 +186,27 @@ impl SessionCore {
             result
         });
         async move {
-            task.await.unwrap_or_else(|error| Err(Error::unavailable(format!("connecting stopped: {error}"))))
+            task.await.unwrap_or_else(|error| {
+                Err(Error::unavailable(format!("connecting stopped: {error}")))
+            })
         }
         .boxed()
         .shared()
     }
 
     async fn connect(self: &Arc<Self>) -> Result<Arc<GrpcSession>> {
-        let (_, session) =
-            self.routes.reach(&self.to, &|channel, token| self.open(channel, token).boxed()).await?;
+        let (_, session) = self
+            .routes
+            .reach(&self.to, &|channel, token| {
+                self.open(channel, token).boxed()
+            })
+            .await?;
         if session.is_relayed {
             tracing::debug!(node = %self.to.node, addr = &*self.to.addr, "reached a node through another one");
-            tokio::spawn(Self::replace_relayed(Arc::downgrade(self), Arc::downgrade(&session)));
+            tokio::spawn(Self::replace_relayed(
+                Arc::downgrade(self),
+                Arc::downgrade(&session),
+            ));
         }
         Ok(session)
     }
@@ -188,9 +216,15 @@ impl SessionCore {
         let mut backoff = DIRECT_BACKOFF;
         loop {
             backoff.wait().await;
-            let Some(core) = core.upgrade().filter(|_| relayed.strong_count() > 0) else { return };
+            let Some(core) = core.upgrade().filter(|_| relayed.strong_count() > 0) else {
+                return;
+            };
             let open = |channel, token| core.open(channel, token).boxed();
-            let opened = timeout(CONNECT_TIMEOUT, core.routes.call_at(&core.to.addr, &core.to, &open)).await;
+            let opened = timeout(
+                CONNECT_TIMEOUT,
+                core.routes.call_at(&core.to.addr, &core.to, &open),
+            )
+            .await;
             let mut state = core.state.lock();
             if let Ok(Ok(direct)) = opened
                 && !direct.is_relayed
@@ -202,21 +236,37 @@ impl SessionCore {
         }
     }
 
-    async fn open(self: &Arc<Self>, channel: Channel, token: BearerToken) -> Result<Arc<GrpcSession>> {
+    async fn open(
+        self: &Arc<Self>,
+        channel: Channel,
+        token: BearerToken,
+    ) -> Result<Arc<GrpcSession>> {
         let renew_at = token.renew_at;
         let (queue, queued) = mpsc::channel(QUEUE_CALLS);
         let calls = Arc::new(SentCalls::new());
         let observer = Arc::clone(&calls);
-        let channel =
-            channel.map_response(move |response: Response<Body>| response.map(|body| observer.observe(body)));
+        let channel = channel.map_response(move |response: Response<Body>| {
+            response.map(|body| observer.observe(body))
+        });
         let mut client = KvClient::with_interceptor(channel, token)
             .max_decoding_message_size(limits::MAX_MESSAGE_BYTES)
             .max_encoding_message_size(limits::MAX_MESSAGE_BYTES);
         let replies = client.session(messages(queued, Arc::clone(&calls))).await;
         let replies = replies.map_err(|status| self.routes.tokens.error_for(&status))?;
-        let is_relayed = replies.metadata().contains_key(kvorum_protocol::relay::RELAYED_HEADER);
-        let session = Arc::new(GrpcSession { queue, calls: Arc::clone(&calls), renew_at, is_relayed });
-        let reader = ReplyReader { core: Arc::downgrade(self), calls, reason: "the session ended".into() };
+        let is_relayed = replies
+            .metadata()
+            .contains_key(kvorum_protocol::relay::RELAYED_HEADER);
+        let session = Arc::new(GrpcSession {
+            queue,
+            calls: Arc::clone(&calls),
+            renew_at,
+            is_relayed,
+        });
+        let reader = ReplyReader {
+            core: Arc::downgrade(self),
+            calls,
+            reason: "the session ended".into(),
+        };
         tokio::spawn(reader.run(replies.into_inner()));
         Ok(session)
     }
@@ -225,7 +275,9 @@ impl SessionCore {
 impl SessionState {
     fn usable_session(&self) -> Option<Arc<GrpcSession>> {
         match &self.phase {
-            SessionPhase::Connected(session) if !session.needs_new_token() => Some(Arc::clone(session)),
+            SessionPhase::Connected(session) if !session.needs_new_token() => {
+                Some(Arc::clone(session))
+            }
             _ => None,
         }
     }
@@ -233,7 +285,10 @@ impl SessionState {
     fn back_off(&mut self, reason: &Error) {
         let until = Instant::now() + RECONNECT_BACKOFF.ceiling(self.failures);
         self.failures = self.failures.saturating_add(1);
-        self.phase = SessionPhase::Backoff { until, reason: reason.clone() };
+        self.phase = SessionPhase::Backoff {
+            until,
+            reason: reason.clone(),
+        };
     }
 }
 
@@ -279,18 +334,28 @@ struct SentCalls {
 
 impl GrpcSession {
     fn needs_new_token(&self) -> bool {
-        self.renew_at.is_some_and(|renew_at| renew_at <= Instant::now())
+        self.renew_at
+            .is_some_and(|renew_at| renew_at <= Instant::now())
     }
 
-    async fn wait_for_capacity(&self, deadline: Instant) -> Result<mpsc::Permit<'_, QueuedCall>, LinkError> {
+    async fn wait_for_capacity(
+        &self,
+        deadline: Instant,
+    ) -> Result<mpsc::Permit<'_, QueuedCall>, LinkError> {
         match timeout_at(deadline, self.queue.reserve()).await {
             Ok(Ok(slot)) => Ok(slot),
             Ok(Err(_)) => Err(LinkError::NotSent("the stream broke".into())),
-            Err(_) => Err(LinkError::NotSent("no room in the queue within the deadline".into())),
+            Err(_) => Err(LinkError::NotSent(
+                "no room in the queue within the deadline".into(),
+            )),
         }
     }
 
-    async fn call(&self, request: Box<Request>, limit: AttemptDeadline) -> Result<Reply, LinkError> {
+    async fn call(
+        &self,
+        request: Box<Request>,
+        limit: AttemptDeadline,
+    ) -> Result<Reply, LinkError> {
         let slot = match self.queue.try_reserve() {
             Ok(slot) => slot,
             Err(_) => Box::pin(self.wait_for_capacity(limit.soft)).await?,
@@ -304,7 +369,12 @@ impl GrpcSession {
             send_or_cancel: Arc::clone(&send_or_cancel),
             has_result: false,
         };
-        slot.send(QueuedCall { call, request, reply_sender, send_or_cancel });
+        slot.send(QueuedCall {
+            call,
+            request,
+            reply_sender,
+            send_or_cancel,
+        });
         let mut deadline = limit.soft;
         let reply = loop {
             let reply = timeout_at(deadline, &mut reply_receiver).await;
@@ -320,10 +390,12 @@ impl GrpcSession {
             }
             // The call was dropped together with the queue, so it was never sent. Calls that were sent always
             // get a result.
-            Ok(Err(_)) => Err(LinkError::NotSent("the stream broke before the call was sent".into())),
-            Err(_) if guard.send_or_cancel.acquire() => {
-                Err(LinkError::NotSent("the call was still in the queue at the deadline".into()))
-            }
+            Ok(Err(_)) => Err(LinkError::NotSent(
+                "the stream broke before the call was sent".into(),
+            )),
+            Err(_) if guard.send_or_cancel.acquire() => Err(LinkError::NotSent(
+                "the call was still in the queue at the deadline".into(),
+            )),
             // The reply may have arrived just before the timeout.
             Err(_) => match reply_receiver.try_recv() {
                 Ok(result) => result,
@@ -380,7 +452,11 @@ fn messages(
 impl SentCalls {
     fn new() -> Self {
         let replies_by_call = Mutex::new(Some(HashMap::default()));
-        Self { replies_by_call, next: AtomicU64::new(1), received_at: Mutex::default() }
+        Self {
+            replies_by_call,
+            next: AtomicU64::new(1),
+            received_at: Mutex::default(),
+        }
     }
 
     fn observe(self: Arc<Self>, replies: Body) -> Body {
@@ -392,16 +468,27 @@ impl SentCalls {
 
     /// Returns a later deadline for an attempt that has timed out, if the stream is transferring data.
     fn extension(&self, limit: AttemptDeadline) -> Option<Instant> {
-        let extended = self.received_at.lock().map(|at| limit.hard.min(at + STALL_TIMEOUT));
+        let extended = self
+            .received_at
+            .lock()
+            .map(|at| limit.hard.min(at + STALL_TIMEOUT));
         extended.filter(|deadline| *deadline > Instant::now())
     }
 
     /// Adds a call from the queue to a message, unless its caller has cancelled it or the stream has broken.
-    fn add_to_message(&self, queued: QueuedCall, requests: &mut Vec<v1::SessionRequest>, bytes: &mut usize) {
+    fn add_to_message(
+        &self,
+        queued: QueuedCall,
+        requests: &mut Vec<v1::SessionRequest>,
+        bytes: &mut usize,
+    ) {
         if !queued.send_or_cancel.acquire() {
             return;
         }
-        let request = v1::SessionRequest { call: queued.call, request: Some(*queued.request) };
+        let request = v1::SessionRequest {
+            call: queued.call,
+            request: Some(*queued.request),
+        };
         let request_bytes = request.encoded_len();
         if request_bytes > MAX_REQUEST_BYTES {
             // A message that is too large would break the stream, and all other calls with it.
@@ -410,7 +497,9 @@ impl SentCalls {
                  done: send fewer keys or smaller values at once"
             ));
             // Sending fails only if the caller no longer waits.
-            let _ = queued.reply_sender.send(Ok(Reply::Error(convert::error_to_proto(&error))));
+            let _ = queued
+                .reply_sender
+                .send(Ok(Reply::Error(convert::error_to_proto(&error))));
             return;
         }
         match self.replies_by_call.lock().as_mut() {
@@ -422,11 +511,19 @@ impl SentCalls {
     }
 
     fn resolve(&self, call: u64, reply: Option<Reply>) {
-        let reply_sender = self.replies_by_call.lock().as_mut().and_then(|senders| senders.remove(&call));
+        let reply_sender = self
+            .replies_by_call
+            .lock()
+            .as_mut()
+            .and_then(|senders| senders.remove(&call));
         // If the caller has stopped waiting for the reply, its sender was removed.
-        let Some(reply_sender) = reply_sender else { return };
+        let Some(reply_sender) = reply_sender else {
+            return;
+        };
         let result = reply.ok_or_else(|| {
-            LinkError::Unknown("the node sent a type of reply that this version does not know".into())
+            LinkError::Unknown(
+                "the node sent a type of reply that this version does not know".into(),
+            )
         });
         let _gone = reply_sender.send(result);
     }
@@ -456,7 +553,9 @@ impl ReplyReader {
                     }
                 }
                 Ok(None) => break "the node ended the session".into(),
-                Err(status) => break format!("the stream broke: {}", error_chain::describe(&status)).into(),
+                Err(status) => {
+                    break format!("the stream broke: {}", error_chain::describe(&status)).into();
+                }
             }
         };
     }

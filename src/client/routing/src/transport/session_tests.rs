@@ -12,11 +12,21 @@ fn session() -> (Arc<GrpcSession>, Outgoing) {
     let (queue, queued) = mpsc::channel(QUEUE_CALLS);
     let calls = Arc::new(SentCalls::new());
     let outgoing = Box::pin(messages(queued, Arc::clone(&calls)));
-    (Arc::new(GrpcSession { queue, calls, renew_at: None, is_relayed: false }), outgoing)
+    (
+        Arc::new(GrpcSession {
+            queue,
+            calls,
+            renew_at: None,
+            is_relayed: false,
+        }),
+        outgoing,
+    )
 }
 
 fn request(bytes: usize) -> Request {
-    Request::Empty(v1::EmptyRequest { payload: Bytes::from(vec![0; bytes]) })
+    Request::Empty(v1::EmptyRequest {
+        payload: Bytes::from(vec![0; bytes]),
+    })
 }
 
 fn far() -> Instant {
@@ -29,15 +39,26 @@ fn begin(
     session: &GrpcSession,
     bytes: usize,
 ) -> std::pin::Pin<Box<impl Future<Output = Result<Reply, LinkError>>>> {
-    Box::pin(tokio::task::unconstrained(session.call(Box::new(request(bytes)), far().into())))
+    Box::pin(tokio::task::unconstrained(
+        session.call(Box::new(request(bytes)), far().into()),
+    ))
 }
 
 fn sent_calls(session: &GrpcSession) -> usize {
-    session.calls.replies_by_call.lock().as_ref().map_or(0, HashMap::len)
+    session
+        .calls
+        .replies_by_call
+        .lock()
+        .as_ref()
+        .map_or(0, HashMap::len)
 }
 
 fn break_stream(session: &GrpcSession) {
-    drop(ReplyReader { core: Weak::new(), calls: Arc::clone(&session.calls), reason: "it broke".into() });
+    drop(ReplyReader {
+        core: Weak::new(),
+        calls: Arc::clone(&session.calls),
+        reason: "it broke".into(),
+    });
 }
 
 #[tokio::test]
@@ -47,16 +68,20 @@ async fn queued_calls_are_sent_in_messages_of_limited_size() {
     for call in &mut small {
         assert!(poll!(call).is_pending());
     }
-    let sizes =
-        [outgoing.next().await, outgoing.next().await].map(|message| message.expect("open").requests.len());
+    let sizes = [outgoing.next().await, outgoing.next().await]
+        .map(|message| message.expect("open").requests.len());
     assert_eq!(sizes, [MESSAGE_CALLS, 200 - MESSAGE_CALLS]);
     let mut large: Vec<_> = (0..6).map(|_| begin(&session, 100 * 1024)).collect();
     for call in &mut large {
         assert!(poll!(call).is_pending());
     }
-    let sizes =
-        [outgoing.next().await, outgoing.next().await].map(|message| message.expect("open").requests.len());
-    assert_eq!(sizes, [3, 3], "a message ends once it exceeds its size limit");
+    let sizes = [outgoing.next().await, outgoing.next().await]
+        .map(|message| message.expect("open").requests.len());
+    assert_eq!(
+        sizes,
+        [3, 3],
+        "a message ends once it exceeds its size limit"
+    );
 }
 
 #[tokio::test]
@@ -67,7 +92,10 @@ async fn callers_wait_while_the_queue_is_full() {
         assert!(poll!(call).is_pending());
     }
     assert_eq!(session.queue.capacity(), 0);
-    let late = session.call(Box::new(request(1)), Instant::now().into()).await.expect_err("no room");
+    let late = session
+        .call(Box::new(request(1)), Instant::now().into())
+        .await
+        .expect_err("no room");
     assert!(matches!(late, LinkError::NotSent(_)), "{late}");
     let mut sent = 0;
     while sent < QUEUE_CALLS {
@@ -77,14 +105,20 @@ async fn callers_wait_while_the_queue_is_full() {
         assert!(poll!(call).is_pending());
     }
     let last = outgoing.next().await.expect("open").requests.len();
-    assert_eq!(sent + last, QUEUE_CALLS + 1, "the last call got a place in the queue");
+    assert_eq!(
+        sent + last,
+        QUEUE_CALLS + 1,
+        "the last call got a place in the queue"
+    );
 }
 
 #[tokio::test]
 async fn calls_cancelled_in_the_queue_are_never_sent() {
     let (session, mut outgoing) = session();
-    let late =
-        session.call(Box::new(request(1)), Instant::now().into()).await.expect_err("still in the queue");
+    let late = session
+        .call(Box::new(request(1)), Instant::now().into())
+        .await
+        .expect_err("still in the queue");
     assert!(matches!(late, LinkError::NotSent(_)), "{late}");
     let mut dropped = begin(&session, 2);
     assert!(poll!(&mut dropped).is_pending());
@@ -93,7 +127,11 @@ async fn calls_cancelled_in_the_queue_are_never_sent() {
     assert!(poll!(&mut kept).is_pending());
     let message = outgoing.next().await.expect("open");
     assert_eq!(
-        message.requests.iter().map(|sent| sent.request.clone()).collect::<Vec<_>>(),
+        message
+            .requests
+            .iter()
+            .map(|sent| sent.request.clone())
+            .collect::<Vec<_>>(),
         [Some(request(3))]
     );
     assert_eq!(sent_calls(&session), 1);
@@ -109,13 +147,18 @@ async fn calls_cancelled_after_sending_leave_nothing_behind() {
     drop(dropped);
     assert_eq!(sent_calls(&session), 0);
     // A late reply is ignored.
-    session.calls.resolve(call, Some(Reply::Empty(v1::EmptyReply {})));
+    session
+        .calls
+        .resolve(call, Some(Reply::Empty(v1::EmptyReply {})));
 }
 
 #[tokio::test]
 async fn sent_calls_have_an_unknown_outcome_at_their_deadline() {
     let (session, mut outgoing) = session();
-    let call = session.call(Box::new(request(1)), (Instant::now() + Duration::from_millis(50)).into());
+    let call = session.call(
+        Box::new(request(1)),
+        (Instant::now() + Duration::from_millis(50)).into(),
+    );
     let (result, _message) = tokio::join!(call, outgoing.next());
     assert!(matches!(result, Err(LinkError::Unknown(_))), "{result:?}");
     assert_eq!(sent_calls(&session), 0);
@@ -135,7 +178,10 @@ async fn when_the_stream_breaks_only_sent_calls_have_an_unknown_outcome() {
     assert!(matches!(sent.await, Err(LinkError::Unknown(_))));
     assert!(matches!(queued.await, Err(LinkError::NotSent(_))));
     drop(outgoing);
-    assert!(matches!(session.call(Box::new(request(1)), far().into()).await, Err(LinkError::NotSent(_))));
+    assert!(matches!(
+        session.call(Box::new(request(1)), far().into()).await,
+        Err(LinkError::NotSent(_))
+    ));
 }
 
 #[tokio::test]
@@ -148,10 +194,15 @@ async fn replies_may_arrive_in_any_order() {
     let sent = outgoing.next().await.expect("open").requests;
     for request in sent.iter().rev() {
         let ts = v1::TimestampReply { ts: request.call };
-        session.calls.resolve(request.call, Some(Reply::Timestamp(ts)));
+        session
+            .calls
+            .resolve(request.call, Some(Reply::Timestamp(ts)));
     }
     for (call, request) in calls.into_iter().zip(sent) {
-        assert_eq!(call.await, Ok(Reply::Timestamp(v1::TimestampReply { ts: request.call })));
+        assert_eq!(
+            call.await,
+            Ok(Reply::Timestamp(v1::TimestampReply { ts: request.call }))
+        );
     }
 }
 
@@ -167,16 +218,33 @@ async fn an_unknown_type_of_reply_means_an_unknown_outcome() {
 
 #[tokio::test]
 async fn unreachable_nodes_are_not_dialled_for_every_call() {
-    let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.expect("a free port");
+    let listener = tokio::net::TcpListener::bind("127.0.0.1:0")
+        .await
+        .expect("a free port");
     let addr = listener.local_addr().expect("bound").to_string();
     drop(listener);
-    let to = NodeAddress { cluster_id: "1".into(), node: kvorum_types::NodeId(1), addr: addr.into() };
-    let core = Arc::new(SessionCore { to, routes: Arc::default(), state: Mutex::default() });
-    let link = SessionLink { core: Arc::clone(&core) };
+    let to = NodeAddress {
+        cluster_id: "1".into(),
+        node: kvorum_types::NodeId(1),
+        addr: addr.into(),
+    };
+    let core = Arc::new(SessionCore {
+        to,
+        routes: Arc::default(),
+        state: Mutex::default(),
+    });
+    let link = SessionLink {
+        core: Arc::clone(&core),
+    };
     let first = link.call(request(1), far().into()).await.expect_err("gone");
-    assert!(matches!(&first, LinkError::NotSent(reason) if reason.contains("refused")), "{first}");
-    core.state.lock().phase =
-        SessionPhase::Backoff { until: far(), reason: Error::unavailable("remembered") };
+    assert!(
+        matches!(&first, LinkError::NotSent(reason) if reason.contains("refused")),
+        "{first}"
+    );
+    core.state.lock().phase = SessionPhase::Backoff {
+        until: far(),
+        reason: Error::unavailable("remembered"),
+    };
     let second = link.call(request(1), far().into()).await.expect_err("gone");
     assert_eq!(second, LinkError::NotSent("remembered".into()));
     assert!(core.state.lock().failures >= 1);

@@ -50,7 +50,10 @@ pub async fn reply_to_http1(addr: &str) -> Vec<u8> {
         let mut stream = TcpStream::connect(addr).await?;
         let request = format!("GET / HTTP/1.1\r\nHost: {addr}\r\nConnection: close\r\n\r\n");
         stream.write_all(request.as_bytes()).await?;
-        stream.take(b"HTTP/1.1 404".len() as u64).read_to_end(&mut start).await
+        stream
+            .take(b"HTTP/1.1 404".len() as u64)
+            .read_to_end(&mut start)
+            .await
     };
     // If the probe fails or times out, the bytes that have arrived so far are the result.
     let _ = timeout(PROBE_TIMEOUT, probe).await;

@@ -19,18 +19,31 @@ use kvorum_types::ErrorKind;
 pub async fn active(call: &EtcdCall, status: &GetStatusReply) -> BTreeSet<MemberAlarm> {
     let node = &*call.api.node;
     let mut alarms = call.api.alarms.get(node).await;
-    alarms.extend(node.full_disks().into_iter().map(|member| (member, i32::from(AlarmType::Nospace))));
-    if status.problems.iter().any(|problem| problem.kind == ProblemKind::CorruptData.name()) {
+    alarms.extend(
+        node.full_disks()
+            .into_iter()
+            .map(|member| (member, i32::from(AlarmType::Nospace))),
+    );
+    if status
+        .problems
+        .iter()
+        .any(|problem| problem.kind == ProblemKind::CorruptData.name())
+    {
         alarms.insert((node.identity().1, AlarmType::Corrupt.into()));
     }
     alarms
 }
 
 pub fn name(kind: i32) -> &'static str {
-    AlarmType::try_from(kind).unwrap_or(AlarmType::None).as_str_name()
+    AlarmType::try_from(kind)
+        .unwrap_or(AlarmType::None)
+        .as_str_name()
 }
 
-pub async fn alarm(call: &EtcdCall, request: pb::AlarmRequest) -> Result<pb::AlarmResponse, Status> {
+pub async fn alarm(
+    call: &EtcdCall,
+    request: pb::AlarmRequest,
+) -> Result<pb::AlarmResponse, Status> {
     // Unlike the node's copy of the alarms, this fails if they are unknown.
     let (record, now) = call.api.node.record().await.or_status()?;
     let alarms = if request.action() == AlarmAction::Get {
@@ -39,10 +52,19 @@ pub async fn alarm(call: &EtcdCall, request: pb::AlarmRequest) -> Result<pb::Ala
         alarms.retain(|(_, kind)| request.alarm() == AlarmType::None || *kind == request.alarm);
         alarms
     } else {
-        change(call, &request, &record.alarms).await?.into_iter().collect()
+        change(call, &request, &record.alarms)
+            .await?
+            .into_iter()
+            .collect()
     };
-    let alarms = alarms.into_iter().map(|(member_id, alarm)| pb::AlarmMember { member_id, alarm }).collect();
-    Ok(pb::AlarmResponse { header: call.header(now), alarms })
+    let alarms = alarms
+        .into_iter()
+        .map(|(member_id, alarm)| pb::AlarmMember { member_id, alarm })
+        .collect();
+    Ok(pb::AlarmResponse {
+        header: call.header(now),
+        alarms,
+    })
 }
 
 /// Activates or deactivates an alarm. Returns `None` if there is no such alarm.
@@ -51,15 +73,30 @@ async fn change(
     request: &pb::AlarmRequest,
     stored: &BTreeSet<MemberAlarm>,
 ) -> Result<Option<MemberAlarm>, Status> {
-    call.check(&|user| CallRoute::WRITE_CLUSTER.rule.check(&call.admitted.caller.principal, user)).await?;
+    call.check(&|user| {
+        CallRoute::WRITE_CLUSTER
+            .rule
+            .check(&call.admitted.caller.principal, user)
+    })
+    .await?;
     let alarm = (request.member_id, request.alarm);
     let activates = request.action() == AlarmAction::Activate;
     if request.alarm() == AlarmType::None || !(activates || stored.contains(&alarm)) {
         return Ok(None);
     }
-    let target = format!("{} {} {}", request.action().as_str_name(), name(request.alarm), request.member_id);
-    let changed =
-        call.admitted.audited(("etcd.alarm", &target), call.api.node.set_alarm(alarm, activates)).await;
+    let target = format!(
+        "{} {} {}",
+        request.action().as_str_name(),
+        name(request.alarm),
+        request.member_id
+    );
+    let changed = call
+        .admitted
+        .audited(
+            ("etcd.alarm", &target),
+            call.api.node.set_alarm(alarm, activates),
+        )
+        .await;
     changed.map_err(|error| match error.kind {
         ErrorKind::Invalid => to_status(error),
         // The change may have been stored.

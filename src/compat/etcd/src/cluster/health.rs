@@ -14,20 +14,32 @@ pub type TextPage = (StatusCode, String);
 
 /// Returns the values of a query parameter.
 fn parameter<'a>(uri: &'a Uri, name: &str) -> Vec<&'a str> {
-    let pairs =
-        uri.query().unwrap_or_default().split('&').map(|pair| pair.split_once('=').unwrap_or((pair, "")));
-    pairs.filter(|(key, _)| *key == name).map(|(_, value)| value).collect()
+    let pairs = uri
+        .query()
+        .unwrap_or_default()
+        .split('&')
+        .map(|pair| pair.split_once('=').unwrap_or((pair, "")));
+    pairs
+        .filter(|(key, _)| *key == name)
+        .map(|(_, value)| value)
+        .collect()
 }
 
 fn is_live(status: &GetStatusReply) -> bool {
-    let mut kinds = status.problems.iter().filter_map(|problem| ProblemKind::from_name(&problem.kind));
+    let mut kinds = status
+        .problems
+        .iter()
+        .filter_map(|problem| ProblemKind::from_name(&problem.kind));
     kinds.all(|kind| kind.severity() != Severity::NotLive)
 }
 
 /// Whether the node reaches the timestamp oracle, and has no problem that makes reads fail.
 async fn can_read(call: &EtcdCall, status: &GetStatusReply) -> bool {
     let alarms = [ProblemKind::DiskFull, ProblemKind::CorruptData].map(ProblemKind::name);
-    status.problems.iter().all(|problem| problem.is_warning || alarms.contains(&problem.kind.as_str()))
+    status
+        .problems
+        .iter()
+        .all(|problem| problem.is_warning || alarms.contains(&problem.kind.as_str()))
         && check_health(call).await.is_some()
 }
 
@@ -38,15 +50,25 @@ pub async fn health(call: &EtcdCall) -> TextPage {
     let excluded = parameter(uri, "exclude");
     let is_local = parameter(uri, "serializable") == ["true"];
     let active = alarms::active(call, &status).await;
-    let alarm = active.iter().map(|(_, kind)| alarms::name(*kind)).find(|name| !excluded.contains(name));
+    let alarm = active
+        .iter()
+        .map(|(_, kind)| alarms::name(*kind))
+        .find(|name| !excluded.contains(name));
     let reason = match alarm {
         Some(name) => format!("ALARM {name}"),
         None if !is_live(&status) => "RANGE ERROR: the node is stalled".into(),
         None if is_local || can_read(call, &status).await => String::new(),
         None => "RAFT NO LEADER".into(),
     };
-    let code = if reason.is_empty() { StatusCode::OK } else { StatusCode::SERVICE_UNAVAILABLE };
-    (code, json!({ "health": reason.is_empty().to_string(), "reason": reason }).to_string())
+    let code = if reason.is_empty() {
+        StatusCode::OK
+    } else {
+        StatusCode::SERVICE_UNAVAILABLE
+    };
+    (
+        code,
+        json!({ "health": reason.is_empty().to_string(), "reason": reason }).to_string(),
+    )
 }
 
 /// Answers `/livez` and the paths below it.
@@ -59,7 +81,12 @@ pub async fn readiness(call: &EtcdCall) -> TextPage {
     let status = call.admitted.node.status();
     let (active, can_read) = tokio::join!(alarms::active(call, &status), can_read(call, &status));
     let checks = vec![
-        ("data_corruption", active.iter().all(|(_, kind)| *kind != i32::from(AlarmType::Corrupt))),
+        (
+            "data_corruption",
+            active
+                .iter()
+                .all(|(_, kind)| *kind != i32::from(AlarmType::Corrupt)),
+        ),
         ("serializable_read", is_live(&status)),
         ("linearizable_read", can_read),
         // Every member serves all calls, even if some of its replicas are learners.
@@ -76,7 +103,11 @@ fn verdict(uri: &Uri, mut checks: Vec<(&str, bool)>) -> TextPage {
     }
     checks.retain(|(name, _)| !parameter(uri, "exclude").contains(name));
     let line = |&(name, holds): &(&str, bool)| {
-        if holds { format!("[+]{name} ok\n") } else { format!("[-]{name} failed: see `kvorum status`\n") }
+        if holds {
+            format!("[+]{name} ok\n")
+        } else {
+            format!("[-]{name} failed: see `kvorum status`\n")
+        }
     };
     let lines: String = checks.iter().map(line).collect();
     match checks.iter().all(|(_, holds)| *holds) {
@@ -102,11 +133,22 @@ pub async fn metrics(call: &EtcdCall) -> Result<TextPage, Status> {
             i64::from(status.leader != 0),
             "Whether this node reaches the leader of the system shard.",
         ),
-        ("server_is_leader", "", i64::from(status.leader == id), "Whether this node leads the system shard."),
-        ("mvcc_db_total_size_in_bytes", "", status.db_size, "The size of this node's store."),
+        (
+            "server_is_leader",
+            "",
+            i64::from(status.leader == id),
+            "Whether this node leads the system shard.",
+        ),
+        (
+            "mvcc_db_total_size_in_bytes",
+            "",
+            status.db_size,
+            "The size of this node's store.",
+        ),
     ] {
-        text +=
-            &format!("# HELP etcd_{name} {help}\n# TYPE etcd_{name} gauge\netcd_{name}{labels} {value}\n");
+        text += &format!(
+            "# HELP etcd_{name} {help}\n# TYPE etcd_{name} gauge\netcd_{name}{labels} {value}\n"
+        );
     }
     call.reserve_response(text.len())?;
     call.memory.charge_reserved(call.take_response_memory());

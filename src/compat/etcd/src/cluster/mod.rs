@@ -26,22 +26,51 @@ pub async fn member_list(
     _: pb::MemberListRequest,
 ) -> Result<pb::MemberListResponse, Status> {
     let (record, now) = call.api.node.record().await.or_status()?;
-    let scheme = if call.admitted.node.uses_tls() { "https" } else { "http" };
+    let scheme = if call.admitted.node.uses_tls() {
+        "https"
+    } else {
+        "http"
+    };
     let member = |node: kvorum_protocol::v1::Node| pb::Member {
         id: node.id,
         name: format!("kvorum-{}", node.id),
         peer_ur_ls: vec![format!("{scheme}://{}", node.grpc_addr)],
-        client_ur_ls: record.client_urls.get(&node.id).into_iter().cloned().collect(),
+        client_ur_ls: record
+            .client_urls
+            .get(&node.id)
+            .into_iter()
+            .cloned()
+            .collect(),
         is_learner: false,
     };
-    let members = call.client.connection().map().await.or_status()?.nodes.into_iter().map(member).collect();
-    Ok(pb::MemberListResponse { header: call.header(now), members })
+    let members = call
+        .client
+        .connection()
+        .map()
+        .await
+        .or_status()?
+        .nodes
+        .into_iter()
+        .map(member)
+        .collect();
+    Ok(pb::MemberListResponse {
+        header: call.header(now),
+        members,
+    })
 }
 
 /// Returns a new timestamp, or `None` if the node is cut off from the cluster.
 async fn check_health(call: &EtcdCall) -> Option<Timestamp> {
     // The caller of a health check is anonymous, and may not request a timestamp.
-    call.admitted.node.client().await.ok()?.with_deadline(HEALTH_TIMEOUT).timestamp().await.ok()
+    call.admitted
+        .node
+        .client()
+        .await
+        .ok()?
+        .with_deadline(HEALTH_TIMEOUT)
+        .timestamp()
+        .await
+        .ok()
 }
 
 /// Returns the status of the node. The Raft statistics are those of the system shard.
@@ -49,14 +78,24 @@ pub async fn status(call: &EtcdCall, _: pb::StatusRequest) -> Result<pb::StatusR
     let now = check_health(call).await;
     let status = call.admitted.node.status();
     let alarms = alarms::active(call, &status).await;
-    let mut errors = Vec::from_iter(now.is_none().then(|| errors::no_leader().message().to_owned()));
+    let mut errors = Vec::from_iter(
+        now.is_none()
+            .then(|| errors::no_leader().message().to_owned()),
+    );
     errors.extend(
-        alarms.iter().map(|(member, kind)| format!("memberID:{member} alarm:{} ", alarms::name(*kind))),
+        alarms
+            .iter()
+            .map(|(member, kind)| format!("memberID:{member} alarm:{} ", alarms::name(*kind))),
     );
     let is_system = |shard: &Option<kvorum_protocol::v1::Shard>| {
-        shard.as_ref().is_some_and(|shard| shard.id == ShardId::SYSTEM.0)
+        shard
+            .as_ref()
+            .is_some_and(|shard| shard.id == ShardId::SYSTEM.0)
     };
-    let system = status.replicas.into_iter().find(|replica| is_system(&replica.shard));
+    let system = status
+        .replicas
+        .into_iter()
+        .find(|replica| is_system(&replica.shard));
     let leader = match (&system, now) {
         (_, None) => 0,
         (Some(system), _) => system.leader,
@@ -84,17 +123,28 @@ pub async fn status(call: &EtcdCall, _: pb::StatusRequest) -> Result<pb::StatusR
 }
 
 /// Does nothing, because RocksDB frees unused space in the background. The benchmark uses this as an empty call.
-pub async fn defragment(call: &EtcdCall, _: pb::DefragmentRequest) -> Result<pb::DefragmentResponse, Status> {
-    Ok(pb::DefragmentResponse { header: call.recent_header() })
+pub async fn defragment(
+    call: &EtcdCall,
+    _: pb::DefragmentRequest,
+) -> Result<pb::DefragmentResponse, Status> {
+    Ok(pb::DefragmentResponse {
+        header: call.recent_header(),
+    })
 }
 
 pub async fn hash(call: &EtcdCall, _: pb::HashRequest) -> Result<pb::HashResponse, Status> {
     let hashed = hash_kv(call, pb::HashKvRequest { revision: 0 }).await?;
-    Ok(pb::HashResponse { header: hashed.header, hash: hashed.hash })
+    Ok(pb::HashResponse {
+        header: hashed.header,
+        hash: hashed.hash,
+    })
 }
 
 /// Hashes the keys that exist at a revision. The node reads its own replicas where it has them.
-pub async fn hash_kv(call: &EtcdCall, request: pb::HashKvRequest) -> Result<pb::HashKvResponse, Status> {
+pub async fn hash_kv(
+    call: &EtcdCall,
+    request: pb::HashKvRequest,
+) -> Result<pb::HashKvResponse, Status> {
     call.check_read(&all_keys()).await?;
     let (at, now) = range::resolve(call, request.revision).await?;
     let stored = call.prefix().stored_range(&all_keys());
@@ -108,7 +158,15 @@ pub async fn hash_kv(call: &EtcdCall, request: pb::HashKvRequest) -> Result<pb::
     Ok(pb::HashKvResponse {
         header: call.header(now),
         hash: hash.digest() as u32,
-        compact_revision: call.api.node.record().await.or_status()?.0.compacted.unwrap_or(-1),
+        compact_revision: call
+            .api
+            .node
+            .record()
+            .await
+            .or_status()?
+            .0
+            .compacted
+            .unwrap_or(-1),
         hash_revision: at.0.cast_signed(),
     })
 }

@@ -38,7 +38,15 @@ impl ShardFeed {
         let target = watch::Sender::new(0);
         let advanced_at = Mutex::default();
         let is_retired = AtomicBool::new(false);
-        Self { id, shards, cache, target, created_at: Instant::now(), advanced_at, is_retired }
+        Self {
+            id,
+            shards,
+            cache,
+            target,
+            created_at: Instant::now(),
+            advanced_at,
+            is_retired,
+        }
     }
 
     pub fn cache(&self) -> MutexGuard<'_, WatchCache> {
@@ -48,7 +56,8 @@ impl ShardFeed {
     /// Makes the feed reach `revision` as soon as possible, and wakes the stream when the feed advances next.
     pub fn request_progress(&self, stream: StreamId, revision: i64) {
         self.cache().waiting.insert(stream);
-        self.target.send_if_modified(|target| std::mem::replace(target, revision.max(*target)) < revision);
+        self.target
+            .send_if_modified(|target| std::mem::replace(target, revision.max(*target)) < revision);
     }
 
     /// Returns the time for which the feed has not advanced.
@@ -58,6 +67,8 @@ impl ShardFeed {
 
     /// Whether the feed has recently read all of its shards.
     pub fn is_live(&self) -> bool {
-        self.advanced_at.lock().is_some_and(|at| at.elapsed() < LIVE_TIME)
+        self.advanced_at
+            .lock()
+            .is_some_and(|at| at.elapsed() < LIVE_TIME)
     }
 }

@@ -29,7 +29,9 @@ use super::watch_cache::{BATCH_BYTES, WatchCache};
 use crate::keys::{KeyPrefix, all_keys};
 use crate::node::EtcdNode;
 use crate::range_set::RangeSet;
-use kvorum_client::{ChangeEvent, ChangeStream, Changes, Client, Oversized, Since, SubscribeOptions};
+use kvorum_client::{
+    ChangeEvent, ChangeStream, Changes, Client, Oversized, Since, SubscribeOptions,
+};
 use kvorum_gateway::{GatewayNode, LIGHT_WORK_BYTES};
 use kvorum_memory::{CallMemory, FairPermit, FairSemaphore, Purpose, Reservation};
 use kvorum_pacing::Backoff;
@@ -71,7 +73,11 @@ pub struct CaughtUp {
 }
 
 impl WatchHub {
-    pub fn new(node: Arc<dyn GatewayNode>, etcd: Arc<dyn EtcdNode>, prefix: KeyPrefix) -> Arc<Self> {
+    pub fn new(
+        node: Arc<dyn GatewayNode>,
+        etcd: Arc<dyn EtcdNode>,
+        prefix: KeyPrefix,
+    ) -> Arc<Self> {
         let share_bytes = node.memory().node_account().max_bytes();
         Arc::new(Self {
             memory: Mutex::new(node.memory().node_account().reservation(Purpose::Streams)),
@@ -91,7 +97,12 @@ impl WatchHub {
     }
 
     /// Returns the feed for a watcher. A new feed begins after `now`. `client` must be the node's own client.
-    pub fn feed_for(self: &Arc<Self>, client: &Client, range: &KeyRange, now: i64) -> Arc<ShardFeed> {
+    pub fn feed_for(
+        self: &Arc<Self>,
+        client: &Client,
+        range: &KeyRange,
+        now: i64,
+    ) -> Arc<ShardFeed> {
         let mut shards = self.shards_of(client, &self.prefix.stored_range(range));
         let mut feeds = self.feeds.lock();
         let is_wide = |shards: &&FeedShards| shards.1 > 1;
@@ -119,13 +130,19 @@ impl WatchHub {
 
     fn listen_for_lists(self: &Arc<Self>) {
         let hub = Arc::downgrade(self);
-        self.etcd.listen_for_lists(Box::new(move |prefix: &Bytes, revision| {
-            let Some(hub) = hub.upgrade() else { return };
-            let stored = hub.prefix.stored(prefix);
-            for feed in hub.feeds.lock().values().filter(|feed| feed.shards.0.contains(&stored)) {
-                feed.cache().announce_list(prefix, revision);
-            }
-        }));
+        self.etcd
+            .listen_for_lists(Box::new(move |prefix: &Bytes, revision| {
+                let Some(hub) = hub.upgrade() else { return };
+                let stored = hub.prefix.stored(prefix);
+                for feed in hub
+                    .feeds
+                    .lock()
+                    .values()
+                    .filter(|feed| feed.shards.0.contains(&stored))
+                {
+                    feed.cache().announce_list(prefix, revision);
+                }
+            }));
     }
 
     async fn run(self: Arc<Self>, client: Client, feed: Arc<ShardFeed>) {
@@ -201,7 +218,12 @@ impl WatchHub {
     fn publish(&self, feed: &ShardFeed, new: RevisionEvents) {
         self.update(feed, |cache| cache.publish(new));
         while self.memory.lock().size_bytes() > self.max_cache_bytes {
-            let largest = self.feeds.lock().values().max_by_key(|feed| feed.cache().size_bytes).cloned();
+            let largest = self
+                .feeds
+                .lock()
+                .values()
+                .max_by_key(|feed| feed.cache().size_bytes)
+                .cloned();
             let shrink = |cache: &mut WatchCache| cache.shrink_to(cache.size_bytes / 16 * 15);
             if largest.is_none_or(|largest| self.update(&largest, shrink).is_empty()) {
                 return;
@@ -211,8 +233,9 @@ impl WatchHub {
 
     /// Subscribes to ranges of stored keys.
     fn changes(&self, client: &Client, ranges: Vec<KeyRange>, after: i64) -> Result<ChangeStream> {
-        let options =
-            SubscribeOptions::ranges(ranges).since(Since::Timestamp(timestamp(after))).before_images();
+        let options = SubscribeOptions::ranges(ranges)
+            .since(Since::Timestamp(timestamp(after)))
+            .before_images();
         client.subscribe_bounded(options, kvorum_types::limits::MAX_TXN_KEYS, Oversized::Omit)
     }
 
@@ -225,7 +248,12 @@ impl WatchHub {
         revision: i64,
     ) -> Result<(RevisionEvents, Option<KeyRange>, FairPermit)> {
         let permit = self.catch_ups.acquire(caller).await;
-        let (changes, rest) = self.node.client().await?.changes_at(range, timestamp(revision), true).await?;
+        let (changes, rest) = self
+            .node
+            .client()
+            .await?
+            .changes_at(range, timestamp(revision), true)
+            .await?;
         Ok((self.convert(changes).await?, rest, permit))
     }
 
@@ -237,7 +265,9 @@ impl WatchHub {
         if size_bytes <= LIGHT_WORK_BYTES {
             return Ok(convert());
         }
-        kvorum_platform::spawn_blocking(convert).await.map_err(|error| Error::unavailable(error.to_string()))
+        kvorum_platform::spawn_blocking(convert)
+            .await
+            .map_err(|error| Error::unavailable(error.to_string()))
     }
 
     /// Reads the next revisions after `after` that have events for `keys`, and returns them with the permit, as
@@ -258,7 +288,10 @@ impl WatchHub {
         }
         let client = self.node.client().await?;
         let target = feed.cache().position;
-        let ranges = keys.ranges().map(|range| self.prefix.stored_range(&range)).collect();
+        let ranges = keys
+            .ranges()
+            .map(|range| self.prefix.stored_range(&range))
+            .collect();
         let mut changes = self.changes(&client, ranges, after)?;
         changes.request_progress(timestamp(target));
         let mut revisions = Vec::new();
@@ -290,7 +323,14 @@ impl WatchHub {
             }
         }
         (through != after)
-            .then_some((CaughtUp { revisions, size_bytes, through }, permit))
+            .then_some((
+                CaughtUp {
+                    revisions,
+                    size_bytes,
+                    through,
+                },
+                permit,
+            ))
             .ok_or_else(no_progress)
     }
 }

@@ -41,13 +41,24 @@ impl<Id: Copy + Ord + Hash> RangeIndex<Id> {
     pub fn insert(&mut self, id: Id, range: &KeyRange) {
         let priority = self.priorities.hash_one((id, &range.start));
         let max_end = range.end.clone();
-        let node = IntervalNode { id, range: range.clone(), priority, max_end, left: None, right: None };
-        let (before, after) = split(self.root.take(), &|node| node.position() < (&range.start, id));
+        let node = IntervalNode {
+            id,
+            range: range.clone(),
+            priority,
+            max_end,
+            left: None,
+            right: None,
+        };
+        let (before, after) = split(self.root.take(), &|node| {
+            node.position() < (&range.start, id)
+        });
         self.root = join(join(before, Some(Box::new(node))), after);
     }
 
     pub fn remove(&mut self, id: Id, range: &KeyRange) {
-        let (before, rest) = split(self.root.take(), &|node| node.position() < (&range.start, id));
+        let (before, rest) = split(self.root.take(), &|node| {
+            node.position() < (&range.start, id)
+        });
         let (_, after) = split(rest, &|node| node.position() == (&range.start, id));
         self.root = join(before, after);
     }
@@ -70,7 +81,10 @@ impl<Id: Copy> IntervalNode<Id> {
     }
 
     fn updated(mut self: Box<Self>) -> IntervalTree<Id> {
-        let ends = [&self.left, &self.right].into_iter().flatten().map(|child| &child.max_end);
+        let ends = [&self.left, &self.right]
+            .into_iter()
+            .flatten()
+            .map(|child| &child.max_end);
         self.max_end = ends.fold(&self.range.end, later_end).clone();
         Some(self)
     }
@@ -80,7 +94,9 @@ fn split<Id: Copy>(
     tree: IntervalTree<Id>,
     is_before: &impl Fn(&IntervalNode<Id>) -> bool,
 ) -> (IntervalTree<Id>, IntervalTree<Id>) {
-    let Some(mut node) = tree else { return (None, None) };
+    let Some(mut node) = tree else {
+        return (None, None);
+    };
     if is_before(&node) {
         let (before, after) = split(node.right.take(), is_before);
         node.right = before;
@@ -112,11 +128,16 @@ fn search<Id: Copy, T>(
     key: fn(&T) -> &[u8],
     found: &mut impl FnMut(Id),
 ) -> usize {
-    let Some(node) = tree.as_ref().filter(|_| !items.is_empty()) else { return 0 };
+    let Some(node) = tree.as_ref().filter(|_| !items.is_empty()) else {
+        return 0;
+    };
     let is_before_end = |item: &T| node.max_end.as_ref().is_none_or(|end| key(item) < &end[..]);
     let items = &items[..items.partition_point(is_before_end)];
     let from_start = &items[items.partition_point(|item| key(item) < &node.range.start[..])..];
-    if from_start.first().is_some_and(|item| node.range.contains(key(item))) {
+    if from_start
+        .first()
+        .is_some_and(|item| node.range.contains(key(item)))
+    {
         found(node.id);
     }
     1 + search(&node.left, items, key, found) + search(&node.right, from_start, key, found)
@@ -129,7 +150,8 @@ mod tests {
     use super::*;
 
     fn key() -> impl Strategy<Value = Bytes> {
-        proptest::collection::vec(prop_oneof![Just(0), Just(1), Just(255)], 0..4).prop_map(Bytes::from)
+        proptest::collection::vec(prop_oneof![Just(0), Just(1), Just(255)], 0..4)
+            .prop_map(Bytes::from)
     }
 
     proptest! {
@@ -160,9 +182,14 @@ mod tests {
     fn a_search_examines_no_range_twice_and_few_that_do_not_match() {
         let mut index = RangeIndex::default();
         for id in 0..10_000 {
-            index.insert(id, &KeyRange::new(Bytes::from(format!("a{id}")), Some("c".into())));
+            index.insert(
+                id,
+                &KeyRange::new(Bytes::from(format!("a{id}")), Some("c".into())),
+            );
         }
-        let keys: Vec<Bytes> = (0..1000).map(|number| format!("b{number:03}").into()).collect();
+        let keys: Vec<Bytes> = (0..1000)
+            .map(|number| format!("b{number:03}").into())
+            .collect();
         assert_eq!(index.search(&keys, |key| key, drop), 10_000);
         for key in ["a", "d"] {
             assert!(index.search(&[key], |key| key.as_bytes(), drop) < 100);

@@ -29,12 +29,21 @@ pub fn event_key(event: &Event) -> &[u8] {
 
 /// Estimates the memory for an event.
 pub fn event_bytes(event: &Event) -> usize {
-    size_of::<Event>() + event.kv.iter().chain(&event.prev_kv).map(memory_bytes).sum::<usize>()
+    size_of::<Event>()
+        + event
+            .kv
+            .iter()
+            .chain(&event.prev_kv)
+            .map(memory_bytes)
+            .sum::<usize>()
 }
 
 /// Whether the key existed before the event, but its previous value has not been read.
 pub fn lacks_previous(event: &Event) -> bool {
-    event.prev_kv.as_ref().is_some_and(|previous| previous.version == 0)
+    event
+        .prev_kv
+        .as_ref()
+        .is_some_and(|previous| previous.version == 0)
 }
 
 /// Converts a revision. Negative revisions become 0.
@@ -45,7 +54,12 @@ pub fn timestamp(revision: i64) -> Timestamp {
 impl RevisionEvents {
     pub fn new(revision: i64, events: Vec<Event>) -> Self {
         let size_bytes = REVISION_BYTES + events.iter().map(event_bytes).sum::<usize>();
-        Self { revision, events, size_bytes, is_omitted: false }
+        Self {
+            revision,
+            events,
+            size_bytes,
+            is_omitted: false,
+        }
     }
 
     pub fn from_changes(prefix: &KeyPrefix, Changes { commit_ts, changes }: Changes) -> Self {
@@ -55,7 +69,9 @@ impl RevisionEvents {
             let prev_kv = match (change.before, change.replaced) {
                 (BeforeImage::Absent | BeforeImage::NotRequested, _) => None,
                 // The put has created the key again, before the expired version was deleted.
-                (_, Some(old)) if change.value.is_some() && old.expiry.has_passed(commit_ts) => None,
+                (_, Some(old)) if change.value.is_some() && old.expiry.has_passed(commit_ts) => {
+                    None
+                }
                 (BeforeImage::Value(value), Some(old)) => {
                     let commit_ts = old.commit_ts;
                     let create_ts = old.create_ts;
@@ -90,20 +106,32 @@ impl RevisionEvents {
                 expiry: change.expiry,
             };
             let kv = Some(prefix.key_value(&change.key, record));
-            events.push(Event { r#type: kind.into(), kv, prev_kv });
+            events.push(Event {
+                r#type: kind.into(),
+                kv,
+                prev_kv,
+            });
         }
-        Self { is_omitted, ..Self::new(commit_ts.0.cast_signed(), events) }
+        Self {
+            is_omitted,
+            ..Self::new(commit_ts.0.cast_signed(), events)
+        }
     }
 
     pub fn within(&self, range: &KeyRange) -> &[Event] {
-        let rest = &self.events[self.events.partition_point(|event| event_key(event) < range.start)..];
+        let rest = &self.events[self
+            .events
+            .partition_point(|event| event_key(event) < range.start)..];
         &rest[..rest.partition_point(|event| range.contains(event_key(event)))]
     }
 
     /// Whether a key in the range was restored in this revision. Such a key has an earlier `mod_revision`, which an
     /// event can't express.
     pub fn has_restored(&self, range: &KeyRange) -> bool {
-        self.within(range).iter().flat_map(|event| &event.kv).any(|kv| kv.mod_revision != self.revision)
+        self.within(range)
+            .iter()
+            .flat_map(|event| &event.kv)
+            .any(|kv| kv.mod_revision != self.revision)
     }
 
     /// Returns a copy that shares no memory with the page of the changelog.
@@ -113,6 +141,9 @@ impl RevisionEvents {
             kv: event.kv.as_ref().map(detached),
             prev_kv: event.prev_kv.as_ref().map(detached),
         };
-        Self { events: self.events.iter().map(copy).collect(), ..*self }
+        Self {
+            events: self.events.iter().map(copy).collect(),
+            ..*self
+        }
     }
 }

@@ -46,9 +46,18 @@ struct StreamCursor {
 
 impl StreamCursor {
     fn set_indexed(&mut self, id: StreamId, index: &mut RangeIndex<StreamId>, is_indexed: bool) {
-        match (std::mem::replace(&mut self.is_indexed, is_indexed), is_indexed) {
-            (false, true) => self.keys.ranges().for_each(|range| index.insert(id, &range)),
-            (true, false) => self.keys.ranges().for_each(|range| index.remove(id, &range)),
+        match (
+            std::mem::replace(&mut self.is_indexed, is_indexed),
+            is_indexed,
+        ) {
+            (false, true) => self
+                .keys
+                .ranges()
+                .for_each(|range| index.insert(id, &range)),
+            (true, false) => self
+                .keys
+                .ranges()
+                .for_each(|range| index.remove(id, &range)),
             _ => {}
         }
     }
@@ -82,7 +91,11 @@ impl WatchCache {
     /// Adds a stream. `wake` is notified when the stream has work.
     pub fn join(&mut self, wake: Arc<Notify>) -> StreamId {
         self.last_stream += 1;
-        let cursor = StreamCursor { is_indexed: true, wake, ..StreamCursor::default() };
+        let cursor = StreamCursor {
+            is_indexed: true,
+            wake,
+            ..StreamCursor::default()
+        };
         self.streams.insert(self.last_stream, cursor);
         self.last_stream
     }
@@ -101,7 +114,11 @@ impl WatchCache {
     /// Replaces the keys of a stream, and lets it examine the revisions after `after`. Returns false, and does nothing,
     /// if some of these revisions have left the cache.
     pub fn attach(&mut self, stream: StreamId, keys: &RangeSet, after: i64) -> bool {
-        let Some(cursor) = self.streams.get_mut(&stream).filter(|_| after >= self.start) else {
+        let Some(cursor) = self
+            .streams
+            .get_mut(&stream)
+            .filter(|_| after >= self.start)
+        else {
             return false;
         };
         if cursor.keys != *keys {
@@ -116,7 +133,11 @@ impl WatchCache {
     }
 
     pub fn wake_waiting(&mut self) {
-        for cursor in self.waiting.drain().filter_map(|stream| self.streams.get(&stream)) {
+        for cursor in self
+            .waiting
+            .drain()
+            .filter_map(|stream| self.streams.get(&stream))
+        {
             cursor.wake.notify_one();
         }
     }
@@ -133,19 +154,28 @@ impl WatchCache {
     }
 
     pub fn take_lists(&mut self, stream: StreamId) -> Vec<(Bytes, i64)> {
-        self.streams.get_mut(&stream).map(|cursor| std::mem::take(&mut cursor.lists)).unwrap_or_default()
+        self.streams
+            .get_mut(&stream)
+            .map(|cursor| std::mem::take(&mut cursor.lists))
+            .unwrap_or_default()
     }
 
     /// Returns the revision up to which a stream has taken all of its events.
     pub fn taken(&self, stream: StreamId) -> i64 {
-        self.streams.get(&stream).map_or(0, |cursor| cursor.next.map_or(self.position, |next| next - 1))
+        self.streams.get(&stream).map_or(0, |cursor| {
+            cursor.next.map_or(self.position, |next| next - 1)
+        })
     }
 
     /// Returns the next revisions for a stream, but none after `through`.
     pub fn take(&mut self, stream: StreamId, max_revisions: usize, through: i64) -> WatchCacheRead {
         let up_to_date = WatchCacheRead::UpToDate(self.position.min(through));
-        let Some(cursor) = self.streams.get_mut(&stream) else { return WatchCacheRead::UpToDate(0) };
-        let Some(next) = cursor.next.take() else { return up_to_date };
+        let Some(cursor) = self.streams.get_mut(&stream) else {
+            return WatchCacheRead::UpToDate(0);
+        };
+        let Some(next) = cursor.next.take() else {
+            return up_to_date;
+        };
         cursor.ignored_revisions = 0;
         if next <= self.start {
             cursor.set_indexed(stream, &mut self.index, false);
@@ -154,8 +184,14 @@ impl WatchCache {
         }
         let mut batch = Vec::new();
         let mut size_bytes = 0;
-        for revision in self.revisions.range(self.revisions.partition_point(|one| one.revision < next)..) {
-            if size_bytes >= BATCH_BYTES || batch.len() >= max_revisions || revision.revision > through {
+        for revision in self
+            .revisions
+            .range(self.revisions.partition_point(|one| one.revision < next)..)
+        {
+            if size_bytes >= BATCH_BYTES
+                || batch.len() >= max_revisions
+                || revision.revision > through
+            {
                 cursor.next = Some(revision.revision);
                 break;
             }
@@ -165,7 +201,11 @@ impl WatchCache {
         if cursor.next.is_none() {
             cursor.set_indexed(stream, &mut self.index, true);
         }
-        if batch.is_empty() { up_to_date } else { WatchCacheRead::Revisions(batch) }
+        if batch.is_empty() {
+            up_to_date
+        } else {
+            WatchCacheRead::Revisions(batch)
+        }
     }
 
     /// Continues after `revision`. The streams have missed the revisions in between, and must catch up.
@@ -182,14 +222,23 @@ impl WatchCache {
     /// Adds the next revision, and wakes the streams that may need it. Returns the number of ranges that were examined.
     pub fn publish(&mut self, new: RevisionEvents) -> usize {
         let mut found = Vec::new();
-        let examined = self.index.search(&new.events, event_key, |stream| found.push(stream));
+        let examined = self
+            .index
+            .search(&new.events, event_key, |stream| found.push(stream));
         if new.is_omitted {
-            found.extend(self.streams.iter().filter(|(_, cursor)| cursor.is_indexed).map(|(id, _)| *id));
+            found.extend(
+                self.streams
+                    .iter()
+                    .filter(|(_, cursor)| cursor.is_indexed)
+                    .map(|(id, _)| *id),
+            );
         }
         found.sort_unstable();
         found.dedup();
         for stream in found {
-            let Some(cursor) = self.streams.get_mut(&stream) else { continue };
+            let Some(cursor) = self.streams.get_mut(&stream) else {
+                continue;
+            };
             if cursor.next.is_none() {
                 cursor.next = Some(new.revision);
                 cursor.wake.notify_one();
@@ -227,8 +276,17 @@ mod tests {
     use kvorum_types::KeyRange;
 
     fn revision(number: i64) -> RevisionEvents {
-        let kv = Some(KeyValue { key: "a/1".into(), ..Default::default() });
-        RevisionEvents::new(number, vec![Event { kv, ..Default::default() }])
+        let kv = Some(KeyValue {
+            key: "a/1".into(),
+            ..Default::default()
+        });
+        RevisionEvents::new(
+            number,
+            vec![Event {
+                kv,
+                ..Default::default()
+            }],
+        )
     }
 
     #[test]
@@ -239,9 +297,14 @@ mod tests {
         let streams: Vec<StreamId> = (0..200).map(|_| cache.join(Arc::default())).collect();
         for stream in &streams {
             assert!(cache.attach(*stream, &keys, 0));
-            assert!(matches!(cache.take(*stream, 1, i64::MAX), WatchCacheRead::UpToDate(0)));
+            assert!(matches!(
+                cache.take(*stream, 1, i64::MAX),
+                WatchCacheRead::UpToDate(0)
+            ));
         }
-        let examined: Vec<usize> = (1..=100).map(|number| cache.publish(revision(number))).collect();
+        let examined: Vec<usize> = (1..=100)
+            .map(|number| cache.publish(revision(number)))
+            .collect();
         assert_eq!((examined[0], examined[99]), (200, 0));
 
         assert!(
@@ -249,14 +312,20 @@ mod tests {
         );
         assert_eq!(cache.publish(revision(101)), 1);
         assert!(
-            matches!(cache.take(streams[0], 1000, 100), WatchCacheRead::UpToDate(100)),
+            matches!(
+                cache.take(streams[0], 1000, 100),
+                WatchCacheRead::UpToDate(100)
+            ),
             "101 is held back"
         );
         cache.shrink_to(revision(0).size_bytes);
         assert!(
             matches!(cache.take(streams[0], 1000, i64::MAX), WatchCacheRead::Revisions(all) if all.len() == 1)
         );
-        assert!(matches!(cache.take(streams[1], 1000, i64::MAX), WatchCacheRead::Behind(0)));
+        assert!(matches!(
+            cache.take(streams[1], 1000, i64::MAX),
+            WatchCacheRead::Behind(0)
+        ));
         assert!(!cache.attach(streams[1], &keys, 99) && cache.attach(streams[1], &keys, 100));
     }
 }

@@ -30,7 +30,10 @@ pub fn method(grpc_path: &str) -> Option<MethodDescriptor> {
     static POOL: LazyLock<Option<DescriptorPool>> =
         LazyLock::new(|| DescriptorPool::decode(DESCRIPTORS).ok());
     let (service, name) = grpc_path.strip_prefix('/')?.split_once('/')?;
-    POOL.as_ref()?.get_service_by_name(service)?.methods().find(|method| method.name() == name)
+    POOL.as_ref()?
+        .get_service_by_name(service)?
+        .methods()
+        .find(|method| method.name() == name)
 }
 
 /// Returns a gRPC frame for each object of up to `max_bytes` in the body of the current call. If the method takes one
@@ -89,7 +92,9 @@ async fn next_data(body: &mut Body, deadline: Option<Instant>) -> Result<Option<
         Some(deadline) => timeout_at(deadline, body.frame()).await.map_err(late)?,
         None => body.frame().await,
     };
-    Ok(frame.transpose()?.map(|frame| frame.into_data().unwrap_or_default()))
+    Ok(frame
+        .transpose()?
+        .map(|frame| frame.into_data().unwrap_or_default()))
 }
 
 /// A complete JSON object.
@@ -109,7 +114,13 @@ impl RawRequest {
         memory.grow(self.parsing_bytes).or_status()?;
         let size_bytes = self.parsing_bytes;
         let held = memory.split_off(self.parsing_bytes);
-        let parse = move || (self.into_protobuf(&method).map(|message| frame(&message)), held).0;
+        let parse = move || {
+            (
+                self.into_protobuf(&method).map(|message| frame(&message)),
+                held,
+            )
+                .0
+        };
         run_work(call, size_bytes, parse).await.or_status()?
     }
 
@@ -118,7 +129,9 @@ impl RawRequest {
         let mut json = serde_json::Deserializer::from_slice(&self.json);
         DynamicMessage::deserialize_with_options(method.input(), &mut json, &options)
             .map(|message| message.encode_to_vec().into())
-            .map_err(|error| errors::malformed(format_args!("invalid {}: {error}", method.input().name())))
+            .map_err(|error| {
+                errors::malformed(format_args!("invalid {}: {error}", method.input().name()))
+            })
     }
 }
 
@@ -138,25 +151,39 @@ impl RequestBuffer {
     /// Removes the next object, or returns `None` if it is not complete yet.
     pub fn next_object(&mut self, max_bytes: usize) -> Result<Option<RawRequest>, Status> {
         let complete = self.json.find_end(&self.data);
-        let JsonScan { position, structure_bytes, .. } = *complete.as_ref().unwrap_or(&self.json);
+        let JsonScan {
+            position,
+            structure_bytes,
+            ..
+        } = *complete.as_ref().unwrap_or(&self.json);
         if position > max_bytes {
             return Err(errors::too_large());
         }
         let advice = "send fewer elements in one request";
-        check_budget("bytes for parsing JSON", structure_bytes, MAX_JSON_STRUCTURE_BYTES, advice)?;
+        check_budget(
+            "bytes for parsing JSON",
+            structure_bytes,
+            MAX_JSON_STRUCTURE_BYTES,
+            advice,
+        )?;
         let json = complete.map(|_| self.data.split_to(position).freeze());
         if json.is_some() && self.data.len() <= MAX_IDLE_BYTES {
             // An idle stream must not keep the memory of its largest message.
             self.data = self.data[..].into();
         }
-        Ok(json.map(|json| RawRequest { json, parsing_bytes: structure_bytes + 3 * position }))
+        Ok(json.map(|json| RawRequest {
+            json,
+            parsing_bytes: structure_bytes + 3 * position,
+        }))
     }
 
     /// Checks that the body has not ended within an object.
     fn finish(&self) -> Result<(), Status> {
         match self.data.trim_ascii() {
             [] => Ok(()),
-            _ => Err(Status::invalid_argument("kvorum: the request is incomplete, or is not a JSON object")),
+            _ => Err(Status::invalid_argument(
+                "kvorum: the request is incomplete, or is not a JSON object",
+            )),
         }
     }
 }
@@ -175,7 +202,10 @@ mod tests {
         let mut buffer = RequestBuffer::default();
         buffer.extend(format!(r#"{{"success":[{}{{}}]}}"#, "{},".repeat(100_000)).as_bytes());
         let error = buffer.next_object(usize::MAX).err().expect("refused");
-        assert!(error.message().contains("bytes for parsing JSON"), "{error}");
+        assert!(
+            error.message().contains("bytes for parsing JSON"),
+            "{error}"
+        );
     }
 
     #[test]
@@ -195,7 +225,9 @@ mod tests {
         }
         buffer.finish().expect("complete");
         assert_eq!(
-            puts.iter().map(|put| (&put.key[..], put.lease)).collect::<Vec<_>>(),
+            puts.iter()
+                .map(|put| (&put.key[..], put.lease))
+                .collect::<Vec<_>>(),
             [(&b"a"[..], 0), (b"b", 7)]
         );
     }
@@ -203,12 +235,22 @@ mod tests {
     #[tokio::test]
     async fn data_after_the_only_request_is_ignored_wherever_the_body_is_divided() {
         let json: &[u8] = br#"{"key":"YQ=="} {"key":"Yg=="} rest"#;
-        let put = PutRequest { key: "a".into(), ..PutRequest::default() };
+        let put = PutRequest {
+            key: "a".into(),
+            ..PutRequest::default()
+        };
         for chunk_bytes in 1..=json.len() {
-            let chunks =
-                json.chunks(chunk_bytes).map(Bytes::from_static).map(Frame::data).map(Ok::<_, Status>);
+            let chunks = json
+                .chunks(chunk_bytes)
+                .map(Bytes::from_static)
+                .map(Frame::data)
+                .map(Ok::<_, Status>);
             let body = Body::new(StreamBody::new(futures::stream::iter(chunks)));
-            let frames = requests(method("/etcdserverpb.KV/Put").expect("a method"), body, usize::MAX);
+            let frames = requests(
+                method("/etcdserverpb.KV/Put").expect("a method"),
+                body,
+                usize::MAX,
+            );
             let frames: Vec<Bytes> = frames.try_collect().await.expect("valid");
             assert_eq!(frames, [frame(&put.encode_to_vec())]);
         }
@@ -217,9 +259,14 @@ mod tests {
     #[tokio::test]
     async fn data_after_the_only_request_is_read_only_up_to_the_limit() {
         let chunks = ["{}", "12345", "67890"].map(|chunk| Ok(Frame::data(Bytes::from(chunk))));
-        let chunks = chunks.into_iter().chain([Err(Status::internal("read too far"))]);
+        let chunks = chunks
+            .into_iter()
+            .chain([Err(Status::internal("read too far"))]);
         let body = Body::new(StreamBody::new(futures::stream::iter(chunks)));
         let frames = requests(method("/etcdserverpb.KV/Put").expect("a method"), body, 9);
-        assert_eq!(frames.try_collect::<Vec<_>>().await.expect("valid"), [frame(&[])]);
+        assert_eq!(
+            frames.try_collect::<Vec<_>>().await.expect("valid"),
+            [frame(&[])]
+        );
     }
 }

@@ -11,10 +11,22 @@ use kvorum_protobuf_json::{FieldNames, WireJson};
 
 /// Converts the response in a gRPC frame. In a stream, the JSON is a line with the field `result`. If the JSON doesn't
 /// fit into `memory`, the reservation grows first.
-pub fn response(method: &MethodDescriptor, frame: &[u8], memory: &mut Reservation) -> Result<Bytes, Status> {
+pub fn response(
+    method: &MethodDescriptor,
+    frame: &[u8],
+    memory: &mut Reservation,
+) -> Result<Bytes, Status> {
     let failed = |error| Status::internal(format!("can't convert the response to JSON: {error}"));
-    let message = WireJson::new(method.output(), &frame[FRAME_HEADER_BYTES..], FieldNames::Proto);
-    let (before, after) = if method.is_server_streaming() { (r#"{"result":"#, "}\n") } else { ("", "") };
+    let message = WireJson::new(
+        method.output(),
+        &frame[FRAME_HEADER_BYTES..],
+        FieldNames::Proto,
+    );
+    let (before, after) = if method.is_server_streaming() {
+        (r#"{"result":"#, "}\n")
+    } else {
+        ("", "")
+    };
     let json_bytes = before.len() + message.size_bytes().map_err(failed)? + after.len();
     if memory.size_bytes() > 0 {
         memory.resize(frame.len() + json_bytes).or_status()?;
@@ -29,7 +41,9 @@ pub fn response(method: &MethodDescriptor, frame: &[u8], memory: &mut Reservatio
 #[cfg(test)]
 mod tests {
     use prost::Message;
-    use prost_reflect::{DescriptorPool, DynamicMessage, Kind, MessageDescriptor, SerializeOptions, Value};
+    use prost_reflect::{
+        DescriptorPool, DynamicMessage, Kind, MessageDescriptor, SerializeOptions, Value,
+    };
 
     use super::*;
 
@@ -49,7 +63,14 @@ mod tests {
                 Kind::Enum(_) => Value::EnumNumber(1),
                 other => panic!("{other:?} has no example"),
             };
-            message.set_field(&field, if field.is_list() { Value::List(vec![value; 2]) } else { value });
+            message.set_field(
+                &field,
+                if field.is_list() {
+                    Value::List(vec![value; 2])
+                } else {
+                    value
+                },
+            );
         }
         message
     }
@@ -57,18 +78,25 @@ mod tests {
     #[test]
     fn the_json_of_every_response_is_canonical_and_has_the_predicted_size() {
         let pool = DescriptorPool::decode(crate::pb::DESCRIPTORS).expect("descriptors");
-        let methods = pool.services().flat_map(|service| service.methods().collect::<Vec<_>>());
+        let methods = pool
+            .services()
+            .flat_map(|service| service.methods().collect::<Vec<_>>());
         for output in methods.map(|method| method.output()) {
             let message = example(&output, 4);
             let mut expected = serde_json::Serializer::new(Vec::new());
             let options = SerializeOptions::new().use_proto_field_name(true);
-            message.serialize_with_options(&mut expected, &options).expect("JSON");
+            message
+                .serialize_with_options(&mut expected, &options)
+                .expect("JSON");
             let encoded = message.encode_to_vec();
             let mut json = Vec::new();
             let converted = WireJson::new(output, &encoded, FieldNames::Proto);
             converted.append_to(&mut json).expect("JSON");
             assert_eq!(converted.size_bytes().expect("a size"), json.len());
-            assert_eq!(String::from_utf8(json), String::from_utf8(expected.into_inner()));
+            assert_eq!(
+                String::from_utf8(json),
+                String::from_utf8(expected.into_inner())
+            );
         }
     }
 }

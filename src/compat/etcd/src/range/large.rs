@@ -35,16 +35,25 @@ pub async fn respond(
         if !allows_pieces || size_bytes < CHUNK_BYTES {
             check_response(size_bytes, call.api.max_response_bytes)?;
             call.reserve_response(size_bytes)?;
-        } else if size_bytes > call.api.max_response_bytes / 4 || call.reserve_response(size_bytes).is_err() {
+        } else if size_bytes > call.api.max_response_bytes / 4
+            || call.reserve_response(size_bytes).is_err()
+        {
             // A few concurrent lists must not use up the memory of their user.
-            return measure(call, request, reader).await.map(GrpcReplies::Pieces);
+            return measure(call, request, reader)
+                .await
+                .map(GrpcReplies::Pieces);
         }
     }
-    call.encode(reader.finish().await?).await.map(GrpcReplies::One)
+    call.encode(reader.finish().await?)
+        .await
+        .map(GrpcReplies::One)
 }
 
 fn take_keys(reader: &mut RangeReader<'_>) -> RangeResponse {
-    RangeResponse { kvs: reader.collector.take_ready(), ..RangeResponse::default() }
+    RangeResponse {
+        kvs: reader.collector.take_ready(),
+        ..RangeResponse::default()
+    }
 }
 
 /// Reads the rest of the range without keeping it, and returns the pieces of the response.
@@ -64,16 +73,37 @@ async fn measure(
         drop((keys, call.take_response_memory()));
         // The page fits into no message. A client that reads pages continues after the last key.
         if size_bytes > MAX_KEYS_BYTES && request.limit > 0 {
-            let count = count(call, call.prefix().requested(request), at).await?.cast_signed();
-            break RangeResponse { header: call.header(now), kvs: Vec::new(), more: true, count };
+            let count = count(call, call.prefix().requested(request), at)
+                .await?
+                .cast_signed();
+            break RangeResponse {
+                header: call.header(now),
+                kvs: Vec::new(),
+                more: true,
+                count,
+            };
         }
-        check_budget("bytes in a message", size_bytes, MAX_KEYS_BYTES, "set a limit, or use RangeStream")?;
+        check_budget(
+            "bytes in a message",
+            size_bytes,
+            MAX_KEYS_BYTES,
+            "set a limit, or use RangeStream",
+        )?;
         (limit, keys_bytes) = (limit + more_keys, size_bytes);
         if !reader.read_step().await? {
             break reader.finish().await?;
         }
     };
-    Ok(pieces(call.clone(), RangeRequest { limit, ..request.clone() }, (at, now), summary, keys_bytes))
+    Ok(pieces(
+        call.clone(),
+        RangeRequest {
+            limit,
+            ..request.clone()
+        },
+        (at, now),
+        summary,
+        keys_bytes,
+    ))
 }
 
 fn pieces(
@@ -85,7 +115,9 @@ fn pieces(
 ) -> MessageStream<Bytes> {
     let first = first_piece(&summary, keys_bytes);
     let differs = || {
-        Status::data_loss("kvorum: two reads of a range at the same revision differ: run `kvorum checksum`")
+        Status::data_loss(
+            "kvorum: two reads of a range at the same revision differ: run `kvorum checksum`",
+        )
     };
     Box::pin(async_stream::try_stream! {
         // This covers the keys of an incomplete piece. The gateway counts the complete ones.

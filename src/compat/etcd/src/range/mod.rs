@@ -37,7 +37,10 @@ async fn respond_at(
     times: Option<RangeTimes>,
 ) -> Result<GrpcReplies, Status> {
     if is_get(request) && times.is_none() {
-        return call.encode(get(call, request).await?).await.map(GrpcReplies::One);
+        return call
+            .encode(get(call, request).await?)
+            .await
+            .map(GrpcReplies::One);
     }
     Box::pin(large::respond(call, request, times)).await
 }
@@ -56,7 +59,8 @@ async fn get(call: &EtcdCall, request: &RangeRequest) -> Result<RangeResponse, S
     let key = call.prefix().stored(&request.key);
     kvorum_protocol::validate::key(&key).or_status()?;
     if call.admitted.is_restricted() {
-        call.check_keys(&[KeyRange::single(key.clone())], &[]).await?;
+        call.check_keys(&[KeyRange::single(key.clone())], &[])
+            .await?;
     }
     let (record, at) = match call.api.gets.get(key.clone()).await {
         Some(found) => found,
@@ -70,10 +74,15 @@ async fn get(call: &EtcdCall, request: &RangeRequest) -> Result<RangeResponse, S
         collector.add(&call.prefix().key_value(&key, record), KeyValue::clone);
     } else if request.limit == 1 {
         // Kubernetes begins a consistent list of `KEY/` with this read, and then waits for its watcher to reach `at`.
-        call.api.node.announce_list([&request.key[..], b"/"].concat().into(), at.0.cast_signed());
+        call.api
+            .node
+            .announce_list([&request.key[..], b"/"].concat().into(), at.0.cast_signed());
     }
     call.reserve_response(collector.size_bytes())?;
-    Ok(RangeResponse { header: call.header(at), ..collector.finish(0) })
+    Ok(RangeResponse {
+        header: call.header(at),
+        ..collector.finish(0)
+    })
 }
 
 /// Reads a whole range, and reserves the memory for it. The response already has `other_bytes` of other keys.
@@ -92,9 +101,19 @@ pub async fn collect(
 }
 
 /// Returns the response in parts. Only the last part has the header, `more` and `count`.
-pub fn range_stream(call: EtcdCall, request: RangeRequest) -> MessageStream<pb::RangeStreamResponse> {
-    let message = |response| pb::RangeStreamResponse { range_response: Some(response) };
-    let part = move |kvs| message(RangeResponse { kvs, ..RangeResponse::default() });
+pub fn range_stream(
+    call: EtcdCall,
+    request: RangeRequest,
+) -> MessageStream<pb::RangeStreamResponse> {
+    let message = |response| pb::RangeStreamResponse {
+        range_response: Some(response),
+    };
+    let part = move |kvs| {
+        message(RangeResponse {
+            kvs,
+            ..RangeResponse::default()
+        })
+    };
     Box::pin(async_stream::try_stream! {
         check_range(&request)?;
         let times = if request.serializable { Some(Box::pin(readable_times(&call, &request)).await?) } else { None };
@@ -127,13 +146,22 @@ pub fn range_stream(call: EtcdCall, request: RangeRequest) -> MessageStream<pb::
 
 /// Chooses the timestamps for a serializable stream, which can't start again. A count shows whether all shards reply.
 async fn readable_times(call: &EtcdCall, request: &RangeRequest) -> Result<RangeTimes, Status> {
-    let counting = &RangeRequest { count_only: true, ..request.clone() };
+    let counting = &RangeRequest {
+        count_only: true,
+        ..request.clone()
+    };
     let probe = |times: Option<RangeTimes>| async move {
         let reader = RangeReader::open(call, counting, times).await?;
         let times = (reader.at, reader.now);
         reader.finish().await.map(|_| times)
     };
-    read_serializable(call, &[call.prefix().requested(request)], request.revision, probe).await
+    read_serializable(
+        call,
+        &[call.prefix().requested(request)],
+        request.revision,
+        probe,
+    )
+    .await
 }
 
 pub async fn compact(
@@ -150,7 +178,12 @@ pub async fn compact(
     }
     // After an error, the revision may have been stored.
     let compact = call.api.node.compact(request.revision);
-    let compacted = call.admitted.audited(("etcd.compact", &request.revision.to_string()), compact).await;
+    let compacted = call
+        .admitted
+        .audited(("etcd.compact", &request.revision.to_string()), compact)
+        .await;
     compacted.map_err(|error| errors::with_details(errors::timed_out(), &error.message))?;
-    Ok(pb::CompactionResponse { header: call.header(now) })
+    Ok(pb::CompactionResponse {
+        header: call.header(now),
+    })
 }

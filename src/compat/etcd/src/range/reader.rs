@@ -59,19 +59,36 @@ impl<'a> RangeReader<'a> {
         };
         let collector = RangeCollector::new(request);
         let rest = Some(call.prefix().stored_range(&range)).filter(|rest| !rest.is_empty());
-        let rows =
-            rest.clone().filter(|_| collector.needs_more()).map(|keys| scan(call, keys, &collector, at));
-        Ok(Self { call, collector, rows, rest, at, now })
+        let rows = rest
+            .clone()
+            .filter(|_| collector.needs_more())
+            .map(|keys| scan(call, keys, &collector, at));
+        Ok(Self {
+            call,
+            collector,
+            rows,
+            rest,
+            at,
+            now,
+        })
     }
 
     /// Reads until the collector has grown by one step, or is complete. Returns false if it was complete before.
     pub async fn read_step(&mut self) -> Result<bool, Status> {
-        let Some(rows) = &mut self.rows else { return Ok(false) };
+        let Some(rows) = &mut self.rows else {
+            return Ok(false);
+        };
         let until_bytes = self.collector.size_bytes() + STEP_BYTES;
         while let Some(row) = rows.next().await.transpose().or_status()? {
-            self.collector.add(&self.call.prefix().key_value(&row.key, row.record), detached);
+            self.collector.add(
+                &self.call.prefix().key_value(&row.key, row.record),
+                detached,
+            );
             if !self.collector.needs_more() {
-                self.rest = self.rest.take().map(|rest| KeyRange::new(key_after(&row.key), rest.end));
+                self.rest = self
+                    .rest
+                    .take()
+                    .map(|rest| KeyRange::new(key_after(&row.key), rest.end));
                 break;
             }
             if self.collector.size_bytes() >= until_bytes {
@@ -87,12 +104,20 @@ impl<'a> RangeReader<'a> {
             Some(rest) => count(self.call, rest, self.at).await?,
             None => 0,
         };
-        Ok(RangeResponse { header: self.call.header(self.now), ..self.collector.finish(others) })
+        Ok(RangeResponse {
+            header: self.call.header(self.now),
+            ..self.collector.finish(others)
+        })
     }
 }
 
 /// Scans as many stored keys, with or without their values, as a collector may need.
-pub fn scan(call: &EtcdCall, stored: KeyRange, collector: &RangeCollector<'_>, at: Timestamp) -> Scan {
+pub fn scan(
+    call: &EtcdCall,
+    stored: KeyRange,
+    collector: &RangeCollector<'_>,
+    at: Timestamp,
+) -> Scan {
     let mut options = ScanOptions::within(stored).at(at);
     options.limit_rows = collector.max_needed().map(|max| max as u64);
     options.keys_only = !collector.needs_values();
@@ -104,7 +129,16 @@ pub async fn count(call: &EtcdCall, stored: KeyRange, at: Timestamp) -> Result<u
         return Ok(0);
     }
     if is_single(&stored) {
-        return Ok(call.client.get_at(stored.start, at).await.or_status()?.is_some().into());
+        return Ok(call
+            .client
+            .get_at(stored.start, at)
+            .await
+            .or_status()?
+            .is_some()
+            .into());
     }
-    call.client.count(ScanOptions::within(stored).at(at)).await.or_status()
+    call.client
+        .count(ScanOptions::within(stored).at(at))
+        .await
+        .or_status()
 }

@@ -20,7 +20,10 @@ const MAX_OPERATIONS: usize = 128;
 impl TxnRequest {
     /// Returns the operations of both branches.
     pub(crate) fn operations(&self) -> impl Iterator<Item = &Request> {
-        self.success.iter().chain(&self.failure).filter_map(|operation| operation.request.as_ref())
+        self.success
+            .iter()
+            .chain(&self.failure)
+            .filter_map(|operation| operation.request.as_ref())
     }
 
     /// Visits this transaction, and then all nested ones.
@@ -40,12 +43,18 @@ impl TxnRequest {
 }
 
 pub fn check_key(key: &[u8]) -> Result<(), Status> {
-    if key.is_empty() { Err(errors::empty_key()) } else { Ok(()) }
+    if key.is_empty() {
+        Err(errors::empty_key())
+    } else {
+        Ok(())
+    }
 }
 
 pub fn check_range(range: &RangeRequest) -> Result<(), Status> {
     check_key(&range.key)?;
-    if SortOrder::try_from(range.sort_order).is_err() || SortTarget::try_from(range.sort_target).is_err() {
+    if SortOrder::try_from(range.sort_order).is_err()
+        || SortTarget::try_from(range.sort_target).is_err()
+    {
         return Err(errors::invalid_sort());
     }
     Ok(())
@@ -75,11 +84,19 @@ pub struct ReadWriteSet {
 
 pub fn accessed_keys(txn: &TxnRequest) -> ReadWriteSet {
     let mut keys = ReadWriteSet::default();
-    txn.visit(&mut |txn| keys.reads.extend(txn.compare.iter().map(|one| selected(&one.key, &one.range_end))));
+    txn.visit(&mut |txn| {
+        keys.reads.extend(
+            txn.compare
+                .iter()
+                .map(|one| selected(&one.key, &one.range_end)),
+        )
+    });
     txn.visit_operations(|operation| match operation {
         Request::RequestRange(read) => keys.reads.push(selected(&read.key, &read.range_end)),
         Request::RequestPut(put) => keys.writes.push(KeyRange::single(put.key.clone())),
-        Request::RequestDeleteRange(delete) => keys.writes.push(selected(&delete.key, &delete.range_end)),
+        Request::RequestDeleteRange(delete) => {
+            keys.writes.push(selected(&delete.key, &delete.range_end))
+        }
         Request::RequestTxn(_) => {}
     });
     keys.reads.retain(|range| !range.is_empty());
@@ -99,32 +116,53 @@ impl PossibleWrites {
     /// visited a logarithmic number of times, however the transaction is nested.
     fn keep_larger(&mut self, other: Self) -> Self {
         let size = |writes: &Self| writes.puts.len() + writes.deletes.range_count();
-        if size(&other) > size(self) { std::mem::replace(self, other) } else { other }
+        if size(&other) > size(self) {
+            std::mem::replace(self, other)
+        } else {
+            other
+        }
     }
 
     fn overlaps(&self, smaller: &Self) -> bool {
         let has_put = |range: KeyRange| {
-            self.puts.range::<Bytes, _>(&range.start..).next().is_some_and(|key| range.contains(key))
+            self.puts
+                .range::<Bytes, _>(&range.start..)
+                .next()
+                .is_some_and(|key| range.contains(key))
         };
-        smaller.puts.iter().any(|key| self.puts.contains(key) || self.deletes.contains(key))
+        smaller
+            .puts
+            .iter()
+            .any(|key| self.puts.contains(key) || self.deletes.contains(key))
             || smaller.deletes.ranges().any(has_put)
     }
 
     fn add(&mut self, smaller: Self) {
         self.puts.extend(smaller.puts);
-        smaller.deletes.ranges().for_each(|range| self.deletes.insert(range));
+        smaller
+            .deletes
+            .ranges()
+            .for_each(|range| self.deletes.insert(range));
     }
 }
 
 fn check_nested(txn: &TxnRequest, max_operations: usize) -> Result<PossibleWrites, Status> {
-    let longest = txn.compare.len().max(txn.success.len()).max(txn.failure.len());
-    let left = max_operations.checked_sub(longest).ok_or_else(errors::too_many_operations)?;
+    let longest = txn
+        .compare
+        .len()
+        .max(txn.success.len())
+        .max(txn.failure.len());
+    let left = max_operations
+        .checked_sub(longest)
+        .ok_or_else(errors::too_many_operations)?;
     for compare in &txn.compare {
         check_key(&compare.key)?;
         if CompareResult::try_from(compare.result).is_err()
             || CompareTarget::try_from(compare.target).is_err()
         {
-            return Err(Status::invalid_argument("kvorum: a comparison has an unknown result or target"));
+            return Err(Status::invalid_argument(
+                "kvorum: a comparison has an unknown result or target",
+            ));
         }
     }
     // Only one branch is executed, so both may write the same key.
@@ -138,7 +176,11 @@ fn check_branch(operations: &[RequestOp], max_nested: usize) -> Result<PossibleW
     let mut all = PossibleWrites::default();
     for operation in operations {
         let mut own = PossibleWrites::default();
-        match operation.request.as_ref().ok_or_else(errors::key_not_found)? {
+        match operation
+            .request
+            .as_ref()
+            .ok_or_else(errors::key_not_found)?
+        {
             Request::RequestRange(range) => check_range(range)?,
             Request::RequestPut(put) => {
                 check_put(put)?;

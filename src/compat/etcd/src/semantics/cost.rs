@@ -25,15 +25,30 @@ pub struct TxnCost {
 
 impl TxnCost {
     pub fn new(max_response_bytes: usize) -> Self {
-        Self { examined_keys: 0, examined_bytes: 0, response_bytes: 0, max_response_bytes }
+        Self {
+            examined_keys: 0,
+            examined_bytes: 0,
+            response_bytes: 0,
+            max_response_bytes,
+        }
     }
 
     pub fn examine(&mut self, keys: usize, size_bytes: usize) -> Result<(), Status> {
         const ADVICE: &str = "use fewer or smaller ranges, or read them outside of a transaction";
         self.examined_keys += keys;
         self.examined_bytes += size_bytes;
-        check_budget("keys that a transaction examines", self.examined_keys, MAX_EXAMINED_KEYS, ADVICE)?;
-        check_budget("bytes that a transaction examines", self.examined_bytes, MAX_EXAMINED_BYTES, ADVICE)
+        check_budget(
+            "keys that a transaction examines",
+            self.examined_keys,
+            MAX_EXAMINED_KEYS,
+            ADVICE,
+        )?;
+        check_budget(
+            "bytes that a transaction examines",
+            self.examined_bytes,
+            MAX_EXAMINED_BYTES,
+            ADVICE,
+        )
     }
 
     pub fn add_to_response(&mut self, size_bytes: usize) -> Result<(), Status> {
@@ -72,7 +87,12 @@ fn count_in_txn(txn: &[u8], depth: usize, count: &mut usize) -> Result<(), Statu
     for_each_message(txn, |field, element| {
         *count += usize::from(field <= 3);
         let advice = "split it into several transactions";
-        check_budget("operations in a transaction", *count, MAX_TXN_OPERATIONS, advice)?;
+        check_budget(
+            "operations in a transaction",
+            *count,
+            MAX_TXN_OPERATIONS,
+            advice,
+        )?;
         match field {
             // `success` and `failure` contain operations, whose field 4 is `request_txn`.
             2 | 3 => for_each_message(element, |field, nested| match field {
@@ -94,10 +114,14 @@ fn for_each_message(
             (field, WireType::LengthDelimited) => {
                 let length = decode_varint(&mut message).map_err(errors::malformed)?;
                 let content = message.split_off(..usize::try_from(length).unwrap_or(usize::MAX));
-                visit(field, content.ok_or_else(|| errors::malformed("a field is incomplete"))?)?;
+                visit(
+                    field,
+                    content.ok_or_else(|| errors::malformed("a field is incomplete"))?,
+                )?;
             }
             (field, kind) => {
-                skip_field(kind, field, &mut message, DecodeContext::default()).map_err(errors::malformed)?;
+                skip_field(kind, field, &mut message, DecodeContext::default())
+                    .map_err(errors::malformed)?;
             }
         }
     }

@@ -13,5 +13,6 @@ pub use check::{ReadWriteSet, accessed_keys, check_key, check_put, check_range, 
 pub use cost::{MAX_TXN_OPERATIONS, TxnCost, check_budget, check_response, count_operations};
 pub use range::RangeCollector;
 pub use txn::{
-    ChosenBranch, KeyValues, NeededRange, OmittedKeys, RangeScan, TxnEffects, choose, compared_ranges,
+    ChosenBranch, KeyValues, NeededRange, OmittedKeys, RangeScan, TxnEffects, choose,
+    compared_ranges,
 };

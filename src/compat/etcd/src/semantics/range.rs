@@ -25,30 +25,47 @@ pub struct RangeCollector<'a> {
 
 impl<'a> RangeCollector<'a> {
     pub fn new(request: &'a RangeRequest) -> Self {
-        Self { request, kvs: Vec::new(), sorted: BTreeSet::new(), size_bytes: 0, seen: 0, matching: 0 }
+        Self {
+            request,
+            kvs: Vec::new(),
+            sorted: BTreeSet::new(),
+            size_bytes: 0,
+            seen: 0,
+            matching: 0,
+        }
     }
 
     fn limit(&self) -> usize {
-        usize::try_from(self.request.limit).ok().filter(|limit| *limit > 0).unwrap_or(usize::MAX)
+        usize::try_from(self.request.limit)
+            .ok()
+            .filter(|limit| *limit > 0)
+            .unwrap_or(usize::MAX)
     }
 
     fn has_filter(&self) -> bool {
         (self.request.min_mod_revision, self.request.max_mod_revision) != (0, 0)
-            || (self.request.min_create_revision, self.request.max_create_revision) != (0, 0)
+            || (
+                self.request.min_create_revision,
+                self.request.max_create_revision,
+            ) != (0, 0)
     }
 
     pub fn is_in_key_order(&self) -> bool {
-        self.request.sort_target() == SortTarget::Key && self.request.sort_order() != SortOrder::Descend
+        self.request.sort_target() == SortTarget::Key
+            && self.request.sort_order() != SortOrder::Descend
     }
 
     /// Returns how many keys must be added at most. All further keys only have to be counted.
     pub fn max_needed(&self) -> Option<usize> {
         // Without a sort order, etcd sorts only the first `limit + 1` keys.
-        let needs_only_first = self.is_in_key_order() || self.request.sort_order() == SortOrder::None;
+        let needs_only_first =
+            self.is_in_key_order() || self.request.sort_order() == SortOrder::None;
         if self.request.count_only {
             Some(0)
         } else {
-            self.limit().checked_add(1).filter(|_| needs_only_first && !self.has_filter())
+            self.limit()
+                .checked_add(1)
+                .filter(|_| needs_only_first && !self.has_filter())
         }
     }
 
@@ -71,16 +88,32 @@ impl<'a> RangeCollector<'a> {
     pub fn add(&mut self, kv: &KeyValue, keep: fn(&KeyValue) -> KeyValue) {
         let is_needed = self.needs_more();
         self.seen += 1;
-        let within = |revision, min, max| (min == 0 || revision >= min) && (max == 0 || revision <= max);
+        let within =
+            |revision, min, max| (min == 0 || revision >= min) && (max == 0 || revision <= max);
         if !is_needed
-            || !within(kv.mod_revision, self.request.min_mod_revision, self.request.max_mod_revision)
-            || !within(kv.create_revision, self.request.min_create_revision, self.request.max_create_revision)
+            || !within(
+                kv.mod_revision,
+                self.request.min_mod_revision,
+                self.request.max_mod_revision,
+            )
+            || !within(
+                kv.create_revision,
+                self.request.min_create_revision,
+                self.request.max_create_revision,
+            )
         {
             return;
         }
         self.matching += 1;
-        let value = if self.needs_values() { kv.value.clone() } else { Bytes::new() };
-        let kv = KeyValue { value, ..kv.clone() };
+        let value = if self.needs_values() {
+            kv.value.clone()
+        } else {
+            Bytes::new()
+        };
+        let kv = KeyValue {
+            value,
+            ..kv.clone()
+        };
         if self.is_in_key_order() {
             if self.matching <= self.limit() {
                 self.size_bytes += memory_bytes(&kv);
@@ -89,15 +122,25 @@ impl<'a> RangeCollector<'a> {
             return;
         }
         let is_descending = self.request.sort_order() == SortOrder::Descend;
-        let new = SortedKey { kv, target: self.request.sort_target(), is_descending };
+        let new = SortedKey {
+            kv,
+            target: self.request.sort_target(),
+            is_descending,
+        };
         if self.sorted.len() >= self.limit() {
             if self.sorted.last().is_some_and(|last| *last < new) {
                 return;
             }
-            self.size_bytes -= self.sorted.pop_last().map_or(0, |last| memory_bytes(&last.kv));
+            self.size_bytes -= self
+                .sorted
+                .pop_last()
+                .map_or(0, |last| memory_bytes(&last.kv));
         }
         self.size_bytes += memory_bytes(&new.kv);
-        self.sorted.insert(SortedKey { kv: keep(&new.kv), ..new });
+        self.sorted.insert(SortedKey {
+            kv: keep(&new.kv),
+            ..new
+        });
     }
 
     /// Removes the keys whose position in the response is already certain.
@@ -113,10 +156,23 @@ impl<'a> RangeCollector<'a> {
         let count = (self.seen as u64 + others).cast_signed();
         let more = self.matching > self.limit();
         let keys_only = self.request.keys_only;
-        let returned =
-            |SortedKey { kv, .. }| if keys_only { KeyValue { value: Bytes::new(), ..kv } } else { kv };
+        let returned = |SortedKey { kv, .. }| {
+            if keys_only {
+                KeyValue {
+                    value: Bytes::new(),
+                    ..kv
+                }
+            } else {
+                kv
+            }
+        };
         self.kvs.extend(self.sorted.into_iter().map(returned));
-        RangeResponse { header: None, kvs: self.kvs, more, count }
+        RangeResponse {
+            header: None,
+            kvs: self.kvs,
+            more,
+            count,
+        }
     }
 }
 
@@ -130,7 +186,11 @@ struct SortedKey {
 
 impl Ord for SortedKey {
     fn cmp(&self, other: &Self) -> Ordering {
-        let (a, b) = if self.is_descending { (&other.kv, &self.kv) } else { (&self.kv, &other.kv) };
+        let (a, b) = if self.is_descending {
+            (&other.kv, &self.kv)
+        } else {
+            (&self.kv, &other.kv)
+        };
         compare(self.target, a, b).then_with(|| self.kv.key.cmp(&other.kv.key))
     }
 }

@@ -67,14 +67,21 @@ fn selection(read: &RangeRequest, puts: i64) -> RangeRequest {
         Some(_) => RangeRequest { limit, ..all },
         // Other operations read keys without their values, which would be sorted wrongly.
         None if read.limit <= 0 || read.sort_target() == SortTarget::Value => all,
-        None => RangeRequest { limit, ..read.clone() },
+        None => RangeRequest {
+            limit,
+            ..read.clone()
+        },
     }
 }
 
 /// The start of the range must not be after its end.
-fn within<'a>(kvs: &'a KeyValues, range: &KeyRange) -> impl Iterator<Item = &'a KeyValue> + use<'a> {
+fn within<'a>(
+    kvs: &'a KeyValues,
+    range: &KeyRange,
+) -> impl Iterator<Item = &'a KeyValue> + use<'a> {
     let end = range.end.as_ref().map_or(Bound::Unbounded, Bound::Excluded);
-    kvs.range::<Bytes, _>((Bound::Included(&range.start), end)).map(|(_, kv)| kv)
+    kvs.range::<Bytes, _>((Bound::Included(&range.start), end))
+        .map(|(_, kv)| kv)
 }
 
 /// Returns the keys of all comparisons.
@@ -89,8 +96,11 @@ pub fn compared_ranges(txn: &TxnRequest) -> Vec<NeededRange> {
 }
 
 fn holds(compare: &Compare, kvs: &KeyValues, cost: &mut TxnCost) -> Result<bool, Status> {
-    let operand_bytes =
-        if let Some(TargetUnion::Value(value)) = &compare.target_union { value.len() } else { 0 };
+    let operand_bytes = if let Some(TargetUnion::Value(value)) = &compare.target_union {
+        value.len()
+    } else {
+        0
+    };
     let mut is_empty = true;
     for kv in within(kvs, &selected(&compare.key, &compare.range_end)) {
         cost.examine(1, operand_bytes.min(kv.value.len()))?;
@@ -99,7 +109,8 @@ fn holds(compare: &Compare, kvs: &KeyValues, cost: &mut TxnCost) -> Result<bool,
         }
         is_empty = false;
     }
-    Ok(!is_empty || (compare.target() != CompareTarget::Value && holds_for(compare, &KeyValue::default())))
+    Ok(!is_empty
+        || (compare.target() != CompareTarget::Value && holds_for(compare, &KeyValue::default())))
 }
 
 fn holds_for(compare: &Compare, kv: &KeyValue) -> bool {
@@ -146,7 +157,11 @@ enum ChosenOperation {
 }
 
 /// Evaluates the comparisons. `kvs` must contain the keys of [`compared_ranges`].
-pub fn choose(txn: &TxnRequest, kvs: &KeyValues, cost: &mut TxnCost) -> Result<ChosenBranch, Status> {
+pub fn choose(
+    txn: &TxnRequest,
+    kvs: &KeyValues,
+    cost: &mut TxnCost,
+) -> Result<ChosenBranch, Status> {
     let mut succeeded = true;
     for compare in &txn.compare {
         succeeded = succeeded && holds(compare, kvs, cost)?;
@@ -178,9 +193,18 @@ impl ChosenBranch {
                 Request::RequestTxn(nested) => ChosenOperation::Txn(choose(nested, kvs, cost)?),
             })
         };
-        let branch = if succeeded { &txn.success } else { &txn.failure };
-        let requests = branch.iter().filter_map(|operation| operation.request.as_ref());
-        Ok(Self { succeeded, operations: requests.map(chosen).collect::<Result<_, Status>>()? })
+        let branch = if succeeded {
+            &txn.success
+        } else {
+            &txn.failure
+        };
+        let requests = branch
+            .iter()
+            .filter_map(|operation| operation.request.as_ref());
+        Ok(Self {
+            succeeded,
+            operations: requests.map(chosen).collect::<Result<_, Status>>()?,
+        })
     }
 
     fn visit<'a>(&'a self, visitor: &mut impl FnMut(&'a ChosenOperation)) {
@@ -200,14 +224,22 @@ impl ChosenBranch {
         let mut scanned = RangeSet::default();
         self.visit(&mut |operation| {
             let (range, with_values) = match operation {
-                ChosenOperation::Range(read) if read.revision <= 0 => {
-                    (selected(&read.key, &read.range_end), RangeCollector::new(read).needs_values())
-                }
-                ChosenOperation::Put(put) if put.prev_kv || put.ignore_value || put.ignore_lease => {
-                    (KeyRange::single(put.key.clone()), put.prev_kv || put.ignore_value)
+                ChosenOperation::Range(read) if read.revision <= 0 => (
+                    selected(&read.key, &read.range_end),
+                    RangeCollector::new(read).needs_values(),
+                ),
+                ChosenOperation::Put(put)
+                    if put.prev_kv || put.ignore_value || put.ignore_lease =>
+                {
+                    (
+                        KeyRange::single(put.key.clone()),
+                        put.prev_kv || put.ignore_value,
+                    )
                 }
                 ChosenOperation::Put(put) => return plain_puts.push(put.key.clone()),
-                ChosenOperation::Delete(delete) => (selected(&delete.key, &delete.range_end), delete.prev_kv),
+                ChosenOperation::Delete(delete) => {
+                    (selected(&delete.key, &delete.range_end), delete.prev_kv)
+                }
                 _ => return,
             };
             if is_single(&range) {
@@ -217,7 +249,10 @@ impl ChosenBranch {
             }
         });
         let returned = plain_puts.into_iter().filter(|key| scanned.contains(key));
-        keys.extend(returned.map(|key| NeededRange { range: KeyRange::single(key), with_values: false }));
+        keys.extend(returned.map(|key| NeededRange {
+            range: KeyRange::single(key),
+            with_values: false,
+        }));
         keys
     }
 
@@ -231,11 +266,16 @@ impl ChosenBranch {
         for (operation, chosen) in operations.into_iter().enumerate() {
             puts += i64::from(matches!(chosen, ChosenOperation::Put(_)));
             let (whole, deletes, selection) = match chosen {
-                ChosenOperation::Range(read) if read.revision <= 0 => {
-                    (selected(&read.key, &read.range_end), false, selection(read, puts))
-                }
+                ChosenOperation::Range(read) if read.revision <= 0 => (
+                    selected(&read.key, &read.range_end),
+                    false,
+                    selection(read, puts),
+                ),
                 ChosenOperation::Delete(delete) => {
-                    let all = RangeRequest { keys_only: !delete.prev_kv, ..RangeRequest::default() };
+                    let all = RangeRequest {
+                        keys_only: !delete.prev_kv,
+                        ..RangeRequest::default()
+                    };
                     (selected(&delete.key, &delete.range_end), true, all)
                 }
                 _ => continue,
@@ -243,7 +283,12 @@ impl ChosenBranch {
             if !is_single(&whole) {
                 for range in deleted.missing_in(&whole) {
                     cost.examine(SCAN_COST_KEYS, 0)?;
-                    scans.push(RangeScan { range, operation, deletes, selection: selection.clone() });
+                    scans.push(RangeScan {
+                        range,
+                        operation,
+                        deletes,
+                        selection: selection.clone(),
+                    });
                 }
             }
             if deletes {
@@ -277,19 +322,33 @@ impl ChosenBranch {
     ) -> Result<TxnEffects, Status> {
         let kvs = kvs.clone();
         let historical = historical.iter();
-        let mut executor =
-            TxnExecutor { kvs, omitted, operation: 0, historical, revision, writes: Vec::new(), cost };
+        let mut executor = TxnExecutor {
+            kvs,
+            omitted,
+            operation: 0,
+            historical,
+            revision,
+            writes: Vec::new(),
+            cost,
+        };
         let mut response = executor.run(self)?;
         if executor.writes.is_empty() {
             // Without writes, all operations have the revision of the transaction.
             set_revisions(&mut response, revision);
         }
-        Ok(TxnEffects { response, writes: executor.writes })
+        Ok(TxnEffects {
+            response,
+            writes: executor.writes,
+        })
     }
 }
 
 fn set_revisions(response: &mut pb::TxnResponse, revision: i64) {
-    for operation in response.responses.iter_mut().filter_map(|operation| operation.response.as_mut()) {
+    for operation in response
+        .responses
+        .iter_mut()
+        .filter_map(|operation| operation.response.as_mut())
+    {
         match operation {
             Response::ResponseRange(RangeResponse { header, .. })
             | Response::ResponsePut(pb::PutResponse { header, .. })
@@ -302,7 +361,10 @@ fn set_revisions(response: &mut pb::TxnResponse, revision: i64) {
 }
 
 fn header_at(revision: i64) -> Option<ResponseHeader> {
-    Some(ResponseHeader { revision, ..ResponseHeader::default() })
+    Some(ResponseHeader {
+        revision,
+        ..ResponseHeader::default()
+    })
 }
 
 struct TxnExecutor<'a> {
@@ -318,35 +380,57 @@ struct TxnExecutor<'a> {
 impl TxnExecutor<'_> {
     /// The operations before the first write have the previous revision.
     fn header(&self) -> Option<ResponseHeader> {
-        header_at(if self.writes.is_empty() { self.revision - 1 } else { self.revision })
+        header_at(if self.writes.is_empty() {
+            self.revision - 1
+        } else {
+            self.revision
+        })
     }
 
     fn omitted(&self) -> u64 {
-        self.omitted.get(&self.operation).copied().unwrap_or_default()
+        self.omitted
+            .get(&self.operation)
+            .copied()
+            .unwrap_or_default()
     }
 
     fn run(&mut self, branch: &ChosenBranch) -> Result<pb::TxnResponse, Status> {
-        self.cost.add_to_response(branch.operations.len() * OPERATION_BYTES)?;
+        self.cost
+            .add_to_response(branch.operations.len() * OPERATION_BYTES)?;
         let mut responses = Vec::with_capacity(branch.operations.len());
         for operation in &branch.operations {
             let response = match operation {
                 ChosenOperation::Range(read) => Response::ResponseRange(self.range(read)?),
                 ChosenOperation::Put(put) => Response::ResponsePut(self.put(put)?),
-                ChosenOperation::Delete(delete) => Response::ResponseDeleteRange(self.delete(delete)?),
+                ChosenOperation::Delete(delete) => {
+                    Response::ResponseDeleteRange(self.delete(delete)?)
+                }
                 ChosenOperation::Txn(nested) => Response::ResponseTxn(self.run(nested)?),
             };
             self.operation += usize::from(!matches!(operation, ChosenOperation::Txn(_)));
-            responses.push(pb::ResponseOp { response: Some(response) });
+            responses.push(pb::ResponseOp {
+                response: Some(response),
+            });
         }
-        Ok(pb::TxnResponse { header: header_at(0), succeeded: branch.succeeded, responses })
+        Ok(pb::TxnResponse {
+            header: header_at(0),
+            succeeded: branch.succeeded,
+            responses,
+        })
     }
 
     fn range(&mut self, read: &RangeRequest) -> Result<RangeResponse, Status> {
         if read.revision > 0 {
-            let response =
-                self.historical.next().ok_or_else(|| Status::internal("a read at a revision is missing"))?;
-            self.cost.add_to_response(response.kvs.iter().map(memory_bytes).sum())?;
-            return Ok(RangeResponse { header: self.header(), ..response.clone() });
+            let response = self
+                .historical
+                .next()
+                .ok_or_else(|| Status::internal("a read at a revision is missing"))?;
+            self.cost
+                .add_to_response(response.kvs.iter().map(memory_bytes).sum())?;
+            return Ok(RangeResponse {
+                header: self.header(),
+                ..response.clone()
+            });
         }
         let mut collector = RangeCollector::new(read);
         for kv in within(&self.kvs, &selected(&read.key, &read.range_end)) {
@@ -360,40 +444,66 @@ impl TxnExecutor<'_> {
         }
         let mut response = collector.finish(self.omitted());
         response.kvs.shrink_to_fit();
-        response.kvs.iter().try_for_each(|kv| self.cost.add_to_response(memory_bytes(kv)))?;
-        Ok(RangeResponse { header: self.header(), ..response })
+        response
+            .kvs
+            .iter()
+            .try_for_each(|kv| self.cost.add_to_response(memory_bytes(kv)))?;
+        Ok(RangeResponse {
+            header: self.header(),
+            ..response
+        })
     }
 
     fn put(&mut self, put: &pb::PutRequest) -> Result<pb::PutResponse, Status> {
         let old = self.kvs.get(&put.key).cloned();
-        let kept =
-            |is_kept: bool| is_kept.then(|| old.as_ref().ok_or_else(errors::key_not_found)).transpose();
+        let kept = |is_kept: bool| {
+            is_kept
+                .then(|| old.as_ref().ok_or_else(errors::key_not_found))
+                .transpose()
+        };
         let new = KeyValue {
             key: put.key.clone(),
-            create_revision: old.as_ref().map_or(self.revision, |old| old.create_revision),
+            create_revision: old
+                .as_ref()
+                .map_or(self.revision, |old| old.create_revision),
             mod_revision: self.revision,
             version: old.as_ref().map_or(1, |old| old.version + 1),
-            value: kept(put.ignore_value)?.map_or(&put.value, |old| &old.value).clone(),
+            value: kept(put.ignore_value)?
+                .map_or(&put.value, |old| &old.value)
+                .clone(),
             lease: kept(put.ignore_lease)?.map_or(put.lease, |old| old.lease),
         };
         self.writes.push((put.key.clone(), Some(new.clone())));
         self.kvs.insert(put.key.clone(), new);
         let prev_kv = old.filter(|_| put.prev_kv);
-        self.cost.add_to_response(prev_kv.as_ref().map_or(0, memory_bytes))?;
-        Ok(pb::PutResponse { header: self.header(), prev_kv })
+        self.cost
+            .add_to_response(prev_kv.as_ref().map_or(0, memory_bytes))?;
+        Ok(pb::PutResponse {
+            header: self.header(),
+            prev_kv,
+        })
     }
 
-    fn delete(&mut self, delete: &pb::DeleteRangeRequest) -> Result<pb::DeleteRangeResponse, Status> {
-        let found: Vec<KeyValue> =
-            within(&self.kvs, &selected(&delete.key, &delete.range_end)).cloned().collect();
+    fn delete(
+        &mut self,
+        delete: &pb::DeleteRangeRequest,
+    ) -> Result<pb::DeleteRangeResponse, Status> {
+        let found: Vec<KeyValue> = within(&self.kvs, &selected(&delete.key, &delete.range_end))
+            .cloned()
+            .collect();
         for kv in &found {
             self.cost.examine(1, 0)?;
-            self.cost.add_to_response(if delete.prev_kv { memory_bytes(kv) } else { 0 })?;
+            self.cost
+                .add_to_response(if delete.prev_kv { memory_bytes(kv) } else { 0 })?;
             self.kvs.remove(&kv.key);
             self.writes.push((kv.key.clone(), None));
         }
         let deleted = (found.len() as u64 + self.omitted()).cast_signed();
         let prev_kvs = if delete.prev_kv { found } else { Vec::new() };
-        Ok(pb::DeleteRangeResponse { header: self.header(), deleted, prev_kvs })
+        Ok(pb::DeleteRangeResponse {
+            header: self.header(),
+            deleted,
+            prev_kvs,
+        })
     }
 }

@@ -53,28 +53,52 @@ pub async fn run(
         // Without reads, any recent start timestamp will do. This saves a round trip to the oracle.
         let reuses_timestamp = locks.is_none() && only_overwrites(request);
         let start = if reuses_timestamp {
-            call.client.connection().shared.new_id(until).await.or_status()?.seen_ts
+            call.client
+                .connection()
+                .shared
+                .new_id(until)
+                .await
+                .or_status()?
+                .seen_ts
         } else {
             call.now().await?
         };
-        let (evaluated, commit) =
-            evaluate(call, request.clone(), TxnSnapshot::new(call, operations, start)).await?;
+        let (evaluated, commit) = evaluate(
+            call,
+            request.clone(),
+            TxnSnapshot::new(call, operations, start),
+        )
+        .await?;
         if commit.writes.is_empty() {
             drop(locks);
             return evaluated.respond(call, start).await;
         }
         let leases = commit.writes.iter().filter_map(lease_of).collect();
-        let id = RequestId { seen_ts: start, unique };
-        let conflict = match call.client.connection().forward(Request::Commit(commit), Some(id)).await {
+        let id = RequestId {
+            seen_ts: start,
+            unique,
+        };
+        let conflict = match call
+            .client
+            .connection()
+            .forward(Request::Commit(commit), Some(id))
+            .await
+        {
             Ok(Reply::Commit(reply)) => {
                 drop(locks);
                 let response = evaluated.respond(call, Timestamp(reply.commit_ts)).await;
                 return response.map_err(|status| errors::after_commit(&status));
             }
-            Ok(_) => return Err(Status::internal("a commit has the reply of another request")),
+            Ok(_) => {
+                return Err(Status::internal(
+                    "a commit has the reply of another request",
+                ));
+            }
             Err(error) if error.kind == ErrorKind::Conflict && Instant::now() < until => error,
             Err(error) if error.kind == ErrorKind::TooOld && reuses_timestamp => error,
-            Err(error) if error.kind == ErrorKind::Invalid => return Err(explain(call, error, leases).await),
+            Err(error) if error.kind == ErrorKind::Invalid => {
+                return Err(explain(call, error, leases).await);
+            }
             Err(error) => return Err(to_status(error)),
         };
         drop(evaluated);
@@ -86,7 +110,10 @@ pub async fn run(
                 held
             }
         };
-        timeout_at(until, held.acquire()).await.unwrap_or(Err(conflict)).or_status()?;
+        timeout_at(until, held.acquire())
+            .await
+            .unwrap_or(Err(conflict))
+            .or_status()?;
         locks = Some(held);
     }
 }
@@ -115,7 +142,12 @@ pub async fn run_serializable(
             Some((at, _)) => at,
             None => call.now().await?,
         };
-        let (evaluated, _) = evaluate(call, request.clone(), TxnSnapshot::new(call, operations, at)).await?;
+        let (evaluated, _) = evaluate(
+            call,
+            request.clone(),
+            TxnSnapshot::new(call, operations, at),
+        )
+        .await?;
         evaluated.respond(call, at).await
     };
     read_serializable(call, accessed, 0, read).await
@@ -127,10 +159,16 @@ async fn evaluate(
     request: Arc<TxnRequest>,
     mut snapshot: TxnSnapshot,
 ) -> Result<(EvaluatedEtcdTxn, v1::CommitRequest), Status> {
-    snapshot.read(call, semantics::compared_ranges(&request)).await?;
+    snapshot
+        .read(call, semantics::compared_ranges(&request))
+        .await?;
     let choose = move |snapshot: &mut TxnSnapshot| {
         let branch = semantics::choose(&request, &snapshot.kvs, &mut snapshot.cost)?;
-        Ok((branch.needed_keys(), branch.range_scans(&mut snapshot.cost)?, Arc::new(branch)))
+        Ok((
+            branch.needed_keys(),
+            branch.range_scans(&mut snapshot.cost)?,
+            Arc::new(branch),
+        ))
     };
     let (mut snapshot, (needed, scans, branch)) = snapshot.work(call, choose).await?;
     snapshot.read(call, needed).await?;
@@ -147,14 +185,30 @@ async fn evaluate(
         commit_request(own_call.prefix(), snapshot, effects.writes)
     };
     let (snapshot, commit) = snapshot.work(call, execute).await?;
-    Ok((EvaluatedEtcdTxn { branch, snapshot, scans }, commit))
+    Ok((
+        EvaluatedEtcdTxn {
+            branch,
+            snapshot,
+            scans,
+        },
+        commit,
+    ))
 }
 
 impl EvaluatedEtcdTxn {
     /// Executes the operations again, because their responses contain the revision `at`.
-    async fn respond(self, call: &EtcdCall, at: Timestamp) -> Result<(TxnResponse, Timestamp), Status> {
-        let Self { branch, mut snapshot, scans } = self;
-        let is_validated = snapshot.large_deletions.is_empty() && scans.iter().all(|scan| scan.deletes);
+    async fn respond(
+        self,
+        call: &EtcdCall,
+        at: Timestamp,
+    ) -> Result<(TxnResponse, Timestamp), Status> {
+        let Self {
+            branch,
+            mut snapshot,
+            scans,
+        } = self;
+        let is_validated =
+            snapshot.large_deletions.is_empty() && scans.iter().all(|scan| scan.deletes);
         if at != snapshot.at && !is_validated {
             let roll_back = move |snapshot: &mut TxnSnapshot| {
                 snapshot.roll_back_and_move(at.prev());
@@ -180,8 +234,15 @@ fn commit_request(
     if !deleted.is_empty() {
         // A commit needs one written key, which stores its outcome.
         let kept = writes.first().map(|(key, _)| KeyRange::single(key.clone()));
-        deleted = deleted.iter().flat_map(|range| range.without(&kept)).collect();
-        writes.retain(|(key, _)| KeyRange::single(key.clone()).overlapping(&deleted).is_empty());
+        deleted = deleted
+            .iter()
+            .flat_map(|range| range.without(&kept))
+            .collect();
+        writes.retain(|(key, _)| {
+            KeyRange::single(key.clone())
+                .overlapping(&deleted)
+                .is_empty()
+        });
     }
     let budget = "single keys that a transaction changes";
     let advice = "split it into several transactions";
@@ -190,7 +251,11 @@ fn commit_request(
         let key = prefix.stored(&key);
         let write = match kv {
             None => Write::Delete(key),
-            Some(kv) if kv.lease == 0 => Write::Put(v1::PutStep { key, value: kv.value, expiry: None }),
+            Some(kv) if kv.lease == 0 => Write::Put(v1::PutStep {
+                key,
+                value: kv.value,
+                expiry: None,
+            }),
             Some(kv) => Write::LeasedPut(v1::LeasedPut {
                 key,
                 value: kv.value,
@@ -201,8 +266,9 @@ fn commit_request(
         v1::Write { write: Some(write) }
     };
     let stored = |range: &KeyRange| convert::range_to_proto(prefix.stored_range(range));
-    let (keys, ranges): (Vec<_>, Vec<_>) =
-        KeyRange::merge(snapshot.validated.clone()).into_iter().partition(is_single);
+    let (keys, ranges): (Vec<_>, Vec<_>) = KeyRange::merge(snapshot.validated.clone())
+        .into_iter()
+        .partition(is_single);
     Ok(v1::CommitRequest {
         start_ts: snapshot.at.0,
         read_keys: keys.iter().map(|key| prefix.stored(&key.start)).collect(),
@@ -214,7 +280,11 @@ fn commit_request(
 }
 
 fn lease_of(write: &v1::Write) -> Option<u64> {
-    if let Some(Write::LeasedPut(put)) = &write.write { Some(put.lease) } else { None }
+    if let Some(Write::LeasedPut(put)) = &write.write {
+        Some(put.lease)
+    } else {
+        None
+    }
 }
 
 /// Returns etcd's error if a commit was rejected because one of its leases doesn't exist.
@@ -222,7 +292,10 @@ async fn explain(call: &EtcdCall, error: Error, leases: BTreeSet<u64>) -> Status
     for lease in leases {
         let exists = async {
             let now = call.client.timestamp().await?;
-            call.client.connection().lease_request(lease, What::ExistsAtTs(now.0)).await
+            call.client
+                .connection()
+                .lease_request(lease, What::ExistsAtTs(now.0))
+                .await
         };
         if exists.await.is_ok_and(|reply| reply.leases.is_empty()) {
             return errors::lease_not_found();

@@ -11,8 +11,8 @@ use crate::keys::{detached, is_single, memory_bytes};
 use crate::pb::{KeyValue, RangeRequest, RangeResponse};
 use crate::range;
 use crate::semantics::{
-    ChosenBranch, KeyValues, NeededRange, OmittedKeys, RangeCollector, RangeScan, TxnCost, TxnEffects,
-    check_budget,
+    ChosenBranch, KeyValues, NeededRange, OmittedKeys, RangeCollector, RangeScan, TxnCost,
+    TxnEffects, check_budget,
 };
 use kvorum_memory::{Purpose, Reservation};
 use kvorum_types::limits::KEYS_PER_READ;
@@ -91,27 +91,49 @@ impl TxnSnapshot {
         step: impl FnOnce(&mut Self) -> Result<T, Status> + Send + 'static,
     ) -> Result<(Self, T), Status> {
         let size_bytes = work_bytes(self.operations, self.held_bytes + self.historical_bytes);
-        call.work(size_bytes, move || step(&mut self).map(|result| (self, result))).await
+        call.work(size_bytes, move || {
+            step(&mut self).map(|result| (self, result))
+        })
+        .await
     }
 
     /// Returns the effects of a branch at a revision, and the size of its response.
-    pub fn execute(&self, branch: &ChosenBranch, revision: Timestamp) -> Result<(TxnEffects, usize), Status> {
+    pub fn execute(
+        &self,
+        branch: &ChosenBranch,
+        revision: Timestamp,
+    ) -> Result<(TxnEffects, usize), Status> {
         let mut cost = self.cost;
         let revision = revision.0.cast_signed();
-        let effects = branch.execute(&self.kvs, &self.omitted, &self.historical, revision, &mut cost)?;
+        let effects = branch.execute(
+            &self.kvs,
+            &self.omitted,
+            &self.historical,
+            revision,
+            &mut cost,
+        )?;
         Ok((effects, cost.response_bytes))
     }
 
     pub fn set_savepoint(&mut self) {
         let cost = self.cost;
         let held_bytes = self.held_bytes;
-        self.savepoint = Some(SnapshotSavepoint { cost, held_bytes, added_keys: Vec::new() });
+        self.savepoint = Some(SnapshotSavepoint {
+            cost,
+            held_bytes,
+            added_keys: Vec::new(),
+        });
     }
 
     /// Forgets the keys and the work since the savepoint, and reads at `at` from now on. Their memory stays reserved.
     pub fn roll_back_and_move(&mut self, at: Timestamp) {
         (self.at, self.scanned) = (at, Vec::new());
-        if let Some(SnapshotSavepoint { cost, held_bytes, added_keys }) = self.savepoint.take() {
+        if let Some(SnapshotSavepoint {
+            cost,
+            held_bytes,
+            added_keys,
+        }) = self.savepoint.take()
+        {
             (self.cost, self.held_bytes) = (cost, held_bytes);
             for key in &added_keys {
                 self.kvs.remove(key);
@@ -122,9 +144,17 @@ impl TxnSnapshot {
     /// Checks the budget, and reserves the memory for `kvs` and for `other_bytes`.
     fn reserve(&mut self, other_bytes: usize) -> Result<(), Status> {
         let size_bytes = self.held_bytes + other_bytes;
-        let advice = "set a limit, compare smaller ranges, omit prev_kv, or read outside of a transaction";
-        check_budget("bytes that a transaction reads", size_bytes, self.cost.max_response_bytes, advice)?;
-        self.memory.grow(size_bytes.saturating_sub(self.memory.size_bytes())).or_status()
+        let advice =
+            "set a limit, compare smaller ranges, omit prev_kv, or read outside of a transaction";
+        check_budget(
+            "bytes that a transaction reads",
+            size_bytes,
+            self.cost.max_response_bytes,
+            advice,
+        )?;
+        self.memory
+            .grow(size_bytes.saturating_sub(self.memory.size_bytes()))
+            .or_status()
     }
 
     /// Adds a key that was read. Without `with_value`, its value is dropped.
@@ -150,15 +180,21 @@ impl TxnSnapshot {
 
     /// Reads keys in the transaction, so that its commit fails if they have changed.
     pub async fn read(&mut self, call: &EtcdCall, needed: Vec<NeededRange>) -> Result<(), Status> {
-        self.validated.extend(needed.iter().map(|one| one.range.clone()));
+        self.validated
+            .extend(needed.iter().map(|one| one.range.clone()));
         let (single, mut ranges): (Vec<_>, Vec<_>) =
             needed.into_iter().partition(|one| is_single(&one.range));
         let mut wanted = BTreeMap::new();
-        for NeededRange { range, with_values, .. } in single {
+        for NeededRange {
+            range, with_values, ..
+        } in single
+        {
             *wanted.entry(range.start).or_default() |= with_values;
         }
         wanted.retain(|key, with_value| {
-            self.single_keys.get(key).is_none_or(|had_value| *with_value && !had_value)
+            self.single_keys
+                .get(key)
+                .is_none_or(|had_value| *with_value && !had_value)
         });
         let mut chunk = Vec::new();
         for (key, with_value) in wanted {
@@ -167,7 +203,10 @@ impl TxnSnapshot {
                 chunk.push((key, with_value));
             } else {
                 let range = KeyRange::single(key);
-                ranges.push(NeededRange { range, with_values: false });
+                ranges.push(NeededRange {
+                    range,
+                    with_values: false,
+                });
             }
             if chunk.len() == KEYS_PER_READ {
                 self.get(call, std::mem::take(&mut chunk)).await?;
@@ -180,15 +219,31 @@ impl TxnSnapshot {
         for keys_only in [false, true] {
             let wanted = ranges.iter().filter(|one| one.with_values != keys_only);
             for range in KeyRange::merge(wanted.map(|one| one.range.clone()).collect()) {
-                self.scan(call, &range, &RangeRequest { keys_only, ..RangeRequest::default() }).await?;
+                self.scan(
+                    call,
+                    &range,
+                    &RangeRequest {
+                        keys_only,
+                        ..RangeRequest::default()
+                    },
+                )
+                .await?;
             }
         }
         Ok(())
     }
 
     async fn get(&mut self, call: &EtcdCall, keys: Vec<(Bytes, bool)>) -> Result<(), Status> {
-        let stored: Vec<Bytes> = keys.iter().map(|(key, _)| call.prefix().stored(key)).collect();
-        let records = call.client.get_many_at(&stored, self.at).await.or_status()?.records;
+        let stored: Vec<Bytes> = keys
+            .iter()
+            .map(|(key, _)| call.prefix().stored(key))
+            .collect();
+        let records = call
+            .client
+            .get_many_at(&stored, self.at)
+            .await
+            .or_status()?
+            .records;
         for ((key, record), (_, with_value)) in stored.iter().zip(records).zip(keys) {
             let Some(record) = record else { continue };
             self.cost.examine(1, key.len() + record.value.len())?;
@@ -210,18 +265,30 @@ impl TxnSnapshot {
         let mut collector = RangeCollector::new(selection);
         let stored = call.prefix().stored_range(range);
         let mut rows = range::scan(call, stored, &collector, self.at);
-        let keep: fn(&KeyValue) -> KeyValue =
-            if collector.is_in_key_order() { KeyValue::clone } else { detached };
+        let keep: fn(&KeyValue) -> KeyValue = if collector.is_in_key_order() {
+            KeyValue::clone
+        } else {
+            detached
+        };
         while collector.needs_more() {
-            let Some(row) = rows.next().await.transpose().or_status()? else { break };
-            self.cost.examine(1, row.key.len() + row.record.value.len())?;
+            let Some(row) = rows.next().await.transpose().or_status()? else {
+                break;
+            };
+            self.cost
+                .examine(1, row.key.len() + row.record.value.len())?;
             collector.add(&call.prefix().key_value(&row.key, row.record), keep);
-            collector.take_ready().into_iter().try_for_each(|kv| self.add(kv, true))?;
+            collector
+                .take_ready()
+                .into_iter()
+                .try_for_each(|kv| self.add(kv, true))?;
             self.reserve(collector.size_bytes())?;
         }
         let is_complete = collector.needs_more();
         let found = collector.finish(0);
-        found.kvs.into_iter().try_for_each(|kv| self.add(kv, true))?;
+        found
+            .kvs
+            .into_iter()
+            .try_for_each(|kv| self.add(kv, true))?;
         Ok(is_complete.then_some(found.count.cast_unsigned()))
     }
 
@@ -229,11 +296,30 @@ impl TxnSnapshot {
     /// deleted range is added, unless it is empty.
     pub async fn read_scans(&mut self, call: &EtcdCall, scans: &[RangeScan]) -> Result<(), Status> {
         let mut unlisted = MAX_LISTED_DELETIONS;
-        for RangeScan { range, operation, deletes, selection } in scans {
-            let limit =
-                if *deletes && selection.keys_only { unlisted.max(1).cast_signed() } else { selection.limit };
-            let count = self.scan(call, range, &RangeRequest { limit, ..selection.clone() }).await?;
-            self.cost.examine(if count.is_none() { COUNT_COST_KEYS } else { 0 }, 0)?;
+        for RangeScan {
+            range,
+            operation,
+            deletes,
+            selection,
+        } in scans
+        {
+            let limit = if *deletes && selection.keys_only {
+                unlisted.max(1).cast_signed()
+            } else {
+                selection.limit
+            };
+            let count = self
+                .scan(
+                    call,
+                    range,
+                    &RangeRequest {
+                        limit,
+                        ..selection.clone()
+                    },
+                )
+                .await?;
+            self.cost
+                .examine(if count.is_none() { COUNT_COST_KEYS } else { 0 }, 0)?;
             self.scanned.push((*operation, range.clone(), count));
             match count.and_then(|count| unlisted.checked_sub(count)) {
                 _ if !deletes => {}
@@ -254,8 +340,11 @@ impl TxnSnapshot {
                 Some(count) => count,
                 None => range::count(call, call.prefix().stored_range(&range), self.at).await?,
             };
-            let added =
-                self.kvs.range::<Bytes, _>(&range.start..).take_while(|(key, _)| range.contains(key)).count();
+            let added = self
+                .kvs
+                .range::<Bytes, _>(&range.start..)
+                .take_while(|(key, _)| range.contains(key))
+                .count();
             *self.omitted.entry(operation).or_default() += count.saturating_sub(added as u64);
             tokio::task::consume_budget().await;
         }
@@ -263,10 +352,15 @@ impl TxnSnapshot {
     }
 
     /// Executes a read at an earlier revision.
-    pub async fn read_historical(&mut self, call: &EtcdCall, read: &RangeRequest) -> Result<(), Status> {
+    pub async fn read_historical(
+        &mut self,
+        call: &EtcdCall,
+        read: &RangeRequest,
+    ) -> Result<(), Status> {
         let response = range::collect(call, read, self.historical_bytes).await?;
         self.historical_bytes += response.kvs.iter().map(memory_bytes).sum::<usize>();
-        self.cost.examine(usize::try_from(response.count).unwrap_or_default(), 0)?;
+        self.cost
+            .examine(usize::try_from(response.count).unwrap_or_default(), 0)?;
         self.historical.push(response);
         Ok(())
     }

@@ -29,8 +29,15 @@ pub async fn step(
 ) -> Result<ReservedRevisions> {
     let mut memory = call.memory.reservation(Purpose::Streams);
     loop {
-        let read = call.api.hub.catch_up(&call.memory, &feed, (&keys, after, max_revisions)).await;
-        if read.as_ref().is_err_and(|error| error.kind == ErrorKind::Unavailable) {
+        let read = call
+            .api
+            .hub
+            .catch_up(&call.memory, &feed, (&keys, after, max_revisions))
+            .await;
+        if read
+            .as_ref()
+            .is_err_and(|error| error.kind == ErrorKind::Unavailable)
+        {
             tokio::time::sleep(Backoff::REQUEST.steady_delay()).await;
         }
         let (found, permit) = read?;

@@ -42,7 +42,16 @@ impl WatcherGroup {
     pub fn new(feed: Arc<ShardFeed>, wake: Arc<Notify>) -> Self {
         let (by_id, index, behind, attached_keys, notifications) = Default::default();
         let stream = feed.cache().join(wake);
-        Self { stream, feed, by_id, index, behind, attached_keys, removed: 0, notifications }
+        Self {
+            stream,
+            feed,
+            by_id,
+            index,
+            behind,
+            attached_keys,
+            removed: 0,
+            notifications,
+        }
     }
 
     pub fn insert(&mut self, id: i64, watcher: EtcdWatcher) {
@@ -53,14 +62,19 @@ impl WatcherGroup {
     }
 
     pub fn remove(&mut self, id: i64) {
-        let Some(watcher) = self.by_id.remove(&id) else { return };
+        let Some(watcher) = self.by_id.remove(&id) else {
+            return;
+        };
         self.index.remove(id, &watcher.range);
         self.behind.remove(&id);
         self.notifications.remove(&id);
         self.removed += 1;
         if self.removed > self.by_id.len() {
-            (self.attached_keys, self.removed) = (self.keys(self.by_id.keys(), MAX_STREAM_RANGES), 0);
-            self.feed.cache().attach(self.stream, &self.attached_keys, i64::MAX);
+            (self.attached_keys, self.removed) =
+                (self.keys(self.by_id.keys(), MAX_STREAM_RANGES), 0);
+            self.feed
+                .cache()
+                .attach(self.stream, &self.attached_keys, i64::MAX);
         }
     }
 
@@ -74,12 +88,18 @@ impl WatcherGroup {
     }
 
     pub fn max_revisions(&self) -> usize {
-        MAX_DUE_REVISIONS.div_ceil(self.by_id.len().max(1)).min(MAX_BATCH_REVISIONS)
+        MAX_DUE_REVISIONS
+            .div_ceil(self.by_id.len().max(1))
+            .min(MAX_BATCH_REVISIONS)
     }
 
     /// Returns the revision up to which all watchers that are behind have their events.
     pub fn backlog_start(&self) -> Option<i64> {
-        self.behind.iter().filter_map(|id| self.by_id.get(id)).map(|one| one.after).min()
+        self.behind
+            .iter()
+            .filter_map(|id| self.by_id.get(id))
+            .map(|one| one.after)
+            .min()
     }
 
     pub fn backlog_keys(&self) -> RangeSet {
@@ -93,9 +113,13 @@ impl WatcherGroup {
         let target = self.notifications.values().copied().chain(requested).max();
         // Watchers that are behind wait until the feed is live.
         if target.is_some() || !self.behind.is_empty() {
-            self.feed.request_progress(self.stream, target.unwrap_or_default());
+            self.feed
+                .request_progress(self.stream, target.unwrap_or_default());
         }
-        let delivery = self.feed.cache().take(self.stream, self.max_revisions(), through);
+        let delivery = self
+            .feed
+            .cache()
+            .take(self.stream, self.max_revisions(), through);
         if let WatchCacheRead::Behind(after) = delivery {
             self.detach(after);
             self.attach(&self.behind.clone());
@@ -124,7 +148,8 @@ impl WatcherGroup {
     fn notify_lists(&mut self) {
         let lists = self.feed.cache().take_lists(self.stream);
         for (prefix, revision) in lists {
-            let is_listed = |one: &EtcdWatcher| one.request.progress_notify && one.range.start == prefix;
+            let is_listed =
+                |one: &EtcdWatcher| one.request.progress_notify && one.range.start == prefix;
             self.index.containing(&prefix, |id| {
                 if self.by_id.get(&id).is_some_and(is_listed) {
                     let target = self.notifications.entry(id).or_default();
@@ -168,7 +193,9 @@ impl WatcherGroup {
         let mut ready = Vec::new();
         let mut oldest = i64::MAX;
         for id in ids.iter().filter(|id| self.behind.contains(id)) {
-            let Some(watcher) = self.by_id.get(id).filter(|watcher| watcher.after >= start) else { continue };
+            let Some(watcher) = self.by_id.get(id).filter(|watcher| watcher.after >= start) else {
+                continue;
+            };
             keys.insert(watcher.range.clone());
             keys.coarsen(MAX_STREAM_RANGES);
             ready.push(id);
@@ -184,14 +211,24 @@ impl WatcherGroup {
 
     /// Returns the attached watchers, or the watchers of a step, that have events in these consecutive revisions. Moves
     /// each of them to just before its first event.
-    pub fn due(&mut self, revisions: &RevisionBatch, of_step: Option<&BTreeSet<i64>>) -> BTreeSet<i64> {
+    pub fn due(
+        &mut self,
+        revisions: &RevisionBatch,
+        of_step: Option<&BTreeSet<i64>>,
+    ) -> BTreeSet<i64> {
         let mut due = BTreeSet::new();
         for revision in revisions {
-            let all: Vec<i64> =
-                if revision.is_omitted { self.by_id.keys().copied().collect() } else { Vec::new() };
+            let all: Vec<i64> = if revision.is_omitted {
+                self.by_id.keys().copied().collect()
+            } else {
+                Vec::new()
+            };
             let mut add = |id: i64| {
                 if of_step.map_or_else(|| !self.behind.contains(&id), |ids| ids.contains(&id))
-                    && let Some(watcher) = self.by_id.get_mut(&id).filter(|one| one.after < revision.revision)
+                    && let Some(watcher) = self
+                        .by_id
+                        .get_mut(&id)
+                        .filter(|one| one.after < revision.revision)
                     && due.insert(id)
                 {
                     watcher.after = revision.revision - 1;

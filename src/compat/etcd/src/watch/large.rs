@@ -37,7 +37,13 @@ struct EventChunks<'a> {
 
 impl<'a> EventChunks<'a> {
     fn new(call: &'a EtcdCall, watcher: &'a EtcdWatcher, revision: i64) -> Self {
-        Self { call, watcher, revision, rest: Some(call.prefix().stored_range(&watcher.range)), unsent: None }
+        Self {
+            call,
+            watcher,
+            revision,
+            rest: Some(call.prefix().stored_range(&watcher.range)),
+            unsent: None,
+        }
     }
 
     fn is_done(&self) -> bool {
@@ -52,7 +58,9 @@ impl<'a> EventChunks<'a> {
                 self.unsent = (!unsent.is_empty()).then_some(unsent);
                 return events.ok_or_else(errors::too_many_requests);
             }
-            let Some(range) = self.rest.take() else { return Ok(Vec::new()) };
+            let Some(range) = self.rest.take() else {
+                return Ok(Vec::new());
+            };
             self.read(range).await?;
         }
     }
@@ -65,20 +73,30 @@ impl<'a> EventChunks<'a> {
             let range = range.clone();
             let revision = self.revision;
             let read =
-                tokio::spawn(async move { call.api.hub.read_part(&call.memory, range, revision).await });
-            let read = AbortOnDropHandle::new(read).await.map_err(|_| errors::stopped())?;
+                tokio::spawn(
+                    async move { call.api.hub.read_part(&call.memory, range, revision).await },
+                );
+            let read = AbortOnDropHandle::new(read)
+                .await
+                .map_err(|_| errors::stopped())?;
             // Clients resume after this error, and then also learn of a compaction.
             let (part, rest, permit) =
                 read.map_err(|error| errors::with_details(errors::timed_out(), &error.message))?;
             let needed_bytes = self.call.encoding_bytes(part.size_bytes);
             if memory.resize(needed_bytes).is_ok() {
-                self.unsent = Some(UnsentEvents::new(self.watcher.events(&part).collect(), memory));
+                self.unsent = Some(UnsentEvents::new(
+                    self.watcher.events(&part).collect(),
+                    memory,
+                ));
                 self.rest = rest;
                 return Ok(());
             }
             drop((part, permit));
             memory.shrink_to(0);
-            memory.grow_within(needed_bytes, MEMORY_TIMEOUT).await.or_status()?;
+            memory
+                .grow_within(needed_bytes, MEMORY_TIMEOUT)
+                .await
+                .or_status()?;
         }
     }
 
@@ -94,7 +112,10 @@ impl<'a> EventChunks<'a> {
 }
 
 fn only_events(events: Vec<Event>) -> WatchResponse {
-    WatchResponse { events, ..WatchResponse::default() }
+    WatchResponse {
+        events,
+        ..WatchResponse::default()
+    }
 }
 
 fn cancellation(head: WatchResponse, revision: i64, max_bytes: usize) -> WatchOutput {
@@ -103,8 +124,16 @@ fn cancellation(head: WatchResponse, revision: i64, max_bytes: usize) -> WatchOu
          None of them was sent: watch with `fragment`, or without `prev_kv`"
     );
     // The header must not claim that the watcher has reached the revision.
-    let header = head.header.map(|header| crate::pb::ResponseHeader { revision: 0, ..header });
-    WatchOutput::Response(WatchResponse { header, canceled: true, cancel_reason, ..head })
+    let header = head.header.map(|header| crate::pb::ResponseHeader {
+        revision: 0,
+        ..header
+    });
+    WatchOutput::Response(WatchResponse {
+        header,
+        canceled: true,
+        cancel_reason,
+        ..head
+    })
 }
 
 /// Returns the events of a watcher in a revision, or a response that cancels the watcher.
@@ -114,8 +143,11 @@ pub fn send(
     revision: i64,
     allows_pieces: bool,
 ) -> MessageStream<WatchOutput> {
-    let head =
-        WatchResponse { header: call.header(timestamp(revision)), watch_id, ..WatchResponse::default() };
+    let head = WatchResponse {
+        header: call.header(timestamp(revision)),
+        watch_id,
+        ..WatchResponse::default()
+    };
     let outputs = async_stream::try_stream! {
         let mut chunks = EventChunks::new(&call, &watcher, revision);
         let mut events = chunks.next().await?;
@@ -154,11 +186,16 @@ fn pieces(
 ) -> futures::stream::BoxStream<'_, Result<WatchOutput, Status>> {
     let size_bytes = head.encoded_len() + left_bytes;
     if size_bytes > MAX_FRAME_BYTES {
-        return futures::stream::iter([Ok(cancellation(head, chunks.revision, MAX_FRAME_BYTES))]).boxed();
+        return futures::stream::iter([Ok(cancellation(head, chunks.revision, MAX_FRAME_BYTES))])
+            .boxed();
     }
     let first = first_piece(&head, left_bytes);
-    let differs =
-        || errors::with_details(errors::timed_out(), "previous values were compacted while they were sent");
+    let differs = || {
+        errors::with_details(
+            errors::timed_out(),
+            "previous values were compacted while they were sent",
+        )
+    };
     Box::pin(async_stream::try_stream! {
         yield WatchOutput::Piece(first);
         while left_bytes > 0 {

@@ -25,7 +25,11 @@ pub struct RequestedProgress {
 
 impl RequestedProgress {
     pub fn new(revision: i64) -> Self {
-        Self { oldest: revision, newest: revision, hold_until: Instant::now() + HOLD_TIME }
+        Self {
+            oldest: revision,
+            newest: revision,
+            hold_until: Instant::now() + HOLD_TIME,
+        }
     }
 
     /// Whether the events after `oldest` must wait. They don't wait for a feed that is known to be unavailable.
@@ -40,14 +44,23 @@ impl RequestedProgress {
         if watchers.groups.len() <= 1 || Instant::now() < self.hold_until {
             return self;
         }
-        Self::new(watchers.feeds().map(|feed| feed.cache().position).fold(self.newest, i64::max))
+        Self::new(
+            watchers
+                .feeds()
+                .map(|feed| feed.cache().position)
+                .fold(self.newest, i64::max),
+        )
     }
 
     /// Whether the stream may answer with `position`, up to which its attached watchers have all events.
     pub fn is_reached(&self, position: i64, watchers: &StreamWatchers) -> bool {
         position >= self.oldest
             && watchers.groups.values().all(|group| {
-                group.behind.is_empty() && group.by_id.values().all(|watcher| watcher.after <= position)
+                group.behind.is_empty()
+                    && group
+                        .by_id
+                        .values()
+                        .all(|watcher| watcher.after <= position)
             })
     }
 }

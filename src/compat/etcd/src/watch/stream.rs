@@ -21,7 +21,9 @@ use super::watchers::StreamWatchers;
 use crate::call::EtcdCall;
 use crate::errors::{self, OrStatus};
 use crate::events::feed::{FeedId, ShardFeed};
-use crate::events::revision::{RevisionBatch, RevisionEvents, event_bytes, lacks_previous, timestamp};
+use crate::events::revision::{
+    RevisionBatch, RevisionEvents, event_bytes, lacks_previous, timestamp,
+};
 use crate::events::watch_cache::WatchCacheRead;
 use crate::keys::selected;
 use crate::pb::watch_request::RequestUnion;
@@ -47,7 +49,10 @@ const MAX_WATCHERS: usize = 32 * 1024;
 const NO_WATCHER: i64 = -1;
 
 /// Returns the responses of a stream within this node.
-pub fn watch(call: EtcdCall, requests: MessageStream<WatchRequest>) -> MessageStream<WatchResponse> {
+pub fn watch(
+    call: EtcdCall,
+    requests: MessageStream<WatchRequest>,
+) -> MessageStream<WatchResponse> {
     let response = |output: Result<WatchOutput, Status>| match output? {
         WatchOutput::Response(response) => Ok(response),
         WatchOutput::Piece(_) => Err(Status::internal("a response is already encoded")),
@@ -58,7 +63,8 @@ pub fn watch(call: EtcdCall, requests: MessageStream<WatchRequest>) -> MessageSt
 /// Returns the encoded responses of a client's stream, until the node stops.
 pub fn frames(call: EtcdCall, requests: MessageStream<WatchRequest>) -> MessageStream<Bytes> {
     let stopping = call.admitted.node.stopping().clone().cancelled_owned();
-    let mut outputs = Box::pin(outputs(call.clone(), requests, !call.is_json()).take_until(stopping));
+    let mut outputs =
+        Box::pin(outputs(call.clone(), requests, !call.is_json()).take_until(stopping));
     Box::pin(async_stream::try_stream! {
         loop {
             match outputs.next().await.unwrap_or_else(|| Err(errors::stopped()))? {
@@ -175,23 +181,33 @@ impl WatchStream {
         loop {
             tokio::task::consume_budget().await;
             match self.outbox.pop_front() {
-                Some(PendingResponse::Response(response)) => return Ok(WatchOutput::Response(response)),
-                Some(PendingResponse::Large(id, mut outputs)) => match outputs.next().await.transpose()? {
-                    Some(WatchOutput::Response(response)) if response.canceled => self.cancel(id, response),
-                    Some(output) => {
-                        self.outbox.push_front(PendingResponse::Large(id, outputs));
-                        return Ok(output);
+                Some(PendingResponse::Response(response)) => {
+                    return Ok(WatchOutput::Response(response));
+                }
+                Some(PendingResponse::Large(id, mut outputs)) => {
+                    match outputs.next().await.transpose()? {
+                        Some(WatchOutput::Response(response)) if response.canceled => {
+                            self.cancel(id, response)
+                        }
+                        Some(output) => {
+                            self.outbox.push_front(PendingResponse::Large(id, outputs));
+                            return Ok(output);
+                        }
+                        None => {}
                     }
-                    None => {}
-                },
-                Some(PendingResponse::Events(id, revisions)) => self.select_events(id, revisions).await?,
+                }
+                Some(PendingResponse::Events(id, revisions)) => {
+                    self.select_events(id, revisions).await?
+                }
                 Some(PendingResponse::Unsent(id, revision, events)) => {
                     self.send(id, revision, events).await?
                 }
                 Some(PendingResponse::EndOfStep(feed, ids, step)) => {
                     self.end_step(feed, &ids, step.found.through)
                 }
-                Some(PendingResponse::Truncated { id, oldest }) => self.skip_truncated(id, oldest).await?,
+                Some(PendingResponse::Truncated { id, oldest }) => {
+                    self.skip_truncated(id, oldest).await?
+                }
                 None => self.work().await?,
             }
         }
@@ -203,9 +219,13 @@ impl WatchStream {
         self.outbox.shrink_to(self.watchers.count() + 2);
         self.watchers.regroup();
         self.run_timers()?;
-        let hold = self.requested_progress.filter(|progress| progress.holds_events(&self.watchers));
+        let hold = self
+            .requested_progress
+            .filter(|progress| progress.holds_events(&self.watchers));
         self.take_from_feeds(hold.map_or(i64::MAX, |hold| hold.oldest));
-        let wake_at = hold.map_or(self.check_at, |hold| hold.hold_until).min(self.notify_at);
+        let wake_at = hold
+            .map_or(self.check_at, |hold| hold.hold_until)
+            .min(self.notify_at);
         self.start_step();
         let step = OptionFuture::from(self.step.as_mut().map(|step| &mut step.task));
         tokio::select! {
@@ -225,11 +245,19 @@ impl WatchStream {
             Some(RequestUnion::CreateRequest(create)) => self.create(create).await?,
             Some(RequestUnion::CancelRequest(cancel)) => {
                 let header = self.call.recent_header();
-                self.cancel(cancel.watch_id, WatchResponse { header, ..WatchResponse::default() });
+                self.cancel(
+                    cancel.watch_id,
+                    WatchResponse {
+                        header,
+                        ..WatchResponse::default()
+                    },
+                );
             }
             Some(RequestUnion::ProgressRequest(_)) => {
                 let now = self.call.now().await?.0.cast_signed();
-                self.requested_progress.get_or_insert(RequestedProgress::new(now)).newest = now;
+                self.requested_progress
+                    .get_or_insert(RequestedProgress::new(now))
+                    .newest = now;
             }
             None => {}
         }
@@ -240,7 +268,9 @@ impl WatchStream {
         if request.key.is_empty() {
             request.key = Bytes::from_static(&[0]);
         }
-        request.filters = (0..2).filter(|filter| request.filters.contains(filter)).collect();
+        request.filters = (0..2)
+            .filter(|filter| request.filters.contains(filter))
+            .collect();
         // Copy the keys, so that they don't keep the buffer of the request in memory.
         let [key, end] = [&mut request.key, &mut request.range_end]
             .map(|key| Bytes::copy_from_slice(&std::mem::take(key)));
@@ -260,14 +290,35 @@ impl WatchStream {
             Err(error) => Some(format!("kvorum: {}", error.message)),
         };
         if let Some(cancel_reason) = problem {
-            self.respond(WatchResponse { canceled: true, cancel_reason, ..created });
+            self.respond(WatchResponse {
+                canceled: true,
+                cancel_reason,
+                ..created
+            });
             return Ok(());
         }
-        let id = if request.watch_id == 0 { self.new_id() } else { request.watch_id };
-        self.respond(WatchResponse { watch_id: id, ..created });
-        let after = if request.start_revision <= 0 { now } else { request.start_revision - 1 };
-        let watcher =
-            EtcdWatcher { range, after, request, compacted, was_active: false, _memory: memory.into() };
+        let id = if request.watch_id == 0 {
+            self.new_id()
+        } else {
+            request.watch_id
+        };
+        self.respond(WatchResponse {
+            watch_id: id,
+            ..created
+        });
+        let after = if request.start_revision <= 0 {
+            now
+        } else {
+            request.start_revision - 1
+        };
+        let watcher = EtcdWatcher {
+            range,
+            after,
+            request,
+            compacted,
+            was_active: false,
+            _memory: memory.into(),
+        };
         self.watchers.insert(id, watcher, now);
         if after + 1 < compacted {
             self.cancel_compacted(id, compacted);
@@ -291,7 +342,9 @@ impl WatchStream {
             )));
         }
         if request.watch_id != 0 && self.watchers.get(request.watch_id).is_some() {
-            return Ok(Some("mvcc: duplicate watch ID provided on the WatchStream".into()));
+            return Ok(Some(
+                "mvcc: duplicate watch ID provided on the WatchStream".into(),
+            ));
         }
         match kvorum_protocol::validate::non_empty_range(&self.call.prefix().stored_range(range)) {
             Ok(()) => denial(&self.call, range).await,
@@ -308,7 +361,11 @@ impl WatchStream {
     }
 
     fn response(&self, watch_id: i64, revision: i64) -> WatchResponse {
-        WatchResponse { header: self.call.header(timestamp(revision)), watch_id, ..WatchResponse::default() }
+        WatchResponse {
+            header: self.call.header(timestamp(revision)),
+            watch_id,
+            ..WatchResponse::default()
+        }
     }
 
     fn respond(&mut self, response: WatchResponse) {
@@ -320,72 +377,128 @@ impl WatchStream {
             return;
         }
         // The client may use the id again before the step has finished.
-        self.step.iter_mut().for_each(|step| _ = step.watchers.remove(&id));
-        self.respond(WatchResponse { watch_id: id, canceled: true, ..response });
+        self.step
+            .iter_mut()
+            .for_each(|step| _ = step.watchers.remove(&id));
+        self.respond(WatchResponse {
+            watch_id: id,
+            canceled: true,
+            ..response
+        });
     }
 
     fn cancel_compacted(&mut self, id: i64, compact_revision: i64) {
-        self.cancel(id, WatchResponse { compact_revision, ..self.response(id, 0) });
+        self.cancel(
+            id,
+            WatchResponse {
+                compact_revision,
+                ..self.response(id, 0)
+            },
+        );
     }
 
     fn cancel_because(&mut self, id: i64, cancel_reason: String) {
-        self.cancel(id, WatchResponse { cancel_reason, ..self.response(id, 0) });
+        self.cancel(
+            id,
+            WatchResponse {
+                cancel_reason,
+                ..self.response(id, 0)
+            },
+        );
     }
 
     /// Selects the events for the next response of a watcher, and puts them at the front of the outbox. If they have left
     /// the hub's cache, the watcher falls behind.
     async fn select_events(&mut self, id: i64, revisions: PendingRevisions) -> Result<(), Status> {
-        let Some(watcher) = self.watchers.get(id) else { return Ok(()) };
+        let Some(watcher) = self.watchers.get(id) else {
+            return Ok(());
+        };
         if let Some(cancel_reason) = denial(&self.call, &watcher.range).await? {
             self.cancel_because(id, cancel_reason);
             return Ok(());
         }
-        let due = &revisions[revisions.partition_point(|(revision, _)| *revision <= watcher.after)..];
+        let due =
+            &revisions[revisions.partition_point(|(revision, _)| *revision <= watcher.after)..];
         let (count, size_bytes, examined) = measure(watcher, due);
         if examined * size_of::<crate::pb::Event>() > LIGHT_WORK_BYTES {
             tokio::task::yield_now().await;
         }
         if let Some(PendingResponse::EndOfStep(.., step)) = self.outbox.back_mut() {
-            let spare_bytes = step.memory.size_bytes().saturating_sub(step.found.size_bytes);
-            self.call.add_response_memory(step.memory.split_off(spare_bytes));
+            let spare_bytes = step
+                .memory
+                .size_bytes()
+                .saturating_sub(step.found.size_bytes);
+            self.call
+                .add_response_memory(step.memory.split_off(spare_bytes));
         }
         self.call.wait_for_response_memory(size_bytes).await?;
         let memory = self.call.take_response_memory();
-        let Some(found) = due[..count].iter().map(|(_, one)| one.upgrade()).collect::<Option<Vec<_>>>()
+        let Some(found) = due[..count]
+            .iter()
+            .map(|(_, one)| one.upgrade())
+            .collect::<Option<Vec<_>>>()
         else {
             self.watchers.fall_behind(id);
             return Ok(());
         };
-        if let Some(restore) = found.iter().rfind(|revision| revision.has_restored(&watcher.range)) {
+        if let Some(restore) = found
+            .iter()
+            .rfind(|revision| revision.has_restored(&watcher.range))
+        {
             self.cancel_compacted(id, restore.revision + 1);
             return Ok(());
         }
-        let events: VecDeque<_> = found.iter().flat_map(|revision| watcher.events(revision)).collect();
+        let events: VecDeque<_> = found
+            .iter()
+            .flat_map(|revision| watcher.events(revision))
+            .collect();
         let through = found.last().map_or(watcher.after, |last| last.revision);
-        let revision = events.back().and_then(|event| event.kv.as_ref()).map(|kv| kv.mod_revision);
+        let revision = events
+            .back()
+            .and_then(|event| event.kv.as_ref())
+            .map(|kv| kv.mod_revision);
         if count < due.len() {
-            self.outbox.push_front(PendingResponse::Events(id, revisions.clone()));
+            self.outbox
+                .push_front(PendingResponse::Events(id, revisions.clone()));
         }
         if found.last().is_some_and(|last| last.is_omitted) {
             self.send_large(id, through);
         }
         if let Some(revision) = revision {
-            self.outbox.push_front(PendingResponse::Unsent(id, revision, UnsentEvents::new(events, memory)));
+            self.outbox.push_front(PendingResponse::Unsent(
+                id,
+                revision,
+                UnsentEvents::new(events, memory),
+            ));
         }
         self.watchers.advance(id, through);
         Ok(())
     }
 
     /// Puts the next response with these events at the front of the outbox.
-    async fn send(&mut self, id: i64, revision: i64, mut unsent: UnsentEvents) -> Result<(), Status> {
-        let Some(watcher) = self.watchers.get_mut(id) else { return Ok(()) };
+    async fn send(
+        &mut self,
+        id: i64,
+        revision: i64,
+        mut unsent: UnsentEvents,
+    ) -> Result<(), Status> {
+        let Some(watcher) = self.watchers.get_mut(id) else {
+            return Ok(());
+        };
         watcher.was_active = true;
-        match unsent.next_response(&self.call, watcher.request.fragment).await? {
+        match unsent
+            .next_response(&self.call, watcher.request.fragment)
+            .await?
+        {
             Some(events) => {
-                let response =
-                    WatchResponse { events, fragment: !unsent.is_empty(), ..self.response(id, revision) };
+                let response = WatchResponse {
+                    events,
+                    fragment: !unsent.is_empty(),
+                    ..self.response(id, revision)
+                };
                 if response.fragment {
-                    self.outbox.push_front(PendingResponse::Unsent(id, revision, unsent));
+                    self.outbox
+                        .push_front(PendingResponse::Unsent(id, revision, unsent));
                 }
                 self.outbox.push_front(PendingResponse::Response(response));
             }
@@ -395,8 +508,15 @@ impl WatchStream {
     }
 
     fn send_large(&mut self, id: i64, revision: i64) {
-        let Some(watcher) = self.watchers.get(id) else { return };
-        let outputs = large::send(self.call.clone(), (id, watcher.clone()), revision, self.allows_pieces);
+        let Some(watcher) = self.watchers.get(id) else {
+            return;
+        };
+        let outputs = large::send(
+            self.call.clone(),
+            (id, watcher.clone()),
+            revision,
+            self.allows_pieces,
+        );
         self.outbox.push_front(PendingResponse::Large(id, outputs));
     }
 
@@ -408,8 +528,12 @@ impl WatchStream {
         for group in self.watchers.groups.values_mut() {
             match group.take(requested, through) {
                 WatchCacheRead::UpToDate(position) => {
-                    notifications
-                        .extend(group.take_notifications(position).into_iter().map(|id| (id, position)));
+                    notifications.extend(
+                        group
+                            .take_notifications(position)
+                            .into_iter()
+                            .map(|id| (id, position)),
+                    );
                     reached = reached.min(position);
                     continue;
                 }
@@ -421,9 +545,15 @@ impl WatchStream {
             reached = 0;
             self.watchers.wake.notify_one();
         }
-        if let Some(progress) = self.requested_progress.filter(|one| one.is_reached(reached, &self.watchers))
+        if let Some(progress) = self
+            .requested_progress
+            .filter(|one| one.is_reached(reached, &self.watchers))
         {
-            let position = if self.watchers.groups.is_empty() { progress.newest } else { reached };
+            let position = if self.watchers.groups.is_empty() {
+                progress.newest
+            } else {
+                reached
+            };
             self.requested_progress =
                 (progress.newest > position).then(|| RequestedProgress::new(progress.newest));
             notifications.push((NO_WATCHER, position));
@@ -438,16 +568,31 @@ impl WatchStream {
         let now = Instant::now();
         if now >= self.notify_at {
             self.notify_at = now + self.call.api.node.progress_interval();
-            self.watchers.groups.values_mut().for_each(WatcherGroup::notify_idle);
+            self.watchers
+                .groups
+                .values_mut()
+                .for_each(WatcherGroup::notify_idle);
         }
         if now < self.check_at {
             return Ok(());
         }
         self.check_at = now + CHECK_INTERVAL;
-        self.requested_progress = self.requested_progress.map(|progress| progress.retried(&self.watchers));
-        match self.watchers.feeds().map(ShardFeed::silence).min().unwrap_or_default() {
-            silence if silence >= STALL_TIMEOUT && self.call.requires_leader() => Err(errors::no_leader()),
-            silence if silence >= MAX_SILENCE => Err(interrupted("the node can't read the changelog")),
+        self.requested_progress = self
+            .requested_progress
+            .map(|progress| progress.retried(&self.watchers));
+        match self
+            .watchers
+            .feeds()
+            .map(ShardFeed::silence)
+            .min()
+            .unwrap_or_default()
+        {
+            silence if silence >= STALL_TIMEOUT && self.call.requires_leader() => {
+                Err(errors::no_leader())
+            }
+            silence if silence >= MAX_SILENCE => {
+                Err(interrupted("the node can't read the changelog"))
+            }
             _ => Ok(()),
         }
     }
@@ -457,43 +602,91 @@ impl WatchStream {
         if self.step.is_some() {
             return;
         }
-        let behind = self.watchers.groups.values().filter_map(|group| Some((group.backlog_start()?, group)));
-        let oldest = behind.filter(|(_, group)| group.feed.is_live()).min_by_key(|(after, _)| *after);
+        let behind = self
+            .watchers
+            .groups
+            .values()
+            .filter_map(|group| Some((group.backlog_start()?, group)));
+        let oldest = behind
+            .filter(|(_, group)| group.feed.is_live())
+            .min_by_key(|(after, _)| *after);
         let Some((after, group)) = oldest else { return };
         let call = self.call.clone();
         let feed = group.feed.clone();
-        let task =
-            tokio::spawn(catch_up::step(call, feed, group.backlog_keys(), after, group.max_revisions()));
+        let task = tokio::spawn(catch_up::step(
+            call,
+            feed,
+            group.backlog_keys(),
+            after,
+            group.max_revisions(),
+        ));
         let watchers = group.behind.clone();
         let task = AbortOnDropHandle::new(task);
-        self.step = Some(CatchUpStep { feed: group.feed.id, watchers, after, task });
+        self.step = Some(CatchUpStep {
+            feed: group.feed.id,
+            watchers,
+            after,
+            task,
+        });
     }
 
-    fn finish_step(&mut self, result: kvorum_types::Result<ReservedRevisions>) -> Result<(), Status> {
-        let Some(mut step) = self.step.take() else { return Ok(()) };
-        let Some(group) = self.watchers.groups.get_mut(&step.feed) else { return Ok(()) };
+    fn finish_step(
+        &mut self,
+        result: kvorum_types::Result<ReservedRevisions>,
+    ) -> Result<(), Status> {
+        let Some(mut step) = self.step.take() else {
+            return Ok(());
+        };
+        let Some(group) = self.watchers.groups.get_mut(&step.feed) else {
+            return Ok(());
+        };
         step.watchers.retain(|id| group.behind.contains(id));
         let failing_since = self.failing_since.take().unwrap_or_else(Instant::now);
         match result {
             Ok(reserved) => {
-                self.outbox.extend(distribute(group, &reserved.found.revisions, Some(&step.watchers)));
-                self.outbox.push_back(PendingResponse::EndOfStep(step.feed, step.watchers, reserved));
+                self.outbox.extend(distribute(
+                    group,
+                    &reserved.found.revisions,
+                    Some(&step.watchers),
+                ));
+                self.outbox.push_back(PendingResponse::EndOfStep(
+                    step.feed,
+                    step.watchers,
+                    reserved,
+                ));
             }
-            Err(Error { kind: ErrorKind::TooOld, oldest, .. }) => {
-                let oldest = oldest.map_or(0, |oldest| oldest.0.cast_signed()).max(step.after + 1);
+            Err(Error {
+                kind: ErrorKind::TooOld,
+                oldest,
+                ..
+            }) => {
+                let oldest = oldest
+                    .map_or(0, |oldest| oldest.0.cast_signed())
+                    .max(step.after + 1);
                 for id in step.watchers {
-                    if self.watchers.get(id).is_some_and(|watcher| watcher.after < oldest) {
-                        self.outbox.push_back(PendingResponse::Truncated { id, oldest });
+                    if self
+                        .watchers
+                        .get(id)
+                        .is_some_and(|watcher| watcher.after < oldest)
+                    {
+                        self.outbox
+                            .push_back(PendingResponse::Truncated { id, oldest });
                     }
                 }
             }
             Err(error) if error.overloaded => return Err(errors::to_status(error)),
             Err(error) if error.kind != ErrorKind::Unavailable => {
-                let reason =
-                    format!("kvorum: can't read the events after revision {}: {}", step.after, error.message);
-                step.watchers.into_iter().for_each(|id| self.cancel_because(id, reason.clone()));
+                let reason = format!(
+                    "kvorum: can't read the events after revision {}: {}",
+                    step.after, error.message
+                );
+                step.watchers
+                    .into_iter()
+                    .for_each(|id| self.cancel_because(id, reason.clone()));
             }
-            Err(error) if failing_since.elapsed() >= MAX_SILENCE => return Err(interrupted(&error.message)),
+            Err(error) if failing_since.elapsed() >= MAX_SILENCE => {
+                return Err(interrupted(&error.message));
+            }
             Err(_) => self.failing_since = Some(failing_since),
         }
         Ok(())
@@ -501,7 +694,9 @@ impl WatchStream {
 
     /// Lets a watcher continue if it has missed nothing, and otherwise cancels it as compacted.
     async fn skip_truncated(&mut self, id: i64, oldest: i64) -> Result<(), Status> {
-        let Some(watcher) = self.watchers.get(id) else { return Ok(()) };
+        let Some(watcher) = self.watchers.get(id) else {
+            return Ok(());
+        };
         if let Some(cancel_reason) = denial(&self.call, &watcher.range).await? {
             self.cancel_because(id, cancel_reason);
             return Ok(());
@@ -509,7 +704,8 @@ impl WatchStream {
         let mark = self.call.memory.mark();
         let found = unchanged::find(&self.call, watcher, oldest).await;
         self.call.memory.release_to(mark);
-        let Some(UnchangedKey { events, through }) = found.map_err(|error| interrupted(&error.message))?
+        let Some(UnchangedKey { events, through }) =
+            found.map_err(|error| interrupted(&error.message))?
         else {
             self.cancel_compacted(id, oldest + 1);
             return Ok(());
@@ -517,9 +713,12 @@ impl WatchStream {
 
         if !events.is_empty() {
             let revision = watcher.after + 1;
-            self.call.wait_for_response_memory(events.iter().map(event_bytes).sum()).await?;
+            self.call
+                .wait_for_response_memory(events.iter().map(event_bytes).sum())
+                .await?;
             let unsent = UnsentEvents::new(events.into(), self.call.take_response_memory());
-            self.outbox.push_front(PendingResponse::Unsent(id, revision, unsent));
+            self.outbox
+                .push_front(PendingResponse::Unsent(id, revision, unsent));
         }
         self.watchers.advance(id, through);
         Ok(())
@@ -542,25 +741,40 @@ fn distribute(
     of_step: Option<&BTreeSet<i64>>,
 ) -> Vec<PendingResponse> {
     let due = group.due(revisions, of_step);
-    let revisions: PendingRevisions =
-        revisions.iter().map(|one| (one.revision, Arc::downgrade(one))).collect();
-    due.into_iter().map(|id| PendingResponse::Events(id, revisions.clone())).collect()
+    let revisions: PendingRevisions = revisions
+        .iter()
+        .map(|one| (one.revision, Arc::downgrade(one)))
+        .collect();
+    due.into_iter()
+        .map(|id| PendingResponse::Events(id, revisions.clone()))
+        .collect()
 }
 
 /// Returns how many of the revisions go into a watcher's next response, the size of its events in them, and the number
 /// of events that were examined. A large revision, or one with previous values of unknown size, has its own response.
-fn measure(watcher: &EtcdWatcher, revisions: &[(i64, Weak<RevisionEvents>)]) -> (usize, usize, usize) {
+fn measure(
+    watcher: &EtcdWatcher,
+    revisions: &[(i64, Weak<RevisionEvents>)],
+) -> (usize, usize, usize) {
     let mut size_bytes = 0;
     let mut examined = 0;
     for (nth, (_, revision)) in revisions.iter().enumerate() {
-        let Some(revision) = revision.upgrade() else { return (nth.max(1), size_bytes, examined) };
+        let Some(revision) = revision.upgrade() else {
+            return (nth.max(1), size_bytes, examined);
+        };
         let mut more_bytes = 0;
         let mut is_alone = revision.is_omitted;
         for event in watcher.events(&revision) {
-            (more_bytes, is_alone) = (more_bytes + event_bytes(&event), is_alone || lacks_previous(&event));
+            (more_bytes, is_alone) = (
+                more_bytes + event_bytes(&event),
+                is_alone || lacks_previous(&event),
+            );
         }
         examined += 1 + revision.within(&watcher.range).len();
-        match (is_alone || size_bytes + more_bytes > FRAGMENT_BYTES, size_bytes) {
+        match (
+            is_alone || size_bytes + more_bytes > FRAGMENT_BYTES,
+            size_bytes,
+        ) {
             (true, 0) => return (nth + 1, more_bytes, examined),
             (true, _) => return (nth, size_bytes, examined),
             (false, _) => size_bytes += more_bytes,
@@ -573,9 +787,10 @@ fn measure(watcher: &EtcdWatcher, revisions: &[(i64, Weak<RevisionEvents>)]) -> 
 async fn denial(call: &EtcdCall, range: &KeyRange) -> Result<Option<String>, Status> {
     match call.check_read(range).await {
         Ok(()) => Ok(None),
-        Err(status) if status.code() == Code::PermissionDenied => {
-            Ok(Some(format!("rpc error: code = PermissionDenied desc = {}", status.message())))
-        }
+        Err(status) if status.code() == Code::PermissionDenied => Ok(Some(format!(
+            "rpc error: code = PermissionDenied desc = {}",
+            status.message()
+        ))),
         Err(status) => Err(status),
     }
 }

@@ -24,7 +24,11 @@ pub struct UnchangedKey {
 ///
 /// The watcher must begin at the key's revision, or directly after it. A client that begins later may have seen a
 /// write that a restore has undone.
-pub async fn find(call: &EtcdCall, watcher: &EtcdWatcher, oldest: i64) -> Result<Option<UnchangedKey>> {
+pub async fn find(
+    call: &EtcdCall,
+    watcher: &EtcdWatcher,
+    oldest: i64,
+) -> Result<Option<UnchangedKey>> {
     if !is_single(&watcher.range) {
         return Ok(None);
     }
@@ -41,13 +45,27 @@ pub async fn find(call: &EtcdCall, watcher: &EtcdWatcher, oldest: i64) -> Result
             Err(error) if error.kind == ErrorKind::TooOld => None,
             read => read?,
         };
-        let Some(record) = record.filter(is_start) else { continue };
+        let Some(record) = record.filter(is_start) else {
+            continue;
+        };
 
         let kv = detached(&call.prefix().key_value(&key, record));
-        let written = RevisionEvents::new(kv.mod_revision, vec![Event { kv: Some(kv), ..Event::default() }]);
-        let events =
-            if written.revision > watcher.after { watcher.events(&written).collect() } else { Vec::new() };
-        return Ok(Some(UnchangedKey { events, through: at.0.cast_signed() }));
+        let written = RevisionEvents::new(
+            kv.mod_revision,
+            vec![Event {
+                kv: Some(kv),
+                ..Event::default()
+            }],
+        );
+        let events = if written.revision > watcher.after {
+            watcher.events(&written).collect()
+        } else {
+            Vec::new()
+        };
+        return Ok(Some(UnchangedKey {
+            events,
+            through: at.0.cast_signed(),
+        }));
     }
     Ok(None)
 }

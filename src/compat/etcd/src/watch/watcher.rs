@@ -41,10 +41,18 @@ impl EtcdWatcher {
     /// Returns the watcher's events in a revision. They share their keys and values with it.
     pub fn events<'a>(&'a self, revision: &'a RevisionEvents) -> impl Iterator<Item = Event> + 'a {
         let has_previous = self.request.prev_kv && revision.revision > self.compacted;
-        revision.within(&self.range).iter().filter(|event| self.wants(event)).map(move |event| {
-            let prev_kv = event.prev_kv.as_ref().filter(|_| has_previous).cloned();
-            Event { r#type: event.r#type, kv: event.kv.clone(), prev_kv }
-        })
+        revision
+            .within(&self.range)
+            .iter()
+            .filter(|event| self.wants(event))
+            .map(move |event| {
+                let prev_kv = event.prev_kv.as_ref().filter(|_| has_previous).cloned();
+                Event {
+                    r#type: event.r#type,
+                    kv: event.kv.clone(),
+                    prev_kv,
+                }
+            })
     }
 
     fn wants(&self, event: &Event) -> bool {
@@ -67,7 +75,11 @@ pub struct UnsentEvents {
 
 impl UnsentEvents {
     pub fn new(events: VecDeque<Event>, memory: Reservation) -> Self {
-        Self { size_bytes: events.iter().map(event_bytes).sum(), events, memory }
+        Self {
+            size_bytes: events.iter().map(event_bytes).sum(),
+            events,
+            memory,
+        }
     }
 
     pub fn is_empty(&self) -> bool {
@@ -106,9 +118,18 @@ impl UnsentEvents {
     async fn read_previous(&mut self, call: &EtcdCall, first: usize) -> Result<(), Status> {
         let revision_of = |event: &Event| event.kv.as_ref().map_or(0, |kv| kv.mod_revision);
         let revision = revision_of(&self.events[first]);
-        let events = self.events.range_mut(first..).take_while(|event| revision_of(event) == revision);
-        let events: Vec<_> = events.filter(|event| lacks_previous(event)).take(KEYS_PER_READ).collect();
-        let stored = |event: &&mut Event| call.prefix().stored(&Bytes::copy_from_slice(event_key(event)));
+        let events = self
+            .events
+            .range_mut(first..)
+            .take_while(|event| revision_of(event) == revision);
+        let events: Vec<_> = events
+            .filter(|event| lacks_previous(event))
+            .take(KEYS_PER_READ)
+            .collect();
+        let stored = |event: &&mut Event| {
+            call.prefix()
+                .stored(&Bytes::copy_from_slice(event_key(event)))
+        };
         let keys: Vec<Bytes> = events.iter().map(stored).collect();
         let mark = call.memory.mark();
         let before = timestamp(revision - 1);
@@ -119,10 +140,24 @@ impl UnsentEvents {
             // Clients resume after this error.
             Err(error) => return Err(errors::with_details(errors::timed_out(), &error.message)),
         };
-        let read_bytes = records.iter().flatten().map(|record| record.value.len()).sum::<usize>();
-        self.size_bytes += read_bytes + keys.iter().take(records.len()).map(Bytes::len).sum::<usize>();
-        let missing_bytes = call.encoding_bytes(self.size_bytes).saturating_sub(self.memory.size_bytes());
-        let more = call.memory.reserve_within(Purpose::Responses, missing_bytes, MEMORY_TIMEOUT).await;
+        let read_bytes = records
+            .iter()
+            .flatten()
+            .map(|record| record.value.len())
+            .sum::<usize>();
+        self.size_bytes += read_bytes
+            + keys
+                .iter()
+                .take(records.len())
+                .map(Bytes::len)
+                .sum::<usize>();
+        let missing_bytes = call
+            .encoding_bytes(self.size_bytes)
+            .saturating_sub(self.memory.size_bytes());
+        let more = call
+            .memory
+            .reserve_within(Purpose::Responses, missing_bytes, MEMORY_TIMEOUT)
+            .await;
         self.memory.merge(more.or_status()?);
         call.memory.release_to(mark);
         for ((event, key), record) in events.into_iter().zip(&keys).zip(records) {
@@ -138,12 +173,17 @@ async fn read_replaced(
     keys: &[Bytes],
     at: Timestamp,
 ) -> kvorum_types::Result<Vec<Option<Record>>> {
-    let records = client.connection().get_first_at(keys, at, MAX_VALUE_BYTES - 1).await?;
+    let records = client
+        .connection()
+        .get_first_at(keys, at, MAX_VALUE_BYTES - 1)
+        .await?;
     let mut records: Vec<_> = records.into_iter().take_while(Option::is_some).collect();
     if records.is_empty()
         && let Some(expired) = keys.first()
     {
-        let options = ScanOptions::within(KeyRange::single(expired.clone())).at(at).with_expired();
+        let options = ScanOptions::within(KeyRange::single(expired.clone()))
+            .at(at)
+            .with_expired();
         let mut rows = Box::pin(client.scan(options).collect_rows()).await?;
         records.push(rows.pop().map(|row| row.record));
     }

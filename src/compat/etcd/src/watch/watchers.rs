@@ -30,7 +30,13 @@ impl Drop for StreamWatchers {
 
 impl StreamWatchers {
     pub fn new(hub: Arc<WatchHub>, client: Client) -> Self {
-        Self { hub, client, wake: Arc::default(), groups: BTreeMap::new(), feed_of: HashMap::new() }
+        Self {
+            hub,
+            client,
+            wake: Arc::default(),
+            groups: BTreeMap::new(),
+            feed_of: HashMap::new(),
+        }
     }
 
     pub fn count(&self) -> usize {
@@ -72,12 +78,17 @@ impl StreamWatchers {
         if self.feed_of.insert(id, feed.id).is_none() {
             metrics::gauge!("kvorum_etcd_watchers").increment(1);
         }
-        let group = self.groups.entry(feed.id).or_insert_with(|| WatcherGroup::new(feed, self.wake.clone()));
+        let group = self
+            .groups
+            .entry(feed.id)
+            .or_insert_with(|| WatcherGroup::new(feed, self.wake.clone()));
         group.insert(id, watcher);
     }
 
     pub fn remove(&mut self, id: i64) -> bool {
-        let Some(group) = self.group_of(id) else { return false };
+        let Some(group) = self.group_of(id) else {
+            return false;
+        };
         group.remove(id);
         self.feed_of.remove(&id);
         metrics::gauge!("kvorum_etcd_watchers").decrement(1);

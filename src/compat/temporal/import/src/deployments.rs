@@ -39,7 +39,9 @@ async fn read_deployment(
     };
     let original: Option<rpc::DescribeWorkerDeploymentResponse> =
         ignore_not_found(source.call(request).await)?;
-    let Some(info) = original.and_then(|it| it.worker_deployment_info) else { return Ok(None) };
+    let Some(info) = original.and_then(|it| it.worker_deployment_info) else {
+        return Ok(None);
+    };
     let mut deployment = Deployment::import(&info)?;
     for summary in &info.version_summaries {
         let request = rpc::DescribeWorkerDeploymentVersionRequest {
@@ -48,9 +50,14 @@ async fn read_deployment(
             deployment_version: summary.deployment_version.clone(),
             ..Default::default()
         };
-        deployment.import_version(summary, source.call(request).await?).map_err(unmovable)?;
+        deployment
+            .import_version(summary, source.call(request).await?)
+            .map_err(unmovable)?;
     }
     let request = DeploymentRequest::for_import(deployment);
-    *trial = trial.clone().changed(&request, wall_time_ms()).map_err(unmovable)?;
+    *trial = trial
+        .clone()
+        .changed(&request, wall_time_ms())
+        .map_err(unmovable)?;
     Ok(Some(request))
 }

@@ -14,24 +14,42 @@ use kvorum_temporal_workflow::time::unix_ms;
 const MAX_DESCRIPTION_BYTES: usize = 8 * 1024 * 1024;
 
 /// Checks the description of an open run.
-#[allow(deprecated, reason = "finds the runs that use the deprecated kind of versioning")]
-pub fn check_description(SourceRun { info, description, .. }: &SourceRun) -> CopyResult<()> {
+#[allow(
+    deprecated,
+    reason = "finds the runs that use the deprecated kind of versioning"
+)]
+pub fn check_description(
+    SourceRun {
+        info, description, ..
+    }: &SourceRun,
+) -> CopyResult<()> {
     let has_build_id = !info.assigned_build_id.is_empty()
-        || info.most_recent_worker_version_stamp.as_ref().is_some_and(|it| it.use_versioning);
-    let skips_time =
-        description.workflow_extended_info.as_ref().is_some_and(|it| it.time_skipping_info.is_some());
+        || info
+            .most_recent_worker_version_stamp
+            .as_ref()
+            .is_some_and(|it| it.use_versioning);
+    let skips_time = description
+        .workflow_extended_info
+        .as_ref()
+        .is_some_and(|it| it.time_skipping_info.is_some());
     first_obstacle(&[
         (
             !description.pending_nexus_operations.is_empty(),
             "it waits for a Nexus operation, whose result would go to Temporal",
         ),
-        (!description.callbacks.is_empty(), "it has a completion callback, which only Temporal can deliver"),
+        (
+            !description.callbacks.is_empty(),
+            "it has a completion callback, which only Temporal can deliver",
+        ),
         (
             has_build_id && info.versioning_info.is_none(),
             "it uses versioning by build ids, which kvorum lacks",
         ),
         (skips_time, "it skips time, which kvorum doesn't support"),
-        (description.encoded_len() > MAX_DESCRIPTION_BYTES, "its description is larger than 8 MiB"),
+        (
+            description.encoded_len() > MAX_DESCRIPTION_BYTES,
+            "its description is larger than 8 MiB",
+        ),
     ])?;
     if description
         .pending_workflow_task
@@ -49,7 +67,9 @@ pub fn check_description(SourceRun { info, description, .. }: &SourceRun) -> Cop
 
 fn first_obstacle(obstacles: &[(bool, &str)]) -> CopyResult<()> {
     let found = obstacles.iter().find(|(applies, _)| *applies);
-    found.map_or(Ok(()), |(_, reason)| Err(CopyError::Unmovable((*reason).to_owned())))
+    found.map_or(Ok(()), |(_, reason)| {
+        Err(CopyError::Unmovable((*reason).to_owned()))
+    })
 }
 
 /// What the events of an open run reveal.
@@ -79,14 +99,18 @@ impl HistoryInspection {
         }
         match event.event_type() {
             WorkflowTaskCompleted => self.has_news = false,
-            WorkflowTaskScheduled | WorkflowTaskStarted | WorkflowTaskTimedOut | WorkflowTaskFailed => {}
+            WorkflowTaskScheduled
+            | WorkflowTaskStarted
+            | WorkflowTaskTimedOut
+            | WorkflowTaskFailed => {}
             ActivityTaskScheduled
             | ActivityTaskCancelRequested
             | TimerStarted
             | TimerCanceled
             | MarkerRecorded => {}
-            UpsertWorkflowSearchAttributes | WorkflowPropertiesModified | WorkflowExecutionOptionsUpdated => {
-            }
+            UpsertWorkflowSearchAttributes
+            | WorkflowPropertiesModified
+            | WorkflowExecutionOptionsUpdated => {}
             WorkflowExecutionUpdateAccepted | WorkflowExecutionUpdateCompleted => {}
             _ => self.has_news = true,
         }
@@ -99,16 +123,26 @@ impl HistoryInspection {
             .iter()
             .any(|child| self.foreign_children.contains(&child.initiated_id));
         first_obstacle(&[
-            (self.has_foreign_parent, "its parent is in another namespace, which kvorum doesn't support"),
-            (has_foreign_child, "it has a child in another namespace, which kvorum doesn't support"),
+            (
+                self.has_foreign_parent,
+                "its parent is in another namespace, which kvorum doesn't support",
+            ),
+            (
+                has_foreign_child,
+                "it has a child in another namespace, which kvorum doesn't support",
+            ),
         ])?;
         let mut warnings = Vec::new();
         if description.pending_workflow_task.is_some() && !self.has_news {
             warnings.push(
-                "an update may be waiting for a worker. Temporal doesn't reveal it: send it again".to_owned(),
+                "an update may be waiting for a worker. Temporal doesn't reveal it: send it again"
+                    .to_owned(),
             );
         }
-        let running = description.pending_activities.iter().filter(|it| unix_ms(&it.last_started_time) > 0);
+        let running = description
+            .pending_activities
+            .iter()
+            .filter(|it| unix_ms(&it.last_started_time) > 0);
         warnings.extend(running.map(|activity| {
             format!(
                 "the activity {:?} is running, and kvorum won't accept its task token: complete it by its id, or let it time out",
@@ -122,8 +156,9 @@ impl HistoryInspection {
 /// Whether a client or a worker has caused an event, rather than a timer or a schedule.
 pub fn shows_use(event: &HistoryEvent) -> bool {
     use EventType::*;
-    let is_client =
-        |identity: &str| identity != "history-service" && !identity.starts_with("temporal-scheduler-");
+    let is_client = |identity: &str| {
+        identity != "history-service" && !identity.starts_with("temporal-scheduler-")
+    };
     match &event.attributes {
         Some(Event::WorkflowExecutionStartedEventAttributes(it)) => {
             it.continued_execution_run_id.is_empty() && is_client(&it.identity)

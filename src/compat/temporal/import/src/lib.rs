@@ -86,6 +86,9 @@ impl<'p> TemporalImport<'p> {
     }
 
     pub fn report(&self) -> Vec<ImportedNamespace> {
-        self.namespaces.iter().map(NamespaceImport::report).collect()
+        self.namespaces
+            .iter()
+            .map(NamespaceImport::report)
+            .collect()
     }
 }

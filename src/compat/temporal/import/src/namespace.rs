@@ -61,20 +61,41 @@ impl<'p> NamespaceImport<'p> {
         progress: StepProgress<'p>,
     ) -> CopyResult<Self> {
         let name = source.namespace.clone();
-        let request = rpc::DescribeNamespaceRequest { namespace: name.clone(), ..Default::default() };
+        let request = rpc::DescribeNamespaceRequest {
+            namespace: name.clone(),
+            ..Default::default()
+        };
         let original: rpc::DescribeNamespaceResponse = source.call(request).await?;
-        let phase_key = format!("{PHASE_PREFIX}{}", original.namespace_info.as_ref().map_or("", |it| &it.id));
-        let mut skipped = ImportedNamespace { namespace: name.clone(), ..Default::default() };
-        let request = operator::ListSearchAttributesRequest { namespace: name.clone() };
-        let attributes =
-            skipped.optional::<operator::ListSearchAttributesResponse>(source.call(request).await)?;
+        let phase_key = format!(
+            "{PHASE_PREFIX}{}",
+            original.namespace_info.as_ref().map_or("", |it| &it.id)
+        );
+        let mut skipped = ImportedNamespace {
+            namespace: name.clone(),
+            ..Default::default()
+        };
+        let request = operator::ListSearchAttributesRequest {
+            namespace: name.clone(),
+        };
+        let attributes = skipped
+            .optional::<operator::ListSearchAttributesResponse>(source.call(request).await)?;
         let attributes = attributes.unwrap_or_default().custom_attributes;
-        let settings = merged_settings(original, &attributes, target.settings().await?, &mut skipped)
-            .map_err(|error| {
-                Error::invalid(format!("the namespace {name:?} can't be imported: {}", error.message))
-            })?;
-        let mut others =
-            settings.data.iter().filter(|(key, _)| key.starts_with(PHASE_PREFIX) && **key != phase_key);
+        let settings = merged_settings(
+            original,
+            &attributes,
+            target.settings().await?,
+            &mut skipped,
+        )
+        .map_err(|error| {
+            Error::invalid(format!(
+                "the namespace {name:?} can't be imported: {}",
+                error.message
+            ))
+        })?;
+        let mut others = settings
+            .data
+            .iter()
+            .filter(|(key, _)| key.starts_with(PHASE_PREFIX) && **key != phase_key);
         if let Some((key, _)) = others.find(|(_, phase)| *phase != FINISHED) {
             return Err(Error::invalid(format!(
                 "the namespace {name:?} has an unfinished import from another server ({key}): finish that import first"
@@ -82,7 +103,13 @@ impl<'p> NamespaceImport<'p> {
             .into());
         }
         let earlier_phase = settings.data.get(&phase_key).cloned().unwrap_or_default();
-        let copier = RunCopier { source, target, settings, began_ms: wall_time_ms(), is_trial: true };
+        let copier = RunCopier {
+            source,
+            target,
+            settings,
+            began_ms: wall_time_ms(),
+            is_trial: true,
+        };
         let (workflows, schedules, deployments) = Default::default();
         let mut import = Self {
             copier,
@@ -105,7 +132,10 @@ impl<'p> NamespaceImport<'p> {
     }
 
     pub fn known_runs(&self) -> usize {
-        self.workflows.values().map(|known| known.count_runs(false) + known.count_runs(true)).sum()
+        self.workflows
+            .values()
+            .map(|known| known.count_runs(false) + known.count_runs(true))
+            .sum()
     }
 
     fn is_copied(&self) -> bool {
@@ -118,8 +148,14 @@ impl<'p> NamespaceImport<'p> {
         self.skipped.add_settings(source).await?;
         let queues = BTreeSet::from_iter(self.workflows.values().flat_map(|it| &it.queues));
         for (done, queue) in queues.iter().enumerate() {
-            (self.progress)(&format!("{}: checking task queues", source.namespace), done, Some(queues.len()));
-            self.skipped.add_queue(source, queue, wall_time_ms()).await?;
+            (self.progress)(
+                &format!("{}: checking task queues", source.namespace),
+                done,
+                Some(queues.len()),
+            );
+            self.skipped
+                .add_queue(source, queue, wall_time_ms())
+                .await?;
         }
         Ok(())
     }
@@ -141,7 +177,9 @@ impl<'p> NamespaceImport<'p> {
         }
         for comparison in 1.. {
             sleep(LIST_DELAY).await;
-            let Some(id) = self.visit_workflows("comparing").await? else { break };
+            let Some(id) = self.visit_workflows("comparing").await? else {
+                break;
+            };
             if comparison == MAX_COMPARISONS {
                 return Err(Error::unavailable(format!(
                     "clients or workers keep changing the namespace {:?} in Temporal, for example the workflow {id:?}: stop them",
@@ -158,23 +196,42 @@ impl<'p> NamespaceImport<'p> {
     }
 
     async fn store_settings(&self) -> CopyResult<()> {
-        let RunCopier { target, settings, .. } = &self.copier;
+        let RunCopier {
+            target, settings, ..
+        } = &self.copier;
         if target.settings().await?.is_none() {
-            target.change(NamespaceChange::Register(settings.clone())).await?;
+            target
+                .change(NamespaceChange::Register(settings.clone()))
+                .await?;
         }
         let attributes = settings.list_search_attributes().custom_attributes;
         if !attributes.is_empty() {
-            target.change(NamespaceChange::AddAttributes(attributes)).await?;
+            target
+                .change(NamespaceChange::AddAttributes(attributes))
+                .await?;
         }
-        target.change(NamespaceChange::Update(Box::new(Proto(update_to(settings))))).await?;
+        target
+            .change(NamespaceChange::Update(Box::new(Proto(update_to(
+                settings,
+            )))))
+            .await?;
         self.store_phase(COPYING).await
     }
 
     async fn store_phase(&self, phase: &str) -> CopyResult<()> {
         let data = [(self.phase_key.clone(), phase.to_owned())].into();
-        let update_info = Some(UpdateNamespaceInfo { data, ..Default::default() });
-        let request = rpc::UpdateNamespaceRequest { update_info, ..Default::default() };
-        self.copier.target.change(NamespaceChange::Update(Box::new(Proto(request)))).await?;
+        let update_info = Some(UpdateNamespaceInfo {
+            data,
+            ..Default::default()
+        });
+        let request = rpc::UpdateNamespaceRequest {
+            update_info,
+            ..Default::default()
+        };
+        self.copier
+            .target
+            .change(NamespaceChange::Update(Box::new(Proto(request))))
+            .await?;
         Ok(())
     }
 
@@ -207,10 +264,15 @@ impl<'p> NamespaceImport<'p> {
             known.shows_use = false;
             visits.extend(known.needs_visit().then_some((id, known)));
         }
-        let visits = visits.into_iter().map(|(id, known)| copier.visit(id, known, until));
+        let visits = visits
+            .into_iter()
+            .map(|(id, known)| copier.visit(id, known, until));
         run_concurrently(visits, &format!("{name}: {step} workflows"), progress).await?;
         keep_families_together(workflows);
-        Ok(workflows.iter().find(|(_, known)| known.shows_use).map(|(id, _)| id.clone()))
+        Ok(workflows
+            .iter()
+            .find(|(_, known)| known.shows_use)
+            .map(|(id, _)| id.clone()))
     }
 
     async fn visit_schedules(&mut self) -> CopyResult<()> {
@@ -239,12 +301,18 @@ impl<'p> NamespaceImport<'p> {
         // Each round covers one generation.
         while workflows.values().any(|known| !known.orphans.is_empty()) {
             let ids = BTreeSet::from_iter(
-                workflows.values_mut().flat_map(|known| std::mem::take(&mut known.orphans)),
+                workflows
+                    .values_mut()
+                    .flat_map(|known| std::mem::take(&mut known.orphans)),
             );
             let open = Vec::from_iter(
-                workflows.iter_mut().filter(|(id, known)| ids.contains(*id) && known.needs_visit()),
+                workflows
+                    .iter_mut()
+                    .filter(|(id, known)| ids.contains(*id) && known.needs_visit()),
             );
-            let visits = open.into_iter().map(|(id, known)| copier.visit(id, known, until));
+            let visits = open
+                .into_iter()
+                .map(|(id, known)| copier.visit(id, known, until));
             run_concurrently(visits, &label, self.progress).await?;
         }
         keep_families_together(workflows);
@@ -252,16 +320,29 @@ impl<'p> NamespaceImport<'p> {
     }
 
     async fn visit_deployments(&mut self) -> CopyResult<()> {
-        let existing = self.copier.target.settings().await?.map(|it| it.deployments).unwrap_or_default();
-        self.deployments = read_deployments(&self.copier.source, existing, &mut self.skipped).await?;
+        let existing = self
+            .copier
+            .target
+            .settings()
+            .await?
+            .map(|it| it.deployments)
+            .unwrap_or_default();
+        self.deployments =
+            read_deployments(&self.copier.source, existing, &mut self.skipped).await?;
         Ok(())
     }
 
     /// Deletes the held copies whose originals have since been deleted, or can no longer be moved.
     async fn discard_outdated(&self) -> CopyResult<()> {
-        let RunCopier { target, settings, .. } = &self.copier;
+        let RunCopier {
+            target, settings, ..
+        } = &self.copier;
         for id in target.open_workflow_ids(settings).await? {
-            if !self.workflows.get(&id).is_some_and(KnownWorkflow::is_releasable) {
+            if !self
+                .workflows
+                .get(&id)
+                .is_some_and(KnownWorkflow::is_releasable)
+            {
                 target.discard(&id).await?;
             }
         }
@@ -284,10 +365,19 @@ impl<'p> NamespaceImport<'p> {
             self.copier.target.add_deployment(request.clone()).await?;
         }
         self.store_phase(RELEASING).await?;
-        let RunCopier { target, settings, .. } = &self.copier;
+        let RunCopier {
+            target, settings, ..
+        } = &self.copier;
         let ids = target.open_workflow_ids(settings).await?;
-        let releases = ids.iter().map(|id| target.workflow::<()>(id, WorkflowCall::Release));
-        run_concurrently(releases, &format!("{}: releasing workflows", settings.name), self.progress).await?;
+        let releases = ids
+            .iter()
+            .map(|id| target.workflow::<()>(id, WorkflowCall::Release));
+        run_concurrently(
+            releases,
+            &format!("{}: releasing workflows", settings.name),
+            self.progress,
+        )
+        .await?;
         for id in target.schedule_ids(settings).await? {
             target.schedule::<()>(&id, ScheduleCall::Release).await?;
         }
@@ -297,7 +387,11 @@ impl<'p> NamespaceImport<'p> {
     pub fn report(&self) -> ImportedNamespace {
         let namespace = self.copier.settings.name.clone();
         if self.is_copied() {
-            return ImportedNamespace { namespace, copied_earlier: true, ..Default::default() };
+            return ImportedNamespace {
+                namespace,
+                copied_earlier: true,
+                ..Default::default()
+            };
         }
         let mut report = self.skipped.clone();
         for (id, known) in &self.workflows {
@@ -320,12 +414,25 @@ impl<'p> NamespaceImport<'p> {
             }
         }
         let [open_runs, closed_runs] = [false, true].map(|is_closed| {
-            let movable = self.workflows.values().filter(|known| known.obstacle.is_none());
-            Some(movable.map(|known| known.count_runs(is_closed)).sum::<usize>())
+            let movable = self
+                .workflows
+                .values()
+                .filter(|known| known.obstacle.is_none());
+            Some(
+                movable
+                    .map(|known| known.count_runs(is_closed))
+                    .sum::<usize>(),
+            )
         });
         let schedules = Some(self.schedules.values().flatten().count());
         let worker_deployments = Some(self.deployments.len());
-        ImportedNamespace { open_runs, closed_runs, schedules, worker_deployments, ..report }
+        ImportedNamespace {
+            open_runs,
+            closed_runs,
+            schedules,
+            worker_deployments,
+            ..report
+        }
     }
 }
 
@@ -335,7 +442,9 @@ async fn run_concurrently<E>(
     progress: StepProgress<'_>,
 ) -> Result<(), E> {
     let total = work.len();
-    let mut results = stream::iter(work).buffer_unordered(CONCURRENT_WORKFLOWS).enumerate();
+    let mut results = stream::iter(work)
+        .buffer_unordered(CONCURRENT_WORKFLOWS)
+        .enumerate();
     while let Some((index, result)) = results.next().await {
         result?;
         progress(label, index + 1, Some(total));
@@ -348,8 +457,14 @@ fn keep_families_together(workflows: &mut BTreeMap<String, KnownWorkflow>) {
     let mut relatives = BTreeMap::<String, Vec<(String, &str)>>::new();
     for (parent, known) in &*workflows {
         for child in &known.children {
-            relatives.entry(parent.clone()).or_default().push((child.clone(), "parent"));
-            relatives.entry(child.clone()).or_default().push((parent.clone(), "child"));
+            relatives
+                .entry(parent.clone())
+                .or_default()
+                .push((child.clone(), "parent"));
+            relatives
+                .entry(child.clone())
+                .or_default()
+                .push((parent.clone(), "child"));
         }
     }
     let mut staying = Vec::from_iter(relatives.keys().cloned());
@@ -357,7 +472,9 @@ fn keep_families_together(workflows: &mut BTreeMap<String, KnownWorkflow>) {
     while let Some(id) = staying.pop() {
         for (relative, role) in relatives.remove(&id).unwrap_or_default() {
             let known = workflows.entry(relative.clone()).or_default();
-            known.obstacle.get_or_insert_with(|| format!("its {role} {id:?} can't be moved"));
+            known
+                .obstacle
+                .get_or_insert_with(|| format!("its {role} {id:?} can't be moved"));
             staying.push(relative);
         }
     }
@@ -372,17 +489,31 @@ fn merged_settings(
 ) -> Result<Namespace, ApiError> {
     let mut info = original.namespace_info.unwrap_or_default();
     let config = original.config.unwrap_or_default();
-    let archival = [config.history_archival_state(), config.visibility_archival_state()];
+    let archival = [
+        config.history_archival_state(),
+        config.visibility_archival_state(),
+    ];
     let omissions = [
-        (original.is_global_namespace, "kvorum doesn't replicate it to other clusters"),
+        (
+            original.is_global_namespace,
+            "kvorum doesn't replicate it to other clusters",
+        ),
         (
             archival.contains(&ArchivalState::Enabled),
             "kvorum has no archival, and archived runs are not copied",
         ),
-        (config.bad_binaries.is_some_and(|it| !it.binaries.is_empty()), "its bad binaries are not copied"),
+        (
+            config
+                .bad_binaries
+                .is_some_and(|it| !it.binaries.is_empty()),
+            "its bad binaries are not copied",
+        ),
         // These keys are settings, and one of them lets workflows write users' keys.
         (
-            info.data.extract_if(|key, _| key.starts_with("kvorum.")).count() > 0,
+            info.data
+                .extract_if(|key, _| key.starts_with("kvorum."))
+                .count()
+                > 0,
             "its data with the prefix kvorum. is not copied",
         ),
     ];
@@ -405,23 +536,46 @@ fn merged_settings(
         settings = existing.updated(&update_to(&settings))?;
     }
     for (name, value_type) in BTreeMap::from_iter(attributes) {
-        let has_same_type = settings.attribute_type(name).is_none_or(|own| own as i32 == *value_type);
-        require!(has_same_type, "the search attribute {name} has another type in kvorum: remove it there")?;
+        let has_same_type = settings
+            .attribute_type(name)
+            .is_none_or(|own| own as i32 == *value_type);
+        require!(
+            has_same_type,
+            "the search attribute {name} has another type in kvorum: remove it there"
+        )?;
     }
-    if attributes.is_empty() { Ok(settings) } else { settings.with_search_attributes(attributes) }
+    if attributes.is_empty() {
+        Ok(settings)
+    } else {
+        settings.with_search_attributes(attributes)
+    }
 }
 
 fn update_to(settings: &Namespace) -> rpc::UpdateNamespaceRequest {
     let description = settings.description.clone();
     let owner_email = settings.owner.clone();
     // An operator may have changed kvorum's own settings since they were read.
-    let data = settings.data.clone().into_iter().filter(|(key, _)| !key.starts_with("kvorum.")).collect();
+    let data = settings
+        .data
+        .clone()
+        .into_iter()
+        .filter(|(key, _)| !key.starts_with("kvorum."))
+        .collect();
     let config = NamespaceConfig {
         workflow_execution_retention_ttl: duration(settings.retention_ms),
         ..Default::default()
     };
-    let info = UpdateNamespaceInfo { description, owner_email, data, ..Default::default() };
-    rpc::UpdateNamespaceRequest { update_info: Some(info), config: Some(config), ..Default::default() }
+    let info = UpdateNamespaceInfo {
+        description,
+        owner_email,
+        data,
+        ..Default::default()
+    };
+    rpc::UpdateNamespaceRequest {
+        update_info: Some(info),
+        config: Some(config),
+        ..Default::default()
+    }
 }
 
 #[cfg(test)]
@@ -431,20 +585,33 @@ mod tests {
 
     #[test]
     fn the_first_conflicting_search_attribute_by_name_is_reported() {
-        let attributes =
-            |kind: IndexedValueType| HashMap::from(["A", "B"].map(|name| (name.to_owned(), kind as i32)));
+        let attributes = |kind: IndexedValueType| {
+            HashMap::from(["A", "B"].map(|name| (name.to_owned(), kind as i32)))
+        };
         let existing = Namespace::default_namespace()
             .with_search_attributes(&attributes(IndexedValueType::Int))
             .unwrap();
         let mut original = rpc::DescribeNamespaceResponse::default();
-        original.namespace_info.get_or_insert_default().name.clone_from(&existing.name);
+        original
+            .namespace_info
+            .get_or_insert_default()
+            .name
+            .clone_from(&existing.name);
         // Each map has its own iteration order.
         for _ in 0..64 {
             let imported = attributes(IndexedValueType::Bool);
             let mut report = ImportedNamespace::default();
-            let error = merged_settings(original.clone(), &imported, Some(existing.clone()), &mut report)
-                .unwrap_err();
-            assert_eq!(error.message, "the search attribute A has another type in kvorum: remove it there");
+            let error = merged_settings(
+                original.clone(),
+                &imported,
+                Some(existing.clone()),
+                &mut report,
+            )
+            .unwrap_err();
+            assert_eq!(
+                error.message,
+                "the search attribute A has another type in kvorum: remove it there"
+            );
         }
     }
 }

@@ -33,11 +33,19 @@ pub struct ImportFinding {
 
 impl ImportedNamespace {
     pub(crate) fn warn(&mut self, kind: &'static str, id: &str, reason: impl Into<String>) {
-        self.warnings.push(ImportFinding { kind, id: id.to_owned(), reason: reason.into() });
+        self.warnings.push(ImportFinding {
+            kind,
+            id: id.to_owned(),
+            reason: reason.into(),
+        });
     }
 
     pub(crate) fn refuse(&mut self, kind: &'static str, id: &str, reason: &str) {
-        self.obstacles.push(ImportFinding { kind, id: id.to_owned(), reason: reason.to_owned() });
+        self.obstacles.push(ImportFinding {
+            kind,
+            id: id.to_owned(),
+            reason: reason.to_owned(),
+        });
     }
 }
 
@@ -68,7 +76,9 @@ impl From<ApiError> for CopyError {
         use ApiCode::*;
         match code {
             Aborted | NotFound => Self::Unsettled(message),
-            InvalidArgument | AlreadyExists | FailedPrecondition | Unimplemented => Self::Unmovable(message),
+            InvalidArgument | AlreadyExists | FailedPrecondition | Unimplemented => {
+                Self::Unmovable(message)
+            }
             PermissionDenied | Unauthenticated => Self::Fatal(Error::denied(message)),
             _ => Self::Fatal(Error::unavailable(message)),
         }
@@ -84,6 +94,8 @@ impl From<Error> for CopyError {
 /// Outside of a single workflow or schedule, every error is fatal.
 impl From<CopyError> for Error {
     fn from(error: CopyError) -> Self {
-        error.into_reason().map_or_else(|error| error, Self::invalid)
+        error
+            .into_reason()
+            .map_or_else(|error| error, Self::invalid)
     }
 }

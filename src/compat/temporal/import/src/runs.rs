@@ -61,18 +61,25 @@ struct KnownRun {
 
 impl KnownWorkflow {
     pub fn add(&mut self, info: &WorkflowExecutionInfo) {
-        let run = self.runs.entry(info.execution.clone().unwrap_or_default().run_id).or_default();
+        let run = self
+            .runs
+            .entry(info.execution.clone().unwrap_or_default().run_id)
+            .or_default();
         // Lists lag behind, and can show a closed run as open.
         run.is_closed |= !is_open(info.status());
         run.started_ms = unix_ms(&info.start_time);
     }
 
     pub fn count_runs(&self, is_closed: bool) -> usize {
-        self.runs.values().filter(|run| run.is_closed == is_closed).count()
+        self.runs
+            .values()
+            .filter(|run| run.is_closed == is_closed)
+            .count()
     }
 
     pub fn needs_visit(&self) -> bool {
-        self.obstacle.is_none() && (self.runs.is_empty() || self.runs.values().any(|run| !run.is_finished))
+        self.obstacle.is_none()
+            && (self.runs.is_empty() || self.runs.values().any(|run| !run.is_finished))
     }
 
     /// Whether the target has a complete copy of an open run, which may be released.
@@ -83,10 +90,24 @@ impl KnownWorkflow {
     fn record_latest(&mut self, run: Option<&SourceRun>) {
         (self.children, self.queues) = Default::default();
         let open = run.filter(|run| is_open(run.info.status()));
-        let Some(SourceRun { info, description, .. }) = open else { return };
-        self.children.extend(description.pending_children.iter().map(|child| child.workflow_id.clone()));
-        let options = description.pending_activities.iter().filter_map(|it| it.activity_options.as_ref());
-        self.queues.extend(options.filter_map(|it| Some(it.task_queue.as_ref()?.name.clone())));
+        let Some(SourceRun {
+            info, description, ..
+        }) = open
+        else {
+            return;
+        };
+        self.children.extend(
+            description
+                .pending_children
+                .iter()
+                .map(|child| child.workflow_id.clone()),
+        );
+        let options = description
+            .pending_activities
+            .iter()
+            .filter_map(|it| it.activity_options.as_ref());
+        self.queues
+            .extend(options.filter_map(|it| Some(it.task_queue.as_ref()?.name.clone())));
         self.queues.insert(info.task_queue.clone());
     }
 }
@@ -111,7 +132,11 @@ impl RunCopier {
             match self.attempt(id, known).await {
                 Ok(()) => return Ok(()),
                 Err(CopyError::Unsettled(_)) if Instant::now() < until => backoff.wait().await,
-                Err(error) => return error.into_reason().map(|reason| known.obstacle = Some(reason)),
+                Err(error) => {
+                    return error
+                        .into_reason()
+                        .map(|reason| known.obstacle = Some(reason));
+                }
             }
         }
     }
@@ -119,7 +144,11 @@ impl RunCopier {
     async fn attempt(&self, id: &str, known: &mut KnownWorkflow) -> CopyResult<()> {
         checks::id("WorkflowId", id)?;
         let is_closed = !known.runs.is_empty() && known.count_runs(false) == 0;
-        let latest = if self.is_trial && is_closed { None } else { self.source.describe(id, "").await? };
+        let latest = if self.is_trial && is_closed {
+            None
+        } else {
+            self.source.describe(id, "").await?
+        };
         known.record_latest(latest.as_ref());
         if let Some(latest) = &latest {
             self.add_chain(latest, known).await?;
@@ -129,7 +158,8 @@ impl RunCopier {
             return self.copy_runs(id, latest, known, progress).await;
         }
         if let Some(run) = latest.filter(|run| is_open(run.info.status())) {
-            self.copy_run(&run, known, &ImportProgress::default()).await?;
+            self.copy_run(&run, known, &ImportProgress::default())
+                .await?;
         }
         Ok(())
     }
@@ -140,13 +170,19 @@ impl RunCopier {
         loop {
             let run: &SourceRun = earlier.as_ref().unwrap_or(latest);
             let is_new = !known.runs.contains_key(&run.run_id);
-            let first = if is_new { self.source.event(run, AllEvent).await? } else { None };
+            let first = if is_new {
+                self.source.event(run, AllEvent).await?
+            } else {
+                None
+            };
             known.add(&run.info);
             earlier = match first.and_then(|event| event.attributes) {
                 Some(Event::WorkflowExecutionStartedEventAttributes(it))
                     if !it.continued_execution_run_id.is_empty() =>
                 {
-                    self.source.describe(&latest.workflow_id, &it.continued_execution_run_id).await?
+                    self.source
+                        .describe(&latest.workflow_id, &it.continued_execution_run_id)
+                        .await?
                 }
                 _ => None,
             };
@@ -159,8 +195,9 @@ impl RunCopier {
     /// Returns the state of the workflow id in the target, and checks that it comes from the source.
     async fn progress(&self, id: &str, known: &mut KnownWorkflow) -> CopyResult<ImportProgress> {
         let progress = self.target.progress(id).await?;
-        let is_known =
-            |known: &KnownWorkflow| progress.run_id.is_empty() || known.runs.contains_key(&progress.run_id);
+        let is_known = |known: &KnownWorkflow| {
+            progress.run_id.is_empty() || known.runs.contains_key(&progress.run_id)
+        };
         if !is_known(known)
             && let Some(run) = self.source.describe(id, &progress.run_id).await?
         {
@@ -182,28 +219,51 @@ impl RunCopier {
         known: &mut KnownWorkflow,
         mut progress: ImportProgress,
     ) -> CopyResult<()> {
-        let latest_id = latest.as_ref().map(|run| run.run_id.clone()).unwrap_or_default();
+        let latest_id = latest
+            .as_ref()
+            .map(|run| run.run_id.clone())
+            .unwrap_or_default();
         // The run that the target has begun comes first, and the source's latest run last.
         let unfinished = known.runs.iter().filter(|(_, run)| !run.is_finished);
-        let order = unfinished
-            .map(|(id, run)| (*id == latest_id, *id != progress.run_id, run.started_ms, id.clone()));
+        let order = unfinished.map(|(id, run)| {
+            (
+                *id == latest_id,
+                *id != progress.run_id,
+                run.started_ms,
+                id.clone(),
+            )
+        });
         let copied = known.copied.take();
         for (is_latest, _, _, run_id) in BTreeSet::from_iter(order) {
             let is_begun = run_id == progress.run_id && progress.is_held;
             if !is_begun && self.target.has_run(id, &run_id).await? {
-                known.runs.entry(run_id).and_modify(|run| (run.is_closed, run.is_finished) = (true, true));
+                known
+                    .runs
+                    .entry(run_id)
+                    .and_modify(|run| (run.is_closed, run.is_finished) = (true, true));
                 continue;
             }
-            let run = if is_latest { latest.take() } else { self.source.describe(id, &run_id).await? };
+            let run = if is_latest {
+                latest.take()
+            } else {
+                self.source.describe(id, &run_id).await?
+            };
             let Some(run) = run else {
                 // The run has been deleted from the source.
                 known.runs.remove(&run_id);
                 continue;
             };
-            if !is_begun && (progress.is_held || (!latest_id.is_empty() && progress.run_id == latest_id)) {
+            if !is_begun
+                && (progress.is_held || (!latest_id.is_empty() && progress.run_id == latest_id))
+            {
                 // The target's latest run has been deleted from the source, or must be copied again after this run.
-                self.target.workflow::<()>(id, WorkflowCall::Delete(progress.run_id.clone())).await?;
-                known.runs.entry(progress.run_id).and_modify(|run| run.is_finished = false);
+                self.target
+                    .workflow::<()>(id, WorkflowCall::Delete(progress.run_id.clone()))
+                    .await?;
+                known
+                    .runs
+                    .entry(progress.run_id)
+                    .and_modify(|run| run.is_finished = false);
                 return Box::pin(self.attempt(id, known)).await;
             }
             let state = Some((run_id.clone(), run.info.state_transition_count));
@@ -212,7 +272,9 @@ impl RunCopier {
             }
             known.copied = state.filter(|_| progress.is_held);
             if progress.is_held && !is_latest {
-                return Err(CopyError::Unsettled("its runs have changed during the copy".to_owned()));
+                return Err(CopyError::Unsettled(
+                    "its runs have changed during the copy".to_owned(),
+                ));
             }
             let is_closed = !progress.is_held;
             known
@@ -238,7 +300,11 @@ impl RunCopier {
         }
         let mut trial = Workflow::new(ObjectName::new(&self.settings.name, &run.workflow_id));
         trial.limits = self.settings.limits();
-        let copied_id = if before.run_id == run.run_id { before.last_event_id } else { 0 };
+        let copied_id = if before.run_id == run.run_id {
+            before.last_event_id
+        } else {
+            0
+        };
         let mut part = self.empty_part(run, before);
         let mut part_bytes = 0;
         let mut pages = SourcePages::default();
@@ -257,7 +323,11 @@ impl RunCopier {
                 }
             }
         }
-        known.warnings = if is_open { inspection.finish(run)? } else { Vec::new() };
+        known.warnings = if is_open {
+            inspection.finish(run)?
+        } else {
+            Vec::new()
+        };
         if is_open {
             known.warnings.extend(self.lost_results(run).await?);
         }
@@ -268,7 +338,10 @@ impl RunCopier {
         part.description = is_open.then(|| Box::new(Proto(run.description.clone())));
         let progress = self.send(&mut trial, part).await?;
         if progress.is_held != is_open {
-            return Err(CopyError::Unmovable(format!("the history of its run {} is incomplete", run.run_id)));
+            return Err(CopyError::Unmovable(format!(
+                "the history of its run {} is incomplete",
+                run.run_id
+            )));
         }
         Ok(progress)
     }
@@ -278,11 +351,17 @@ impl RunCopier {
         let extended = closed.description.workflow_extended_info.as_ref();
         let was_reset = extended.is_some_and(|it| !it.reset_run_id.is_empty());
         let mut outcome = Ok(());
-        for pending in
-            closed.description.pending_children.iter().filter(|it| it.parent_close_policy() != Abandon)
+        for pending in closed
+            .description
+            .pending_children
+            .iter()
+            .filter(|it| it.parent_close_policy() != Abandon)
         {
             let id = &pending.workflow_id;
-            let Some(SourceRun { info, description, .. }) = self.source.describe(id, "").await? else {
+            let Some(SourceRun {
+                info, description, ..
+            }) = self.source.describe(id, "").await?
+            else {
                 continue;
             };
             // A later run of the child isn't affected, and neither is a child that a reset has passed on.
@@ -291,7 +370,9 @@ impl RunCopier {
                 && info.first_run_id == pending.run_id
                 && unix_ms(&info.start_time) <= unix_ms(&closed.info.close_time);
             let is_canceled = pending.parent_close_policy() == RequestCancel
-                && description.workflow_extended_info.is_none_or(|it| it.cancel_requested);
+                && description
+                    .workflow_extended_info
+                    .is_none_or(|it| it.cancel_requested);
             if is_affected && is_open(info.status()) && !is_canceled {
                 // If the parent stays in Temporal, so does this child.
                 known.children.push(id.clone());
@@ -310,8 +391,11 @@ impl RunCopier {
         let mut warnings = Vec::new();
         let extended = parent.description.workflow_extended_info.as_ref();
         let was_reset = extended.is_some_and(|it| unix_ms(&it.original_start_time) < started_ms);
-        for pending in
-            parent.description.pending_children.iter().filter(|it| was_reset && !it.run_id.is_empty())
+        for pending in parent
+            .description
+            .pending_children
+            .iter()
+            .filter(|it| was_reset && !it.run_id.is_empty())
         {
             let latest = self.source.describe(&pending.workflow_id, "").await?;
             let child = latest.filter(|it| it.info.first_run_id == pending.run_id);
@@ -340,7 +424,10 @@ impl RunCopier {
 
     async fn send(&self, trial: &mut Workflow, part: RunImport) -> CopyResult<ImportProgress> {
         if !self.is_trial {
-            return Ok(self.target.workflow(&trial.name.id, WorkflowCall::Import(part)).await?);
+            return Ok(self
+                .target
+                .workflow(&trial.name.id, WorkflowCall::Import(part))
+                .await?);
         }
         let mut transition = trial.begin(self.began_ms, 0);
         let progress = transition.import(&part)?;
@@ -351,13 +438,26 @@ impl RunCopier {
 
 /// Returns the id of the request that has started a run. If there are several, returns the smallest.
 fn start_request_id(run: &SourceRun) -> String {
-    let requests = run.description.workflow_extended_info.iter().flat_map(|it| &it.request_id_infos);
-    requests.filter(|(_, it)| it.event_id == 1).map(|(id, _)| id).min().cloned().unwrap_or_default()
+    let requests = run
+        .description
+        .workflow_extended_info
+        .iter()
+        .flat_map(|it| &it.request_id_infos);
+    requests
+        .filter(|(_, it)| it.event_id == 1)
+        .map(|(id, _)| id)
+        .min()
+        .cloned()
+        .unwrap_or_default()
 }
 
 fn has_pending_callback(closed: &SourceRun) -> bool {
     use kvorum_temporal_workflow::api::enums::CallbackState::{BackingOff, Blocked, Scheduled};
-    closed.description.callbacks.iter().any(|it| matches!(it.state(), Scheduled | BackingOff | Blocked))
+    closed
+        .description
+        .callbacks
+        .iter()
+        .any(|it| matches!(it.state(), Scheduled | BackingOff | Blocked))
 }
 
 #[cfg(test)]
@@ -369,8 +469,11 @@ mod tests {
         // Each map has its own iteration order.
         for _ in 0..64 {
             let mut run = SourceRun::default();
-            let requests =
-                &mut run.description.workflow_extended_info.get_or_insert_default().request_id_infos;
+            let requests = &mut run
+                .description
+                .workflow_extended_info
+                .get_or_insert_default()
+                .request_id_infos;
             for (id, event_id) in [("a", 5), ("b", 1), ("c", 1)] {
                 requests.entry(id.to_owned()).or_default().event_id = event_id;
             }

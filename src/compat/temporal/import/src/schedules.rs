@@ -13,7 +13,9 @@ use crate::source::{PAGE_ENTRIES, SourcePages, TemporalSource};
 use kvorum_temporal_scheduler::schedule::{ScheduleRecord, ScheduledRunProgress};
 use kvorum_temporal_server::ScheduleCall;
 use kvorum_temporal_workflow::api::enums::HistoryEventFilterType::CloseEvent;
-use kvorum_temporal_workflow::api::enums::{ScheduleOverlapPolicy, WorkflowExecutionStatus as Status};
+use kvorum_temporal_workflow::api::enums::{
+    ScheduleOverlapPolicy, WorkflowExecutionStatus as Status,
+};
 use kvorum_temporal_workflow::api::schedule::ScheduleInfo;
 use kvorum_temporal_workflow::api::{is_open, service as rpc};
 use kvorum_temporal_workflow::attributes::{SCHEDULED_BY_ID, format_second};
@@ -33,8 +35,12 @@ pub async fn schedule_ids(source: &TemporalSource) -> ApiResult<BTreeSet<String>
     while let Some(next_page_token) = pages.advance() {
         let namespace = source.namespace.clone();
         let maximum_page_size = PAGE_ENTRIES;
-        let request =
-            rpc::ListSchedulesRequest { namespace, maximum_page_size, next_page_token, ..Default::default() };
+        let request = rpc::ListSchedulesRequest {
+            namespace,
+            maximum_page_size,
+            next_page_token,
+            ..Default::default()
+        };
         let page: rpc::ListSchedulesResponse = source.call(request).await?;
         ids.extend(page.schedules.into_iter().map(|entry| entry.schedule_id));
         pages.token = page.next_page_token;
@@ -59,34 +65,57 @@ pub async fn visit_schedule(
     });
     listing.await?;
 
-    let request =
-        rpc::DescribeScheduleRequest { namespace: source.namespace.clone(), schedule_id: id.to_owned() };
-    let original: Option<rpc::DescribeScheduleResponse> = ignore_not_found(source.call(request).await)?;
-    let Some(mut original) = original else { return Ok(None) };
+    let request = rpc::DescribeScheduleRequest {
+        namespace: source.namespace.clone(),
+        schedule_id: id.to_owned(),
+    };
+    let original: Option<rpc::DescribeScheduleResponse> =
+        ignore_not_found(source.call(request).await)?;
+    let Some(mut original) = original else {
+        return Ok(None);
+    };
     add_hidden_workflow(copier, &mut original).await?;
     let info = original.info.clone().unwrap_or_default();
     let closed_ms = previous_closed_ms(source, &info).await?;
-    let mut record = ScheduleRecord::import(id, original, closed_ms, &copier.settings, wall_time_ms())?;
+    let mut record =
+        ScheduleRecord::import(id, original, closed_ms, &copier.settings, wall_time_ms())?;
     if target.schedule::<bool>(id, ScheduleCall::IsHeld).await? == Some(false) {
-        return Err(CopyError::Unmovable("kvorum has another schedule with this id: delete it".to_owned()));
+        return Err(CopyError::Unmovable(
+            "kvorum has another schedule with this id: delete it".to_owned(),
+        ));
     }
 
-    let recent = info.recent_actions.iter().filter_map(|action| action.start_workflow_result.as_ref());
-    started.extend(recent.chain(&info.running_workflows).map(|run| run.workflow_id.clone()));
+    let recent = info
+        .recent_actions
+        .iter()
+        .filter_map(|action| action.start_workflow_result.as_ref());
+    started.extend(
+        recent
+            .chain(&info.running_workflows)
+            .map(|run| run.workflow_id.clone()),
+    );
     let until = Instant::now() + source.retry_timeout;
     for workflow_id in started {
         let known = workflows.entry(workflow_id.clone()).or_default();
         if known.needs_visit() {
             copier.visit(&workflow_id, known, until).await?;
         }
-        if known.obstacle.is_some() && info.running_workflows.iter().any(|run| run.workflow_id == workflow_id)
+        if known.obstacle.is_some()
+            && info
+                .running_workflows
+                .iter()
+                .any(|run| run.workflow_id == workflow_id)
         {
-            return Err(CopyError::Unmovable(format!("its running workflow {workflow_id:?} can't be moved")));
+            return Err(CopyError::Unmovable(format!(
+                "its running workflow {workflow_id:?} can't be moved"
+            )));
         }
     }
     if !copier.is_trial {
         add_outcomes(copier, &info, &mut record).await?;
-        target.schedule::<()>(id, ScheduleCall::Import(Box::new(record))).await?;
+        target
+            .schedule::<()>(id, ScheduleCall::Import(Box::new(record)))
+            .await?;
     }
     Ok(Some(info.buffer_size))
 }
@@ -97,9 +126,15 @@ async fn add_hidden_workflow(
     copier: &RunCopier,
     original: &mut rpc::DescribeScheduleResponse,
 ) -> ApiResult<()> {
-    let policy = original.schedule.as_ref().and_then(|it| Some(it.policies.as_ref()?.overlap_policy()));
+    let policy = original
+        .schedule
+        .as_ref()
+        .and_then(|it| Some(it.policies.as_ref()?.overlap_policy()));
     let info = original.info.get_or_insert_default();
-    let last = info.recent_actions.last().filter(|action| action.start_workflow_status() == Status::Running);
+    let last = info
+        .recent_actions
+        .last()
+        .filter(|action| action.start_workflow_status() == Status::Running);
     if info.running_workflows.is_empty()
         && policy != Some(ScheduleOverlapPolicy::AllowAll)
         && let Some(started) = last.and_then(|action| action.start_workflow_result.clone())
@@ -113,28 +148,49 @@ async fn add_hidden_workflow(
 }
 
 /// Returns the close time of the latest workflow that the schedule knows to be closed.
-async fn previous_closed_ms(source: &TemporalSource, info: &ScheduleInfo) -> ApiResult<Option<u64>> {
-    let action = info.recent_actions.iter().rfind(|it| it.start_workflow_status() != Status::Running);
-    let Some(started) = action.and_then(|it| it.start_workflow_result.as_ref()) else { return Ok(None) };
+async fn previous_closed_ms(
+    source: &TemporalSource,
+    info: &ScheduleInfo,
+) -> ApiResult<Option<u64>> {
+    let action = info
+        .recent_actions
+        .iter()
+        .rfind(|it| it.start_workflow_status() != Status::Running);
+    let Some(started) = action.and_then(|it| it.start_workflow_result.as_ref()) else {
+        return Ok(None);
+    };
     let run = source.describe(&started.workflow_id, "").await?;
     Ok(run.and_then(|it| optional_unix_ms(&it.info.close_time)))
 }
 
 /// Adds the last result and the last failure, which the next workflow receives, and the latest run of the running workflow.
-async fn add_outcomes(copier: &RunCopier, info: &ScheduleInfo, record: &mut ScheduleRecord) -> ApiResult<()> {
+async fn add_outcomes(
+    copier: &RunCopier,
+    info: &ScheduleInfo,
+    record: &mut ScheduleRecord,
+) -> ApiResult<()> {
     for action in &info.recent_actions {
         // An action whose workflow the schedule doesn't track keeps the status `Running`. Older servers give no status.
         let status = action.start_workflow_status();
         let started = action.start_workflow_result.clone().unwrap_or_default();
-        if !matches!(status, Status::Completed | Status::Failed | Status::Unspecified) {
+        if !matches!(
+            status,
+            Status::Completed | Status::Failed | Status::Unspecified
+        ) {
             continue;
         }
         // The first run is preferred, because the latest one may come from a reset or from another start.
         for run_id in [started.run_id.as_str(), ""] {
             if let Some(run) = copier.source.describe(&started.workflow_id, run_id).await?
                 && !is_open(run.info.status())
-                && let Some(progress @ (ScheduledRunProgress::Completed(_) | ScheduledRunProgress::Failed(_))) =
-                    copier.source.event(&run, CloseEvent).await?.and_then(ScheduledRunProgress::from_event)
+                && let Some(
+                    progress @ (ScheduledRunProgress::Completed(_)
+                    | ScheduledRunProgress::Failed(_)),
+                ) = copier
+                    .source
+                    .event(&run, CloseEvent)
+                    .await?
+                    .and_then(ScheduledRunProgress::from_event)
             {
                 record.import_progress(progress);
                 break;

@@ -19,7 +19,10 @@ macro_rules! for_each_listed {
         let mut request = $request;
         while let Some(token) = pages.advance() {
             request.next_page_token = token;
-            let Some(page) = $self.optional::<$response>($source.call(request.clone()).await)? else { break };
+            let Some(page) = $self.optional::<$response>($source.call(request.clone()).await)?
+            else {
+                break;
+            };
             pages.token = page.next_page_token;
             for $entry in page.$field {
                 $body;
@@ -48,8 +51,11 @@ impl ImportedNamespace {
         let name = &source.namespace;
         let page_size = PAGE_ENTRIES;
         let mut closed = 0_u64;
-        let request =
-            rpc::ListActivityExecutionsRequest { namespace: name.clone(), page_size, ..Default::default() };
+        let request = rpc::ListActivityExecutionsRequest {
+            namespace: name.clone(),
+            page_size,
+            ..Default::default()
+        };
         for_each_listed!(self, source, request, rpc::ListActivityExecutionsResponse, it in executions => {
             if unix_ms(&it.close_time) > 0 { closed += 1 } else { self.refuse("standalone activity", &it.activity_id, RUNNING) }
         });
@@ -61,14 +67,22 @@ impl ImportedNamespace {
         for_each_listed!(self, source, request, rpc::ListNexusOperationExecutionsResponse, it in operations => {
             if unix_ms(&it.close_time) > 0 { closed += 1 } else { self.refuse("Nexus operation", &it.operation_id, RUNNING) }
         });
-        let request =
-            rpc::ListBatchOperationsRequest { namespace: name.clone(), page_size, ..Default::default() };
+        let request = rpc::ListBatchOperationsRequest {
+            namespace: name.clone(),
+            page_size,
+            ..Default::default()
+        };
         for_each_listed!(self, source, request, rpc::ListBatchOperationsResponse, it in operation_info => {
             if it.state() != BatchOperationState::Running { closed += 1 } else { self.refuse("batch operation", &it.job_id, RUNNING) }
         });
         if closed > 0 {
-            let what = "finished standalone activities, standalone Nexus operations and batch operations";
-            self.warn("namespace", name, format!("its {what} ({closed}) are not copied"));
+            let what =
+                "finished standalone activities, standalone Nexus operations and batch operations";
+            self.warn(
+                "namespace",
+                name,
+                format!("its {what} ({closed}) are not copied"),
+            );
         }
         Ok(())
     }
@@ -84,11 +98,18 @@ impl ImportedNamespace {
     }
 
     /// Lists the worker deployments. Adds a warning if the server refuses this.
-    pub(crate) async fn deployment_names(&mut self, source: &TemporalSource) -> ApiResult<BTreeSet<String>> {
+    pub(crate) async fn deployment_names(
+        &mut self,
+        source: &TemporalSource,
+    ) -> ApiResult<BTreeSet<String>> {
         let namespace = source.namespace.clone();
         let page_size = PAGE_ENTRIES;
         let mut names = BTreeSet::new();
-        let request = rpc::ListWorkerDeploymentsRequest { namespace, page_size, ..Default::default() };
+        let request = rpc::ListWorkerDeploymentsRequest {
+            namespace,
+            page_size,
+            ..Default::default()
+        };
         for_each_listed!(self, source, request, rpc::ListWorkerDeploymentsResponse, it in worker_deployments => {
             names.insert(it.name)
         });
@@ -99,11 +120,17 @@ impl ImportedNamespace {
     pub(crate) async fn add_settings(&mut self, source: &TemporalSource) -> ApiResult<()> {
         let name = &source.namespace;
         let page_size = PAGE_ENTRIES;
-        let request = operator::ListNexusEndpointsRequest { page_size, ..Default::default() };
+        let request = operator::ListNexusEndpointsRequest {
+            page_size,
+            ..Default::default()
+        };
         for_each_listed!(self, source, request, operator::ListNexusEndpointsResponse, it in endpoints => {
             self.warn("Nexus endpoint", &it.spec.unwrap_or_default().name, "it is not copied: create it again")
         });
-        let request = rpc::ListWorkflowRulesRequest { namespace: name.clone(), ..Default::default() };
+        let request = rpc::ListWorkflowRulesRequest {
+            namespace: name.clone(),
+            ..Default::default()
+        };
         for_each_listed!(self, source, request, rpc::ListWorkflowRulesResponse, it in rules => {
             self.warn("workflow rule", &it.spec.unwrap_or_default().id, "kvorum has no workflow rules")
         });
@@ -126,9 +153,13 @@ impl ImportedNamespace {
                 report_config: true,
                 ..Default::default()
             };
-            let queue = self.optional::<rpc::DescribeTaskQueueResponse>(source.call(request).await)?;
+            let queue =
+                self.optional::<rpc::DescribeTaskQueueResponse>(source.call(request).await)?;
             let queue = queue.unwrap_or_default();
-            if queue.config.is_some_and(|config| config != Default::default()) {
+            if queue
+                .config
+                .is_some_and(|config| config != Default::default())
+            {
                 let reason = "its rate limits and fairness weights are not copied: set them again";
                 self.warn("task queue", name, reason);
             }
@@ -139,7 +170,8 @@ impl ImportedNamespace {
             workers.extend(recent.map(|it| it.identity));
         }
         if let Some(worker) = workers.first() {
-            let reason = format!("the worker {worker:?} has polled recently: make sure that it has stopped");
+            let reason =
+                format!("the worker {worker:?} has polled recently: make sure that it has stopped");
             self.warn("task queue", name, reason);
         }
         Ok(())

@@ -60,19 +60,34 @@ impl TemporalSource {
         api_key: Option<String>,
         retry_timeout: Duration,
     ) -> Result<Self> {
-        let authorization = api_key.map(|key| format!("Bearer {}", key.trim()).parse::<AsciiMetadataValue>());
+        let authorization =
+            api_key.map(|key| format!("Bearer {}", key.trim()).parse::<AsciiMetadataValue>());
         let authorization = authorization
             .transpose()
             .map_err(|_| Error::invalid("the API key contains invalid characters"))?;
         let endpoint = Connector::endpoint(address)?.connect_timeout(CONNECT_TIMEOUT);
-        let channel = Connector::new(tls)?.connect(&endpoint).await.map_err(|error| {
-            Error::new(error.kind, format!("can't connect to Temporal at {address}: {}", error.message))
-        })?;
-        Ok(Self { channel, authorization, namespace: String::new(), retry_timeout })
+        let channel = Connector::new(tls)?
+            .connect(&endpoint)
+            .await
+            .map_err(|error| {
+                Error::new(
+                    error.kind,
+                    format!("can't connect to Temporal at {address}: {}", error.message),
+                )
+            })?;
+        Ok(Self {
+            channel,
+            authorization,
+            namespace: String::new(),
+            retry_timeout,
+        })
     }
 
     pub(crate) fn in_namespace(&self, name: &str) -> Self {
-        Self { namespace: name.to_owned(), ..self.clone() }
+        Self {
+            namespace: name.to_owned(),
+            ..self.clone()
+        }
     }
 
     /// Makes the call to which the request belongs.
@@ -81,15 +96,20 @@ impl TemporalSource {
         Q: prost::Name + Clone + 'static,
         R: Message + Default + 'static,
     {
-        let service =
-            if Q::PACKAGE.contains("operatorservice") { "OperatorService" } else { "WorkflowService" };
+        let service = if Q::PACKAGE.contains("operatorservice") {
+            "OperatorService"
+        } else {
+            "WorkflowService"
+        };
         let method = Q::NAME.trim_end_matches("Request");
         let path = PathAndQuery::try_from(format!("/{}.{service}/{method}", Q::PACKAGE))
             .map_err(|error| ApiError::invalid(error.to_string()))?;
         let until = Instant::now() + self.retry_timeout;
-        let may_retry = |status: &Status| code_of(status) == ApiCode::Unavailable && Instant::now() < until;
-        let response =
-            Backoff::BACKGROUND.retry(|| self.attempt(path.clone(), request.clone()), may_retry).await;
+        let may_retry =
+            |status: &Status| code_of(status) == ApiCode::Unavailable && Instant::now() < until;
+        let response = Backoff::BACKGROUND
+            .retry(|| self.attempt(path.clone(), request.clone()), may_retry)
+            .await;
         response.map_err(|status| {
             ApiError::new(
                 code_of(&status),
@@ -106,27 +126,47 @@ impl TemporalSource {
         let mut request = Request::new(message);
         request.set_timeout(CALL_TIMEOUT);
         if let Some(authorization) = &self.authorization {
-            request.metadata_mut().insert("authorization", authorization.clone());
+            request
+                .metadata_mut()
+                .insert("authorization", authorization.clone());
         }
         // Proxies route by this header.
-        if let Some(namespace) = self.namespace.parse::<AsciiMetadataValue>().ok().filter(|it| !it.is_empty())
+        if let Some(namespace) = self
+            .namespace
+            .parse::<AsciiMetadataValue>()
+            .ok()
+            .filter(|it| !it.is_empty())
         {
-            request.metadata_mut().insert("temporal-namespace", namespace);
+            request
+                .metadata_mut()
+                .insert("temporal-namespace", namespace);
         }
-        let mut grpc =
-            tonic::client::Grpc::new(self.channel.clone()).max_decoding_message_size(MAX_RESPONSE_BYTES);
-        grpc.ready().await.map_err(|error| Status::unavailable(error.to_string()))?;
-        Ok(grpc.unary(request, path, tonic_prost::ProstCodec::<Q, R>::default()).await?.into_inner())
+        let mut grpc = tonic::client::Grpc::new(self.channel.clone())
+            .max_decoding_message_size(MAX_RESPONSE_BYTES);
+        grpc.ready()
+            .await
+            .map_err(|error| Status::unavailable(error.to_string()))?;
+        Ok(grpc
+            .unary(request, path, tonic_prost::ProstCodec::<Q, R>::default())
+            .await?
+            .into_inner())
     }
 
     pub(crate) async fn namespace_names(&self) -> CopyResult<Vec<String>> {
         let mut names = Vec::new();
         let mut pages = SourcePages::default();
         while let Some(next_page_token) = pages.advance() {
-            let request =
-                rpc::ListNamespacesRequest { page_size: PAGE_ENTRIES, next_page_token, ..Default::default() };
+            let request = rpc::ListNamespacesRequest {
+                page_size: PAGE_ENTRIES,
+                next_page_token,
+                ..Default::default()
+            };
             let page: rpc::ListNamespacesResponse = self.call(request).await?;
-            names.extend(page.namespaces.into_iter().filter_map(|it| Some(it.namespace_info?.name)));
+            names.extend(
+                page.namespaces
+                    .into_iter()
+                    .filter_map(|it| Some(it.namespace_info?.name)),
+            );
             pages.token = page.next_page_token;
         }
         names.retain(|name| name != SYSTEM_NAMESPACE);
@@ -166,9 +206,17 @@ impl TemporalSource {
         let description: Option<rpc::DescribeWorkflowExecutionResponse> =
             ignore_not_found(self.call(request).await)?;
         Ok(description.map(|description| {
-            let info = description.workflow_execution_info.clone().unwrap_or_default();
+            let info = description
+                .workflow_execution_info
+                .clone()
+                .unwrap_or_default();
             let run_id = info.execution.clone().unwrap_or_default().run_id;
-            SourceRun { workflow_id: id.to_owned(), run_id, info, description }
+            SourceRun {
+                workflow_id: id.to_owned(),
+                run_id,
+                info,
+                description,
+            }
         }))
     }
 
@@ -179,7 +227,9 @@ impl TemporalSource {
         filter: HistoryEventFilterType,
         pages: &mut SourcePages,
     ) -> ApiResult<Option<Vec<HistoryEvent>>> {
-        let Some(next_page_token) = pages.advance() else { return Ok(None) };
+        let Some(next_page_token) = pages.advance() else {
+            return Ok(None);
+        };
         let request = rpc::GetWorkflowExecutionHistoryRequest {
             namespace: self.namespace.clone(),
             execution: run.info.execution.clone(),
@@ -203,7 +253,12 @@ impl TemporalSource {
         run: &SourceRun,
         filter: HistoryEventFilterType,
     ) -> ApiResult<Option<HistoryEvent>> {
-        Ok(self.events(run, filter, &mut SourcePages::default()).await?.into_iter().flatten().next())
+        Ok(self
+            .events(run, filter, &mut SourcePages::default())
+            .await?
+            .into_iter()
+            .flatten()
+            .next())
     }
 }
 

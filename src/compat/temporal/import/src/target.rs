@@ -28,10 +28,17 @@ pub struct TargetNamespace {
 
 impl TargetNamespace {
     pub fn new(client: Client, name: &str, retry_timeout: Duration) -> Self {
-        Self { router: EngineRouter::new(client), name: name.to_owned(), retry_timeout }
+        Self {
+            router: EngineRouter::new(client),
+            name: name.to_owned(),
+            retry_timeout,
+        }
     }
 
-    async fn retry<T, F: Future<Output = ApiResult<T>>>(&self, attempt: impl FnMut() -> F) -> ApiResult<T> {
+    async fn retry<T, F: Future<Output = ApiResult<T>>>(
+        &self,
+        attempt: impl FnMut() -> F,
+    ) -> ApiResult<T> {
         let until = Instant::now() + self.retry_timeout;
         // After `Aborted`, the source must be read again.
         let may_retry = |error: &ApiError| {
@@ -41,7 +48,8 @@ impl TargetNamespace {
     }
 
     async fn call<R: DeserializeOwned>(&self, call: ShardCall) -> ApiResult<R> {
-        self.retry(|| self.router.call(call.partition().unwrap_or(0), &call)).await
+        self.retry(|| self.router.call(call.partition().unwrap_or(0), &call))
+            .await
     }
 
     pub async fn settings(&self) -> ApiResult<Option<Namespace>> {
@@ -49,23 +57,49 @@ impl TargetNamespace {
     }
 
     pub async fn change(&self, change: NamespaceChange) -> ApiResult<Namespace> {
-        self.call(ShardCall::ChangeNamespace(self.name.clone(), Box::new(change))).await
+        self.call(ShardCall::ChangeNamespace(
+            self.name.clone(),
+            Box::new(change),
+        ))
+        .await
     }
 
     /// Returns once all shards use the deployment's routing.
     pub async fn add_deployment(&self, request: DeploymentRequest) -> ApiResult<()> {
-        let revision = self.change(NamespaceChange::Deployment(request)).await?.deployments.revision;
-        self.retry(|| self.router.reroute(&self.name, revision)).await.map(drop)
+        let revision = self
+            .change(NamespaceChange::Deployment(request))
+            .await?
+            .deployments
+            .revision;
+        self.retry(|| self.router.reroute(&self.name, revision))
+            .await
+            .map(drop)
     }
 
-    pub async fn workflow<R: DeserializeOwned>(&self, id: &str, call: WorkflowCall) -> ApiResult<R> {
-        self.call(ShardCall::Workflow(ObjectName::new(&self.name, id), Box::new(call))).await
+    pub async fn workflow<R: DeserializeOwned>(
+        &self,
+        id: &str,
+        call: WorkflowCall,
+    ) -> ApiResult<R> {
+        self.call(ShardCall::Workflow(
+            ObjectName::new(&self.name, id),
+            Box::new(call),
+        ))
+        .await
     }
 
     /// Returns `None` if the schedule doesn't exist.
-    pub async fn schedule<R: DeserializeOwned>(&self, id: &str, call: ScheduleCall) -> ApiResult<Option<R>> {
+    pub async fn schedule<R: DeserializeOwned>(
+        &self,
+        id: &str,
+        call: ScheduleCall,
+    ) -> ApiResult<Option<R>> {
         ignore_not_found(
-            self.call(ShardCall::Schedule(ObjectName::new(&self.name, id), Box::new(call))).await,
+            self.call(ShardCall::Schedule(
+                ObjectName::new(&self.name, id),
+                Box::new(call),
+            ))
+            .await,
         )
     }
 
@@ -75,28 +109,42 @@ impl TargetNamespace {
 
     pub async fn has_run(&self, id: &str, run_id: &str) -> ApiResult<bool> {
         let call = WorkflowCall::Describe(run_id.to_owned());
-        Ok(ignore_not_found(self.workflow::<Proto<DescribeWorkflowExecutionResponse>>(id, call).await)?
-            .is_some())
+        Ok(ignore_not_found(
+            self.workflow::<Proto<DescribeWorkflowExecutionResponse>>(id, call)
+                .await,
+        )?
+        .is_some())
     }
 
     /// Deletes the latest run of a workflow id if it is held.
     pub async fn discard(&self, id: &str) -> ApiResult<()> {
         let progress = self.progress(id).await?;
         if progress.is_held {
-            ignore_not_found(self.workflow::<()>(id, WorkflowCall::Delete(progress.run_id)).await)?;
+            ignore_not_found(
+                self.workflow::<()>(id, WorkflowCall::Delete(progress.run_id))
+                    .await,
+            )?;
         }
         Ok(())
     }
 
     pub async fn open_workflow_ids(&self, settings: &Namespace) -> ApiResult<Vec<String>> {
-        let scan = ListScan::new(ListKind::Runs, settings, "ExecutionStatus IN ('Running', 'Paused')");
-        self.ids(scan, |run: WorkflowExecutionInfo| run.execution.unwrap_or_default().workflow_id).await
+        let scan = ListScan::new(
+            ListKind::Runs,
+            settings,
+            "ExecutionStatus IN ('Running', 'Paused')",
+        );
+        self.ids(scan, |run: WorkflowExecutionInfo| {
+            run.execution.unwrap_or_default().workflow_id
+        })
+        .await
     }
 
     pub async fn schedule_ids(&self, settings: &Namespace) -> ApiResult<Vec<String>> {
-        self.ids(ListScan::new(ListKind::Schedules, settings, ""), |entry: ScheduleListEntry| {
-            entry.schedule_id
-        })
+        self.ids(
+            ListScan::new(ListKind::Schedules, settings, ""),
+            |entry: ScheduleListEntry| entry.schedule_id,
+        )
         .await
     }
 

@@ -15,6 +15,8 @@ pub static DESCRIPTORS: &[u8] = include_bytes!("../generated/descriptors.bin");
 
 impl From<Payload> for Payloads {
     fn from(payload: Payload) -> Payloads {
-        Payloads { payloads: vec![payload] }
+        Payloads {
+            payloads: vec![payload],
+        }
     }
 }

@@ -80,7 +80,9 @@ impl ShardCall {
             Self::Workflow(name, _) | Self::Schedule(name, _) | Self::Batch(name, _) => {
                 Some(name.partition())
             }
-            Self::ReadNamespace(_) | Self::ChangeNamespace(..) | Self::ListNamespaces(..) => Some(0),
+            Self::ReadNamespace(_) | Self::ChangeNamespace(..) | Self::ListNamespaces(..) => {
+                Some(0)
+            }
             Self::Endpoints(_) => Some(0),
             Self::List(partition, _) | Self::CountRuns(partition, ..) => Some(*partition),
             _ => None,
@@ -92,7 +94,10 @@ impl ShardCall {
 #[derive(Debug, Serialize, Deserialize)]
 pub enum WorkflowCall {
     /// Returns `Proto<StartWorkflowExecutionResponse>`.
-    Start(Proto<rpc::StartWorkflowExecutionRequest>, Option<Proto<rpc::SignalWorkflowExecutionRequest>>),
+    Start(
+        Proto<rpc::StartWorkflowExecutionRequest>,
+        Option<Proto<rpc::SignalWorkflowExecutionRequest>>,
+    ),
     /// Returns the id of the run.
     Signal(Proto<rpc::SignalWorkflowExecutionRequest>),
     Cancel(Proto<rpc::RequestCancelWorkflowExecutionRequest>),
@@ -113,7 +118,11 @@ pub enum WorkflowCall {
         Proto<rpc::UpdateWorkflowExecutionRequest>,
         u64,
     ),
-    CompleteTask(WorkerToken, Proto<rpc::RespondWorkflowTaskCompletedRequest>, Option<CommandRejection>),
+    CompleteTask(
+        WorkerToken,
+        Proto<rpc::RespondWorkflowTaskCompletedRequest>,
+        Option<CommandRejection>,
+    ),
     FailTask(WorkerToken, Proto<rpc::RespondWorkflowTaskFailedRequest>),
     AnswerQuery(u128, Proto<rpc::RespondQueryTaskCompletedRequest>),
     /// Contains the worker's identity, and returns an `ActivityStatus`.
@@ -376,7 +385,11 @@ pub enum ScheduleCall {
 #[derive(Debug, Serialize, Deserialize)]
 pub enum BatchOperationCall {
     /// The random number distinguishes a retry of this call from a new request with the same job id.
-    Start(Box<Proto<rpc::StartBatchOperationRequest>>, Box<Namespace>, u128),
+    Start(
+        Box<Proto<rpc::StartBatchOperationRequest>>,
+        Box<Namespace>,
+        u128,
+    ),
     Stop,
     Describe,
     Delete,

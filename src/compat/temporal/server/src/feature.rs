@@ -35,9 +35,14 @@ impl WorkflowFeature {
     async fn measure_backlogs(&self) {
         loop {
             tokio::time::sleep(BACKLOG_INTERVAL).await;
-            let backlogs = self.host.drivers().into_iter().flat_map(|driver| driver.backlogs());
+            let backlogs = self
+                .host
+                .drivers()
+                .into_iter()
+                .flat_map(|driver| driver.backlogs());
             let backlogs = backlogs.map(|(queue, stats)| (queue_labels(&queue), stats.total()));
-            self.metrics.set_backlogs(backlogs.collect(), self.host.clock.now_ms());
+            self.metrics
+                .set_backlogs(backlogs.collect(), self.host.clock.now_ms());
         }
     }
 }
@@ -52,7 +57,11 @@ impl Feature for WorkflowFeature {
             let router = EngineRouter::with_cache(client, shared.0.clone());
             WorkflowEngine::new(driver, router, shared.1.clone(), limits.clone())
         };
-        Self { namespaces, metrics, host: EngineHost::new(node, Box::new(create)) }
+        Self {
+            namespaces,
+            metrics,
+            host: EngineHost::new(node, Box::new(create)),
+        }
     }
 
     fn name(&self) -> &'static str {
@@ -65,8 +74,11 @@ impl Feature for WorkflowFeature {
 
     fn run(&self, stopping: CancellationToken) -> BoxFuture<'_, ()> {
         Box::pin(async move {
-            let gauges =
-                ["kvorum_workflows_in_memory", "kvorum_workflow_timers", "kvorum_workflow_tasks_ready"];
+            let gauges = [
+                "kvorum_workflows_in_memory",
+                "kvorum_workflow_timers",
+                "kvorum_workflow_tasks_ready",
+            ];
             tokio::join!(
                 self.host.run(gauges, &stopping),
                 stopping.run_until_cancelled(self.measure_backlogs())
@@ -97,8 +109,9 @@ impl Feature for WorkflowFeature {
     ) -> BoxFuture<'a, Result<()>> {
         Box::pin(async move {
             let mut operations = commit.workflow_operations.iter();
-            operations
-                .try_for_each(|it| check.named(AccessLevel::Write, GrantScope::Namespace, &it.namespace))
+            operations.try_for_each(|it| {
+                check.named(AccessLevel::Write, GrantScope::Namespace, &it.namespace)
+            })
         })
     }
 
@@ -109,11 +122,19 @@ impl Feature for WorkflowFeature {
     ) -> BoxFuture<'a, Result<()>> {
         Box::pin(async move {
             let client = self.host.node.client_until(deadline).await?;
-            add_to_commit(&EngineRouter::with_cache(client, self.namespaces.clone()), builder).await
+            add_to_commit(
+                &EngineRouter::with_cache(client, self.namespaces.clone()),
+                builder,
+            )
+            .await
         })
     }
 
-    fn before_restore(&self, commit: TxnCommit, _deadline: Instant) -> BoxFuture<'_, Result<TxnCommit>> {
+    fn before_restore(
+        &self,
+        commit: TxnCommit,
+        _deadline: Instant,
+    ) -> BoxFuture<'_, Result<TxnCommit>> {
         Box::pin(async move {
             self.host.before_restore(&commit.part.writes)?;
             Ok(commit)

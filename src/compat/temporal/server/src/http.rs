@@ -8,7 +8,9 @@ use tonic::{Code, Status};
 use crate::json::TemporalPort;
 use crate::methods::{METHODS, TemporalMethod};
 use crate::service::TemporalApi;
-use kvorum_gateway::{CallRoute, GrpcApi, GrpcDialect, GrpcMethod, GrpcReplies, MethodHandler, Rejection};
+use kvorum_gateway::{
+    CallRoute, GrpcApi, GrpcDialect, GrpcMethod, GrpcReplies, MethodHandler, Rejection,
+};
 use kvorum_memory::DecodeCosts;
 use kvorum_temporal_workflow::ApiError;
 use kvorum_temporal_workflow::api::{DESCRIPTORS, RpcStatus};
@@ -31,25 +33,44 @@ static DIALECT: GrpcDialect = GrpcDialect {
 impl TemporalApi {
     /// Returns the handler for the port of this API.
     pub fn port(self: Arc<Self>) -> Arc<TemporalPort> {
-        let methods = METHODS.iter().map(|method| self.clone().bind(method)).collect();
-        Arc::new(TemporalPort(GrpcApi::new(self.node.clone(), &DIALECT, methods)))
+        let methods = METHODS
+            .iter()
+            .map(|method| self.clone().bind(method))
+            .collect();
+        Arc::new(TemporalPort(GrpcApi::new(
+            self.node.clone(),
+            &DIALECT,
+            methods,
+        )))
     }
 
     fn bind(self: Arc<Self>, method: &'static TemporalMethod) -> GrpcMethod {
         let handler = MethodHandler::Single(Box::new(move |caller, request| {
             let api = self.clone();
             Box::pin(async move {
-                api.serve(caller, method, &request).await.map(GrpcReplies::One).map_err(to_status)
+                api.serve(caller, method, &request)
+                    .await
+                    .map(GrpcReplies::One)
+                    .map_err(to_status)
             })
         }));
         let path = method.path.to_owned();
-        GrpcMethod { path, route: CallRoute::WAITING, max_request_bytes: MAX_REQUEST_BYTES, handler }
+        GrpcMethod {
+            path,
+            route: CallRoute::WAITING,
+            max_request_bytes: MAX_REQUEST_BYTES,
+            handler,
+        }
     }
 }
 
 fn unknown_method(path: &str) -> Status {
     let name = path.rsplit('/').next().unwrap_or_default();
-    let older_versioning = ["VersioningRules", "BuildIdCompatibility", "TaskReachability"];
+    let older_versioning = [
+        "VersioningRules",
+        "BuildIdCompatibility",
+        "TaskReachability",
+    ];
     if older_versioning.iter().any(|end| name.ends_with(end)) {
         return to_status(ApiError::older_versioning());
     }
@@ -59,13 +80,19 @@ fn unknown_method(path: &str) -> Status {
         () if name.contains("Archived") => ", because it has no archival",
         () => "",
     };
-    to_status(ApiError::unimplemented(&format!("the call {name}{feature}")))
+    to_status(ApiError::unimplemented(&format!(
+        "the call {name}{feature}"
+    )))
 }
 
 fn decoded_bytes(path: &str, request: &[u8]) -> Result<usize> {
     static COSTS: LazyLock<Result<DecodeCosts>> = LazyLock::new(|| DecodeCosts::new(DESCRIPTORS));
     check_field_count(request)?;
-    Ok(COSTS.as_ref().map_err(Error::clone)?.decoded_bytes(path, request)?.unwrap_or(0))
+    Ok(COSTS
+        .as_ref()
+        .map_err(Error::clone)?
+        .decoded_bytes(path, request)?
+        .unwrap_or(0))
 }
 
 /// Limits the number of commands, messages and links in a request. Each needs much more memory than its encoding.
@@ -81,18 +108,32 @@ fn check_field_count(mut request: &[u8]) -> Result<()> {
             return Ok(());
         }
     }
-    Err(Error::invalid(format!("the request has more than {MAX_FIELDS} commands or other elements")))
+    Err(Error::invalid(format!(
+        "the request has more than {MAX_FIELDS} commands or other elements"
+    )))
 }
 
-fn to_status(ApiError { code, message, detail }: ApiError) -> Status {
+fn to_status(
+    ApiError {
+        code,
+        message,
+        detail,
+    }: ApiError,
+) -> Status {
     const MAX_DETAIL_BYTES: usize = 8 * 1024;
     let grpc_code = Code::from(code as i32);
     // Clients reject large headers. The text of a failed query comes from a worker, and can have any length.
     let message: String = message.chars().take(2_000).collect();
     // A detail can repeat a part of the request, such as the name of an unknown namespace.
     let detail = detail.filter(|detail| detail.0.encoded_len() <= MAX_DETAIL_BYTES);
-    let Some(detail) = detail else { return Status::new(grpc_code, message) };
-    let details = RpcStatus { code: code as i32, message: message.clone(), details: vec![detail.0] };
+    let Some(detail) = detail else {
+        return Status::new(grpc_code, message);
+    };
+    let details = RpcStatus {
+        code: code as i32,
+        message: message.clone(),
+        details: vec![detail.0],
+    };
     Status::with_details(grpc_code, message, details.encode_to_vec().into())
 }
 
@@ -102,7 +143,8 @@ mod tests {
 
     #[test]
     fn the_number_of_fields_in_a_request_is_limited() {
-        let results = [60_000, 60_001].map(|count| check_field_count(&[0x12, 0].repeat(count)).is_ok());
+        let results =
+            [60_000, 60_001].map(|count| check_field_count(&[0x12, 0].repeat(count)).is_ok());
         assert_eq!(results, [true, false]);
     }
 }

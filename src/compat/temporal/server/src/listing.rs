@@ -37,7 +37,11 @@ pub fn check_page_token(token: &[u8]) -> ApiResult<()> {
 
 impl ListKind {
     pub fn of(kind: ExecutionKind) -> Self {
-        if kind == ExecutionKind::Workflow { Self::Runs } else { Self::Standalone(kind) }
+        if kind == ExecutionKind::Workflow {
+            Self::Runs
+        } else {
+            Self::Standalone(kind)
+        }
     }
 }
 
@@ -48,17 +52,30 @@ impl ListScan {
         let query = query.to_owned();
         // They can be large, and no query needs them.
         namespace.deployments = Default::default();
-        Self { kind, namespace, query, after: Bytes::new(), max_entries: MAX_PAGE_ENTRIES }
+        Self {
+            kind,
+            namespace,
+            query,
+            after: Bytes::new(),
+            max_entries: MAX_PAGE_ENTRIES,
+        }
     }
 
     pub fn page(self, token: Vec<u8>, max_entries: usize) -> Self {
-        Self { after: token.into(), max_entries, ..self }
+        Self {
+            after: token.into(),
+            max_entries,
+            ..self
+        }
     }
 }
 
 impl EngineRouter {
     /// Returns the entries of a page, and the token for the next page. `T` must fit the kind of the list.
-    pub async fn list<T: Message + Default>(&self, mut scan: ListScan) -> ApiResult<(Vec<T>, Vec<u8>)> {
+    pub async fn list<T: Message + Default>(
+        &self,
+        mut scan: ListScan,
+    ) -> ApiResult<(Vec<T>, Vec<u8>)> {
         check_page_token(&scan.after)?;
         let began = Instant::now();
         let mut page = ListPage::new(scan.max_entries);
@@ -66,8 +83,12 @@ impl EngineRouter {
             let mut part = ListPage::new(scan.max_entries);
             let mut next = Some(0);
             while let Some(partition) = next {
-                let (found, rest): (ListPage, Option<u8>) =
-                    self.call(partition, &ShardCall::List(partition, Box::new(scan.clone()))).await?;
+                let (found, rest): (ListPage, Option<u8>) = self
+                    .call(
+                        partition,
+                        &ShardCall::List(partition, Box::new(scan.clone())),
+                    )
+                    .await?;
                 part.merge(found);
                 next = rest;
             }
@@ -77,9 +98,12 @@ impl EngineRouter {
                 break;
             }
         }
-        let entries = page.entries().map(|entry| T::decode(&entry[..])).collect::<Result<_, _>>();
-        let entries =
-            entries.map_err(|error| Error::corrupt(format!("an entry of a list is damaged: {error}")))?;
+        let entries = page
+            .entries()
+            .map(|entry| T::decode(&entry[..]))
+            .collect::<Result<_, _>>();
+        let entries = entries
+            .map_err(|error| Error::corrupt(format!("an entry of a list is damaged: {error}")))?;
         Ok((entries, page.next_token()))
     }
 
@@ -104,9 +128,16 @@ impl EngineRouter {
         let mut counts = RunCounts::default();
         let mut next = Some((0, Bytes::new()));
         while let Some((partition, after)) = next {
-            let scan = ListScan { after, ..ListScan::new(ListKind::of(kind), namespace, query) };
-            let progress: CountProgress =
-                self.call(partition, &ShardCall::CountRuns(partition, Box::new(scan), at)).await?;
+            let scan = ListScan {
+                after,
+                ..ListScan::new(ListKind::of(kind), namespace, query)
+            };
+            let progress: CountProgress = self
+                .call(
+                    partition,
+                    &ShardCall::CountRuns(partition, Box::new(scan), at),
+                )
+                .await?;
             counts.merge(progress.counts);
             next = progress.next;
         }

@@ -11,8 +11,8 @@ use tokio::time::Instant;
 use crate::service::NamespaceAccess::{self, Admin, Cluster, Read, Write};
 use crate::service::nexus::{endpoints, operations, tasks};
 use crate::service::{
-    Encoded, TemporalApi, TemporalCall, activities, batches, cluster, deployments, listing, namespaces,
-    queues, schedules, worker_list, workers, workflows,
+    Encoded, TemporalApi, TemporalCall, activities, batches, cluster, deployments, listing,
+    namespaces, queues, schedules, worker_list, workers, workflows,
 };
 use kvorum_gateway::{AdmittedCall, FRAME_HEADER_BYTES, encode_frame, frame};
 use kvorum_temporal_workflow::{ApiError, ApiResult};
@@ -30,7 +30,8 @@ pub struct TemporalMethod {
 }
 
 fn decode<T: Message + Default>(message: &[u8]) -> ApiResult<T> {
-    T::decode(message).map_err(|error| ApiError::invalid(format!("the request is malformed: {error}")))
+    T::decode(message)
+        .map_err(|error| ApiError::invalid(format!("the request is malformed: {error}")))
 }
 
 trait IntoFrame {
@@ -39,7 +40,8 @@ trait IntoFrame {
 
 impl<T: Message> IntoFrame for T {
     fn into_frame(self) -> ApiResult<Bytes> {
-        encode_frame(&self, MAX_RESPONSE_BYTES).map_err(|status| ApiError::precondition(status.message()))
+        encode_frame(&self, MAX_RESPONSE_BYTES)
+            .map_err(|status| ApiError::precondition(status.message()))
     }
 }
 
@@ -189,9 +191,14 @@ impl TemporalApi {
         name: &str,
         request: &[u8],
     ) -> ApiResult<Bytes> {
-        let method = METHODS.iter().find(|method| method.path.rsplit('/').next() == Some(name));
+        let method = METHODS
+            .iter()
+            .find(|method| method.path.rsplit('/').next() == Some(name));
         let method = method.ok_or_else(|| ApiError::unimplemented(name))?;
-        Ok(self.serve(caller, method, request).await?.slice(FRAME_HEADER_BYTES..))
+        Ok(self
+            .serve(caller, method, request)
+            .await?
+            .slice(FRAME_HEADER_BYTES..))
     }
 
     /// Returns the response with its frame header.
@@ -203,19 +210,32 @@ impl TemporalApi {
     ) -> ApiResult<Bytes> {
         let router = self.router().await?.clone();
         let access = method.access;
-        let call =
-            TemporalCall { api: self.clone(), admitted: caller, router, access, subject: OnceLock::new() };
+        let call = TemporalCall {
+            api: self.clone(),
+            admitted: caller,
+            router,
+            access,
+            subject: OnceLock::new(),
+        };
         let began = Instant::now();
         let run = async {
-            let served = self.node.stopping().run_until_cancelled((method.handler)(&call, request)).await;
-            served.unwrap_or_else(|| Err(Error::unavailable("the node is stopping: use another node").into()))
+            let served = self
+                .node
+                .stopping()
+                .run_until_cancelled((method.handler)(&call, request))
+                .await;
+            served.unwrap_or_else(|| {
+                Err(Error::unavailable("the node is stopping: use another node").into())
+            })
         };
         if matches!(access, Admin | Cluster) {
             return Box::pin(audited(&call, run)).await;
         }
         let response = run.await;
-        if let Some(namespace) =
-            call.subject.get().filter(|_| access == Read || method.path.contains("/Poll"))
+        if let Some(namespace) = call
+            .subject
+            .get()
+            .filter(|_| access == Read || method.path.contains("/Poll"))
             && began.elapsed() > MAX_PERMISSION_AGE
         {
             // The caller may have lost its permission while the call was waiting.
@@ -226,16 +246,28 @@ impl TemporalApi {
 }
 
 /// Runs an administrative call. Once it is authorized, it has an entry in the audit log, even if it is cancelled.
-async fn audited(call: &TemporalCall, run: impl Future<Output = ApiResult<Bytes>>) -> ApiResult<Bytes> {
+async fn audited(
+    call: &TemporalCall,
+    run: impl Future<Output = ApiResult<Bytes>>,
+) -> ApiResult<Bytes> {
     let mut failure: Option<ApiError> = None;
     let run = async {
         run.await.map_err(|error| {
-            let kind = if error.is_temporary() { ErrorKind::Undetermined } else { ErrorKind::Invalid };
+            let kind = if error.is_temporary() {
+                ErrorKind::Undetermined
+            } else {
+                ErrorKind::Invalid
+            };
             Error::new(kind, &failure.insert(error).message)
         })
     };
     let caller = &call.admitted.caller;
     let action = call.admitted.head.path();
-    let response = call.api.node.audit().record_with_late_target(caller, action, &call.subject, run).await;
+    let response = call
+        .api
+        .node
+        .audit()
+        .record_with_late_target(caller, action, &call.subject, run)
+        .await;
     response.map_err(|error| failure.unwrap_or_else(|| error.into()))
 }

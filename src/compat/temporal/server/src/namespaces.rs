@@ -38,8 +38,18 @@ impl NamespaceCache {
     pub fn insert(&self, name: &str, namespace: Arc<Namespace>, requested_at: Instant) {
         let mut all = self.0.lock();
         // The reply to an earlier read may arrive late.
-        if all.get(name).is_none_or(|cached| cached.requested_at <= requested_at) {
-            all.insert(name.to_owned(), CachedNamespace { namespace, requested_at, read_at: Instant::now() });
+        if all
+            .get(name)
+            .is_none_or(|cached| cached.requested_at <= requested_at)
+        {
+            all.insert(
+                name.to_owned(),
+                CachedNamespace {
+                    namespace,
+                    requested_at,
+                    read_at: Instant::now(),
+                },
+            );
         }
     }
 

@@ -46,7 +46,11 @@ impl EngineRouter {
     }
 
     pub(crate) fn with_cache(client: Client, namespaces: Arc<NamespaceCache>) -> Self {
-        Self { client, starts: Arc::new(Mutex::new([0].into())), namespaces }
+        Self {
+            client,
+            starts: Arc::new(Mutex::new([0].into())),
+            namespaces,
+        }
     }
 
     /// Returns the first partition of each known shard.
@@ -60,12 +64,25 @@ impl EngineRouter {
         Ok(client.connection().timestamp().await?)
     }
 
-    pub async fn workflow<R: DeserializeOwned>(&self, name: &ObjectName, call: WorkflowCall) -> ApiResult<R> {
-        self.call(name.partition(), &ShardCall::Workflow(name.clone(), Box::new(call))).await
+    pub async fn workflow<R: DeserializeOwned>(
+        &self,
+        name: &ObjectName,
+        call: WorkflowCall,
+    ) -> ApiResult<R> {
+        self.call(
+            name.partition(),
+            &ShardCall::Workflow(name.clone(), Box::new(call)),
+        )
+        .await
     }
 
-    pub async fn schedule<R: DeserializeOwned>(&self, name: ObjectName, call: ScheduleCall) -> ApiResult<R> {
-        self.call(name.partition(), &ShardCall::Schedule(name, Box::new(call))).await
+    pub async fn schedule<R: DeserializeOwned>(
+        &self,
+        name: ObjectName,
+        call: ScheduleCall,
+    ) -> ApiResult<R> {
+        self.call(name.partition(), &ShardCall::Schedule(name, Box::new(call)))
+            .await
     }
 
     pub async fn batch<R: DeserializeOwned>(
@@ -73,7 +90,8 @@ impl EngineRouter {
         name: ObjectName,
         call: BatchOperationCall,
     ) -> ApiResult<R> {
-        self.call(name.partition(), &ShardCall::Batch(name, Box::new(call))).await
+        self.call(name.partition(), &ShardCall::Batch(name, Box::new(call)))
+            .await
     }
 
     /// Returns the cached settings of a namespace. They don't expire while the first partition is unavailable, so that the
@@ -95,17 +113,28 @@ impl EngineRouter {
         require!(!name.is_empty(), "Namespace is empty.")?;
         check_namespace_name(name).map_err(|_| namespace_not_found(name))?;
         let requested_at = Instant::now();
-        let found: Option<Namespace> = self.call(0, &ShardCall::ReadNamespace(name.to_owned())).await?;
+        let found: Option<Namespace> = self
+            .call(0, &ShardCall::ReadNamespace(name.to_owned()))
+            .await?;
         let Some(namespace) = found.map(Arc::new) else {
             self.namespaces.forget(name);
             return Err(namespace_not_found(name));
         };
-        self.namespaces.insert(name, namespace.clone(), requested_at);
+        self.namespaces
+            .insert(name, namespace.clone(), requested_at);
         Ok(namespace)
     }
 
-    pub(crate) async fn change_namespace(&self, name: &str, change: NamespaceChange) -> ApiResult<Namespace> {
-        self.call(0, &ShardCall::ChangeNamespace(name.to_owned(), Box::new(change))).await
+    pub(crate) async fn change_namespace(
+        &self,
+        name: &str,
+        change: NamespaceChange,
+    ) -> ApiResult<Namespace> {
+        self.call(
+            0,
+            &ShardCall::ChangeNamespace(name.to_owned(), Box::new(change)),
+        )
+        .await
     }
 
     /// Checks search attributes, and adds their types. The namespace is read again before they are rejected.
@@ -116,7 +145,10 @@ impl EngineRouter {
     ) -> ApiResult<()> {
         match namespace.check_search_attributes(attributes) {
             Ok(()) => Ok(()),
-            Err(_) => self.current_namespace(&namespace.name).await?.check_search_attributes(attributes),
+            Err(_) => self
+                .current_namespace(&namespace.name)
+                .await?
+                .check_search_attributes(attributes),
         }
     }
 
@@ -128,10 +160,23 @@ impl EngineRouter {
     ) -> ApiResult<rpc::SignalWithStartWorkflowExecutionResponse> {
         let name = ObjectName::new(&start.namespace, &start.workflow_id);
         let request_id = start.request_id.clone();
-        let Proto(rpc::StartWorkflowExecutionResponse { run_id, first_execution_run_id, started, .. }) =
-            self.workflow(&name, WorkflowCall::Start(Proto(start), Some(Proto(signal)))).await?;
-        let signal_link =
-            Some(request_link(&name, &run_id, &request_id, EventType::WorkflowExecutionSignaled));
+        let Proto(rpc::StartWorkflowExecutionResponse {
+            run_id,
+            first_execution_run_id,
+            started,
+            ..
+        }) = self
+            .workflow(
+                &name,
+                WorkflowCall::Start(Proto(start), Some(Proto(signal))),
+            )
+            .await?;
+        let signal_link = Some(request_link(
+            &name,
+            &run_id,
+            &request_id,
+            EventType::WorkflowExecutionSignaled,
+        ));
         Ok(rpc::SignalWithStartWorkflowExecutionResponse {
             run_id,
             first_execution_run_id,
@@ -145,8 +190,14 @@ impl EngineRouter {
         if name.len() > MAX_NAME_BYTES {
             return Ok(None);
         }
-        let find = ShardCall::Endpoints(EndpointCall::Find { id: id.to_owned(), name: name.to_owned() });
-        Ok(self.call::<Option<Proto<Endpoint>>>(0, &find).await?.map(|endpoint| endpoint.0))
+        let find = ShardCall::Endpoints(EndpointCall::Find {
+            id: id.to_owned(),
+            name: name.to_owned(),
+        });
+        Ok(self
+            .call::<Option<Proto<Endpoint>>>(0, &find)
+            .await?
+            .map(|endpoint| endpoint.0))
     }
 
     /// Sends a call to the shard that contains a partition. After a failure of a node, the call may arrive twice.
@@ -162,28 +213,47 @@ impl EngineRouter {
             let (reply, partitions) = self.send(partition, call).await?;
             replies.add(reply, partitions);
         }
-        replies.0.iter().map(|(reply, _)| decode_reply(reply)).collect()
+        replies
+            .0
+            .iter()
+            .map(|(reply, _)| decode_reply(reply))
+            .collect()
     }
 
     /// Makes all shards use a revision of a namespace's deployments. Returns whether their waiting tasks have moved.
     pub async fn reroute(&self, namespace: &str, revision: u64) -> ApiResult<bool> {
-        let moved: Vec<bool> = self.call_all(&ShardCall::Reroute(namespace.to_owned(), revision)).await?;
+        let moved: Vec<bool> = self
+            .call_all(&ShardCall::Reroute(namespace.to_owned(), revision))
+            .await?;
         Ok(!moved.contains(&false))
     }
 
     /// Returns the encoded reply, and the partitions of the shard.
-    pub(crate) async fn send(&self, partition: u8, call: &ShardCall) -> ApiResult<(Bytes, Partitions)> {
-        let client = self.client.with_deadline(CALL_TIMEOUT + Duration::from_millis(wait_ms(call)));
+    pub(crate) async fn send(
+        &self,
+        partition: u8,
+        call: &ShardCall,
+    ) -> ApiResult<(Bytes, Partitions)> {
+        let client = self
+            .client
+            .with_deadline(CALL_TIMEOUT + Duration::from_millis(wait_ms(call)));
         let key = codec::keyspace::saga_prefix(partition, codec::keyspace::WORKFLOW_OPEN).freeze();
-        let reply =
-            client.connection().call_feature(FEATURE, key, codec::encode_message(call).into()).await?;
-        let reply: kvorum_protocol::v1::WorkflowReply = prost::Message::decode(reply).map_err(|error| {
-            kvorum_types::Error::corrupt(format!("invalid reply of a workflow engine: {error}"))
-        })?;
+        let reply = client
+            .connection()
+            .call_feature(FEATURE, key, codec::encode_message(call).into())
+            .await?;
+        let reply: kvorum_protocol::v1::WorkflowReply =
+            prost::Message::decode(reply).map_err(|error| {
+                kvorum_types::Error::corrupt(format!("invalid reply of a workflow engine: {error}"))
+            })?;
         let partitions = reply.first_partition as u16..reply.end_partition as u16;
         let mut starts = self.starts.lock();
         starts.retain(|start| !partitions.contains(&u16::from(*start)));
-        starts.extend([partitions.start, partitions.end].into_iter().flat_map(u8::try_from));
+        starts.extend(
+            [partitions.start, partitions.end]
+                .into_iter()
+                .flat_map(u8::try_from),
+        );
         drop(starts);
         Ok((decode_reply::<ApiResult<Bytes>>(&reply.body)??, partitions))
     }
@@ -201,7 +271,8 @@ impl ShardReplies {
 
     /// Adds a reply in place of those that it overlaps. If this leaves a gap, the new reply is dropped too.
     fn add(&mut self, reply: Bytes, partitions: Partitions) {
-        self.0.retain(|(_, earlier)| earlier.end <= partitions.start);
+        self.0
+            .retain(|(_, earlier)| earlier.end <= partitions.start);
         if self.end() == partitions.start {
             self.0.push((reply, partitions));
         }
@@ -209,7 +280,10 @@ impl ShardReplies {
 }
 
 fn decode_reply<R: DeserializeOwned>(reply: &[u8]) -> ApiResult<R> {
-    Ok(codec::decode_message(reply, "the reply of a workflow engine")?)
+    Ok(codec::decode_message(
+        reply,
+        "the reply of a workflow engine",
+    )?)
 }
 
 /// Returns how long a call may wait on purpose.
@@ -269,7 +343,10 @@ mod tests {
             WorkflowCall::ActivityOutcome(String::new(), 20_000),
         ] {
             assert_eq!(
-                wait_ms(&ShardCall::Workflow(ObjectName::new("default", "a"), Box::new(call))),
+                wait_ms(&ShardCall::Workflow(
+                    ObjectName::new("default", "a"),
+                    Box::new(call)
+                )),
                 20_000
             );
         }

@@ -38,20 +38,30 @@ pub trait Searchable {
 
 impl Searchable for WorkflowExecutionInfo {
     fn values(&self, name: &str, value_type: IndexedValueType) -> Vec<AttributeValue> {
-        let workflow_id =
-            |run: &Option<WorkflowExecution>| string(ExecutionKind::split(&run.as_ref()?.workflow_id).1);
+        let workflow_id = |run: &Option<WorkflowExecution>| {
+            string(ExecutionKind::split(&run.as_ref()?.workflow_id).1)
+        };
         let run_id = |run: &Option<WorkflowExecution>| string(&run.as_ref()?.run_id);
-        let time =
-            |time: Option<Timestamp>| time.map(|time| AttributeValue::nanoseconds(time.seconds, time.nanos));
-        let once_closed = |number: i64| self.close_time.map(|_| AttributeValue::Integer(number.into()));
+        let time = |time: Option<Timestamp>| {
+            time.map(|time| AttributeValue::nanoseconds(time.seconds, time.nanos))
+        };
+        let once_closed = |number: i64| {
+            self.close_time
+                .map(|_| AttributeValue::Integer(number.into()))
+        };
         let value = match name {
             "WorkflowId" => workflow_id(&self.execution),
             "RunId" => run_id(&self.execution),
             "ParentWorkflowId" => workflow_id(&self.parent_execution),
             "ParentRunId" => run_id(&self.parent_execution),
-            "RootWorkflowId" => workflow_id(&self.root_execution).or_else(|| workflow_id(&self.execution)),
+            "RootWorkflowId" => {
+                workflow_id(&self.root_execution).or_else(|| workflow_id(&self.execution))
+            }
             "RootRunId" => run_id(&self.root_execution).or_else(|| run_id(&self.execution)),
-            "WorkflowType" => self.r#type.as_ref().and_then(|workflow_type| string(&workflow_type.name)),
+            "WorkflowType" => self
+                .r#type
+                .as_ref()
+                .and_then(|workflow_type| string(&workflow_type.name)),
             "TaskQueue" => string(&self.task_queue),
             EXECUTION_STATUS => string(status_name(self.status())),
             "StartTime" => time(self.start_time),
@@ -73,7 +83,10 @@ impl Searchable for ScheduleListEntry {
     fn values(&self, name: &str, value_type: IndexedValueType) -> Vec<AttributeValue> {
         let value = match name {
             SCHEDULE_ID => string(&self.schedule_id),
-            SCHEDULE_PAUSED => self.info.as_ref().map(|info| AttributeValue::Boolean(info.paused)),
+            SCHEDULE_PAUSED => self
+                .info
+                .as_ref()
+                .map(|info| AttributeValue::Boolean(info.paused)),
             EXECUTION_STATUS => string(status_name(WorkflowExecutionStatus::Running)),
             _ => return stored_values(&self.search_attributes, name, value_type),
         };
@@ -91,14 +104,21 @@ fn stored_values(
     name: &str,
     value_type: IndexedValueType,
 ) -> Vec<AttributeValue> {
-    let payload = attributes.as_ref().and_then(|attributes| attributes.indexed_fields.get(name));
-    let payload = payload.filter(|payload| stored_types(payload).any(|stored| stored == value_type));
-    payload.and_then(|payload| AttributeValue::decode(payload, value_type)).unwrap_or_default()
+    let payload = attributes
+        .as_ref()
+        .and_then(|attributes| attributes.indexed_fields.get(name));
+    let payload =
+        payload.filter(|payload| stored_types(payload).any(|stored| stored == value_type));
+    payload
+        .and_then(|payload| AttributeValue::decode(payload, value_type))
+        .unwrap_or_default()
 }
 
 /// Returns the type in the metadata of a value, or all types if it has none.
 pub(crate) fn stored_types(payload: &Payload) -> impl Iterator<Item = IndexedValueType> {
     let declared = payload.metadata.get("type");
     let all = (1..).map_while(|it| IndexedValueType::try_from(it).ok());
-    all.filter(move |value_type| declared.is_none_or(|name| name == type_name(*value_type).as_bytes()))
+    all.filter(move |value_type| {
+        declared.is_none_or(|name| name == type_name(*value_type).as_bytes())
+    })
 }

@@ -33,29 +33,56 @@ pub(crate) struct AttributePredicate {
 
 impl ListFilter {
     pub(crate) fn new(condition: ConditionSyntax, types: AttributeTypes) -> Result<Self, String> {
-        let convert =
-            |parts: Vec<_>| parts.into_iter().map(|part| Self::new(part, types)).collect::<Result<_, _>>();
+        let convert = |parts: Vec<_>| {
+            parts
+                .into_iter()
+                .map(|part| Self::new(part, types))
+                .collect::<Result<_, _>>()
+        };
         match condition {
-            ConditionSyntax::And(mut parts) | ConditionSyntax::Or(mut parts) if parts.len() == 1 => {
+            ConditionSyntax::And(mut parts) | ConditionSyntax::Or(mut parts)
+                if parts.len() == 1 =>
+            {
                 Self::new(parts.remove(0), types)
             }
             ConditionSyntax::And(parts) => convert(parts).map(Self::And),
             ConditionSyntax::Or(parts) => convert(parts).map(Self::Or),
             ConditionSyntax::Not(inner) => Ok(Self::Not(Box::new(Self::new(*inner, types)?))),
-            ConditionSyntax::Comparison { name, operator, is_negated, operands } => {
-                let value_type = types(&name).ok_or_else(|| format!("invalid search attribute: {name}"))?;
+            ConditionSyntax::Comparison {
+                name,
+                operator,
+                is_negated,
+                operands,
+            } => {
+                let value_type =
+                    types(&name).ok_or_else(|| format!("invalid search attribute: {name}"))?;
                 let invalid = |reason| format!("invalid expression: {reason}");
-                let operands = operands.into_iter().map(|literal| operand(&name, value_type, literal));
+                let operands = operands
+                    .into_iter()
+                    .map(|literal| operand(&name, value_type, literal));
                 let operands = operands.collect::<Result<_, _>>().map_err(invalid)?;
-                let test = AttributePredicate { name, value_type, operator, operands };
+                let test = AttributePredicate {
+                    name,
+                    value_type,
+                    operator,
+                    operands,
+                };
                 test.check_operator(is_negated)?;
-                Ok(if is_negated { Self::Not(Box::new(Self::Test(test))) } else { Self::Test(test) })
+                Ok(if is_negated {
+                    Self::Not(Box::new(Self::Test(test)))
+                } else {
+                    Self::Test(test)
+                })
             }
         }
     }
 
     pub(crate) fn as_test(&self) -> Option<&AttributePredicate> {
-        if let Self::Test(test) = self { Some(test) } else { None }
+        if let Self::Test(test) = self {
+            Some(test)
+        } else {
+            None
+        }
     }
 
     /// Returns all comparisons.
@@ -69,7 +96,9 @@ impl ListFilter {
 
     pub(crate) fn rename(&mut self, from: &str, to: &str) {
         match self {
-            Self::And(parts) | Self::Or(parts) => parts.iter_mut().for_each(|part| part.rename(from, to)),
+            Self::And(parts) | Self::Or(parts) => {
+                parts.iter_mut().for_each(|part| part.rename(from, to))
+            }
             Self::Not(inner) => inner.rename(from, to),
             Self::Test(test) if test.name == from => test.name = to.to_owned(),
             Self::Test(_) => {}
@@ -77,7 +106,10 @@ impl ListFilter {
     }
 
     /// Combines the results of the comparisons. `None` stands for an unknown result.
-    pub(crate) fn evaluate(&self, test: &impl Fn(&AttributePredicate) -> Option<bool>) -> Option<bool> {
+    pub(crate) fn evaluate(
+        &self,
+        test: &impl Fn(&AttributePredicate) -> Option<bool>,
+    ) -> Option<bool> {
         let (parts, decisive) = match self {
             Self::Test(comparison) => return test(comparison),
             Self::Not(inner) => return inner.evaluate(test).map(|result| !result),
@@ -98,15 +130,20 @@ impl ListFilter {
     /// If the filter restricts the attribute to a fixed set of strings, returns those strings.
     pub(crate) fn required_values(&self, name: &str) -> Option<Vec<&str>> {
         match self {
-            Self::And(parts) => {
-                parts.iter().filter_map(|part| part.required_values(name)).min_by_key(Vec::len)
-            }
+            Self::And(parts) => parts
+                .iter()
+                .filter_map(|part| part.required_values(name))
+                .min_by_key(Vec::len),
             Self::Or(parts) => {
-                let lists: Option<Vec<_>> = parts.iter().map(|part| part.required_values(name)).collect();
+                let lists: Option<Vec<_>> = parts
+                    .iter()
+                    .map(|part| part.required_values(name))
+                    .collect();
                 lists.map(|lists| lists.concat())
             }
             Self::Test(test)
-                if test.name == name && matches!(test.operator, QueryOperator::Equal | QueryOperator::In) =>
+                if test.name == name
+                    && matches!(test.operator, QueryOperator::Equal | QueryOperator::In) =>
             {
                 test.operands.iter().map(as_str).collect()
             }
@@ -156,14 +193,19 @@ impl AttributePredicate {
 
     pub(crate) fn accepts(&self, value: &AttributeValue) -> bool {
         let is = |index: usize, expected: fn(Ordering) -> bool| {
-            self.operands.get(index).and_then(|operand| value.compare(operand)).is_some_and(expected)
+            self.operands
+                .get(index)
+                .and_then(|operand| value.compare(operand))
+                .is_some_and(expected)
         };
         let strings = as_str(value).zip(self.operands.first().and_then(as_str));
         match self.operator {
-            QueryOperator::Equal if self.value_type == Text => strings.is_some_and(|(text, wanted)| {
-                let present: BTreeSet<String> = words(text).collect();
-                words(wanted).any(|word| present.contains(&word))
-            }),
+            QueryOperator::Equal if self.value_type == Text => {
+                strings.is_some_and(|(text, wanted)| {
+                    let present: BTreeSet<String> = words(text).collect();
+                    words(wanted).any(|word| present.contains(&word))
+                })
+            }
             QueryOperator::Equal | QueryOperator::In => {
                 (0..self.operands.len()).any(|index| is(index, Ordering::is_eq))
             }
@@ -172,7 +214,9 @@ impl AttributePredicate {
             QueryOperator::Greater => is(0, Ordering::is_gt),
             QueryOperator::GreaterOrEqual => is(0, Ordering::is_ge),
             QueryOperator::Between => is(0, Ordering::is_ge) && is(1, Ordering::is_le),
-            QueryOperator::StartsWith => strings.is_some_and(|(text, prefix)| text.starts_with(prefix)),
+            QueryOperator::StartsWith => {
+                strings.is_some_and(|(text, prefix)| text.starts_with(prefix))
+            }
             QueryOperator::Like | QueryOperator::IsNull => false,
         }
     }
@@ -186,7 +230,9 @@ fn as_str(value: &AttributeValue) -> Option<&str> {
 }
 
 pub(crate) fn words(text: &str) -> impl Iterator<Item = String> {
-    text.split(|c: char| !c.is_alphanumeric()).filter(|word| !word.is_empty()).map(str::to_lowercase)
+    text.split(|c: char| !c.is_alphanumeric())
+        .filter(|word| !word.is_empty())
+        .map(str::to_lowercase)
 }
 
 /// Converts a literal to a value that can be compared with the attribute.
@@ -201,18 +247,24 @@ fn operand(
         )),
         (literal, _) if name == EXECUTION_STATUS => status_operand(&literal),
         (QueryLiteral::String(text), _) if name == "ExecutionDuration" => {
-            let ns = text.parse().ok().or_else(|| duration_ns(&text)).or_else(|| clock_duration_ns(&text));
-            let ns =
-                ns.ok_or_else(|| format!("invalid duration value for search attribute {name}: {text}"))?;
+            let ns = text
+                .parse()
+                .ok()
+                .or_else(|| duration_ns(&text))
+                .or_else(|| clock_duration_ns(&text));
+            let ns = ns.ok_or_else(|| {
+                format!("invalid duration value for search attribute {name}: {text}")
+            })?;
             Ok(AttributeValue::Integer(ns.into()))
         }
-        (QueryLiteral::String(text), Datetime) => {
-            AttributeValue::parse_time(&text).ok_or_else(|| format!("unable to parse datetime '{text}'"))
+        (QueryLiteral::String(text), Datetime) => AttributeValue::parse_time(&text)
+            .ok_or_else(|| format!("unable to parse datetime '{text}'")),
+        (QueryLiteral::String(text), Text) if text.trim().is_empty() => Err(format!(
+            "no tokens found filtering on Text type search attribute {name}"
+        )),
+        (QueryLiteral::String(text), Text | Keyword | KeywordList) => {
+            Ok(AttributeValue::String(text))
         }
-        (QueryLiteral::String(text), Text) if text.trim().is_empty() => {
-            Err(format!("no tokens found filtering on Text type search attribute {name}"))
-        }
-        (QueryLiteral::String(text), Text | Keyword | KeywordList) => Ok(AttributeValue::String(text)),
         (QueryLiteral::Integer(number), Int | Double | Datetime) => {
             Ok(AttributeValue::Integer(number.into()))
         }

@@ -20,7 +20,12 @@ pub struct ListPage {
 
 impl ListPage {
     pub fn new(max_entries: usize) -> Self {
-        Self { entries: BTreeMap::new(), last: None, max_entries, size_bytes: 0 }
+        Self {
+            entries: BTreeMap::new(),
+            last: None,
+            max_entries,
+            size_bytes: 0,
+        }
     }
 
     /// Whether an entry at this position still belongs on the page.
@@ -34,7 +39,10 @@ impl ListPage {
             return;
         }
         self.size_bytes += entry.len();
-        self.size_bytes -= self.entries.insert(position, entry).map_or(0, |replaced| replaced.len());
+        self.size_bytes -= self
+            .entries
+            .insert(position, entry)
+            .map_or(0, |replaced| replaced.len());
         while self.is_overfull()
             && let Some(position) = self.entries.keys().nth_back(1)
         {
@@ -48,7 +56,11 @@ impl ListPage {
 
     /// Leaves everything after a position to the next page.
     pub fn end_at(&mut self, position: Bytes) {
-        while let Some(entry) = self.entries.last_entry().filter(|entry| *entry.key() > position) {
+        while let Some(entry) = self
+            .entries
+            .last_entry()
+            .filter(|entry| *entry.key() > position)
+        {
             self.size_bytes -= entry.remove().len();
         }
         if self.covers(&position) {
@@ -58,8 +70,14 @@ impl ListPage {
 
     /// Adds the page of another source, which begins at the same position.
     pub fn merge(&mut self, other: Self) {
-        other.last.into_iter().for_each(|position| self.end_at(position));
-        other.entries.into_iter().for_each(|(position, entry)| self.insert(position, entry));
+        other
+            .last
+            .into_iter()
+            .for_each(|position| self.end_at(position));
+        other
+            .entries
+            .into_iter()
+            .for_each(|(position, entry)| self.insert(position, entry));
     }
 
     /// Adds the page that follows this one.
@@ -96,7 +114,10 @@ mod tests {
     /// Reads at most `budget` positions of a source. Only even positions match.
     fn scan(source: &[u8], after: &[u8], max_entries: usize, budget: usize) -> ListPage {
         let mut page = ListPage::new(max_entries);
-        let positions = source.iter().map(|number| Bytes::from(vec![*number])).filter(|it| it > after);
+        let positions = source
+            .iter()
+            .map(|number| Bytes::from(vec![*number]))
+            .filter(|it| it > after);
         for (count, position) in (1..=budget).zip(positions) {
             if position[0].is_multiple_of(2) {
                 page.insert(position.clone(), position.clone());
@@ -139,6 +160,9 @@ mod tests {
         let mut page = ListPage::new(10);
         page.insert(Bytes::from("b"), Bytes::from("small"));
         page.insert(Bytes::from("a"), vec![0; MAX_PAGE_BYTES + 1].into());
-        assert_eq!((page.entries().count(), page.next_token(), page.remaining()), (1, b"a".to_vec(), 0));
+        assert_eq!(
+            (page.entries().count(), page.next_token(), page.remaining()),
+            (1, b"a".to_vec(), 0)
+        );
     }
 }

@@ -29,7 +29,10 @@ impl ListQuery {
         // Further keywords, and their names in the listing rows.
         let aliases: &[(&str, &str)] = match kind {
             ExecutionKind::Workflow => &[],
-            ExecutionKind::Activity => &[("ActivityId", "WorkflowId"), ("ActivityType", "WorkflowType")],
+            ExecutionKind::Activity => &[
+                ("ActivityId", "WorkflowId"),
+                ("ActivityType", "WorkflowType"),
+            ],
             ExecutionKind::NexusOperation => &[
                 ("OperationId", "WorkflowId"),
                 ("Operation", "WorkflowType"),
@@ -37,36 +40,69 @@ impl ListQuery {
                 ("Service", "Service"),
             ],
         };
-        let alias = |name: &str| aliases.iter().any(|it| it.0 == name).then_some(IndexedValueType::Keyword);
-        let mut query = Self::new(text, &|name| alias(name).or_else(|| namespace.attribute_type(name)))?;
+        let alias = |name: &str| {
+            aliases
+                .iter()
+                .any(|it| it.0 == name)
+                .then_some(IndexedValueType::Keyword)
+        };
+        let mut query = Self::new(text, &|name| {
+            alias(name).or_else(|| namespace.attribute_type(name))
+        })?;
         for (alias, name) in aliases {
             query.filter.rename(alias, name);
         }
         let ids = query.filter.required_values("WorkflowId");
-        let partitions =
-            ids.map(|ids| ids.into_iter().map(|id| saga_partition(&kind.stored_id(id))).collect());
-        Ok(Self { kind, partitions, ..query })
+        let partitions = ids.map(|ids| {
+            ids.into_iter()
+                .map(|id| saga_partition(&kind.stored_id(id)))
+                .collect()
+        });
+        Ok(Self {
+            kind,
+            partitions,
+            ..query
+        })
     }
 
     /// Parses a query for schedules, which can also use the attribute `ScheduleId`.
     pub fn for_schedules(text: &str, namespace: &Namespace) -> ApiResult<Self> {
         let schedule_id = |name: &str| (name == SCHEDULE_ID).then_some(IndexedValueType::Keyword);
-        Self::new(text, &|name| schedule_id(name).or_else(|| namespace.attribute_type(name)))
+        Self::new(text, &|name| {
+            schedule_id(name).or_else(|| namespace.attribute_type(name))
+        })
     }
 
     pub fn new(text: &str, types: AttributeTypes) -> ApiResult<Self> {
         let invalid = |reason: String| ApiError::invalid(format!("invalid query: {reason}"));
         let unsupported = |what: &str| Err(invalid(format!("operation is not supported: {what}")));
         let syntax = syntax::parse(text).map_err(invalid)?;
-        let filter = syntax.condition.map(|condition| ListFilter::new(condition, types));
-        let filter = filter.transpose().map_err(invalid)?.unwrap_or(ListFilter::And(Vec::new()));
+        let filter = syntax
+            .condition
+            .map(|condition| ListFilter::new(condition, types));
+        let filter = filter
+            .transpose()
+            .map_err(invalid)?
+            .unwrap_or(ListFilter::And(Vec::new()));
         let kind = ExecutionKind::Workflow;
         let partitions = None;
         match &syntax.group_by[..] {
             _ if syntax.has_order_by => unsupported("'ORDER BY' clause"),
-            [] => Ok(Self { filter, kind, is_grouped: false, partitions }),
-            [name] if name == EXECUTION_STATUS => Ok(Self { filter, kind, is_grouped: true, partitions }),
-            [name] => unsupported(&format!("'GROUP BY' clause is not supported for search attribute {name}")),
+            [] => Ok(Self {
+                filter,
+                kind,
+                is_grouped: false,
+                partitions,
+            }),
+            [name] if name == EXECUTION_STATUS => Ok(Self {
+                filter,
+                kind,
+                is_grouped: true,
+                partitions,
+            }),
+            [name] => unsupported(&format!(
+                "'GROUP BY' clause is not supported for search attribute {name}"
+            )),
             _ => unsupported("'GROUP BY' clause supports only a single field"),
         }
     }
@@ -77,7 +113,9 @@ impl ListQuery {
 
     /// Whether a partition can contain matching runs.
     pub(crate) fn includes(&self, partition: u8) -> bool {
-        self.partitions.as_ref().is_none_or(|partitions| partitions.contains(&partition))
+        self.partitions
+            .as_ref()
+            .is_none_or(|partitions| partitions.contains(&partition))
     }
 }
 
@@ -92,7 +130,10 @@ impl RunCounts {
     }
 
     pub fn merge(&mut self, other: Self) {
-        other.0.into_iter().for_each(|(status, count)| self.add(status, count));
+        other
+            .0
+            .into_iter()
+            .for_each(|(status, count)| self.add(status, count));
     }
 
     pub fn total(&self) -> i64 {
@@ -101,10 +142,21 @@ impl RunCounts {
 
     /// Returns the total, and also the groups if the query has a `GROUP BY` clause.
     pub fn response(&self, query: &ListQuery) -> CountWorkflowExecutionsResponse {
-        let groups = all_statuses().filter(|_| query.is_grouped).filter_map(|status| {
-            let group_values = vec![attribute_payload(IndexedValueType::Keyword, status_name(status))];
-            Some(AggregationGroup { group_values, count: *self.0.get(&status.into())? })
-        });
-        CountWorkflowExecutionsResponse { count: self.total(), groups: groups.collect() }
+        let groups = all_statuses()
+            .filter(|_| query.is_grouped)
+            .filter_map(|status| {
+                let group_values = vec![attribute_payload(
+                    IndexedValueType::Keyword,
+                    status_name(status),
+                )];
+                Some(AggregationGroup {
+                    group_values,
+                    count: *self.0.get(&status.into())?,
+                })
+            });
+        CountWorkflowExecutionsResponse {
+            count: self.total(),
+            groups: groups.collect(),
+        }
     }
 }

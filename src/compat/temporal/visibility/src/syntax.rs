@@ -2,7 +2,9 @@
 
 use derive_more::Display;
 use winnow::ascii::{Caseless, digit0, digit1, multispace0};
-use winnow::combinator::{alt, cut_err, delimited, fail, not, opt, preceded, repeat, separated, terminated};
+use winnow::combinator::{
+    alt, cut_err, delimited, fail, not, opt, preceded, repeat, separated, terminated,
+};
 use winnow::error::{ContextError, ErrMode};
 use winnow::prelude::*;
 use winnow::token::{any, literal, none_of, one_of, take_till, take_while};
@@ -25,7 +27,12 @@ pub(crate) enum ConditionSyntax {
     And(Vec<Self>),
     Or(Vec<Self>),
     Not(Box<Self>),
-    Comparison { name: String, operator: QueryOperator, is_negated: bool, operands: Vec<QueryLiteral> },
+    Comparison {
+        name: String,
+        operator: QueryOperator,
+        is_negated: bool,
+        operands: Vec<QueryLiteral>,
+    },
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -54,12 +61,18 @@ pub(crate) enum QueryLiteral {
 
 pub(crate) fn parse(text: &str) -> Result<QuerySyntax, String> {
     if text.len() > MAX_QUERY_BYTES {
-        return Err(format!("the query has {} bytes, over the limit of {MAX_QUERY_BYTES}", text.len()));
+        return Err(format!(
+            "the query has {} bytes, over the limit of {MAX_QUERY_BYTES}",
+            text.len()
+        ));
     }
     terminated(query, multispace0).parse(text).map_err(|error| {
         let rest = text.get(error.offset()..).unwrap_or_default().trim_start();
         let near: String = rest.chars().take(SHOWN_CHARS).collect();
-        format!("malformed SQL query: syntax error at position {} near '{near}'", text.len() - rest.len() + 1)
+        format!(
+            "malformed SQL query: syntax error at position {} near '{near}'",
+            text.len() - rest.len() + 1
+        )
     })
 }
 
@@ -67,20 +80,30 @@ fn query(input: &mut &str) -> SyntaxResult<QuerySyntax> {
     let group_by = || (keyword("group"), keyword("by"));
     let order_by = || (keyword("order"), keyword("by"));
     let condition = |input: &mut &str| disjunction(input, 0);
-    let condition = opt(preceded(not(alt((group_by(), order_by()))), condition)).parse_next(input)?;
-    let group_by = opt(preceded(group_by(), separated(1.., name, symbol(",")))).parse_next(input)?;
+    let condition =
+        opt(preceded(not(alt((group_by(), order_by()))), condition)).parse_next(input)?;
+    let group_by =
+        opt(preceded(group_by(), separated(1.., name, symbol(",")))).parse_next(input)?;
     let sort_key = (name, opt(alt((keyword("asc"), keyword("desc")))));
     let order: Option<()> =
         opt(preceded(order_by(), separated(1.., sort_key, symbol(",")))).parse_next(input)?;
-    Ok(QuerySyntax { condition, group_by: group_by.unwrap_or_default(), has_order_by: order.is_some() })
+    Ok(QuerySyntax {
+        condition,
+        group_by: group_by.unwrap_or_default(),
+        has_order_by: order.is_some(),
+    })
 }
 
 fn disjunction(input: &mut &str, depth: usize) -> SyntaxResult<ConditionSyntax> {
     let conjunction = |input: &mut &str| {
         let factor = |input: &mut &str| factor(input, depth);
-        separated(1.., factor, keyword("and")).map(ConditionSyntax::And).parse_next(input)
+        separated(1.., factor, keyword("and"))
+            .map(ConditionSyntax::And)
+            .parse_next(input)
     };
-    separated(1.., conjunction, keyword("or")).map(ConditionSyntax::Or).parse_next(input)
+    separated(1.., conjunction, keyword("or"))
+        .map(ConditionSyntax::Or)
+        .parse_next(input)
 }
 
 fn factor(input: &mut &str, depth: usize) -> SyntaxResult<ConditionSyntax> {
@@ -95,16 +118,27 @@ fn factor(input: &mut &str, depth: usize) -> SyntaxResult<ConditionSyntax> {
         return cut_err(terminated(inner, symbol(")"))).parse_next(input);
     }
     let name = name(input)?;
-    let (is_negated, (operator, operands)) =
-        cut_err(alt((null_test, symbolic_comparison, (negation, named_comparison)))).parse_next(input)?;
-    Ok(ConditionSyntax::Comparison { name, operator, is_negated, operands })
+    let (is_negated, (operator, operands)) = cut_err(alt((
+        null_test,
+        symbolic_comparison,
+        (negation, named_comparison),
+    )))
+    .parse_next(input)?;
+    Ok(ConditionSyntax::Comparison {
+        name,
+        operator,
+        is_negated,
+        operands,
+    })
 }
 
 /// An operator and its operands.
 type OperatorSyntax = (QueryOperator, Vec<QueryLiteral>);
 
 fn negation(input: &mut &str) -> SyntaxResult<bool> {
-    opt(keyword("not")).map(|word| word.is_some()).parse_next(input)
+    opt(keyword("not"))
+        .map(|word| word.is_some())
+        .parse_next(input)
 }
 
 fn null_test(input: &mut &str) -> SyntaxResult<(bool, OperatorSyntax)> {
@@ -122,16 +156,25 @@ fn symbolic_comparison(input: &mut &str) -> SyntaxResult<(bool, OperatorSyntax)>
         symbol(">").value((false, QueryOperator::Greater)),
     ))
     .parse_next(input)?;
-    Ok((is_negated, (operator, vec![cut_err(operand).parse_next(input)?])))
+    Ok((
+        is_negated,
+        (operator, vec![cut_err(operand).parse_next(input)?]),
+    ))
 }
 
 fn named_comparison(input: &mut &str) -> SyntaxResult<OperatorSyntax> {
-    let list = delimited(symbol("("), separated(1.., operand, symbol(",")), symbol(")"));
+    let list = delimited(
+        symbol("("),
+        separated(1.., operand, symbol(",")),
+        symbol(")"),
+    );
     let bounds = (operand, keyword("and"), operand);
     alt((
         preceded(keyword("in"), list).map(|values| (QueryOperator::In, values)),
-        preceded(keyword("between"), bounds).map(|(low, (), high)| (QueryOperator::Between, vec![low, high])),
-        preceded(keyword("starts_with"), operand).map(|prefix| (QueryOperator::StartsWith, vec![prefix])),
+        preceded(keyword("between"), bounds)
+            .map(|(low, (), high)| (QueryOperator::Between, vec![low, high])),
+        preceded(keyword("starts_with"), operand)
+            .map(|prefix| (QueryOperator::StartsWith, vec![prefix])),
         preceded(keyword("like"), operand).map(|pattern| (QueryOperator::Like, vec![pattern])),
     ))
     .parse_next(input)
@@ -150,9 +193,18 @@ fn operand(input: &mut &str) -> SyntaxResult<QueryLiteral> {
 
 fn number(input: &mut &str) -> SyntaxResult<QueryLiteral> {
     let sign = || opt(one_of(['+', '-']));
-    let text = (sign(), digit1, opt(('.', digit0)), opt((one_of(['e', 'E']), sign(), digit1))).take();
+    let text = (
+        sign(),
+        digit1,
+        opt(('.', digit0)),
+        opt((one_of(['e', 'E']), sign(), digit1)),
+    )
+        .take();
     let convert = |text: &str| {
-        text.parse().map(QueryLiteral::Integer).or_else(|_| text.parse().map(QueryLiteral::Float)).ok()
+        text.parse()
+            .map(QueryLiteral::Integer)
+            .or_else(|_| text.parse().map(QueryLiteral::Float))
+            .ok()
     };
     text.verify_map(convert).parse_next(input)
 }
@@ -172,9 +224,15 @@ fn quoted<'t>(quote: char) -> impl FnMut(&mut &'t str) -> SyntaxResult<String> {
 }
 
 fn name(input: &mut &str) -> SyntaxResult<String> {
-    let plain = (one_of(|c: char| c.is_alphabetic() || c == '_'), take_while(0.., is_name_char)).take();
+    let plain = (
+        one_of(|c: char| c.is_alphabetic() || c == '_'),
+        take_while(0.., is_name_char),
+    )
+        .take();
     let in_backticks = delimited('`', take_till(1.., '`'), '`');
-    preceded(multispace0, alt((plain, in_backticks))).map(str::to_owned).parse_next(input)
+    preceded(multispace0, alt((plain, in_backticks)))
+        .map(str::to_owned)
+        .parse_next(input)
 }
 
 fn is_name_char(c: char) -> bool {
@@ -184,7 +242,13 @@ fn is_name_char(c: char) -> bool {
 /// Parses a whole word in upper or lower case.
 fn keyword<'t>(word: &'static str) -> impl FnMut(&mut &'t str) -> SyntaxResult<()> {
     move |input: &mut &'t str| {
-        (multispace0, literal(Caseless(word)), not(one_of(is_name_char))).void().parse_next(input)
+        (
+            multispace0,
+            literal(Caseless(word)),
+            not(one_of(is_name_char)),
+        )
+            .void()
+            .parse_next(input)
     }
 }
 

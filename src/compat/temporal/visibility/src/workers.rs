@@ -33,10 +33,19 @@ impl Searchable for WorkerHeartbeat {
         Vec::from_iter(match name {
             "WorkerInstanceKey" => text(&self.worker_instance_key),
             "WorkerIdentity" => text(&self.worker_identity),
-            "HostName" => self.host_info.as_ref().and_then(|host| text(&host.host_name)),
+            "HostName" => self
+                .host_info
+                .as_ref()
+                .and_then(|host| text(&host.host_name)),
             "TaskQueue" => text(&self.task_queue),
-            "DeploymentName" => self.deployment_version.as_ref().and_then(|it| text(&it.deployment_name)),
-            "BuildId" => self.deployment_version.as_ref().and_then(|it| text(&it.build_id)),
+            "DeploymentName" => self
+                .deployment_version
+                .as_ref()
+                .and_then(|it| text(&it.deployment_name)),
+            "BuildId" => self
+                .deployment_version
+                .as_ref()
+                .and_then(|it| text(&it.build_id)),
             "SdkName" => text(&self.sdk_name),
             "SdkVersion" => text(&self.sdk_version),
             "Status" | "WorkerStatus" => text(&format!("{:?}", self.status())),

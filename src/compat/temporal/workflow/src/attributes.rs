@@ -6,7 +6,9 @@ use chrono::{DateTime, SecondsFormat};
 use serde_json::Value;
 
 use crate::api::common::Payload;
-use crate::api::enums::IndexedValueType::{self, Bool, Datetime, Double, Int, Keyword, KeywordList, Text};
+use crate::api::enums::IndexedValueType::{
+    self, Bool, Datetime, Double, Int, Keyword, KeywordList, Text,
+};
 use crate::api::json_payload;
 use kvorum_types::json::parse_json;
 
@@ -77,7 +79,9 @@ pub fn type_name(value_type: IndexedValueType) -> &'static str {
 /// Returns the payload for the value of a search attribute.
 pub fn attribute_payload(value_type: IndexedValueType, value: impl Into<Value>) -> Payload {
     let mut payload = json_payload(value);
-    payload.metadata.insert("type".to_owned(), type_name(value_type).into());
+    payload
+        .metadata
+        .insert("type".to_owned(), type_name(value_type).into());
     payload
 }
 
@@ -101,7 +105,10 @@ impl AttributeValue {
     /// Parses a time in the format of RFC 3339.
     pub fn parse_time(text: &str) -> Option<Self> {
         let time = DateTime::parse_from_rfc3339(text).ok()?;
-        Some(Self::nanoseconds(time.timestamp(), time.timestamp_subsec_nanos().cast_signed()))
+        Some(Self::nanoseconds(
+            time.timestamp(),
+            time.timestamp_subsec_nanos().cast_signed(),
+        ))
     }
 
     pub fn nanoseconds(seconds: i64, nanos: i32) -> Self {
@@ -121,12 +128,17 @@ impl AttributeValue {
             _ if value_type == KeywordList => return None,
             value => vec![value],
         };
-        values.iter().map(|value| Self::from_json(value, value_type)).collect()
+        values
+            .iter()
+            .map(|value| Self::from_json(value, value_type))
+            .collect()
     }
 
     fn from_json(value: &Value, value_type: IndexedValueType) -> Option<Self> {
         match value_type {
-            Text | Keyword | KeywordList => value.as_str().map(|text| Self::String(text.to_owned())),
+            Text | Keyword | KeywordList => {
+                value.as_str().map(|text| Self::String(text.to_owned()))
+            }
             Int => value.as_i64().map(|number| Self::Integer(number.into())),
             Double => value.as_f64().map(Self::Float),
             Bool => value.as_bool().map(Self::Boolean),

@@ -7,7 +7,8 @@ use crate::api::common::{Payloads, Priority, RetryPolicy, WorkflowType};
 use crate::api::enums::{WorkflowIdConflictPolicy as Conflict, WorkflowIdReusePolicy as Reuse};
 use crate::api::queue::TaskQueue;
 use crate::api::service::{
-    SignalWithStartWorkflowExecutionRequest, SignalWorkflowExecutionRequest, StartWorkflowExecutionRequest,
+    SignalWithStartWorkflowExecutionRequest, SignalWorkflowExecutionRequest,
+    StartWorkflowExecutionRequest,
 };
 use crate::calendar;
 use crate::error::{ApiError, ApiResult};
@@ -19,7 +20,10 @@ use crate::time::{duration, duration_ms, is_negative};
 /// Checks a required id or name.
 pub fn id(what: &str, id: &str) -> ApiResult<()> {
     require!(!id.is_empty(), "{what} is not set on request.")?;
-    require!(ExecutionKind::split(id).0 == ExecutionKind::Workflow, "{what} begins with a reserved prefix.")?;
+    require!(
+        ExecutionKind::split(id).0 == ExecutionKind::Workflow,
+        "{what} begins with a reserved prefix."
+    )?;
     length(what, id)
 }
 
@@ -28,7 +32,10 @@ pub fn length(what: &str, text: &str) -> ApiResult<()> {
 }
 
 pub fn size(what: &str, bytes: usize, max_bytes: usize) -> ApiResult<()> {
-    require!(bytes <= max_bytes, "{what} exceeds maximum allowed length ({bytes}/{max_bytes})")
+    require!(
+        bytes <= max_bytes,
+        "{what} exceeds maximum allowed length ({bytes}/{max_bytes})"
+    )
 }
 
 pub fn workflow_type(kind: &Option<WorkflowType>) -> ApiResult<()> {
@@ -37,7 +44,10 @@ pub fn workflow_type(kind: &Option<WorkflowType>) -> ApiResult<()> {
 
 /// An empty run id stands for the current run.
 pub fn run_id(run_id: &str) -> ApiResult<()> {
-    require!(run_id.is_empty() || uuid::Uuid::try_parse(run_id).is_ok(), "Invalid RunId.")
+    require!(
+        run_id.is_empty() || uuid::Uuid::try_parse(run_id).is_ok(),
+        "Invalid RunId."
+    )
 }
 
 pub fn is_oversized(payload: Option<&impl Message>) -> bool {
@@ -45,27 +55,47 @@ pub fn is_oversized(payload: Option<&impl Message>) -> bool {
 }
 
 pub fn payloads(payloads: &Option<Payloads>) -> ApiResult<()> {
-    require!(!is_oversized(payloads.as_ref()), "Blob data size exceeds limit.")
+    require!(
+        !is_oversized(payloads.as_ref()),
+        "Blob data size exceeds limit."
+    )
 }
 
 /// Returns the name of the queue.
 pub fn queue(queue: &Option<TaskQueue>) -> ApiResult<&str> {
-    let name = &queue.as_ref().ok_or_else(|| ApiError::invalid("taskQueue is not set"))?.name;
+    let name = &queue
+        .as_ref()
+        .ok_or_else(|| ApiError::invalid("taskQueue is not set"))?
+        .name;
     require!(!name.is_empty(), "missing task queue name")?;
     require!(name.len() <= MAX_ID_BYTES, "taskQueue length exceeds limit")?;
-    require!(!name.contains('\0'), "task queue name cannot contain a zero byte")?;
-    require!(!name.starts_with("/_sys/"), "task queue name cannot start with reserved prefix /_sys/")?;
+    require!(
+        !name.contains('\0'),
+        "task queue name cannot contain a zero byte"
+    )?;
+    require!(
+        !name.starts_with("/_sys/"),
+        "task queue name cannot start with reserved prefix /_sys/"
+    )?;
     Ok(name)
 }
 
 pub fn not_negative(what: &str, duration: &Option<Duration>) -> ApiResult<()> {
-    require!(!is_negative(duration), "An invalid {what} is set on request: negative duration")
+    require!(
+        !is_negative(duration),
+        "An invalid {what} is set on request: negative duration"
+    )
 }
 
 pub fn priority(priority: &Option<Priority>) -> ApiResult<()> {
-    let Some(priority) = priority else { return Ok(()) };
+    let Some(priority) = priority else {
+        return Ok(());
+    };
     require!(priority.priority_key >= 0, "priority key can't be negative")?;
-    require!(priority.fairness_weight >= 0.0, "fairness weight must be greater than zero")?;
+    require!(
+        priority.fairness_weight >= 0.0,
+        "fairness weight must be greater than zero"
+    )?;
     fairness_key(&priority.fairness_key)
 }
 
@@ -75,8 +105,14 @@ pub fn fairness_key(key: &str) -> ApiResult<()> {
 
 /// Fills in the defaults of a retry policy, and checks it.
 pub fn retry_policy(policy: &mut RetryPolicy) -> ApiResult<()> {
-    require!(!is_negative(&policy.initial_interval), "InitialInterval cannot be negative on retry policy.")?;
-    require!(!is_negative(&policy.maximum_interval), "MaximumInterval cannot be negative on retry policy.")?;
+    require!(
+        !is_negative(&policy.initial_interval),
+        "InitialInterval cannot be negative on retry policy."
+    )?;
+    require!(
+        !is_negative(&policy.maximum_interval),
+        "MaximumInterval cannot be negative on retry policy."
+    )?;
     if duration_ms(&policy.initial_interval) == 0 {
         policy.initial_interval = duration(1_000);
     }
@@ -90,39 +126,65 @@ pub fn retry_policy(policy: &mut RetryPolicy) -> ApiResult<()> {
     if policy.maximum_attempts == 1 {
         return Ok(());
     }
-    require!(policy.backoff_coefficient >= 1.0, "BackoffCoefficient cannot be less than 1 on retry policy.")?;
-    require!(policy.maximum_attempts >= 0, "MaximumAttempts cannot be negative on retry policy.")?;
+    require!(
+        policy.backoff_coefficient >= 1.0,
+        "BackoffCoefficient cannot be less than 1 on retry policy."
+    )?;
+    require!(
+        policy.maximum_attempts >= 0,
+        "MaximumAttempts cannot be negative on retry policy."
+    )?;
     let is_ordered = duration_ms(&policy.maximum_interval) >= initial_ms;
-    require!(is_ordered, "MaximumInterval cannot be less than InitialInterval on retry policy.")
+    require!(
+        is_ordered,
+        "MaximumInterval cannot be less than InitialInterval on retry policy."
+    )
 }
 
 /// Checks a request to start a workflow, and fills in its defaults. Search attributes are checked by the namespace.
-#[expect(deprecated, reason = "old SDKs still send the policy TERMINATE_IF_RUNNING")]
+#[expect(
+    deprecated,
+    reason = "old SDKs still send the policy TERMINATE_IF_RUNNING"
+)]
 pub fn start(request: &mut StartWorkflowExecutionRequest) -> ApiResult<()> {
     id("WorkflowId", &request.workflow_id)?;
     workflow_type(&request.workflow_type)?;
     queue(&request.task_queue)?;
     length("RequestId", &request.request_id)?;
     length("Identity", &request.identity)?;
-    not_negative("WorkflowExecutionTimeoutSeconds", &request.workflow_execution_timeout)?;
+    not_negative(
+        "WorkflowExecutionTimeoutSeconds",
+        &request.workflow_execution_timeout,
+    )?;
     not_negative("WorkflowRunTimeoutSeconds", &request.workflow_run_timeout)?;
     not_negative("WorkflowTaskTimeoutSeconds", &request.workflow_task_timeout)?;
     not_negative("WorkflowStartDelaySeconds", &request.workflow_start_delay)?;
     request.retry_policy.iter_mut().try_for_each(retry_policy)?;
     priority(&request.priority)?;
     payloads(&request.input)?;
-    require!(!is_oversized(request.memo.as_ref()), "Memo size exceeds limit.")?;
+    require!(
+        !is_oversized(request.memo.as_ref()),
+        "Memo size exceeds limit."
+    )?;
     if !request.cron_schedule.is_empty() {
         calendar::check_cron(&request.cron_schedule)?;
         let has_delay = duration_ms(&request.workflow_start_delay) > 0;
-        require!(!has_delay, "CronSchedule and WorkflowStartDelay may not be used together.")?;
+        require!(
+            !has_delay,
+            "CronSchedule and WorkflowStartDelay may not be used together."
+        )?;
     }
     check_callbacks(&mut request.completion_callbacks, &request.links)?;
     require!(
-        request.on_conflict_options.is_none_or(|it| it.attach_request_id || !it.attach_completion_callbacks),
+        request
+            .on_conflict_options
+            .is_none_or(|it| it.attach_request_id || !it.attach_completion_callbacks),
         "attaching request ID is required for attaching completion callbacks",
     )?;
-    match (request.workflow_id_reuse_policy(), request.workflow_id_conflict_policy()) {
+    match (
+        request.workflow_id_reuse_policy(),
+        request.workflow_id_conflict_policy(),
+    ) {
         (Reuse::TerminateIfRunning, Conflict::Unspecified) => {
             request.set_workflow_id_reuse_policy(Reuse::AllowDuplicate);
             request.set_workflow_id_conflict_policy(Conflict::TerminateExisting);
@@ -150,7 +212,10 @@ pub fn signal(request: &SignalWorkflowExecutionRequest) -> ApiResult<()> {
 /// Splits a request into its start and its signal, and checks both.
 pub fn signal_with_start(
     request: SignalWithStartWorkflowExecutionRequest,
-) -> ApiResult<(StartWorkflowExecutionRequest, SignalWorkflowExecutionRequest)> {
+) -> ApiResult<(
+    StartWorkflowExecutionRequest,
+    SignalWorkflowExecutionRequest,
+)> {
     let mut start = StartWorkflowExecutionRequest {
         namespace: request.namespace,
         workflow_id: request.workflow_id,
@@ -178,7 +243,10 @@ pub fn signal_with_start(
     };
     self::start(&mut start)?;
     let message = "Invalid WorkflowIDConflictPolicy: WORKFLOW_ID_CONFLICT_POLICY_FAIL is not supported for this operation.";
-    require!(start.workflow_id_conflict_policy() != Conflict::Fail, "{message}")?;
+    require!(
+        start.workflow_id_conflict_policy() != Conflict::Fail,
+        "{message}"
+    )?;
     if start.workflow_id_conflict_policy() == Conflict::Unspecified {
         start.set_workflow_id_conflict_policy(Conflict::UseExisting);
     }

@@ -46,16 +46,29 @@ macro_rules! require {
 }
 
 pub fn ignore_not_found<T>(result: ApiResult<T>) -> ApiResult<Option<T>> {
-    result.map(Some).or_else(|error| if error.code == ApiCode::NotFound { Ok(None) } else { Err(error) })
+    result.map(Some).or_else(|error| {
+        if error.code == ApiCode::NotFound {
+            Ok(None)
+        } else {
+            Err(error)
+        }
+    })
 }
 
 impl ApiError {
     pub fn new(code: ApiCode, message: impl Into<String>) -> Self {
-        Self { code, message: message.into(), detail: None }
+        Self {
+            code,
+            message: message.into(),
+            detail: None,
+        }
     }
 
     pub fn with_detail(self, detail: &impl prost::Name) -> Self {
-        Self { detail: Some(Proto(api::pack(detail))), ..self }
+        Self {
+            detail: Some(Proto(api::pack(detail))),
+            ..self
+        }
     }
 
     pub fn invalid(message: impl Into<String>) -> Self {
@@ -86,14 +99,15 @@ impl ApiError {
     pub fn unimplemented(what: &str) -> Self {
         Self::new(
             ApiCode::Unimplemented,
-            format!("kvorum does not support {what}; docs/guides/temporal.md lists what it supports"),
+            format!(
+                "kvorum does not support {what}; docs/guides/temporal.md lists what it supports"
+            ),
         )
     }
 
     /// The answer to the kinds of versioning that preceded worker deployments. By default, Temporal refuses them too.
     pub fn older_versioning() -> Self {
-        let message =
-            "Worker versioning by version sets or rules is disabled. Use worker deployments instead.";
+        let message = "Worker versioning by version sets or rules is disabled. Use worker deployments instead.";
         Self::new(ApiCode::PermissionDenied, message)
             .with_detail(&details::PermissionDeniedFailure::default())
     }
@@ -101,7 +115,10 @@ impl ApiError {
     /// Whether the same request may succeed later, or may have taken effect.
     pub fn is_temporary(&self) -> bool {
         use ApiCode::{Aborted, DeadlineExceeded, Internal, ResourceExhausted, Unavailable};
-        matches!(self.code, Unavailable | DeadlineExceeded | ResourceExhausted | Aborted | Internal)
+        matches!(
+            self.code,
+            Unavailable | DeadlineExceeded | ResourceExhausted | Aborted | Internal
+        )
     }
 }
 

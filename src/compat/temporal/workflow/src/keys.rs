@@ -66,7 +66,10 @@ impl ExecutionKind {
 
 impl ObjectName {
     pub fn new(namespace: &str, id: &str) -> Self {
-        Self { namespace: namespace.to_owned(), id: id.to_owned() }
+        Self {
+            namespace: namespace.to_owned(),
+            id: id.to_owned(),
+        }
     }
 
     pub fn kind(&self) -> ExecutionKind {
@@ -94,8 +97,8 @@ impl ObjectName {
     pub fn from_key(key: &[u8]) -> Result<Self> {
         let text = key.get(3..).and_then(|text| str::from_utf8(text).ok());
         let parts = text.and_then(|text| text.split_once('\0'));
-        let (namespace, id) =
-            parts.ok_or_else(|| Error::corrupt(format!("the key {key:?} contains no workflow id")))?;
+        let (namespace, id) = parts
+            .ok_or_else(|| Error::corrupt(format!("the key {key:?} contains no workflow id")))?;
         Ok(Self::new(namespace, id))
     }
 
@@ -125,7 +128,10 @@ impl ObjectName {
 
     /// Returns the range of the history rows that contain the event `from` and all later events.
     pub fn history_range(&self, run_id: &str, from: i64) -> KeyRange {
-        KeyRange::new(self.history_key(run_id, from), Some(self.history_key(run_id, i64::MAX)))
+        KeyRange::new(
+            self.history_key(run_id, from),
+            Some(self.history_key(run_id, i64::MAX)),
+        )
     }
 
     /// Returns the key under which a run is listed. `time_ms` is its close time if it is closed, and otherwise its
@@ -173,5 +179,6 @@ pub fn namespace_key(namespace: &str) -> Bytes {
 
 /// Returns the run id at the end of a workflow's listing key.
 pub fn listed_run_id<'k>(name: &ObjectName, key: &'k [u8]) -> &'k [u8] {
-    key.get(name.listing_key("", false, 0).len()..).unwrap_or_default()
+    key.get(name.listing_key("", false, 0).len()..)
+        .unwrap_or_default()
 }

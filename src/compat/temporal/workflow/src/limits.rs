@@ -107,10 +107,17 @@ impl WorkflowLimits {
     pub fn parse(data: &BTreeMap<String, String>) -> ApiResult<Self> {
         let mut limits = Self::default();
         let is_limit = |key: &str| LIMIT_PREFIXES.iter().any(|prefix| key.starts_with(prefix));
-        for (key, text) in data.iter().filter(|(key, text)| is_limit(key) && !text.is_empty()) {
-            let invalid = |reason: String| ApiError::invalid(format!("{reason}. Nothing was changed"));
+        for (key, text) in data
+            .iter()
+            .filter(|(key, text)| is_limit(key) && !text.is_empty())
+        {
+            let invalid =
+                |reason: String| ApiError::invalid(format!("{reason}. Nothing was changed"));
             let (limit, max) = limits.field(key).ok_or_else(|| {
-                invalid(format!("unknown limit {key:.100}; expected one of: {}", Self::KEYS.join(", ")))
+                invalid(format!(
+                    "unknown limit {key:.100}; expected one of: {}",
+                    Self::KEYS.join(", ")
+                ))
             })?;
             *limit = text.parse().ok().filter(|value| (1..=max).contains(value)).ok_or_else(|| {
                 invalid(format!(
@@ -128,14 +135,20 @@ mod tests {
 
     #[test]
     fn only_known_limits_with_permitted_values_are_accepted() {
-        let parse =
-            |key: &str, text: &str| WorkflowLimits::parse(&[(key.to_owned(), text.to_owned())].into());
+        let parse = |key: &str, text: &str| {
+            WorkflowLimits::parse(&[(key.to_owned(), text.to_owned())].into())
+        };
         let key = "kvorum.history.maxInFlightUpdates";
         assert_eq!(parse(key, "1000").unwrap().pending_updates, 1_000);
         for (key, text) in [(key, ""), ("team", "x")] {
             assert_eq!(parse(key, text).unwrap(), WorkflowLimits::default());
         }
-        for (key, text) in [(key, "1001"), (key, "0"), (key, "ten"), ("kvorum.limit.typo", "1")] {
+        for (key, text) in [
+            (key, "1001"),
+            (key, "0"),
+            (key, "ten"),
+            ("kvorum.limit.typo", "1"),
+        ] {
             assert!(parse(key, text).unwrap_err().message.contains(key));
         }
     }

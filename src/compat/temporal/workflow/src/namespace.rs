@@ -63,19 +63,30 @@ pub fn namespace_id(name: &str) -> String {
 
 /// Returns a UUID that depends only on the text.
 pub fn derived_uuid(text: &str) -> String {
-    uuid::Builder::from_random_bytes(xxh3_128(text.as_bytes()).to_be_bytes()).into_uuid().to_string()
+    uuid::Builder::from_random_bytes(xxh3_128(text.as_bytes()).to_be_bytes())
+        .into_uuid()
+        .to_string()
 }
 
 /// Checks that a namespace can have this name.
 pub fn check_namespace_name(name: &str) -> ApiResult<()> {
     require!(!name.is_empty(), "Namespace is empty.")?;
-    require!(name.len() <= MAX_NAME_BYTES, "Namespace length exceeds limit.")?;
-    require!(!name.contains(['\0', '/']), "The name of a namespace must not contain a slash or a zero byte.")
+    require!(
+        name.len() <= MAX_NAME_BYTES,
+        "Namespace length exceeds limit."
+    )?;
+    require!(
+        !name.contains(['\0', '/']),
+        "The name of a namespace must not contain a slash or a zero byte."
+    )
 }
 
 pub fn namespace_not_found(name: &str) -> ApiError {
-    ApiError::new(ApiCode::NotFound, format!("Namespace {name} is not found."))
-        .with_detail(&details::NamespaceNotFoundFailure { namespace: name.to_owned() })
+    ApiError::new(ApiCode::NotFound, format!("Namespace {name} is not found.")).with_detail(
+        &details::NamespaceNotFoundFailure {
+            namespace: name.to_owned(),
+        },
+    )
 }
 
 pub fn namespace_already_exists(name: &str) -> ApiError {
@@ -86,14 +97,21 @@ pub fn namespace_already_exists(name: &str) -> ApiError {
 impl Namespace {
     /// Returns the settings that the namespace `default` has until they are changed.
     pub fn default_namespace() -> Self {
-        Self { name: DEFAULT_NAMESPACE.to_owned(), retention_ms: DEFAULT_RETENTION_MS, ..Self::default() }
+        Self {
+            name: DEFAULT_NAMESPACE.to_owned(),
+            retention_ms: DEFAULT_RETENTION_MS,
+            ..Self::default()
+        }
     }
 
     pub fn register(request: &service::RegisterNamespaceRequest) -> ApiResult<Self> {
         check_namespace_name(&request.namespace)?;
         check_features(
             request.is_global_namespace,
-            [request.history_archival_state(), request.visibility_archival_state()],
+            [
+                request.history_archival_state(),
+                request.visibility_archival_state(),
+            ],
         )?;
         let namespace = Self {
             name: request.namespace.clone(),
@@ -111,9 +129,15 @@ impl Namespace {
         let config = request.config.clone().unwrap_or_default();
         check_features(
             request.promote_namespace,
-            [config.history_archival_state(), config.visibility_archival_state()],
+            [
+                config.history_archival_state(),
+                config.visibility_archival_state(),
+            ],
         )?;
-        if config.bad_binaries.is_some_and(|bad| !bad.binaries.is_empty()) {
+        if config
+            .bad_binaries
+            .is_some_and(|bad| !bad.binaries.is_empty())
+        {
             return Err(ApiError::unimplemented("marking binaries as bad"));
         }
         if config.workflow_execution_retention_ttl.is_some() {
@@ -142,7 +166,11 @@ impl Namespace {
     }
 
     fn check_data(&self) -> ApiResult<()> {
-        let data_bytes: usize = self.data.iter().map(|(key, value)| key.len() + value.len()).sum();
+        let data_bytes: usize = self
+            .data
+            .iter()
+            .map(|(key, value)| key.len() + value.len())
+            .sum();
         let bytes = self.description.len() + self.owner.len() + data_bytes;
         require!(
             bytes <= MAX_SETTINGS_BYTES,
@@ -164,7 +192,10 @@ impl Namespace {
         let cluster_name = CLUSTER_NAME.to_owned();
         let replication = replication::NamespaceReplicationConfig {
             active_cluster_name: cluster_name.clone(),
-            clusters: vec![replication::ClusterReplicationConfig { cluster_name, ..Default::default() }],
+            clusters: vec![replication::ClusterReplicationConfig {
+                cluster_name,
+                ..Default::default()
+            }],
             state: ReplicationState::Normal.into(),
         };
         service::DescribeNamespaceResponse {
@@ -176,7 +207,11 @@ impl Namespace {
     }
 
     fn info(&self) -> NamespaceInfo {
-        let state = if self.is_deprecated { NamespaceState::Deprecated } else { NamespaceState::Registered };
+        let state = if self.is_deprecated {
+            NamespaceState::Deprecated
+        } else {
+            NamespaceState::Registered
+        };
         NamespaceInfo {
             name: self.name.clone(),
             state: state.into(),
@@ -211,12 +246,16 @@ impl Namespace {
 
     /// Returns the type of a built-in or custom search attribute.
     pub fn attribute_type(&self, name: &str) -> Option<IndexedValueType> {
-        built_in_type(name).or_else(|| IndexedValueType::try_from(*self.custom_attributes.get(name)?).ok())
+        built_in_type(name)
+            .or_else(|| IndexedValueType::try_from(*self.custom_attributes.get(name)?).ok())
     }
 
     /// Returns the settings with more search attributes. Existing attributes keep their type.
     pub fn with_search_attributes(mut self, attributes: &HashMap<String, i32>) -> ApiResult<Self> {
-        require!(!attributes.is_empty(), "SearchAttributes are not set on request.")?;
+        require!(
+            !attributes.is_empty(),
+            "SearchAttributes are not set on request."
+        )?;
         for (name, value_type) in attributes.iter().collect::<BTreeMap<_, _>>() {
             let has_valid_length = (1..=MAX_NAME_BYTES).contains(&name.len());
             require!(
@@ -224,11 +263,16 @@ impl Namespace {
                 "The name of a search attribute must have 1 to {MAX_NAME_BYTES} bytes."
             )?;
             let is_reserved = name.starts_with("Temporal") || built_in_type(name).is_some();
-            require!(!is_reserved, "Search attribute {name} is reserved by system.")?;
-            let is_known =
-                IndexedValueType::try_from(*value_type).is_ok_and(|it| it != IndexedValueType::Unspecified);
+            require!(
+                !is_reserved,
+                "Search attribute {name} is reserved by system."
+            )?;
+            let is_known = IndexedValueType::try_from(*value_type)
+                .is_ok_and(|it| it != IndexedValueType::Unspecified);
             require!(is_known, "Unknown search attribute type: {value_type}.")?;
-            self.custom_attributes.entry(name.clone()).or_insert(*value_type);
+            self.custom_attributes
+                .entry(name.clone())
+                .or_insert(*value_type);
         }
         let has_capacity = self.custom_attributes.len() <= MAX_CUSTOM_ATTRIBUTES;
         require!(
@@ -240,7 +284,10 @@ impl Namespace {
 
     /// Returns the settings without some search attributes. Runs keep their values.
     pub fn without_search_attributes(mut self, names: &[String]) -> ApiResult<Self> {
-        require!(!names.is_empty(), "SearchAttributes are not set on request.")?;
+        require!(
+            !names.is_empty(),
+            "SearchAttributes are not set on request."
+        )?;
         for name in names {
             require!(
                 built_in_type(name).is_none(),
@@ -252,7 +299,8 @@ impl Namespace {
     }
 
     pub fn list_search_attributes(&self) -> operator::ListSearchAttributesResponse {
-        let system = built_in_attributes().map(|(name, value_type)| (name.to_owned(), value_type.into()));
+        let system =
+            built_in_attributes().map(|(name, value_type)| (name.to_owned(), value_type.into()));
         operator::ListSearchAttributesResponse {
             custom_attributes: self.custom_attributes.clone().into_iter().collect(),
             system_attributes: system.collect(),
@@ -266,7 +314,9 @@ impl Namespace {
         &self,
         attributes: &mut Option<common::SearchAttributes>,
     ) -> ApiResult<()> {
-        let Some(attributes) = attributes else { return Ok(()) };
+        let Some(attributes) = attributes else {
+            return Ok(());
+        };
         let count = attributes.indexed_fields.len();
         let bytes = attributes.encoded_len();
         require!(
@@ -274,7 +324,11 @@ impl Namespace {
             "number of search attributes {count} exceeds limit {MAX_ATTRIBUTES}"
         )?;
         // Sorted, so that the same request always gets the same error.
-        for (name, payload) in attributes.indexed_fields.iter_mut().collect::<BTreeMap<_, _>>() {
+        for (name, payload) in attributes
+            .indexed_fields
+            .iter_mut()
+            .collect::<BTreeMap<_, _>>()
+        {
             self.check_attribute(name, payload)?;
         }
         require!(
@@ -285,10 +339,19 @@ impl Namespace {
 
     fn check_attribute(&self, name: &str, payload: &mut common::Payload) -> ApiResult<()> {
         let is_system = SYSTEM_ATTRIBUTES.iter().any(|(system, _)| *system == name);
-        require!(!is_system, "{name} attribute can't be set in SearchAttributes")?;
-        let unknown =
-            || format!("Namespace {} has no mapping defined for search attribute {name}", self.name);
-        let value_type = self.attribute_type(name).ok_or_else(|| ApiError::invalid(unknown()))?;
+        require!(
+            !is_system,
+            "{name} attribute can't be set in SearchAttributes"
+        )?;
+        let unknown = || {
+            format!(
+                "Namespace {} has no mapping defined for search attribute {name}",
+                self.name
+            )
+        };
+        let value_type = self
+            .attribute_type(name)
+            .ok_or_else(|| ApiError::invalid(unknown()))?;
         let bytes = payload.data.len();
         require!(
             bytes <= MAX_ATTRIBUTE_BYTES,
@@ -306,7 +369,9 @@ impl Namespace {
 }
 
 fn built_in_type(name: &str) -> Option<IndexedValueType> {
-    built_in_attributes().find(|(known, _)| *known == name).map(|(_, value_type)| value_type)
+    built_in_attributes()
+        .find(|(known, _)| *known == name)
+        .map(|(_, value_type)| value_type)
 }
 
 fn checked_retention_ms(retention: &Option<Duration>) -> ApiResult<u64> {
@@ -332,12 +397,23 @@ mod tests {
 
     fn check(name: &str, value: Value) -> Result<String, String> {
         let custom = HashMap::from([("MyInt".to_owned(), IndexedValueType::Int.into())]);
-        let namespace = Namespace::default_namespace().with_search_attributes(&custom).unwrap();
-        let payload = common::Payload { data: value.to_string().into_bytes(), ..Default::default() };
-        let mut attributes =
-            Some(common::SearchAttributes { indexed_fields: [(name.to_owned(), payload)].into() });
-        namespace.check_search_attributes(&mut attributes).map_err(|error| error.message)?;
-        Ok(String::from_utf8(attributes.unwrap().indexed_fields[name].metadata["type"].clone()).unwrap())
+        let namespace = Namespace::default_namespace()
+            .with_search_attributes(&custom)
+            .unwrap();
+        let payload = common::Payload {
+            data: value.to_string().into_bytes(),
+            ..Default::default()
+        };
+        let mut attributes = Some(common::SearchAttributes {
+            indexed_fields: [(name.to_owned(), payload)].into(),
+        });
+        namespace
+            .check_search_attributes(&mut attributes)
+            .map_err(|error| error.message)?;
+        Ok(
+            String::from_utf8(attributes.unwrap().indexed_fields[name].metadata["type"].clone())
+                .unwrap(),
+        )
     }
 
     #[test]
@@ -345,16 +421,35 @@ mod tests {
         for value in [json!(1), json!([1]), json!([]), Value::Null] {
             assert_eq!(check("MyInt", value).unwrap(), "Int");
         }
-        assert_eq!(check("TemporalChangeVersion", json!(["a", "b"])).unwrap(), "KeywordList");
+        assert_eq!(
+            check("TemporalChangeVersion", json!(["a", "b"])).unwrap(),
+            "KeywordList"
+        );
     }
 
     #[test]
     fn invalid_search_attributes_are_rejected() {
         for (name, value, message) in [
-            ("Nope", json!(1), "Namespace default has no mapping defined for search attribute Nope"),
-            ("MyInt", json!("x"), "invalid value for search attribute MyInt of type Int: x"),
-            ("MyInt", json!([1, 2]), "invalid value for search attribute MyInt of type Int: [1,2]"),
-            ("WorkflowId", json!("x"), "WorkflowId attribute can't be set in SearchAttributes"),
+            (
+                "Nope",
+                json!(1),
+                "Namespace default has no mapping defined for search attribute Nope",
+            ),
+            (
+                "MyInt",
+                json!("x"),
+                "invalid value for search attribute MyInt of type Int: x",
+            ),
+            (
+                "MyInt",
+                json!([1, 2]),
+                "invalid value for search attribute MyInt of type Int: [1,2]",
+            ),
+            (
+                "WorkflowId",
+                json!("x"),
+                "WorkflowId attribute can't be set in SearchAttributes",
+            ),
             (
                 "MyInt",
                 json!("x".repeat(3000)),
@@ -374,7 +469,10 @@ mod tests {
                 ..Default::default()
             })
         };
-        assert_eq!(register("a", MIN_RETENTION_MS).unwrap().retention_ms, MIN_RETENTION_MS);
+        assert_eq!(
+            register("a", MIN_RETENTION_MS).unwrap().retention_ms,
+            MIN_RETENTION_MS
+        );
         assert!(register("a", MIN_RETENTION_MS - 1).is_err());
         for name in ["", "a/b", "a\0", &"a".repeat(256)] {
             assert!(register(name, MIN_RETENTION_MS).is_err(), "{name}");

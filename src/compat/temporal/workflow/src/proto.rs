@@ -17,7 +17,9 @@ impl<T: Message> Serialize for Proto<T> {
 
 impl<'de, T: Message + Default> Deserialize<'de> for Proto<T> {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        T::decode(&Bytes::deserialize(deserializer)?[..]).map(Self).map_err(de::Error::custom)
+        T::decode(&Bytes::deserialize(deserializer)?[..])
+            .map(Self)
+            .map_err(de::Error::custom)
     }
 }
 

@@ -28,7 +28,14 @@ fn type_number(kind: TaskQueueType) -> i32 {
 }
 
 fn rate_in(config: &TaskQueueConfig) -> Option<f64> {
-    Some(config.queue_rate_limit.as_ref()?.rate_limit?.requests_per_second.into())
+    Some(
+        config
+            .queue_rate_limit
+            .as_ref()?
+            .rate_limit?
+            .requests_per_second
+            .into(),
+    )
 }
 
 impl QueueSettings {
@@ -41,21 +48,29 @@ impl QueueSettings {
     }
 
     pub fn weight(&self, queue: &str, kind: TaskQueueType, fairness_key: &str) -> Option<f32> {
-        self.get(queue, kind)?.fairness_weight_overrides.get(fairness_key).copied()
+        self.get(queue, kind)?
+            .fairness_weight_overrides
+            .get(fairness_key)
+            .copied()
     }
 
     /// Applies a request that [`check_queue_update`] has accepted. After an error, discard the settings.
     pub fn update(&mut self, request: &UpdateTaskQueueConfigRequest, now_ms: u64) -> ApiResult<()> {
         let types = self.0.entry(request.task_queue.clone()).or_default();
-        let config = &mut types.entry(type_number(request.task_queue_type())).or_default().0;
+        let config = &mut types
+            .entry(type_number(request.task_queue_type()))
+            .or_default()
+            .0;
         if let Some(update) = &request.update_queue_rate_limit {
             let metadata = ConfigMetadata {
                 reason: update.reason.clone(),
                 update_identity: request.identity.clone(),
                 update_time: timestamp(now_ms),
             };
-            config.queue_rate_limit =
-                Some(RateLimitConfig { rate_limit: update.rate_limit, metadata: Some(metadata) });
+            config.queue_rate_limit = Some(RateLimitConfig {
+                rate_limit: update.rate_limit,
+                metadata: Some(metadata),
+            });
         }
         let weights = &mut config.fairness_weight_overrides;
         weights.retain(|key, _| !request.unset_fairness_weight_overrides.contains(key));
@@ -79,14 +94,21 @@ impl QueueSettings {
     }
 
     fn size_bytes(&self) -> usize {
-        let entries =
-            self.0.iter().flat_map(|(name, types)| types.values().map(move |config| (name, config)));
-        entries.map(|(name, config)| name.len() + config.encoded_len() + ENTRY_OVERHEAD_BYTES).sum()
+        let entries = self
+            .0
+            .iter()
+            .flat_map(|(name, types)| types.values().map(move |config| (name, config)));
+        entries
+            .map(|(name, config)| name.len() + config.encoded_len() + ENTRY_OVERHEAD_BYTES)
+            .sum()
     }
 }
 
 fn check_weight_count(count: usize) -> ApiResult<()> {
-    require!(count <= MAX_WEIGHTS, "too many fairness weight overrides: got {count}, maximum {MAX_WEIGHTS}")
+    require!(
+        count <= MAX_WEIGHTS,
+        "too many fairness weight overrides: got {count}, maximum {MAX_WEIGHTS}"
+    )
 }
 
 pub fn check_queue_update(request: &UpdateTaskQueueConfigRequest) -> ApiResult<()> {
@@ -96,7 +118,10 @@ pub fn check_queue_update(request: &UpdateTaskQueueConfigRequest) -> ApiResult<(
         checks::length("Reason", &update.reason)?;
         if let Some(limit) = update.rate_limit {
             let is_allowed = request.task_queue_type() > TaskQueueType::Workflow;
-            require!(is_allowed, "Setting rate limit on workflow task queues is not allowed.")?;
+            require!(
+                is_allowed,
+                "Setting rate limit on workflow task queues is not allowed."
+            )?;
             let is_valid = (0.0..=f32::MAX).contains(&limit.requests_per_second);
             require!(
                 is_valid,
@@ -104,11 +129,21 @@ pub fn check_queue_update(request: &UpdateTaskQueueConfigRequest) -> ApiResult<(
             )?;
         }
     }
-    if request.update_fairness_key_rate_limit_default.as_ref().is_some_and(|it| it.rate_limit.is_some()) {
+    if request
+        .update_fairness_key_rate_limit_default
+        .as_ref()
+        .is_some_and(|it| it.rate_limit.is_some())
+    {
         return Err(ApiError::unimplemented("rate limits for fairness keys"));
     }
-    if request.update_queue_concurrency_limit.as_ref().is_some_and(|it| it.concurrency_limit.is_some()) {
-        return Err(ApiError::unimplemented("concurrency limits for task queues"));
+    if request
+        .update_queue_concurrency_limit
+        .as_ref()
+        .is_some_and(|it| it.concurrency_limit.is_some())
+    {
+        return Err(ApiError::unimplemented(
+            "concurrency limits for task queues",
+        ));
     }
     let set = &request.set_fairness_weight_overrides;
     let unset = &request.unset_fairness_weight_overrides;
@@ -116,13 +151,22 @@ pub fn check_queue_update(request: &UpdateTaskQueueConfigRequest) -> ApiResult<(
     // Sorted, so that the same request always gets the same error.
     let set = BTreeMap::from_iter(set);
     for key in set.keys().copied().chain(unset) {
-        require!(!key.is_empty(), "fairness weight override key must not be empty")?;
+        require!(
+            !key.is_empty(),
+            "fairness weight override key must not be empty"
+        )?;
         checks::fairness_key(key)?;
     }
     for (key, weight) in set {
-        require!(*weight > 0.0, "invalid fairness weight for key {key:?}: must be greater than zero")?;
+        require!(
+            *weight > 0.0,
+            "invalid fairness weight for key {key:?}: must be greater than zero"
+        )?;
         let is_unset = unset.contains(key);
-        require!(!is_unset, "fairness weight override key {key:?} present in both set and unset lists")?;
+        require!(
+            !is_unset,
+            "fairness weight override key {key:?} present in both set and unset lists"
+        )?;
     }
     Ok(())
 }
@@ -141,7 +185,10 @@ mod tests {
                 ..Default::default()
             };
             let error = check_queue_update(&request).unwrap_err();
-            assert_eq!(error.message, "fairness weight override key must not be empty");
+            assert_eq!(
+                error.message,
+                "fairness weight override key must not be empty"
+            );
         }
     }
 
@@ -155,8 +202,13 @@ mod tests {
         let mut settings = QueueSettings::default();
         let weights = [("a".to_owned(), 2.0)];
         settings.update(&request(0, &weights), 0).unwrap();
-        (1..500).try_for_each(|number| settings.update(&request(number, &[]), 0)).unwrap();
-        assert_eq!(settings.weight(&request(0, &[]).task_queue, TaskQueueType::Workflow, "a"), Some(2.0));
+        (1..500)
+            .try_for_each(|number| settings.update(&request(number, &[]), 0))
+            .unwrap();
+        assert_eq!(
+            settings.weight(&request(0, &[]).task_queue, TaskQueueType::Workflow, "a"),
+            Some(2.0)
+        );
         assert!((1..500).any(|number| settings.update(&request(number, &weights), 0).is_err()));
     }
 }

@@ -13,12 +13,20 @@ const MAX_ATTRIBUTES_BYTES: usize = 256 * 1024;
 
 pub fn summary_json(info: &WorkflowExecutionInfo) -> Vec<u8> {
     let execution = info.execution.clone().unwrap_or_default();
-    let fields = || info.search_attributes.iter().flat_map(|attributes| &attributes.indexed_fields);
-    let fits =
-        fields().map(|(name, value)| name.len() + value.data.len()).sum::<usize>() <= MAX_ATTRIBUTES_BYTES;
+    let fields = || {
+        info.search_attributes
+            .iter()
+            .flat_map(|attributes| &attributes.indexed_fields)
+    };
+    let fits = fields()
+        .map(|(name, value)| name.len() + value.data.len())
+        .sum::<usize>()
+        <= MAX_ATTRIBUTES_BYTES;
     let parse = |data: &[u8]| parse_json(data).unwrap_or(Value::Null);
-    let attributes: Map<_, _> =
-        fields().filter(|_| fits).map(|(name, value)| (name.clone(), parse(&value.data))).collect();
+    let attributes: Map<_, _> = fields()
+        .filter(|_| fits)
+        .map(|(name, value)| (name.clone(), parse(&value.data)))
+        .collect();
     let summary = json!({
         "workflow_id": execution.workflow_id,
         "run_id": execution.run_id,

@@ -6,7 +6,10 @@ use crate::api::{Duration, Timestamp};
 pub const MAX_DURATION_MS: u64 = 100 * 365 * 24 * 3_600_000;
 
 pub fn timestamp(unix_ms: u64) -> Option<Timestamp> {
-    Some(Timestamp { seconds: (unix_ms / 1000).cast_signed(), nanos: (unix_ms % 1000) as i32 * 1_000_000 })
+    Some(Timestamp {
+        seconds: (unix_ms / 1000).cast_signed(),
+        nanos: (unix_ms % 1000) as i32 * 1_000_000,
+    })
 }
 
 /// Like [`unix_ms`], but returns `None` instead of 0.
@@ -17,13 +20,18 @@ pub fn optional_unix_ms(time: &Option<Timestamp>) -> Option<u64> {
 /// Returns 0 for a missing time, and for times before 1970.
 pub fn unix_ms(time: &Option<Timestamp>) -> u64 {
     let ms = time.map_or(0, |time| {
-        time.seconds.saturating_mul(1000).saturating_add(i64::from(time.nanos) / 1_000_000)
+        time.seconds
+            .saturating_mul(1000)
+            .saturating_add(i64::from(time.nanos) / 1_000_000)
     });
     ms.max(0).cast_unsigned()
 }
 
 pub fn duration(ms: u64) -> Option<Duration> {
-    Some(Duration { seconds: (ms / 1000).cast_signed(), nanos: (ms % 1000) as i32 * 1_000_000 })
+    Some(Duration {
+        seconds: (ms / 1000).cast_signed(),
+        nanos: (ms % 1000) as i32 * 1_000_000,
+    })
 }
 
 /// Rounds up, because a timeout of 0 means that there is none. Returns 0 for missing and negative durations.

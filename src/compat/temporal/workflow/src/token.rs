@@ -43,12 +43,16 @@ impl WorkerToken {
     /// Decodes a token. Unless `namespace` is empty, the token must belong to it.
     pub fn decode(token: &[u8], namespace: &str) -> ApiResult<Self> {
         require!(!token.is_empty(), "Task token not set on request.")?;
-        let token: Self = codec::decode_message(token, "the task token").map_err(|_| malformed())?;
+        let token: Self =
+            codec::decode_message(token, "the task token").map_err(|_| malformed())?;
         checks::id("WorkflowId", token.workflow.public_id())
             .and(checks::run_id(&token.run_id))
             .map_err(|_| malformed())?;
         let is_same = namespace.is_empty() || namespace == token.workflow.namespace;
-        require!(is_same, "Operation requested with a token from a different namespace.")?;
+        require!(
+            is_same,
+            "Operation requested with a token from a different namespace."
+        )?;
         Ok(token)
     }
 }

@@ -17,7 +17,9 @@ use ring::digest::{Context, Digest, SHA256};
 
 use crate::bolt;
 use crate::envelope::{damaged, seal, unseal};
-use crate::file::{BLOCK_BYTES, CHECKSUM_BYTES, MAX_PART_BYTES, UntrustedFile, encode_numbers, numbers};
+use crate::file::{
+    BLOCK_BYTES, CHECKSUM_BYTES, MAX_PART_BYTES, UntrustedFile, encode_numbers, numbers,
+};
 use crate::manifest::{MANIFEST, Manifest};
 use kvorum_types::{Error, Result, Timestamp};
 
@@ -29,7 +31,10 @@ const POSITION_BYTES: u64 = 16;
 /// Returns the bytes before the data files.
 pub fn header(ts: Timestamp) -> Vec<u8> {
     // A string is encoded as field 1, which is the key in etcd's rows.
-    bolt::encode(&[("key", vec![(bolt::revision_key(ts.0), MARK.to_owned().encode_to_vec())])])
+    bolt::encode(&[(
+        "key",
+        vec![(bolt::revision_key(ts.0), MARK.to_owned().encode_to_vec())],
+    )])
 }
 
 /// Returns the bytes after the data files.
@@ -39,7 +44,9 @@ pub fn trailer(manifest: &Manifest) -> Result<Vec<u8>> {
     let size_bytes = trailer.len() as u64;
     let end = (offset + size_bytes + POSITION_BYTES).next_multiple_of(BLOCK_BYTES);
     if end - offset > MAX_PART_BYTES {
-        return Err(Error::invalid("the backup is too large for one file: use `kvorum backup create`"));
+        return Err(Error::invalid(
+            "the backup is too large for one file: use `kvorum backup create`",
+        ));
     }
     trailer.resize((end - offset - POSITION_BYTES) as usize, 0);
     trailer.extend(encode_numbers([offset, size_bytes], [8, 8]));
@@ -57,8 +64,11 @@ fn checksum(header: &[u8], trailer: &[u8]) -> Digest {
 }
 
 pub(crate) fn is_archive(file: &UntrustedFile) -> bool {
-    file.read(0, HEADER_BYTES)
-        .is_ok_and(|header| header.windows(MARK.len()).any(|part| part == MARK.as_bytes()))
+    file.read(0, HEADER_BYTES).is_ok_and(|header| {
+        header
+            .windows(MARK.len())
+            .any(|part| part == MARK.as_bytes())
+    })
 }
 
 pub struct ArchiveReader {
@@ -79,9 +89,12 @@ impl ArchiveReader {
             ));
         }
         let end = file.content_bytes()?;
-        let [offset, size_bytes] = numbers(&file.read(end - POSITION_BYTES, POSITION_BYTES)?, 0, [8, 8])?;
-        let expected =
-            checksum(&file.read(0, HEADER_BYTES)?, &file.read(offset, end.saturating_sub(offset))?);
+        let [offset, size_bytes] =
+            numbers(&file.read(end - POSITION_BYTES, POSITION_BYTES)?, 0, [8, 8])?;
+        let expected = checksum(
+            &file.read(0, HEADER_BYTES)?,
+            &file.read(offset, end.saturating_sub(offset))?,
+        );
         if file.read(end, CHECKSUM_BYTES)?[..] != *expected.as_ref() {
             return Err(damaged("its checksum is wrong"));
         }
@@ -92,11 +105,18 @@ impl ArchiveReader {
             parts.insert(data.name(), (next, data.size_bytes));
             next = next.saturating_add(data.size_bytes);
         }
-        Ok(Self { file, id: manifest.id(), parts })
+        Ok(Self {
+            file,
+            id: manifest.id(),
+            parts,
+        })
     }
 
     /// Returns the manifest or a data file.
     pub fn get(&self, name: &str) -> Result<Option<Bytes>> {
-        self.parts.get(name).map(|(offset, size_bytes)| self.file.read(*offset, *size_bytes)).transpose()
+        self.parts
+            .get(name)
+            .map(|(offset, size_bytes)| self.file.read(*offset, *size_bytes))
+            .transpose()
     }
 }

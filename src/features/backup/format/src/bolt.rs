@@ -49,7 +49,11 @@ impl BoltReader {
     pub fn open(file: UntrustedFile) -> Result<Self> {
         let first @ [.., page_bytes] = read_meta(&file, 0)?;
         let [_, root, _] = first.max(read_meta(&file, page_bytes)?);
-        Ok(Self { file, page_bytes, root })
+        Ok(Self {
+            file,
+            page_bytes,
+            root,
+        })
     }
 
     /// Visits the rows of a bucket in order. Returns whether the bucket exists.
@@ -62,9 +66,20 @@ impl BoltReader {
             }
             Ok(())
         })?;
-        let Some(BoltRow { value, value_offset, .. }) = bucket else { return Ok(false) };
+        let Some(BoltRow {
+            value,
+            value_offset,
+            ..
+        }) = bucket
+        else {
+            return Ok(false);
+        };
         match numbers(&value, 0, [8, 8])? {
-            [0, _] => visit_leaf(&value.slice(HEADER_BYTES..), value_offset + HEADER_BYTES as u64, visit)?,
+            [0, _] => visit_leaf(
+                &value.slice(HEADER_BYTES..),
+                value_offset + HEADER_BYTES as u64,
+                visit,
+            )?,
             [root, _] => self.visit_tree(root, 0, &mut unread_bytes, visit)?,
         }
         Ok(true)
@@ -92,8 +107,8 @@ impl BoltReader {
         if kind != BRANCH_PAGE {
             return visit_leaf(&page, offset, visit);
         }
-        let children =
-            (1..=count as usize).map(move |number| numbers(&page, number * HEADER_BYTES, [4, 4, 8]));
+        let children = (1..=count as usize)
+            .map(move |number| numbers(&page, number * HEADER_BYTES, [4, 4, 8]));
         for [_, _, child] in children.collect::<Result<Vec<_>>>()? {
             self.visit_tree(child, depth + 1, unread_bytes, visit)?;
         }
@@ -106,14 +121,18 @@ fn read_meta(file: &UntrustedFile, offset: u64) -> Result<[u64; 3]> {
     let meta = file.read(offset + HEADER_BYTES as u64, META_BYTES as u64 + 8)?;
     let [magic, version, page_bytes, _, root, .., transaction] = numbers(&meta, 0, META_FIELDS)?;
     if (magic, version) != (MAGIC, VERSION) || meta[META_BYTES..] != fnv(&meta[..META_BYTES]) {
-        return Err(damaged("it doesn't begin with the meta pages of etcd's database"));
+        return Err(damaged(
+            "it doesn't begin with the meta pages of etcd's database",
+        ));
     }
     Ok([transaction, root, page_bytes])
 }
 
 fn visit_leaf(page: &Bytes, offset: u64, visit: &mut RowVisitor<'_>) -> Result<()> {
     let malformed = || damaged(format!("the page at offset {offset} is malformed"));
-    let [_, LEAF_PAGE, count, _] = numbers(page, 0, PAGE_FIELDS)? else { return Err(malformed()) };
+    let [_, LEAF_PAGE, count, _] = numbers(page, 0, PAGE_FIELDS)? else {
+        return Err(malformed());
+    };
     let mut previous_end = 0;
     for at in (1..=count as usize).map(|number| number * HEADER_BYTES) {
         let [_, distance, key_bytes, value_bytes] =
@@ -126,7 +145,11 @@ fn visit_leaf(page: &Bytes, offset: u64, visit: &mut RowVisitor<'_>) -> Result<(
         }
         previous_end = end;
         let value_offset = offset + middle as u64;
-        visit(BoltRow { key: page.slice(start..middle), value: page.slice(middle..end), value_offset })?;
+        visit(BoltRow {
+            key: page.slice(start..middle),
+            value: page.slice(middle..end),
+            value_offset,
+        })?;
     }
     Ok(())
 }
@@ -142,19 +165,35 @@ pub type BoltPair = (Vec<u8>, Vec<u8>);
 /// Returns a database of four pages. The buckets and their rows must be sorted, and must fit into one page.
 pub fn encode(buckets: &[(&str, Vec<BoltPair>)]) -> Vec<u8> {
     let meta = |id| {
-        let fields = encode_numbers([MAGIC, VERSION, PAGE_BYTES as u64, 0, 3, 0, 2, 4, id], META_FIELDS);
+        let fields = encode_numbers(
+            [MAGIC, VERSION, PAGE_BYTES as u64, 0, 3, 0, 2, 4, id],
+            META_FIELDS,
+        );
         let checksum = fnv(&fields).to_vec();
-        [encode_numbers([id, META_PAGE, 0, 0], PAGE_FIELDS), fields, checksum].concat()
+        [
+            encode_numbers([id, META_PAGE, 0, 0], PAGE_FIELDS),
+            fields,
+            checksum,
+        ]
+        .concat()
     };
     let buckets: Vec<BoltPair> = buckets
         .iter()
         .map(|(name, rows)| {
-            (name.as_bytes().to_vec(), [vec![0; HEADER_BYTES], encode_leaf(0, 0, rows)].concat())
+            (
+                name.as_bytes().to_vec(),
+                [vec![0; HEADER_BYTES], encode_leaf(0, 0, rows)].concat(),
+            )
         })
         .collect();
     let free_list = encode_numbers([2, FREE_LIST_PAGE, 0, 0], PAGE_FIELDS);
     let mut file = Vec::new();
-    for page in [meta(0), meta(1), free_list, encode_leaf(3, BUCKET_FLAG, &buckets)] {
+    for page in [
+        meta(0),
+        meta(1),
+        free_list,
+        encode_leaf(3, BUCKET_FLAG, &buckets),
+    ] {
         file.extend(page);
         file.resize(file.len().next_multiple_of(PAGE_BYTES), 0);
     }

@@ -48,7 +48,9 @@ impl EncryptionKey {
     ///
     /// `Invalid` for any other text.
     pub fn parse(text: &str) -> Result<Self> {
-        let key = hex::decode(text.trim()).ok().and_then(|bytes| UnboundKey::new(&AES_256_GCM, &bytes).ok());
+        let key = hex::decode(text.trim())
+            .ok()
+            .and_then(|bytes| UnboundKey::new(&AES_256_GCM, &bytes).ok());
         key.map(|key| Self(LessSafeKey::new(key))).ok_or_else(|| {
             Error::invalid(
                 "the key must be 64 hexadecimal digits: create one with `kvorum backup create-key`",
@@ -91,7 +93,11 @@ pub(crate) fn begin(file: &mut BytesMut) {
     file.put_slice(&[FORMAT, 0, UNCOMPRESSED]);
 }
 
-pub(crate) fn finish(mut file: BytesMut, label: &str, key: Option<&EncryptionKey>) -> Result<Bytes> {
+pub(crate) fn finish(
+    mut file: BytesMut,
+    label: &str,
+    key: Option<&EncryptionKey>,
+) -> Result<Bytes> {
     if is_compressible(&file[CONTENT_OFFSET..]) {
         let compressed = lz4_flex::compress_prepend_size(&file[CONTENT_OFFSET..]);
         file.truncate(BODY_OFFSET);
@@ -118,7 +124,9 @@ pub(crate) fn finish(mut file: BytesMut, label: &str, key: Option<&EncryptionKey
 
 /// Whether compression saves at least a tenth of some samples.
 fn is_compressible(content: &[u8]) -> bool {
-    let samples = content.chunks(SAMPLE_BYTES).step_by(SAMPLE_INTERVAL_BYTES / SAMPLE_BYTES);
+    let samples = content
+        .chunks(SAMPLE_BYTES)
+        .step_by(SAMPLE_INTERVAL_BYTES / SAMPLE_BYTES);
     let sampled_bytes: usize = samples.clone().map(<[u8]>::len).sum();
     let compressed_bytes: usize = samples.map(|sample| lz4_flex::compress(sample).len()).sum();
     compressed_bytes * 10 < sampled_bytes * 9
@@ -126,7 +134,9 @@ fn is_compressible(content: &[u8]) -> bool {
 
 /// Checks that a file matches its checksum.
 pub(crate) fn check(file: &[u8]) -> Result<()> {
-    let (checked, sum) = file.split_last_chunk().ok_or_else(|| damaged("it is too short"))?;
+    let (checked, sum) = file
+        .split_last_chunk()
+        .ok_or_else(|| damaged("it is too short"))?;
     if file_checksum(checked) == *sum {
         return Ok(());
     }
@@ -152,7 +162,9 @@ pub fn unseal(mut file: Bytes, label: &str, key: Option<&EncryptionKey>) -> Resu
         (Some([FORMAT, 0, ..]), None) | (Some([FORMAT, 1, ..]), Some(_)) => {}
         // Otherwise, an attacker could replace an encrypted backup with a plain one.
         (Some([FORMAT, 0, ..]), Some(_)) => {
-            return Err(Error::denied("is not encrypted, but a key was given: omit --key-file"));
+            return Err(Error::denied(
+                "is not encrypted, but a key was given: omit --key-file",
+            ));
         }
         (Some([FORMAT, 1, ..]), None) => {
             return Err(Error::denied("is encrypted: give the key with --key-file"));
@@ -176,10 +188,18 @@ fn unknown_format() -> Error {
 }
 
 fn decrypt(mut body: BytesMut, label: &str, EncryptionKey(key): &EncryptionKey) -> Result<Bytes> {
-    let (encrypted, nonce) = body.split_last_chunk_mut().ok_or_else(|| damaged("it is too short"))?;
-    let plain = key.open_in_place(Nonce::assume_unique_for_key(*nonce), Aad::from(label), encrypted);
+    let (encrypted, nonce) = body
+        .split_last_chunk_mut()
+        .ok_or_else(|| damaged("it is too short"))?;
+    let plain = key.open_in_place(
+        Nonce::assume_unique_for_key(*nonce),
+        Aad::from(label),
+        encrypted,
+    );
     let plain_bytes = plain
-        .map_err(|_| Error::denied("can't be decrypted: the key is wrong, or the file was changed"))?
+        .map_err(|_| {
+            Error::denied("can't be decrypted: the key is wrong, or the file was changed")
+        })?
         .len();
     body.truncate(plain_bytes);
     Ok(body.freeze())
@@ -219,8 +239,14 @@ mod tests {
             for at in 0..file.len() {
                 let mut changed = file.to_vec();
                 changed[at] ^= 1;
-                assert_eq!(unseal(&changed, "label", key).unwrap_err().kind, ErrorKind::Corrupt);
-                assert_eq!(unseal(&file[..at], "label", key).unwrap_err().kind, ErrorKind::Corrupt);
+                assert_eq!(
+                    unseal(&changed, "label", key).unwrap_err().kind,
+                    ErrorKind::Corrupt
+                );
+                assert_eq!(
+                    unseal(&file[..at], "label", key).unwrap_err().kind,
+                    ErrorKind::Corrupt
+                );
             }
         }
     }
@@ -237,14 +263,26 @@ mod tests {
             (&file, "other", Some(&key)),
             (&plain, "label", Some(&key)),
         ] {
-            assert_eq!(unseal(file, label, key).unwrap_err().kind, ErrorKind::Denied);
+            assert_eq!(
+                unseal(file, label, key).unwrap_err().kind,
+                ErrorKind::Denied
+            );
         }
     }
 
     #[test]
     fn files_of_development_builds_are_refused() {
-        let signed = [&b"KVBK\x01\x00"[..], &lz4_flex::compress_prepend_size(b"content")].concat();
-        let error = unseal(&[&signed[..], digest(&SHA256, &signed).as_ref()].concat(), "", None).unwrap_err();
+        let signed = [
+            &b"KVBK\x01\x00"[..],
+            &lz4_flex::compress_prepend_size(b"content"),
+        ]
+        .concat();
+        let error = unseal(
+            &[&signed[..], digest(&SHA256, &signed).as_ref()].concat(),
+            "",
+            None,
+        )
+        .unwrap_err();
         assert!(error.message.contains("development build"), "{error}");
     }
 

@@ -98,27 +98,46 @@ impl EtcdSnapshotFile {
         let mut page_bytes = 0;
         for (key, (offset, size_bytes)) in self.index.range(from.clone()..) {
             if page_bytes >= PAGE_BYTES {
-                return Ok(BackupReply { rows, next: Some(key.clone()), ..Default::default() });
+                return Ok(BackupReply {
+                    rows,
+                    next: Some(key.clone()),
+                    ..Default::default()
+                });
             }
             page_bytes += *size_bytes as usize + ENTRY_BYTES;
-            let row = EtcdKeyRow::decode(self.database.file.read(*offset, *size_bytes)?).map_err(damaged)?;
+            let row = EtcdKeyRow::decode(self.database.file.read(*offset, *size_bytes)?)
+                .map_err(damaged)?;
             rows.push(BackupRow {
                 key: row.key,
                 value: Some(row.value),
                 commit_ts: 0,
                 // Without its lease, a key never expires.
-                lease: if self.lease_ttls_s.contains_key(&row.lease) { row.lease } else { 0 },
+                lease: if self.lease_ttls_s.contains_key(&row.lease) {
+                    row.lease
+                } else {
+                    0
+                },
                 original_ts: row.mod_revision,
                 create_ts: row.create_revision,
                 expires_unix_ms: 0,
                 version: row.version,
             });
         }
-        Ok(BackupReply { rows, next: self.indexed.end.clone(), ..Default::default() })
+        Ok(BackupReply {
+            rows,
+            next: self.indexed.end.clone(),
+            ..Default::default()
+        })
     }
 
     fn build_index(&mut self, from: &Bytes) -> Result<()> {
-        let Self { database, index, indexed, max_index_bytes, .. } = self;
+        let Self {
+            database,
+            index,
+            indexed,
+            max_index_bytes,
+            ..
+        } = self;
         (*index, indexed.end) = (BTreeMap::new(), Some(Bytes::new()));
         let mut range = KeyRange::new(from.clone(), None);
         let mut size_bytes = 0;
@@ -132,7 +151,10 @@ impl EtcdSnapshotFile {
             }
             if is_put {
                 // Copy the key, because it would keep its whole page in memory.
-                index.insert(Bytes::copy_from_slice(&key), (row.value_offset, row.value.len() as u64));
+                index.insert(
+                    Bytes::copy_from_slice(&key),
+                    (row.value_offset, row.value.len() as u64),
+                );
                 size_bytes += key.len() + ENTRY_BYTES;
             }
             while size_bytes > *max_index_bytes
@@ -160,7 +182,9 @@ fn verify_checksum(file: &UntrustedFile, progress: &dyn Fn(u64, u64)) -> Result<
     if stored[..] == *hash.finish().as_ref() {
         Ok(hex::encode(stored))
     } else if is_archive(file) {
-        Err(Error::invalid("is a snapshot of kvorum: use `kvorum backup restore`"))
+        Err(Error::invalid(
+            "is a snapshot of kvorum: use `kvorum backup restore`",
+        ))
     } else {
         Err(damaged("its checksum is wrong"))
     }
@@ -184,7 +208,11 @@ fn read_revision(database: &BoltReader) -> Result<u64> {
         }
         Ok(())
     })?;
-    if has_keys && has_meta { Ok(revision) } else { Err(damaged("it lacks the bucket `key` or `meta`")) }
+    if has_keys && has_meta {
+        Ok(revision)
+    } else {
+        Err(damaged("it lacks the bucket `key` or `meta`"))
+    }
 }
 
 fn read_leases(database: &BoltReader) -> Result<BTreeMap<u64, u64>> {
@@ -192,10 +220,15 @@ fn read_leases(database: &BoltReader) -> Result<BTreeMap<u64, u64>> {
     database.visit("lease", &mut |row| {
         let EtcdLeaseRow { id, ttl_s } = EtcdLeaseRow::decode(row.value).map_err(damaged)?;
         if id == 0 || !(1..=limits::MAX_LEASE_TTL_MS / 1000).contains(&ttl_s) {
-            return Err(damaged(format!("lease {id} with a time to live of {ttl_s} s is impossible")));
+            return Err(damaged(format!(
+                "lease {id} with a time to live of {ttl_s} s is impossible"
+            )));
         }
         if leases.len() == limits::MAX_LEASES {
-            return Err(Error::invalid(format!("has more leases than the limit of {}", limits::MAX_LEASES)));
+            return Err(Error::invalid(format!(
+                "has more leases than the limit of {}",
+                limits::MAX_LEASES
+            )));
         }
         leases.insert(id, ttl_s);
         Ok(())
@@ -204,7 +237,8 @@ fn read_leases(database: &BoltReader) -> Result<BTreeMap<u64, u64>> {
 }
 
 fn parse_revision(bytes: &[u8]) -> Result<u64> {
-    let is_well_formed = matches!(bytes.get(REVISION_BYTES..), Some([] | [b't'])) && bytes[8] == b'_';
+    let is_well_formed =
+        matches!(bytes.get(REVISION_BYTES..), Some([] | [b't'])) && bytes[8] == b'_';
     let revision = bytes.first_chunk().map(|first| u64::from_be_bytes(*first));
     revision
         .filter(|revision| is_well_formed && *revision <= Timestamp::MAX.0)
@@ -224,7 +258,9 @@ fn parse_change(row: &BoltRow) -> Result<(Bytes, bool)> {
         && (1..=revision).contains(&change.create_revision)
         && (1..=Timestamp::MAX.0).contains(&change.version);
     if change.key.is_empty() || (is_put && !is_possible) {
-        return Err(damaged(format!("the change at revision {revision} is malformed")));
+        return Err(damaged(format!(
+            "the change at revision {revision} is malformed"
+        )));
     }
     Ok((change.key, is_put))
 }

@@ -25,7 +25,10 @@ impl UntrustedFile {
         if !metadata.is_file() {
             return Err(Error::invalid("is not a regular file"));
         }
-        Ok(Self { file: File::open(path).map_err(unreadable)?, size_bytes: metadata.len() })
+        Ok(Self {
+            file: File::open(path).map_err(unreadable)?,
+            size_bytes: metadata.len(),
+        })
     }
 
     /// Returns the size of the file without its checksum.
@@ -40,10 +43,14 @@ impl UntrustedFile {
 
     pub fn read(&self, offset: u64, size_bytes: u64) -> Result<Bytes> {
         if size_bytes > MAX_PART_BYTES || offset.saturating_add(size_bytes) > self.size_bytes {
-            return Err(damaged(format!("it can't have a part of {size_bytes} bytes at offset {offset}")));
+            return Err(damaged(format!(
+                "it can't have a part of {size_bytes} bytes at offset {offset}"
+            )));
         }
         let mut part = vec![0; size_bytes as usize];
-        self.file.read_exact_at(&mut part, offset).map_err(unreadable)?;
+        self.file
+            .read_exact_at(&mut part, offset)
+            .map_err(unreadable)?;
         Ok(part.into())
     }
 }
@@ -56,8 +63,12 @@ fn unreadable(error: std::io::Error) -> Error {
 pub fn numbers<const N: usize>(bytes: &[u8], mut at: usize, sizes: [usize; N]) -> Result<[u64; N]> {
     let mut numbers = [0; N];
     for (number, size) in numbers.iter_mut().zip(sizes) {
-        let field = bytes.get(at..at + size).ok_or_else(|| damaged("a page is too short"))?;
-        *number = field.iter().rfold(0, |number, byte| (number << 8) | u64::from(*byte));
+        let field = bytes
+            .get(at..at + size)
+            .ok_or_else(|| damaged("a page is too short"))?;
+        *number = field
+            .iter()
+            .rfold(0, |number, byte| (number << 8) | u64::from(*byte));
         at += size;
     }
     Ok(numbers)

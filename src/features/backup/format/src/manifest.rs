@@ -26,7 +26,9 @@ kvorum_types::named_enum! {
 impl BackupKind {
     /// Returns the ranges that a backup reads at its timestamp, in key order.
     pub fn sections(self) -> Vec<(Section, KeyRange)> {
-        let mut ranges: Vec<_> = keyspace::backed_up_records().map(|range| (Section::System, range)).into();
+        let mut ranges: Vec<_> = keyspace::backed_up_records()
+            .map(|range| (Section::System, range))
+            .into();
         if self == Self::Full {
             ranges.push((Section::Keys, keyspace::user_range(&KeyRange::all())));
         }
@@ -97,14 +99,25 @@ impl DataFile {
     }
 
     /// Like [`check`](Self::check), but also returns the rows. `id` is the file's backup.
-    pub fn open(&self, content: Bytes, id: &str, key: Option<&EncryptionKey>) -> Result<Vec<BackupRow>> {
+    pub fn open(
+        &self,
+        content: Bytes,
+        id: &str,
+        key: Option<&EncryptionKey>,
+    ) -> Result<Vec<BackupRow>> {
         self.check_identity(&content)?;
-        Ok(BackupRows::decode(envelope::unseal(content, id, key)?).map_err(damaged)?.rows)
+        Ok(BackupRows::decode(envelope::unseal(content, id, key)?)
+            .map_err(damaged)?
+            .rows)
     }
 
     fn check_identity(&self, content: &[u8]) -> Result<()> {
         if content.len() as u64 != self.size_bytes {
-            return Err(damaged(format!("it has {} bytes instead of {}", content.len(), self.size_bytes)));
+            return Err(damaged(format!(
+                "it has {} bytes instead of {}",
+                content.len(),
+                self.size_bytes
+            )));
         }
         if envelope::stored_checksum(content) != self.checksum {
             return Err(damaged("its checksum is wrong"));
@@ -123,13 +136,18 @@ impl DataFileBuilder {
     /// Reuses the memory of `buffer`.
     pub fn new(mut buffer: BytesMut) -> Self {
         envelope::begin(&mut buffer);
-        Self { file: buffer, rows: 0 }
+        Self {
+            file: buffer,
+            rows: 0,
+        }
     }
 
     pub fn extend(&mut self, rows: Vec<BackupRow>) {
         self.rows += rows.len() as u64;
         // Concatenated lists are decoded as one list.
-        BackupRows { rows }.encode(&mut self.file).expect("the buffer grows");
+        BackupRows { rows }
+            .encode(&mut self.file)
+            .expect("the buffer grows");
     }
 
     pub fn is_empty(&self) -> bool {
@@ -142,7 +160,12 @@ impl DataFileBuilder {
     }
 
     /// Returns the description and the content of a file of the backup `id`.
-    pub fn seal(self, id: &str, section: Section, key: Option<&EncryptionKey>) -> Result<(DataFile, Bytes)> {
+    pub fn seal(
+        self,
+        id: &str,
+        section: Section,
+        key: Option<&EncryptionKey>,
+    ) -> Result<(DataFile, Bytes)> {
         let content = envelope::finish(self.file, id, key)?;
         let file = DataFile {
             section,
@@ -205,7 +228,8 @@ struct ManifestVersion {
 
 impl Manifest {
     pub fn encode(&self) -> Result<Vec<u8>> {
-        serde_json::to_vec(self).map_err(|error| Error::corrupt(format!("can't encode a manifest: {error}")))
+        serde_json::to_vec(self)
+            .map_err(|error| Error::corrupt(format!("can't encode a manifest: {error}")))
     }
 
     /// Parses and checks a manifest.
@@ -216,10 +240,16 @@ impl Manifest {
     /// continues a sentence that begins with the file's name.
     pub fn decode(json: &[u8]) -> Result<Self> {
         let ManifestVersion { cluster_version } = serde_json::from_slice(json).map_err(damaged)?;
-        SupportedVersions::ALL.check("this program", "can't be used: the backup", cluster_version)?;
+        SupportedVersions::ALL.check(
+            "this program",
+            "can't be used: the backup",
+            cluster_version,
+        )?;
         let manifest: Self = serde_json::from_slice(json).map_err(damaged)?;
         if manifest.previous.is_some()
-            && manifest.previous_ts().is_none_or(|previous| previous >= manifest.ts)
+            && manifest
+                .previous_ts()
+                .is_none_or(|previous| previous >= manifest.ts)
         {
             return Err(damaged("it doesn't continue an earlier backup"));
         }
@@ -228,7 +258,11 @@ impl Manifest {
 
     /// Whether the backup is full or incremental.
     pub fn kind(&self) -> BackupKind {
-        if self.previous.is_some() { BackupKind::Incremental } else { BackupKind::Full }
+        if self.previous.is_some() {
+            BackupKind::Incremental
+        } else {
+            BackupKind::Full
+        }
     }
 
     /// The name of the backup's directory.
@@ -248,18 +282,26 @@ impl Manifest {
 
     /// The total size of the data files.
     pub fn size_bytes(&self) -> u64 {
-        self.files.iter().fold(0, |sum, file| sum.saturating_add(file.size_bytes))
+        self.files
+            .iter()
+            .fold(0, |sum, file| sum.saturating_add(file.size_bytes))
     }
 
     /// The number of user keys in a full backup, or of their changes in an incremental backup.
     pub fn rows(&self) -> u64 {
-        let files = self.files.iter().filter(|file| matches!(file.section, Section::Keys | Section::Changes));
+        let files = self
+            .files
+            .iter()
+            .filter(|file| matches!(file.section, Section::Keys | Section::Changes));
         files.fold(0, |sum, file| sum.saturating_add(file.rows))
     }
 
     /// Whether keys can be restored to `ts` with this backup as the last one.
     pub fn covers(&self, ts: Timestamp) -> bool {
-        ts == self.ts || self.previous_ts().is_some_and(|previous| previous < ts && ts < self.ts)
+        ts == self.ts
+            || self
+                .previous_ts()
+                .is_some_and(|previous| previous < ts && ts < self.ts)
     }
 }
 
@@ -270,7 +312,12 @@ mod tests {
         for version in [0, 99] {
             let json = format!(r#"{{"files": 7, "cluster_version": {version}}}"#);
             let error = super::Manifest::decode(json.as_bytes()).unwrap_err();
-            assert!(error.message.contains(&format!("the backup has version {version}, but")), "{error}");
+            assert!(
+                error
+                    .message
+                    .contains(&format!("the backup has version {version}, but")),
+                "{error}"
+            );
         }
     }
 
@@ -295,6 +342,9 @@ mod tests {
         };
         let (_, content) =
             super::DataFile::seal("id", super::Section::Keys, vec![row], None).expect("sealed");
-        kvorum_test_support::formats::check_samples("backup-rows", &[("one row", content.to_vec())]);
+        kvorum_test_support::formats::check_samples(
+            "backup-rows",
+            &[("one row", content.to_vec())],
+        );
     }
 }

@@ -20,18 +20,34 @@ const ROOT: usize = 3 * PAGE_BYTES;
 fn put(revision: u64, key: u8, lease: u64) -> BoltPair {
     let key = vec![key].into();
     let value = "value".into();
-    let row = EtcdKeyRow { key, value, create_revision: 2, mod_revision: revision, version: 1, lease };
+    let row = EtcdKeyRow {
+        key,
+        value,
+        create_revision: 2,
+        mod_revision: revision,
+        version: 1,
+        lease,
+    };
     (revision_key(revision), row.encode_to_vec())
 }
 
 fn delete(revision: u64, key: u8) -> BoltPair {
-    let row = EtcdKeyRow { key: vec![key].into(), ..Default::default() };
-    ([revision_key(revision), vec![b't']].concat(), row.encode_to_vec())
+    let row = EtcdKeyRow {
+        key: vec![key].into(),
+        ..Default::default()
+    };
+    (
+        [revision_key(revision), vec![b't']].concat(),
+        row.encode_to_vec(),
+    )
 }
 
 /// Returns a database with the lease 7, during a compaction at `scheduled`.
 fn database(changes: Vec<BoltPair>, scheduled: u64) -> Vec<u8> {
-    let lease = (7_u64.to_be_bytes().to_vec(), EtcdLeaseRow { id: 7, ttl_s: 60 }.encode_to_vec());
+    let lease = (
+        7_u64.to_be_bytes().to_vec(),
+        EtcdLeaseRow { id: 7, ttl_s: 60 }.encode_to_vec(),
+    );
     let meta = vec![
         ("finishedCompactRev".into(), revision_key(1)),
         ("scheduledCompactRev".into(), revision_key(scheduled)),
@@ -46,7 +62,10 @@ fn file(content: &[u8]) -> NamedTempFile {
 }
 
 fn open(database: &[u8]) -> Result<EtcdSnapshotFile> {
-    EtcdSnapshotFile::open(file(&[database, digest(&SHA256, database).as_ref()].concat()).path(), &|_, _| {})
+    EtcdSnapshotFile::open(
+        file(&[database, digest(&SHA256, database).as_ref()].concat()).path(),
+        &|_, _| {},
+    )
 }
 
 /// Returns the first byte, the revision and the lease of each key.
@@ -56,7 +75,11 @@ fn keys(snapshot: &mut EtcdSnapshotFile) -> Vec<(u8, u64, u64)> {
     while let Some(from) = next {
         let page = snapshot.page(&from).unwrap();
         assert!(page.rows.len() <= (snapshot.max_index_bytes / ENTRY_BYTES).max(1));
-        keys.extend(page.rows.iter().map(|row| (row.key[0], row.original_ts, row.lease)));
+        keys.extend(
+            page.rows
+                .iter()
+                .map(|row| (row.key[0], row.original_ts, row.lease)),
+        );
         next = page.next;
     }
     keys
@@ -64,19 +87,35 @@ fn keys(snapshot: &mut EtcdSnapshotFile) -> Vec<(u8, u64, u64)> {
 
 #[test]
 fn an_unfinished_compaction_sets_the_revision_and_its_old_rows_are_ignored() {
-    let changes = vec![put(2, 1, 9), put(3, 2, 9), put(4, 1, 7), delete(5, 2), put(6, 3, 9)];
+    let changes = vec![
+        put(2, 1, 9),
+        put(3, 2, 9),
+        put(4, 1, 7),
+        delete(5, 2),
+        put(6, 3, 9),
+    ];
     for (scheduled, revision) in [(5, 6), (8, 8)] {
         let mut snapshot = open(&database(changes.clone(), scheduled)).unwrap();
-        assert_eq!((keys(&mut snapshot), snapshot.revision), (vec![(1, 4, 7), (3, 6, 0)], revision));
+        assert_eq!(
+            (keys(&mut snapshot), snapshot.revision),
+            (vec![(1, 4, 7), (3, 6, 0)], revision)
+        );
         assert_eq!(snapshot.lease_ttls_s, BTreeMap::from([(7, 60)]));
     }
 }
 
 #[test]
 fn the_empty_row_of_a_bumped_revision_is_not_a_key() {
-    let changes = vec![put(2, 1, 0), (revision_key(1000), Vec::new()), put(1001, 2, 0)];
+    let changes = vec![
+        put(2, 1, 0),
+        (revision_key(1000), Vec::new()),
+        put(1001, 2, 0),
+    ];
     let mut snapshot = open(&database(changes, 1000)).unwrap();
-    assert_eq!((keys(&mut snapshot), snapshot.revision), (vec![(1, 2, 0), (2, 1001, 0)], 1001));
+    assert_eq!(
+        (keys(&mut snapshot), snapshot.revision),
+        (vec![(1, 2, 0), (2, 1001, 0)], 1001)
+    );
 }
 
 #[test]
@@ -97,7 +136,10 @@ fn the_keys_are_the_same_with_any_size_of_the_index() {
     for entries in 0..20 {
         let mut snapshot = open(&database(changes.clone(), 1)).unwrap();
         snapshot.max_index_bytes = entries * ENTRY_BYTES;
-        assert_eq!([keys(&mut snapshot), keys(&mut snapshot)], [&expected[..]; 2]);
+        assert_eq!(
+            [keys(&mut snapshot), keys(&mut snapshot)],
+            [&expected[..]; 2]
+        );
     }
 }
 
@@ -116,14 +158,16 @@ fn a_malformed_database_with_a_correct_checksum_fails_when_it_is_opened_or_not_a
     }
     // The root is a branch page whose child is the root.
     let mut cyclic = intact;
-    cyclic[ROOT..ROOT + 32].copy_from_slice(&encode_numbers([3, 1, 1, 0, 0, 3], [8, 2, 2, 4, 8, 8]));
+    cyclic[ROOT..ROOT + 32]
+        .copy_from_slice(&encode_numbers([3, 1, 1, 0, 0, 3], [8, 2, 2, 4, 8, 8]));
     assert!(open(&cyclic).is_err_and(|error| error.message.contains("page 3")));
     assert!(open(&database(vec![put(3, 1, 0), put(2, 1, 0)], 1)).is_err());
 }
 
 #[test]
 fn an_archive_has_the_size_of_a_snapshot_and_its_damage_is_detected() {
-    let (data, content) = DataFile::seal("", Section::Keys, vec![BackupRow::default()], None).unwrap();
+    let (data, content) =
+        DataFile::seal("", Section::Keys, vec![BackupRow::default()], None).unwrap();
     let ts = Timestamp(5);
     let name = data.name();
     let manifest = Manifest {
@@ -137,7 +181,12 @@ fn an_archive_has_the_size_of_a_snapshot_and_its_damage_is_detected() {
         series: 0,
         lacks_keys: false,
     };
-    let intact = [archive::header(ts), content.to_vec(), archive::trailer(&manifest).unwrap()].concat();
+    let intact = [
+        archive::header(ts),
+        content.to_vec(),
+        archive::trailer(&manifest).unwrap(),
+    ]
+    .concat();
     let is_intact = |archive: &[u8]| {
         ArchiveReader::open(file(archive).path())
             .is_ok_and(|reader| reader.get(&name).unwrap().unwrap() == content)

@@ -16,7 +16,9 @@ use kvorum_types::{Error, KeyPrefix, Result};
 ///
 /// `Invalid` if there is no such restore. The message names any other unfinished restore.
 pub async fn unfinished_restore(client: &Client, prefix: Option<&KeyPrefix>) -> Result<String> {
-    Ok(find(&RestoreWriter::open(client, prefix).await?).await?.backup)
+    Ok(find(&RestoreWriter::open(client, prefix).await?)
+        .await?
+        .backup)
 }
 
 async fn find(writer: &RestoreWriter<'_>) -> Result<RestoreProgress> {
@@ -24,14 +26,19 @@ async fn find(writer: &RestoreWriter<'_>) -> Result<RestoreProgress> {
         return Ok(state);
     }
     let other = unfinished_restores(writer.client).await?.pop();
-    Err(Error::invalid(match other.map(|other| other.options.prefix) {
-        None => "no restore is unfinished. Nothing was deleted".to_owned(),
-        Some(None) => "the unfinished restore has no prefix. Nothing was deleted: omit --prefix".to_owned(),
-        Some(Some(prefix)) => format!(
-            "the unfinished restore has the prefix {}. Nothing was deleted: give it with --prefix",
-            printable(&prefix.bytes)
-        ),
-    }))
+    Err(Error::invalid(
+        match other.map(|other| other.options.prefix) {
+            None => "no restore is unfinished. Nothing was deleted".to_owned(),
+            Some(None) => {
+                "the unfinished restore has no prefix. Nothing was deleted: omit --prefix"
+                    .to_owned()
+            }
+            Some(Some(prefix)) => format!(
+                "the unfinished restore has the prefix {}. Nothing was deleted: give it with --prefix",
+                printable(&prefix.bytes)
+            ),
+        },
+    ))
 }
 
 /// Stops an unfinished restore, and deletes all keys with its prefix. Without a prefix, also deletes all sagas,
@@ -48,7 +55,10 @@ pub async fn abandon_restore(
     progress: ReportProgress<'_>,
 ) -> Result<bool> {
     let mut writer = RestoreWriter::open(client, prefix).await?;
-    let state = RestoreProgress { is_abandoned: true, ..find(&writer).await? };
+    let state = RestoreProgress {
+        is_abandoned: true,
+        ..find(&writer).await?
+    };
     if state.is_target_untouched {
         return writer.finish(None).await.map(|()| false);
     }
@@ -72,7 +82,10 @@ pub async fn abandon_restore(
         while !range.is_empty() {
             let rows = next_rows(client, &mut range).await?;
             done_bytes += rows.iter().map(|row| row.encoded_len() as u64).sum::<u64>();
-            let deletions: Vec<_> = rows.into_iter().map(|row| plain_row(row.key, None)).collect();
+            let deletions: Vec<_> = rows
+                .into_iter()
+                .map(|row| plain_row(row.key, None))
+                .collect();
             writer.write(&deletions).await?;
             progress("deleting", done_bytes, None);
         }

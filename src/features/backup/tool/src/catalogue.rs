@@ -67,7 +67,9 @@ async fn list_with_discarded(
     location: &BackupLocation,
 ) -> Result<(Vec<BackupEntry>, Vec<(Timestamp, String)>)> {
     let directories = location.directories().await?.into_iter();
-    let mut ids: Vec<_> = directories.filter_map(|id| Some((parse_id(&id)?, id))).collect();
+    let mut ids: Vec<_> = directories
+        .filter_map(|id| Some((parse_id(&id)?, id)))
+        .collect();
     ids.sort();
     let read = async |((ts, kind), id): ((Timestamp, BackupKind), String)| {
         let state = match location.read_manifest(&id, MANIFEST).await? {
@@ -76,10 +78,20 @@ async fn list_with_discarded(
             Ok(ManifestFile::Discarded) => return Ok(Some(Either::Right((ts, id)))),
             Err(error) => Some(BackupState::Unreadable(error)),
         };
-        Ok::<_, Error>(state.map(|state| Either::Left(BackupEntry { id, ts, kind, state })))
+        Ok::<_, Error>(state.map(|state| {
+            Either::Left(BackupEntry {
+                id,
+                ts,
+                kind,
+                state,
+            })
+        }))
     };
-    let found: Vec<_> =
-        futures::stream::iter(ids).map(read).buffered(MANIFESTS_AT_A_TIME).try_collect().await?;
+    let found: Vec<_> = futures::stream::iter(ids)
+        .map(read)
+        .buffered(MANIFESTS_AT_A_TIME)
+        .try_collect()
+        .await?;
     Ok(found.into_iter().flatten().partition_map(|either| either))
 }
 
@@ -97,14 +109,25 @@ async fn unfinished_state(location: &BackupLocation, id: &str) -> Result<Option<
 }
 
 /// Returns a backup and those on which it depends, starting with the full backup.
-pub(crate) fn chain<'a>(entries: &'a [BackupEntry], last: &'a BackupEntry) -> Result<Vec<&'a Manifest>> {
+pub(crate) fn chain<'a>(
+    entries: &'a [BackupEntry],
+    last: &'a BackupEntry,
+) -> Result<Vec<&'a Manifest>> {
     let mut current = last.manifest()?;
     let mut chain = vec![current];
     // This ends, because each previous backup has a lower timestamp.
     while let Some(previous) = &current.previous {
-        let missing =
-            || Error::corrupt(format!("backup {previous} is missing, but {} depends on it", current.id()));
-        current = entries.iter().find(|entry| entry.id == *previous).ok_or_else(missing)?.manifest()?;
+        let missing = || {
+            Error::corrupt(format!(
+                "backup {previous} is missing, but {} depends on it",
+                current.id()
+            ))
+        };
+        current = entries
+            .iter()
+            .find(|entry| entry.id == *previous)
+            .ok_or_else(missing)?
+            .manifest()?;
         chain.push(current);
     }
     chain.reverse();
@@ -126,7 +149,10 @@ pub fn gaps(entries: &[BackupEntry]) -> Vec<RestoreGap> {
     let mut covered = Vec::new();
     for entry in entries {
         if let BackupState::Complete(manifest) = &entry.state
-            && manifest.previous.as_ref().is_none_or(|previous| restorable.contains(previous))
+            && manifest
+                .previous
+                .as_ref()
+                .is_none_or(|previous| restorable.contains(previous))
         {
             restorable.insert(&entry.id);
             covered.push(manifest.first_ts()..=entry.ts);
@@ -139,7 +165,10 @@ pub fn gaps(entries: &[BackupEntry]) -> Vec<RestoreGap> {
         if let Some(after) = covered_through
             && after < *period.start()
         {
-            gaps.push(RestoreGap { after, before: *period.start() });
+            gaps.push(RestoreGap {
+                after,
+                before: *period.start(),
+            });
         }
         covered_through = covered_through.max(Some(*period.end()));
     }
@@ -148,29 +177,39 @@ pub fn gaps(entries: &[BackupEntry]) -> Vec<RestoreGap> {
 
 /// Returns the backups for a restore to `at`, or to the newest backup.
 pub(crate) fn chain_for(entries: &[BackupEntry], at: Option<Timestamp>) -> Result<Vec<&Manifest>> {
-    let newest = entries.last().ok_or_else(|| Error::invalid("the location contains no backups"))?;
+    let newest = entries
+        .last()
+        .ok_or_else(|| Error::invalid("the location contains no backups"))?;
     let at = at.unwrap_or(newest.ts);
-    let mut covering =
-        entries.iter().rev().filter(|entry| entry.manifest().is_ok_and(|manifest| manifest.covers(at)));
+    let mut covering = entries
+        .iter()
+        .rev()
+        .filter(|entry| entry.manifest().is_ok_and(|manifest| manifest.covers(at)));
     if let Some(entry) = covering.next() {
         return chain(entries, entry);
     }
     // Never fall back to an older backup silently.
-    let before = entries.iter().rev().find(|entry| entry.ts < at && entry.manifest().is_ok());
-    let advice = before
-        .map_or(String::new(), |entry| format!(". To restore the backup before it, add --at {}", entry.ts));
+    let before = entries
+        .iter()
+        .rev()
+        .find(|entry| entry.ts < at && entry.manifest().is_ok());
+    let advice = before.map_or(String::new(), |entry| {
+        format!(". To restore the backup before it, add --at {}", entry.ts)
+    });
     let next = entries.iter().find(|entry| entry.ts >= at);
     Err(match next.map(BackupEntry::manifest) {
         Some(Err(error)) => Error::new(error.kind, format!("{error}{advice}")),
-        _ => Error::invalid(format!("no backup covers the timestamp {at}: see `kvorum backup list`{advice}")),
+        _ => Error::invalid(format!(
+            "no backup covers the timestamp {at}: see `kvorum backup list`{advice}"
+        )),
     })
 }
 
 /// Returns the position of the last full backup from which `oldest` can be restored.
 fn oldest_base(entries: &[BackupEntry], oldest: Timestamp) -> Option<usize> {
-    entries
-        .iter()
-        .rposition(|entry| entry.kind == BackupKind::Full && entry.ts <= oldest && entry.manifest().is_ok())
+    entries.iter().rposition(|entry| {
+        entry.kind == BackupKind::Full && entry.ts <= oldest && entry.manifest().is_ok()
+    })
 }
 
 /// Returns the backups that no restore to `oldest` or later needs, newest first.
@@ -179,7 +218,8 @@ fn obsolete(entries: &[BackupEntry], oldest: Timestamp) -> Vec<&BackupEntry> {
     let mut needed: BTreeSet<&String> = kept.iter().map(|entry| &entry.id).collect();
     // A backup that is still being created needs its predecessors too.
     for entry in entries.iter().rev() {
-        if let BackupState::Complete(manifest) | BackupState::Incomplete(Some(manifest)) = &entry.state
+        if let BackupState::Complete(manifest) | BackupState::Incomplete(Some(manifest)) =
+            &entry.state
             && needed.contains(&entry.id)
         {
             needed.extend(&manifest.previous);
@@ -187,7 +227,11 @@ fn obsolete(entries: &[BackupEntry], oldest: Timestamp) -> Vec<&BackupEntry> {
     }
     // Keep unreadable backups: they may just be encrypted with a different key.
     let is_readable = |entry: &BackupEntry| !matches!(entry.state, BackupState::Unreadable(_));
-    older.iter().rev().filter(|entry| is_readable(entry) && !needed.contains(&entry.id)).collect()
+    older
+        .iter()
+        .rev()
+        .filter(|entry| is_readable(entry) && !needed.contains(&entry.id))
+        .collect()
 }
 
 /// Deletes the backups that are not needed for a restore to `oldest` or any later timestamp. Returns their ids. With
@@ -196,12 +240,22 @@ fn obsolete(entries: &[BackupEntry], oldest: Timestamp) -> Vec<&BackupEntry> {
 /// # Errors
 ///
 /// As for [`list`].
-pub async fn prune(location: &BackupLocation, oldest: Timestamp, dry_run: bool) -> Result<Vec<String>> {
+pub async fn prune(
+    location: &BackupLocation,
+    oldest: Timestamp,
+    dry_run: bool,
+) -> Result<Vec<String>> {
     let (entries, discarded) = list_with_discarded(location).await?;
-    let ids: Vec<String> = obsolete(&entries, oldest).into_iter().map(|entry| entry.id.clone()).collect();
+    let ids: Vec<String> = obsolete(&entries, oldest)
+        .into_iter()
+        .map(|entry| entry.id.clone())
+        .collect();
     // The marks of newer backups stay, because stalled commands may still try to finish them.
     let base_ts = oldest_base(&entries, oldest).map(|base| entries[base].ts);
-    let marks = discarded.iter().filter(|(ts, _)| Some(*ts) <= base_ts).map(|(_, id)| id);
+    let marks = discarded
+        .iter()
+        .filter(|(ts, _)| Some(*ts) <= base_ts)
+        .map(|(_, id)| id);
     for id in ids.iter().chain(marks).filter(|_| !dry_run) {
         location.delete_backup(id).await?;
     }
@@ -231,17 +285,31 @@ mod tests {
             let id = manifest.id();
             let ts = manifest.ts;
             let kind = manifest.kind();
-            entries.push(BackupEntry { id, ts, kind, state: BackupState::Complete(manifest) });
+            entries.push(BackupEntry {
+                id,
+                ts,
+                kind,
+                state: BackupState::Complete(manifest),
+            });
         }
         entries
     }
 
     fn two_chains() -> Vec<BackupEntry> {
-        entries(&[(10, None), (20, Some(0)), (30, Some(1)), (40, None), (50, Some(3))])
+        entries(&[
+            (10, None),
+            (20, Some(0)),
+            (30, Some(1)),
+            (40, None),
+            (50, Some(3)),
+        ])
     }
 
     fn restored(entries: &[BackupEntry], at: Option<u64>) -> Result<Vec<u64>> {
-        Ok(chain_for(entries, at.map(Timestamp))?.iter().map(|manifest| manifest.ts.0).collect())
+        Ok(chain_for(entries, at.map(Timestamp))?
+            .iter()
+            .map(|manifest| manifest.ts.0)
+            .collect())
     }
 
     #[test]
@@ -251,7 +319,12 @@ mod tests {
         assert_eq!(restored(&entries, Some(10)), Ok(vec![10]));
         assert_eq!(restored(&entries, Some(21)), Ok(vec![10, 20, 30]));
         for uncovered in [9, 35, 51] {
-            assert!(restored(&entries, Some(uncovered)).unwrap_err().message.contains("no backup covers"));
+            assert!(
+                restored(&entries, Some(uncovered))
+                    .unwrap_err()
+                    .message
+                    .contains("no backup covers")
+            );
         }
     }
 
@@ -259,10 +332,18 @@ mod tests {
     fn the_gaps_are_exactly_the_timestamps_that_cannot_be_restored() {
         let mut broken = two_chains();
         broken.remove(1);
-        let overlapping = entries(&[(10, None), (20, None), (30, Some(0)), (30, None), (50, None)]);
+        let overlapping = entries(&[
+            (10, None),
+            (20, None),
+            (30, Some(0)),
+            (30, None),
+            (50, None),
+        ]);
         for all in [two_chains(), broken, overlapping] {
             for at in 10..=50 {
-                let is_in_gap = gaps(&all).iter().any(|gap| gap.after.0 < at && at < gap.before.0);
+                let is_in_gap = gaps(&all)
+                    .iter()
+                    .any(|gap| gap.after.0 < at && at < gap.before.0);
                 assert_eq!(restored(&all, Some(at)).is_err(), is_in_gap, "{at}");
             }
         }
@@ -273,15 +354,26 @@ mod tests {
         let mut entries = two_chains();
         entries[4].state = BackupState::Incomplete(None);
         let error = restored(&entries, None).unwrap_err().message;
-        assert!(error.contains("50-incremental is incomplete") && error.ends_with("--at 40"), "{error}");
+        assert!(
+            error.contains("50-incremental is incomplete") && error.ends_with("--at 40"),
+            "{error}"
+        );
         entries.remove(1);
-        assert!(restored(&entries, Some(30)).unwrap_err().message.contains("20-incremental is missing"));
+        assert!(
+            restored(&entries, Some(30))
+                .unwrap_err()
+                .message
+                .contains("20-incremental is missing")
+        );
     }
 
     #[test]
     fn pruning_keeps_everything_that_recent_restores_need() {
         let deleted = |entries: &[BackupEntry], oldest| -> Vec<u64> {
-            obsolete(entries, Timestamp(oldest)).iter().map(|entry| entry.ts.0).collect()
+            obsolete(entries, Timestamp(oldest))
+                .iter()
+                .map(|entry| entry.ts.0)
+                .collect()
         };
         let mut all = two_chains();
         assert!(deleted(&all, 39).is_empty());

@@ -69,11 +69,15 @@ impl CopyState<'_> {
 
     fn estimated_total_bytes(&mut self) -> u64 {
         let written_bytes = self.written_bytes;
-        self.parts().iter().fold(written_bytes, |sum, part| sum.saturating_add(part.rest_bytes))
+        self.parts().iter().fold(written_bytes, |sum, part| {
+            sum.saturating_add(part.rest_bytes)
+        })
     }
 
     async fn renew_protection(&mut self) -> Result<()> {
-        let Some(protection) = &mut self.protection else { return Ok(()) };
+        let Some(protection) = &mut self.protection else {
+            return Ok(());
+        };
         protection.hold(self.manifest.first_ts()).await
     }
 }
@@ -95,8 +99,9 @@ impl RowCopier<'_> {
             self.copy_changes(&mut state, after).await?;
         }
         if state.parts().is_empty() {
-            state.manifest.resume =
-                Some(ResumePoint::Snapshot(self.source.divide(state.manifest.kind()).await?));
+            state.manifest.resume = Some(ResumePoint::Snapshot(
+                self.source.divide(state.manifest.kind()).await?,
+            ));
         }
 
         let state = Mutex::new(state);
@@ -111,7 +116,10 @@ impl RowCopier<'_> {
         if let Some(error) = state.failure {
             return Err(error);
         }
-        assert!(state.parts().iter().all(|part| part.rest.is_empty()), "a complete backup has all parts");
+        assert!(
+            state.parts().iter().all(|part| part.rest.is_empty()),
+            "a complete backup has all parts"
+        );
         // The sort is stable, so the changes stay in commit order.
         manifest.files.sort_by_key(|file| file.part);
         manifest.resume = None;
@@ -167,17 +175,27 @@ impl RowCopier<'_> {
 
         let mut state = shared.lock().await;
         state.parts()[position] = part;
-        self.add_file(&mut state, DataFile { part: position as u32, ..file }).await?;
+        self.add_file(
+            &mut state,
+            DataFile {
+                part: position as u32,
+                ..file
+            },
+        )
+        .await?;
         Ok(true)
     }
 
     /// Copies the changes of all shards as one stream in commit order. The stream reads the shards in parallel.
     async fn copy_changes(&self, state: &mut CopyState<'_>, after: Timestamp) -> Result<()> {
         let BackupSource::Cluster(client) = self.source else {
-            return Err(Error::invalid("an incremental backup needs a running cluster: create a full one"));
+            return Err(Error::invalid(
+                "an incremental backup needs a running cluster: create a full one",
+            ));
         };
         let until = state.manifest.ts;
-        let mut stream = client.subscribe(SubscribeOptions::all().since(Since::Timestamp(after)))?;
+        let mut stream =
+            client.subscribe(SubscribeOptions::all().since(Since::Timestamp(after)))?;
         stream.request_progress(until);
         let mut rows = DataFileBuilder::new(BytesMut::new());
         loop {
@@ -192,7 +210,13 @@ impl RowCopier<'_> {
                 _ => break,
             };
             let commit_ts = transaction.commit_ts;
-            rows.extend(transaction.changes.into_iter().map(|change| row_of(change, commit_ts)).collect());
+            rows.extend(
+                transaction
+                    .changes
+                    .into_iter()
+                    .map(|change| row_of(change, commit_ts))
+                    .collect(),
+            );
             if rows.size_bytes() >= self.file_bytes(state) {
                 rows = DataFileBuilder::new(self.write_changes(state, rows, commit_ts).await?);
             }
@@ -209,7 +233,10 @@ impl RowCopier<'_> {
         rows: DataFileBuilder,
         through: Timestamp,
     ) -> Result<BytesMut> {
-        let (file, buffer) = self.location.write_rows(&state.manifest.id(), Section::Changes, rows).await?;
+        let (file, buffer) = self
+            .location
+            .write_rows(&state.manifest.id(), Section::Changes, rows)
+            .await?;
         state.manifest.resume = Some(ResumePoint::ChangesAfter(through));
         self.add_file(state, file).await?;
         Ok(buffer)
@@ -219,7 +246,8 @@ impl RowCopier<'_> {
     fn file_bytes(&self, state: &mut CopyState<'_>) -> usize {
         // A restore may have more workers than the backup.
         let files = MIN_FILES_PER_WORKER * self.parallelism.max(DEFAULT_PARALLELISM);
-        let share_bytes = usize::try_from(state.estimated_total_bytes()).unwrap_or(usize::MAX) / files;
+        let share_bytes =
+            usize::try_from(state.estimated_total_bytes()).unwrap_or(usize::MAX) / files;
         share_bytes.max(MIN_FILE_BYTES).min(self.max_file_bytes)
     }
 
@@ -235,8 +263,10 @@ impl RowCopier<'_> {
         let total_bytes = match state.manifest.resume {
             // This assumes that the remaining time has the same rate of changes.
             Some(ResumePoint::ChangesAfter(through)) => {
-                let elapsed = |ts: Timestamp| ts.0.saturating_sub(state.manifest.first_ts().0).max(1) as f64;
-                (state.written_bytes as f64 * (elapsed(state.manifest.ts) / elapsed(through))) as u64
+                let elapsed =
+                    |ts: Timestamp| ts.0.saturating_sub(state.manifest.first_ts().0).max(1) as f64;
+                (state.written_bytes as f64 * (elapsed(state.manifest.ts) / elapsed(through)))
+                    as u64
             }
             _ => state.estimated_total_bytes(),
         };
@@ -246,7 +276,11 @@ impl RowCopier<'_> {
 }
 
 fn row_of(change: Change, commit_ts: Timestamp) -> BackupRow {
-    let expiry = if change.is_expiry() { None } else { change.expiry.unix_ms() };
+    let expiry = if change.is_expiry() {
+        None
+    } else {
+        change.expiry.unix_ms()
+    };
     BackupRow {
         key: keyspace::user_key(&change.key),
         value: change.value,

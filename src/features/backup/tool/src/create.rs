@@ -32,7 +32,13 @@ impl BackupOptions {
     /// Returns the default settings for a backup of the current state.
     pub fn new(kind: BackupKind) -> Self {
         let file_bytes = usize::from(Self::DEFAULT_FILE_MIB) << 20;
-        Self { kind, at: None, file_bytes, parallelism: DEFAULT_PARALLELISM, allow_unfinished: false }
+        Self {
+            kind,
+            at: None,
+            file_bytes,
+            parallelism: DEFAULT_PARALLELISM,
+            allow_unfinished: false,
+        }
     }
 }
 
@@ -76,17 +82,38 @@ pub(crate) async fn create_protected(
 ) -> Result<CreatedBackup> {
     let entries = catalogue::list(location).await?;
     check_location(&entries, &source.cluster_id())?;
-    let copy = async |manifest| BackupWriter { source, location, manifest, options, progress }.run().await;
+    let copy = async |manifest| {
+        BackupWriter {
+            source,
+            location,
+            manifest,
+            options,
+            progress,
+        }
+        .run()
+        .await
+    };
     let last = (options.at.unwrap_or(Timestamp::MAX), options.kind);
-    let mut earlier = entries.iter().filter(|entry| (entry.ts, entry.kind) <= last);
+    let mut earlier = entries
+        .iter()
+        .filter(|entry| (entry.ts, entry.kind) <= last);
     // A full backup makes earlier incremental ones unnecessary, but not the reverse.
     let newest = earlier.rfind(|entry| {
         entry.kind == options.kind || (entry.kind == BackupKind::Full && entry.manifest().is_ok())
     });
-    if let Some(BackupEntry { state: BackupState::Incomplete(Some(manifest)), .. }) = newest {
+    if let Some(BackupEntry {
+        state: BackupState::Incomplete(Some(manifest)),
+        ..
+    }) = newest
+    {
         match copy(manifest.clone()).await {
             Err(error) if matches!(error.kind, ErrorKind::TooOld | ErrorKind::Conflict) => {}
-            copied => return copied.map(|manifest| CreatedBackup { manifest, was_resumed: true }),
+            copied => {
+                return copied.map(|manifest| CreatedBackup {
+                    manifest,
+                    was_resumed: true,
+                });
+            }
         }
     }
     let series = series_of(&entries).unwrap_or_else(rand::random);
@@ -105,7 +132,11 @@ pub(crate) async fn create_protected(
         BackupKind::Full => (None, None, ResumePoint::Snapshot(Vec::new())),
         BackupKind::Incremental => {
             let base = base_of_incremental(&entries, ts)?;
-            (Some(base.id.clone()), base.manifest()?.mark, ResumePoint::ChangesAfter(base.ts))
+            (
+                Some(base.id.clone()),
+                base.manifest()?.mark,
+                ResumePoint::ChangesAfter(base.ts),
+            )
         }
     };
     let manifest = Manifest {
@@ -120,12 +151,19 @@ pub(crate) async fn create_protected(
         series,
         lacks_keys: !has_all_keys,
     };
-    copy(manifest).await.map(|manifest| CreatedBackup { manifest, was_resumed: false })
+    copy(manifest).await.map(|manifest| CreatedBackup {
+        manifest,
+        was_resumed: false,
+    })
 }
 
 /// Fails if a restore or an import is unfinished at `ts`. Backups omit its record, so their data would seem complete.
 /// Returns `false` if the check passes only because of `allow_unfinished`.
-async fn check_no_restore(source: BackupSource<'_>, ts: Timestamp, allow_unfinished: bool) -> Result<bool> {
+async fn check_no_restore(
+    source: BackupSource<'_>,
+    ts: Timestamp,
+    allow_unfinished: bool,
+) -> Result<bool> {
     let mut range = KeyRange::prefix(keyspace::RESTORE_PROGRESS);
     let mut first = None;
     while first.is_none() && !range.is_empty() {
@@ -161,15 +199,22 @@ pub(crate) fn check_location(entries: &[BackupEntry], cluster_id: &str) -> Resul
 
 fn series_of(entries: &[BackupEntry]) -> Option<u64> {
     entries.iter().rev().find_map(|entry| match &entry.state {
-        BackupState::Complete(manifest) | BackupState::Incomplete(Some(manifest)) => Some(manifest.series),
+        BackupState::Complete(manifest) | BackupState::Incomplete(Some(manifest)) => {
+            Some(manifest.series)
+        }
         _ => None,
     })
 }
 
 fn base_of_incremental(entries: &[BackupEntry], ts: Timestamp) -> Result<&BackupEntry> {
-    let base = entries.iter().rev().find(|entry| entry.ts < ts && catalogue::chain(entries, entry).is_ok());
+    let base = entries
+        .iter()
+        .rev()
+        .find(|entry| entry.ts < ts && catalogue::chain(entries, entry).is_ok());
     base.ok_or_else(|| {
-        Error::invalid("the location contains no complete backup to continue: create a full backup first")
+        Error::invalid(
+            "the location contains no complete backup to continue: create a full backup first",
+        )
     })
 }
 
@@ -191,7 +236,10 @@ impl BackupWriter<'_> {
             Err(error) if error.kind == ErrorKind::Conflict => Some(error),
             Err(error) => return Err(error),
         };
-        let decided = self.location.conclude(&id, failure.is_none().then_some(&self.manifest)).await?;
+        let decided = self
+            .location
+            .conclude(&id, failure.is_none().then_some(&self.manifest))
+            .await?;
         let Some(manifest) = decided else {
             self.source.release(&self.manifest).await?;
             return Err(failure.unwrap_or_else(|| self.discarded()));
@@ -228,7 +276,11 @@ impl BackupWriter<'_> {
     /// Checks that nothing was pruned while this backup was stalled or interrupted.
     async fn check_files_exist(&self) -> Result<()> {
         let names = self.location.file_names(&self.manifest.id()).await?;
-        let mut exist = self.manifest.files.iter().all(|file| names.contains(&file.name()));
+        let mut exist = self
+            .manifest
+            .files
+            .iter()
+            .all(|file| names.contains(&file.name()));
         if let Some(previous) = &self.manifest.previous {
             exist &= matches!(
                 self.location.read_manifest(previous, MANIFEST).await?,

@@ -9,7 +9,8 @@ use crate::restore_record::{
     IMPORT, RestoreOptions, RestoreProgress, RestoreWriter, check_no_overlap, other_restore,
 };
 use crate::target::{
-    MAX_ADVANCE_IN_USE_MS, has_keys_outside, has_rows, key_range, last_of_each_key, next_rows, plain_row,
+    MAX_ADVANCE_IN_USE_MS, has_keys_outside, has_rows, key_range, last_of_each_key, next_rows,
+    plain_row,
 };
 use kvorum_client::Client;
 use kvorum_protocol::convert::printable;
@@ -35,10 +36,17 @@ impl<'a> ImportTarget<'a> {
         replaces: bool,
     ) -> Result<Self> {
         let prefix = KeyPrefix::plain(prefix);
-        let options = RestoreOptions { prefix: Some(prefix.clone()), ..Default::default() };
+        let options = RestoreOptions {
+            prefix: Some(prefix.clone()),
+            ..Default::default()
+        };
         let state = RestoreProgress::new(client, source, IMPORT.into(), options);
         let checked_ts = client.timestamp().await?;
-        let mut target = Self { writer: RestoreWriter::open(client, Some(&prefix)).await?, state, prefix };
+        let mut target = Self {
+            writer: RestoreWriter::open(client, Some(&prefix)).await?,
+            state,
+            prefix,
+        };
         target.check(revision, replaces).await?;
         target.advance_time_past(revision).await?;
         match target.writer.progress()? {
@@ -65,8 +73,10 @@ impl<'a> ImportTarget<'a> {
             return Err(other_restore(&stored));
         }
         while !range.is_empty() {
-            if let Some(row) =
-                next_rows(client, &mut range).await?.iter().find(|row| row.original_ts > revision)
+            if let Some(row) = next_rows(client, &mut range)
+                .await?
+                .iter()
+                .find(|row| row.original_ts > revision)
             {
                 return Err(Error::invalid(format!(
                     "the key {} is newer than the source, so a client or another import has written it. Nothing was \
@@ -103,7 +113,10 @@ impl<'a> ImportTarget<'a> {
 
     /// Makes the keys from `from` to the end of `page` equal to the page. Returns the number of keys that it has put.
     pub async fn replace(&self, from: &[u8], page: BackupReply) -> Result<u64> {
-        let end = page.next.map(|next| self.stored_key(&next)).or(key_range(Some(&self.prefix)).end);
+        let end = page
+            .next
+            .map(|next| self.stored_key(&next))
+            .or(key_range(Some(&self.prefix)).end);
         let mut range = KeyRange::new(self.stored_key(from), end);
         let mut puts = self.stored_rows(page.rows);
         while !range.is_empty() {
@@ -123,7 +136,9 @@ impl<'a> ImportTarget<'a> {
 
     /// Writes the last change of each key.
     pub async fn apply(&self, changes: Vec<BackupRow>) -> Result<()> {
-        self.writer.write(&self.stored_rows(changes).into_values().collect::<Vec<_>>()).await
+        self.writer
+            .write(&self.stored_rows(changes).into_values().collect::<Vec<_>>())
+            .await
     }
 
     /// Deletes the record. Also discards the history, whose snapshots are incomplete, unless other keys need it.
@@ -138,6 +153,9 @@ impl<'a> ImportTarget<'a> {
     }
 
     fn stored_rows(&self, rows: Vec<BackupRow>) -> BTreeMap<Bytes, BackupRow> {
-        last_of_each_key(rows.into_iter().map(|row| BackupRow { key: self.stored_key(&row.key), ..row }))
+        last_of_each_key(rows.into_iter().map(|row| BackupRow {
+            key: self.stored_key(&row.key),
+            ..row
+        }))
     }
 }

@@ -63,8 +63,9 @@ impl BackupLocation {
     pub fn open(location: &str, key: Option<EncryptionKey>, create: bool) -> Result<Self> {
         // Omit the location's query, which may contain credentials.
         let shown = location.split('?').next().unwrap_or_default();
-        let unusable =
-            |error: &dyn std::fmt::Display| Error::invalid(format!("can't use {shown} for backups: {error}"));
+        let unusable = |error: &dyn std::fmt::Display| {
+            Error::invalid(format!("can't use {shown} for backups: {error}"))
+        };
         let directory = location.strip_prefix("file://").unwrap_or(location);
         if !create && std::path::Path::new(directory).is_file() {
             let archive = ArchiveReader::open(directory.as_ref())
@@ -73,41 +74,63 @@ impl BackupLocation {
         }
         if !directory.contains("://") {
             let exists = if create {
-                DirBuilder::new().recursive(true).mode(0o700).create(directory)
+                DirBuilder::new()
+                    .recursive(true)
+                    .mode(0o700)
+                    .create(directory)
             } else {
                 std::fs::read_dir(directory).map(drop)
             };
             exists.map_err(|error| unusable(&error))?;
-            let store = LocalFileSystem::new_with_prefix(directory).map_err(|error| unusable(&error))?;
+            let store =
+                LocalFileSystem::new_with_prefix(directory).map_err(|error| unusable(&error))?;
             let medium = BackupMedium::Store(Arc::new(store.with_fsync(true)));
-            return Ok(Self { directory: Some(directory.into()), ..Self::new(medium, key) });
+            return Ok(Self {
+                directory: Some(directory.into()),
+                ..Self::new(medium, key)
+            });
         }
         let url = Url::parse(location).map_err(|error| unusable(&error))?;
         if !["s3", "gs", "az"].contains(&url.scheme()) {
-            return Err(unusable(&"expected a directory, or a URL that begins with s3://, gs:// or az://"));
+            return Err(unusable(
+                &"expected a directory, or a URL that begins with s3://, gs:// or az://",
+            ));
         }
         // This fails only if the process already has a provider, which the HTTP client then uses.
         let _ = Arc::unwrap_or_clone(kvorum_tls::provider()).install_default();
-        let (store, root) =
-            object_store::parse_url_opts(&url, storage_options()).map_err(|error| unusable(&error))?;
-        Ok(Self { medium: BackupMedium::Store(store.into()), root, directory: None, key })
+        let (store, root) = object_store::parse_url_opts(&url, storage_options())
+            .map_err(|error| unusable(&error))?;
+        Ok(Self {
+            medium: BackupMedium::Store(store.into()),
+            root,
+            directory: None,
+            key,
+        })
     }
 
     /// Returns an empty location in memory, for tests.
     pub fn in_memory() -> Self {
-        Self::new(BackupMedium::Store(Arc::new(object_store::memory::InMemory::new())), None)
+        Self::new(
+            BackupMedium::Store(Arc::new(object_store::memory::InMemory::new())),
+            None,
+        )
     }
 
     fn new(medium: BackupMedium, key: Option<EncryptionKey>) -> Self {
-        Self { medium, root: Path::default(), directory: None, key }
+        Self {
+            medium,
+            root: Path::default(),
+            directory: None,
+            key,
+        }
     }
 
     fn store(&self) -> Result<&Arc<dyn ObjectStore>> {
         match &self.medium {
             BackupMedium::Store(store) => Ok(store),
-            BackupMedium::Archive(_) => {
-                Err(Error::invalid("a snapshot file can't be changed: use a directory"))
-            }
+            BackupMedium::Archive(_) => Err(Error::invalid(
+                "a snapshot file can't be changed: use a directory",
+            )),
         }
     }
 
@@ -125,7 +148,11 @@ impl BackupLocation {
             .list_with_delimiter(Some(&self.root))
             .await
             .map_err(storage_error("list the backups"))?;
-        Ok(listed.common_prefixes.iter().filter_map(|path| path.filename().map(str::to_owned)).collect())
+        Ok(listed
+            .common_prefixes
+            .iter()
+            .filter_map(|path| path.filename().map(str::to_owned))
+            .collect())
     }
 
     async fn get(&self, id: &str, name: &str) -> Result<Option<Bytes>> {
@@ -135,19 +162,28 @@ impl BackupLocation {
         };
         match async { store.get(&self.path(id, name)).await?.bytes().await }.await {
             Err(error) if is_missing_file(&error) => Ok(None),
-            read => read.map(Some).map_err(storage_error(&format!("read {id}/{name}"))),
+            read => read
+                .map(Some)
+                .map_err(storage_error(&format!("read {id}/{name}"))),
         }
     }
 
     async fn put(&self, id: &str, name: &str, file: Bytes) -> Result<()> {
         let written = self.store()?.put(&self.path(id, name), file.into()).await;
-        written.map(drop).map_err(storage_error(&format!("write {id}/{name}")))
+        written
+            .map(drop)
+            .map_err(storage_error(&format!("write {id}/{name}")))
     }
 
     /// Returns the names of a backup's files.
     pub(crate) async fn file_names(&self, id: &str) -> Result<BTreeSet<String>> {
-        let listed = self.store()?.list_with_delimiter(Some(&self.root.clone().join(id))).await;
-        let files = listed.map_err(storage_error(&format!("list the files of {id}")))?.objects;
+        let listed = self
+            .store()?
+            .list_with_delimiter(Some(&self.root.clone().join(id)))
+            .await;
+        let files = listed
+            .map_err(storage_error(&format!("list the files of {id}")))?
+            .objects;
         // Some stores also list an object for the directory itself.
         Ok(files
             .iter()
@@ -158,19 +194,26 @@ impl BackupLocation {
     }
 
     /// Reads the file [`MANIFEST`] or [`PROGRESS`] of a backup.
-    pub(crate) async fn read_manifest(&self, id: &str, name: &str) -> Result<FileContent<ManifestFile>> {
-        let Some(file) = self.get(id, name).await? else { return Ok(Ok(ManifestFile::Missing)) };
-        let content = unseal(file, &format!("{id}/{name}"), self.key.as_ref()).and_then(|content| {
-            if content == DISCARDED {
-                return Ok(ManifestFile::Discarded);
-            }
-            let manifest = Manifest::decode(&content)?;
-            if manifest.id() == id && (name == PROGRESS || manifest.resume.is_none()) {
-                Ok(ManifestFile::Present(manifest))
-            } else {
-                Err(damaged("it describes another backup, or an unfinished one"))
-            }
-        });
+    pub(crate) async fn read_manifest(
+        &self,
+        id: &str,
+        name: &str,
+    ) -> Result<FileContent<ManifestFile>> {
+        let Some(file) = self.get(id, name).await? else {
+            return Ok(Ok(ManifestFile::Missing));
+        };
+        let content =
+            unseal(file, &format!("{id}/{name}"), self.key.as_ref()).and_then(|content| {
+                if content == DISCARDED {
+                    return Ok(ManifestFile::Discarded);
+                }
+                let manifest = Manifest::decode(&content)?;
+                if manifest.id() == id && (name == PROGRESS || manifest.resume.is_none()) {
+                    Ok(ManifestFile::Present(manifest))
+                } else {
+                    Err(damaged("it describes another backup, or an unfinished one"))
+                }
+            });
         Ok(content.map_err(about(id, name)))
     }
 
@@ -182,16 +225,32 @@ impl BackupLocation {
 
     pub(crate) async fn write_progress(&self, manifest: &Manifest) -> Result<()> {
         let id = manifest.id();
-        self.put(&id, PROGRESS, self.seal_manifest(&id, PROGRESS, Some(manifest))?).await
+        self.put(
+            &id,
+            PROGRESS,
+            self.seal_manifest(&id, PROGRESS, Some(manifest))?,
+        )
+        .await
     }
 
     /// Completes a backup with `proposed`, or discards it, unless another command has already decided. Deletes the files
     /// that are no longer needed. Returns the manifest if the backup is complete.
-    pub(crate) async fn conclude(&self, id: &str, proposed: Option<&Manifest>) -> Result<Option<Manifest>> {
+    pub(crate) async fn conclude(
+        &self,
+        id: &str,
+        proposed: Option<&Manifest>,
+    ) -> Result<Option<Manifest>> {
         // Look first, because some stores ignore the condition.
         if self.get(id, MANIFEST).await?.is_none() {
             let file = self.seal_manifest(id, MANIFEST, proposed)?;
-            match self.store()?.put_opts(&self.path(id, MANIFEST), file.into(), PutMode::Create.into()).await
+            match self
+                .store()?
+                .put_opts(
+                    &self.path(id, MANIFEST),
+                    file.into(),
+                    PutMode::Create.into(),
+                )
+                .await
             {
                 Ok(_) | Err(object_store::Error::AlreadyExists { .. }) => {}
                 Err(error) => return Err(storage_error(&format!("create {id}/{MANIFEST}"))(error)),
@@ -206,13 +265,18 @@ impl BackupLocation {
                 )));
             }
         };
-        self.delete_files_except(id, decided.as_ref().map_or(&[], |manifest| &manifest.files)).await?;
+        self.delete_files_except(id, decided.as_ref().map_or(&[], |manifest| &manifest.files))
+            .await?;
         Ok(decided)
     }
 
     /// Deletes all files of a backup other than its manifest and `kept`.
     async fn delete_files_except(&self, id: &str, kept: &[DataFile]) -> Result<()> {
-        let kept = kept.iter().map(DataFile::name).chain([MANIFEST.to_owned()]).collect();
+        let kept = kept
+            .iter()
+            .map(DataFile::name)
+            .chain([MANIFEST.to_owned()])
+            .collect();
         for name in self.file_names(id).await?.difference(&kept) {
             self.delete(&self.path(id, name)).await?;
         }
@@ -228,17 +292,26 @@ impl BackupLocation {
     ) -> Result<(DataFile, BytesMut)> {
         let label = id.to_owned();
         let key = self.key.clone();
-        let (file, content) =
-            run_blocking("sealing a file", move || rows.seal(&label, section, key.as_ref())).await?;
+        let (file, content) = run_blocking("sealing a file", move || {
+            rows.seal(&label, section, key.as_ref())
+        })
+        .await?;
         self.put(id, &file.name(), content.clone()).await?;
         Ok((file, content.try_into_mut().unwrap_or_default()))
     }
 
     /// Reads a data file, and checks it against its description.
-    pub(crate) async fn read_rows(&self, id: &str, file: &DataFile) -> Result<FileContent<Vec<BackupRow>>> {
+    pub(crate) async fn read_rows(
+        &self,
+        id: &str,
+        file: &DataFile,
+    ) -> Result<FileContent<Vec<BackupRow>>> {
         let label = id.to_owned();
         let key = self.key.clone();
-        self.read_data(id, file, move |file, content| file.open(content, &label, key.as_ref())).await
+        self.read_data(id, file, move |file, content| {
+            file.open(content, &label, key.as_ref())
+        })
+        .await
     }
 
     /// Like [`read_rows`](Self::read_rows), but doesn't decode an unencrypted file.
@@ -247,7 +320,8 @@ impl BackupLocation {
             // An attacker can change a file without changing its checksum. Only decryption detects that.
             return Ok(self.read_rows(id, file).await?.map(drop));
         }
-        self.read_data(id, file, |file, content| file.check(&content)).await
+        self.read_data(id, file, |file, content| file.check(&content))
+            .await
     }
 
     async fn read_data<T: Send + 'static>(
@@ -260,7 +334,9 @@ impl BackupLocation {
         let file = file.clone();
         let opened = match self.get(id, &name).await? {
             None => Err(Error::corrupt("is missing")),
-            Some(content) => run_blocking("checking a file", move || Ok(open(file, content))).await?,
+            Some(content) => {
+                run_blocking("checking a file", move || Ok(open(file, content))).await?
+            }
         };
         Ok(opened.map_err(about(id, &name)))
     }
@@ -268,14 +344,19 @@ impl BackupLocation {
     /// Deletes a backup, even a complete one. It is first marked as discarded, so that it seems neither complete nor
     /// damaged if the deletion is interrupted.
     pub(crate) async fn delete_backup(&self, id: &str) -> Result<()> {
-        self.put(id, MANIFEST, self.seal_manifest(id, MANIFEST, None)?).await?;
+        self.put(id, MANIFEST, self.seal_manifest(id, MANIFEST, None)?)
+            .await?;
         self.delete_files_except(id, &[]).await?;
         self.delete(&self.path(id, MANIFEST)).await?;
         // After a crash, a directory can contain temporary files, which object_store doesn't list.
-        match self.directory.as_ref().map(|directory| std::fs::remove_dir_all(directory.join(id))) {
-            Some(Err(error)) if error.kind() != std::io::ErrorKind::NotFound => {
-                Err(Error::unavailable(format!("can't delete the directory of {id}: {error}")))
-            }
+        match self
+            .directory
+            .as_ref()
+            .map(|directory| std::fs::remove_dir_all(directory.join(id)))
+        {
+            Some(Err(error)) if error.kind() != std::io::ErrorKind::NotFound => Err(
+                Error::unavailable(format!("can't delete the directory of {id}: {error}")),
+            ),
             _ => Ok(()),
         }
     }
@@ -293,7 +374,11 @@ fn storage_options() -> impl Iterator<Item = (String, String)> {
     let variables = std::env::vars_os()
         .filter_map(|(name, value)| Some((name.into_string().ok()?, value.into_string().ok()?)));
     variables
-        .filter(|(name, _)| ["AWS_", "GOOGLE_", "AZURE_"].iter().any(|prefix| name.starts_with(prefix)))
+        .filter(|(name, _)| {
+            ["AWS_", "GOOGLE_", "AZURE_"]
+                .iter()
+                .any(|prefix| name.starts_with(prefix))
+        })
         .map(|(name, value)| (name.to_ascii_lowercase(), value))
 }
 
@@ -325,13 +410,25 @@ mod tests {
             };
             let id = manifest.id();
             let rows = DataFileBuilder::new(BytesMut::new());
-            manifest.files.push(location.write_rows(&id, Section::Keys, rows).await.unwrap().0);
-            let (completed, discarded) =
-                tokio::try_join!(location.conclude(&id, Some(&manifest)), location.conclude(&id, None))
-                    .unwrap();
+            manifest.files.push(
+                location
+                    .write_rows(&id, Section::Keys, rows)
+                    .await
+                    .unwrap()
+                    .0,
+            );
+            let (completed, discarded) = tokio::try_join!(
+                location.conclude(&id, Some(&manifest)),
+                location.conclude(&id, None)
+            )
+            .unwrap();
             assert_eq!(completed, discarded);
             assert_eq!(
-                location.read_rows(&id, &manifest.files[0]).await.unwrap().is_ok(),
+                location
+                    .read_rows(&id, &manifest.files[0])
+                    .await
+                    .unwrap()
+                    .is_ok(),
                 completed.is_some()
             );
         }

@@ -14,8 +14,12 @@ pub(crate) fn file_counter<'a>(
     files: Vec<&DataFile>,
     files_done: usize,
 ) -> impl FnMut(&DataFile) + use<'a> {
-    let size_of_first =
-        |count| files.iter().take(count).fold(0_u64, |sum, file| sum.saturating_add(file.size_bytes));
+    let size_of_first = |count| {
+        files
+            .iter()
+            .take(count)
+            .fold(0_u64, |sum, file| sum.saturating_add(file.size_bytes))
+    };
     let total_bytes = size_of_first(files.len());
     let mut done_bytes = size_of_first(files_done);
     move |file| {

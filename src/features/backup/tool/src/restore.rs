@@ -89,12 +89,22 @@ pub async fn restore(
             options.at = state.options.at;
             let is_last = |entry: &&BackupEntry| {
                 entry.id == state.backup
-                    && entry.manifest().is_ok_and(|manifest| manifest.cluster_id == state.cluster_id)
+                    && entry
+                        .manifest()
+                        .is_ok_and(|manifest| manifest.cluster_id == state.cluster_id)
             };
-            catalogue::chain(&entries, entries.iter().find(is_last).ok_or_else(|| other_restore(state))?)?
+            catalogue::chain(
+                &entries,
+                entries
+                    .iter()
+                    .find(is_last)
+                    .ok_or_else(|| other_restore(state))?,
+            )?
         }
     };
-    let last = *chain.last().ok_or_else(|| Error::corrupt("no backup was chosen"))?;
+    let last = *chain
+        .last()
+        .ok_or_else(|| Error::corrupt("no backup was chosen"))?;
     check_version(client, last).await?;
     let at = *options.at.get_or_insert(last.ts);
     let state = match interrupted {
@@ -117,11 +127,26 @@ pub async fn restore(
     let at_or_before = chain.iter().rfind(|manifest| manifest.ts <= at);
     let may_lack_keys = last.lacks_keys || at_or_before.is_some_and(|manifest| manifest.lacks_keys);
     let was_resumed = has_data || state.files_verified > 0;
-    let report = RestoreReport { at, backups, was_resumed, may_lack_keys, ..Default::default() };
-    let mut running =
-        RunningRestore { writer, location, state, report, parallelism: parallelism.max(1), progress };
+    let report = RestoreReport {
+        at,
+        backups,
+        was_resumed,
+        may_lack_keys,
+        ..Default::default()
+    };
+    let mut running = RunningRestore {
+        writer,
+        location,
+        state,
+        report,
+        parallelism: parallelism.max(1),
+        progress,
+    };
     if let Err(error) = running.prepare(&files, &entries).await {
-        let is_permanent = matches!(error.kind, ErrorKind::Corrupt | ErrorKind::Invalid | ErrorKind::Denied);
+        let is_permanent = matches!(
+            error.kind,
+            ErrorKind::Corrupt | ErrorKind::Invalid | ErrorKind::Denied
+        );
         if is_permanent && running.state.is_target_untouched {
             running.writer.finish(None).await?;
         }
@@ -181,7 +206,10 @@ async fn new_restore(
     let client = writer.client;
     // Ranges whose rows arrive in the same shard and on the same nodes would only cause more compactions.
     let nodes = client.connection().map().await?.nodes.len();
-    let keys = options.prefix.as_ref().map_or_else(KeyRange::all, KeyPrefix::range);
+    let keys = options
+        .prefix
+        .as_ref()
+        .map_or_else(KeyRange::all, KeyPrefix::range);
     let (_, shards) = client.connection().covering_shards(&keys);
     let mut state = RestoreProgress::new(client, last.cluster_id.clone(), last.id(), options);
     state.ranges = shards.max(nodes / NODES_PER_RANGE).min(parallelism).max(1);
@@ -202,7 +230,9 @@ async fn new_restore(
 }
 
 async fn discards_history(client: &Client, state: &RestoreProgress) -> Result<bool> {
-    let Some(prefix) = &state.options.prefix else { return Ok(true) };
+    let Some(prefix) = &state.options.prefix else {
+        return Ok(true);
+    };
     Ok(state.cluster_id != state.target_id && !has_keys_outside(client, prefix).await?)
 }
 
@@ -227,10 +257,16 @@ impl RunningRestore<'_> {
         let location = self.location;
         let all = files.iter().map(|needed| needed.file).collect();
         let mut count = file_counter(self.progress, "verifying", all, self.state.files_verified);
-        for step in files.get(self.state.files_verified..).unwrap_or_default().chunks(self.parallelism) {
-            let checks = step
-                .iter()
-                .map(|needed| async { location.check_file(&needed.backup.id(), needed.file).await? });
+        for step in files
+            .get(self.state.files_verified..)
+            .unwrap_or_default()
+            .chunks(self.parallelism)
+        {
+            let checks = step.iter().map(|needed| async {
+                location
+                    .check_file(&needed.backup.id(), needed.file)
+                    .await?
+            });
             try_join_all(checks).await?;
             self.state.files_verified += step.len();
             self.writer.store(&self.state).await?;
@@ -244,7 +280,8 @@ impl RunningRestore<'_> {
             interrupted_restore(&self.writer, &self.state.options).await?;
             self.state.discards_history = discards_history(client, &self.state).await?;
         }
-        self.report.advanced_ms = advance_time(client, entries, self.report.at, &self.state).await?;
+        self.report.advanced_ms =
+            advance_time(client, entries, self.report.at, &self.state).await?;
         Ok(())
     }
 
@@ -281,8 +318,9 @@ impl RunningRestore<'_> {
     ) -> Result<()> {
         let step_files = self.state.ranges.clamp(1, self.parallelism);
         // The files of a snapshot have different keys. Changes must be written in their order.
-        let independent =
-            files.chunk_by(|a, b| a.file.section == b.file.section && a.file.section != Section::Changes);
+        let independent = files.chunk_by(|a, b| {
+            a.file.section == b.file.section && a.file.section != Section::Changes
+        });
         let mut steps = independent.flat_map(|files| files.chunks(step_files));
         let mut step = steps.next().unwrap_or_default();
         let mut contents = self.read_step(step).await?;
@@ -293,7 +331,8 @@ impl RunningRestore<'_> {
             let (_, next_contents) = try_join(writes, self.read_step(next_step)).await?;
             self.state.files_done += step.len();
             let has_changes = step[0].file.section == Section::Changes;
-            if has_changes || (self.state.files_done - saved_files) * MAX_SNAPSHOT_CHECKPOINTS >= files.len()
+            if has_changes
+                || (self.state.files_done - saved_files) * MAX_SNAPSHOT_CHECKPOINTS >= files.len()
             {
                 self.writer.store(&self.state).await?;
                 saved_files = self.state.files_done;
@@ -314,7 +353,10 @@ impl RunningRestore<'_> {
         try_join_all(step.iter().map(|needed| self.rows_to_write(*needed))).await
     }
 
-    async fn rows_to_write(&self, NeededFile { backup, file }: NeededFile<'_>) -> Result<Vec<BackupRow>> {
+    async fn rows_to_write(
+        &self,
+        NeededFile { backup, file }: NeededFile<'_>,
+    ) -> Result<Vec<BackupRow>> {
         let mut rows = self.location.read_rows(&backup.id(), file).await??;
         if file.section != Section::Sagas {
             let range = key_range(self.state.options.prefix.as_ref());
@@ -332,7 +374,8 @@ impl RunningRestore<'_> {
         let mut others = Vec::new();
         for row in self.location.read_rows(id, file).await?? {
             if keyspace::index_records().contains(&row.key) {
-                self.create_index(row.value.as_deref().unwrap_or_default()).await?;
+                self.create_index(row.value.as_deref().unwrap_or_default())
+                    .await?;
             } else if row.key == keyspace::ACCESS_RULES {
                 users = Some(row);
             } else {
@@ -346,12 +389,21 @@ impl RunningRestore<'_> {
     async fn create_index(&mut self, record: &[u8]) -> Result<()> {
         let index: CatalogueEntry = codec::decode(record, "an index in the backup")?;
         let was_active = index.active.is_some();
-        let Some(version) = index.active.or(index.building).filter(|_| !index.dropped) else { return Ok(()) };
+        let Some(version) = index.active.or(index.building).filter(|_| !index.dropped) else {
+            return Ok(());
+        };
         // Stop here if the restore was abandoned.
         self.writer.store(&self.state).await?;
         let mut spec = convert::index_spec_to_proto(&version.spec);
         if version.spec.kind != IndexKind::Unique || !was_active {
-            self.report.indexes.push(self.writer.client.connection().create_index(spec).await?.name);
+            self.report.indexes.push(
+                self.writer
+                    .client
+                    .connection()
+                    .create_index(spec)
+                    .await?
+                    .name,
+            );
             return Ok(());
         }
         // Applications rely on a unique index as soon as the restore has ended.
@@ -381,17 +433,24 @@ impl RunningRestore<'_> {
 /// clients don't receive the token keys of the existing users.
 async fn collisions(client: &Client, users: &BackupRow) -> Result<NameCollisions> {
     let decode = |value: Option<&[u8]>| {
-        value
-            .map_or(Ok(AccessRules::default()), |value| codec::decode(value, "the record of users and roles"))
+        value.map_or(Ok(AccessRules::default()), |value| {
+            codec::decode(value, "the record of users and roles")
+        })
     };
-    let existing = decode(read_value(client, &users.key, Timestamp::ZERO).await?.as_deref())?;
+    let existing = decode(
+        read_value(client, &users.key, Timestamp::ZERO)
+            .await?
+            .as_deref(),
+    )?;
     Ok(existing.merge(decode(users.value.as_deref())?)?.1)
 }
 
 /// Divides `items` into at most `runs` runs, and returns the first item of each run, then the second one, and so on.
 fn interleave<T: Copy>(items: &[T], runs: usize) -> Vec<T> {
     let run_length = items.len().div_ceil(runs.max(1));
-    (0..run_length).flat_map(|offset| items[offset..].iter().step_by(run_length).copied()).collect()
+    (0..run_length)
+        .flat_map(|offset| items[offset..].iter().step_by(run_length).copied())
+        .collect()
 }
 
 /// Returns the files to restore, in order.
@@ -408,14 +467,21 @@ fn needed_files<'a>(
             .filter(move |file| file.section == section)
             .map(move |file| NeededFile { backup, file })
     };
-    let keys: Vec<_> = chain.iter().flat_map(|one| files_of(one, Section::Keys)).collect();
+    let keys: Vec<_> = chain
+        .iter()
+        .flat_map(|one| files_of(one, Section::Keys))
+        .collect();
     let mut files = interleave(&keys, state.ranges);
     files.extend(chain.iter().flat_map(|one| files_of(one, Section::Changes)));
     if options.prefix.is_some() {
         return Ok(files);
     }
     if !options.without_sagas {
-        let has_sagas = chain.iter().rev().take(2).any(|one| files_of(one, Section::Sagas).next().is_some());
+        let has_sagas = chain
+            .iter()
+            .rev()
+            .take(2)
+            .any(|one| files_of(one, Section::Sagas).next().is_some());
         if has_sagas && options.at != Some(last.ts) {
             return Err(Error::invalid(format!(
                 "sagas and workflows can be restored only to the timestamp of a backup, such as {} or {}. Nothing was written: use one \
@@ -441,9 +507,17 @@ async fn interrupted_restore(
     let mut has_data = has_rows(client, [key_range(options.prefix.as_ref())]).await?;
     if !has_data && options.prefix.is_none() {
         has_data = has_rows(client, [keyspace::saga_range(), keyspace::saga_records()]).await?
-            || client.connection().indexes().await?.iter().any(|index| !index.dropped);
+            || client
+                .connection()
+                .indexes()
+                .await?
+                .iter()
+                .any(|index| !index.dropped);
     }
-    match writer.progress()?.filter(|stored| !stored.is_target_untouched) {
+    match writer
+        .progress()?
+        .filter(|stored| !stored.is_target_untouched)
+    {
         Some(stored) if stored.is_abandoned => Err(Error::invalid(
             "an earlier restore was abandoned, but not all of its data was deleted. Nothing was written: repeat \
              `kvorum backup abandon-restore`",
@@ -451,7 +525,10 @@ async fn interrupted_restore(
         _ if !has_data => Ok(None),
         Some(stored)
             if stored.options
-                == (RestoreOptions { at: options.at.or(stored.options.at), ..options.clone() }) =>
+                == (RestoreOptions {
+                    at: options.at.or(stored.options.at),
+                    ..options.clone()
+                }) =>
         {
             Ok(Some(stored))
         }

@@ -60,8 +60,19 @@ struct ProgressRow(u128, RestoreProgress);
 kvorum_types::stored!(ProgressRow);
 
 impl RestoreProgress {
-    pub fn new(target: &Client, cluster_id: String, backup: String, options: RestoreOptions) -> Self {
-        Self { cluster_id, backup, options, target_id: target.connection().cluster_id(), ..Self::default() }
+    pub fn new(
+        target: &Client,
+        cluster_id: String,
+        backup: String,
+        options: RestoreOptions,
+    ) -> Self {
+        Self {
+            cluster_id,
+            backup,
+            options,
+            target_id: target.connection().cluster_id(),
+            ..Self::default()
+        }
     }
 
     fn decode(value: &[u8]) -> Result<Self> {
@@ -75,7 +86,11 @@ pub(crate) async fn unfinished_restores(client: &Client) -> Result<Vec<RestorePr
     while !range.is_empty() {
         records.extend(next_rows(client, &mut range).await?);
     }
-    records.iter().filter_map(|row| row.value.as_deref()).map(RestoreProgress::decode).collect()
+    records
+        .iter()
+        .filter_map(|row| row.value.as_deref())
+        .map(RestoreProgress::decode)
+        .collect()
 }
 
 /// Fails if an unfinished restore with another prefix overlaps this one. Finishing or abandoning it later would destroy the
@@ -85,13 +100,24 @@ pub(crate) async fn check_no_overlap(client: &Client, options: &RestoreOptions) 
         let [own, other] = [options, &other.options].map(|options| options.prefix.as_ref());
         own != other && key_range(own).intersect(&key_range(other)).is_some()
     };
-    unfinished_restores(client).await?.iter().find(overlaps).map_or(Ok(()), |other| Err(other_restore(other)))
+    unfinished_restores(client)
+        .await?
+        .iter()
+        .find(overlaps)
+        .map_or(Ok(()), |other| Err(other_restore(other)))
 }
 
-pub(crate) fn other_restore(RestoreProgress { backup, cluster_id, .. }: &RestoreProgress) -> Error {
+pub(crate) fn other_restore(
+    RestoreProgress {
+        backup, cluster_id, ..
+    }: &RestoreProgress,
+) -> Error {
     let (what, source) = match backup.as_str() {
         IMPORT => ("import", cluster_id.clone()),
-        _ => ("restore", format!("backup {backup} of cluster {cluster_id}")),
+        _ => (
+            "restore",
+            format!("backup {backup} of cluster {cluster_id}"),
+        ),
     };
     Error::invalid(format!(
         "another {what}, from {source}, is unfinished. Nothing was written: rerun that {what} with its original \
@@ -110,14 +136,24 @@ pub(crate) struct RestoreWriter<'a> {
 impl<'a> RestoreWriter<'a> {
     /// Reads the record. Restores of a prefix have their own records, so that they don't stop the cluster's sagas.
     pub async fn open(client: &'a Client, prefix: Option<&KeyPrefix>) -> Result<Self> {
-        let suffix = prefix.map_or(String::new(), |prefix| format!("/{}", checksum(&prefix.bytes)));
+        let suffix = prefix.map_or(String::new(), |prefix| {
+            format!("/{}", checksum(&prefix.bytes))
+        });
         let key = Bytes::from([keyspace::RESTORE_PROGRESS, suffix.as_bytes()].concat());
         let value = read_value(client, &key, Timestamp::ZERO).await?;
-        Ok(Self { client, record: plain_row(key, value), command_id: rand::random() })
+        Ok(Self {
+            client,
+            record: plain_row(key, value),
+            command_id: rand::random(),
+        })
     }
 
     pub fn progress(&self) -> Result<Option<RestoreProgress>> {
-        self.record.value.as_deref().map(RestoreProgress::decode).transpose()
+        self.record
+            .value
+            .as_deref()
+            .map(RestoreProgress::decode)
+            .transpose()
     }
 
     /// Stores the first progress, unless the record has changed since the target was found empty after `checked_ts`.
@@ -126,7 +162,11 @@ impl<'a> RestoreWriter<'a> {
         self.record = self.record_of(progress);
         self.client
             .connection()
-            .write_for_restore(std::slice::from_ref(&self.record), checked_ts, Some(&self.record.key))
+            .write_for_restore(
+                std::slice::from_ref(&self.record),
+                checked_ts,
+                Some(&self.record.key),
+            )
             .await
     }
 
@@ -158,13 +198,21 @@ impl<'a> RestoreWriter<'a> {
 
     /// Writes rows that are sorted by key.
     pub async fn write(&self, rows: &[BackupRow]) -> Result<()> {
-        let writes = batches(rows).into_iter().map(|batch| write_if(self.client, batch, &self.record));
-        futures::stream::iter(writes).buffer_unordered(BATCHES_AT_A_TIME).try_collect().await
+        let writes = batches(rows)
+            .into_iter()
+            .map(|batch| write_if(self.client, batch, &self.record));
+        futures::stream::iter(writes)
+            .buffer_unordered(BATCHES_AT_A_TIME)
+            .try_collect()
+            .await
     }
 
     /// Deletes the record. The users are added in the same transaction, so an abandoned restore leaves none behind.
     pub async fn finish(&self, users: Option<BackupRow>) -> Result<()> {
-        let rows: Vec<_> = users.into_iter().chain([plain_row(self.record.key.clone(), None)]).collect();
+        let rows: Vec<_> = users
+            .into_iter()
+            .chain([plain_row(self.record.key.clone(), None)])
+            .collect();
         write_if(self.client, &rows, &self.record).await
     }
 }
@@ -172,8 +220,11 @@ impl<'a> RestoreWriter<'a> {
 /// Divides rows into transactions. The rows of each saga partition get their own transactions, because a node stops
 /// only the saga engine of the shard that contains the transaction's first row.
 fn batches(rows: &[BackupRow]) -> Vec<&[BackupRow]> {
-    let partition =
-        |row: &BackupRow| row.key.strip_prefix(&[keyspace::SAGA]).and_then(|rest| rest.first().copied());
+    let partition = |row: &BackupRow| {
+        row.key
+            .strip_prefix(&[keyspace::SAGA])
+            .and_then(|rest| rest.first().copied())
+    };
     let mut batches = Vec::new();
     for mut rest in rows.chunk_by(|a, b| partition(a) == partition(b)) {
         while !rest.is_empty() {
@@ -182,8 +233,12 @@ fn batches(rows: &[BackupRow]) -> Vec<&[BackupRow]> {
                 size_bytes += row.encoded_len();
                 size_bytes < BATCH_BYTES
             };
-            let (batch, after) =
-                rest.split_at(rest.iter().take(BATCH_ROWS).take_while_inclusive(has_capacity).count());
+            let (batch, after) = rest.split_at(
+                rest.iter()
+                    .take(BATCH_ROWS)
+                    .take_while_inclusive(has_capacity)
+                    .count(),
+            );
             batches.push(batch);
             rest = after;
         }

@@ -46,7 +46,13 @@ pub async fn create_scheduled(
 ) -> Result<Vec<CreatedBackup>> {
     let entries = catalogue::list(location).await?;
     check_location(&entries, &client.connection().cluster_id())?;
-    let mut round = ScheduleRound { client, location, options, progress, created: Vec::new() };
+    let mut round = ScheduleRound {
+        client,
+        location,
+        options,
+        progress,
+        created: Vec::new(),
+    };
     round.run(&entries).await?;
     Ok(round.created)
 }
@@ -61,16 +67,27 @@ struct ScheduleRound<'a> {
 
 impl ScheduleRound<'_> {
     async fn run(&mut self, entries: &[BackupEntry]) -> Result<()> {
-        let complete = || entries.iter().rev().filter_map(|entry| entry.manifest().ok());
-        let Some(last_full) = complete().find(|manifest| manifest.kind() == BackupKind::Full) else {
+        let complete = || {
+            entries
+                .iter()
+                .rev()
+                .filter_map(|entry| entry.manifest().ok())
+        };
+        let Some(last_full) = complete().find(|manifest| manifest.kind() == BackupKind::Full)
+        else {
             return self.create_full(None).await;
         };
         let protected = self.renew(complete().next().unwrap_or(last_full)).await?;
         // An earlier round may have been interrupted just before this step.
-        BackupSource::Cluster(self.client).release(last_full).await?;
+        BackupSource::Cluster(self.client)
+            .release(last_full)
+            .await?;
 
         // The full backup of another command leaves a gap, whose changes are still protected.
-        for gap in catalogue::gaps(entries).into_iter().filter(|gap| gap.after >= protected) {
+        for gap in catalogue::gaps(entries)
+            .into_iter()
+            .filter(|gap| gap.after >= protected)
+        {
             match self.create_incremental(gap.before, true).await {
                 Err(error) if matches!(error.kind, ErrorKind::TooOld | ErrorKind::Conflict) => {
                     tracing::warn!(%error, "the time before a full backup is not covered");
@@ -81,14 +98,19 @@ impl ScheduleRound<'_> {
 
         // Backups have the cluster's time, which may differ from this machine's.
         let now = self.client.timestamp().await?;
-        match self.create_incremental(now, self.options.allow_unfinished).await {
+        match self
+            .create_incremental(now, self.options.allow_unfinished)
+            .await
+        {
             Err(error) if error.kind == ErrorKind::TooOld => {
                 tracing::warn!(%error, "creating a full backup instead; the time since the last backup is not covered");
                 return self.create_full(None).await;
             }
             created => created?,
         }
-        if Duration::from_millis(now.ms().saturating_sub(last_full.ts.ms())) >= self.options.full_every {
+        if Duration::from_millis(now.ms().saturating_sub(last_full.ts.ms()))
+            >= self.options.full_every
+        {
             self.create_full(Some(now)).await?;
         }
         Ok(())
@@ -96,14 +118,21 @@ impl ScheduleRound<'_> {
 
     async fn create_full(&mut self, at: Option<Timestamp>) -> Result<()> {
         let allow_unfinished = self.options.allow_unfinished;
-        self.create(BackupOptions { at, allow_unfinished, ..BackupOptions::new(BackupKind::Full) })
-            .await
-            .map(drop)
+        self.create(BackupOptions {
+            at,
+            allow_unfinished,
+            ..BackupOptions::new(BackupKind::Full)
+        })
+        .await
+        .map(drop)
     }
 
     async fn create_incremental(&mut self, at: Timestamp, allow_unfinished: bool) -> Result<()> {
-        let options =
-            BackupOptions { at: Some(at), allow_unfinished, ..BackupOptions::new(BackupKind::Incremental) };
+        let options = BackupOptions {
+            at: Some(at),
+            allow_unfinished,
+            ..BackupOptions::new(BackupKind::Incremental)
+        };
         // An interrupted backup keeps its earlier timestamp.
         while self.create(options).await? < at {}
         Ok(())
@@ -112,15 +141,25 @@ impl ScheduleRound<'_> {
     /// Creates a backup, and moves the schedule's protection to it. Returns its timestamp.
     async fn create(&mut self, options: BackupOptions) -> Result<Timestamp> {
         let source = BackupSource::Cluster(self.client);
-        let options = BackupOptions { parallelism: self.options.parallelism, ..options };
+        let options = BackupOptions {
+            parallelism: self.options.parallelism,
+            ..options
+        };
         let created = create_protected(source, self.location, options, self.progress).await?;
         let ts = created.manifest.ts;
         let protected = self.renew(&created.manifest).await?;
         if protected < ts {
             let gaps = catalogue::gaps(&catalogue::list(self.location).await?);
-            let passed = gaps.iter().rfind(|gap| protected < gap.before && gap.before <= ts);
-            let passed = passed.map(|gap| v1::BackupGap { after_ts: gap.after.0, before_ts: gap.before.0 });
-            self.protection(&created.manifest).advance(ts, passed).await?;
+            let passed = gaps
+                .iter()
+                .rfind(|gap| protected < gap.before && gap.before <= ts);
+            let passed = passed.map(|gap| v1::BackupGap {
+                after_ts: gap.after.0,
+                before_ts: gap.before.0,
+            });
+            self.protection(&created.manifest)
+                .advance(ts, passed)
+                .await?;
         }
         source.release(&created.manifest).await?;
         self.created.push(created);
@@ -138,6 +177,9 @@ impl ScheduleRound<'_> {
 
     fn protection(&self, manifest: &Manifest) -> HistoryProtection {
         let owner = format!("schedule/{:016x}", manifest.series);
-        self.client.connection().protection(owner).with_ttl(self.options.protect_for)
+        self.client
+            .connection()
+            .protection(owner)
+            .with_ttl(self.options.protect_for)
     }
 }

@@ -4,7 +4,9 @@ use kvorum_backup_format::manifest::{BackupKind, Manifest, Section, SnapshotPart
 use kvorum_client::Client;
 use kvorum_protocol::v1::{BackupReply, BackupRow};
 use kvorum_routing::calls::protection::HistoryProtection;
-use kvorum_types::{ClusterId, ClusterVersion, Error, KeyRange, Result, SupportedVersions, Timestamp};
+use kvorum_types::{
+    ClusterId, ClusterVersion, Error, KeyRange, Result, SupportedVersions, Timestamp,
+};
 
 /// The source of a backup.
 #[derive(Clone, Copy)]
@@ -38,7 +40,9 @@ impl BackupSource<'_> {
             Self::Cluster(client) => client.connection().cluster_version().await?,
             Self::Fixed { version, .. } => version,
         };
-        SupportedVersions::ALL.check("this program", "the cluster", version).map(|()| version)
+        SupportedVersions::ALL
+            .check("this program", "the cluster", version)
+            .map(|()| version)
     }
 
     pub(crate) async fn timestamp(self) -> Result<Timestamp> {
@@ -58,7 +62,9 @@ impl BackupSource<'_> {
 
     /// Tells a running cluster that a backup is complete.
     pub(crate) async fn record(self, manifest: &Manifest) -> Result<()> {
-        let Self::Cluster(client) = self else { return Ok(()) };
+        let Self::Cluster(client) = self else {
+            return Ok(());
+        };
         client.connection().record_backup(manifest.ts).await.map_err(|error| {
             Error::unavailable(format!(
                 "backup {} is complete, but the cluster may not show its age until the next backup: {error}",
@@ -69,13 +75,21 @@ impl BackupSource<'_> {
 
     /// Returns the protection for the running backup of this kind in a location, or `None` if the rows don't change.
     pub(crate) fn protection(self, series: u64, kind: BackupKind) -> Option<HistoryProtection> {
-        let Self::Cluster(client) = self else { return None };
-        Some(client.connection().protection(format!("backup/{series:016x}-{}", kind.name())))
+        let Self::Cluster(client) = self else {
+            return None;
+        };
+        Some(
+            client
+                .connection()
+                .protection(format!("backup/{series:016x}-{}", kind.name())),
+        )
     }
 
     /// Releases the protection of a backup that is complete or discarded.
     pub(crate) async fn release(self, manifest: &Manifest) -> Result<()> {
-        let Some(mut protection) = self.protection(manifest.series, manifest.kind()) else { return Ok(()) };
+        let Some(mut protection) = self.protection(manifest.series, manifest.kind()) else {
+            return Ok(());
+        };
         protection.release(manifest.first_ts()).await.map(drop).map_err(|error| {
             Error::unavailable(format!(
                 "backup {} has ended, but the cluster may keep its history for another day: {error}",
@@ -89,14 +103,22 @@ impl BackupSource<'_> {
         let mut parts = Vec::new();
         for (section, mut range) in kind.sections() {
             let (Self::Cluster(client), Section::Keys | Section::Sagas) = (self, section) else {
-                parts.push(SnapshotPart { section, rest: range, rest_bytes: 0 });
+                parts.push(SnapshotPart {
+                    section,
+                    rest: range,
+                    rest_bytes: 0,
+                });
                 continue;
             };
             while !range.is_empty() {
                 for part in client.connection().divide_for_backup(&range).await? {
                     let start = std::mem::replace(&mut range.start, part.end.clone());
                     let rest = KeyRange::new(start, Some(part.end));
-                    parts.push(SnapshotPart { section, rest, rest_bytes: part.size_bytes });
+                    parts.push(SnapshotPart {
+                        section,
+                        rest,
+                        rest_bytes: part.size_bytes,
+                    });
                 }
             }
         }
@@ -111,7 +133,12 @@ impl BackupSource<'_> {
         max_bytes: usize,
     ) -> Result<Vec<BackupRow>> {
         let page = match self {
-            Self::Cluster(client) => client.connection().read_bytes_for_backup(range, ts, max_bytes).await?,
+            Self::Cluster(client) => {
+                client
+                    .connection()
+                    .read_bytes_for_backup(range, ts, max_bytes)
+                    .await?
+            }
             Self::Fixed { page, .. } => page(range)?,
         };
         range.start = page.next.or(range.end.clone()).unwrap_or_default();

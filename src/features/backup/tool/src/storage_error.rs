@@ -31,7 +31,9 @@ const WRONG_SETTINGS: &[&str] = &[
 ];
 
 fn mentions(error: &object_store::Error, texts: &[&str]) -> bool {
-    causes(error).map(ToString::to_string).any(|message| texts.iter().any(|text| message.contains(text)))
+    causes(error)
+        .map(ToString::to_string)
+        .any(|message| texts.iter().any(|text| message.contains(text)))
 }
 
 /// Whether a file is missing, and not its whole bucket.
@@ -43,13 +45,21 @@ pub(crate) fn is_missing_file(error: &object_store::Error) -> bool {
 pub(crate) fn storage_error(action: &str) -> impl FnOnce(object_store::Error) -> Error {
     use io::ErrorKind::{NotADirectory, PermissionDenied, ReadOnlyFilesystem, Unsupported};
     move |error| {
-        let local = causes(&error).find_map(|cause| cause.downcast_ref::<io::Error>()).map(io::Error::kind);
+        let local = causes(&error)
+            .find_map(|cause| cause.downcast_ref::<io::Error>())
+            .map(io::Error::kind);
         let (kind, advice) = if matches!(local, Some(PermissionDenied | ReadOnlyFilesystem))
             || mentions(&error, WRONG_CREDENTIALS)
         {
-            (ErrorKind::Denied, "Check the credentials and the permissions for the storage")
+            (
+                ErrorKind::Denied,
+                "Check the credentials and the permissions for the storage",
+            )
         } else if mentions(&error, MISSING_BUCKET) {
-            (ErrorKind::Invalid, "Create the bucket, or correct the location")
+            (
+                ErrorKind::Invalid,
+                "Create the bucket, or correct the location",
+            )
         } else if matches!(local, Some(NotADirectory | Unsupported))
             || matches!(error, object_store::Error::NotImplemented { .. })
             || mentions(&error, WRONG_SETTINGS)
@@ -59,7 +69,10 @@ pub(crate) fn storage_error(action: &str) -> impl FnOnce(object_store::Error) ->
                 "Check the location and the settings of the storage, such as its endpoint and region",
             )
         } else {
-            (ErrorKind::Unavailable, "Retry when the storage is available")
+            (
+                ErrorKind::Unavailable,
+                "Retry when the storage is available",
+            )
         };
         Error::new(kind, format!("can't {action}: {error}. {advice}"))
     }

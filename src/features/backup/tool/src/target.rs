@@ -15,10 +15,16 @@ const CONFLICT_RETRIES: usize = 5;
 pub(crate) const MAX_ADVANCE_IN_USE_MS: u64 = 60 * 1000;
 
 pub(crate) fn plain_row(key: Bytes, value: Option<Bytes>) -> BackupRow {
-    BackupRow { key, value, ..BackupRow::default() }
+    BackupRow {
+        key,
+        value,
+        ..BackupRow::default()
+    }
 }
 
-pub(crate) fn last_of_each_key(rows: impl IntoIterator<Item = BackupRow>) -> BTreeMap<Bytes, BackupRow> {
+pub(crate) fn last_of_each_key(
+    rows: impl IntoIterator<Item = BackupRow>,
+) -> BTreeMap<Bytes, BackupRow> {
     let mut last = BTreeMap::new();
     last.extend(rows.into_iter().map(|row| (row.key.clone(), row)));
     last
@@ -31,7 +37,10 @@ pub(crate) fn key_range(prefix: Option<&KeyPrefix>) -> KeyRange {
 /// Returns the next rows of `range`, and removes them from it. Returns no rows only at the end of the range.
 pub(crate) async fn next_rows(client: &Client, range: &mut KeyRange) -> Result<Vec<BackupRow>> {
     while !range.is_empty() {
-        let page = client.connection().read_for_backup(range, Timestamp::ZERO).await?;
+        let page = client
+            .connection()
+            .read_for_backup(range, Timestamp::ZERO)
+            .await?;
         range.start = page.next.or(range.end.clone()).unwrap_or_default();
         if !page.rows.is_empty() {
             return Ok(page.rows);
@@ -40,7 +49,10 @@ pub(crate) async fn next_rows(client: &Client, range: &mut KeyRange) -> Result<V
     Ok(Vec::new())
 }
 
-pub(crate) async fn has_rows(client: &Client, ranges: impl IntoIterator<Item = KeyRange>) -> Result<bool> {
+pub(crate) async fn has_rows(
+    client: &Client,
+    ranges: impl IntoIterator<Item = KeyRange>,
+) -> Result<bool> {
     for mut range in ranges {
         if !next_rows(client, &mut range).await?.is_empty() {
             return Ok(true);
@@ -49,9 +61,19 @@ pub(crate) async fn has_rows(client: &Client, ranges: impl IntoIterator<Item = K
     Ok(false)
 }
 
-pub(crate) async fn read_value(client: &Client, key: &Bytes, at: Timestamp) -> Result<Option<Bytes>> {
+pub(crate) async fn read_value(
+    client: &Client,
+    key: &Bytes,
+    at: Timestamp,
+) -> Result<Option<Bytes>> {
     let range = KeyRange::single(key.clone());
-    Ok(client.connection().read_for_backup(&range, at).await?.rows.pop().and_then(|row| row.value))
+    Ok(client
+        .connection()
+        .read_for_backup(&range, at)
+        .await?
+        .rows
+        .pop()
+        .and_then(|row| row.value))
 }
 
 /// Returns whether the cluster has user keys without this prefix. If so, their consumers still need its history.
@@ -72,7 +94,11 @@ pub(crate) async fn write_if(client: &Client, rows: &[BackupRow], guard: &Backup
                  shows whether the restore is still unfinished",
             ));
         }
-        match client.connection().write_for_restore(rows, start_ts, Some(&guard.key)).await {
+        match client
+            .connection()
+            .write_for_restore(rows, start_ts, Some(&guard.key))
+            .await
+        {
             Err(error)
                 if matches!(error.kind, ErrorKind::Conflict | ErrorKind::TooOld)
                     && retries < CONFLICT_RETRIES =>

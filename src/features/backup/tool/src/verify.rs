@@ -28,8 +28,12 @@ pub async fn verify(
     progress: ReportProgress<'_>,
 ) -> Result<Vec<BackupProblem>> {
     let complete = entries.iter().filter_map(|entry| entry.manifest().ok());
-    let mut count =
-        file_counter(progress, "verifying", complete.flat_map(|manifest| &manifest.files).collect(), 0);
+    let mut count = file_counter(
+        progress,
+        "verifying",
+        complete.flat_map(|manifest| &manifest.files).collect(),
+        0,
+    );
     let mut problems = Vec::<BackupProblem>::new();
     for entry in entries {
         let mut errors = Vec::new();
@@ -39,7 +43,8 @@ pub async fn verify(
                 let mut ids = chain.iter().map(|manifest| manifest.id());
                 let damaged = ids.find(|id| problems.iter().any(|problem| problem.backup == *id));
                 errors.extend(
-                    damaged.map(|id| Error::corrupt(format!("it depends on {id}, which is damaged"))),
+                    damaged
+                        .map(|id| Error::corrupt(format!("it depends on {id}, which is damaged"))),
                 );
             }
         }
@@ -50,7 +55,10 @@ pub async fn verify(
             errors.extend(reads.try_next().await?.and_then(Result::err));
             count(file);
         }
-        problems.extend(errors.into_iter().map(|error| BackupProblem { backup: entry.id.clone(), error }));
+        problems.extend(errors.into_iter().map(|error| BackupProblem {
+            backup: entry.id.clone(),
+            error,
+        }));
     }
     Ok(problems)
 }

@@ -14,8 +14,8 @@ use bytes::BytesMut;
 
 use super::ranges::bound_range;
 use super::{
-    Datum, Field, FilterCondition, FilterExpr, IndexDefinition, IndexKind, MissingFieldPolicy, Predicate,
-    SortOrder,
+    Datum, Field, FilterCondition, FilterExpr, IndexDefinition, IndexKind, MissingFieldPolicy,
+    Predicate, SortOrder,
 };
 use kvorum_types::{Error, KeyRange, Result, prefix_end};
 
@@ -29,14 +29,28 @@ pub(super) fn check<'d>(
     find: &dyn Fn(&str) -> Result<&'d Field>,
 ) -> Result<()> {
     let index = definition.name();
-    let asked = query.conditions().iter().map(|one| find(&one.field)).collect::<Result<Vec<_>>>()?;
-    let is_asked = |field: &Field| asked.iter().any(|other| other.source.is_same(&field.source));
-    let mut search = RowSearch { find, steps_left: MAX_SEARCH_STEPS };
+    let asked = query
+        .conditions()
+        .iter()
+        .map(|one| find(&one.field))
+        .collect::<Result<Vec<_>>>()?;
+    let is_asked = |field: &Field| {
+        asked
+            .iter()
+            .any(|other| other.source.is_same(&field.source))
+    };
+    let mut search = RowSearch {
+        find,
+        steps_left: MAX_SEARCH_STEPS,
+    };
 
     let partial = definition.partial();
     for required in partial.filter.conjuncts() {
-        let concerns_query =
-            required.conditions().iter().filter_map(|one| partial.field(&one.field)).any(is_asked);
+        let concerns_query = required
+            .conditions()
+            .iter()
+            .filter_map(|one| partial.field(&one.field))
+            .any(is_asked);
         if !concerns_query || query.conjuncts().contains(required) {
             continue;
         }
@@ -69,7 +83,9 @@ pub(super) fn check<'d>(
 pub(super) fn leaves_out(definition: &IndexDefinition, values: &[Datum]) -> bool {
     let partial = definition.partial();
     let may_meet = |condition: &FilterCondition| {
-        let Some(tested) = partial.field(&condition.field) else { return true };
+        let Some(tested) = partial.field(&condition.field) else {
+            return true;
+        };
         let mut known = definition.spec().on.iter().zip(values);
         known.all(|(field, value)| !has_same_value(field, tested) || condition.matches(value))
     };
@@ -111,13 +127,17 @@ impl RowSearch<'_, '_> {
         }
 
         let steps: usize = chosen.iter().map(|one| 1 + listed(one).len()).sum();
-        let Some(steps_left) = self.steps_left.checked_sub(steps + 1) else { return Ok(true) };
+        let Some(steps_left) = self.steps_left.checked_sub(steps + 1) else {
+            return Ok(true);
+        };
         self.steps_left = steps_left;
         if self.is_contradictory(&chosen)? {
             return Ok(false);
         }
 
-        let Some(FilterExpr::Any(alternatives)) = choices.pop() else { return Ok(true) };
+        let Some(FilterExpr::Any(alternatives)) = choices.pop() else {
+            return Ok(true);
+        };
         for alternative in alternatives {
             let open = choices.iter().copied().chain([alternative]).collect();
             if self.may_match(open, chosen.clone())? {
@@ -132,12 +152,17 @@ impl RowSearch<'_, '_> {
         let mut by_value: Vec<(&Field, Vec<&FilterCondition>)> = Vec::new();
         for condition in conditions {
             let field = (self.find)(&condition.field)?;
-            match by_value.iter_mut().find(|(other, _)| has_same_value(other, field)) {
+            match by_value
+                .iter_mut()
+                .find(|(other, _)| has_same_value(other, field))
+            {
                 Some((_, group)) => group.push(condition),
                 None => by_value.push((field, vec![condition])),
             }
         }
-        Ok(by_value.iter().any(|(field, group)| !field_may_meet(field, group)))
+        Ok(by_value
+            .iter()
+            .any(|(field, group)| !field_may_meet(field, group)))
     }
 }
 
@@ -146,14 +171,19 @@ fn field_may_meet(field: &Field, conditions: &[&FilterCondition]) -> bool {
         return value_may_meet(conditions);
     }
     // Each positive condition needs one element, and every element must meet the negated conditions.
-    let (negated, positive): (Vec<_>, Vec<_>) = conditions.iter().copied().partition(|one| one.is_negated);
-    positive.into_iter().all(|one| value_may_meet(&[&negated[..], &[one]].concat()))
+    let (negated, positive): (Vec<_>, Vec<_>) =
+        conditions.iter().copied().partition(|one| one.is_negated);
+    positive
+        .into_iter()
+        .all(|one| value_may_meet(&[&negated[..], &[one]].concat()))
 }
 
 /// Returns `false` if no single value meets all conditions.
 fn value_may_meet(conditions: &[&FilterCondition]) -> bool {
     if let Some(values) = conditions.iter().find_map(|one| one.listed_values()) {
-        return values.iter().any(|value| conditions.iter().all(|one| one.matches(value)));
+        return values
+            .iter()
+            .any(|value| conditions.iter().all(|one| one.matches(value)));
     }
 
     // The encoded values are ordered like the values, so each comparison is a range of keys.
@@ -170,7 +200,9 @@ fn value_may_meet(conditions: &[&FilterCondition]) -> bool {
             None => return false,
         }
     }
-    !KeyRange::merge(excluded).iter().any(|range| range.covers(&allowed))
+    !KeyRange::merge(excluded)
+        .iter()
+        .any(|range| range.covers(&allowed))
 }
 
 /// Returns the encoded values that pass the test of a condition, whether or not it is negated.
@@ -183,10 +215,16 @@ fn encoded_ranges(condition: &FilterCondition) -> Vec<KeyRange> {
     };
     match &condition.predicate {
         Predicate::In(values) => values.iter().map(single).collect(),
-        comparison => bound_range(&[], SortOrder::Asc, comparison).into_iter().collect(),
+        comparison => bound_range(&[], SortOrder::Asc, comparison)
+            .into_iter()
+            .collect(),
     }
 }
 
 fn listed(condition: &FilterCondition) -> &[Datum] {
-    if let Predicate::In(values) = &condition.predicate { values } else { &[] }
+    if let Predicate::In(values) = &condition.predicate {
+        values
+    } else {
+        &[]
+    }
 }

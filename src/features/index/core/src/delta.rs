@@ -55,7 +55,12 @@ impl ContributionChange {
             RowContribution::Document(document) => document.size_bytes(),
             RowContribution::Group { key, .. } => key.len() + GroupValue::MAX_BYTES,
         };
-        self.before.parts().iter().chain(self.after.parts()).map(size).sum()
+        self.before
+            .parts()
+            .iter()
+            .chain(self.after.parts())
+            .map(size)
+            .sum()
     }
 }
 
@@ -83,7 +88,10 @@ impl GroupChange {
     pub fn apply(&self, stored: Option<&[u8]>) -> Result<Option<Bytes>> {
         let before = match stored {
             Some(stored) => GroupValue::decode(stored, self.sum.is_some())?,
-            None => GroupValue { count: 0, sum: self.sum.map(|_| FixedDecimal::ZERO) },
+            None => GroupValue {
+                count: 0,
+                sum: self.sum.map(|_| FixedDecimal::ZERO),
+            },
         };
         let corrupt = |why: &str| {
             Error::corrupt(format!(
@@ -94,9 +102,11 @@ impl GroupChange {
         let count = before.count.checked_add_signed(self.count);
         let count = count.ok_or_else(|| corrupt("its count would be negative or exceed 2^64"))?;
         let sum = match (before.sum, self.sum) {
-            (Some(before), Some(change)) => {
-                Some(before.checked_add(change).ok_or_else(|| corrupt("its sum would not fit in 128 bits"))?)
-            }
+            (Some(before), Some(change)) => Some(
+                before
+                    .checked_add(change)
+                    .ok_or_else(|| corrupt("its sum would not fit in 128 bits"))?,
+            ),
             _ => None,
         };
         match (count, sum) {
@@ -149,10 +159,15 @@ impl CombinedDeltas {
             return Ok(delta);
         }
         match contribution(before) {
-            Ok(before) if before == delta.change.after => delta.change = ContributionChange::default(),
+            Ok(before) if before == delta.change.after => {
+                delta.change = ContributionChange::default()
+            }
             // The old covering fields are not needed any more, and can be large.
             Ok(RowContribution::Entry { key, .. }) if !definition.spec().covering.is_empty() => {
-                delta.change.before = RowContribution::Entry { key, value: Bytes::new() };
+                delta.change.before = RowContribution::Entry {
+                    key,
+                    value: Bytes::new(),
+                };
             }
             Ok(before) => delta.change.before = before,
             Err(_) => delta.rejected_before = true,
@@ -178,7 +193,8 @@ impl CombinedDeltas {
             self.user_key_bytes += key.len();
             self.size_bytes += change.size_bytes();
             self.max_writes += change.max_writes();
-            self.rows.insert(earlier_key.unwrap_or_else(|| key.into()), change);
+            self.rows
+                .insert(earlier_key.unwrap_or_else(|| key.into()), change);
         }
     }
 
@@ -195,19 +211,38 @@ impl CombinedDeltas {
     pub fn groups(&self) -> Result<BTreeMap<Bytes, GroupChange>> {
         let overflow = || Error::invalid("the combined changes of an index group overflow");
         let mut groups = HashMap::with_hasher(RandomState::default());
-        let sides = self.rows.values().flat_map(|row| [(&row.before, -1), (&row.after, 1)]);
-        for (row, count) in sides.flat_map(|(row, count)| row.parts().iter().map(move |part| (part, count))) {
-            let RowContribution::Group { key, summand } = row else { continue };
-            let zero = GroupChange { count: 0, sum: summand.map(|_| FixedDecimal::ZERO) };
+        let sides = self
+            .rows
+            .values()
+            .flat_map(|row| [(&row.before, -1), (&row.after, 1)]);
+        for (row, count) in
+            sides.flat_map(|(row, count)| row.parts().iter().map(move |part| (part, count)))
+        {
+            let RowContribution::Group { key, summand } = row else {
+                continue;
+            };
+            let zero = GroupChange {
+                count: 0,
+                sum: summand.map(|_| FixedDecimal::ZERO),
+            };
             let total = groups.entry(key).or_insert(zero);
             total.count += count;
             if let (Some(sum), Some(summand)) = (&mut total.sum, *summand) {
-                let signed = if count < 0 { summand.checked_neg() } else { Some(summand) };
-                *sum = signed.and_then(|signed| sum.checked_add(signed)).ok_or_else(overflow)?;
+                let signed = if count < 0 {
+                    summand.checked_neg()
+                } else {
+                    Some(summand)
+                };
+                *sum = signed
+                    .and_then(|signed| sum.checked_add(signed))
+                    .ok_or_else(overflow)?;
             }
         }
         groups.retain(|_, change| !change.is_zero());
-        Ok(groups.into_iter().map(|(key, change)| (key.clone(), change)).collect())
+        Ok(groups
+            .into_iter()
+            .map(|(key, change)| (key.clone(), change))
+            .collect())
     }
 
     /// Returns the changed documents of a `text` index, if there are any.
@@ -220,9 +255,17 @@ impl CombinedDeltas {
             return None;
         }
         let rows = self.rows.iter().sorted_unstable_by_key(|(key, _)| *key);
-        let removed = rows.clone().filter_map(|(_, row)| row.before.document()).collect();
+        let removed = rows
+            .clone()
+            .filter_map(|(_, row)| row.before.document())
+            .collect();
         let added = rows.filter_map(|(_, row)| row.after.document()).collect();
-        Some(TextChanges { definition, removed, added, halvings })
+        Some(TextChanges {
+            definition,
+            removed,
+            added,
+            halvings,
+        })
     }
 
     /// Returns the changed entries in the order of their internal keys. `None` deletes the entry.
@@ -234,8 +277,9 @@ impl CombinedDeltas {
                 continue;
             }
             let new = after.into_entry();
-            let removed =
-                before.into_entry().filter(|(old, _)| new.as_ref().is_none_or(|(key, _)| key != old));
+            let removed = before
+                .into_entry()
+                .filter(|(old, _)| new.as_ref().is_none_or(|(key, _)| key != old));
             entries.extend(removed.map(|(key, _)| (key, None)));
             entries.extend(new.map(|(key, value)| (key, Some(value))));
         }
@@ -245,7 +289,10 @@ impl CombinedDeltas {
 }
 
 /// Returns the writes for a row with a list, without the entries that stay the same.
-fn changed_entries(before: &RowContribution, after: &RowContribution) -> Vec<(Bytes, Option<Bytes>)> {
+fn changed_entries(
+    before: &RowContribution,
+    after: &RowContribution,
+) -> Vec<(Bytes, Option<Bytes>)> {
     let entry = |part: &RowContribution| part.clone().into_entry();
     let mut removed: BTreeMap<_, _> = before.parts().iter().filter_map(entry).collect();
     let changed = after
@@ -271,24 +318,37 @@ pub fn from_scan<'r>(
 ) -> Result<BTreeMap<Bytes, Bytes>> {
     let mut index = BTreeMap::new();
     let mut groups: BTreeMap<Bytes, GroupValue> = BTreeMap::new();
-    let parts = |(key, value)| extract::contribution(definition, key, value).map(|row| row.parts().to_vec());
+    let parts = |(key, value)| {
+        extract::contribution(definition, key, value).map(|row| row.parts().to_vec())
+    };
     for part in rows.into_iter().map(parts).flatten_ok() {
         let (key, summand) = match part {
             Ok(RowContribution::Group { key, summand }) => (key, summand),
             Ok(row) => {
-                index.extend(row.document().map(|document| document.normalised_entry(definition)));
+                index.extend(
+                    row.document()
+                        .map(|document| document.normalised_entry(definition)),
+                );
                 index.extend(row.into_entry());
                 continue;
             }
-            Err(error) if definition.spec().on_error == RowErrorPolicy::Halt => return Err(error.into()),
+            Err(error) if definition.spec().on_error == RowErrorPolicy::Halt => {
+                return Err(error.into());
+            }
             Err(_) => continue,
         };
-        let empty = GroupValue { count: 0, sum: summand.map(|_| FixedDecimal::ZERO) };
+        let empty = GroupValue {
+            count: 0,
+            sum: summand.map(|_| FixedDecimal::ZERO),
+        };
         let group = groups.entry(key).or_insert(empty);
         group.count += 1;
         if let (Some(sum), Some(summand)) = (&mut group.sum, summand) {
             *sum = sum.checked_add(summand).ok_or_else(|| {
-                Error::corrupt(format!("a sum of index {} does not fit in 128 bits", definition.name()))
+                Error::corrupt(format!(
+                    "a sum of index {} does not fit in 128 bits",
+                    definition.name()
+                ))
             })?;
         }
     }

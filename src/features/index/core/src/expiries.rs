@@ -28,7 +28,8 @@ impl ExpiryChanges {
         for (expiry, is_listed) in [(before, false), (after, true)] {
             if let Some(ts) = expiry.timestamp() {
                 // Copied, because the key can share its buffer with large values.
-                self.is_listed.insert((ts, Bytes::copy_from_slice(key)), is_listed);
+                self.is_listed
+                    .insert((ts, Bytes::copy_from_slice(key)), is_listed);
                 self.size_bytes += PREFIX_BYTES + key.len();
             }
         }
@@ -44,17 +45,25 @@ impl ExpiryChanges {
     }
 
     pub fn first_added(&self) -> Option<Timestamp> {
-        self.is_listed.iter().find(|(_, is_listed)| **is_listed).map(|((ts, _), _)| *ts)
+        self.is_listed
+            .iter()
+            .find(|(_, is_listed)| **is_listed)
+            .map(|((ts, _), _)| *ts)
     }
 
     pub fn removes(&self, expiry: Timestamp) -> bool {
-        self.is_listed.iter().any(|((ts, _), is_listed)| *ts == expiry && !is_listed)
+        self.is_listed
+            .iter()
+            .any(|((ts, _), is_listed)| *ts == expiry && !is_listed)
     }
 
     /// Returns the expiry in a stored key of the list, unless these changes remove it.
     pub fn kept(&self, row: &Bytes) -> Result<Option<Timestamp>> {
         let Some(ts) = row.get(INDEX_HEADER_BYTES..).and_then(<[u8]>::first_chunk) else {
-            return Err(Error::corrupt(format!("the index row \"{}\" lacks its expiry", row.escape_ascii())));
+            return Err(Error::corrupt(format!(
+                "the index row \"{}\" lacks its expiry",
+                row.escape_ascii()
+            )));
         };
         let ts = Timestamp(u64::from_be_bytes(*ts));
         let is_removed = self.is_listed.get(&(ts, row.slice(PREFIX_BYTES..))) == Some(&false);
@@ -62,10 +71,19 @@ impl ExpiryChanges {
     }
 
     pub fn into_writes(self, id: IndexVersionId) -> impl Iterator<Item = TxnWrite> {
-        self.is_listed.into_iter().map(move |((ts, key), is_listed)| {
-            let key = row_key(id, ts, &key);
-            if is_listed { TxnWrite::Put { key, value: Bytes::new() } } else { TxnWrite::Delete { key } }
-        })
+        self.is_listed
+            .into_iter()
+            .map(move |((ts, key), is_listed)| {
+                let key = row_key(id, ts, &key);
+                if is_listed {
+                    TxnWrite::Put {
+                        key,
+                        value: Bytes::new(),
+                    }
+                } else {
+                    TxnWrite::Delete { key }
+                }
+            })
     }
 }
 
@@ -76,5 +94,11 @@ pub(super) fn range_from(id: IndexVersionId, first: Timestamp) -> KeyRange {
 }
 
 fn row_key((id, version): IndexVersionId, expiry: Timestamp, key: &[u8]) -> Bytes {
-    [&index_prefix(id, version, INDEX_EXPIRY)[..], &expiry.0.to_be_bytes(), key].concat().into()
+    [
+        &index_prefix(id, version, INDEX_EXPIRY)[..],
+        &expiry.0.to_be_bytes(),
+        key,
+    ]
+    .concat()
+    .into()
 }

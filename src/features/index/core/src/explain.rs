@@ -21,13 +21,29 @@ impl QueryPlan {
             spec.name,
             self.definition.version(),
             spec.kind.name(),
-            if columns.is_empty() { spec.on.iter().join(", ") } else { describe_fields(&columns) }
+            if columns.is_empty() {
+                spec.on.iter().join(", ")
+            } else {
+                describe_fields(&columns)
+            }
         )];
-        lines.extend((!spec.filter.is_empty()).then(|| format!("partial: only rows with {}", spec.filter)));
+        lines.extend(
+            (!spec.filter.is_empty()).then(|| format!("partial: only rows with {}", spec.filter)),
+        );
         lines.extend(self.explain_ranges());
-        lines.push(format!("conditions served by the ranges: {}", conjunction(self.served.iter())));
-        let residual = self.filter.conjuncts().iter().filter(|part| !self.served.contains(part));
-        lines.push(format!("conditions checked on each index row: {}", conjunction(residual)));
+        lines.push(format!(
+            "conditions served by the ranges: {}",
+            conjunction(self.served.iter())
+        ));
+        let residual = self
+            .filter
+            .conjuncts()
+            .iter()
+            .filter(|part| !self.served.contains(part));
+        lines.push(format!(
+            "conditions checked on each index row: {}",
+            conjunction(residual)
+        ));
         lines.push(match self.direction {
             _ if self.search.is_some() => "order: by BM25 score".into(),
             Direction::Forward => "order: as in the index".into(),
@@ -46,7 +62,11 @@ impl QueryPlan {
         if let Some(search) = &self.search {
             return search.explain();
         }
-        let what = if self.definition.spec().kind.has_entries() { "entries" } else { "groups" };
+        let what = if self.definition.spec().kind.has_entries() {
+            "entries"
+        } else {
+            "groups"
+        };
         if self.ranges.is_empty() {
             return vec!["range: none, since no row can match or all pages have been read".into()];
         }
@@ -60,7 +80,10 @@ impl QueryPlan {
         };
         let mut lines: Vec<String> = self.ranges.iter().take(SHOWN_RANGES).map(line).collect();
         if self.ranges.len() > SHOWN_RANGES {
-            lines.push(format!("range: and {} more", self.ranges.len() - SHOWN_RANGES));
+            lines.push(format!(
+                "range: and {} more",
+                self.ranges.len() - SHOWN_RANGES
+            ));
         }
         lines
     }
@@ -78,18 +101,37 @@ impl QueryPlan {
     fn explain_groups(&self) -> Option<String> {
         let grouping = self.grouping.as_ref()?;
         let on = &self.definition.spec().on;
-        let shown: Vec<_> =
-            grouping.shown.iter().filter_map(|at| on.get(*at)).map(|field| field.name.as_str()).collect();
-        let aggregates: Vec<_> = grouping.aggregates.iter().map(|aggregate| aggregate.name()).collect();
-        let by = if shown.is_empty() { "all rows in one".into() } else { format!("by {}", shown.join(", ")) };
+        let shown: Vec<_> = grouping
+            .shown
+            .iter()
+            .filter_map(|at| on.get(*at))
+            .map(|field| field.name.as_str())
+            .collect();
+        let aggregates: Vec<_> = grouping
+            .aggregates
+            .iter()
+            .map(|aggregate| aggregate.name())
+            .collect();
+        let by = if shown.is_empty() {
+            "all rows in one".into()
+        } else {
+            format!("by {}", shown.join(", "))
+        };
         let read = match (self.definition.spec().kind.has_entries(), grouping.skips) {
             (true, true) => "one entry read per value",
             (true, false) => "every entry read",
             (false, _) if grouping.fields == on.len() => "one index row read per group",
             (false, _) => "combined from smaller groups",
         };
-        let only = if grouping.duplicates { "; only groups of several rows, without null" } else { "" };
-        Some(format!("groups: {by}; {}; {read}{only}", aggregates.join(", ")))
+        let only = if grouping.duplicates {
+            "; only groups of several rows, without null"
+        } else {
+            ""
+        };
+        Some(format!(
+            "groups: {by}; {}; {read}{only}",
+            aggregates.join(", ")
+        ))
     }
 }
 

@@ -32,7 +32,10 @@ pub struct RowError {
 impl RowError {
     /// Returns the error message without the row's key. Dead letters contain this text.
     pub fn reason(&self) -> String {
-        format!("the field {} is {}, but must be {}", self.field, self.found, self.expected)
+        format!(
+            "the field {} is {}, but must be {}",
+            self.field, self.found, self.expected
+        )
     }
 }
 
@@ -40,7 +43,9 @@ impl std::error::Error for RowError {}
 
 impl From<RowError> for Error {
     fn from(error: RowError) -> Self {
-        Error::invalid(format!("{error}; correct the row, or set the index's `on_error` to `dead-letter`"))
+        Error::invalid(format!(
+            "{error}; correct the row, or set the index's `on_error` to `dead-letter`"
+        ))
     }
 }
 
@@ -65,7 +70,11 @@ pub(super) enum RowContribution {
 
 impl RowContribution {
     pub(super) fn parts(&self) -> &[Self] {
-        if let Self::Several(parts) = self { parts } else { std::slice::from_ref(self) }
+        if let Self::Several(parts) = self {
+            parts
+        } else {
+            std::slice::from_ref(self)
+        }
     }
 
     pub(super) fn into_entry(self) -> Option<(Bytes, Bytes)> {
@@ -76,7 +85,11 @@ impl RowContribution {
     }
 
     pub(super) fn document(&self) -> Option<&TextDocument> {
-        if let Self::Document(document) = self { Some(document) } else { None }
+        if let Self::Document(document) = self {
+            Some(document)
+        } else {
+            None
+        }
     }
 }
 
@@ -100,8 +113,14 @@ pub(super) fn contribution(
     value: &[u8],
 ) -> Result<RowContribution, RowError> {
     let spec = definition.spec();
-    let Some(key_suffix) = spec.strip_prefix(key) else { return Ok(RowContribution::Nothing) };
-    let row = UserRow { definition, key, fields: RowFields::new(key_suffix, value) };
+    let Some(key_suffix) = spec.strip_prefix(key) else {
+        return Ok(RowContribution::Nothing);
+    };
+    let row = UserRow {
+        definition,
+        key,
+        fields: RowFields::new(key_suffix, value),
+    };
     if !row.is_selected()? {
         return Ok(RowContribution::Nothing);
     }
@@ -111,7 +130,9 @@ pub(super) fn contribution(
     let mut fields = Vec::with_capacity(spec.on.len() + 1);
     for field in &spec.on {
         match row.extract(field)? {
-            None if spec.missing == MissingFieldPolicy::Skip => return Ok(RowContribution::Nothing),
+            None if spec.missing == MissingFieldPolicy::Skip => {
+                return Ok(RowContribution::Nothing);
+            }
             datum => fields.push(datum.unwrap_or(Datum::Null)),
         }
     }
@@ -128,7 +149,8 @@ pub(super) fn contribution(
         return row.entries(keys);
     }
     let group = |fields: Vec<Datum>| {
-        row.index_key(INDEX_GROUP, &fields, b"").map(|key| RowContribution::Group { key, summand: sum })
+        row.index_key(INDEX_GROUP, &fields, b"")
+            .map(|key| RowContribution::Group { key, summand: sum })
     };
     keys.map(group)
         .exactly_one()
@@ -142,13 +164,25 @@ pub(super) fn unique_fields(
     value: &[u8],
 ) -> Result<Vec<Vec<Datum>>, RowError> {
     let spec = definition.spec();
-    let Some(key_suffix) = spec.strip_prefix(key) else { return Ok(Vec::new()) };
-    let row = UserRow { definition, key, fields: RowFields::new(key_suffix, value) };
+    let Some(key_suffix) = spec.strip_prefix(key) else {
+        return Ok(Vec::new());
+    };
+    let row = UserRow {
+        definition,
+        key,
+        fields: RowFields::new(key_suffix, value),
+    };
     if !row.is_selected()? {
         return Ok(Vec::new());
     }
-    let fields = spec.on.iter().map(|field| row.extract(field)).collect::<Result<Option<Vec<_>>, _>>()?;
-    let keys = fields.into_iter().flat_map(|fields| lists::key_fields(definition, fields));
+    let fields = spec
+        .on
+        .iter()
+        .map(|field| row.extract(field))
+        .collect::<Result<Option<Vec<_>>, _>>()?;
+    let keys = fields
+        .into_iter()
+        .flat_map(|fields| lists::key_fields(definition, fields));
     let checked = |fields: Vec<Datum>| {
         // The other fields are repeated for each element of a list, so their size needs a limit.
         if definition.list_column().is_some() {
@@ -156,7 +190,9 @@ pub(super) fn unique_fields(
         }
         Ok(fields)
     };
-    keys.map(checked).filter_ok(|fields| !fields.contains(&Datum::Null)).collect()
+    keys.map(checked)
+        .filter_ok(|fields| !fields.contains(&Datum::Null))
+        .collect()
 }
 
 /// Returns the strings in each field of a `text` index, for a row with the index's prefix.
@@ -165,8 +201,15 @@ pub(super) fn texts(
     key: &[u8],
     value: &[u8],
 ) -> Result<Vec<Vec<String>>, RowError> {
-    let key_suffix = key.get(definition.spec().prefix.len()..).unwrap_or_default();
-    UserRow { definition, key, fields: RowFields::new(key_suffix, value) }.texts()
+    let key_suffix = key
+        .get(definition.spec().prefix.len()..)
+        .unwrap_or_default();
+    UserRow {
+        definition,
+        key,
+        fields: RowFields::new(key_suffix, value),
+    }
+    .texts()
 }
 
 impl UserRow<'_> {
@@ -174,7 +217,9 @@ impl UserRow<'_> {
     fn is_selected(&self) -> Result<bool, RowError> {
         let partial = self.definition.partial();
         partial.filter.try_matches(&|condition| {
-            let Some(field) = partial.field(&condition.field) else { return Ok(false) };
+            let Some(field) = partial.field(&condition.field) else {
+                return Ok(false);
+            };
             Ok(condition.matches(&field.comparable(&self.extract(field)?.unwrap_or(Datum::Null))))
         })
     }
@@ -182,34 +227,51 @@ impl UserRow<'_> {
     /// Returns an entry for each of the keys' fields.
     fn entries(&self, keys: impl Iterator<Item = Vec<Datum>>) -> Result<RowContribution, RowError> {
         let mut value = self.entry_value()?;
-        let keys = match keys.map(|fields| self.index_key(INDEX_ENTRY, &fields, self.key)).exactly_one() {
+        let keys = match keys
+            .map(|fields| self.index_key(INDEX_ENTRY, &fields, self.key))
+            .exactly_one()
+        {
             Ok(key) => return Ok(RowContribution::Entry { key: key?, value }),
             Err(keys) => keys,
         };
         let mut entries = Vec::new();
         if value.len() > lists::MAX_COPIED_BYTES {
-            entries
-                .push(RowContribution::Entry { key: layout::shared_key(self.definition, self.key), value });
+            entries.push(RowContribution::Entry {
+                key: layout::shared_key(self.definition, self.key),
+                value,
+            });
             value = Bytes::from_static(layout::SHARED);
         }
         for key in keys {
-            entries.push(RowContribution::Entry { key: key?, value: value.clone() });
+            entries.push(RowContribution::Entry {
+                key: key?,
+                value: value.clone(),
+            });
         }
         Ok(RowContribution::Several(entries))
     }
 
     fn error(&self, field: &Field, found: String, expected: String) -> RowError {
-        RowError { key: Bytes::copy_from_slice(self.key), field: field.name.clone(), found, expected }
+        RowError {
+            key: Bytes::copy_from_slice(self.key),
+            field: field.name.clone(),
+            found,
+            expected,
+        }
     }
 
     /// Returns `None` if the row lacks the field.
     fn extract(&self, field: &Field) -> Result<Option<Datum>, RowError> {
         match (self.fields.find(&field.source), field.datum_type) {
             (Err((found, expected)), _) => Err(self.error(field, found, expected.into())),
-            (Ok(Some(datum)), Some(wanted)) => match datum.elements().iter().find(|one| !one.fits(wanted)) {
-                Some(other) => Err(self.error(field, other.describe(), format!("a {}", wanted.name()))),
-                None => Ok(Some(datum)),
-            },
+            (Ok(Some(datum)), Some(wanted)) => {
+                match datum.elements().iter().find(|one| !one.fits(wanted)) {
+                    Some(other) => {
+                        Err(self.error(field, other.describe(), format!("a {}", wanted.name())))
+                    }
+                    None => Ok(Some(datum)),
+                }
+            }
             (Ok(datum), _) => Ok(datum),
         }
     }
@@ -221,7 +283,11 @@ impl UserRow<'_> {
                 Datum::String(text) => Ok(text.clone()),
                 other => Err(self.error(field, other.describe(), "a string".into())),
             };
-            self.extract(field)?.iter().flat_map(Datum::elements).map(string).collect()
+            self.extract(field)?
+                .iter()
+                .flat_map(Datum::elements)
+                .map(string)
+                .collect()
         };
         self.definition.spec().on.iter().map(strings).collect()
     }
@@ -231,11 +297,15 @@ impl UserRow<'_> {
         let on = &self.definition.spec().on;
         let texts = self.texts()?;
         let Some(words) = Analyser::of(self.definition).row_words(&texts) else {
-            let sizes = texts.iter().map(|texts| texts.iter().map(String::len).sum::<usize>());
+            let sizes = texts
+                .iter()
+                .map(|texts| texts.iter().map(String::len).sum::<usize>());
             return Err(self.error(
                 &on[sizes.clone().position_max().unwrap_or_default()],
                 format!("in a row with {} bytes of text", sizes.sum::<usize>()),
-                format!("short enough for the limit of {MAX_TEXT_BYTES} bytes, also after normalisation"),
+                format!(
+                    "short enough for the limit of {MAX_TEXT_BYTES} bytes, also after normalisation"
+                ),
             ));
         };
         // A row without words still matches filters, and searches that only exclude words.
@@ -245,9 +315,17 @@ impl UserRow<'_> {
         let max_key_bytes = MAX_INDEX_KEY_BYTES - INDEX_HEADER_BYTES;
         if self.key.len() > max_key_bytes {
             let found = format!("in a row with {} bytes in its key", self.key.len());
-            return Err(self.error(&on[0], found, format!("in a row with at most {max_key_bytes}")));
+            return Err(self.error(
+                &on[0],
+                found,
+                format!("in a row with at most {max_key_bytes}"),
+            ));
         }
-        Ok(RowContribution::Document(Box::new(TextDocument::new(self.key, self.entry_value()?, words))))
+        Ok(RowContribution::Document(Box::new(TextDocument::new(
+            self.key,
+            self.entry_value()?,
+            words,
+        ))))
     }
 
     /// Returns the number that the row adds to its group's sum.
@@ -265,8 +343,13 @@ impl UserRow<'_> {
         if key.len() <= MAX_INDEX_KEY_BYTES {
             return Ok(key);
         }
-        let Some((field, length)) = longest(self.definition.entry_columns(), fields) else { return Ok(key) };
-        let found = format!("{length} bytes long, which makes an index key of {} bytes", key.len());
+        let Some((field, length)) = longest(self.definition.entry_columns(), fields) else {
+            return Ok(key);
+        };
+        let found = format!(
+            "{length} bytes long, which makes an index key of {} bytes",
+            key.len()
+        );
         let expected = format!(
             "short enough for the limit of {MAX_INDEX_KEY_BYTES} bytes; the row's own key has {}",
             self.key.len()
@@ -277,22 +360,38 @@ impl UserRow<'_> {
     /// Encodes the covering fields. If they are too large, the error names the largest one.
     fn entry_value(&self) -> Result<Bytes, RowError> {
         let fields = || layout::value_fields(self.definition);
-        let missing = |field: &Field| if field.is_list() { Datum::List(Vec::new()) } else { Datum::Null };
+        let missing = |field: &Field| {
+            if field.is_list() {
+                Datum::List(Vec::new())
+            } else {
+                Datum::Null
+            }
+        };
         let datum = |field: &Field| Ok(self.extract(field)?.unwrap_or_else(|| missing(field)));
         let covering = fields().map(datum).collect::<Result<Vec<_>, RowError>>()?;
         let value = layout::entry_value(&covering);
         if value.len() <= MAX_INDEX_COVERING_BYTES {
             return Ok(value);
         }
-        let Some((field, length)) = longest(fields(), &covering) else { return Ok(value) };
-        let found = format!("{length} bytes long, which makes {} bytes of covering fields", value.len());
+        let Some((field, length)) = longest(fields(), &covering) else {
+            return Ok(value);
+        };
+        let found = format!(
+            "{length} bytes long, which makes {} bytes of covering fields",
+            value.len()
+        );
         let expected = format!("short enough for the limit of {MAX_INDEX_COVERING_BYTES} bytes");
         Err(self.error(field, found, expected))
     }
 }
 
 /// Returns the field with the longest encoded value, and this length.
-fn longest<'f>(fields: impl Iterator<Item = &'f Field>, data: &[Datum]) -> Option<(&'f Field, usize)> {
-    let lengths = data.iter().map(|datum| layout::entry_value(std::slice::from_ref(datum)).len() - 1);
+fn longest<'f>(
+    fields: impl Iterator<Item = &'f Field>,
+    data: &[Datum],
+) -> Option<(&'f Field, usize)> {
+    let lengths = data
+        .iter()
+        .map(|datum| layout::entry_value(std::slice::from_ref(datum)).len() - 1);
     fields.zip(lengths).max_by_key(|(_, length)| *length)
 }

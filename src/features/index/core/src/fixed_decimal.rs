@@ -19,7 +19,9 @@ const MAX_WHOLE_DIGITS: usize = 27;
 pub(super) const SUMMAND: &str = "a number below 10^27 with at most 36 decimal places";
 
 /// An exact decimal number with up to 36 decimal places. -1.25 is stored as -2 + 0.75.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Default, Serialize, Deserialize)]
+#[derive(
+    Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Default, Serialize, Deserialize,
+)]
 pub struct FixedDecimal {
     /// The number rounded down to an integer.
     integer: i128,
@@ -29,7 +31,10 @@ pub struct FixedDecimal {
 
 impl FixedDecimal {
     /// Zero.
-    pub const ZERO: Self = Self { integer: 0, fraction: 0 };
+    pub const ZERO: Self = Self {
+        integer: 0,
+        fraction: 0,
+    };
     pub(super) const ENCODED_BYTES: usize = 16 + 16;
 
     /// Converts a number. Returns `None` if it has more than 36 decimal places, or more than 27 digits before
@@ -37,9 +42,20 @@ impl FixedDecimal {
     pub fn from_number(number: &Number) -> Option<Self> {
         let [integer, mut fraction] = number.plain_digits([MAX_WHOLE_DIGITS, DIGITS])?;
         fraction.resize(DIGITS, 0);
-        let units = |digits: &[u8]| digits.iter().fold(0, |units, digit| 10 * units + u128::from(*digit));
-        let sum = Self { integer: i128::try_from(units(&integer)).ok()?, fraction: units(&fraction) };
-        if number.is_negative() { sum.checked_neg() } else { Some(sum) }
+        let units = |digits: &[u8]| {
+            digits
+                .iter()
+                .fold(0, |units, digit| 10 * units + u128::from(*digit))
+        };
+        let sum = Self {
+            integer: i128::try_from(units(&integer)).ok()?,
+            fraction: units(&fraction),
+        };
+        if number.is_negative() {
+            sum.checked_neg()
+        } else {
+            Some(sum)
+        }
     }
 
     /// Returns the sum, or `None` if it overflows.
@@ -47,7 +63,10 @@ impl FixedDecimal {
         let fraction = self.fraction + other.fraction;
         let integer = self.integer.checked_add(other.integer)?;
         match fraction.checked_sub(ONE) {
-            Some(fraction) => Some(Self { integer: integer.checked_add(1)?, fraction }),
+            Some(fraction) => Some(Self {
+                integer: integer.checked_add(1)?,
+                fraction,
+            }),
             None => Some(Self { integer, fraction }),
         }
     }
@@ -56,8 +75,14 @@ impl FixedDecimal {
     pub fn checked_neg(self) -> Option<Self> {
         let integer = self.integer.checked_neg()?;
         match self.fraction {
-            0 => Some(Self { integer, fraction: 0 }),
-            fraction => Some(Self { integer: integer.checked_sub(1)?, fraction: ONE - fraction }),
+            0 => Some(Self {
+                integer,
+                fraction: 0,
+            }),
+            fraction => Some(Self {
+                integer: integer.checked_sub(1)?,
+                fraction: ONE - fraction,
+            }),
         }
     }
 
@@ -75,7 +100,10 @@ impl FixedDecimal {
     pub(super) fn decode(bytes: &[u8]) -> Option<Self> {
         let (integer, fraction) = bytes.split_first_chunk::<16>()?;
         let fraction = u128::from_be_bytes(fraction.try_into().ok()?);
-        (fraction < ONE).then_some(Self { integer: i128::from_be_bytes(*integer), fraction })
+        (fraction < ONE).then_some(Self {
+            integer: i128::from_be_bytes(*integer),
+            fraction,
+        })
     }
 }
 

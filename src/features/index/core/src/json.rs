@@ -60,7 +60,8 @@ impl JsonDocument {
         let scalar = "a string, a number, a bool or null";
         let index = match part {
             Value::Array(items) => {
-                let expected = "a string, a number, a bool or null (to index the items, add [*] to the path)";
+                let expected =
+                    "a string, a number, a bool or null (to index the items, add [*] to the path)";
                 return Err((format!("an array of {} items", items.len()), expected));
             }
             Value::Object(members) => {
@@ -69,9 +70,13 @@ impl JsonDocument {
             Value::Number(index) => index.as_u64().and_then(|index| usize::try_from(index).ok()),
             _ => return Ok(Datum::from_json(part).unwrap_or(Datum::Null)),
         };
-        let text = index.and_then(|index| self.numbers.get(index)).map_or("", String::as_str);
+        let text = index
+            .and_then(|index| self.numbers.get(index))
+            .map_or("", String::as_str);
         let expected = "a number with an absolute value from 10^-32767 to 10^32767";
-        Number::parse(text).map(Datum::Number).ok_or_else(|| (describe_number(text), expected))
+        Number::parse(text)
+            .map(Datum::Number)
+            .ok_or_else(|| (describe_number(text), expected))
     }
 }
 
@@ -94,7 +99,11 @@ impl JsonShape {
             shape.depth = shape.depth.max(depth);
             shape.objects += usize::from(*byte == b'{');
             shape.items += usize::from(matches!(byte, b'{' | b'[' | b','));
-            at += if *byte == b'"' { string_length(&text[at..]) } else { 1 };
+            at += if *byte == b'"' {
+                string_length(&text[at..])
+            } else {
+                1
+            };
         }
         shape
     }
@@ -105,7 +114,9 @@ fn check_parsed_size(text: &[u8]) -> Result<(), String> {
     if objects * OBJECT_BYTES + items * ITEM_BYTES <= MAX_PARSED_BYTES {
         return Ok(());
     }
-    Err(format!("it is too complex to parse in 64 MiB: it has {items} elements, including {objects} objects"))
+    Err(format!(
+        "it is too complex to parse in 64 MiB: it has {items} elements, including {objects} objects"
+    ))
 }
 
 /// Replaces each number in valid JSON by its index in the returned list.
@@ -133,7 +144,9 @@ fn replace_numbers(text: &[u8]) -> (Vec<u8>, Vec<String>) {
 
 /// Returns the length of the number at the start of the text. The number may be invalid.
 fn number_length(text: &[u8]) -> usize {
-    text.iter().take_while(|byte| matches!(byte, b'0'..=b'9' | b'+' | b'-' | b'.' | b'e' | b'E')).count()
+    text.iter()
+        .take_while(|byte| matches!(byte, b'0'..=b'9' | b'+' | b'-' | b'.' | b'e' | b'E'))
+        .count()
 }
 
 /// Returns the length of the string literal at the start of the text, including its quotes. If the string is
@@ -154,15 +167,22 @@ mod tests {
 
     #[test]
     fn a_value_with_a_reserved_name_is_not_parsed() {
-        let error = JsonDocument::parse(br#"{"a": {"$serde_json_example": 1}}"#).err().expect("reserved");
+        let error = JsonDocument::parse(br#"{"a": {"$serde_json_example": 1}}"#)
+            .err()
+            .expect("reserved");
         assert!(error.contains("are reserved"), "{error}");
     }
 
     #[test]
     fn a_value_that_needs_too_much_memory_is_not_parsed() {
         let array = |item: &str, count| format!("[{}]", vec![item; count].join(","));
-        let error = JsonDocument::parse(array(r#"{"":0}"#, 290_000).as_bytes()).err().expect("too complex");
+        let error = JsonDocument::parse(array(r#"{"":0}"#, 290_000).as_bytes())
+            .err()
+            .expect("too complex");
         assert!(error.contains("290000 objects"), "{error}");
-        assert!(JsonDocument::parse(array(r#""{[,{[,{[,{[,{[,{[,{[,{[,{[,{[,""#, 50_000).as_bytes()).is_ok());
+        assert!(
+            JsonDocument::parse(array(r#""{[,{[,{[,{[,{[,{[,{[,{[,{[,{[,""#, 50_000).as_bytes())
+                .is_ok()
+        );
     }
 }

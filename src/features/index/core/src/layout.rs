@@ -47,7 +47,11 @@ pub(super) struct GroupValue {
 
 /// Returns the prefix of the keys of an index's entries or groups, depending on its kind.
 pub(super) fn header(definition: &IndexDefinition) -> Bytes {
-    let rows = if definition.spec().kind.has_entries() { INDEX_ENTRY } else { INDEX_GROUP };
+    let rows = if definition.spec().kind.has_entries() {
+        INDEX_ENTRY
+    } else {
+        INDEX_GROUP
+    };
     encode_key(definition, rows, &[], b"")
 }
 
@@ -60,7 +64,9 @@ pub(super) fn read_key(definition: &IndexDefinition, header: &[u8], key: &[u8]) 
     let corrupt = || {
         let index = definition.name();
         let key = key.escape_ascii();
-        Error::corrupt(format!("index {index} has a row with the malformed key \"{key}\": rebuild the index"))
+        Error::corrupt(format!(
+            "index {index} has a row with the malformed key \"{key}\": rebuild the index"
+        ))
     };
     let mut input = key.strip_prefix(header).ok_or_else(corrupt)?;
     let mut fields = Vec::with_capacity(definition.entry_columns().count());
@@ -73,7 +79,12 @@ pub(super) fn read_key(definition: &IndexDefinition, header: &[u8], key: &[u8]) 
 }
 
 /// Encodes the key of an entry or a group, depending on `rows`. A group has no measure in `fields`, and no `user_key`.
-pub(super) fn encode_key(definition: &IndexDefinition, rows: u8, fields: &[Datum], user_key: &[u8]) -> Bytes {
+pub(super) fn encode_key(
+    definition: &IndexDefinition,
+    rows: u8,
+    fields: &[Datum],
+    user_key: &[u8],
+) -> Bytes {
     let mut key = index_prefix(definition.id(), definition.version(), rows);
     for (datum, field) in fields.iter().zip(definition.entry_columns()) {
         datum.encode(field.order, &mut key);
@@ -89,7 +100,9 @@ pub(super) fn shared_key(definition: &IndexDefinition, user_key: &[u8]) -> Bytes
 
 /// Returns the fields in the value of an entry: the covering fields, then those that its key doesn't preserve.
 pub(super) fn value_fields(definition: &IndexDefinition) -> impl Iterator<Item = &Field> {
-    let originals = definition.entry_columns().filter(|field| field.is_list() || field.ignores_case);
+    let originals = definition
+        .entry_columns()
+        .filter(|field| field.is_list() || field.ignores_case);
     definition.spec().covering.iter().chain(originals)
 }
 
@@ -111,12 +124,19 @@ pub(super) fn entry_value(covering: &[Datum]) -> Bytes {
 ///
 /// `Corrupt` if the value is malformed or has an unknown format.
 pub(super) fn read_entry_value(definition: &IndexDefinition, value: &[u8]) -> Result<Vec<Datum>> {
-    let corrupt = || malformed(&format!("an entry of index {}", definition.name()), value.len());
+    let corrupt = || {
+        malformed(
+            &format!("an entry of index {}", definition.name()),
+            value.len(),
+        )
+    };
     let mut input = value.strip_prefix(&[FORMAT]).ok_or_else(corrupt)?;
     let take = |_| Datum::take(SortOrder::Asc, &mut input);
     let covering: Option<Vec<_>> = value_fields(definition).map(take).collect();
     let has_id = definition.spec().kind == IndexKind::Text;
-    covering.filter(|_| has_id || input.is_empty()).ok_or_else(corrupt)
+    covering
+        .filter(|_| has_id || input.is_empty())
+        .ok_or_else(corrupt)
 }
 
 impl GroupValue {
@@ -125,7 +145,11 @@ impl GroupValue {
 
     pub(super) fn encode(&self) -> Bytes {
         let mut value = BytesMut::with_capacity(Self::MAX_BYTES);
-        value.put_u8(if self.sum.is_some() { SUM_FORMAT } else { FORMAT });
+        value.put_u8(if self.sum.is_some() {
+            SUM_FORMAT
+        } else {
+            FORMAT
+        });
         value.put_u64(self.count);
         if let Some(sum) = self.sum {
             sum.encode(&mut value);
@@ -156,5 +180,7 @@ impl GroupValue {
 }
 
 fn malformed(what: &str, bytes: usize) -> Error {
-    Error::corrupt(format!("{what} with {bytes} bytes is malformed: rebuild the index"))
+    Error::corrupt(format!(
+        "{what} with {bytes} bytes is malformed: rebuild the index"
+    ))
 }

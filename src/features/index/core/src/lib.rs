@@ -63,8 +63,10 @@ pub use projection::{
 };
 pub use query::{Aggregate, OrderBy, Query, QueryText};
 pub use reader::{EntryItem, GroupItem, IndexReader, ResultItem, ScanAction};
-pub use text::{SearchHit, SearchReader, manifest_key, normalise_dump, text_format, text_format_mismatch};
+pub use text::{
+    SearchHit, SearchReader, manifest_key, normalise_dump, text_format, text_format_mismatch,
+};
 pub use unique::{
-    DuplicateKeys, FoundDuplicates, OwnerAssignment, UniqueState, UniqueValue, VALUE_HASH_BYTES, ValuesByKey,
-    owner_row, recovery_marker_key, unique_constraint,
+    DuplicateKeys, FoundDuplicates, OwnerAssignment, UniqueState, UniqueValue, VALUE_HASH_BYTES,
+    ValuesByKey, owner_row, recovery_marker_key, unique_constraint,
 };

@@ -28,8 +28,10 @@ pub(super) fn key_fields(
     definition: &IndexDefinition,
     mut fields: Vec<Datum>,
 ) -> impl Iterator<Item = Vec<Datum>> {
-    for (datum, field) in
-        fields.iter_mut().zip(definition.entry_columns()).filter(|(_, field)| field.ignores_case)
+    for (datum, field) in fields
+        .iter_mut()
+        .zip(definition.entry_columns())
+        .filter(|(_, field)| field.ignores_case)
     {
         *datum = field.comparable(datum).into_owned();
     }
@@ -52,10 +54,16 @@ pub(super) fn key_filter(filter: &FilterExpr, list: &str) -> FilterExpr {
         FilterExpr::Condition(_) => filter.relaxed(&|one| one.field != list || !one.is_negated),
         FilterExpr::Any(parts) => FilterExpr::any(parts.iter().map(|part| key_filter(part, list))),
         FilterExpr::All(parts) => {
-            let parts = parts.iter().map(|part| key_filter(part, list)).collect_vec();
-            let kept = parts.iter().position_min_by_key(|part| selected_elements(part, list));
-            let relax =
-                |(at, part): (usize, &FilterExpr)| part.relaxed(&|one| one.field != list || Some(at) == kept);
+            let parts = parts
+                .iter()
+                .map(|part| key_filter(part, list))
+                .collect_vec();
+            let kept = parts
+                .iter()
+                .position_min_by_key(|part| selected_elements(part, list));
+            let relax = |(at, part): (usize, &FilterExpr)| {
+                part.relaxed(&|one| one.field != list || Some(at) == kept)
+            };
             FilterExpr::all(parts.iter().enumerate().map(relax))
         }
     }
@@ -66,9 +74,9 @@ fn selected_elements(filter: &FilterExpr, list: &str) -> u64 {
     let count = |part| selected_elements(part, list);
     match filter {
         FilterExpr::Condition(one) if one.field != list => u64::MAX,
-        FilterExpr::Condition(one) => {
-            one.listed_values().map_or(u32::MAX.into(), |values| values.len().max(1) as u64)
-        }
+        FilterExpr::Condition(one) => one
+            .listed_values()
+            .map_or(u32::MAX.into(), |values| values.len().max(1) as u64),
         FilterExpr::All(parts) => parts.iter().map(count).min().unwrap_or(u64::MAX),
         FilterExpr::Any(parts) => parts.iter().map(count).fold(0, u64::saturating_add),
     }
@@ -77,18 +85,38 @@ fn selected_elements(filter: &FilterExpr, list: &str) -> u64 {
 impl QueryPlan {
     /// Whether this is the first entry of its row that the key filter selects, in the direction of the scan.
     pub(super) fn is_first_entry(&self, key: &[Datum], stored: &[Datum]) -> bool {
-        let Some((at, field)) = self.definition.list_column() else { return true };
-        let list = layout::value_fields(&self.definition).zip(stored).find(|(one, _)| one.name == field.name);
-        let (Some(current), Some((_, list))) = (key.get(at), list) else { return true };
+        let Some((at, field)) = self.definition.list_column() else {
+            return true;
+        };
+        let list = layout::value_fields(&self.definition)
+            .zip(stored)
+            .find(|(one, _)| one.name == field.name);
+        let (Some(current), Some((_, list))) = (key.get(at), list) else {
+            return true;
+        };
         let is_selected = |element: &Datum| {
             self.key_filter.matches(|one: &FilterCondition| {
-                if one.field == field.name { one.matches(element) } else { self.meets(one, key, stored) }
+                if one.field == field.name {
+                    one.matches(element)
+                } else {
+                    self.meets(one, key, stored)
+                }
             })
         };
         let ascends = (field.order == SortOrder::Asc) == (self.direction == Direction::Forward);
-        let is_earlier = |element: &Datum| if ascends { element < current } else { element > current };
-        let mut elements = list.elements().iter().map(|element| field.comparable(element));
-        is_selected(current) && !elements.any(|element| is_earlier(&element) && is_selected(&element))
+        let is_earlier = |element: &Datum| {
+            if ascends {
+                element < current
+            } else {
+                element > current
+            }
+        };
+        let mut elements = list
+            .elements()
+            .iter()
+            .map(|element| field.comparable(element));
+        is_selected(current)
+            && !elements.any(|element| is_earlier(&element) && is_selected(&element))
     }
 }
 
@@ -116,8 +144,15 @@ impl ScannedRows {
                 continue;
             }
             if shared_entries == MAX_SHARED_ENTRIES {
-                let rest = if plan.direction == Direction::Forward { key } else { key_after(&key) };
-                return Ok(Self { rows, rest: Some(rest) });
+                let rest = if plan.direction == Direction::Forward {
+                    key
+                } else {
+                    key_after(&key)
+                };
+                return Ok(Self {
+                    rows,
+                    rest: Some(rest),
+                });
             }
             shared_entries += 1;
             let row = layout::read_key(&plan.definition, &plan.header, &key)?;
@@ -129,7 +164,12 @@ impl ScannedRows {
 
     /// Returns the sorted keys that [`resolve`](Self::resolve) needs.
     pub fn shared_keys(&self) -> Vec<Bytes> {
-        self.rows.iter().filter_map(|row| row.2.clone()).sorted().dedup().collect()
+        self.rows
+            .iter()
+            .filter_map(|row| row.2.clone())
+            .sorted()
+            .dedup()
+            .collect()
     }
 
     /// Returns the rows with their shared values. Fails with `Corrupt` if one is missing.

@@ -24,28 +24,39 @@ pub(super) struct RowFields<'r> {
 
 impl<'r> RowFields<'r> {
     pub(super) fn new(key_suffix: &'r [u8], value: &'r [u8]) -> Self {
-        Self { key_suffix, value, members: OnceCell::new(), document: OnceCell::new() }
+        Self {
+            key_suffix,
+            value,
+            members: OnceCell::new(),
+            document: OnceCell::new(),
+        }
     }
 
     pub(super) fn find(&self, source: &FieldSource) -> FieldLookup {
         let part = match source {
             FieldSource::Path(path) => return self.find_path(path),
-            FieldSource::KeyPart { part, separator } => {
-                self.key_suffix.split(|byte| byte == separator).nth(usize::from(*part))
-            }
+            FieldSource::KeyPart { part, separator } => self
+                .key_suffix
+                .split(|byte| byte == separator)
+                .nth(usize::from(*part)),
             FieldSource::KeyElement(position) => return self.find_element(*position),
             FieldSource::Key => Some(self.key_suffix),
         };
         match part.map(str::from_utf8).transpose() {
             Ok(text) => Ok(text.map(|text| Datum::String(text.to_owned()))),
-            Err(error) => Err((format!("not UTF-8 at byte {}", error.valid_up_to()), "valid UTF-8")),
+            Err(error) => Err((
+                format!("not UTF-8 at byte {}", error.valid_up_to()),
+                "valid UTF-8",
+            )),
         }
     }
 
     fn find_element(&self, position: u16) -> FieldLookup {
         let elements = tuple::decode(self.key_suffix)
             .map_err(|_| ("in a key that is not a tuple".to_owned(), "in a tuple key"))?;
-        let Some(element) = elements.into_iter().nth(position.into()) else { return Ok(None) };
+        let Some(element) = elements.into_iter().nth(position.into()) else {
+            return Ok(None);
+        };
         let number = |text: String| Number::parse(&text).map(Datum::Number);
         let datum = match element {
             Element::Null => Some(Datum::Null),
@@ -58,7 +69,9 @@ impl<'r> RowFields<'r> {
             _ => None,
         };
         let allowed = "a string, a UUID, a finite number, a bool or null";
-        datum.map(Some).ok_or_else(|| ("an element of another type".to_owned(), allowed))
+        datum
+            .map(Some)
+            .ok_or_else(|| ("an element of another type".to_owned(), allowed))
     }
 
     fn find_path(&self, path: &FieldPath) -> FieldLookup {
@@ -68,9 +81,17 @@ impl<'r> RowFields<'r> {
         {
             return Ok(found);
         }
-        let document = match self.document.get_or_init(|| JsonDocument::parse(self.value)) {
+        let document = match self
+            .document
+            .get_or_init(|| JsonDocument::parse(self.value))
+        {
             Ok(document) => document,
-            Err(error) => return Err((format!("in a value that is not JSON ({error})"), "in a JSON value")),
+            Err(error) => {
+                return Err((
+                    format!("in a value that is not JSON ({error})"),
+                    "in a JSON value",
+                ));
+            }
         };
         if path.lacks_wildcard_for(document.value()) {
             let expected = "in an object (to index the items, add [*] to the path)";
@@ -79,7 +100,10 @@ impl<'r> RowFields<'r> {
         if path.is_list() {
             return find_list(document, path);
         }
-        path.select(document.value()).first().map(|node| document.datum(node)).transpose()
+        path.select(document.value())
+            .first()
+            .map(|node| document.datum(node))
+            .transpose()
     }
 }
 
@@ -90,9 +114,15 @@ fn find_list(document: &JsonDocument, path: &FieldPath) -> FieldLookup {
     }
     let nodes = path.select(document.value());
     if nodes.len() > MAX_INDEX_LIST_ELEMENTS {
-        return Err((format!("a list of {} elements", nodes.len()), "a list of at most 1000 elements"));
+        return Err((
+            format!("a list of {} elements", nodes.len()),
+            "a list of at most 1000 elements",
+        ));
     }
-    let elements = nodes.into_iter().map(|node| document.datum(node)).collect::<Result<Vec<_>, _>>()?;
+    let elements = nodes
+        .into_iter()
+        .map(|node| document.datum(node))
+        .collect::<Result<Vec<_>, _>>()?;
     Ok((!elements.is_empty()).then_some(Datum::List(elements)))
 }
 
@@ -103,9 +133,16 @@ mod tests {
     #[test]
     fn the_elements_of_a_tuple_key_keep_their_types() {
         let key = tuple::pack(("a/b", -47, f64::NAN));
-        let find = |key: &[u8], source: &str| RowFields::new(key, b"").find(&source.parse().unwrap());
-        assert_eq!(find(&key, "key-element:0"), Ok(Some(Datum::String("a/b".into()))));
-        assert_eq!(find(&key, "key-element:1"), Ok(Some(Datum::Number(Number::parse("-47").unwrap()))));
+        let find =
+            |key: &[u8], source: &str| RowFields::new(key, b"").find(&source.parse().unwrap());
+        assert_eq!(
+            find(&key, "key-element:0"),
+            Ok(Some(Datum::String("a/b".into())))
+        );
+        assert_eq!(
+            find(&key, "key-element:1"),
+            Ok(Some(Datum::Number(Number::parse("-47").unwrap())))
+        );
         assert_eq!(find(&key, "key-element:3"), Ok(None));
         assert!(find(&key, "key-element:2").is_err() && find(b"text", "key-element:0").is_err());
     }

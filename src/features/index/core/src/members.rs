@@ -26,16 +26,23 @@ pub(super) struct JsonMembers<'t>(Vec<(&'t str, &'t RawValue)>);
 impl<'t> JsonMembers<'t> {
     /// Returns `None` unless the text is a valid object whose names have no escapes.
     pub(super) fn scan(text: &'t [u8]) -> Option<Self> {
-        let text = str::from_utf8(text).ok().filter(|text| text.len() <= MAX_TEXT_BYTES)?;
+        let text = str::from_utf8(text)
+            .ok()
+            .filter(|text| text.len() <= MAX_TEXT_BYTES)?;
         // Without an early exit, the compiler can vectorise this loop.
-        let is_unusual = text.bytes().fold(false, |found, byte| found | (byte == b'$') | (byte == b'\\'));
+        let is_unusual = text.bytes().fold(false, |found, byte| {
+            found | (byte == b'$') | (byte == b'\\')
+        });
         if is_unusual {
             kvorum_types::json::check_names(text.as_bytes()).ok()?;
         }
         let mut parser = serde_json::Deserializer::from_str(text);
         let members = parser.deserialize_map(Self(Vec::with_capacity(8))).ok()?;
         // In raw values, `serde_json` checks neither the depth nor the pairs of surrogates.
-        let is_nested = members.0.iter().any(|(_, value)| value.get().starts_with(['{', '[']));
+        let is_nested = members
+            .0
+            .iter()
+            .any(|(_, value)| value.get().starts_with(['{', '[']));
         let is_deep = is_nested && JsonShape::of(text.as_bytes()).depth > MAX_DEPTH;
         let has_surrogates = is_unusual && (text.contains("\\ud") || text.contains("\\uD"));
         (parser.end().is_ok() && !is_deep && !has_surrogates).then_some(members)
@@ -87,18 +94,29 @@ mod tests {
 
     /// Compares the results with those of the complete parser. Returns whether the shortcut accepts the text.
     fn compare(text: &[u8]) -> bool {
-        let Some(members) = JsonMembers::scan(text) else { return false };
-        let document =
-            JsonDocument::parse(text).unwrap_or_else(|error| panic!("{}: {error}", text.escape_ascii()));
+        let Some(members) = JsonMembers::scan(text) else {
+            return false;
+        };
+        let document = JsonDocument::parse(text)
+            .unwrap_or_else(|error| panic!("{}: {error}", text.escape_ascii()));
         for path in ["a", "b", "c", "d", "e", "a/a", "b/a", "b/b", "b/b/a"] {
             let names: Vec<String> = path.split('/').map(String::from).collect();
-            let expected =
-                document.value().pointer(&format!("/{path}")).map(|part| document.datum(part).ok());
+            let expected = document
+                .value()
+                .pointer(&format!("/{path}"))
+                .map(|part| document.datum(part).ok());
             match members.find(&names) {
-                Some(found) => assert_eq!(found.map(Some), expected, "{path} in {}", text.escape_ascii()),
+                Some(found) => assert_eq!(
+                    found.map(Some),
+                    expected,
+                    "{path} in {}",
+                    text.escape_ascii()
+                ),
                 // The complete parser decides about a path that leads through a list.
                 None if path == "b/b/a" => {}
-                None => assert!(expected == Some(None) || path.contains('/') && text != TEXT.as_bytes()),
+                None => {
+                    assert!(expected == Some(None) || path.contains('/') && text != TEXT.as_bytes())
+                }
             }
         }
         true
@@ -122,6 +140,9 @@ mod tests {
     #[test]
     fn deep_values_are_left_to_the_parser() {
         let nested = |depth: usize| format!("{}1{}", r#"{"a":"#.repeat(depth), "}".repeat(depth));
-        assert_eq!([MAX_DEPTH, MAX_DEPTH + 1].map(|depth| compare(nested(depth).as_bytes())), [true, false]);
+        assert_eq!(
+            [MAX_DEPTH, MAX_DEPTH + 1].map(|depth| compare(nested(depth).as_bytes())),
+            [true, false]
+        );
     }
 }

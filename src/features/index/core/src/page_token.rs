@@ -60,19 +60,36 @@ impl PageToken {
             ))
         };
         if token.len() > MAX_BYTES {
-            return Err(invalid(format!("has {} bytes, over the limit of {MAX_BYTES}", token.len())));
+            return Err(invalid(format!(
+                "has {} bytes, over the limit of {MAX_BYTES}",
+                token.len()
+            )));
         }
         let read = || {
             let (body, digest) = token.split_last_chunk::<DIGEST_BYTES>()?;
             let mut input = body.strip_prefix(&[FORMAT])?;
-            let found = (take_u64(&mut input)?, input.try_get_u32().ok()?, take_u64(&mut input)?);
+            let found = (
+                take_u64(&mut input)?,
+                input.try_get_u32().ok()?,
+                take_u64(&mut input)?,
+            );
             let read_ts = Timestamp(take_u64(&mut input)?);
             let watermark = Timestamp(take_u64(&mut input)?);
-            (u64::from_be_bytes(*digest) == xxh3_64(body))
-                .then(|| (found, Self { read_ts, watermark, bound: Bytes::copy_from_slice(input) }))
+            (u64::from_be_bytes(*digest) == xxh3_64(body)).then(|| {
+                (
+                    found,
+                    Self {
+                        read_ts,
+                        watermark,
+                        bound: Bytes::copy_from_slice(input),
+                    },
+                )
+            })
         };
         let Some(((id, version, found), token)) = read() else {
-            return Err(invalid("is malformed, or was created by another version of kvorum".into()));
+            return Err(invalid(
+                "is malformed, or was created by another version of kvorum".into(),
+            ));
         };
         let name = definition.name();
         if id != definition.id() {
@@ -85,7 +102,9 @@ impl PageToken {
             )));
         }
         if found != query {
-            return Err(invalid("belongs to a query with another filter, order or grouping".into()));
+            return Err(invalid(
+                "belongs to a query with another filter, order or grouping".into(),
+            ));
         }
         Ok(token)
     }

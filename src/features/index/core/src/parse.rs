@@ -41,28 +41,55 @@ impl Query {
 
 /// Parses a list such as `score desc, name`, which may be empty. Rejects a list that is longer than any valid one: an
 /// index has at most `MAX_INDEX_FIELDS` key fields and one measure.
-fn comma_list<T>(text: &str, what: &'static str, item: fn(&mut &str) -> ParseResult<T>) -> Result<Vec<T>> {
-    check_limit(format_args!("the {what}"), text.len(), "bytes", MAX_QUERY_BYTES)?;
-    let items: Vec<T> = parse_all(text, [what, "a comma, or the end"], separated(1.., item, comma))?;
-    check_limit(format_args!("the {what}"), items.len(), "items", MAX_INDEX_FIELDS + 1)?;
+fn comma_list<T>(
+    text: &str,
+    what: &'static str,
+    item: fn(&mut &str) -> ParseResult<T>,
+) -> Result<Vec<T>> {
+    check_limit(
+        format_args!("the {what}"),
+        text.len(),
+        "bytes",
+        MAX_QUERY_BYTES,
+    )?;
+    let items: Vec<T> = parse_all(
+        text,
+        [what, "a comma, or the end"],
+        separated(1.., item, comma),
+    )?;
+    check_limit(
+        format_args!("the {what}"),
+        items.len(),
+        "items",
+        MAX_INDEX_FIELDS + 1,
+    )?;
     Ok(items)
 }
 
 fn order_by(input: &mut &str) -> ParseResult<OrderBy> {
     let field = name(input)?;
-    let order = opt(alt((keyword("asc").value(SortOrder::Asc), keyword("desc").value(SortOrder::Desc))))
-        .parse_next(input)?;
+    let order = opt(alt((
+        keyword("asc").value(SortOrder::Asc),
+        keyword("desc").value(SortOrder::Desc),
+    )))
+    .parse_next(input)?;
     // Check here that the item has ended. `list` checks this as well, but its error message does not mention
     // asc and desc.
     let end = alt((eof.void(), ','.void()));
-    cut_err(peek(preceded(multispace0, end)).context("asc, desc, a comma, or the end")).parse_next(input)?;
-    Ok(OrderBy { field, order: order.unwrap_or_default() })
+    cut_err(peek(preceded(multispace0, end)).context("asc, desc, a comma, or the end"))
+        .parse_next(input)?;
+    Ok(OrderBy {
+        field,
+        order: order.unwrap_or_default(),
+    })
 }
 
 fn aggregate(input: &mut &str) -> ParseResult<Aggregate> {
     let word = take_while(1.., |c: char| c.is_ascii_alphabetic());
     let known = word.verify_map(|word: &str| {
-        Aggregate::ALL.into_iter().find(|aggregate| aggregate.name().eq_ignore_ascii_case(word))
+        Aggregate::ALL
+            .into_iter()
+            .find(|aggregate| aggregate.name().eq_ignore_ascii_case(word))
     });
     cut_err(known.context("count, sum, min or max")).parse_next(input)
 }

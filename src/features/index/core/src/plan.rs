@@ -13,7 +13,9 @@ use super::page_token::{PageToken, query_digest};
 use super::query::{OrderBy, check_page_limit};
 use super::ranges::{self, Columns, describe_fields, required_conditions};
 use super::text::SearchPlan;
-use super::{Aggregate, Datum, Field, FilterCondition, FilterExpr, IndexDefinition, IndexKind, Query};
+use super::{
+    Aggregate, Datum, Field, FilterCondition, FilterExpr, IndexDefinition, IndexKind, Query,
+};
 use kvorum_types::{Direction, Error, KeyRange, Result, Timestamp, prefix_end};
 
 /// A plan for serving a query from an index. [`plan`] creates it, and an [`IndexReader`](super::IndexReader)
@@ -79,8 +81,12 @@ pub fn plan(definition: &IndexDefinition, query: &Query) -> Result<QueryPlan> {
         _ => on_keys,
     };
     let ranged = ranges::ranges(&columns.key, &header, &key_filter)?;
-    let mut grouping = aggregates.map(|all| grouping(definition, query, &ranged.fixed, all)).transpose()?;
-    let ordered = &columns.key[..grouping.as_ref().map_or(columns.key.len(), |grouping| grouping.fields)];
+    let mut grouping = aggregates
+        .map(|all| grouping(definition, query, &ranged.fixed, all))
+        .transpose()?;
+    let ordered = &columns.key[..grouping
+        .as_ref()
+        .map_or(columns.key.len(), |grouping| grouping.fields)];
     let required = direction(&columns, ordered, &ranged.fixed, query)?;
     let direction = choose_direction(required, grouping.as_mut());
     let mut plan = QueryPlan {
@@ -121,11 +127,18 @@ impl QueryPlan {
 
     /// Whether an index row matches the filter. `stored` contains its [`value_fields`](layout::value_fields).
     pub(super) fn matches(&self, key: &[Datum], stored: &[Datum]) -> bool {
-        self.filter.matches(|condition| self.meets(condition, key, stored))
+        self.filter
+            .matches(|condition| self.meets(condition, key, stored))
     }
 
-    pub(super) fn meets(&self, condition: &FilterCondition, key: &[Datum], stored: &[Datum]) -> bool {
-        self.comparable(&condition.field, key, stored).is_some_and(|datum| condition.matches(&datum))
+    pub(super) fn meets(
+        &self,
+        condition: &FilterCondition,
+        key: &[Datum],
+        stored: &[Datum],
+    ) -> bool {
+        self.comparable(&condition.field, key, stored)
+            .is_some_and(|datum| condition.matches(&datum))
     }
 
     /// Returns the comparable value of a field. A group belongs to one element of a list, and a row has all of them.
@@ -135,14 +148,18 @@ impl QueryPlan {
         key: &'d [Datum],
         stored: &'d [Datum],
     ) -> Option<Cow<'d, Datum>> {
-        if let Some((field, datum)) =
-            self.definition.entry_columns().zip(key).find(|(field, _)| field.name == name)
+        if let Some((field, datum)) = self
+            .definition
+            .entry_columns()
+            .zip(key)
+            .find(|(field, _)| field.name == name)
             && (self.grouping.is_some() || !field.is_list())
         {
             return Some(Cow::Borrowed(datum));
         }
-        let (field, datum) =
-            layout::value_fields(&self.definition).zip(stored).find(|(field, _)| field.name == name)?;
+        let (field, datum) = layout::value_fields(&self.definition)
+            .zip(stored)
+            .find(|(field, _)| field.name == name)?;
         Some(field.comparable(datum))
     }
 
@@ -190,12 +207,17 @@ fn resolve_filter(
         Ok((_, stored)) => Ok(stored),
         Err(error) => partial.field(name).ok_or(error),
     };
-    let filter = filter.resolve(definition.name(), &find)?.join_list_ranges(&find)?;
+    let filter = filter
+        .resolve(definition.name(), &find)?
+        .join_list_ranges(&find)?;
 
     // The reader can't check fields that are not stored, but every row of the index meets the index's own conditions.
     let mut checked = Vec::new();
     for part in filter.conjuncts() {
-        let unstored = part.conditions().iter().find_map(|one| columns.find(&one.field).err());
+        let unstored = part
+            .conditions()
+            .iter()
+            .find_map(|one| columns.find(&one.field).err());
         match unstored {
             None => checked.push(part.clone()),
             Some(_) if partial.filter.conjuncts().contains(part) => {}
@@ -210,7 +232,9 @@ fn resolve_filter(
 /// Returns the direction in which to read the index: `required` if it is set, and otherwise the direction in
 /// which fewer rows must be read. Also sets `Grouping::skips`.
 fn choose_direction(required: Option<Direction>, grouping: Option<&mut Grouping>) -> Direction {
-    let Some(grouping) = grouping else { return required.unwrap_or_default() };
+    let Some(grouping) = grouping else {
+        return required.unwrap_or_default();
+    };
     let direction = required.unwrap_or(match grouping.aggregates.as_slice() {
         // Reading in reverse finds the largest measure of a group first.
         [Aggregate::Max] => Direction::Reverse,
@@ -230,8 +254,12 @@ fn aggregates(definition: &IndexDefinition, query: &Query) -> Result<Option<Vec<
     use Aggregate::{Count, Max, Min, Sum};
     let name = definition.name();
     let kind = definition.spec().kind;
-    let invalid =
-        |problem: &str| Err(Error::invalid(format!("index {name} is a {} index{problem}", kind.name())));
+    let invalid = |problem: &str| {
+        Err(Error::invalid(format!(
+            "index {name} is a {} index{problem}",
+            kind.name()
+        )))
+    };
     let wants_groups = query.group_by.is_some() || !query.aggregates.is_empty();
     if query.duplicates {
         if wants_groups || !matches!(kind, IndexKind::Value | IndexKind::Unique) {
@@ -248,8 +276,15 @@ fn aggregates(definition: &IndexDefinition, query: &Query) -> Result<Option<Vec<
         IndexKind::Min => (vec![Min], vec![Min, Max]),
         IndexKind::Max => (vec![Max], vec![Min, Max]),
     };
-    if let Some(other) = query.aggregates.iter().find(|aggregate| !allowed.contains(aggregate)) {
-        return invalid(&format!(" and has no {0}: create a {0} index", other.name()));
+    if let Some(other) = query
+        .aggregates
+        .iter()
+        .find(|aggregate| !allowed.contains(aggregate))
+    {
+        return invalid(&format!(
+            " and has no {0}: create a {0} index",
+            other.name()
+        ));
     }
     if wants_groups && allowed.is_empty() {
         return invalid(" and has no groups: create a count, sum, min or max index");
@@ -257,7 +292,11 @@ fn aggregates(definition: &IndexDefinition, query: &Query) -> Result<Option<Vec<
     if kind.has_entries() && !wants_groups {
         return Ok(None);
     }
-    Ok(Some(if query.aggregates.is_empty() { default } else { query.aggregates.clone() }))
+    Ok(Some(if query.aggregates.is_empty() {
+        default
+    } else {
+        query.aggregates.clone()
+    }))
 }
 
 /// Plans the groups. An index can only group rows by its leading fields. The query may leave out one of these
@@ -269,9 +308,16 @@ fn grouping(
     mut aggregates: Vec<Aggregate>,
 ) -> Result<Grouping> {
     let on: Vec<&Field> = definition.spec().on.iter().collect();
-    let columns = Columns { key: on, covering: &[], index: definition.name() };
+    let columns = Columns {
+        key: on,
+        covering: &[],
+        index: definition.name(),
+    };
     let mut shown = match &query.group_by {
-        Some(names) => names.iter().map(|name| Ok(columns.find(name)?.0)).collect::<Result<Vec<_>>>()?,
+        Some(names) => names
+            .iter()
+            .map(|name| Ok(columns.find(name)?.0))
+            .collect::<Result<Vec<_>>>()?,
         None => (0..columns.key.len()).collect(),
     };
     shown.sort_unstable();
@@ -288,20 +334,41 @@ fn grouping(
         )));
     }
     if let Some((at, list)) = definition.list_column() {
-        check_list_groups(definition.name(), list, &query.filter, shown.contains(&at) || fixed[at])?;
+        check_list_groups(
+            definition.name(),
+            list,
+            &query.filter,
+            shown.contains(&at) || fixed[at],
+        )?;
     }
     aggregates.sort_unstable_by_key(|aggregate| aggregate.name());
     aggregates.dedup();
-    Ok(Grouping { fields, shown, aggregates, duplicates: query.duplicates, skips: false })
+    Ok(Grouping {
+        fields,
+        shown,
+        aggregates,
+        duplicates: query.duplicates,
+        skips: false,
+    })
 }
 
 /// Rejects groups that would count a row once for each element, or that need to know several elements of a row.
-fn check_list_groups(index: &str, list: &Field, filter: &FilterExpr, has_one_element: bool) -> Result<()> {
+fn check_list_groups(
+    index: &str,
+    list: &Field,
+    filter: &FilterExpr,
+    has_one_element: bool,
+) -> Result<()> {
     let name = &list.name;
     let required = required_conditions(filter);
-    let names_elements =
-        required.iter().any(|one| list.is_called(&one.field) && one.listed_values().is_some());
-    let on_list = filter.conditions().iter().filter(|one| list.is_called(&one.field)).count();
+    let names_elements = required
+        .iter()
+        .any(|one| list.is_called(&one.field) && one.listed_values().is_some());
+    let on_list = filter
+        .conditions()
+        .iter()
+        .filter(|one| list.is_called(&one.field))
+        .count();
     let problem = if names_elements && on_list > 1 {
         "a group can't depend on several elements: query the rows of a value index".to_owned()
     } else if has_one_element {
@@ -311,7 +378,9 @@ fn check_list_groups(index: &str, list: &Field, filter: &FilterExpr, has_one_ele
             "rows would count several times: group by {name} or restrict it with =; or create an index without it"
         )
     };
-    Err(Error::invalid(format!("index {index} has groups for each element of the list {name}, so {problem}")))
+    Err(Error::invalid(format!(
+        "index {index} has groups for each element of the list {name}, so {problem}"
+    )))
 }
 
 /// Returns the direction in which the index must be read to return the results in the query's order. Returns
@@ -344,8 +413,14 @@ fn direction(
         if fixed[at] {
             continue;
         }
-        let is_next = fixed.get(next..at).is_some_and(|skipped| !skipped.contains(&false));
-        let required = if indexed.order == *order { Direction::Forward } else { Direction::Reverse };
+        let is_next = fixed
+            .get(next..at)
+            .is_some_and(|skipped| !skipped.contains(&false));
+        let required = if indexed.order == *order {
+            Direction::Forward
+        } else {
+            Direction::Reverse
+        };
         if !is_next || *direction.get_or_insert(required) != required {
             return Err(not_in_order(columns, ordered, query));
         }
@@ -355,17 +430,31 @@ fn direction(
 }
 
 fn not_in_order(columns: &Columns<'_>, ordered: &[&Field], query: &Query) -> Error {
-    let is_equal = |one: &&FilterCondition| one.listed_values().is_some_and(|values| values.len() == 1);
-    let equal = required_conditions(&query.filter).into_iter().filter(is_equal).map(|one| one.field.clone());
-    let leading = equal.filter(|field| query.order.iter().all(|item| item.field != *field)).unique();
+    let is_equal =
+        |one: &&FilterCondition| one.listed_values().is_some_and(|values| values.len() == 1);
+    let equal = required_conditions(&query.filter)
+        .into_iter()
+        .filter(is_equal)
+        .map(|one| one.field.clone());
+    let leading = equal
+        .filter(|field| query.order.iter().all(|item| item.field != *field))
+        .unique();
     let mut suggested = leading.chain(query.order.iter().map(OrderBy::to_string));
-    let what = if ordered.len() < columns.key.len() { "groups of index" } else { "index" };
+    let what = if ordered.len() < columns.key.len() {
+        "groups of index"
+    } else {
+        "index"
+    };
     Error::invalid(format!(
         "{what} {} can't be read in the order {}, only in the order {} or its exact reverse: create an index \
          on {}",
         columns.index,
         query.order.iter().join(", "),
-        if ordered.is_empty() { "one group".into() } else { describe_fields(ordered) },
+        if ordered.is_empty() {
+            "one group".into()
+        } else {
+            describe_fields(ordered)
+        },
         suggested.join(", ")
     ))
 }

@@ -25,7 +25,9 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
 use super::expiries::{self, ExpiryChanges};
-use super::{CombinedDeltas, Delta, IndexDefinition, IndexKind, IndexVersionId, RowError, RowErrorPolicy};
+use super::{
+    CombinedDeltas, Delta, IndexDefinition, IndexKind, IndexVersionId, RowError, RowErrorPolicy,
+};
 use kvorum_types::codec::{self, keyspace};
 use kvorum_types::{BeforeImage, Change, Error, Expiry, KeyRange, Result, Timestamp, TxnWrite};
 
@@ -106,13 +108,19 @@ impl IndexCheckpoint {
     /// Resumes an index that has halted. With `skip_row`, the row at which it halted is left out of the index
     /// and recorded as a dead letter. Returns whether the index had halted.
     pub fn resume(&mut self, skip_row: bool) -> bool {
-        let IndexState::Halted { key, .. } = &self.state else { return false };
+        let IndexState::Halted { key, .. } = &self.state else {
+            return false;
+        };
         // A transaction can contain several rows that can't be indexed, and the index halts at each of them
         // in turn. Keep all their keys until the whole transaction has been processed.
         if skip_row && !self.skip_keys.contains(key) {
             self.skip_keys.push(key.clone());
         }
-        self.state = if self.watermark == Timestamp::ZERO { IndexState::Building } else { IndexState::Ready };
+        self.state = if self.watermark == Timestamp::ZERO {
+            IndexState::Building
+        } else {
+            IndexState::Ready
+        };
         true
     }
 
@@ -235,11 +243,18 @@ impl ProjectionBatch {
             if !self.has_capacity() {
                 break;
             }
-            let before = previous_value(change).inspect_err(|_| self.staged = StagedChanges::default())?;
+            let before =
+                previous_value(change).inspect_err(|_| self.staged = StagedChanges::default())?;
             self.stage_values(&change.key, before, change.value.as_deref());
             let old_expiry = change.replaced.map_or(Expiry::Never, |old| old.expiry);
-            let new_expiry = if change.value.is_some() { change.expiry } else { Expiry::Never };
-            self.staged.expiries.replace(&change.key, old_expiry, new_expiry);
+            let new_expiry = if change.value.is_some() {
+                change.expiry
+            } else {
+                Expiry::Never
+            };
+            self.staged
+                .expiries
+                .replace(&change.key, old_expiry, new_expiry);
         }
         Ok(())
     }
@@ -257,7 +272,9 @@ impl ProjectionBatch {
     /// Returns the position of the current transaction's first change that is neither written nor staged.
     pub fn next_change(&self) -> usize {
         match self.checkpoint.state {
-            IndexState::Partial { done_changes, .. } => done_changes as usize + self.staged.deltas.len(),
+            IndexState::Partial { done_changes, .. } => {
+                done_changes as usize + self.staged.deltas.len()
+            }
             _ => self.staged.deltas.len(),
         }
     }
@@ -282,8 +299,10 @@ impl ProjectionBatch {
         let may_halt = self.definition.spec().on_error == RowErrorPolicy::Halt
             && !self.checkpoint.skip_keys.contains(&change.key);
         if may_halt && !self.is_partial() && self.staged.halted_by.is_none() {
-            self.staged.halted_by =
-                self.combined.delta(&self.definition, &change.key, None, change.value.as_deref()).err();
+            self.staged.halted_by = self
+                .combined
+                .delta(&self.definition, &change.key, None, change.value.as_deref())
+                .err();
         }
     }
 
@@ -292,11 +311,17 @@ impl ProjectionBatch {
     pub fn add_staged_part(&mut self, commit_ts: Timestamp, now: Timestamp) {
         let count = self.staged.deltas.len() as u64;
         let done_changes = self.next_change() as u64;
-        let read_ts =
-            if let IndexState::Partial { read_ts, .. } = self.checkpoint.state { read_ts } else { now };
+        let read_ts = if let IndexState::Partial { read_ts, .. } = self.checkpoint.state {
+            read_ts
+        } else {
+            now
+        };
         if self.add(commit_ts, commit_ts) {
             self.checkpoint.changed_rows += count;
-            self.checkpoint.state = IndexState::Partial { done_changes, read_ts };
+            self.checkpoint.state = IndexState::Partial {
+                done_changes,
+                read_ts,
+            };
         }
     }
 
@@ -325,7 +350,9 @@ impl ProjectionBatch {
     /// Tries again to index a row that has a dead letter. `value` is the row's value at the watermark. If the
     /// row can be indexed or no longer exists, the dead letter is deleted.
     pub fn retry_dead_letter(&mut self, key: &Bytes, value: Option<&Bytes>) {
-        if let Ok(delta) = self.combined.delta(&self.definition, key, None, value.map(|value| &value[..]))
+        if let Ok(delta) =
+            self.combined
+                .delta(&self.definition, key, None, value.map(|value| &value[..]))
             && delta.rejected.is_none()
         {
             self.combined.add(key, delta);
@@ -370,7 +397,8 @@ impl ProjectionBatch {
     /// Whether waiting for more events saves work: rows change repeatedly, or the initial scan fills a segment.
     pub fn prefers_waiting(&self) -> bool {
         self.is_coalescing()
-            || self.definition.spec().kind == IndexKind::Text && self.checkpoint.state == IndexState::Building
+            || self.definition.spec().kind == IndexKind::Text
+                && self.checkpoint.state == IndexState::Building
     }
 
     /// Returns the approximate size of the keys and values to write.
@@ -386,7 +414,10 @@ impl ProjectionBatch {
     /// If the batch removes the first stored expiry, forgets it, and returns the range that contains the next one. Pass its
     /// keys in order to [`offer_expiry`](Self::offer_expiry), before [`into_writes`](Self::into_writes).
     pub fn begin_expiry_search(&mut self) -> Option<KeyRange> {
-        let first = self.checkpoint.first_expiry.take_if(|first| self.expiries.removes(*first))?;
+        let first = self
+            .checkpoint
+            .first_expiry
+            .take_if(|first| self.expiries.removes(*first))?;
         Some(expiries::range_from(self.definition.version_id(), first))
     }
 
@@ -446,8 +477,10 @@ impl ProjectionBatch {
             None => self.combined.into_entries(),
         };
         // The rows are in key order, so that the commit needn't sort them again.
-        let mut writes =
-            vec![write(checkpoint_key(self.definition.version_id()), Some(self.checkpoint.encode()))];
+        let mut writes = vec![write(
+            checkpoint_key(self.definition.version_id()),
+            Some(self.checkpoint.encode()),
+        )];
         writes.extend(rows.into_iter().map(|(key, value)| write(key, value)));
         for (key, change) in groups {
             let value = change.apply(stored.get(&key).map(|value| &value[..]))?;
@@ -456,7 +489,10 @@ impl ProjectionBatch {
         let prefix = dead_letter_range(self.definition.version_id()).start;
         for (key, letter) in self.dead_letters {
             let internal = [&prefix[..], &key].concat().into();
-            writes.push(write(internal, letter.map(|letter| codec::encode(&letter).into())));
+            writes.push(write(
+                internal,
+                letter.map(|letter| codec::encode(&letter).into()),
+            ));
         }
         writes.extend(self.expiries.into_writes(self.definition.version_id()));
         Ok((writes, self.checkpoint))
@@ -466,12 +502,26 @@ impl ProjectionBatch {
         if self.is_halted() || self.staged.halted_by.is_some() {
             return;
         }
-        let lenient = self.checkpoint.skip_keys.contains(key).then(|| self.definition.with_dead_letters());
+        let lenient = self
+            .checkpoint
+            .skip_keys
+            .contains(key)
+            .then(|| self.definition.with_dead_letters());
         // A provided delta is only valid for the first change of a row in the batch.
         let is_provided = self.staged.provided.contains_key(key) && !self.combined.contains(key);
-        let provided = if is_provided { self.staged.provided.remove(key) } else { None };
-        let compute =
-            || self.combined.delta(lenient.as_ref().unwrap_or(&self.definition), key, before, after);
+        let provided = if is_provided {
+            self.staged.provided.remove(key)
+        } else {
+            None
+        };
+        let compute = || {
+            self.combined.delta(
+                lenient.as_ref().unwrap_or(&self.definition),
+                key,
+                before,
+                after,
+            )
+        };
         match provided.map_or_else(compute, Ok) {
             Ok(delta) => {
                 self.staged.size_bytes += key.len() + delta.size_bytes();
@@ -486,10 +536,19 @@ impl ProjectionBatch {
     /// to halt. Returns whether the changes were added. New dead letters contain the timestamp `letter_ts`.
     /// If the index halts, its state contains the timestamp `halt_ts`.
     fn add(&mut self, letter_ts: Timestamp, halt_ts: Timestamp) -> bool {
-        let StagedChanges { deltas, expiries, halted_by, .. } = std::mem::take(&mut self.staged);
+        let StagedChanges {
+            deltas,
+            expiries,
+            halted_by,
+            ..
+        } = std::mem::take(&mut self.staged);
         if let Some(error) = halted_by {
             let reason = error.reason();
-            self.checkpoint.state = IndexState::Halted { key: error.key, commit_ts: halt_ts, reason };
+            self.checkpoint.state = IndexState::Halted {
+                key: error.key,
+                commit_ts: halt_ts,
+                reason,
+            };
         }
         if self.is_halted() {
             return false;
@@ -497,10 +556,16 @@ impl ProjectionBatch {
         self.added_changes += deltas.len();
         self.expiries.extend(expiries);
         for (key, delta) in deltas {
-            let had_letter = self.dead_letters.get(&key).map_or(delta.rejected_before, Option::is_some);
+            let had_letter = self
+                .dead_letters
+                .get(&key)
+                .map_or(delta.rejected_before, Option::is_some);
             let reason = delta.rejected.as_ref().map(RowError::reason);
             self.combined.add(&key, delta);
-            let letter = reason.map(|reason| DeadLetter { commit_ts: letter_ts, reason });
+            let letter = reason.map(|reason| DeadLetter {
+                commit_ts: letter_ts,
+                reason,
+            });
             self.set_dead_letter(key, had_letter, letter);
         }
         true
@@ -510,7 +575,9 @@ impl ProjectionBatch {
         match (had_letter, letter.is_some()) {
             (false, false) => return,
             (false, true) => self.checkpoint.dead_letters += 1,
-            (true, false) => self.checkpoint.dead_letters = self.checkpoint.dead_letters.saturating_sub(1),
+            (true, false) => {
+                self.checkpoint.dead_letters = self.checkpoint.dead_letters.saturating_sub(1)
+            }
             (true, true) => {}
         }
         self.letter_bytes += key.len() + letter.as_ref().map_or(0, |letter| letter.reason.len());

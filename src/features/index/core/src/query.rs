@@ -96,8 +96,19 @@ impl fmt::Display for Query {
         if let Some(group_by) = &self.group_by {
             write!(f, "; group by {}", group_by.join(", "))?;
         }
-        write!(f, "; aggregates {}", self.aggregates.iter().map(|aggregate| aggregate.name()).join(", "))?;
-        if self.duplicates { f.write_str("; duplicates") } else { Ok(()) }
+        write!(
+            f,
+            "; aggregates {}",
+            self.aggregates
+                .iter()
+                .map(|aggregate| aggregate.name())
+                .join(", ")
+        )?;
+        if self.duplicates {
+            f.write_str("; duplicates")
+        } else {
+            Ok(())
+        }
     }
 }
 
@@ -105,5 +116,7 @@ pub(super) fn check_page_limit(limit: usize) -> Result<()> {
     if (1..=MAX_PAGE_ROWS).contains(&limit) {
         return Ok(());
     }
-    Err(Error::invalid(format!("the limit of the query is {limit}, but must be 1 to {MAX_PAGE_ROWS}")))
+    Err(Error::invalid(format!(
+        "the limit of the query is {limit}, but must be 1 to {MAX_PAGE_ROWS}"
+    )))
 }

@@ -11,8 +11,8 @@ use bytes::BytesMut;
 use itertools::Itertools;
 
 use super::{
-    Datum, Field, FilterCondition, FilterExpr, IndexDefinition, Predicate, SortOrder, string_prefix_range,
-    type_range,
+    Datum, Field, FilterCondition, FilterExpr, IndexDefinition, Predicate, SortOrder,
+    string_prefix_range, type_range,
 };
 use kvorum_types::limits::{MAX_KEY_BYTES, MAX_QUERY_RANGES};
 use kvorum_types::{Error, KeyRange, Result, prefix_end};
@@ -30,7 +30,11 @@ pub(super) struct Columns<'d> {
 impl<'d> Columns<'d> {
     pub(super) fn of(definition: &'d IndexDefinition) -> Self {
         let covering = &definition.spec().covering;
-        Self { key: definition.entry_columns().collect(), covering, index: definition.name() }
+        Self {
+            key: definition.entry_columns().collect(),
+            covering,
+            index: definition.name(),
+        }
     }
 
     pub(super) fn find(&self, name: &str) -> Result<(usize, &'d Field)> {
@@ -74,28 +78,62 @@ pub(super) struct KeyRangePlan {
 /// `Invalid` if the values exceed the maximum length of a key.
 pub(super) fn ranges(key: &[&Field], header: &[u8], filter: &FilterExpr) -> Result<KeyRangePlan> {
     let required = required_conditions(filter);
-    let fixed = key.iter().map(|field| values(&required, field).is_some_and(|all| all.len() == 1)).collect();
+    let fixed = key
+        .iter()
+        .map(|field| values(&required, field).is_some_and(|all| all.len() == 1))
+        .collect();
     // Use fewer fields until the number of ranges is within the limit.
     for key in (1..=key.len()).rev().map(|fields| &key[..fields]) {
-        let usable = filter.relaxed(&|condition| key.iter().any(|field| field.name == condition.field));
+        let usable =
+            filter.relaxed(&|condition| key.iter().any(|field| field.name == condition.field));
         let terms = normal_form(&usable);
-        let scans = terms.iter().map(|term| TermScan::of(key, term)).collect_vec();
-        if scans.iter().map(TermScan::range_count).fold(0, usize::saturating_add) > MAX_QUERY_RANGES {
+        let scans = terms
+            .iter()
+            .map(|term| TermScan::of(key, term))
+            .collect_vec();
+        if scans
+            .iter()
+            .map(TermScan::range_count)
+            .fold(0, usize::saturating_add)
+            > MAX_QUERY_RANGES
+        {
             continue;
         }
-        let ranges =
-            scans.iter().map(|scan| scan.ranges(key, header)).flatten_ok().collect::<Result<Vec<_>>>()?;
-        let is_served =
-            |part: &&FilterExpr| scans.iter().all(|scan| part.matches(|one| scan.served.contains(&one)));
-        let served = filter.conjuncts().iter().filter(is_served).cloned().collect();
-        return Ok(KeyRangePlan { ranges: KeyRange::merge(ranges), served, fixed });
+        let ranges = scans
+            .iter()
+            .map(|scan| scan.ranges(key, header))
+            .flatten_ok()
+            .collect::<Result<Vec<_>>>()?;
+        let is_served = |part: &&FilterExpr| {
+            scans
+                .iter()
+                .all(|scan| part.matches(|one| scan.served.contains(&one)))
+        };
+        let served = filter
+            .conjuncts()
+            .iter()
+            .filter(is_served)
+            .cloned()
+            .collect();
+        return Ok(KeyRangePlan {
+            ranges: KeyRange::merge(ranges),
+            served,
+            fixed,
+        });
     }
-    Ok(KeyRangePlan { ranges: vec![KeyRange::prefix(header.to_vec())], served: Vec::new(), fixed })
+    Ok(KeyRangePlan {
+        ranges: vec![KeyRange::prefix(header.to_vec())],
+        served: Vec::new(),
+        fixed,
+    })
 }
 
 /// Returns the conditions that are not inside an `or`.
 pub(super) fn required_conditions(filter: &FilterExpr) -> Conjunction<'_> {
-    let single = filter.conjuncts().iter().filter(|part| matches!(part, FilterExpr::Condition(_)));
+    let single = filter
+        .conjuncts()
+        .iter()
+        .filter(|part| matches!(part, FilterExpr::Condition(_)));
     single.flat_map(FilterExpr::conditions).collect()
 }
 
@@ -104,16 +142,21 @@ fn normal_form(filter: &FilterExpr) -> Vec<Conjunction<'_>> {
     match filter {
         FilterExpr::Condition(condition) => vec![vec![condition]],
         FilterExpr::Any(parts) => parts.iter().flat_map(normal_form).collect(),
-        FilterExpr::All(parts) => parts.iter().map(normal_form).fold(vec![Vec::new()], |terms, more| {
-            if terms.len() * more.len() > MAX_TERMS {
-                return terms;
-            }
-            terms
+        FilterExpr::All(parts) => {
+            parts
                 .iter()
-                .cartesian_product(&more)
-                .map(|(left, right)| [&left[..], &right[..]].concat())
-                .collect()
-        }),
+                .map(normal_form)
+                .fold(vec![Vec::new()], |terms, more| {
+                    if terms.len() * more.len() > MAX_TERMS {
+                        return terms;
+                    }
+                    terms
+                        .iter()
+                        .cartesian_product(&more)
+                        .map(|(left, right)| [&left[..], &right[..]].concat())
+                        .collect()
+                })
+        }
     }
 }
 
@@ -128,20 +171,33 @@ struct TermScan<'f> {
 
 impl<'f> TermScan<'f> {
     fn of(key: &[&Field], term: &[&'f FilterCondition]) -> Self {
-        let values = key.iter().map_while(|field| values(term, field)).collect_vec();
+        let values = key
+            .iter()
+            .map_while(|field| values(term, field))
+            .collect_vec();
         let column = |one: &FilterCondition| key.iter().position(|field| field.name == one.field);
         let bounds = term
             .iter()
             .copied()
             .filter(|one| column(one) == Some(values.len()) && !one.is_negated)
             .collect_vec();
-        let exact = term.iter().copied().filter(|one| column(one).is_some_and(|at| at < values.len()));
+        let exact = term
+            .iter()
+            .copied()
+            .filter(|one| column(one).is_some_and(|at| at < values.len()));
         let served = exact.chain(bounds.iter().copied()).collect();
-        Self { values, bounds, served }
+        Self {
+            values,
+            bounds,
+            served,
+        }
     }
 
     fn range_count(&self) -> usize {
-        self.values.iter().map(Vec::len).fold(1, usize::saturating_mul)
+        self.values
+            .iter()
+            .map(Vec::len)
+            .fold(1, usize::saturating_mul)
     }
 
     fn ranges(&self, key: &[&Field], header: &[u8]) -> Result<Vec<KeyRange>> {
@@ -153,12 +209,24 @@ impl<'f> TermScan<'f> {
             bases = extend(&bases, values, field.order)?;
         }
         let narrow = |base: &BytesMut| {
-            self.bounds.iter().try_fold(KeyRange::prefix(base.to_vec()), |range, bound| {
-                range.intersect(&bound_range(base, key[self.values.len()].order, &bound.predicate)?)
-            })
+            self.bounds
+                .iter()
+                .try_fold(KeyRange::prefix(base.to_vec()), |range, bound| {
+                    range.intersect(&bound_range(
+                        base,
+                        key[self.values.len()].order,
+                        &bound.predicate,
+                    )?)
+                })
         };
         let checked = |range: KeyRange| {
-            check_length(range.start.len().max(range.end.as_ref().map_or(0, |end| end.len()))).map(|()| range)
+            check_length(
+                range
+                    .start
+                    .len()
+                    .max(range.end.as_ref().map_or(0, |end| end.len())),
+            )
+            .map(|()| range)
         };
         bases.iter().filter_map(narrow).map(checked).collect()
     }
@@ -167,9 +235,21 @@ impl<'f> TermScan<'f> {
 /// Returns the sorted values that a field can have if it meets all conditions. Returns `None` if no condition
 /// lists values with `=` or `in`.
 fn values<'f>(term: &[&'f FilterCondition], field: &Field) -> Option<Vec<&'f Datum>> {
-    let conditions = term.iter().copied().filter(|condition| condition.field == field.name).collect_vec();
-    let listed = conditions.iter().copied().find_map(FilterCondition::listed_values)?;
-    Some(listed.iter().filter(|value| conditions.iter().all(|condition| condition.matches(value))).collect())
+    let conditions = term
+        .iter()
+        .copied()
+        .filter(|condition| condition.field == field.name)
+        .collect_vec();
+    let listed = conditions
+        .iter()
+        .copied()
+        .find_map(FilterCondition::listed_values)?;
+    Some(
+        listed
+            .iter()
+            .filter(|value| conditions.iter().all(|condition| condition.matches(value)))
+            .collect(),
+    )
 }
 
 /// Appends each of the values to each key prefix in `bases`, and returns all combinations.
@@ -184,7 +264,11 @@ fn extend(bases: &[BytesMut], values: &[&Datum], order: SortOrder) -> Result<Vec
 
 /// Returns the range of all keys that start with `base`, followed by a value that meets the comparison.
 /// Returns `None` if the range is empty.
-pub(super) fn bound_range(base: &[u8], order: SortOrder, predicate: &Predicate) -> Option<KeyRange> {
+pub(super) fn bound_range(
+    base: &[u8],
+    order: SortOrder,
+    predicate: &Predicate,
+) -> Option<KeyRange> {
     let (bound, upwards, inclusive) = match predicate {
         Predicate::Prefix(prefix) => return Some(string_prefix_range(base, order, prefix)),
         Predicate::Less(bound) => (bound, false, false),
@@ -193,8 +277,11 @@ pub(super) fn bound_range(base: &[u8], order: SortOrder, predicate: &Predicate) 
         Predicate::GreaterOrEqual(bound) => (bound, true, true),
         Predicate::In(_) => return Some(KeyRange::prefix(base.to_vec())),
         Predicate::Range(bounds) => {
-            let narrow = |range: KeyRange, bound| range.intersect(&bound_range(base, order, bound)?);
-            return bounds.iter().try_fold(KeyRange::prefix(base.to_vec()), narrow);
+            let narrow =
+                |range: KeyRange, bound| range.intersect(&bound_range(base, order, bound)?);
+            return bounds
+                .iter()
+                .try_fold(KeyRange::prefix(base.to_vec()), narrow);
         }
     };
     let same_type = type_range(base, order, bound.datum_type()?);
@@ -206,8 +293,14 @@ pub(super) fn bound_range(base: &[u8], order: SortOrder, predicate: &Predicate) 
     let side = match (upwards == (order == SortOrder::Asc), inclusive) {
         (true, true) => KeyRange::new(key, None),
         (true, false) => KeyRange::new(after?, None),
-        (false, true) => KeyRange { start: same_type.start.clone(), end: after },
-        (false, false) => KeyRange { start: same_type.start.clone(), end: Some(key) },
+        (false, true) => KeyRange {
+            start: same_type.start.clone(),
+            end: after,
+        },
+        (false, false) => KeyRange {
+            start: same_type.start.clone(),
+            end: Some(key),
+        },
     };
     same_type.intersect(&side)
 }
@@ -224,5 +317,8 @@ fn check_length(bytes: usize) -> Result<()> {
 }
 
 pub(super) fn describe_fields(fields: &[&Field]) -> String {
-    fields.iter().map(|field| format!("{} {}", field.name, field.order)).join(", ")
+    fields
+        .iter()
+        .map(|field| format!("{} {}", field.name, field.order))
+        .join(", ")
 }

@@ -75,7 +75,11 @@ impl EntryItem {
     pub fn to_json(&self) -> JsonValue {
         let mut json = JsonObject::new();
         json.insert("fields".into(), self.fields.clone().into());
-        json.extend(self.measure.clone().map(|measure| ("measure".to_owned(), measure)));
+        json.extend(
+            self.measure
+                .clone()
+                .map(|measure| ("measure".to_owned(), measure)),
+        );
         if !self.covering.is_empty() {
             json.insert("covering".into(), self.covering.clone().into());
         }
@@ -94,7 +98,11 @@ impl GroupItem {
             ("min", self.min.clone()),
             ("max", self.max.clone()),
         ];
-        json.extend(values.into_iter().filter_map(|(name, value)| Some((name.to_owned(), value?))));
+        json.extend(
+            values
+                .into_iter()
+                .filter_map(|(name, value)| Some((name.to_owned(), value?))),
+        );
         json.into()
     }
 }
@@ -131,8 +139,14 @@ impl IndexReader {
     /// Starts a page. Also returns the first action: a scan to start, or [`ScanAction::Done`] if there is
     /// nothing to read.
     pub fn start(plan: QueryPlan) -> (Self, ScanAction) {
-        let reader =
-            Self { plan, group: None, first_group: None, items: Vec::new(), item_count: 0, resume_at: None };
+        let reader = Self {
+            plan,
+            group: None,
+            first_group: None,
+            items: Vec::new(),
+            item_count: 0,
+            resume_at: None,
+        };
         let next = reader.next_scan();
         (reader, next)
     }
@@ -145,15 +159,28 @@ impl IndexReader {
     /// Fails with `Invalid` if the page has read too many index rows without completing a group.
     pub fn check_cost(&self, rows_read: usize) -> Result<()> {
         let is_over = rows_read > MAX_QUERY_GROUP_ROWS && !self.has_progress();
-        let Some(grouping) = self.plan.grouping.as_ref().filter(|_| is_over) else { return Ok(()) };
+        let Some(grouping) = self.plan.grouping.as_ref().filter(|_| is_over) else {
+            return Ok(());
+        };
         let spec = self.plan.definition.spec();
-        let kind = grouping.aggregates.last().map_or("count", |aggregate| aggregate.name());
-        let fields: Vec<_> = grouping.shown.iter().map(|at| spec.on[*at].to_string()).collect();
+        let kind = grouping
+            .aggregates
+            .last()
+            .map_or("count", |aggregate| aggregate.name());
+        let fields: Vec<_> = grouping
+            .shown
+            .iter()
+            .map(|at| spec.on[*at].to_string())
+            .collect();
         Err(Error::invalid(format!(
             "one group of this query needs more than {MAX_QUERY_GROUP_ROWS} rows of index {}, which is the limit: \
              narrow the filter, or create a {kind} index on {}",
             spec.name,
-            if fields.is_empty() { "a field with few values".to_owned() } else { fields.join(", ") }
+            if fields.is_empty() {
+                "a field with few values".to_owned()
+            } else {
+                fields.join(", ")
+            }
         )))
     }
 
@@ -163,7 +190,10 @@ impl IndexReader {
         if self.is_full() {
             return ScanAction::Done;
         }
-        self.plan.ranges.front().map_or(ScanAction::Done, |range| ScanAction::SeekTo(range.clone()))
+        self.plan
+            .ranges
+            .front()
+            .map_or(ScanAction::Done, |range| ScanAction::SeekTo(range.clone()))
     }
 
     /// Processes a row of the current scan.
@@ -177,7 +207,12 @@ impl IndexReader {
         if self.is_full() {
             return Ok(ScanAction::Done);
         }
-        if !self.plan.ranges.front().is_some_and(|range| range.contains(key)) {
+        if !self
+            .plan
+            .ranges
+            .front()
+            .is_some_and(|range| range.contains(key))
+        {
             return Err(Error::invalid(format!(
                 "the index row \"{}\" lies outside the range that is being scanned, or does not follow the \
                  previous row",
@@ -207,12 +242,14 @@ impl IndexReader {
     ) -> Result<ScanAction> {
         // Split the range into the part whose rows are known, and the part that is left to scan.
         let (known, left) = match (rest, self.plan.direction) {
-            (Some(rest), Direction::Forward) => {
-                (KeyRange::new(range.start, Some(rest.clone())), Some(KeyRange::new(rest, range.end)))
-            }
-            (Some(rest), Direction::Reverse) => {
-                (KeyRange::new(rest.clone(), range.end), Some(KeyRange::new(range.start, Some(rest))))
-            }
+            (Some(rest), Direction::Forward) => (
+                KeyRange::new(range.start, Some(rest.clone())),
+                Some(KeyRange::new(rest, range.end)),
+            ),
+            (Some(rest), Direction::Reverse) => (
+                KeyRange::new(rest.clone(), range.end),
+                Some(KeyRange::new(range.start, Some(rest))),
+            ),
             (None, _) => (range, None),
         };
         let mut needed = known.clone();
@@ -229,7 +266,9 @@ impl IndexReader {
                 },
             }
         }
-        let ScanAction::SeekTo(next) = self.next_scan() else { return Ok(ScanAction::Done) };
+        let ScanAction::SeekTo(next) = self.next_scan() else {
+            return Ok(ScanAction::Done);
+        };
         Ok(match left.and_then(|left| next.intersect(&left)) {
             Some(left) => ScanAction::SeekTo(left),
             None => self.end_of_range(),
@@ -252,8 +291,13 @@ impl IndexReader {
     /// continues after the last row. If the current group is incomplete, the next page reads it again from
     /// the start.
     pub fn stop(&mut self) {
-        let (Some(range), None) = (self.plan.ranges.front(), &self.resume_at) else { return };
-        let bound = match (self.group.take().map(|group| group.prefix), self.plan.direction) {
+        let (Some(range), None) = (self.plan.ranges.front(), &self.resume_at) else {
+            return;
+        };
+        let bound = match (
+            self.group.take().map(|group| group.prefix),
+            self.plan.direction,
+        ) {
             (Some(prefix), Direction::Forward) => prefix,
             (Some(prefix), Direction::Reverse) => prefix_end(&prefix).unwrap_or_default(),
             (None, Direction::Forward) => range.start.clone(),
@@ -265,7 +309,9 @@ impl IndexReader {
     /// Returns false while the page is still reading its first group. In this case, don't end the page with
     /// [`stop`](Self::stop): the next page would start at the same position and read the same rows again.
     pub fn has_progress(&self) -> bool {
-        self.group.as_ref().is_none_or(|group| self.first_group.as_ref() != Some(&group.prefix))
+        self.group
+            .as_ref()
+            .is_none_or(|group| self.first_group.as_ref() != Some(&group.prefix))
     }
 
     /// Removes and returns the results so far.
@@ -278,7 +324,14 @@ impl IndexReader {
     /// are read, and `watermark` is the index's watermark at that timestamp.
     pub fn page_token(&self, read_ts: Timestamp, watermark: Timestamp) -> Option<Bytes> {
         let bound = self.resume_at.clone()?;
-        Some(PageToken { read_ts, watermark, bound }.encode(&self.plan.definition, self.plan.digest))
+        Some(
+            PageToken {
+                read_ts,
+                watermark,
+                bound,
+            }
+            .encode(&self.plan.definition, self.plan.digest),
+        )
     }
 
     fn is_full(&self) -> bool {
@@ -287,12 +340,16 @@ impl IndexReader {
 
     fn push_entry(&mut self, key: &Bytes, row: &RowKey, value: &[u8]) -> Result<ScanAction> {
         let covering = layout::read_entry_value(&self.plan.definition, value)?;
-        if !(self.plan.is_first_entry(&row.fields, &covering) && self.plan.matches(&row.fields, &covering)) {
+        if !(self.plan.is_first_entry(&row.fields, &covering)
+            && self.plan.matches(&row.fields, &covering))
+        {
             return Ok(ScanAction::Continue);
         }
         let spec = self.plan.definition.spec();
         let mut fields = named_fields(&spec.on, &row.fields);
-        let originals = layout::value_fields(&self.plan.definition).zip(&covering).skip(spec.covering.len());
+        let originals = layout::value_fields(&self.plan.definition)
+            .zip(&covering)
+            .skip(spec.covering.len());
         fields.extend(originals.map(|(field, datum)| (field.name.clone(), datum.to_json())));
         let item = EntryItem {
             key: key.slice(row.ends[row.fields.len()]..),
@@ -305,16 +362,30 @@ impl IndexReader {
             Direction::Reverse => key.clone(),
         };
         self.add(ResultItem::Entry(item), bound);
-        Ok(if self.is_full() { ScanAction::Done } else { ScanAction::Continue })
+        Ok(if self.is_full() {
+            ScanAction::Done
+        } else {
+            ScanAction::Continue
+        })
     }
 
     /// Adds an index row to its group, or to the results if the query has no groups.
     fn push_row(&mut self, key: &Bytes, row: &RowKey, value: &[u8]) -> Result<ScanAction> {
-        let Some(Grouping { fields, duplicates, skips, .. }) = self.plan.grouping else {
+        let Some(Grouping {
+            fields,
+            duplicates,
+            skips,
+            ..
+        }) = self.plan.grouping
+        else {
             return self.push_entry(key, row, value);
         };
         let prefix = key.slice(..row.ends[fields]);
-        if self.group.as_ref().is_some_and(|group| group.prefix != prefix) {
+        if self
+            .group
+            .as_ref()
+            .is_some_and(|group| group.prefix != prefix)
+        {
             self.close_group();
             if self.is_full() {
                 return Ok(ScanAction::Done);
@@ -323,14 +394,25 @@ impl IndexReader {
         let on = self.plan.definition.spec().on.len();
         let kind = self.plan.definition.spec().kind;
         let (group, covering) = if kind.has_entries() {
-            (GroupValue { count: 1, sum: None }, layout::read_entry_value(&self.plan.definition, value)?)
+            (
+                GroupValue {
+                    count: 1,
+                    sum: None,
+                },
+                layout::read_entry_value(&self.plan.definition, value)?,
+            )
         } else {
-            (GroupValue::decode(value, kind == IndexKind::Sum)?, Vec::new())
+            (
+                GroupValue::decode(value, kind == IndexKind::Sum)?,
+                Vec::new(),
+            )
         };
         let is_match = self.plan.matches(&row.fields, &covering);
         let is_left_out = duplicates && row.fields.contains(&Datum::Null);
         self.first_group.get_or_insert_with(|| prefix.clone());
-        let open = self.group.get_or_insert_with(|| GroupAccumulator::new(prefix, row, fields));
+        let open = self
+            .group
+            .get_or_insert_with(|| GroupAccumulator::new(prefix, row, fields));
         if is_match && !is_left_out {
             open.fold(group, row.fields.get(on))?;
         }
@@ -339,7 +421,8 @@ impl IndexReader {
         }
         // The other entries with these fields can't change the result. Either the group is left out, or the query asks
         // only for the smallest or only for the largest measure, by which these entries are sorted.
-        self.plan.skip_to(self.plan.bound_after(key.slice(..row.ends[on])));
+        self.plan
+            .skip_to(self.plan.bound_after(key.slice(..row.ends[on])));
         if self.plan.ranges.is_empty() {
             self.close_group();
         }
@@ -348,19 +431,32 @@ impl IndexReader {
 
     /// Completes the current group, and adds it to the results if it meets the conditions of the query.
     fn close_group(&mut self) {
-        let (Some(group), Some(grouping)) = (self.group.take(), &self.plan.grouping) else { return };
+        let (Some(group), Some(grouping)) = (self.group.take(), &self.plan.grouping) else {
+            return;
+        };
         if group.count == 0 || grouping.duplicates && group.count == 1 {
             return;
         }
         let on = &self.plan.definition.spec().on;
         let asked = |aggregate: Aggregate| grouping.aggregates.contains(&aggregate);
-        let shown = grouping.shown.iter().filter_map(|at| Some((on.get(*at)?, group.fields.get(*at)?)));
+        let shown = grouping
+            .shown
+            .iter()
+            .filter_map(|at| Some((on.get(*at)?, group.fields.get(*at)?)));
         let item = GroupItem {
-            fields: shown.map(|(field, datum)| (field.name.clone(), datum.to_json())).collect(),
+            fields: shown
+                .map(|(field, datum)| (field.name.clone(), datum.to_json()))
+                .collect(),
             count: asked(Aggregate::Count).then_some(group.count),
             sum: asked(Aggregate::Sum).then_some(group.sum),
-            min: group.min.filter(|_| asked(Aggregate::Min)).map(|datum| datum.to_json()),
-            max: group.max.filter(|_| asked(Aggregate::Max)).map(|datum| datum.to_json()),
+            min: group
+                .min
+                .filter(|_| asked(Aggregate::Min))
+                .map(|datum| datum.to_json()),
+            max: group
+                .max
+                .filter(|_| asked(Aggregate::Max))
+                .map(|datum| datum.to_json()),
         };
         let bound = self.plan.bound_after(group.prefix);
         self.add(ResultItem::Group(item), bound);
@@ -372,8 +468,8 @@ impl IndexReader {
         self.item_count += 1;
         // If nothing is left to read, this is the last page. It doesn't count as full, because a full page
         // has a token for the next page.
-        self.resume_at =
-            (self.item_count >= self.plan.limit && !self.plan.ranges.is_empty()).then_some(resume_at);
+        self.resume_at = (self.item_count >= self.plan.limit && !self.plan.ranges.is_empty())
+            .then_some(resume_at);
     }
 
     /// Skips `key` and all keys before it, in the direction of the scan.
@@ -388,21 +484,35 @@ impl IndexReader {
 }
 
 pub(super) fn named_fields(fields: &[super::Field], data: &[Datum]) -> JsonObject {
-    fields.iter().zip(data).map(|(field, datum)| (field.name.clone(), datum.to_json())).collect()
+    fields
+        .iter()
+        .zip(data)
+        .map(|(field, datum)| (field.name.clone(), datum.to_json()))
+        .collect()
 }
 
 impl GroupAccumulator {
     fn new(prefix: Bytes, row: &RowKey, fields: usize) -> Self {
         let fields = row.fields.iter().take(fields).cloned().collect();
-        Self { prefix, fields, ..Self::default() }
+        Self {
+            prefix,
+            fields,
+            ..Self::default()
+        }
     }
 
     /// Adds an index row to the group's aggregates. An entry counts as a group of one row, and may have a `measure`.
     fn fold(&mut self, group: GroupValue, measure: Option<&Datum>) -> Result<()> {
-        let overflow =
-            || Error::corrupt("the combined count or sum of an index's groups overflows: rebuild the index");
+        let overflow = || {
+            Error::corrupt(
+                "the combined count or sum of an index's groups overflows: rebuild the index",
+            )
+        };
         self.count = self.count.checked_add(group.count).ok_or_else(overflow)?;
-        self.sum = self.sum.checked_add(group.sum.unwrap_or_default()).ok_or_else(overflow)?;
+        self.sum = self
+            .sum
+            .checked_add(group.sum.unwrap_or_default())
+            .ok_or_else(overflow)?;
         if let Some(measure) = measure {
             if self.min.as_ref().is_none_or(|min| measure < min) {
                 self.min = Some(measure.clone());

@@ -33,30 +33,54 @@ impl IndexCatalogue<'_> {
     pub async fn serve(&self, what: What) -> Result<v1::IndexCatalogueReply> {
         self.0.check_leads()?;
         let index = match &what {
-            What::List(_) => return Ok(v1::IndexCatalogueReply { indexes: self.list().await? }),
+            What::List(_) => {
+                return Ok(v1::IndexCatalogueReply {
+                    indexes: self.list().await?,
+                });
+            }
             What::Find(name) => self.find(name).await?,
             What::Create(spec) => self.create(spec).await?,
             What::Rebuild(rebuild) => self.rebuild(rebuild).await?,
-            What::Swap(version) => self.user_change(version, |index| index.swap(version.version)).await?,
-            What::Cancel(version) => self.user_change(version, |index| index.cancel(version.version)).await?,
-            What::Drop(version) | What::Built(version) | What::Cleared(version) | What::Restart(version) => {
-                self.change(&version.name, &|old, _| change_existing(old, &what, version)).await?
+            What::Swap(version) => {
+                self.user_change(version, |index| index.swap(version.version))
+                    .await?
+            }
+            What::Cancel(version) => {
+                self.user_change(version, |index| index.cancel(version.version))
+                    .await?
+            }
+            What::Drop(version)
+            | What::Built(version)
+            | What::Cleared(version)
+            | What::Restart(version) => {
+                self.change(&version.name, &|old, _| {
+                    change_existing(old, &what, version)
+                })
+                .await?
             }
         };
-        Ok(v1::IndexCatalogueReply { indexes: index.into_iter().collect() })
+        Ok(v1::IndexCatalogueReply {
+            indexes: index.into_iter().collect(),
+        })
     }
 
     async fn list(&self) -> Result<Vec<v1::IndexRecord>> {
-        let found =
-            self.0.list::<CatalogueEntry>(&keyspace::index_records(), "the record of an index").await?;
-        let named =
-            |(name, index): (Bytes, CatalogueEntry)| record_to_proto(&String::from_utf8_lossy(&name), &index);
+        let found = self
+            .0
+            .list::<CatalogueEntry>(&keyspace::index_records(), "the record of an index")
+            .await?;
+        let named = |(name, index): (Bytes, CatalogueEntry)| {
+            record_to_proto(&String::from_utf8_lossy(&name), &index)
+        };
         Ok(found.into_iter().map(named).collect())
     }
 
     async fn find(&self, name: &str) -> Result<Option<v1::IndexRecord>> {
         validate::name("an index", name)?;
-        let found = self.0.find::<CatalogueEntry>(&keyspace::index_record(name), &record_of(name)).await?;
+        let found = self
+            .0
+            .find::<CatalogueEntry>(&keyspace::index_record(name), &record_of(name))
+            .await?;
         Ok(found.map(|index| record_to_proto(name, &index)))
     }
 
@@ -92,16 +116,29 @@ impl IndexCatalogue<'_> {
     }
 
     async fn rebuild(&self, rebuild: &v1::RebuildIndex) -> Result<Option<v1::IndexRecord>> {
-        let v1::RebuildIndex { name, spec, hold, after_version } = rebuild.clone();
+        let v1::RebuildIndex {
+            name,
+            spec,
+            hold,
+            after_version,
+        } = rebuild.clone();
         let spec = spec.map(index_spec_from_proto).transpose()?;
         let change = |index: &mut CatalogueEntry| {
-            let is_done = after_version > 0 && index.rebuilt_after(after_version, spec.as_ref()).is_some();
+            let is_done =
+                after_version > 0 && index.rebuilt_after(after_version, spec.as_ref()).is_some();
             if !is_done {
                 index.rebuild(spec.clone(), hold)?;
             }
             Ok(())
         };
-        self.user_change(&v1::IndexVersionRef { name, ..Default::default() }, change).await
+        self.user_change(
+            &v1::IndexVersionRef {
+                name,
+                ..Default::default()
+            },
+            change,
+        )
+        .await
     }
 
     /// Changes an index at the request of a user. Returns an error if the index doesn't exist.
@@ -112,7 +149,9 @@ impl IndexCatalogue<'_> {
     ) -> Result<Option<v1::IndexRecord>> {
         let name = &version.name;
         let changed = |old: Option<CatalogueEntry>, _| {
-            let mut index = old.filter(|index| has_id(index, version)).ok_or_else(|| gone(name))?;
+            let mut index = old
+                .filter(|index| has_id(index, version))
+                .ok_or_else(|| gone(name))?;
             change(&mut index)?;
             Ok(Some(index))
         };
@@ -122,10 +161,15 @@ impl IndexCatalogue<'_> {
     async fn change(
         &self,
         name: &str,
-        change: &(dyn Fn(Option<CatalogueEntry>, Timestamp) -> Result<Option<CatalogueEntry>> + Sync),
+        change: &(
+             dyn Fn(Option<CatalogueEntry>, Timestamp) -> Result<Option<CatalogueEntry>> + Sync
+         ),
     ) -> Result<Option<v1::IndexRecord>> {
         validate::name("an index", name)?;
-        let (_, index) = self.0.change(&keyspace::index_record(name), &record_of(name), change).await?;
+        let (_, index) = self
+            .0
+            .change(&keyspace::index_record(name), &record_of(name), change)
+            .await?;
         Ok(index.map(|index| record_to_proto(name, &index)))
     }
 }
@@ -137,7 +181,9 @@ fn change_existing(
     what: &What,
     version: &v1::IndexVersionRef,
 ) -> Result<Option<CatalogueEntry>> {
-    let Some(index) = record.as_mut().filter(|index| has_id(index, version)) else { return Ok(record) };
+    let Some(index) = record.as_mut().filter(|index| has_id(index, version)) else {
+        return Ok(record);
+    };
     let reason: String = version.reason.chars().take(MAX_REASON).collect();
     match what {
         What::Drop(_) if version.version != 0 && index.active.is_some() => {}
@@ -161,5 +207,7 @@ fn record_of(name: &str) -> String {
 }
 
 fn gone(name: &str) -> Error {
-    Error::invalid(format!("there is no index {name}; `kvorum index list` shows all of them"))
+    Error::invalid(format!(
+        "there is no index {name}; `kvorum index list` shows all of them"
+    ))
 }

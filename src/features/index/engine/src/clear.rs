@@ -20,13 +20,27 @@ const TXN_TIMEOUT: Duration = Duration::from_secs(10);
 /// these steps until it succeeds.
 pub(super) async fn run(store: IndexStore, client: Client, name: String, id: IndexVersionId) {
     let rows = format!("the rows of version {} of index {name}", id.1);
-    Backoff::BACKGROUND.until_ok(&format!("delete {rows}"), || clear(&store, id)).await;
+    Backoff::BACKGROUND
+        .until_ok(&format!("delete {rows}"), || clear(&store, id))
+        .await;
     let release = || async {
-        client.connection().protection(protection_owner(&name, id)).release(Timestamp::MAX).await
+        client
+            .connection()
+            .protection(protection_owner(&name, id))
+            .release(Timestamp::MAX)
+            .await
     };
-    Backoff::BACKGROUND.until_ok(&format!("release the history for {rows}"), release).await;
-    let report = || client.connection().index_catalogue_request(What::Cleared(version_ref(&name, id)));
-    Backoff::BACKGROUND.until_ok(&format!("report the deletion of {rows}"), report).await;
+    Backoff::BACKGROUND
+        .until_ok(&format!("release the history for {rows}"), release)
+        .await;
+    let report = || {
+        client
+            .connection()
+            .index_catalogue_request(What::Cleared(version_ref(&name, id)))
+    };
+    Backoff::BACKGROUND
+        .until_ok(&format!("report the deletion of {rows}"), report)
+        .await;
     tracing::info!(index = name, version = id.1, "deleted the rows of an index");
 }
 
@@ -35,22 +49,40 @@ async fn clear(store: &IndexStore, id: IndexVersionId) -> Result<()> {
     // because they have read the checkpoint. This also works if there is no checkpoint yet, because the
     // deletion writes a tombstone.
     let start = store.now().await?;
-    let fence = vec![TxnWrite::Delete { key: checkpoint_key(id) }];
-    store.commit(start, Vec::new(), fence, Instant::now() + TXN_TIMEOUT).await?;
+    let fence = vec![TxnWrite::Delete {
+        key: checkpoint_key(id),
+    }];
+    store
+        .commit(start, Vec::new(), fence, Instant::now() + TXN_TIMEOUT)
+        .await?;
     crate::unique::end(store, id).await?;
     let mut range = keyspace::index_version_range(id.0, id.1);
     loop {
         let deadline = Instant::now() + TXN_TIMEOUT;
-        let page =
-            store.page(range.clone(), Direction::Forward, ReadAt::Latest, ROWS_PER_TXN, deadline).await?;
+        let page = store
+            .page(
+                range.clone(),
+                Direction::Forward,
+                ReadAt::Latest,
+                ROWS_PER_TXN,
+                deadline,
+            )
+            .await?;
         if !page.rows.is_empty() {
             let start = store.now().await?;
-            let writes = page.rows.into_iter().map(|(key, _)| TxnWrite::Delete { key }).collect();
+            let writes = page
+                .rows
+                .into_iter()
+                .map(|(key, _)| TxnWrite::Delete { key })
+                .collect();
             match store.commit(start, Vec::new(), writes, deadline).await {
                 Ok(_) => {}
                 // It is unknown whether the rows were deleted. Read the same range again, and delete the rows
                 // that still exist.
-                Err(Error { kind: ErrorKind::Undetermined, .. }) => continue,
+                Err(Error {
+                    kind: ErrorKind::Undetermined,
+                    ..
+                }) => continue,
                 Err(error) => return Err(error),
             }
         }

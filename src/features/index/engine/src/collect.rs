@@ -107,11 +107,17 @@ impl BatchCollector<'_> {
                     CursorState::Streaming { after } => *after,
                 };
                 let value = &row.record.value;
-                self.store.parse(value.len(), || batch.add_row(&row.key, value, row.record.expiry, at)).await;
+                self.store
+                    .parse(value.len(), || {
+                        batch.add_row(&row.key, value, row.record.expiry, at)
+                    })
+                    .await;
             }
             ChangeEvent::Changes(changes) => {
-                let lacks_values =
-                    changes.changes.iter().any(|change| change.before == BeforeImage::TooLarge);
+                let lacks_values = changes
+                    .changes
+                    .iter()
+                    .any(|change| change.before == BeforeImage::TooLarge);
                 if changes.size_bytes() <= MAX_INLINE_BYTES && !lacks_values {
                     batch.stage_until_full(unstaged(batch, changes))?;
                 }
@@ -129,9 +135,13 @@ impl BatchCollector<'_> {
     /// Adds the rest of a transaction, and returns whether it fits. Otherwise, adds a part of it if the batch is empty.
     async fn add_large(&self, batch: &mut ProjectionBatch, changes: &Changes) -> Result<bool> {
         while batch.has_capacity() && !unstaged(batch, changes).is_empty() {
-            let loaded = self.load_first(changes.commit_ts, unstaged(batch, changes)).await?;
+            let loaded = self
+                .load_first(changes.commit_ts, unstaged(batch, changes))
+                .await?;
             let size_bytes: usize = loaded.iter().map(Change::size_bytes).sum();
-            self.store.parse(size_bytes, || batch.stage_until_full(&loaded)).await?;
+            self.store
+                .parse(size_bytes, || batch.stage_until_full(&loaded))
+                .await?;
         }
         let rest = unstaged(batch, changes);
         if rest.is_empty() {
@@ -139,7 +149,9 @@ impl BatchCollector<'_> {
         } else if batch.is_empty() {
             if !batch.is_partial() {
                 for change in rest {
-                    self.store.parse(change.size_bytes(), || batch.check_later_change(change)).await;
+                    self.store
+                        .parse(change.size_bytes(), || batch.check_later_change(change))
+                        .await;
                     tokio::task::coop::consume_budget().await;
                 }
             }
@@ -169,5 +181,8 @@ impl BatchCollector<'_> {
 }
 
 fn unstaged<'c>(batch: &ProjectionBatch, changes: &'c Changes) -> &'c [Change] {
-    changes.changes.get(batch.next_change()..).unwrap_or_default()
+    changes
+        .changes
+        .get(batch.next_change()..)
+        .unwrap_or_default()
 }

@@ -44,7 +44,8 @@ type EventDeltas = HashMap<Bytes, Delta>;
 /// An encoded definition, the projector's [`text_format`], and events.
 type ExtractionRequest = (Bytes, String, Vec<EventRows>);
 
-pub(super) const CALL: PeerCall<ExtractionRequest, Vec<EventDeltas>> = PeerCall::new(CallKind::IndexExtract);
+pub(super) const CALL: PeerCall<ExtractionRequest, Vec<EventDeltas>> =
+    PeerCall::new(CallKind::IndexExtract);
 
 kvorum_replica::peer_calls!(CALL);
 
@@ -55,7 +56,9 @@ pub(super) async fn answer(
 ) -> Result<Vec<EventDeltas>> {
     let definition = IndexDefinition::decode(&definition)?;
     if format != text_format(&definition) {
-        return Err(Error::unavailable("this node has other rules for words than the projector"));
+        return Err(Error::unavailable(
+            "this node has other rules for words than the projector",
+        ));
     }
     let deltas = parsing.run(|| compute(&definition, events)).await;
     let rows: usize = deltas.iter().map(HashMap::len).sum();
@@ -70,7 +73,8 @@ fn compute(definition: &IndexDefinition, events: Vec<EventRows>) -> Vec<EventDel
     'events: for (rows, deltas) in events.into_iter().zip(&mut all) {
         for (key, before, after) in rows {
             // Only the projector knows whether such a row halts the index or is skipped.
-            let Ok(delta) = empty.delta(definition, &key, before.as_deref(), after.as_deref()) else {
+            let Ok(delta) = empty.delta(definition, &key, before.as_deref(), after.as_deref())
+            else {
                 continue;
             };
             size_bytes += size_of::<Delta>() + key.len() + delta.size_bytes();
@@ -119,13 +123,22 @@ pub(super) struct DistributedExtraction {
 
 impl DistributedExtraction {
     pub(super) fn new(store: IndexStore, definition: IndexDefinition) -> Self {
-        Self { store, definition, helpers: Vec::new(), paused_until: Instant::now(), window: VecDeque::new() }
+        Self {
+            store,
+            definition,
+            helpers: Vec::new(),
+            paused_until: Instant::now(),
+            window: VecDeque::new(),
+        }
     }
 
     /// Updates the helpers after splits, merges and changes of leaders.
     pub(super) async fn find_helpers(&mut self) -> Result<()> {
         if Instant::now() >= self.paused_until {
-            self.helpers = self.store.other_leaders(self.definition.version_id()).await?;
+            self.helpers = self
+                .store
+                .other_leaders(self.definition.version_id())
+                .await?;
         }
         Ok(())
     }
@@ -136,14 +149,20 @@ impl DistributedExtraction {
         delivery: &Arc<Delivery>,
         stream: &mut ProjectorStream,
     ) -> EventDeltas {
-        if self.window.front().is_some_and(|(expected, _)| !Arc::ptr_eq(expected, delivery)) {
+        if self
+            .window
+            .front()
+            .is_some_and(|(expected, _)| !Arc::ptr_eq(expected, delivery))
+        {
             // The previous event is repeated, because it didn't fit into its batch.
             return EventDeltas::new();
         }
         match self.window.pop_front() {
             Some((_, Some(result))) => match result.await {
                 Ok(deltas) => return deltas,
-                Err(_) => (self.helpers, self.paused_until) = (Vec::new(), Instant::now() + FAILURE_PAUSE),
+                Err(_) => {
+                    (self.helpers, self.paused_until) = (Vec::new(), Instant::now() + FAILURE_PAUSE)
+                }
             },
             Some((_, None)) => {}
             None if self.helpers.is_empty() => {}
@@ -154,12 +173,17 @@ impl DistributedExtraction {
 
     /// Starts a new window. The projector takes the first share, which already contains `offset_bytes`.
     fn divide(&mut self, mut offset_bytes: usize, events: &VecDeque<Arc<Delivery>>) {
-        let total_bytes = offset_bytes + events.iter().map(|event| event_bytes(event)).sum::<usize>();
-        let share_bytes = total_bytes.div_ceil(self.helpers.len() + 1).max(MIN_SHARE_BYTES);
+        let total_bytes =
+            offset_bytes + events.iter().map(|event| event_bytes(event)).sum::<usize>();
+        let share_bytes = total_bytes
+            .div_ceil(self.helpers.len() + 1)
+            .max(MIN_SHARE_BYTES);
         let mut shares: HashMap<NodeId, ExtractionBatch> = HashMap::new();
         for event in events {
             let size_bytes = event_bytes(event);
-            let helper = (offset_bytes / share_bytes).checked_sub(1).and_then(|at| self.helpers.get(at));
+            let helper = (offset_bytes / share_bytes)
+                .checked_sub(1)
+                .and_then(|at| self.helpers.get(at));
             offset_bytes += size_bytes;
             let result = helper.filter(|_| size_bytes <= WINDOW_BYTES).map(|helper| {
                 let share = shares.entry(*helper).or_default();
@@ -171,14 +195,31 @@ impl DistributedExtraction {
             self.window.push_back((event.clone(), result));
         }
         for (helper, share) in shares {
-            task::spawn(send(self.store.clone(), helper, self.definition.clone(), share));
+            task::spawn(send(
+                self.store.clone(),
+                helper,
+                self.definition.clone(),
+                share,
+            ));
         }
     }
 }
 
-async fn send(store: IndexStore, helper: NodeId, definition: IndexDefinition, share: ExtractionBatch) {
-    let request = (definition.encode().into(), text_format(&definition), share.events);
-    match CALL.send(store.multiraft(), helper, &request, HELPER_TIMEOUT).await {
+async fn send(
+    store: IndexStore,
+    helper: NodeId,
+    definition: IndexDefinition,
+    share: ExtractionBatch,
+) {
+    let request = (
+        definition.encode().into(),
+        text_format(&definition),
+        share.events,
+    );
+    match CALL
+        .send(store.multiraft(), helper, &request, HELPER_TIMEOUT)
+        .await
+    {
         Ok(deltas) => {
             for (result, deltas) in share.results.into_iter().zip(deltas) {
                 // The projector may have stopped.

@@ -22,7 +22,9 @@ use kvorum_member::txn_driver::WriteCheck;
 use kvorum_member::{CommitBuilder, Feature, FeatureContext, unknown_request};
 use kvorum_protocol::v1::session_reply::Reply;
 use kvorum_protocol::v1::session_request::Request;
-use kvorum_protocol::v1::{self, index_catalogue_request, index_version_reply, index_version_request};
+use kvorum_protocol::v1::{
+    self, index_catalogue_request, index_version_reply, index_version_request,
+};
 use kvorum_replica::peer_call::CallHandlers;
 use kvorum_types::codec::keyspace;
 use kvorum_types::{Error, KeyRange, ReadAt, RequestId, Result, Timestamp};
@@ -111,7 +113,11 @@ impl Feature for IndexFeature {
         Box::pin(async move {
             let absent = std::mem::take(&mut builder.operations.absent_values);
             builder.has_internal_limits |= !absent.is_empty();
-            builder.commit.part.reads.extend(unique::reads_for_absent_values(&absent)?);
+            builder
+                .commit
+                .part
+                .reads
+                .extend(unique::reads_for_absent_values(&absent)?);
             Ok(())
         })
     }
@@ -120,8 +126,12 @@ impl Feature for IndexFeature {
         Some(match request {
             Request::IndexCatalogue(request) => index_action(request.what.as_ref()?)?,
             Request::IndexVersion(request) => match request.what.as_ref()? {
-                index_version_request::What::Resume(_) => ("index.resume", format!("id {}", request.id)),
-                index_version_request::What::Replay(_) => ("index.replay", format!("id {}", request.id)),
+                index_version_request::What::Resume(_) => {
+                    ("index.resume", format!("id {}", request.id))
+                }
+                index_version_request::What::Replay(_) => {
+                    ("index.replay", format!("id {}", request.id))
+                }
                 _ => return None,
             },
             _ => return None,
@@ -136,14 +146,23 @@ impl Feature for IndexFeature {
     ) -> BoxFuture<'_, Result<Reply>> {
         Box::pin(async move {
             match request {
-                Request::IndexCatalogue(v1::IndexCatalogueRequest { what: Some(what), .. }) => {
+                Request::IndexCatalogue(v1::IndexCatalogueRequest {
+                    what: Some(what), ..
+                }) => {
                     let system = self.node.rows.system()?;
                     let catalogue = IndexCatalogue(self.node.rows.records(&system, deadline));
                     catalogue.serve(what).await.map(Reply::IndexCatalogue)
                 }
-                Request::IndexVersion(v1::IndexVersionRequest { id, version, what: Some(what), .. }) => {
+                Request::IndexVersion(v1::IndexVersionRequest {
+                    id,
+                    version,
+                    what: Some(what),
+                    ..
+                }) => {
                     let what = self.handle_version((id, version), what, deadline).await?;
-                    Ok(Reply::IndexVersion(v1::IndexVersionReply { what: Some(what) }))
+                    Ok(Reply::IndexVersion(v1::IndexVersionReply {
+                        what: Some(what),
+                    }))
                 }
                 Request::IndexCatalogue(_) => Err(Error::invalid(
                     "the index catalogue request is empty: set one of create, rebuild, swap, cancel, \
@@ -160,9 +179,9 @@ impl Feature for IndexFeature {
 
     fn filter_reply(&self, permissions: &Permissions, reply: &mut Reply) {
         if let Reply::IndexCatalogue(reply) = reply {
-            reply
-                .indexes
-                .retain(|index| permissions.allows(AccessLevel::Read, GrantScope::Index, &index.name));
+            reply.indexes.retain(|index| {
+                permissions.allows(AccessLevel::Read, GrantScope::Index, &index.name)
+            });
         }
     }
 }
@@ -184,7 +203,11 @@ impl IndexFeature {
             self.store.check_leads(&checkpoint_key(id))?;
             self.node.in_flight.begin_wait()?
         };
-        let reader = VersionReader { store: &self.store, id, deadline };
+        let reader = VersionReader {
+            store: &self.store,
+            id,
+            deadline,
+        };
         Ok(match what {
             What::Query(request) => {
                 let mut page = reader.query(request).await?;
@@ -192,7 +215,9 @@ impl IndexFeature {
                 page.slow_nodes = self.node.member.health.slow_nodes().to_vec();
                 Reply::Page(page)
             }
-            What::Lookup(lookup) => Reply::Lookup(unique::lookup(&self.store, id, lookup, deadline).await?),
+            What::Lookup(lookup) => {
+                Reply::Lookup(unique::lookup(&self.store, id, lookup, deadline).await?)
+            }
             What::Dump(from) => Reply::Dump(reader.dump(from).await?),
             What::ReachTs(ts) => {
                 let status = self.projectors.reach(id, Timestamp(ts), deadline).await?;
@@ -205,7 +230,9 @@ impl IndexFeature {
             What::Progress(_) => Reply::Progress(self.progress(id, deadline).await?),
             What::Resume(resume) => {
                 let is_for_duplicates = resume.halted_key.is_empty();
-                self.projectors.command(id, ProjectorCommand::Resume(resume), deadline).await?;
+                self.projectors
+                    .command(id, ProjectorCommand::Resume(resume), deadline)
+                    .await?;
                 let progress = self.progress(id, deadline).await?;
                 if is_for_duplicates && progress.state == "halted" {
                     return Err(Error::invalid(format!(
@@ -216,12 +243,16 @@ impl IndexFeature {
                 Reply::Progress(progress)
             }
             What::Replay(_) => {
-                self.projectors.command(id, ProjectorCommand::Replay, deadline).await?;
+                self.projectors
+                    .command(id, ProjectorCommand::Replay, deadline)
+                    .await?;
                 Reply::Progress(self.progress(id, deadline).await?)
             }
-            What::DeadLettersFrom(from) => {
-                Reply::DeadLetters(reader.dead_letters(&from, LETTERS_IN_PAGE, ReadAt::Latest).await?)
-            }
+            What::DeadLettersFrom(from) => Reply::DeadLetters(
+                reader
+                    .dead_letters(&from, LETTERS_IN_PAGE, ReadAt::Latest)
+                    .await?,
+            ),
         })
     }
 
@@ -229,7 +260,10 @@ impl IndexFeature {
         let key = checkpoint_key(id);
         let version = id.1;
         let (_, Some(record)) = self.store.get(key, ReadAt::Latest, deadline).await? else {
-            return Ok(v1::IndexProgress { version, ..Default::default() });
+            return Ok(v1::IndexProgress {
+                version,
+                ..Default::default()
+            });
         };
         let checkpoint = IndexCheckpoint::decode(&record.value)?;
         let mut progress = wire::progress_to_proto(version, &checkpoint);
@@ -239,9 +273,21 @@ impl IndexFeature {
             progress.watermark = progress.watermark.max(status.watermark.0);
             progress.failing = status.failing.unwrap_or_default();
         }
-        progress.shards = self.store.shards(id).await?.iter().map(|(shard, _)| shard.id.0).collect();
-        let reader = VersionReader { store: &self.store, id, deadline };
-        progress.first_dead_letter = reader.first_dead_letter(&checkpoint, ReadAt::Latest).await?;
+        progress.shards = self
+            .store
+            .shards(id)
+            .await?
+            .iter()
+            .map(|(shard, _)| shard.id.0)
+            .collect();
+        let reader = VersionReader {
+            store: &self.store,
+            id,
+            deadline,
+        };
+        progress.first_dead_letter = reader
+            .first_dead_letter(&checkpoint, ReadAt::Latest)
+            .await?;
         unique::add_progress(&self.store, id, &mut progress, deadline).await?;
         Ok(progress)
     }

@@ -26,7 +26,9 @@ use tokio::sync::broadcast::error::TryRecvError;
 use tokio::sync::{broadcast, watch};
 use tokio_util::task::AbortOnDropHandle;
 
-use kvorum_client::{ChangeEvent, ChangeStream, Client, Delivery, Oversized, Since, SubscribeOptions};
+use kvorum_client::{
+    ChangeEvent, ChangeStream, Client, Delivery, Oversized, Since, SubscribeOptions,
+};
 use kvorum_memory::{CallMemory, MemoryAccount, Purpose};
 use kvorum_platform::task;
 use kvorum_types::limits::MAX_TXN_KEYS;
@@ -57,7 +59,10 @@ pub struct ChangeFeeds {
 impl ChangeFeeds {
     /// Creates an empty set of feeds. The projectors' own subscriptions are charged to `account`.
     pub fn new(account: MemoryAccount) -> Self {
-        Self { by_prefix: Mutex::default(), account }
+        Self {
+            by_prefix: Mutex::default(),
+            account,
+        }
     }
 
     /// Starts a subscription for a single projector.
@@ -70,7 +75,11 @@ impl ChangeFeeds {
     /// Returns the running feed for a prefix, or starts one.
     fn feed(&self, client: &Client, prefix: &Bytes) -> Arc<ChangeFeed> {
         let mut feeds = self.by_prefix.lock();
-        if let Some(running) = feeds.get(prefix).and_then(Weak::upgrade).filter(|feed| feed.is_running()) {
+        if let Some(running) = feeds
+            .get(prefix)
+            .and_then(Weak::upgrade)
+            .filter(|feed| feed.is_running())
+        {
             return running;
         }
         feeds.retain(|_, feed| feed.strong_count() > 0);
@@ -107,7 +116,11 @@ impl ChangeFeed {
             }
             *shared.lock() = None;
         });
-        Self { published, progress_target, task: AbortOnDropHandle::new(task) }
+        Self {
+            published,
+            progress_target,
+            task: AbortOnDropHandle::new(task),
+        }
     }
 
     fn is_running(&self) -> bool {
@@ -131,7 +144,9 @@ pub(crate) fn raise(target: &watch::Sender<Timestamp>, ts: Timestamp) {
 
 /// Subscribes to the changes that an index on this prefix needs.
 fn subscribe(client: &Client, prefix: &Bytes, since: Since) -> Result<ChangeStream> {
-    let options = SubscribeOptions::prefix(prefix).before_images().since(since);
+    let options = SubscribeOptions::prefix(prefix)
+        .before_images()
+        .since(since);
     // One `ProjectionBatch` can't index a larger transaction, so the index is then built again.
     client.subscribe_bounded(options, MAX_TXN_KEYS, Oversized::Fail)
 }
@@ -147,7 +162,10 @@ async fn publish(
     let start = client.timestamp().await?;
     let mut stream = subscribe(&client, &prefix, Since::Timestamp(start))?;
     let batches = broadcast::Sender::new(MAX_BATCHES);
-    *published.lock() = Some(PublishedChanges { batches, position: start });
+    *published.lock() = Some(PublishedChanges {
+        batches,
+        position: start,
+    });
     let mut position = start;
     let mut previous_bytes = 0;
     let mut awaited = target.clone();
@@ -173,11 +191,16 @@ async fn publish(
             size_bytes += event_bytes;
             batch.push(Arc::new(delivery));
             // Ignore an error here, because the next call of `stream.next` fails too.
-            next = if size_bytes < BATCH_BYTES { stream.try_recv().and_then(Result::ok) } else { None };
+            next = if size_bytes < BATCH_BYTES {
+                stream.try_recv().and_then(Result::ok)
+            } else {
+                None
+            };
         }
-        if let (Some(published), Some(last)) =
-            (published.lock().as_mut(), batch.last().and_then(|last| position_of(last)))
-        {
+        if let (Some(published), Some(last)) = (
+            published.lock().as_mut(),
+            batch.last().and_then(|last| position_of(last)),
+        ) {
             (published.position, position) = (last, last);
             // Ignore the error, which only means that there are no receivers at the moment.
             let _ = published.batches.send(Arc::new(batch));
@@ -232,7 +255,12 @@ pub struct ProjectorStream {
 
 impl ProjectorStream {
     /// Creates a stream. At first, it uses its own subscription, which starts at `since`.
-    pub fn new(client: Client, feeds: Arc<ChangeFeeds>, prefix: Bytes, since: Since) -> Result<Self> {
+    pub fn new(
+        client: Client,
+        feeds: Arc<ChangeFeeds>,
+        prefix: Bytes,
+        since: Since,
+    ) -> Result<Self> {
         let own = feeds.subscribe(&client, &prefix, since)?;
         Ok(Self {
             client,
@@ -279,12 +307,19 @@ impl ProjectorStream {
     ///
     /// As for [`ChangeStream::recv`].
     pub fn try_next(&mut self) -> Option<Result<Arc<Delivery>>> {
-        self.ahead.pop_front().map(Ok).or_else(|| self.take_received())
+        self.ahead
+            .pop_front()
+            .map(Ok)
+            .or_else(|| self.take_received())
     }
 
     /// Returns the next events that have already been received, up to about `max_bytes`, without consuming them.
     pub fn read_ahead(&mut self, max_bytes: usize) -> &VecDeque<Arc<Delivery>> {
-        let mut size_bytes: usize = self.ahead.iter().map(|delivery| event_bytes(delivery)).sum();
+        let mut size_bytes: usize = self
+            .ahead
+            .iter()
+            .map(|delivery| event_bytes(delivery))
+            .sum();
         // Ignore an error here, because the subscription then fails again after these events.
         while size_bytes < max_bytes
             && let Some(Ok(delivery)) = self.take_received()
@@ -298,7 +333,9 @@ impl ProjectorStream {
     fn take_received(&mut self) -> Option<Result<Arc<Delivery>>> {
         self.switch_to_feed();
         if let Some(own) = &mut self.own {
-            return own.try_recv().map(|delivery| delivery.map(|delivery| self.returned(Arc::new(delivery))));
+            return own
+                .try_recv()
+                .map(|delivery| delivery.map(|delivery| self.returned(Arc::new(delivery))));
         }
         while self.received.is_empty()
             && let Some((batches, _)) = &mut self.joined
@@ -310,7 +347,9 @@ impl ProjectorStream {
                 Err(TryRecvError::Lagged(_) | TryRecvError::Closed) => self.joined = None,
             }
         }
-        self.received.pop_front().map(|delivery| Ok(self.returned(delivery)))
+        self.received
+            .pop_front()
+            .map(|delivery| Ok(self.returned(delivery)))
     }
 
     /// Requests a progress event for `ts`, as [`ChangeStream::request_progress`] does.
@@ -330,7 +369,8 @@ impl ProjectorStream {
 
     /// Adds the events of a batch that have not been returned yet.
     fn receive(&mut self, batch: &FeedEvents) {
-        let is_new = |delivery: &&Arc<Delivery>| position_of(delivery).is_some_and(|ts| ts > self.position);
+        let is_new =
+            |delivery: &&Arc<Delivery>| position_of(delivery).is_some_and(|ts| ts > self.position);
         self.received.extend(batch.iter().filter(is_new).cloned());
     }
 
@@ -346,7 +386,11 @@ impl ProjectorStream {
             self.joined = feed.join(self.position);
             self.feed = Some(feed);
         }
-        if self.joined.as_ref().is_some_and(|(_, after)| *after <= self.position) {
+        if self
+            .joined
+            .as_ref()
+            .is_some_and(|(_, after)| *after <= self.position)
+        {
             self.own = None;
             self.request_progress(self.progress_target);
         }
@@ -354,7 +398,11 @@ impl ProjectorStream {
 
     /// Continues with a subscription of its own, because the feed has ended or is too far ahead.
     fn leave_feed(&mut self) -> Result<()> {
-        self.own = Some(self.feeds.subscribe(&self.client, &self.prefix, Since::Timestamp(self.position))?);
+        self.own = Some(self.feeds.subscribe(
+            &self.client,
+            &self.prefix,
+            Since::Timestamp(self.position),
+        )?);
         self.joined = None;
         self.request_progress(self.progress_target);
         Ok(())
@@ -385,7 +433,13 @@ mod tests {
     async fn write(client: &Client, times: usize) -> Vec<Timestamp> {
         let mut written = Vec::new();
         for _ in 0..times {
-            written.push(client.put("row/1", "value").await.expect("written").commit_ts);
+            written.push(
+                client
+                    .put("row/1", "value")
+                    .await
+                    .expect("written")
+                    .commit_ts,
+            );
         }
         written
     }
@@ -396,7 +450,8 @@ mod tests {
         let account = kvorum_memory::MemoryLimit::new(1 << 30).connection_account();
         let client = store.client();
         let feeds = Arc::new(ChangeFeeds::new(account));
-        let open = || ProjectorStream::new(client.clone(), feeds.clone(), "row/".into(), Since::Oldest);
+        let open =
+            || ProjectorStream::new(client.clone(), feeds.clone(), "row/".into(), Since::Oldest);
         let mut fast = open().expect("a stream");
         let mut slow = open().expect("a stream");
         let mut all = Vec::new();
@@ -407,21 +462,34 @@ mod tests {
             by_fast.extend(read_until(&mut fast, all[all.len() - 1]).await);
             by_slow.extend(read_until(&mut slow, all[all.len() - 1]).await);
         }
-        assert!(Arc::ptr_eq(fast.feed.as_ref().expect("a feed"), slow.feed.as_ref().expect("a feed")));
+        assert!(Arc::ptr_eq(
+            fast.feed.as_ref().expect("a feed"),
+            slow.feed.as_ref().expect("a feed")
+        ));
         // The slow projector misses batches of the feed, because it reads nothing in the meantime.
         for _ in 0..2 * MAX_BATCHES {
             all.extend(write(&client, 1).await);
             by_fast.extend(read_until(&mut fast, all[all.len() - 1]).await);
         }
-        assert!(fast.own.is_none(), "the slow projector does not affect the other one");
+        assert!(
+            fast.own.is_none(),
+            "the slow projector does not affect the other one"
+        );
         by_slow.extend(read_until(&mut slow, all[all.len() - 1]).await);
         assert_eq!(by_fast, all);
         assert_eq!(by_slow, all);
         // A large transaction ends the feed, and both projectors receive it anyway.
-        let large = client.put("row/2", vec![b'x'; MAX_SHARED_TXN_BYTES]).await.expect("written").commit_ts;
+        let large = client
+            .put("row/2", vec![b'x'; MAX_SHARED_TXN_BYTES])
+            .await
+            .expect("written")
+            .commit_ts;
         let last = write(&client, 3).await;
         for stream in [&mut fast, &mut slow] {
-            assert_eq!(read_until(stream, last[2]).await, [vec![large], last.clone()].concat());
+            assert_eq!(
+                read_until(stream, last[2]).await,
+                [vec![large], last.clone()].concat()
+            );
         }
         store.close().await.expect("closed");
     }

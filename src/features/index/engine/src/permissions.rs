@@ -23,7 +23,10 @@ pub struct NameLookup {
 
 impl NameLookup {
     pub fn new(client: Arc<InternalClient>) -> Self {
-        Self { client, indexes: Mutex::default() }
+        Self {
+            client,
+            indexes: Mutex::default(),
+        }
     }
 
     /// Returns the name of an index, and the keys that this version of it covers.
@@ -41,8 +44,12 @@ impl NameLookup {
         let found = all.get(&version).cloned();
         *self.indexes.lock() = all;
         // After `TooOld`, the client looks up the current version.
-        found
-            .ok_or_else(|| Error::new(ErrorKind::TooOld, "this version of the index was replaced or dropped"))
+        found.ok_or_else(|| {
+            Error::new(
+                ErrorKind::TooOld,
+                "this version of the index was replaced or dropped",
+            )
+        })
     }
 }
 
@@ -56,7 +63,11 @@ pub fn index_catalogue(
     let may_define = |spec: &v1::IndexSpec| {
         let keys = indexed_keys(spec);
         check.range(Read, &keys)?;
-        if spec.kind == IndexKind::Unique.name() { check.range(Write, &keys) } else { Ok(()) }
+        if spec.kind == IndexKind::Unique.name() {
+            check.range(Write, &keys)
+        } else {
+            Ok(())
+        }
     };
     match what {
         Some(What::Create(spec)) => administer(&spec.name).and_then(|()| may_define(spec)),
@@ -64,7 +75,9 @@ pub fn index_catalogue(
             administer(&rebuild.name)?;
             rebuild.spec.iter().try_for_each(may_define)
         }
-        Some(What::Swap(version) | What::Cancel(version) | What::Drop(version)) => administer(&version.name),
+        Some(What::Swap(version) | What::Cancel(version) | What::Drop(version)) => {
+            administer(&version.name)
+        }
         Some(What::Find(name)) => check.named(Read, GrantScope::Index, name),
         Some(What::List(_)) => check.any_in(Read, GrantScope::Index),
         Some(What::Built(_) | What::Cleared(_) | What::Restart(_)) | None => check.unrestricted(),

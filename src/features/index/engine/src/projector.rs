@@ -35,8 +35,8 @@ use crate::wire;
 use kvorum_changelog::{Cursor, CursorState};
 use kvorum_client::{Client, Delivery, Since, SubscribeOptions};
 use kvorum_index_core::{
-    DeadLetter, IndexCheckpoint, IndexDefinition, IndexKind, IndexState, ProjectionBatch, checkpoint_key,
-    dead_letter_range, definition_key, manifest_key, text_format_mismatch,
+    DeadLetter, IndexCheckpoint, IndexDefinition, IndexKind, IndexState, ProjectionBatch,
+    checkpoint_key, dead_letter_range, definition_key, manifest_key, text_format_mismatch,
 };
 use kvorum_pacing::Backoff;
 use kvorum_protocol::v1;
@@ -136,12 +136,19 @@ struct CurrentCheckpoint {
 fn stream_failure(error: Error, checkpoint: &IndexCheckpoint) -> ProjectorStopReason {
     let is_scanning = checkpoint.watermark == Timestamp::ZERO;
     let is_truncated = error.kind == ErrorKind::TooOld && (error.oldest.is_some() || is_scanning);
-    if is_truncated { ProjectorStopReason::ChangelogTruncated(error) } else { error.into() }
+    if is_truncated {
+        ProjectorStopReason::ChangelogTruncated(error)
+    } else {
+        error.into()
+    }
 }
 
 /// Whether a batch across shards took so long that its locks expired.
 fn is_rolled_back(error: &Error) -> bool {
-    error.conflict.as_ref().is_some_and(|conflict| conflict.reason == ConflictReason::RolledBack)
+    error
+        .conflict
+        .as_ref()
+        .is_some_and(|conflict| conflict.reason == ConflictReason::RolledBack)
 }
 
 /// Why a projector stopped consuming changes.
@@ -166,7 +173,9 @@ impl Projector {
         let version = self.definition.version();
         loop {
             let began = Instant::now();
-            let Err(end) = self.project().await else { continue };
+            let Err(end) = self.project().await else {
+                continue;
+            };
             match end {
                 ProjectorStopReason::CheckpointChanged => sleep(MIN_BACKOFF).await,
                 ProjectorStopReason::Dropped => return,
@@ -175,8 +184,10 @@ impl Projector {
                 }
                 ProjectorStopReason::Failed(error) => {
                     tracing::warn!(index = name, version, %error, "can't update an index now; retrying");
-                    self.status.send_modify(|status| status.failing = Some(error.message.clone()));
-                    self.rollbacks.extend(is_rolled_back(&error).then(Instant::now));
+                    self.status
+                        .send_modify(|status| status.failing = Some(error.message.clone()));
+                    self.rollbacks
+                        .extend(is_rolled_back(&error).then(Instant::now));
                     if began.elapsed() > MAX_BACKOFF {
                         backoff.reset();
                     }
@@ -190,16 +201,28 @@ impl Projector {
     async fn restart(&mut self, reason: &str, failing: &str) {
         let index = self.definition.name();
         let version = self.definition.version();
-        tracing::warn!(index, version, reason, "an index can't continue from its checkpoint, and is rebuilt");
-        self.status.send_modify(|status| status.failing = Some(failing.to_owned()));
-        let restart = |version| What::Restart(v1::IndexVersionRef { reason: reason.to_owned(), ..version });
+        tracing::warn!(
+            index,
+            version,
+            reason,
+            "an index can't continue from its checkpoint, and is rebuilt"
+        );
+        self.status
+            .send_modify(|status| status.failing = Some(failing.to_owned()));
+        let restart = |version| {
+            What::Restart(v1::IndexVersionRef {
+                reason: reason.to_owned(),
+                ..version
+            })
+        };
         if let Err(error) = self.ask_catalogue(restart).await {
             tracing::warn!(index, version, %error, "can't start the rebuild of an index; retrying");
         }
         let next = Instant::now() + MAX_BACKOFF;
         // This version will be replaced, so there is nothing to resume or replay. Confirm these commands
         // anyway, so that their callers don't wait until the deadline.
-        while let Ok(Some((_, answer))) = tokio::time::timeout_at(next, self.commands.recv()).await {
+        while let Ok(Some((_, answer))) = tokio::time::timeout_at(next, self.commands.recv()).await
+        {
             // The caller may have disconnected.
             let _ = answer.send(Ok(()));
         }
@@ -212,7 +235,10 @@ impl Projector {
         what: impl Fn(v1::IndexVersionRef) -> What,
     ) -> Result<Vec<v1::IndexRecord>> {
         let version = wire::version_ref(self.definition.name(), self.definition.version_id());
-        self.client.connection().index_catalogue_request(what(version)).await
+        self.client
+            .connection()
+            .index_catalogue_request(what(version))
+            .await
     }
 
     async fn project(&mut self) -> Result<(), ProjectorStopReason> {
@@ -243,7 +269,9 @@ impl Projector {
             // The protection expires if nobody resumes the scan.
             CursorState::Scanning { .. } if is_halted => Ok(()),
             CursorState::Scanning { at, .. } => self.protection.hold(at).await,
-            CursorState::Streaming { after } if is_halted => self.protection.release(after).await.map(drop),
+            CursorState::Streaming { after } if is_halted => {
+                self.protection.release(after).await.map(drop)
+            }
             CursorState::Streaming { after } => self.protection.follow(after).await,
         }
     }
@@ -253,14 +281,27 @@ impl Projector {
             return Ok(None);
         }
         let deadline = Instant::now() + WRITE_TIMEOUT;
-        let (_, manifest) = self.store.get(manifest_key(&self.definition), ReadAt::Latest, deadline).await?;
-        manifest.map_or(Ok(None), |manifest| text_format_mismatch(&self.definition, &manifest.value))
+        let (_, manifest) = self
+            .store
+            .get(manifest_key(&self.definition), ReadAt::Latest, deadline)
+            .await?;
+        manifest.map_or(Ok(None), |manifest| {
+            text_format_mismatch(&self.definition, &manifest.value)
+        })
     }
 
     async fn load_checkpoint(&mut self) -> Result<CurrentCheckpoint, ProjectorStopReason> {
         let deadline = Instant::now() + WRITE_TIMEOUT;
-        let (_, found) = self.store.get(self.checkpoint_key(), ReadAt::Latest, deadline).await?;
-        let Some(Record { commit_ts, value, .. }) = found else { return self.create_checkpoint().await };
+        let (_, found) = self
+            .store
+            .get(self.checkpoint_key(), ReadAt::Latest, deadline)
+            .await?;
+        let Some(Record {
+            commit_ts, value, ..
+        }) = found
+        else {
+            return self.create_checkpoint().await;
+        };
         let checkpoint = IndexCheckpoint::decode(&value)?;
         Ok(CurrentCheckpoint {
             commit_ts,
@@ -286,10 +327,16 @@ impl Projector {
         let start = self.store.now().await?;
         let key = self.checkpoint_key();
         let deadline = Instant::now() + WRITE_TIMEOUT;
-        if let (_, Some(_)) = self.store.get(key.clone(), ReadAt::Snapshot(start), deadline).await? {
+        if let (_, Some(_)) = self
+            .store
+            .get(key.clone(), ReadAt::Snapshot(start), deadline)
+            .await?
+        {
             return Err(ProjectorStopReason::CheckpointChanged);
         }
-        let records = self.ask_catalogue(|version| What::Find(version.name)).await?;
+        let records = self
+            .ask_catalogue(|version| What::Find(version.name))
+            .await?;
         let is_wanted = records.iter().any(|record| {
             let mut versions = record.active.iter().chain(&record.building);
             versions.any(|version| (record.id, version.number) == self.definition.version_id())
@@ -299,15 +346,30 @@ impl Projector {
         }
         let cluster = self.client.connection().cluster()?;
         let delivery = SubscribeOptions::prefix(&self.definition.spec().prefix).key_ranges()?;
-        let scan = CursorState::Scanning { at: start, next: Bytes::new() };
+        let scan = CursorState::Scanning {
+            at: start,
+            next: Bytes::new(),
+        };
         let cursor = Cursor::new(cluster, &delivery, scan).encode();
-        let checkpoint = IndexCheckpoint { cursor, ..IndexCheckpoint::default() };
+        let checkpoint = IndexCheckpoint {
+            cursor,
+            ..IndexCheckpoint::default()
+        };
         let definition = definition_key(self.definition.version_id());
         let writes = vec![
-            TxnWrite::Put { key: key.clone(), value: checkpoint.encode() },
-            TxnWrite::Put { key: definition, value: self.definition.encode().into() },
+            TxnWrite::Put {
+                key: key.clone(),
+                value: checkpoint.encode(),
+            },
+            TxnWrite::Put {
+                key: definition,
+                value: self.definition.encode().into(),
+            },
         ];
-        let commit_ts = self.store.commit(start, vec![key], writes, deadline).await?;
+        let commit_ts = self
+            .store
+            .commit(start, vec![key], writes, deadline)
+            .await?;
         Ok(CurrentCheckpoint {
             commit_ts,
             stored: checkpoint.clone(),
@@ -325,13 +387,18 @@ impl Projector {
         self.ask_catalogue(What::Built).await.map(drop)
     }
 
-    async fn consume_changes(&mut self, mut current: CurrentCheckpoint) -> Result<(), ProjectorStopReason> {
+    async fn consume_changes(
+        &mut self,
+        mut current: CurrentCheckpoint,
+    ) -> Result<(), ProjectorStopReason> {
         let cursor = Cursor::decode(&current.checkpoint.cursor)?;
         let client = self.client.clone();
         let prefix = self.definition.spec().prefix.clone();
-        let mut stream = ProjectorStream::new(client, self.feeds.clone(), prefix, Since::Cursor(cursor))?;
+        let mut stream =
+            ProjectorStream::new(client, self.feeds.clone(), prefix, Since::Cursor(cursor))?;
         stream.request_progress(*self.target.borrow_and_update());
-        let mut extraction = DistributedExtraction::new(self.store.clone(), self.definition.clone());
+        let mut extraction =
+            DistributedExtraction::new(self.store.clone(), self.definition.clone());
         let mut pending = None;
         let mut next_batch = Instant::now();
         loop {
@@ -340,9 +407,11 @@ impl Projector {
                 None => self.next(&mut stream, &mut current).await?,
             };
             stream.request_progress(*self.target.borrow_and_update());
-            let mut batch = ProjectionBatch::new(self.definition.clone(), current.checkpoint.clone());
+            let mut batch =
+                ProjectionBatch::new(self.definition.clone(), current.checkpoint.clone());
             let was_ready = current.checkpoint.state == IndexState::Ready;
-            self.rollbacks.retain(|at| at.elapsed() < SMALL_BATCHES_TIME);
+            self.rollbacks
+                .retain(|at| at.elapsed() < SMALL_BATCHES_TIME);
             batch.halve_limits(self.rollbacks.len() as u32);
             extraction.find_helpers().await?;
             let mut collector = BatchCollector {
@@ -354,8 +423,12 @@ impl Projector {
                 until: next_batch,
             };
             pending = collector.collect(&mut batch, first, &mut stream).await?;
-            let changed = batch.checkpoint().changed_rows.saturating_sub(current.checkpoint.changed_rows);
-            let wait = BATCH_WAIT_PER_CHANGE.saturating_mul(u32::try_from(changed).unwrap_or(u32::MAX));
+            let changed = batch
+                .checkpoint()
+                .changed_rows
+                .saturating_sub(current.checkpoint.changed_rows);
+            let wait =
+                BATCH_WAIT_PER_CHANGE.saturating_mul(u32::try_from(changed).unwrap_or(u32::MAX));
             next_batch = Instant::now() + wait.min(MAX_BATCH_WAIT);
             let previous_ts = current.commit_ts;
             self.apply_batch(&mut current, batch).await?;
@@ -399,7 +472,11 @@ impl Projector {
         let is_same_state = batch.checkpoint().state == current.checkpoint.state
             && current.checkpoint.state == IndexState::Ready;
         let is_idle = batch.checkpoint().changed_rows == current.stored.changed_rows;
-        let interval = if is_idle { IDLE_CHECKPOINT_INTERVAL } else { UNAFFECTED_CHECKPOINT_INTERVAL };
+        let interval = if is_idle {
+            IDLE_CHECKPOINT_INTERVAL
+        } else {
+            UNAFFECTED_CHECKPOINT_INTERVAL
+        };
         if batch.is_empty() && is_same_state && current.at.elapsed() < interval {
             current.checkpoint = batch.checkpoint().clone();
             self.publish_status(current);
@@ -457,13 +534,22 @@ impl Projector {
         deadline: Instant,
     ) -> Result<(Vec<TxnWrite>, IndexCheckpoint)> {
         self.find_next_expiry(&mut batch, start, deadline).await?;
-        let mut stored = self.store.values(&batch.needed_keys()?, start, deadline).await?;
+        let mut stored = self
+            .store
+            .values(&batch.needed_keys()?, start, deadline)
+            .await?;
         if self.definition.spec().kind != IndexKind::Text {
             return batch.into_writes(&stored);
         }
-        stored.extend(self.store.values(&batch.segment_keys(&stored)?, start, deadline).await?);
+        stored.extend(
+            self.store
+                .values(&batch.segment_keys(&stored)?, start, deadline)
+                .await?,
+        );
         let size_bytes = batch.size_bytes() + stored.values().map(Bytes::len).sum::<usize>();
-        self.store.parse(size_bytes, || batch.into_writes(&stored)).await
+        self.store
+            .parse(size_bytes, || batch.into_writes(&stored))
+            .await
     }
 
     async fn find_next_expiry(
@@ -472,11 +558,21 @@ impl Projector {
         start: Timestamp,
         deadline: Instant,
     ) -> Result<()> {
-        let Some(mut range) = batch.begin_expiry_search() else { return Ok(()) };
+        let Some(mut range) = batch.begin_expiry_search() else {
+            return Ok(());
+        };
         let at = ReadAt::Snapshot(start);
         loop {
-            let page =
-                self.store.page(range.clone(), Direction::Forward, at, EXPIRY_PAGE_ROWS, deadline).await?;
+            let page = self
+                .store
+                .page(
+                    range.clone(),
+                    Direction::Forward,
+                    at,
+                    EXPIRY_PAGE_ROWS,
+                    deadline,
+                )
+                .await?;
             for (row, _) in &page.rows {
                 if batch.offer_expiry(row)? {
                     return Ok(());
@@ -497,8 +593,16 @@ impl Projector {
         if current.is_own && current.at.elapsed() < MAX_START_AGE {
             return Ok(current.commit_ts);
         }
-        let recent = self.store.recent(Duration::from_secs(1)).await?.max(current.commit_ts);
-        match self.store.get(self.checkpoint_key(), ReadAt::Snapshot(recent), deadline).await? {
+        let recent = self
+            .store
+            .recent(Duration::from_secs(1))
+            .await?
+            .max(current.commit_ts);
+        match self
+            .store
+            .get(self.checkpoint_key(), ReadAt::Snapshot(recent), deadline)
+            .await?
+        {
             (start, Some(record)) if record.commit_ts == current.commit_ts => Ok(start),
             _ => Err(ProjectorStopReason::CheckpointChanged),
         }
@@ -540,12 +644,15 @@ impl Projector {
             Err(ProjectorStopReason::Failed(error)) if error.kind == ErrorKind::Undetermined => {
                 (Err(error), Err(ProjectorStopReason::CheckpointChanged))
             }
-            Err(ProjectorStopReason::Failed(error) | ProjectorStopReason::ChangelogTruncated(error)) => {
-                (Err(error), Ok(()))
-            }
-            Err(end @ (ProjectorStopReason::CheckpointChanged | ProjectorStopReason::Dropped)) => {
-                (Err(Error::unavailable("another node is updating the index now; try again")), Err(end))
-            }
+            Err(
+                ProjectorStopReason::Failed(error) | ProjectorStopReason::ChangelogTruncated(error),
+            ) => (Err(error), Ok(())),
+            Err(end @ (ProjectorStopReason::CheckpointChanged | ProjectorStopReason::Dropped)) => (
+                Err(Error::unavailable(
+                    "another node is updating the index now; try again",
+                )),
+                Err(end),
+            ),
         };
         // The caller may have disconnected.
         let _ = answer.send(status);
@@ -566,36 +673,51 @@ impl Projector {
             _ => return Ok(()),
         }
         checkpoint.resume(resume.skip_row);
-        self.write(current, ProjectionBatch::new(self.definition.clone(), checkpoint)).await
+        self.write(
+            current,
+            ProjectionBatch::new(self.definition.clone(), checkpoint),
+        )
+        .await
     }
 
     /// Retries the rows that could not be indexed (dead letters), with their values at the watermark.
     async fn replay(&self, current: &mut CurrentCheckpoint) -> Result<(), ProjectorStopReason> {
         let watermark = current.checkpoint.watermark;
         if watermark == Timestamp::ZERO {
-            return Err(
-                Error::unavailable("the index is still being built; try again when it is ready").into()
-            );
+            return Err(Error::unavailable(
+                "the index is still being built; try again when it is ready",
+            )
+            .into());
         }
         if let IndexState::Partial { .. } = current.checkpoint.state {
-            return Err(Error::unavailable("the index is processing a large transaction; try again").into());
+            return Err(Error::unavailable(
+                "the index is processing a large transaction; try again",
+            )
+            .into());
         }
         let mut range = dead_letter_range(self.definition.version_id());
         let prefix_bytes = range.start.len();
         let at = ReadAt::Snapshot(current.commit_ts);
         loop {
             let deadline = Instant::now() + WRITE_TIMEOUT;
-            let page = self.store.page(range.clone(), Direction::Forward, at, 500, deadline).await?;
-            let mut batch = ProjectionBatch::new(self.definition.clone(), current.checkpoint.clone());
+            let page = self
+                .store
+                .page(range.clone(), Direction::Forward, at, 500, deadline)
+                .await?;
+            let mut batch =
+                ProjectionBatch::new(self.definition.clone(), current.checkpoint.clone());
             for (key, record) in &page.rows {
                 DeadLetter::decode(&record.value)?;
                 let key = key.slice(prefix_bytes..);
                 let value = self.client.value_after_changes(&key, watermark).await?;
                 let size_bytes = value.as_ref().map_or(0, Bytes::len);
-                self.store.parse(size_bytes, || batch.retry_dead_letter(&key, value.as_ref())).await;
+                self.store
+                    .parse(size_bytes, || batch.retry_dead_letter(&key, value.as_ref()))
+                    .await;
                 if batch.is_full() {
                     self.write(current, batch).await?;
-                    batch = ProjectionBatch::new(self.definition.clone(), current.checkpoint.clone());
+                    batch =
+                        ProjectionBatch::new(self.definition.clone(), current.checkpoint.clone());
                 }
             }
             if !batch.is_empty() {

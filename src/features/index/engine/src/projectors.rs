@@ -61,13 +61,21 @@ pub struct Projectors {
 impl Projectors {
     pub fn new(node: Arc<FeatureContext>, store: IndexStore) -> Self {
         let feeds = Arc::new(ChangeFeeds::new(node.memory.connection_account()));
-        Self { node, store, running: LeaderTasks::default(), feeds, clearing: LeaderTasks::default() }
+        Self {
+            node,
+            store,
+            running: LeaderTasks::default(),
+            feeds,
+            clearing: LeaderTasks::default(),
+        }
     }
 
     /// Returns the status of the projector for a version, or `None` if this projector doesn't run on this
     /// node.
     pub(super) fn status(&self, id: IndexVersionId) -> Option<ProjectorStatus> {
-        self.running.get(&id).map(|running| running.status.borrow().clone())
+        self.running
+            .get(&id)
+            .map(|running| running.status.borrow().clone())
     }
 
     /// Waits until the index reflects all changes up to `ts`, which may be in the future.
@@ -84,7 +92,13 @@ impl Projectors {
     ) -> Result<ProjectorStatus> {
         if self.running.get(&id).is_none() {
             // Report a deleted version at once, since its projector never starts again.
-            VersionReader { store: &self.store, id, deadline }.stored_checkpoint(ReadAt::Latest).await?;
+            VersionReader {
+                store: &self.store,
+                id,
+                deadline,
+            }
+            .stored_checkpoint(ReadAt::Latest)
+            .await?;
         }
         // A projector can advance only to the current time. Its regular updates then reach `ts`.
         let now = self.store.at_most_now(ts).await?;
@@ -94,7 +108,8 @@ impl Projectors {
             running.status.clone()
         };
         let is_reached = |status: &ProjectorStatus| {
-            (status.watermark >= ts && status.watermark > Timestamp::ZERO) || status.halted.is_some()
+            (status.watermark >= ts && status.watermark > Timestamp::ZERO)
+                || status.halted.is_some()
         };
         let reached = tokio::time::timeout_at(deadline, status.wait_for(is_reached)).await;
         match reached.map(|status| status.map(|status| status.clone())) {
@@ -106,7 +121,11 @@ impl Projectors {
             Ok(Err(_)) => Err(not_running()),
             Err(_) => {
                 let status = status.borrow();
-                let failing = status.failing.as_ref().map(|why| format!(" ({why})")).unwrap_or_default();
+                let failing = status
+                    .failing
+                    .as_ref()
+                    .map(|why| format!(" ({why})"))
+                    .unwrap_or_default();
                 Err(Error::unavailable(format!(
                     "the index has only reached timestamp {}, not {ts}, before the deadline{failing}; use a \
                      longer deadline, or allow stale results",
@@ -127,11 +146,17 @@ impl Projectors {
         command: ProjectorCommand,
         deadline: Instant,
     ) -> Result<()> {
-        let commands =
-            self.running.get(&id).map(|running| running.commands.clone()).ok_or_else(not_running)?;
+        let commands = self
+            .running
+            .get(&id)
+            .map(|running| running.commands.clone())
+            .ok_or_else(not_running)?;
         let (answer, answered) = oneshot::channel();
         let reply = async {
-            commands.send((command, answer)).await.map_err(|_| not_running())?;
+            commands
+                .send((command, answer))
+                .await
+                .map_err(|_| not_running())?;
             answered.await.map_err(|_| not_running())?
         };
         match tokio::time::timeout_at(deadline, reply).await {
@@ -145,7 +170,9 @@ impl Projectors {
     /// Starts and stops projectors to match the catalogue and the shards that this node leads. Returns when the
     /// node stops.
     pub async fn run(&self, stopping: CancellationToken) {
-        stopping.run_until_cancelled(join(self.sync_regularly(), self.measure_lags())).await;
+        stopping
+            .run_until_cancelled(join(self.sync_regularly(), self.measure_lags()))
+            .await;
         self.stop();
     }
 
@@ -170,13 +197,17 @@ impl Projectors {
     /// Starts the missing tasks for the versions whose shards this node leads, and stops all others.
     async fn sync(&self, catalogue: &SystemCache<Vec<v1::IndexRecord>>) -> Result<()> {
         let client = self.node.client.get().await?;
-        let list = client.connection().index_catalogue_request(What::List(true));
+        let list = client
+            .connection()
+            .index_catalogue_request(What::List(true));
         let leads = |id| self.store.check_leads(&checkpoint_key(id)).is_ok();
         let mut projected = HashMap::new();
         let mut deleted = HashMap::new();
         for record in catalogue.get(self.store.replicas(), list).await? {
             match wire::definitions(&record) {
-                Ok(found) => projected.extend(found.into_iter().map(|found| (found.version_id(), found))),
+                Ok(found) => {
+                    projected.extend(found.into_iter().map(|found| (found.version_id(), found)))
+                }
                 Err(error) => {
                     tracing::error!(index = record.name, %error, "an index has an invalid definition")
                 }
@@ -188,13 +219,15 @@ impl Projectors {
         projected.retain(|id, _| leads(*id));
         self.running.retain(|id| projected.contains_key(id));
         for (id, definition) in projected {
-            self.running.start(id, None, || self.start(&client, definition))?;
+            self.running
+                .start(id, None, || self.start(&client, definition))?;
         }
         deleted.retain(|id, _| leads(*id));
         self.clearing.retain(|id| deleted.contains_key(id));
         for (id, name) in deleted {
             let clear = clear::run(self.store.clone(), client.clone(), name, id);
-            self.clearing.start(id, None, || (Arc::new(()), vec![task::spawn(clear)]))?;
+            self.clearing
+                .start(id, None, || (Arc::new(()), vec![task::spawn(clear)]))?;
         }
         Ok(())
     }
@@ -221,16 +254,26 @@ impl Projectors {
             status: status_sender,
             commands: command_receiver,
             rollbacks: Vec::new(),
-            protection: client
-                .connection()
-                .protection(wire::protection_owner(definition.name(), definition.version_id())),
+            protection: client.connection().protection(wire::protection_owner(
+                definition.name(),
+                definition.version_id(),
+            )),
         };
         let mut tasks = vec![task::spawn(projector.run())];
         if definition.spec().kind == IndexKind::Unique {
-            let builder = UniqueIndexBuilder::new(self.store.clone(), client.clone(), definition.clone());
+            let builder =
+                UniqueIndexBuilder::new(self.store.clone(), client.clone(), definition.clone());
             tasks.push(task::spawn(builder.run()));
         }
-        (Arc::new(ProjectorHandle { definition, target, status, commands }), tasks)
+        (
+            Arc::new(ProjectorHandle {
+                definition,
+                target,
+                status,
+                commands,
+            }),
+            tasks,
+        )
     }
 
     async fn measure_lags(&self) {
@@ -240,7 +283,12 @@ impl Projectors {
             join_all(self.running.all().into_iter().map(|projector| async move {
                 let measured = self.measure_lag(&projector).await;
                 // The projector may have stopped during the measurement. Its last lag must not stay in the metrics.
-                if measured.is_err() || self.running.get(&projector.definition.version_id()).is_none() {
+                if measured.is_err()
+                    || self
+                        .running
+                        .get(&projector.definition.version_id())
+                        .is_none()
+                {
                     set_lag(&projector.definition, f64::NAN, f64::NAN);
                 }
             }))
@@ -258,11 +306,17 @@ impl Projectors {
         let seconds = self.store.now().await?.ms().saturating_sub(watermark.ms()) as f64 / 1000.0;
         let rows = [definition.spec().keys()];
         // NaN means unknown: a shard doesn't answer, or has truncated its changelog.
-        let counted = client.connection().count_changes_after(&rows, watermark).await;
+        let counted = client
+            .connection()
+            .count_changes_after(&rows, watermark)
+            .await;
         let entries = counted.map_or(f64::NAN, |count| count as f64);
         set_lag(definition, seconds, entries);
         let source = LagSource::Index(definition.name().to_owned(), definition.version());
-        self.node.member.lag.record(source, now_unix_ms(), seconds, entries);
+        self.node
+            .member
+            .lag
+            .record(source, now_unix_ms(), seconds, entries);
         Ok(())
     }
 }
@@ -272,7 +326,10 @@ fn not_running() -> Error {
 }
 
 fn set_lag(definition: &IndexDefinition, seconds: f64, entries: f64) {
-    let labels = [("index", definition.name().to_owned()), ("version", definition.version().to_string())];
+    let labels = [
+        ("index", definition.name().to_owned()),
+        ("version", definition.version().to_string()),
+    ];
     metrics::gauge!("kvorum_index_lag_seconds", &labels).set(seconds);
     metrics::gauge!("kvorum_index_lag_entries", &labels).set(entries);
 }

@@ -12,14 +12,17 @@ use crate::search::SearchDriver;
 use crate::store::IndexStore;
 use crate::wire;
 use kvorum_index_core::{
-    DeadLetter, IndexCheckpoint, IndexReader, IndexState, IndexVersionId, Query, QueryPlan, QueryText,
-    ResultItem, ScanAction, ScannedRows, SearchReader, checkpoint_key, dead_letter_range, plan,
+    DeadLetter, IndexCheckpoint, IndexReader, IndexState, IndexVersionId, Query, QueryPlan,
+    QueryText, ResultItem, ScanAction, ScannedRows, SearchReader, checkpoint_key,
+    dead_letter_range, plan,
 };
 use kvorum_protocol::{v1, validate};
 use kvorum_shard::ScanPage;
 use kvorum_types::codec::keyspace;
 use kvorum_types::json::JsonValue;
-use kvorum_types::{Direction, Error, ErrorKind, KeyRange, ReadAt, Record, Result, Timestamp, limits};
+use kvorum_types::{
+    Direction, Error, ErrorKind, KeyRange, ReadAt, Record, Result, Timestamp, limits,
+};
 
 /// A page ends after this number of index rows has been read, even if the page has fewer results than
 /// requested.
@@ -50,8 +53,11 @@ impl VersionReader<'_> {
     pub async fn query(&self, request: v1::IndexQuery) -> Result<v1::IndexPage> {
         let query = Query::parse(&query_text(&request))?;
         let at = validate::read_at(request.read_ts, request.max_staleness_ms)?;
-        let definition =
-            self.store.definition(self.id, at, self.deadline).await?.ok_or_else(|| self.deleted())?;
+        let definition = self
+            .store
+            .definition(self.id, at, self.deadline)
+            .await?
+            .ok_or_else(|| self.deleted())?;
         let plan = plan(&definition, &query);
         if plan.is_err() {
             // The query may be meant for a newer version. The client looks for it if this one was deleted.
@@ -59,12 +65,22 @@ impl VersionReader<'_> {
         }
         let plan = plan?;
         // Read all pages at the timestamp of the first page, which the page token contains.
-        let at = plan.snapshot().map_or(at, |(read_ts, _)| ReadAt::Snapshot(read_ts));
+        let at = plan
+            .snapshot()
+            .map_or(at, |(read_ts, _)| ReadAt::Snapshot(read_ts));
         let (read_ts, checkpoint) = self.checkpoint(at).await?;
-        let watermark_hint = plan.snapshot().map_or(Timestamp(request.watermark), |(_, watermark)| watermark);
+        let watermark_hint = plan
+            .snapshot()
+            .map_or(Timestamp(request.watermark), |(_, watermark)| watermark);
         let watermark = checkpoint.watermark.max(watermark_hint);
-        let explain = if request.explain { plan.explain() } else { Vec::new() };
-        let first_dead_letter = self.first_dead_letter(&checkpoint, ReadAt::Snapshot(read_ts)).await?;
+        let explain = if request.explain {
+            plan.explain()
+        } else {
+            Vec::new()
+        };
+        let first_dead_letter = self
+            .first_dead_letter(&checkpoint, ReadAt::Snapshot(read_ts))
+            .await?;
         let page = self.page(plan, read_ts, watermark).await?;
         Ok(v1::IndexPage {
             watermark: watermark.0,
@@ -84,35 +100,61 @@ impl VersionReader<'_> {
         of: &IndexCheckpoint,
         at: ReadAt,
     ) -> Result<Option<v1::DeadLetter>> {
-        Ok(if of.dead_letters > 0 { self.dead_letters(b"", 1, at).await?.letters.pop() } else { None })
+        Ok(if of.dead_letters > 0 {
+            self.dead_letters(b"", 1, at).await?.letters.pop()
+        } else {
+            None
+        })
     }
 
     /// Returns up to `limit` dead letters of a version, in the order of their rows' keys, starting at key `from`.
-    pub async fn dead_letters(&self, from: &[u8], limit: usize, at: ReadAt) -> Result<v1::DeadLetters> {
+    pub async fn dead_letters(
+        &self,
+        from: &[u8],
+        limit: usize,
+        at: ReadAt,
+    ) -> Result<v1::DeadLetters> {
         let whole = dead_letter_range(self.id);
         let prefix_bytes = whole.start.len();
         let mut rows = Vec::new();
         let mut next = Some(Bytes::from([&whole.start[..], from].concat()));
         while let Some(start) = next.take_if(|_| rows.is_empty()) {
             let range = KeyRange::new(start, whole.end.clone());
-            ScanPage { rows, next, .. } =
-                self.store.page(range, Direction::Forward, at, limit, self.deadline).await?;
+            ScanPage { rows, next, .. } = self
+                .store
+                .page(range, Direction::Forward, at, limit, self.deadline)
+                .await?;
         }
         let letter = |(key, record): (Bytes, Record)| {
             let DeadLetter { commit_ts, reason } = DeadLetter::decode(&record.value)?;
-            Ok(v1::DeadLetter { key: key.slice(prefix_bytes..), commit_ts: commit_ts.0, reason })
+            Ok(v1::DeadLetter {
+                key: key.slice(prefix_bytes..),
+                commit_ts: commit_ts.0,
+                reason,
+            })
         };
         let letters = rows.into_iter().map(letter).collect::<Result<_>>()?;
-        Ok(v1::DeadLetters { letters, next: next.map(|next| next.slice(prefix_bytes..)) })
+        Ok(v1::DeadLetters {
+            letters,
+            next: next.map(|next| next.slice(prefix_bytes..)),
+        })
     }
 
     /// Returns the timestamp at which to read an index version, and its checkpoint. While a transaction is written in
     /// parts, this is a timestamp before the first part.
     async fn checkpoint(&self, at: ReadAt) -> Result<(Timestamp, IndexCheckpoint)> {
         let (at, latest) = self.built_checkpoint(at).await?;
-        let IndexState::Partial { read_ts, .. } = latest.state else { return Ok((at, latest)) };
+        let IndexState::Partial { read_ts, .. } = latest.state else {
+            return Ok((at, latest));
+        };
         let (_, complete) = self.built_checkpoint(ReadAt::Snapshot(read_ts)).await?;
-        Ok((read_ts, IndexCheckpoint { watermark: latest.watermark, ..complete }))
+        Ok((
+            read_ts,
+            IndexCheckpoint {
+                watermark: latest.watermark,
+                ..complete
+            },
+        ))
     }
 
     /// Reads the checkpoint of an index version. Returns an error if the version was not built yet at the time `at`.
@@ -133,13 +175,18 @@ impl VersionReader<'_> {
 
     /// Returns the timestamp of the read, and the row of the checkpoint. Fails with `TooOld` if the version was deleted.
     pub async fn stored_checkpoint(&self, at: ReadAt) -> Result<(Timestamp, Record)> {
-        let (read_ts, record) = self.store.get(checkpoint_key(self.id), at, self.deadline).await?;
+        let (read_ts, record) = self
+            .store
+            .get(checkpoint_key(self.id), at, self.deadline)
+            .await?;
         Ok((read_ts, record.ok_or_else(|| self.deleted())?))
     }
 
     fn deleted(&self) -> Error {
-        let message =
-            format!("version {} of the index no longer exists: it was dropped or replaced", self.id.1);
+        let message = format!(
+            "version {} of the index no longer exists: it was dropped or replaced",
+            self.id.1
+        );
         Error::new(ErrorKind::TooOld, message)
     }
 
@@ -152,30 +199,60 @@ impl VersionReader<'_> {
     pub async fn dump(&self, from: v1::DumpIndex) -> Result<v1::IndexDump> {
         let at = validate::read_at(from.read_ts, None)?;
         let (read_ts, checkpoint) = self.checkpoint(at).await?;
-        let rows = |kind| KeyRange::prefix(keyspace::index_prefix(self.id.0, self.id.1, kind).freeze());
+        let rows =
+            |kind| KeyRange::prefix(keyspace::index_prefix(self.id.0, self.id.1, kind).freeze());
         // Read entries and groups as one range, because groups directly follow entries in the key order.
-        let mut range = KeyRange::new(rows(keyspace::INDEX_ENTRY).start, rows(keyspace::INDEX_GROUP).end);
+        let mut range = KeyRange::new(
+            rows(keyspace::INDEX_ENTRY).start,
+            rows(keyspace::INDEX_GROUP).end,
+        );
         if !from.from.is_empty() {
-            range.start = range.start.max([&[keyspace::INDEX], &from.from[..]].concat().into());
+            range.start = range
+                .start
+                .max([&[keyspace::INDEX], &from.from[..]].concat().into());
         }
-        let mut dump =
-            v1::IndexDump { read_ts: read_ts.0, watermark: checkpoint.watermark.0, ..Default::default() };
+        let mut dump = v1::IndexDump {
+            read_ts: read_ts.0,
+            watermark: checkpoint.watermark.0,
+            ..Default::default()
+        };
         if range.is_empty() {
             return Ok(dump);
         }
         let at = ReadAt::Snapshot(read_ts);
-        let page =
-            self.store.page(range, Direction::Forward, at, limits::MAX_PAGE_ROWS, self.deadline).await?;
-        let row = |(key, record): (Bytes, Record)| v1::StoredRow { key: key.slice(1..), value: record.value };
+        let page = self
+            .store
+            .page(
+                range,
+                Direction::Forward,
+                at,
+                limits::MAX_PAGE_ROWS,
+                self.deadline,
+            )
+            .await?;
+        let row = |(key, record): (Bytes, Record)| v1::StoredRow {
+            key: key.slice(1..),
+            value: record.value,
+        };
         dump.rows = page.rows.into_iter().map(row).collect();
         dump.next = page.next.map(|next| next.slice(1..));
         Ok(dump)
     }
 
-    async fn page(&self, plan: QueryPlan, read_ts: Timestamp, watermark: Timestamp) -> Result<v1::IndexPage> {
+    async fn page(
+        &self,
+        plan: QueryPlan,
+        read_ts: Timestamp,
+        watermark: Timestamp,
+    ) -> Result<v1::IndexPage> {
         if let Some(reader) = SearchReader::start(&plan) {
-            let driver =
-                SearchDriver { store: self.store, reader, read_ts, watermark, deadline: self.deadline };
+            let driver = SearchDriver {
+                store: self.store,
+                reader,
+                read_ts,
+                watermark,
+                deadline: self.deadline,
+            };
             return Box::pin(driver.page()).await;
         }
         let direction = plan.direction();
@@ -184,10 +261,19 @@ impl VersionReader<'_> {
         let mut batch_rows = INITIAL_ROWS;
         while let ScanAction::SeekTo(range) = next {
             let at = ReadAt::Snapshot(read_ts);
-            let page = self.store.page(range.clone(), direction, at, batch_rows, self.deadline).await?;
-            let rows = page.rows.into_iter().map(|(key, record)| (key, record.value));
+            let page = self
+                .store
+                .page(range.clone(), direction, at, batch_rows, self.deadline)
+                .await?;
+            let rows = page
+                .rows
+                .into_iter()
+                .map(|(key, record)| (key, record.value));
             let scanned = ScannedRows::new(reader.plan(), rows, page.next)?;
-            let shared = self.store.values(&scanned.shared_keys(), read_ts, self.deadline).await?;
+            let shared = self
+                .store
+                .values(&scanned.shared_keys(), read_ts, self.deadline)
+                .await?;
             let rest = scanned.rest.clone();
             let rows = scanned.resolve(&shared)?;
             results.rows_read += rows.len();
@@ -216,7 +302,12 @@ pub struct PageResults {
 
 impl PageResults {
     pub(super) fn new() -> Self {
-        Self { items: Vec::new(), size_bytes: 0, rows_read: 0, began: Instant::now() }
+        Self {
+            items: Vec::new(),
+            size_bytes: 0,
+            rows_read: 0,
+            began: Instant::now(),
+        }
     }
 
     fn add(&mut self, items: Vec<ResultItem>) {
@@ -231,7 +322,11 @@ impl PageResults {
     pub fn push(&mut self, key: Option<Bytes>, json: &JsonValue) {
         let json = json.to_string();
         self.size_bytes += key.as_ref().map_or(0, Bytes::len) + json.len();
-        self.items.push(v1::IndexItem { key, json, value: None });
+        self.items.push(v1::IndexItem {
+            key,
+            json,
+            value: None,
+        });
     }
 
     pub fn is_enough(&self) -> bool {
@@ -241,7 +336,11 @@ impl PageResults {
     }
 
     pub fn into_page(self, token: Option<Bytes>) -> v1::IndexPage {
-        v1::IndexPage { items: self.items, page_token: token.unwrap_or_default(), ..Default::default() }
+        v1::IndexPage {
+            items: self.items,
+            page_token: token.unwrap_or_default(),
+            ..Default::default()
+        }
     }
 }
 

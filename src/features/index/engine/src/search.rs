@@ -44,7 +44,10 @@ impl<'a> SearchDriver<'a> {
             }
         }
         let token = last.and_then(|hit| self.reader.page_token(&hit, self.read_ts, self.watermark));
-        Ok(v1::IndexPage { total_hits: Some(self.reader.total_hits()), ..results.into_page(token) })
+        Ok(v1::IndexPage {
+            total_hits: Some(self.reader.total_hits()),
+            ..results.into_page(token)
+        })
     }
 
     async fn step(&mut self, permit: &mut Option<SemaphorePermit<'a>>) -> Result<Vec<SearchHit>> {
@@ -54,17 +57,29 @@ impl<'a> SearchDriver<'a> {
         let mut unread = &keys[..];
         let mut size_bytes = self.reader.processed_bytes();
         while !unread.is_empty() {
-            let (_, records) =
-                store.read_first(unread, ReadAt::Snapshot(self.read_ts), self.deadline).await?;
+            let (_, records) = store
+                .read_first(unread, ReadAt::Snapshot(self.read_ts), self.deadline)
+                .await?;
             let count = records.len();
-            size_bytes += records.iter().flatten().map(|record| record.value.len()).sum::<usize>();
+            size_bytes += records
+                .iter()
+                .flatten()
+                .map(|record| record.value.len())
+                .sum::<usize>();
             stored.extend(
-                unread.iter().zip(records).filter_map(|(key, record)| Some((key.clone(), record?.value))),
+                unread
+                    .iter()
+                    .zip(records)
+                    .filter_map(|(key, record)| Some((key.clone(), record?.value))),
             );
             unread = unread.get(count..).unwrap_or_default();
             if size_bytes > SMALL_SEARCH_BYTES && permit.is_none() {
-                let Ok(Ok(acquired)) = timeout_at(self.deadline, store.large_searches.acquire()).await else {
-                    return Err(Error::unavailable("the node is busy with other large searches; try again"));
+                let Ok(Ok(acquired)) =
+                    timeout_at(self.deadline, store.large_searches.acquire()).await
+                else {
+                    return Err(Error::unavailable(
+                        "the node is busy with other large searches; try again",
+                    ));
                 };
                 *permit = Some(acquired);
             }
@@ -87,12 +102,19 @@ impl<'a> SearchDriver<'a> {
         if self.reader.needs_highlights() {
             let keys: Vec<Bytes> = hits.iter().map(|hit| hit.entry.key.clone()).collect();
             let client = self.store.client().await?;
-            rows = client.connection().get_first_at(&keys, self.watermark, limits::MAX_PAGE_BYTES).await?;
+            rows = client
+                .connection()
+                .get_first_at(&keys, self.watermark, limits::MAX_PAGE_BYTES)
+                .await?;
         }
         for row in rows {
             let mut hit = hits.remove(0);
             if let Some(row) = row {
-                self.store.parse(row.value.len(), || self.reader.highlight(&mut hit, &row.value)).await?;
+                self.store
+                    .parse(row.value.len(), || {
+                        self.reader.highlight(&mut hit, &row.value)
+                    })
+                    .await?;
                 tokio::task::yield_now().await;
             }
             results.push(Some(hit.entry.key.clone()), &hit.to_json());

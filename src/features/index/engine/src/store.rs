@@ -25,7 +25,8 @@ use kvorum_replica::peer_call::{CallHandlers, CallKind, PeerCall, PeerMessage};
 use kvorum_shard::ScanPage;
 use kvorum_types::codec::keyspace;
 use kvorum_types::{
-    Direction, Error, ErrorKind, KeyRange, NodeId, ReadAt, Record, Result, ShardDescriptor, Timestamp,
+    Direction, Error, ErrorKind, KeyRange, NodeId, ReadAt, Record, Result, ShardDescriptor,
+    Timestamp,
 };
 
 /// When the cache has this number of definitions, it is cleared.
@@ -45,7 +46,8 @@ type IndexShards = Vec<(ShardDescriptor, NodeId)>;
 type CachedIndexShards = Option<(Instant, Arc<IndexShards>)>;
 
 const READ: PeerCall<(Vec<Bytes>, ReadAt), RecordsAt> = PeerCall::new(CallKind::IndexRead);
-const PAGE: PeerCall<(KeyRange, Direction, ReadAt, usize), ScanPage> = PeerCall::new(CallKind::IndexPage);
+const PAGE: PeerCall<(KeyRange, Direction, ReadAt, usize), ScanPage> =
+    PeerCall::new(CallKind::IndexPage);
 
 kvorum_replica::peer_calls!(READ, PAGE);
 
@@ -83,7 +85,11 @@ impl IndexStore {
 
     /// Runs `work`, which parses values of `size_bytes` in total.
     pub async fn parse<T>(&self, size_bytes: usize, work: impl FnOnce() -> T) -> T {
-        if size_bytes <= MAX_INLINE_BYTES { work() } else { self.parsing.run(work).await }
+        if size_bytes <= MAX_INLINE_BYTES {
+            work()
+        } else {
+            self.parsing.run(work).await
+        }
     }
 
     /// Returns a client with the permissions of the node.
@@ -97,11 +103,25 @@ impl IndexStore {
 
     pub fn add_peer_calls(&self, handlers: &mut CallHandlers) {
         handlers.add(READ, &self.node, |node, (keys, at)| async move {
-            node.rows.read_first(&keys, at, Instant::now() + PEER_TIMEOUT).await
+            node.rows
+                .read_first(&keys, at, Instant::now() + PEER_TIMEOUT)
+                .await
         });
-        handlers.add(PAGE, &self.node, |node, (range, direction, at, max_rows)| async move {
-            node.rows.page(range, direction, at, max_rows, Instant::now() + PEER_TIMEOUT).await
-        });
+        handlers.add(
+            PAGE,
+            &self.node,
+            |node, (range, direction, at, max_rows)| async move {
+                node.rows
+                    .page(
+                        range,
+                        direction,
+                        at,
+                        max_rows,
+                        Instant::now() + PEER_TIMEOUT,
+                    )
+                    .await
+            },
+        );
     }
 
     /// Returns the values of those keys that exist, from any shards. Sorted keys need the fewest requests.
@@ -113,13 +133,26 @@ impl IndexStore {
     ) -> Result<BTreeMap<Bytes, Bytes>> {
         let mut records = Vec::new();
         while records.len() < keys.len() {
-            records.extend(self.read_first(&keys[records.len()..], ReadAt::Snapshot(at), deadline).await?.1);
+            records.extend(
+                self.read_first(&keys[records.len()..], ReadAt::Snapshot(at), deadline)
+                    .await?
+                    .1,
+            );
         }
-        Ok(keys.iter().zip(records).filter_map(|(key, record)| Some((key.clone(), record?.value))).collect())
+        Ok(keys
+            .iter()
+            .zip(records)
+            .filter_map(|(key, record)| Some((key.clone(), record?.value)))
+            .collect())
     }
 
     /// Like [`InternalRows::read_first`], for any shard.
-    pub async fn read_first(&self, keys: &[Bytes], at: ReadAt, deadline: Instant) -> Result<RecordsAt> {
+    pub async fn read_first(
+        &self,
+        keys: &[Bytes],
+        at: ReadAt,
+        deadline: Instant,
+    ) -> Result<RecordsAt> {
         match self.node.rows.read_first(keys, at, deadline).await {
             Err(error) if error.kind == ErrorKind::Moved => {
                 let request = (keys[..keys.len().min(MAX_KEYS_PER_CALL)].to_vec(), at);
@@ -139,7 +172,12 @@ impl IndexStore {
         max_rows: usize,
         deadline: Instant,
     ) -> Result<ScanPage> {
-        match self.node.rows.page(range.clone(), direction, at, max_rows, deadline).await {
+        match self
+            .node
+            .rows
+            .page(range.clone(), direction, at, max_rows, deadline)
+            .await
+        {
             Err(error) if error.kind == ErrorKind::Moved => {
                 let request = (range.clone(), direction, at, max_rows);
                 Box::pin(self.ask(PAGE, &request, (&range, direction), deadline)).await
@@ -160,13 +198,19 @@ impl IndexStore {
         let mut cause = "the deadline has passed".to_owned();
         for max_age in [MAX_MAP_AGE, Duration::ZERO] {
             let nodes = replicas_to_ask(&self.shards_in(range, max_age).await?, direction);
-            let candidates = Candidates { nodes, limit: CallTimeout::Each(PEER_TIMEOUT), follow_hints: true };
+            let candidates = Candidates {
+                nodes,
+                limit: CallTimeout::Each(PEER_TIMEOUT),
+                follow_hints: true,
+            };
             let reply = candidates.try_each("its replicas are unknown", |node, timeout| {
                 let reply = call.send(self.multiraft(), node, request, timeout);
                 async move {
                     match reply.await {
                         // All other replicas would return the same error.
-                        Err(error) if matches!(error.kind, ErrorKind::TooOld | ErrorKind::Invalid) => {
+                        Err(error)
+                            if matches!(error.kind, ErrorKind::TooOld | ErrorKind::Invalid) =>
+                        {
                             Ok(Err(error))
                         }
                         reply => reply.map(Ok),
@@ -179,24 +223,39 @@ impl IndexStore {
                 Err(_) => break,
             }
         }
-        Err(Error::unavailable(format!("a shard of the index can't be read ({cause}); try again")))
+        Err(Error::unavailable(format!(
+            "a shard of the index can't be read ({cause}); try again"
+        )))
     }
 
     /// Returns the shards of an index version. The result may be outdated.
     pub async fn shards(&self, (id, version): IndexVersionId) -> Result<IndexShards> {
-        self.shards_in(&keyspace::index_version_range(id, version), MAX_MAP_AGE).await
+        self.shards_in(&keyspace::index_version_range(id, version), MAX_MAP_AGE)
+            .await
     }
 
     /// Returns the other nodes that lead a shard of an index version. Any replica stands in for an unknown leader.
     pub async fn other_leaders(&self, id: IndexVersionId) -> Result<Vec<NodeId>> {
         let range = keyspace::index_version_range(id.0, id.1);
-        if self.containing(&range.start)?.group().state().descriptor.range.covers(&range) {
+        if self
+            .containing(&range.start)?
+            .group()
+            .state()
+            .descriptor
+            .range
+            .covers(&range)
+        {
             return Ok(Vec::new());
         }
         let shards = self.shards(id).await?;
-        let leaders =
-            shards.chunks(1).filter_map(|shard| replicas_to_ask(shard, Direction::Forward).first().copied());
-        Ok(leaders.filter(|node| *node != self.node.member.record.id).sorted().dedup().collect())
+        let leaders = shards
+            .chunks(1)
+            .filter_map(|shard| replicas_to_ask(shard, Direction::Forward).first().copied());
+        Ok(leaders
+            .filter(|node| *node != self.node.member.record.id)
+            .sorted()
+            .dedup()
+            .collect())
     }
 
     async fn shards_in(&self, range: &KeyRange, max_age: Duration) -> Result<IndexShards> {
@@ -209,7 +268,11 @@ impl IndexStore {
                 all
             }
         };
-        Ok(all.iter().filter(|(shard, _)| shard.range.intersect(range).is_some()).cloned().collect())
+        Ok(all
+            .iter()
+            .filter(|(shard, _)| shard.range.intersect(range).is_some())
+            .cloned()
+            .collect())
     }
 
     /// Reads one row. Also returns the timestamp of the read.
@@ -248,8 +311,14 @@ impl IndexStore {
 
 /// Returns the replicas of the first shard in a direction, starting with its leader.
 fn replicas_to_ask(shards: &[(ShardDescriptor, NodeId)], direction: Direction) -> Vec<NodeId> {
-    let first = if direction == Direction::Forward { shards.first() } else { shards.last() };
-    let Some((shard, leader)) = first else { return Vec::new() };
+    let first = if direction == Direction::Forward {
+        shards.first()
+    } else {
+        shards.last()
+    };
+    let Some((shard, leader)) = first else {
+        return Vec::new();
+    };
     // Vary the order, so that a node that doesn't answer delays only some of the reads.
     let mut replicas = shard.replicas.clone();
     replicas.shuffle(&mut rand::rng());

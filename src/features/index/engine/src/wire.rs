@@ -8,7 +8,12 @@ use kvorum_protocol::v1;
 use kvorum_types::{Error, Result, Timestamp};
 
 pub(super) fn version_ref(name: &str, (id, version): IndexVersionId) -> v1::IndexVersionRef {
-    v1::IndexVersionRef { name: name.to_owned(), id, version, reason: String::new() }
+    v1::IndexVersionRef {
+        name: name.to_owned(),
+        id,
+        version,
+        reason: String::new(),
+    }
 }
 
 pub(super) fn record_to_proto(name: &str, index: &CatalogueEntry) -> v1::IndexRecord {
@@ -39,7 +44,10 @@ pub(super) fn definitions(record: &v1::IndexRecord) -> Result<Vec<IndexDefinitio
     let versions = record.active.iter().chain(&record.building);
     versions
         .map(|version| {
-            let spec = version.spec.clone().ok_or_else(|| Error::corrupt("an index has no definition"))?;
+            let spec = version
+                .spec
+                .clone()
+                .ok_or_else(|| Error::corrupt("an index has no definition"))?;
             IndexDefinition::new(record.id, version.number, index_spec_from_proto(spec)?)
         })
         .collect()
@@ -56,9 +64,15 @@ pub(super) fn progress_to_proto(version: u32, checkpoint: &IndexCheckpoint) -> v
     };
     progress.state = match &checkpoint.state {
         IndexState::Building => "building".to_owned(),
-        IndexState::Partial { .. } if checkpoint.watermark == Timestamp::ZERO => "building".to_owned(),
+        IndexState::Partial { .. } if checkpoint.watermark == Timestamp::ZERO => {
+            "building".to_owned()
+        }
         IndexState::Ready | IndexState::Partial { .. } => "ready".to_owned(),
-        IndexState::Halted { key, commit_ts, reason } => {
+        IndexState::Halted {
+            key,
+            commit_ts,
+            reason,
+        } => {
             progress.halted_key = key.clone();
             progress.halted_ts = commit_ts.0;
             progress.halted_reason = reason.clone();
@@ -71,7 +85,14 @@ pub(super) fn progress_to_proto(version: u32, checkpoint: &IndexCheckpoint) -> v
 /// Describes where and why an index has halted, and how to continue it. The text begins with "halted at the
 /// row", so callers must put the name of the index and a colon before it. Returns `None` if it has not halted.
 pub(super) fn halted(name: &str, state: &IndexState) -> Option<String> {
-    let IndexState::Halted { key, commit_ts, reason } = state else { return None };
+    let IndexState::Halted {
+        key,
+        commit_ts,
+        reason,
+    } = state
+    else {
+        return None;
+    };
     let when = match *commit_ts {
         Timestamp::ZERO => "while the index was being built".to_owned(),
         at => format!("as written at {at}"),

@@ -42,14 +42,18 @@ pub struct LockedProcess<'d, E: ProcessEngine> {
 
 impl<E: ProcessEngine> LockedProcess<'_, E> {
     fn stays(&mut self) -> bool {
-        let Some(process) = self.slot.as_mut() else { return false };
+        let Some(process) = self.slot.as_mut() else {
+            return false;
+        };
         let policy = E::cache_policy(&process.state, self.clock.now_ms());
         if policy == CachePolicy::Evict
             || (policy == CachePolicy::KeepUnlessFull && self.processes.count() > MAX_CACHED)
         {
             return false;
         }
-        process.memory.take_if(|memory| !memory.resize(E::size_bytes(&process.state)));
+        process
+            .memory
+            .take_if(|memory| !memory.resize(E::size_bytes(&process.state)));
         if process.memory.is_none() {
             E::shrink(&mut process.state);
         }
@@ -70,12 +74,16 @@ impl<E: ProcessEngine> Deref for LockedProcess<'_, E> {
     type Target = CachedProcess<E::State>;
 
     fn deref(&self) -> &Self::Target {
-        self.slot.as_ref().expect("the lock is only returned after a transition")
+        self.slot
+            .as_ref()
+            .expect("the lock is only returned after a transition")
     }
 }
 
 impl<E: ProcessEngine> DerefMut for LockedProcess<'_, E> {
     fn deref_mut(&mut self) -> &mut Self::Target {
-        self.slot.as_mut().expect("the lock is only returned after a transition")
+        self.slot
+            .as_mut()
+            .expect("the lock is only returned after a transition")
     }
 }

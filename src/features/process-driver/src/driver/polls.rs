@@ -61,10 +61,18 @@ impl<E: ProcessEngine> Driver<E> {
         max: usize,
         limit: &WaitDeadline,
     ) -> Result<Vec<E::Task>> {
-        let receive = |polled| ReceivedTasks { driver: self, queue, polled, tasks: Vec::new() };
+        let receive = |polled| ReceivedTasks {
+            driver: self,
+            queue,
+            polled,
+            tasks: Vec::new(),
+        };
         for _ in 0..MAX_POLL_ATTEMPTS {
             self.read_next_tasks(queue).await?;
-            match self.queues.poll(queue, worker, max, Instant::now() < limit.until)? {
+            match self
+                .queues
+                .poll(queue, worker, max, Instant::now() < limit.until)?
+            {
                 PollResult::Ready(tasks) if tasks.is_empty() => break,
                 PollResult::Ready(tasks) => {
                     let mut received = receive(self.dispatch_all(tasks, queue, worker));
@@ -76,7 +84,12 @@ impl<E: ProcessEngine> Driver<E> {
                 PollResult::Wait(polled) => {
                     let mut received = receive(polled);
                     // A cancelled poll ends like one that has timed out.
-                    let first = limit.wait(received.polled.tasks.recv()).await.ok().flatten().flatten();
+                    let first = limit
+                        .wait(received.polled.tasks.recv())
+                        .await
+                        .ok()
+                        .flatten()
+                        .flatten();
                     received.tasks.extend(first);
                     self.queues.end_poll(queue, &received.polled);
                     let _is_late = timeout(DISPATCH_TIMEOUT, received.receive_all()).await;
@@ -90,7 +103,10 @@ impl<E: ProcessEngine> Driver<E> {
     /// Waits until a task can be taken from a queue. Returns false at the time limit, and when the driver stops.
     pub async fn peek(&self, queue: &str, limit: &WaitDeadline) -> Result<bool> {
         self.read_next_tasks(queue).await?;
-        Ok(matches!(limit.wait(self.queues.watch(queue)).await, Ok(Some(Ok(())))))
+        Ok(matches!(
+            limit.wait(self.queues.watch(queue)).await,
+            Ok(Some(Ok(())))
+        ))
     }
 
     /// Reads nothing while a backup is being restored. No task can be taken then.
@@ -110,14 +126,24 @@ impl<E: ProcessEngine> Driver<E> {
     ) -> PolledTasks<E::Task> {
         let (send, polled) = PolledTasks::direct();
         for task in tasks {
-            spawn(kvorum_memory::inherit(self.clone().dispatch(task, Poller::direct(queue, worker, &send))));
+            spawn(kvorum_memory::inherit(
+                self.clone()
+                    .dispatch(task, Poller::direct(queue, worker, &send)),
+            ));
         }
         polled
     }
 
-    pub(super) async fn dispatch(self: Arc<Self>, (key, number): QueuedTask, poller: Poller<E::Task>) {
+    pub(super) async fn dispatch(
+        self: Arc<Self>,
+        (key, number): QueuedTask,
+        poller: Poller<E::Task>,
+    ) {
         let Ok(engine) = self.engine() else { return };
-        if let Err(error) = engine.dispatch(&key, number, self.queues.offer(poller)).await {
+        if let Err(error) = engine
+            .dispatch(&key, number, self.queues.offer(poller))
+            .await
+        {
             // After a failed transition, the process is read again soon, and its tasks are then queued again.
             tracing::debug!(%error, ?key, "can't dispatch a task now");
         }

@@ -35,24 +35,39 @@ impl<E: ProcessEngine> Driver<E> {
     pub async fn load_record<T: codec::Stored>(&self, key: Bytes) -> Result<LoadedRecord<T>> {
         let mut memory = self.caches.work_memory(WorkKind::Coordination);
         let (as_of, stored) = loop {
-            let (as_of, row) = self.store().find(std::slice::from_ref(&key), ReadAt::Latest).await?;
+            let (as_of, row) = self
+                .store()
+                .find(std::slice::from_ref(&key), ReadAt::Latest)
+                .await?;
             let stored = row.map(|row| row.value);
-            let Err(error) = memory.add(RECORD_COPIES * stored.as_ref().map_or(0, Bytes::len)) else {
+            let Err(error) = memory.add(RECORD_COPIES * stored.as_ref().map_or(0, Bytes::len))
+            else {
                 break (as_of, stored);
             };
             drop(stored);
             memory.wait_after(error).await?;
         };
         self.clock.observe(as_of);
-        let value = stored.as_ref().map(|row| codec::decode(row, "a schedule, batch operation or namespace"));
-        Ok(LoadedRecord { value: value.transpose()?, key, stored, as_of, _memory: memory })
+        let value = stored
+            .as_ref()
+            .map(|row| codec::decode(row, "a schedule, batch operation or namespace"));
+        Ok(LoadedRecord {
+            value: value.transpose()?,
+            key,
+            stored,
+            as_of,
+            _memory: memory,
+        })
     }
 
     /// Writes a record if it has changed. If another writer was faster, fails with `Unavailable`, so that the
     /// sender of the call repeats it.
     pub async fn save_record<T: codec::Stored>(&self, record: &mut LoadedRecord<T>) -> Result<()> {
         let key = record.key.clone();
-        let value = record.value.as_ref().map(|value| Bytes::from(codec::encode(value)));
+        let value = record
+            .value
+            .as_ref()
+            .map(|value| Bytes::from(codec::encode(value)));
         if value == record.stored {
             return Ok(());
         }
@@ -60,7 +75,10 @@ impl<E: ProcessEngine> Driver<E> {
             Some(value) => TxnWrite::Put { key, value },
             None => TxnWrite::Delete { key },
         };
-        let committed = self.store().commit(record.as_of, vec![record.key.clone()], vec![write]).await;
+        let committed = self
+            .store()
+            .commit(record.as_of, vec![record.key.clone()], vec![write])
+            .await;
         record.as_of = committed.map_err(|error| match error.kind {
             ErrorKind::Conflict => Error::unavailable(error.message),
             _ => error,
@@ -76,9 +94,16 @@ impl<E: ProcessEngine> Driver<E> {
 
     pub(super) async fn run_records(self: &Arc<Self>) {
         loop {
-            let key = self.records.timers.next_due(self.store(), &self.clock).await;
+            let key = self
+                .records
+                .timers
+                .next_due(self.store(), &self.clock)
+                .await;
             if self.records.queued.lock().insert(key.clone()) {
-                self.records.background.spawn(self.clone().drive_record(key)).await;
+                self.records
+                    .background
+                    .spawn(self.clone().drive_record(key))
+                    .await;
             }
         }
     }

@@ -28,7 +28,9 @@ impl<E: ProcessEngine> Driver<E> {
     pub async fn run(self: Arc<Self>) {
         let Ok(engine) = self.engine() else { return };
         let work = async {
-            let has_rows = Backoff::REQUEST.until_ok("take over a shard", || self.take_over()).await;
+            let has_rows = Backoff::REQUEST
+                .until_ok("take over a shard", || self.take_over())
+                .await;
             let mut loops = vec![
                 self.run_timers().boxed(),
                 self.run_records().boxed(),
@@ -39,11 +41,19 @@ impl<E: ProcessEngine> Driver<E> {
             ];
             if has_rows {
                 let wake = || self.wake_inputs_and_records();
-                loops.push(Backoff::BACKGROUND.until_ok("read the schedules of a shard", wake).boxed());
+                loops.push(
+                    Backoff::BACKGROUND
+                        .until_ok("read the schedules of a shard", wake)
+                        .boxed(),
+                );
             }
             if has_rows && E::HAS_FAIRNESS {
                 let recover = || self.queues.recover_finish_tags();
-                loops.push(Backoff::BACKGROUND.until_ok("read the finish tags of tasks", recover).boxed());
+                loops.push(
+                    Backoff::BACKGROUND
+                        .until_ok("read the finish tags of tasks", recover)
+                        .boxed(),
+                );
             }
             tokio::select! {
                 () = self.receive_changes() => {}
@@ -80,7 +90,11 @@ impl<E: ProcessEngine> Driver<E> {
         let at = self.store().now().await?;
         for kind in [E::INPUT_KINDS, E::RECORD_KINDS].concat() {
             for mut range in self.shard.ranges(&[kind]).into_iter().map(Some) {
-                while let Some(rows) = self.store().next_page(&mut range, at, ROWS_PER_READ).await? {
+                while let Some(rows) = self
+                    .store()
+                    .next_page(&mut range, at, ROWS_PER_READ)
+                    .await?
+                {
                     for (key, _) in rows {
                         // A copy doesn't keep the whole row in memory.
                         self.wake(Bytes::copy_from_slice(&key)).await;
@@ -94,10 +108,16 @@ impl<E: ProcessEngine> Driver<E> {
     /// Handles the changes that this driver did not make. They come from users' transactions, and from the previous
     /// leader, whose last transitions may be committed after the takeover.
     async fn receive_changes(self: &Arc<Self>) {
-        let Some(mut changes) = self.changes.lock().take() else { return };
+        let Some(mut changes) = self.changes.lock().take() else {
+            return;
+        };
         while let Some((key, is_deleted)) = changes.next().await {
             // The transition that deletes an input also changes the head. A deleted record needs no further work.
-            let is_handled = if E::ROWS.is_head(&key) { self.own_writes.arrived(&key) } else { is_deleted };
+            let is_handled = if E::ROWS.is_head(&key) {
+                self.own_writes.arrived(&key)
+            } else {
+                is_deleted
+            };
             if !is_handled {
                 self.wake(key).await;
             }
@@ -106,17 +126,28 @@ impl<E: ProcessEngine> Driver<E> {
 
     /// Continues the work to which a head, an input or a record belongs.
     async fn wake(self: &Arc<Self>, key: Bytes) {
-        if key.get(2).is_some_and(|kind| E::RECORD_KINDS.contains(kind)) {
+        if key
+            .get(2)
+            .is_some_and(|kind| E::RECORD_KINDS.contains(kind))
+        {
             return self.wake_record(&key, self.clock.now_ms());
         }
-        let key = if E::ROWS.is_head(&key) { key } else { E::receiver(&key) };
-        self.background.spawn(self.clone().tick(key, Freshness::Checked)).await;
+        let key = if E::ROWS.is_head(&key) {
+            key
+        } else {
+            E::receiver(&key)
+        };
+        self.background
+            .spawn(self.clone().tick(key, Freshness::Checked))
+            .await;
     }
 
     async fn run_timers(self: &Arc<Self>) {
         loop {
             let key = self.timers.next_due(self.store(), &self.clock).await;
-            self.background.spawn(self.clone().tick(key, Freshness::Cached)).await;
+            self.background
+                .spawn(self.clone().tick(key, Freshness::Cached))
+                .await;
         }
     }
 
@@ -135,15 +166,24 @@ impl<E: ProcessEngine> Driver<E> {
     pub async fn tick_queue(self: &Arc<Self>, queue: &str) -> Result<()> {
         let mut pages = self.queues.scan_queue(queue);
         while let Some(rows) = pages.try_next().await? {
-            let process =
-                |row: &Bytes| Some(row_key(partition(row), &[E::ROWS.open], parse_task_key(row)?.1.name));
+            let process = |row: &Bytes| {
+                Some(row_key(
+                    partition(row),
+                    &[E::ROWS.open],
+                    parse_task_key(row)?.1.name,
+                ))
+            };
             let mut keys: Vec<_> = rows.iter().filter_map(process).collect();
             keys.dedup();
             for keys in keys.chunks(CONCURRENT_TICKS) {
                 if self.stopping.is_cancelled() {
                     return Err(stopped());
                 }
-                join_all(keys.iter().map(|key| self.clone().tick(key.clone(), Freshness::Cached))).await;
+                join_all(
+                    keys.iter()
+                        .map(|key| self.clone().tick(key.clone(), Freshness::Cached)),
+                )
+                .await;
             }
         }
         Ok(())
@@ -152,7 +192,9 @@ impl<E: ProcessEngine> Driver<E> {
     async fn run_matching(self: &Arc<Self>) {
         loop {
             for (task, poller) in self.queues.next_matches().await {
-                self.background.spawn(self.clone().dispatch(task, poller)).await;
+                self.background
+                    .spawn(self.clone().dispatch(task, poller))
+                    .await;
             }
         }
     }
@@ -185,7 +227,12 @@ impl<E: ProcessEngine> Driver<E> {
     async fn skip_time(&self, engine: &E) {
         while self.clock.skips() {
             sleep(TICK).await;
-            let record_ms = || self.records.timers.first_ms().filter(|_| E::SKIPS_TO_RECORDS);
+            let record_ms = || {
+                self.records
+                    .timers
+                    .first_ms()
+                    .filter(|_| E::SKIPS_TO_RECORDS)
+            };
             let first_ms = || self.timers.first_ms().into_iter().chain(record_ms()).min();
             if first_ms().is_some() && self.is_idle() && engine.may_skip_time() {
                 // Work that has just ended may have set an earlier timer.

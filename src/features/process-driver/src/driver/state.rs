@@ -65,7 +65,9 @@ pub struct Driver<E: ProcessEngine> {
 }
 
 fn is_watched<E: ProcessEngine>(key: &[u8]) -> bool {
-    let [SAGA, _, kind, ..] = key else { return false };
+    let [SAGA, _, kind, ..] = key else {
+        return false;
+    };
     *kind == E::ROWS.open || E::INPUT_KINDS.contains(kind) || E::RECORD_KINDS.contains(kind)
 }
 
@@ -130,7 +132,11 @@ impl<E: ProcessEngine> Driver<E> {
     /// Returns the known backlogs by queue. Those that don't fit into memory are counted in the background, so call this
     /// regularly. The empty name stands for the queues beyond a limit.
     pub fn backlogs(&self) -> HashMap<String, QueueStats> {
-        if self.starting.is_cancelled() { self.queues.backlogs(&self.stopping) } else { HashMap::new() }
+        if self.starting.is_cancelled() {
+            self.queues.backlogs(&self.stopping)
+        } else {
+            HashMap::new()
+        }
     }
 
     pub fn store(&self) -> &(dyn ShardStore + 'static) {
@@ -138,12 +144,20 @@ impl<E: ProcessEngine> Driver<E> {
     }
 
     pub fn engine(&self) -> Result<Arc<E>> {
-        self.engine.get().and_then(Weak::upgrade).ok_or_else(stopped)
+        self.engine
+            .get()
+            .and_then(Weak::upgrade)
+            .ok_or_else(stopped)
     }
 
     pub(super) async fn lock(&self, key: &Bytes) -> LockedProcess<'_, E> {
         let slot = self.processes.lock(key).await;
-        LockedProcess { key: key.clone(), slot, processes: &self.processes, clock: &self.clock }
+        LockedProcess {
+            key: key.clone(),
+            slot,
+            processes: &self.processes,
+            clock: &self.clock,
+        }
     }
 
     /// Wakes a process or record again after its work has failed.

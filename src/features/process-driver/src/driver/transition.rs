@@ -42,7 +42,10 @@ impl<E: ProcessEngine> Driver<E> {
         let mut attempts = 0;
         let error = loop {
             attempts += 1;
-            match self.attempt(key, &mut locked.slot, freshness, operation).await {
+            match self
+                .attempt(key, &mut locked.slot, freshness, operation)
+                .await
+            {
                 Ok(Some(result)) => return Ok((result, locked)),
                 Ok(None) if attempts < MAX_ATTEMPTS => freshness = Freshness::Checked,
                 Ok(None) => {
@@ -72,24 +75,42 @@ impl<E: ProcessEngine> Driver<E> {
         let (process, is_current) = self.prepare(key, slot, freshness).await?;
         self.engine()?.refresh(&mut process.state).await?;
         let guards = E::guards(key, &process.state);
-        let (ProcessChange { mut writes, tasks, may_be_stale }, result) = operation(&mut process.state);
+        let (
+            ProcessChange {
+                mut writes,
+                tasks,
+                may_be_stale,
+            },
+            result,
+        ) = operation(&mut process.state);
         if writes.is_empty() {
             // Without a commit, no conflict reveals an outdated copy.
             if !(may_be_stale || is_current || self.check(key, process).await?) {
                 return Ok(None);
             }
-            self.publish(key, process, process.index_entries.timer_ms, tasks.as_deref());
+            self.publish(
+                key,
+                process,
+                process.index_entries.timer_ms,
+                tasks.as_deref(),
+            );
             return Ok(Some(result));
         }
         // Until the commit has succeeded, the copy doesn't match the rows.
         let memory = process.memory.take();
         let old = process.index_entries.take(tasks.as_deref());
-        let new =
-            IndexEntries::new(E::timer(&process.state), E::ready_tasks(&process.state, tasks.as_deref()));
+        let new = IndexEntries::new(
+            E::timer(&process.state),
+            E::ready_tasks(&process.state, tasks.as_deref()),
+        );
         E::ROWS.write_index_entries(key, &old, &new, &mut writes);
         if let Err(error) = self.commit(key, process, guards, writes).await {
             process.index_entries.put(old);
-            return if error.kind == ErrorKind::Conflict { Ok(None) } else { Err(error) };
+            return if error.kind == ErrorKind::Conflict {
+                Ok(None)
+            } else {
+                Err(error)
+            };
         }
         self.withdraw_tasks(key, &old, &new);
         process.memory = memory;
@@ -116,16 +137,23 @@ impl<E: ProcessEngine> Driver<E> {
             return Ok((slot.insert(process), is_current));
         }
         if freshness == Freshness::New && slot.is_none() {
-            let process = self.load(key, ReadAt::Snapshot(self.store().recent().await?)).await?;
+            let process = self
+                .load(key, ReadAt::Snapshot(self.store().recent().await?))
+                .await?;
             if process.stored_ts.is_none() {
                 return Ok((slot.insert(process), false));
             }
         }
         let mut process = self.load(key, ReadAt::Latest).await?;
         self.clock.observe(process.as_of);
-        E::resume(&mut process.state, slot.as_ref().map(|before| &before.state), self.clock.now_ms());
+        E::resume(
+            &mut process.state,
+            slot.as_ref().map(|before| &before.state),
+            self.clock.now_ms(),
+        );
         if let Some(before) = slot {
-            self.timers.move_stored(key, before.index_entries.timer_ms, None);
+            self.timers
+                .move_stored(key, before.index_entries.timer_ms, None);
             self.withdraw_tasks(key, &before.index_entries, &process.index_entries);
         }
         Ok((slot.insert(process), true))
@@ -138,7 +166,10 @@ impl<E: ProcessEngine> Driver<E> {
             let checked_at = Instant::now();
             let (as_of, head) = self.store().find(&E::ROWS.head_keys(key), at).await?;
             let (stored_ts, head) = head.map(|head| (head.commit_ts, head.value)).unzip();
-            let loaded = self.engine()?.load(key, head.as_deref(), as_of, &mut memory).await;
+            let loaded = self
+                .engine()?
+                .load(key, head.as_deref(), as_of, &mut memory)
+                .await;
             drop(head);
             match loaded {
                 Ok(state) => break (state, stored_ts, as_of, checked_at),
@@ -147,7 +178,15 @@ impl<E: ProcessEngine> Driver<E> {
         };
         let index_entries = Self::index_entries(&state);
         let memory = Some(self.caches.reservation(Some(memory)));
-        Ok(CachedProcess { state, stored_ts, as_of, index_entries, checked_at, is_published: false, memory })
+        Ok(CachedProcess {
+            state,
+            stored_ts,
+            as_of,
+            index_entries,
+            checked_at,
+            is_published: false,
+            memory,
+        })
     }
 
     pub fn index_entries(state: &E::State) -> IndexEntries {
@@ -159,7 +198,10 @@ impl<E: ProcessEngine> Driver<E> {
         let checked_at = Instant::now();
         let guards = E::guards(key, &process.state);
         let (as_of, found) = self.store().read(&guards, ReadAt::Latest).await?;
-        let rows = guards.into_iter().zip(found).filter_map(|(key, row)| Some((key, row?)));
+        let rows = guards
+            .into_iter()
+            .zip(found)
+            .filter_map(|(key, row)| Some((key, row?)));
         let (heads, inputs): (Vec<_>, Vec<_>) = rows.partition(|(key, _)| E::ROWS.is_head(key));
         if heads.first().map(|(_, head)| head.commit_ts) != process.stored_ts {
             process.memory = None;
@@ -180,7 +222,9 @@ impl<E: ProcessEngine> Driver<E> {
     ) -> Result<()> {
         let step = process.stored_ts.map(|_| process.checked_at.elapsed());
         let _member = self.commits.join(step, E::MAX_COMMIT_DELAY).await;
-        self.engine()?.extend_writes(&process.state, &mut writes).await?;
+        self.engine()?
+            .extend_writes(&process.state, &mut writes)
+            .await?;
         let is_watched = writes.iter().any(|write| write.key() == key);
         if is_watched {
             self.own_writes.begin(key);
@@ -192,18 +236,26 @@ impl<E: ProcessEngine> Driver<E> {
         }
         let commit_ts = committed?;
         self.clock.observe(commit_ts);
-        (process.stored_ts, process.as_of, process.checked_at) = (Some(commit_ts), commit_ts, checked_at);
+        (process.stored_ts, process.as_of, process.checked_at) =
+            (Some(commit_ts), commit_ts, checked_at);
         Ok(())
     }
 
     /// Returns the queue in which a task waits now.
     pub fn queue_of<'t>(&self, task: &'t ReadyTask) -> &'t str {
         let has_worker = |queue: &&str| self.engine().is_ok_and(|engine| engine.has_worker(queue));
-        task.preferred_queue.as_deref().filter(has_worker).unwrap_or(&task.queue)
+        task.preferred_queue
+            .as_deref()
+            .filter(has_worker)
+            .unwrap_or(&task.queue)
     }
 
     fn withdraw_tasks(&self, key: &Bytes, old: &IndexEntries, new: &IndexEntries) {
-        for (number, task) in old.tasks.iter().filter(|(number, task)| new.tasks.get(number) != Some(task)) {
+        for (number, task) in old
+            .tasks
+            .iter()
+            .filter(|(number, task)| new.tasks.get(number) != Some(task))
+        {
             self.queues.remove(key, *number, task);
         }
     }
@@ -217,26 +269,46 @@ impl<E: ProcessEngine> Driver<E> {
         changed_tasks: Option<&[u64]>,
     ) {
         let was_published = std::mem::replace(&mut process.is_published, true);
-        let CachedProcess { state, index_entries, .. } = &*process;
+        let CachedProcess {
+            state,
+            index_entries,
+            ..
+        } = &*process;
         let tasks: Vec<_> = match changed_tasks.filter(|_| was_published) {
-            Some(numbers) => {
-                numbers.iter().filter_map(|number| index_entries.tasks.get_key_value(number)).collect()
-            }
+            Some(numbers) => numbers
+                .iter()
+                .filter_map(|number| index_entries.tasks.get_key_value(number))
+                .collect(),
             None => index_entries.tasks.iter().collect(),
         };
         let now_ms = self.clock.now_ms();
         for (number, task) in tasks {
             let queue = self.queue_of(task);
-            let is_new = self.queues.push(queue, key, *number, task, queue == task.queue);
+            let is_new = self
+                .queues
+                .push(queue, key, *number, task, queue == task.queue);
             if is_new && now_ms < task.ready_ms.saturating_add(MAX_NEW_TASK_AGE_MS) {
                 self.queues.record_event(task, QueueEvent::Added, now_ms);
             }
         }
-        let has_passed = index_entries.timer_ms.is_some_and(|stored_ms| stored_ms <= now_ms);
+        let has_passed = index_entries
+            .timer_ms
+            .is_some_and(|stored_ms| stored_ms <= now_ms);
         if !was_published || old_timer_ms != index_entries.timer_ms {
-            self.timers.move_stored(key, old_timer_ms, index_entries.timer_ms.filter(|_| !has_passed));
+            self.timers.move_stored(
+                key,
+                old_timer_ms,
+                index_entries.timer_ms.filter(|_| !has_passed),
+            );
         }
-        self.timers.set(key, if has_passed { E::timer(state).map(|timer| timer.due_ms) } else { None });
+        self.timers.set(
+            key,
+            if has_passed {
+                E::timer(state).map(|timer| timer.due_ms)
+            } else {
+                None
+            },
+        );
         if self.clock.skips() {
             let mut busy = self.busy.lock();
             busy.remove(key);
@@ -252,7 +324,9 @@ impl<E: ProcessEngine> Driver<E> {
         if self.delivering.lock().contains(key) || self.stopping.is_cancelled() {
             return;
         }
-        let Some(delivery) = self.engine().ok().and_then(|engine| engine.delivery(state)) else { return };
+        let Some(delivery) = self.engine().ok().and_then(|engine| engine.delivery(state)) else {
+            return;
+        };
         let driver = self.clone();
         let key = key.clone();
         self.delivering.lock().insert(key.clone());

@@ -35,16 +35,23 @@ pub struct VirtualClock {
 impl VirtualClock {
     /// Returns the next finish tag of a key. Weights are clamped to the range from 0.001 to 1,000.
     pub fn assign(&mut self, key_hash: u64, weight: f32) -> FinishTag {
-        let stride = ((STRIDE as f64 / f64::from(weight)) as u64).clamp(STRIDE / 1_000, STRIDE * 1_000);
+        let stride =
+            ((STRIDE as f64 / f64::from(weight)) as u64).clamp(STRIDE / 1_000, STRIDE * 1_000);
         let last = self.last.entry(key_hash).or_default();
         *last = self.current.max(*last).saturating_add(stride);
-        FinishTag { key_hash, number: *last }
+        FinishTag {
+            key_hash,
+            number: *last,
+        }
     }
 
     /// Adds a finish tag that a previous leader has assigned.
     pub fn recover(&mut self, finish_tag: FinishTag) {
-        self.current =
-            if self.current == 0 { finish_tag.number } else { self.current.min(finish_tag.number) };
+        self.current = if self.current == 0 {
+            finish_tag.number
+        } else {
+            self.current.min(finish_tag.number)
+        };
         let last = self.last.entry(finish_tag.key_hash).or_default();
         *last = finish_tag.number.max(*last);
     }
@@ -58,7 +65,9 @@ impl VirtualClock {
         if finish_tag.is_none() {
             self.last_unkeyed = self.next_unkeyed();
         }
-        self.current = self.current.max(finish_tag.map_or(self.last_unkeyed, |finish_tag| finish_tag.number));
+        self.current = self
+            .current
+            .max(finish_tag.map_or(self.last_unkeyed, |finish_tag| finish_tag.number));
     }
 
     pub fn key_count(&self) -> usize {
@@ -67,12 +76,15 @@ impl VirtualClock {
 
     /// Returns how far the latest finish tag of each key is ahead of the one being served.
     pub fn leads(&self) -> impl Iterator<Item = u64> {
-        self.last.values().map(|last| last.saturating_sub(self.current))
+        self.last
+            .values()
+            .map(|last| last.saturating_sub(self.current))
     }
 
     /// Forgets the keys that are at most `max_lead` ahead.
     pub fn forget(&mut self, max_lead: u64) {
-        self.last.retain(|_, last| last.saturating_sub(self.current) > max_lead);
+        self.last
+            .retain(|_, last| last.saturating_sub(self.current) > max_lead);
         self.last.shrink_to_fit();
     }
 }

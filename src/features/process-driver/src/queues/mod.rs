@@ -110,7 +110,9 @@ struct TaskQueue<M> {
 impl<M> TaskQueue<M> {
     /// Returns the rate limit if a task waits, and permits must be reserved for it.
     fn missing_permits(&self) -> Option<&QueueRate> {
-        self.permits.missing().filter(|_| self.ready.first().is_some())
+        self.permits
+            .missing()
+            .filter(|_| self.ready.first().is_some())
     }
 
     /// Whether [`TaskQueues::read_next`] has work to do.
@@ -231,22 +233,37 @@ impl<M> TaskQueues<M> {
         if inner.size_bytes > MAX_WINDOW_BYTES {
             (inner.size_bytes, inner.backlog_scan.is_current) = (0, false);
             for subqueue in Subqueue::ALL {
-                for window in inner.queues.values_mut().map(|queue| queue.ready.subqueue(subqueue)) {
+                for window in inner
+                    .queues
+                    .values_mut()
+                    .map(|queue| queue.ready.subqueue(subqueue))
+                {
                     inner.has_dropped_tasks[subqueue as usize] |= window.size_bytes() > 0;
                     window.halve();
                     inner.size_bytes += window.size_bytes();
                 }
                 if inner.has_dropped_tasks[subqueue as usize] {
-                    *inner.initial.subqueue(subqueue) = PrefetchWindow::unread(self.shard.partitions());
+                    *inner.initial.subqueue(subqueue) =
+                        PrefetchWindow::unread(self.shard.partitions());
                 }
             }
         }
         if inner.fairness_keys > MAX_FAIRNESS_KEYS {
-            let mut virtual_clocks: Vec<_> =
-                inner.queues.values_mut().flat_map(|queue| queue.ready.virtual_clocks.values_mut()).collect();
-            let mut leads: Vec<_> = virtual_clocks.iter().flat_map(|clock| clock.leads()).collect();
+            let mut virtual_clocks: Vec<_> = inner
+                .queues
+                .values_mut()
+                .flat_map(|queue| queue.ready.virtual_clocks.values_mut())
+                .collect();
+            let mut leads: Vec<_> = virtual_clocks
+                .iter()
+                .flat_map(|clock| clock.leads())
+                .collect();
             leads.sort_unstable();
-            let max_lead = leads.iter().nth_back(MAX_FAIRNESS_KEYS / 2).copied().unwrap_or(0);
+            let max_lead = leads
+                .iter()
+                .nth_back(MAX_FAIRNESS_KEYS / 2)
+                .copied()
+                .unwrap_or(0);
             for clock in &mut virtual_clocks {
                 clock.forget(max_lead);
             }
@@ -272,7 +289,12 @@ impl<M> TaskQueues<M> {
     }
 
     /// Adds or removes tasks. Returns whether the number of tasks in memory has changed.
-    fn change_tasks(&self, name: &str, is_stored: bool, change: impl FnOnce(&mut ReadyQueue)) -> bool {
+    fn change_tasks(
+        &self,
+        name: &str,
+        is_stored: bool,
+        change: impl FnOnce(&mut ReadyQueue),
+    ) -> bool {
         let (has_changed, is_complete) = self.change(name, |queue| {
             let count = queue.ready.count();
             change(&mut queue.ready);
@@ -286,17 +308,32 @@ impl<M> TaskQueues<M> {
 
     /// Adds a task to one of its queues, and returns false if it was in memory already. `is_stored` says whether it has
     /// a row in this queue.
-    pub fn push(&self, queue: &str, process: &[u8], number: u64, task: &ReadyTask, is_stored: bool) -> bool {
-        let entry = WindowEntry { partition: partition(process), size_bytes: task.size_bytes, is_stored };
+    pub fn push(
+        &self,
+        queue: &str,
+        process: &[u8],
+        number: u64,
+        task: &ReadyTask,
+        is_stored: bool,
+    ) -> bool {
+        let entry = WindowEntry {
+            partition: partition(process),
+            size_bytes: task.size_bytes,
+            is_stored,
+        };
         self.change_tasks(queue, is_stored, |ready| {
-            ready.subqueue(task.subqueue()).insert(task.position(process, number), entry)
+            ready
+                .subqueue(task.subqueue())
+                .insert(task.position(process, number), entry)
         })
     }
 
     pub fn remove(&self, process: &[u8], number: u64, task: &ReadyTask) {
         let position = task.position(process, number);
         for queue in task.queues() {
-            self.change_tasks(queue, queue == task.queue, |ready| ready.remove(task.subqueue(), &position));
+            self.change_tasks(queue, queue == task.queue, |ready| {
+                ready.remove(task.subqueue(), &position)
+            });
         }
     }
 
@@ -316,27 +353,47 @@ impl<M> TaskQueues<M> {
     }
 
     /// Returns the finish tag for a task with a fairness key. `None` while a new driver still reads the stored tags.
-    pub fn assign_finish_tag(&self, task: &ReadyTask, key_hash: u64, weight: f32) -> Option<FinishTag> {
+    pub fn assign_finish_tag(
+        &self,
+        task: &ReadyTask,
+        key_hash: u64,
+        weight: f32,
+    ) -> Option<FinishTag> {
         let knows_finish_tags = self.inner.lock().knows_finish_tags;
         knows_finish_tags.then(|| {
-            self.change_virtual_clock(&task.queue, task.priority, |clock| clock.assign(key_hash, weight))
+            self.change_virtual_clock(&task.queue, task.priority, |clock| {
+                clock.assign(key_hash, weight)
+            })
         })
     }
 
     /// Reads stored tasks until the first task of a queue is known, and reserves the permits of its rate limit.
     pub(crate) async fn read_next(&self, name: &str) -> Result<()> {
-        let reading = self.change(name, |queue| queue.must_read().then(|| queue.reading.clone()));
-        let Some(reading) = reading else { return Ok(()) };
+        let reading = self.change(name, |queue| {
+            queue.must_read().then(|| queue.reading.clone())
+        });
+        let Some(reading) = reading else {
+            return Ok(());
+        };
         let _guard = reading.lock().await;
         while let Some((subqueue, cursors)) = self.change(name, |queue| {
-            queue
-                .ready
-                .unread_subqueue()
-                .map(|subqueue| (subqueue, queue.ready.subqueue(subqueue).begin_read(|_| true)))
+            queue.ready.unread_subqueue().map(|subqueue| {
+                (
+                    subqueue,
+                    queue.ready.subqueue(subqueue).begin_read(|_| true),
+                )
+            })
         }) {
-            let pages =
-                read_pages(&*self.shard.store, &self.rows.queue_list(name, subqueue), cursors, None).await?;
-            self.change(name, |queue| queue.ready.subqueue(subqueue).finish_read(pages));
+            let pages = read_pages(
+                &*self.shard.store,
+                &self.rows.queue_list(name, subqueue),
+                cursors,
+                None,
+            )
+            .await?;
+            self.change(name, |queue| {
+                queue.ready.subqueue(subqueue).finish_read(pages)
+            });
         }
         if let Some(rate) = self.change(name, |queue| queue.missing_permits().cloned()) {
             let reserve = self.permit_source.get().ok_or_else(stopped)?;
@@ -348,7 +405,13 @@ impl<M> TaskQueues<M> {
 
     /// Takes up to `max` tasks for a worker. If no task can be taken and `may_wait` is true, the worker is
     /// added to the queue's pollers. The memory for the tasks counts towards the current call.
-    pub(crate) fn poll(&self, name: &str, worker: &str, max: usize, may_wait: bool) -> Result<PollResult<M>> {
+    pub(crate) fn poll(
+        &self,
+        name: &str,
+        worker: &str,
+        max: usize,
+        may_wait: bool,
+    ) -> Result<PollResult<M>> {
         self.change(name, |queue| {
             let mut taken = Vec::new();
             let mut total_bytes = 0_u64;
@@ -406,7 +469,11 @@ impl<M> TaskQueues<M> {
     }
 
     pub(crate) fn offer(self: &Arc<Self>, poller: Poller<M>) -> TaskOffer<M> {
-        TaskOffer { queues: self.clone(), poller, is_used: false }
+        TaskOffer {
+            queues: self.clone(),
+            poller,
+            is_used: false,
+        }
     }
 
     /// Returns a waiting worker for a task that has just become ready, so that the task can be dispatched
@@ -414,7 +481,11 @@ impl<M> TaskQueues<M> {
     /// other tasks are queued, because they come first.
     pub fn waiting_offer(self: &Arc<Self>, name: &str, size_bytes: u64) -> Option<TaskOffer<M>> {
         let poller = self.change(name, |queue| {
-            if queue.ready.may_have_tasks() { None } else { queue.take_poller(name, size_bytes) }
+            if queue.ready.may_have_tasks() {
+                None
+            } else {
+                queue.take_poller(name, size_bytes)
+            }
         });
         Some(self.offer(poller?))
     }
@@ -427,21 +498,33 @@ impl<M> TaskQueues<M> {
         worker: &str,
         send: &mpsc::UnboundedSender<M>,
     ) -> Option<TaskOffer<M>> {
-        let is_admitted = self.change(name, |queue| !queue.ready.may_have_tasks() && queue.permits.take());
+        let is_admitted = self.change(name, |queue| {
+            !queue.ready.may_have_tasks() && queue.permits.take()
+        });
         is_admitted.then(|| self.offer(Poller::direct(name, worker, send)))
     }
 
     pub(crate) fn match_pollers(&self) -> TaskMatches<M> {
         let inner = &mut *self.inner.lock();
-        let mut matches = TaskMatches { pairs: Vec::new(), unread: Vec::new(), delay: None };
-        for (name, queue) in inner.queues.iter_mut().filter(|(_, queue)| queue.has_waiters()) {
+        let mut matches = TaskMatches {
+            pairs: Vec::new(),
+            unread: Vec::new(),
+            delay: None,
+        };
+        for (name, queue) in inner
+            .queues
+            .iter_mut()
+            .filter(|(_, queue)| queue.has_waiters())
+        {
             inner.size_bytes -= queue.ready.size_bytes();
             let mut delay = queue.permits.delay();
             while delay.is_none()
                 && let Some((_, first)) = queue.ready.first()
                 && let Some(poller) = queue.take_poller(name, first.size_bytes)
             {
-                matches.pairs.extend(queue.ready.pop(self.rows).map(|task| (task, poller)));
+                matches
+                    .pairs
+                    .extend(queue.ready.pop(self.rows).map(|task| (task, poller)));
                 delay = queue.permits.delay();
             }
             inner.size_bytes += queue.ready.size_bytes();
@@ -472,7 +555,11 @@ impl<M> TaskQueues<M> {
         M: Send + 'static,
     {
         loop {
-            let TaskMatches { pairs, unread, delay } = self.match_pollers();
+            let TaskMatches {
+                pairs,
+                unread,
+                delay,
+            } = self.match_pollers();
             // A slow read must not delay the other queues.
             for (name, reading) in unread {
                 let queues = self.clone();
@@ -495,27 +582,48 @@ impl<M> TaskQueues<M> {
 
     /// Returns the number of a queue's tasks that are in memory.
     pub fn known_backlog(&self, queue: &str) -> usize {
-        self.inner.lock().queues.get(queue).map_or(0, |queue| queue.ready.count())
+        self.inner
+            .lock()
+            .queues
+            .get(queue)
+            .map_or(0, |queue| queue.ready.count())
     }
 
     /// Counts a task for the [`rates`](Self::rates) of its queue. The driver reports only [`QueueEvent::Added`].
     pub fn record_event(&self, task: &ReadyTask, event: QueueEvent, now_ms: u64) {
         self.change(&task.queue, |queue| {
-            queue.meters.entry(task.priority).or_default().record(event, now_ms)
+            queue
+                .meters
+                .entry(task.priority)
+                .or_default()
+                .record(event, now_ms)
         });
     }
 
     /// Returns the rates of a queue, without its backlog.
     pub fn rates(&self, queue: &str, now_ms: u64) -> QueueStats {
         let inner = self.inner.lock();
-        let meters = inner.queues.get(queue).into_iter().flat_map(|queue| &queue.meters);
-        QueueStats(meters.map(|(priority, meter)| (*priority, meter.rates(now_ms))).collect())
+        let meters = inner
+            .queues
+            .get(queue)
+            .into_iter()
+            .flat_map(|queue| &queue.meters);
+        QueueStats(
+            meters
+                .map(|(priority, meter)| (*priority, meter.rates(now_ms)))
+                .collect(),
+        )
     }
 
     /// Sets or removes the rate limit of a queue.
     pub fn set_limit(&self, name: &str, rate: Option<QueueRate>) {
-        let is_same =
-            self.inner.lock().queues.get(name).and_then(|queue| queue.permits.rate()) == rate.as_ref();
+        let is_same = self
+            .inner
+            .lock()
+            .queues
+            .get(name)
+            .and_then(|queue| queue.permits.rate())
+            == rate.as_ref();
         if !is_same {
             self.change(name, |queue| queue.permits.set_rate(rate));
         }
@@ -523,7 +631,11 @@ impl<M> TaskQueues<M> {
 
     /// Whether the rate limit stops the queue, or has recently delayed a task.
     pub fn is_throttled(&self, name: &str) -> bool {
-        self.inner.lock().queues.get(name).is_some_and(|queue| queue.permits.is_throttled())
+        self.inner
+            .lock()
+            .queues
+            .get(name)
+            .is_some_and(|queue| queue.permits.is_throttled())
     }
 
     pub fn remove_poller(&self, queue: &str, worker: &str) {
@@ -542,6 +654,11 @@ impl<M> TaskQueues<M> {
 
     /// Returns the number of tasks in memory for each queue.
     pub(crate) fn counts(&self) -> Vec<usize> {
-        self.inner.lock().queues.values().map(|queue| queue.ready.count()).collect()
+        self.inner
+            .lock()
+            .queues
+            .values()
+            .map(|queue| queue.ready.count())
+            .collect()
     }
 }

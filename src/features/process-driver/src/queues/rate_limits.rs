@@ -38,7 +38,8 @@ impl QueueRate {
 }
 
 /// Calls [`TokenBuckets::reserve`] at the shard that has the bucket.
-pub type PermitSource = Box<dyn Fn(QueueRate) -> BoxFuture<'static, Result<Duration>> + Send + Sync>;
+pub type PermitSource =
+    Box<dyn Fn(QueueRate) -> BoxFuture<'static, Result<Duration>> + Send + Sync>;
 
 /// The permits of a queue in one shard.
 #[derive(Default)]
@@ -57,7 +58,10 @@ impl QueuePermits {
 
     pub fn set_rate(&mut self, rate: Option<QueueRate>) {
         // A reservation at a lower rate may lie far in the future.
-        match rate.as_ref().filter(|rate| rate.tasks_per_s <= self.reserved_per_s) {
+        match rate
+            .as_ref()
+            .filter(|rate| rate.tasks_per_s <= self.reserved_per_s)
+        {
             Some(rate) => self.count = self.count.min(rate.permits_per_reservation()),
             None => *self = Self::default(),
         }
@@ -66,11 +70,13 @@ impl QueuePermits {
 
     /// Returns the limit if further permits must be reserved.
     pub fn missing(&self) -> Option<&QueueRate> {
-        self.rate().filter(|rate| self.count == 0 && rate.tasks_per_s > 0.0)
+        self.rate()
+            .filter(|rate| self.count == 0 && rate.tasks_per_s > 0.0)
     }
 
     pub fn grant(&mut self, reserved: &QueueRate, wait: Duration) {
-        (self.count, self.reserved_per_s) = (reserved.permits_per_reservation(), reserved.tasks_per_s);
+        (self.count, self.reserved_per_s) =
+            (reserved.permits_per_reservation(), reserved.tasks_per_s);
         if !wait.is_zero() {
             self.delayed_until = Some(Instant::now() + wait);
         }
@@ -84,7 +90,9 @@ impl QueuePermits {
         if self.rate()?.tasks_per_s <= 0.0 || self.count == 0 {
             return Some(UNKNOWN_DELAY);
         }
-        self.delayed_until?.checked_duration_since(Instant::now()).filter(|delay| !delay.is_zero())
+        self.delayed_until?
+            .checked_duration_since(Instant::now())
+            .filter(|delay| !delay.is_zero())
     }
 
     /// Counts one task. Returns false if no further task is permitted now.
@@ -100,7 +108,9 @@ impl QueuePermits {
 
     pub fn is_throttled(&self) -> bool {
         self.rate().is_some_and(|rate| rate.tasks_per_s <= 0.0)
-            || self.delayed_until.is_some_and(|until| until.elapsed() < THROTTLED_TIME)
+            || self
+                .delayed_until
+                .is_some_and(|until| until.elapsed() < THROTTLED_TIME)
     }
 }
 

@@ -21,7 +21,10 @@ pub struct ReadyQueue {
 
 impl ReadyQueue {
     pub fn new(window: PrefetchWindow) -> Self {
-        Self { windows: [window.clone(), window], virtual_clocks: BTreeMap::new() }
+        Self {
+            windows: [window.clone(), window],
+            virtual_clocks: BTreeMap::new(),
+        }
     }
 
     pub fn subqueue(&mut self, subqueue: Subqueue) -> &mut PrefetchWindow {
@@ -30,7 +33,9 @@ impl ReadyQueue {
 
     /// Returns a subqueue that must be read before the first task is known.
     pub fn unread_subqueue(&self) -> Option<Subqueue> {
-        Subqueue::ALL.into_iter().find(|subqueue| self.windows[*subqueue as usize].must_read())
+        Subqueue::ALL
+            .into_iter()
+            .find(|subqueue| self.windows[*subqueue as usize].must_read())
     }
 
     /// Returns the task to dispatch next. `None` if there is none, or if a subqueue must be read.
@@ -41,13 +46,22 @@ impl ReadyQueue {
         let heads = Subqueue::ALL.into_iter().filter_map(|subqueue| {
             let (position, entry) = self.windows[subqueue as usize].first()?;
             let order = subqueue.parse(position).map(|task| {
-                let unkeyed =
-                    || self.virtual_clocks.get(&task.priority).map_or(0, VirtualClock::next_unkeyed);
-                (!task.priority, task.finish_tag.map_or_else(unkeyed, |finish_tag| finish_tag.number))
+                let unkeyed = || {
+                    self.virtual_clocks
+                        .get(&task.priority)
+                        .map_or(0, VirtualClock::next_unkeyed)
+                };
+                (
+                    !task.priority,
+                    task.finish_tag
+                        .map_or_else(unkeyed, |finish_tag| finish_tag.number),
+                )
             });
             Some((order, subqueue, entry))
         });
-        heads.min_by_key(|(order, ..)| *order).map(|(_, subqueue, entry)| (subqueue, entry))
+        heads
+            .min_by_key(|(order, ..)| *order)
+            .map(|(_, subqueue, entry)| (subqueue, entry))
     }
 
     pub fn pop(&mut self, rows: ProcessRows) -> Option<QueuedTask> {
@@ -57,7 +71,10 @@ impl ReadyQueue {
         if let Some(clock) = self.virtual_clocks.get_mut(&task.priority) {
             clock.serve(task.finish_tag);
         }
-        Some((row_key(entry.partition, &[rows.open], task.name), task.number))
+        Some((
+            row_key(entry.partition, &[rows.open], task.name),
+            task.number,
+        ))
     }
 
     pub fn remove(&mut self, subqueue: Subqueue, position: &[u8]) {
@@ -65,21 +82,32 @@ impl ReadyQueue {
         self.subqueue(subqueue).remove(position);
         if had_tasks && !self.has_keyed_tasks() {
             // The finish tags of cancelled tasks must not delay the next tasks of their keys.
-            self.virtual_clocks.values_mut().for_each(|clock| clock.forget(u64::MAX));
+            self.virtual_clocks
+                .values_mut()
+                .for_each(|clock| clock.forget(u64::MAX));
         }
     }
 
     fn has_keyed_tasks(&self) -> bool {
-        self.windows[Subqueue::Keyed as usize].lower_bound().is_some()
+        self.windows[Subqueue::Keyed as usize]
+            .lower_bound()
+            .is_some()
     }
 
     pub fn may_have_tasks(&self) -> bool {
-        self.windows.iter().any(|window| window.lower_bound().is_some())
+        self.windows
+            .iter()
+            .any(|window| window.lower_bound().is_some())
     }
 
     /// Whether there are tasks in memory, or finish tags that have not been served.
     pub fn is_used(&self) -> bool {
-        self.count() > 0 || self.virtual_clocks.values().flat_map(VirtualClock::leads).any(|lead| lead > 0)
+        self.count() > 0
+            || self
+                .virtual_clocks
+                .values()
+                .flat_map(VirtualClock::leads)
+                .any(|lead| lead > 0)
     }
 
     /// Whether all tasks are in memory.
@@ -100,7 +128,9 @@ impl ReadyQueue {
         let mut stats = self.is_complete().then(QueueStats::default)?;
         for subqueue in Subqueue::ALL {
             let positions = self.windows[subqueue as usize].stored_positions();
-            positions.filter_map(|position| subqueue.parse(position)).for_each(|task| stats.count(&task));
+            positions
+                .filter_map(|position| subqueue.parse(position))
+                .for_each(|task| stats.count(&task));
         }
         Some(stats)
     }

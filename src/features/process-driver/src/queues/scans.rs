@@ -39,8 +39,9 @@ impl<M> TaskQueues<M> {
     /// Returns pages with the keys in `ranges`. Each has its own timestamp, so that a scan may take any time.
     fn scan(&self, mut ranges: Vec<KeyRange>) -> BoxStream<'static, Result<Vec<Bytes>>> {
         ranges.reverse();
-        let pages =
-            stream::try_unfold((self.shard.store.clone(), ranges), |(store, mut ranges)| async move {
+        let pages = stream::try_unfold(
+            (self.shard.store.clone(), ranges),
+            |(store, mut ranges)| async move {
                 let at = store.now().await?;
                 let mut keys = Vec::new();
                 while keys.len() < PAGE_ROWS && !ranges.is_empty() {
@@ -50,33 +51,45 @@ impl<M> TaskQueues<M> {
                     ranges.extend(range);
                 }
                 Result::Ok((!keys.is_empty()).then_some((keys, (store, ranges))))
-            });
+            },
+        );
         pages.boxed()
     }
 
     /// Returns pages with the keys of a queue's rows.
     pub(crate) fn scan_queue(&self, name: &str) -> BoxStream<'static, Result<Vec<Bytes>>> {
-        let is_empty =
-            |subqueue| self.change(name, |queue| queue.ready.subqueue(subqueue).lower_bound().is_none());
+        let is_empty = |subqueue| {
+            self.change(name, |queue| {
+                queue.ready.subqueue(subqueue).lower_bound().is_none()
+            })
+        };
         // The tasks that wait in a preferred queue have unkeyed rows here.
         let subqueues = Subqueue::ALL
             .into_iter()
             .filter(|subqueue| *subqueue == Subqueue::Unkeyed || !is_empty(*subqueue));
         self.scan(
-            subqueues.flat_map(|subqueue| self.shard.ranges(&self.rows.queue_list(name, subqueue))).collect(),
+            subqueues
+                .flat_map(|subqueue| self.shard.ranges(&self.rows.queue_list(name, subqueue)))
+                .collect(),
         )
     }
 
     /// Reads the finish tags of all stored tasks. Until then, new tasks get none.
     pub(crate) async fn recover_finish_tags(&self) -> Result<()> {
-        let keyed = self.shard.ranges(&[self.rows.task]).into_iter().map(Subqueue::keyed_part);
+        let keyed = self
+            .shard
+            .ranges(&[self.rows.task])
+            .into_iter()
+            .map(Subqueue::keyed_part);
         let mut pages = self.scan(keyed.collect());
         let mut is_empty = true;
         while let Some(keys) = pages.try_next().await? {
             is_empty = false;
             for (name, task) in keys.iter().filter_map(|key| parse_task_key(key)) {
                 if let Some(finish_tag) = task.finish_tag {
-                    self.change_virtual_clock(name, task.priority, |clock| clock.recover(finish_tag));
+                    self.change_virtual_clock(name, task.priority, |clock| {
+                        clock.recover(finish_tag)
+                    });
                 }
             }
         }
@@ -90,16 +103,28 @@ impl<M> TaskQueues<M> {
     /// Returns the backlog of a queue, without its rates.
     pub async fn backlog(&self, name: &str) -> Result<QueueStats> {
         let large = || {
-            let counted = self.inner.lock().backlog_scan.backlogs.as_ref()?.get(name).cloned();
+            let counted = self
+                .inner
+                .lock()
+                .backlog_scan
+                .backlogs
+                .as_ref()?
+                .get(name)
+                .cloned();
             counted.filter(|stats| stats.total().count > MAX_RECOUNTED_TASKS)
         };
-        if let Some(stats) = self.change(name, |queue| queue.ready.backlog()).or_else(large) {
+        if let Some(stats) = self
+            .change(name, |queue| queue.ready.backlog())
+            .or_else(large)
+        {
             return Ok(stats);
         }
         let mut pages = self.scan_queue(name);
         let mut stats = QueueStats::default();
         while let Some(keys) = pages.try_next().await? {
-            keys.iter().filter_map(|key| parse_task_key(key)).for_each(|(_, task)| stats.count(&task));
+            keys.iter()
+                .filter_map(|key| parse_task_key(key))
+                .for_each(|(_, task)| stats.count(&task));
         }
         Ok(stats)
     }
@@ -109,8 +134,12 @@ impl<M> TaskQueues<M> {
         let mut backlogs = HashMap::<String, QueueStats>::new();
         while let Some(keys) = pages.try_next().await? {
             for (name, task) in keys.iter().filter_map(|key| parse_task_key(key)) {
-                let has_capacity = backlogs.len() < MAX_SCANNED_QUEUES || backlogs.contains_key(name);
-                backlogs.entry(if has_capacity { name } else { "" }.to_owned()).or_default().count(&task);
+                let has_capacity =
+                    backlogs.len() < MAX_SCANNED_QUEUES || backlogs.contains_key(name);
+                backlogs
+                    .entry(if has_capacity { name } else { "" }.to_owned())
+                    .or_default()
+                    .count(&task);
             }
         }
         Ok(backlogs)
@@ -119,10 +148,14 @@ impl<M> TaskQueues<M> {
 
 impl<M: Send + 'static> TaskQueues<M> {
     /// Returns the known backlogs, without waiting. Starts a backlog scan if they are incomplete or outdated.
-    pub(crate) fn backlogs(self: &Arc<Self>, stopping: &CancellationToken) -> HashMap<String, QueueStats> {
+    pub(crate) fn backlogs(
+        self: &Arc<Self>,
+        stopping: &CancellationToken,
+    ) -> HashMap<String, QueueStats> {
         let inner = &mut *self.inner.lock();
         let backlog_scan = &mut inner.backlog_scan;
-        let is_needed = !(backlog_scan.is_current || backlog_scan.is_running || inner.initial.is_complete());
+        let is_needed =
+            !(backlog_scan.is_current || backlog_scan.is_running || inner.initial.is_complete());
         if is_needed && backlog_scan.next_at.is_none_or(|at| at <= Instant::now()) {
             (backlog_scan.is_current, backlog_scan.is_running) = (true, true);
             let queues = self.clone();
@@ -135,7 +168,10 @@ impl<M: Send + 'static> TaskQueues<M> {
         // The queues that were counted together may be in memory by now, where their changes go unnoticed.
         backlog_scan.is_current &= !backlogs.contains_key("");
         backlogs.extend(
-            inner.queues.iter().filter_map(|(name, queue)| Some((name.clone(), queue.ready.backlog()?))),
+            inner
+                .queues
+                .iter()
+                .filter_map(|(name, queue)| Some((name.clone(), queue.ready.backlog()?))),
         );
         backlogs
     }
@@ -144,11 +180,16 @@ impl<M: Send + 'static> TaskQueues<M> {
         let began = Instant::now();
         let counted = self.count_all().await;
         let backlog_scan = &mut self.inner.lock().backlog_scan;
-        backlog_scan.backlogs =
-            counted.inspect_err(|error| tracing::debug!(%error, "can't count the ready tasks")).ok();
+        backlog_scan.backlogs = counted
+            .inspect_err(|error| tracing::debug!(%error, "can't count the ready tasks"))
+            .ok();
         backlog_scan.is_current &= backlog_scan.backlogs.is_some();
         backlog_scan.is_running = false;
-        let factor = if backlog_scan.backlogs.is_some() { SCAN_PAUSE_FACTOR } else { 0 };
+        let factor = if backlog_scan.backlogs.is_some() {
+            SCAN_PAUSE_FACTOR
+        } else {
+            0
+        };
         backlog_scan.next_at = Some(Instant::now() + MIN_SCAN_PAUSE.max(began.elapsed() * factor));
     }
 }

@@ -28,7 +28,8 @@ impl TaskStats {
     }
 
     pub fn age_ms(&self, now_ms: u64) -> u64 {
-        self.oldest_ms.map_or(0, |oldest_ms| now_ms.saturating_sub(oldest_ms))
+        self.oldest_ms
+            .map_or(0, |oldest_ms| now_ms.saturating_sub(oldest_ms))
     }
 }
 
@@ -38,7 +39,11 @@ pub struct QueueStats(pub BTreeMap<u8, TaskStats>);
 
 impl QueueStats {
     pub(super) fn count(&mut self, task: &TaskPosition<'_>) {
-        let one = TaskStats { count: 1, oldest_ms: Some(task.ready_ms), ..TaskStats::default() };
+        let one = TaskStats {
+            count: 1,
+            oldest_ms: Some(task.ready_ms),
+            ..TaskStats::default()
+        };
         self.0.entry(task.priority).or_default().add(one);
     }
 
@@ -80,7 +85,10 @@ impl RateMeter {
         let number = now_ms / BUCKET_MS;
         let bucket = &mut self.0[number as usize % BUCKETS];
         if bucket.number != number {
-            *bucket = MeterBucket { number, ..MeterBucket::default() };
+            *bucket = MeterBucket {
+                number,
+                ..MeterBucket::default()
+            };
         }
         bucket.added += u32::from(event != QueueEvent::Dispatched);
         bucket.dispatched += u32::from(event != QueueEvent::Added);
@@ -89,7 +97,11 @@ impl RateMeter {
     pub fn rates(&self, now_ms: u64) -> TaskStats {
         let span_s = ((BUCKETS as u64 - 1) * BUCKET_MS + now_ms % BUCKET_MS) as f32 / 1000.0;
         let mut rates = TaskStats::default();
-        for bucket in self.0.iter().filter(|bucket| bucket.number + BUCKETS as u64 > now_ms / BUCKET_MS) {
+        for bucket in self
+            .0
+            .iter()
+            .filter(|bucket| bucket.number + BUCKETS as u64 > now_ms / BUCKET_MS)
+        {
             rates.added_per_s += bucket.added as f32 / span_s;
             rates.dispatched_per_s += bucket.dispatched as f32 / span_s;
         }

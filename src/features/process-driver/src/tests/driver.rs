@@ -25,8 +25,13 @@ fn store_with(count: u64, job: impl Fn(u64) -> Job) -> Arc<TestStore> {
 
 /// Half of the open jobs sleep, and the others wait for a worker.
 async fn rows_read_before_the_first_timer(open: u64) -> usize {
-    let store =
-        store_with(open, |n| if n % 2 == 0 { Job::sleeping(NOW_MS + HOUR_MS + n) } else { Job::ready(n) });
+    let store = store_with(open, |n| {
+        if n % 2 == 0 {
+            Job::sleeping(NOW_MS + HOUR_MS + n)
+        } else {
+            Job::ready(n)
+        }
+    });
     store.replace("first", Job::default(), Job::sleeping(NOW_MS + 100));
     let jobs = Jobs::lead(&store).await;
     until(|| *jobs.fired.lock() == [key("first")]).await;
@@ -43,15 +48,35 @@ async fn the_first_timer_needs_no_more_rows_with_200_000_open_processes_than_wit
 #[tokio::test]
 async fn a_new_leader_serves_tasks_by_priority_and_then_oldest_first() {
     const COUNT: u64 = 8_000;
-    let store = store_with(COUNT, |n| Job { priority: n % 2, ..Job::ready(1 + n) });
+    let store = store_with(COUNT, |n| Job {
+        priority: n % 2,
+        ..Job::ready(1 + n)
+    });
     let jobs = Jobs::lead(&store).await;
-    jobs.change(&key("newest"), |job| *job = Job::ready(NOW_MS)).await.expect("started");
-    assert_eq!(jobs.driver.queues.backlog("q").await.expect("counted").total().count, COUNT + 1);
+    jobs.change(&key("newest"), |job| *job = Job::ready(NOW_MS))
+        .await
+        .expect("started");
+    assert_eq!(
+        jobs.driver
+            .queues
+            .backlog("q")
+            .await
+            .expect("counted")
+            .total()
+            .count,
+        COUNT + 1
+    );
     for number in (1..COUNT).step_by(2).chain((0..COUNT).step_by(2)) {
-        assert_eq!(jobs.poll(Duration::ZERO).await, Some(key(&number.to_string())));
+        assert_eq!(
+            jobs.poll(Duration::ZERO).await,
+            Some(key(&number.to_string()))
+        );
     }
     assert_eq!(
-        (jobs.poll(Duration::ZERO).await, jobs.poll(Duration::ZERO).await),
+        (
+            jobs.poll(Duration::ZERO).await,
+            jobs.poll(Duration::ZERO).await
+        ),
         (Some(key("newest")), None)
     );
     assert!(store.0.lock().values.is_empty());
@@ -65,8 +90,13 @@ async fn timers_and_tasks_that_do_not_fit_into_memory_are_read_again() {
     let key = |number: usize| key(&format!("{number:NAME_BYTES$}"));
     let jobs = Jobs::lead(&store).await;
     for number in (0..COUNT).map(|nth| nth * 7 % COUNT) {
-        let new = Job { due_ms: NOW_MS + HOUR_MS + number as u64, ..Job::ready(1 + number as u64) };
-        jobs.change(&key(number), |job| *job = new).await.expect("started");
+        let new = Job {
+            due_ms: NOW_MS + HOUR_MS + number as u64,
+            ..Job::ready(1 + number as u64)
+        };
+        jobs.change(&key(number), |job| *job = new)
+            .await
+            .expect("started");
     }
     let [processes, timers, tasks] = jobs.driver.counts();
     assert!(
@@ -83,10 +113,14 @@ async fn timers_and_tasks_that_do_not_fit_into_memory_are_read_again() {
 
 #[tokio::test]
 async fn timers_and_tasks_survive_a_split_and_a_merge() {
-    let store = store_with(600, |n| Job { due_ms: NOW_MS, ..Job::ready(1 + n) });
+    let store = store_with(600, |n| Job {
+        due_ms: NOW_MS,
+        ..Job::ready(1 + n)
+    });
     let half = KeyRange::new(saga_range().start, saga_shard_starts(2).pop());
-    let (left, right): (Vec<Bytes>, Vec<Bytes>) =
-        (0..600).map(|n| key(&n.to_string())).partition(|key| half.contains(key));
+    let (left, right): (Vec<Bytes>, Vec<Bytes>) = (0..600)
+        .map(|n| key(&n.to_string()))
+        .partition(|key| half.contains(key));
     for (keys, expected) in [(half, left), (saga_range(), right)] {
         let jobs = Jobs::lead_range(&store, keys).await;
         until(|| jobs.fired.lock().len() == expected.len()).await;
@@ -112,7 +146,9 @@ async fn the_changes_of_other_writers_are_noticed() {
     let store = Arc::default();
     let late = Job::sleeping(NOW_MS + HOUR_MS);
     let jobs = Jobs::lead(&store).await;
-    jobs.change(&key("cached"), |job| *job = late).await.expect("started");
+    jobs.change(&key("cached"), |job| *job = late)
+        .await
+        .expect("started");
     store.replace("cached", late, Job::sleeping(NOW_MS + 50));
     store.replace("new", Job::default(), Job::ready(1));
     assert_eq!(jobs.poll(TIMEOUT).await, Some(key("new")));
@@ -124,7 +160,9 @@ async fn no_task_is_lost_if_a_commit_fails_or_a_worker_disconnects() {
     let store = Arc::default();
     let jobs = Jobs::lead(&store).await;
     store.0.lock().failure = Some(true);
-    jobs.change(&key("a"), |job| *job = Job::ready(1)).await.expect_err("the reply is lost");
+    jobs.change(&key("a"), |job| *job = Job::ready(1))
+        .await
+        .expect_err("the reply is lost");
     until(|| jobs.driver.queues.known_backlog("q") == 1).await;
     assert!(jobs.poll(TIMEOUT).now_or_never().is_none());
     until(|| jobs.driver.queues.known_backlog("q") == 1).await;
@@ -138,7 +176,14 @@ async fn a_step_that_renews_a_timeout_reads_nothing_and_writes_only_the_head() {
     let jobs = Jobs::lead(&store).await;
     let step = async |steps| {
         let due_ms = (NOW_MS + HOUR_MS).next_multiple_of(1 << 16) + steps;
-        jobs.change(&key("a"), |job| *job = Job { steps, ..Job::sleeping(due_ms) }).await.expect("stepped");
+        jobs.change(&key("a"), |job| {
+            *job = Job {
+                steps,
+                ..Job::sleeping(due_ms)
+            }
+        })
+        .await
+        .expect("stepped");
         let rows = store.0.lock();
         (rows.rows_read, rows.rows_written, rows.commits)
     };
@@ -146,7 +191,9 @@ async fn a_step_that_renews_a_timeout_reads_nothing_and_writes_only_the_head() {
     assert_eq!(step(2).await, (read, written + 1, commits + 1));
     // The row of this timeout is due early, but the timeout is not.
     let due_ms = jobs.driver.clock.now_ms() + 50;
-    jobs.change(&key("a"), |job| job.due_ms = due_ms).await.expect("stepped");
+    jobs.change(&key("a"), |job| job.due_ms = due_ms)
+        .await
+        .expect("stepped");
     until(|| store.0.lock().values.is_empty()).await;
 }
 
@@ -155,13 +202,22 @@ async fn each_transient_timer_is_returned_once_in_order_of_its_due_time() {
     let timers = Timers::default();
     let store = TestStore::default();
     let clock = EngineClock::new(false, |_| NOW_MS);
-    for (name, hours) in [("b", Some(20)), ("a", Some(30)), ("c", Some(10)), ("c", Some(25)), ("b", None)] {
+    for (name, hours) in [
+        ("b", Some(20)),
+        ("a", Some(30)),
+        ("c", Some(10)),
+        ("c", Some(25)),
+        ("b", None),
+    ] {
         timers.set(&key(name), hours.map(|hours| hours * HOUR_MS));
     }
     assert_eq!((timers.first_ms(), timers.count()), (Some(25 * HOUR_MS), 2));
     for (hours, expected) in [(24, None), (40, Some("c")), (40, Some("a")), (40, None)] {
         clock.advance_to(hours * HOUR_MS);
-        assert_eq!(timers.pop_due(&store, &clock).await.expect("no read"), expected.map(key));
+        assert_eq!(
+            timers.pop_due(&store, &clock).await.expect("no read"),
+            expected.map(key)
+        );
     }
     assert_eq!(timers.first_ms(), None);
 }
@@ -175,7 +231,12 @@ async fn a_jump_of_the_clock_ends_the_wait_for_a_timer() {
     let mut next = std::pin::pin!(timers.next_due(&store, &clock));
     assert!(next.as_mut().now_or_never().is_none());
     clock.advance_to(HOUR_MS);
-    assert_eq!(tokio::time::timeout(TIMEOUT, next).await.expect("the timer is due"), key("a"));
+    assert_eq!(
+        tokio::time::timeout(TIMEOUT, next)
+            .await
+            .expect("the timer is due"),
+        key("a")
+    );
 }
 
 #[tokio::test]
@@ -198,17 +259,27 @@ async fn a_deletion_fills_its_transactions_and_ends_with_the_last_keys() {
     for (rows_per_range, transactions) in [(3, 1), (1_200, 3)] {
         let store = Arc::<TestStore>::default();
         let head = [Bytes::from("head")];
-        let rows = (0..rows_per_range).flat_map(|row| ["a", "b"].map(|range| format!("{range}{row}")));
+        let rows =
+            (0..rows_per_range).flat_map(|row| ["a", "b"].map(|range| format!("{range}{row}")));
         let keys = rows.chain(["head".into(), "other".into()]);
         let at = store.write(keys.map(|key| Job::sleeping(1).head(&key.into())).collect());
         let shard: Arc<dyn ShardStore> = store.clone();
         let ranges = ["a", "b"].map(KeyRange::prefix);
         let deleted = shard.subscribe(|_| true);
         let outdated = shard.delete(&ranges, head.to_vec(), at.prev(), &head).await;
-        assert_eq!(outdated.map_err(|error| error.kind), Err(ErrorKind::Conflict));
-        shard.delete(&ranges, head.to_vec(), at, &head).await.expect("deletes");
+        assert_eq!(
+            outdated.map_err(|error| error.kind),
+            Err(ErrorKind::Conflict)
+        );
+        shard
+            .delete(&ranges, head.to_vec(), at, &head)
+            .await
+            .expect("deletes");
         assert_eq!(store.0.lock().commits, 1 + transactions);
         assert!(store.0.lock().values.keys().eq(["other"]));
-        assert_eq!(deleted.skip(2 * rows_per_range).next().await, Some(("head".into(), true)));
+        assert_eq!(
+            deleted.skip(2 * rows_per_range).next().await,
+            Some(("head".into(), true))
+        );
     }
 }

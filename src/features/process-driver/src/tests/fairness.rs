@@ -19,7 +19,13 @@ struct QueueLeader {
 
 impl QueueLeader {
     async fn new(store: Arc<TestStore>) -> Self {
-        let queues = TaskQueues::new(EngineShard { store: store.clone(), keys: saga_range() }, Jobs::ROWS);
+        let queues = TaskQueues::new(
+            EngineShard {
+                store: store.clone(),
+                keys: saga_range(),
+            },
+            Jobs::ROWS,
+        );
         queues.recover_finish_tags().await.expect("read");
         Self { store, queues }
     }
@@ -28,15 +34,24 @@ impl QueueLeader {
     fn add(&self, tenant: char, count: u64, priority: u8, weight: f32) {
         for _ in 0..count {
             let number = self.store.0.lock().commits;
-            let mut task =
-                ReadyTask { queue: "q".to_owned(), priority, ready_ms: number, ..ReadyTask::default() };
+            let mut task = ReadyTask {
+                queue: "q".to_owned(),
+                priority,
+                ready_ms: number,
+                ..ReadyTask::default()
+            };
             if tenant != '-' {
                 task.finish_tag = self.queues.assign_finish_tag(&task, tenant.into(), weight);
             }
             let process = key(&format!("{tenant}{number}"));
             let mut writes = Vec::new();
             let index_entries = IndexEntries::new(None, [(number, task.clone())]);
-            Jobs::ROWS.write_index_entries(&process, &IndexEntries::default(), &index_entries, &mut writes);
+            Jobs::ROWS.write_index_entries(
+                &process,
+                &IndexEntries::default(),
+                &index_entries,
+                &mut writes,
+            );
             self.store.write(writes);
             self.queues.push("q", &process, number, &task, true);
         }
@@ -52,7 +67,10 @@ impl QueueLeader {
             };
             taken.extend(tasks);
         }
-        taken.into_iter().map(|(process, number)| (char::from(process[3]), number)).unzip()
+        taken
+            .into_iter()
+            .map(|(process, number)| (char::from(process[3]), number))
+            .unzip()
     }
 }
 
@@ -81,15 +99,27 @@ async fn a_backlog_beyond_the_memory_is_fair_and_stays_so_under_a_new_leader() {
     second.add('c', 2, 0, 1.0);
     assert_eq!(second.take(7).await.0, "ababcac");
     let expected: Vec<_> = (3..MANY).chain([MANY + 2]).collect();
-    assert!(second.take(MANY).await.1 == expected, "the tasks of a key keep their order");
+    assert!(
+        second.take(MANY).await.1 == expected,
+        "the tasks of a key keep their order"
+    );
 }
 
 #[tokio::test]
 async fn many_small_keys_do_not_displace_a_large_one() {
     let leader = QueueLeader::new(Arc::default()).await;
     leader.add('a', 9, 0, 1.0);
-    let task = ReadyTask { queue: "q".to_owned(), ..ReadyTask::default() };
-    let assign = |key_hash| leader.queues.assign_finish_tag(&task, key_hash, 1.0).expect("known").number;
+    let task = ReadyTask {
+        queue: "q".to_owned(),
+        ..ReadyTask::default()
+    };
+    let assign = |key_hash| {
+        leader
+            .queues
+            .assign_finish_tag(&task, key_hash, 1.0)
+            .expect("known")
+            .number
+    };
     let stride = assign(1_000);
     assert!((1_001..70_000).all(|key_hash| assign(key_hash) == stride));
     assert_eq!([assign(1_000), assign('a'.into())], [stride, 10 * stride]);
@@ -103,13 +133,25 @@ async fn a_new_leader_knows_the_backlog_of_a_queue_without_workers() {
     first.add('-', 4, 0, 1.0);
     first.add('-', 2, 7, 1.0);
     let from_memory = first.queues.backlog("q").await.expect("counted");
-    let by_priority: Vec<_> =
-        from_memory.0.iter().map(|(priority, it)| (*priority, it.count, it.oldest_ms)).collect();
-    assert_eq!((by_priority, first.store.0.lock().rows_read), (vec![(0, 7, Some(0)), (7, 2, Some(7))], 0));
+    let by_priority: Vec<_> = from_memory
+        .0
+        .iter()
+        .map(|(priority, it)| (*priority, it.count, it.oldest_ms))
+        .collect();
+    assert_eq!(
+        (by_priority, first.store.0.lock().rows_read),
+        (vec![(0, 7, Some(0)), (7, 2, Some(7))], 0)
+    );
 
     let second = QueueLeader::new(first.store).await;
     let stopping = CancellationToken::new();
-    assert!(second.queues.backlogs(&stopping).is_empty(), "an unknown backlog is not reported as zero");
+    assert!(
+        second.queues.backlogs(&stopping).is_empty(),
+        "an unknown backlog is not reported as zero"
+    );
     until(|| second.queues.backlogs(&stopping).get("q") == Some(&from_memory)).await;
-    assert_eq!(second.queues.backlog("q").await.expect("counted"), from_memory);
+    assert_eq!(
+        second.queues.backlog("q").await.expect("counted"),
+        from_memory
+    );
 }

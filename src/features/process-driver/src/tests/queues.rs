@@ -13,8 +13,13 @@ use crate::{EngineShard, ProcessEngine, QueueRate, ReadyTask, TokenBuckets};
 use kvorum_types::codec::keyspace::saga_range;
 
 fn queues() -> Arc<TaskQueues<()>> {
-    let queues =
-        TaskQueues::new(EngineShard { store: Arc::<TestStore>::default(), keys: saga_range() }, Jobs::ROWS);
+    let queues = TaskQueues::new(
+        EngineShard {
+            store: Arc::<TestStore>::default(),
+            keys: saga_range(),
+        },
+        Jobs::ROWS,
+    );
     for subqueue in Subqueue::ALL {
         queues.skip_initial_read(subqueue);
     }
@@ -24,11 +29,20 @@ fn queues() -> Arc<TaskQueues<()>> {
 fn set_limit(queues: &TaskQueues<()>, buckets: Arc<TokenBuckets>, tasks_per_s: f64) {
     let reserve = move |rate: QueueRate| std::future::ready(buckets.reserve(&rate)).boxed();
     queues.permit_source.get_or_init(|| Box::new(reserve));
-    queues.set_limit("q", Some(QueueRate { name: "q".to_owned(), tasks_per_s }));
+    queues.set_limit(
+        "q",
+        Some(QueueRate {
+            name: "q".to_owned(),
+            tasks_per_s,
+        }),
+    );
 }
 
 fn ready() -> ReadyTask {
-    ReadyTask { queue: "q".to_owned(), ..ReadyTask::default() }
+    ReadyTask {
+        queue: "q".to_owned(),
+        ..ReadyTask::default()
+    }
 }
 
 fn push(queues: &TaskQueues<()>, name: &str, task: ReadyTask) {
@@ -37,7 +51,11 @@ fn push(queues: &TaskQueues<()>, name: &str, task: ReadyTask) {
 
 /// Returns the names of the processes, which have one letter each.
 fn take(queues: &TaskQueues<()>, max: usize) -> String {
-    queues.read_next("q").now_or_never().expect("nothing to read").expect("reserved");
+    queues
+        .read_next("q")
+        .now_or_never()
+        .expect("nothing to read")
+        .expect("reserved");
     let Ok(PollResult::Ready(tasks)) = queues.poll("q", "w", max, false) else {
         panic!("the poll should not wait")
     };
@@ -54,8 +72,22 @@ fn wait(queues: &TaskQueues<()>, queue: &str, worker: &str) -> PolledTasks<()> {
 #[test]
 fn tasks_are_ordered_by_priority_then_by_age() {
     let queues = queues();
-    for (name, priority, ready_ms) in [("c", 0, 1), ("d", 5, 2), ("a", 0, 3), ("b", 5, 4), ("c", 0, 1)] {
-        push(&queues, name, ReadyTask { priority, ready_ms, ..ready() });
+    for (name, priority, ready_ms) in [
+        ("c", 0, 1),
+        ("d", 5, 2),
+        ("a", 0, 3),
+        ("b", 5, 4),
+        ("c", 0, 1),
+    ] {
+        push(
+            &queues,
+            name,
+            ReadyTask {
+                priority,
+                ready_ms,
+                ..ready()
+            },
+        );
     }
     assert_eq!(take(&queues, 3), "dbc");
     wait(&queues, "other", "w");
@@ -68,10 +100,16 @@ fn waiting_workers_are_served_in_order_and_disconnected_ones_skipped() {
     let [first, second, third] = ["1", "2", "3"].map(|worker| wait(&queues, "q", worker));
     drop(first);
     push(&queues, "a", ready());
-    assert!(queues.waiting_offer("q", 1).is_none(), "the queued task comes first");
+    assert!(
+        queues.waiting_offer("q", 1).is_none(),
+        "the queued task comes first"
+    );
     let matches = queues.match_pollers();
     assert_eq!((matches.pairs.len(), matches.delay), (1, None));
-    assert_eq!((&matches.pairs[0].0.0, &*matches.pairs[0].1.worker), (&key("a"), "2"));
+    assert_eq!(
+        (&matches.pairs[0].0.0, &*matches.pairs[0].1.worker),
+        (&key("a"), "2")
+    );
     drop((second, third));
     assert!(queues.waiting_offer("q", 1).is_none());
 }
@@ -79,27 +117,50 @@ fn waiting_workers_are_served_in_order_and_disconnected_ones_skipped() {
 #[test]
 fn a_task_is_removed_from_both_of_its_queues() {
     let queues = queues();
-    let task = ReadyTask { preferred_queue: Some("other".to_owned()), ..ready() };
+    let task = ReadyTask {
+        preferred_queue: Some("other".to_owned()),
+        ..ready()
+    };
     queues.push("other", &key("a"), 0, &task, false);
     push(&queues, "a", task.clone());
     push(&queues, "b", ready());
     queues.remove(&key("a"), 0, &task);
     queues.remove(&key("a"), 0, &task);
-    assert_eq!((queues.known_backlog("other"), &*take(&queues, 9)), (0, "b"));
+    assert_eq!(
+        (queues.known_backlog("other"), &*take(&queues, 9)),
+        (0, "b")
+    );
 }
 
 #[test]
 fn one_poll_takes_a_bounded_size_but_at_least_one_task() {
     let queues = queues();
-    for (name, size_bytes) in
-        [("a", MAX_BATCH_BYTES * 3), ("b", MAX_BATCH_BYTES / 2), ("c", MAX_BATCH_BYTES / 2), ("d", 1)]
-    {
-        push(&queues, name, ReadyTask { size_bytes, ..ready() });
+    for (name, size_bytes) in [
+        ("a", MAX_BATCH_BYTES * 3),
+        ("b", MAX_BATCH_BYTES / 2),
+        ("c", MAX_BATCH_BYTES / 2),
+        ("d", 1),
+    ] {
+        push(
+            &queues,
+            name,
+            ReadyTask {
+                size_bytes,
+                ..ready()
+            },
+        );
     }
     assert_eq!([(); 3].map(|()| take(&queues, 9)), ["a", "bc", "d"]);
     // The size of a queued task can grow.
     for (name, size_bytes) in [("e", 1), ("f", 1), ("f", MAX_BATCH_BYTES)] {
-        push(&queues, name, ReadyTask { size_bytes, ..ready() });
+        push(
+            &queues,
+            name,
+            ReadyTask {
+                size_bytes,
+                ..ready()
+            },
+        );
     }
     assert_eq!(take(&queues, 9), "e");
 }
@@ -109,7 +170,9 @@ async fn closing_ends_all_waits() {
     let queues = queues();
     let mut before = wait(&queues, "q", "w");
     queues.close();
-    assert!(before.tasks.recv().await.is_none() && wait(&queues, "q", "w").tasks.recv().await.is_none());
+    assert!(
+        before.tasks.recv().await.is_none() && wait(&queues, "q", "w").tasks.recv().await.is_none()
+    );
     assert!(queues.watch("q").await.is_err());
 }
 
@@ -132,7 +195,10 @@ fn a_rate_limit_delays_tasks() {
     assert!(watch.try_recv().is_err() && take(&queues, 2).is_empty());
     queues.set_limit("q", None);
     assert_eq!(queues.match_pollers().pairs.len(), 1);
-    assert!(watch.try_recv().is_err(), "the waiting worker took the task");
+    assert!(
+        watch.try_recv().is_err(),
+        "the waiting worker took the task"
+    );
 }
 
 #[test]
@@ -146,7 +212,11 @@ fn shards_share_a_rate_limit_and_follow_its_changes() {
         push(&shards[1], name, ready());
         push(&shards[2], name, ready());
     }
-    assert_eq!(shards.each_ref().map(|shard| take(shard, 9)), ["", "a", ""], "an idle shard uses no permit");
+    assert_eq!(
+        shards.each_ref().map(|shard| take(shard, 9)),
+        ["", "a", ""],
+        "an idle shard uses no permit"
+    );
     assert!(shards[2].is_throttled("q"));
     set_limit(&shards[2], buckets.clone(), 0.0);
     assert_eq!(take(&shards[2], 9), "");
@@ -179,7 +249,13 @@ fn the_oldest_watcher_is_dropped_when_there_are_too_many() {
     let mut watches: Vec<_> = (0..=MAX_POLLERS).map(|_| queues.watch("q")).collect();
     push(&queues, "a", ready());
     queues.match_pollers();
-    assert_eq!(watches.iter_mut().filter_map(|watch| watch.try_recv().ok()).count(), MAX_POLLERS);
+    assert_eq!(
+        watches
+            .iter_mut()
+            .filter_map(|watch| watch.try_recv().ok())
+            .count(),
+        MAX_POLLERS
+    );
 }
 
 #[test]
@@ -196,7 +272,13 @@ async fn a_stalled_read_does_not_delay_other_queues() {
     let store = Arc::<TestStore>::default();
     store.replace("a", Job::default(), Job::ready(1));
     store.0.lock().stalled_suffix = Some("slow");
-    let queues = TaskQueues::<()>::new(EngineShard { store, keys: saga_range() }, Jobs::ROWS);
+    let queues = TaskQueues::<()>::new(
+        EngineShard {
+            store,
+            keys: saga_range(),
+        },
+        Jobs::ROWS,
+    );
     let _polls = ["slow", "q"].map(|queue| wait(&queues, queue, "w"));
     let pairs = tokio::time::timeout(Duration::from_secs(120), queues.next_matches()).await;
     assert_eq!(pairs.expect("the other queue is read")[0].0, (key("a"), 0));

@@ -100,7 +100,12 @@ impl ShardStore for TestStore {
         Box::pin(async move {
             let mut rows = self.0.lock();
             rows.rows_read += keys.len();
-            Ok((Timestamp(rows.commits), keys.iter().map(|key| rows.values.get(key).cloned()).collect()))
+            Ok((
+                Timestamp(rows.commits),
+                keys.iter()
+                    .map(|key| rows.values.get(key).cloned())
+                    .collect(),
+            ))
         })
     }
 
@@ -117,10 +122,15 @@ impl ShardStore for TestStore {
             }
             let result = {
                 let rows = &mut *self.0.lock();
-                let mut found =
-                    rows.values.range(range.start.clone()..).take_while(|(key, _)| range.contains(key));
-                let page: StoredRows =
-                    found.by_ref().take(max_rows).map(|(key, row)| (key.clone(), row.clone())).collect();
+                let mut found = rows
+                    .values
+                    .range(range.start.clone()..)
+                    .take_while(|(key, _)| range.contains(key));
+                let page: StoredRows = found
+                    .by_ref()
+                    .take(max_rows)
+                    .map(|(key, row)| (key.clone(), row.clone()))
+                    .collect();
                 rows.rows_read += page.len();
                 (page, found.next().map(|(key, _)| key.clone()))
             };
@@ -139,16 +149,28 @@ impl ShardStore for TestStore {
             tokio::task::yield_now().await;
             let changed_ts = |key: &Bytes| {
                 let rows = self.0.lock();
-                rows.values.get(key).map(|row| row.commit_ts).or(rows.deleted.get(key).copied())
+                rows.values
+                    .get(key)
+                    .map(|row| row.commit_ts)
+                    .or(rows.deleted.get(key).copied())
             };
             if reads.iter().any(|key| changed_ts(key) > Some(start)) {
                 return Err(Error::conflict(
                     "changed",
-                    Conflict { reason: ConflictReason::Changed, key: None, ts: None, is_final: true },
+                    Conflict {
+                        reason: ConflictReason::Changed,
+                        key: None,
+                        ts: None,
+                        is_final: true,
+                    },
                 ));
             }
             let failure = self.0.lock().failure.take();
-            let ts = self.write(if failure == Some(false) { Vec::new() } else { writes });
+            let ts = self.write(if failure == Some(false) {
+                Vec::new()
+            } else {
+                writes
+            });
             tokio::task::yield_now().await;
             failure.map_or(Ok(ts), |_| Err(Error::undetermined("no reply")))
         })
@@ -177,19 +199,30 @@ pub struct Job {
 
 impl Job {
     pub fn sleeping(due_ms: u64) -> Self {
-        Self { due_ms, ..Self::default() }
+        Self {
+            due_ms,
+            ..Self::default()
+        }
     }
 
     pub fn ready(ready_ms: u64) -> Self {
-        Self { ready_ms, ..Self::default() }
+        Self {
+            ready_ms,
+            ..Self::default()
+        }
     }
 
     pub fn head(self, key: &Bytes) -> TxnWrite {
         if self.due_ms == 0 && self.ready_ms == 0 {
             return TxnWrite::Delete { key: key.clone() };
         }
-        let value = [self.due_ms, self.ready_ms, self.priority, self.steps].map(u64::to_be_bytes).concat();
-        TxnWrite::Put { key: key.clone(), value: value.into() }
+        let value = [self.due_ms, self.ready_ms, self.priority, self.steps]
+            .map(u64::to_be_bytes)
+            .concat();
+        TxnWrite::Put {
+            key: key.clone(),
+            value: value.into(),
+        }
     }
 }
 
@@ -203,7 +236,9 @@ pub async fn until(condition: impl Fn() -> bool) {
             tokio::time::sleep(Duration::from_millis(1)).await;
         }
     };
-    tokio::time::timeout(Duration::from_secs(120), wait).await.expect("the condition should become true");
+    tokio::time::timeout(Duration::from_secs(120), wait)
+        .await
+        .expect("the condition should become true");
 }
 
 pub struct Jobs {
@@ -220,11 +255,17 @@ impl Jobs {
     pub async fn lead_range(store: &Arc<TestStore>, keys: KeyRange) -> Arc<Self> {
         let caches = CacheBudget::new(&MemoryLimit::new(1 << 28));
         let driver = Driver::new(
-            EngineShard { store: store.clone(), keys },
+            EngineShard {
+                store: store.clone(),
+                keys,
+            },
             EngineClock::new(false, |_| NOW_MS),
             caches,
         );
-        let jobs = driver.attach(Self { driver: driver.clone(), fired: Mutex::default() });
+        let jobs = driver.attach(Self {
+            driver: driver.clone(),
+            fired: Mutex::default(),
+        });
         tokio::spawn(driver.run());
         jobs.driver.ready().await;
         jobs
@@ -236,9 +277,19 @@ impl Jobs {
             let before = *job;
             change(job);
             let writes = Vec::from_iter((*job != before).then(|| job.head(key)));
-            (ProcessChange { writes, ..ProcessChange::default() }, *job != before)
+            (
+                ProcessChange {
+                    writes,
+                    ..ProcessChange::default()
+                },
+                *job != before,
+            )
         };
-        Ok(self.driver.change(key, Freshness::Cached, &mut operation).await?.0)
+        Ok(self
+            .driver
+            .change(key, Freshness::Cached, &mut operation)
+            .await?
+            .0)
     }
 
     pub async fn poll(&self, wait: Duration) -> Option<Bytes> {
@@ -246,7 +297,11 @@ impl Jobs {
             until: tokio::time::Instant::now() + wait,
             cancelled: self.driver.stopping.clone(),
         };
-        self.driver.poll("q", "worker", 1, &limit).await.expect("polled").pop()
+        self.driver
+            .poll("q", "worker", 1, &limit)
+            .await
+            .expect("polled")
+            .pop()
     }
 }
 
@@ -254,7 +309,12 @@ impl ProcessEngine for Jobs {
     type State = Job;
     type Task = Bytes;
 
-    const ROWS: ProcessRows = ProcessRows { open: 1, closed: 2, timer: 3, task: 4 };
+    const ROWS: ProcessRows = ProcessRows {
+        open: 1,
+        closed: 2,
+        timer: 3,
+        task: 4,
+    };
     const RETENTION_INTERVAL: Duration = Duration::from_secs(60);
 
     fn timer(job: &Job) -> Option<ProcessTimer> {
@@ -276,7 +336,11 @@ impl ProcessEngine for Jobs {
     }
 
     fn cache_policy(job: &Job, _: u64) -> CachePolicy {
-        if job.due_ms == 0 && job.ready_ms == 0 { CachePolicy::Evict } else { CachePolicy::KeepUnlessFull }
+        if job.due_ms == 0 && job.ready_ms == 0 {
+            CachePolicy::Evict
+        } else {
+            CachePolicy::KeepUnlessFull
+        }
     }
 
     fn size_bytes(_: &Job) -> usize {
@@ -291,22 +355,36 @@ impl ProcessEngine for Jobs {
         _: &'a mut WorkMemory,
     ) -> BoxFuture<'a, Result<Job>> {
         Box::pin(async move {
-            let field = |nth: usize| head.map_or(0, |head| u64::from_be_bytes(head.as_chunks().0[nth]));
-            Ok(Job { due_ms: field(0), ready_ms: field(1), priority: field(2), steps: field(3) })
+            let field =
+                |nth: usize| head.map_or(0, |head| u64::from_be_bytes(head.as_chunks().0[nth]));
+            Ok(Job {
+                due_ms: field(0),
+                ready_ms: field(1),
+                priority: field(2),
+                steps: field(3),
+            })
         })
     }
 
     fn tick<'a>(&'a self, key: &'a Bytes, _: Freshness) -> BoxFuture<'a, Result<()>> {
         Box::pin(async move {
             let now_ms = self.driver.clock.now_ms();
-            if self.change(key, |job| job.due_ms *= u64::from(job.due_ms > now_ms)).await? {
+            if self
+                .change(key, |job| job.due_ms *= u64::from(job.due_ms > now_ms))
+                .await?
+            {
                 self.fired.lock().push(key.clone());
             }
             Ok(())
         })
     }
 
-    fn dispatch<'a>(&'a self, key: &'a Bytes, _: u64, offer: TaskOffer<Bytes>) -> BoxFuture<'a, Result<()>> {
+    fn dispatch<'a>(
+        &'a self,
+        key: &'a Bytes,
+        _: u64,
+        offer: TaskOffer<Bytes>,
+    ) -> BoxFuture<'a, Result<()>> {
         Box::pin(async move {
             if self.change(key, |job| job.ready_ms = 0).await? {
                 self.driver.send_task(key.clone(), offer);
@@ -316,7 +394,11 @@ impl ProcessEngine for Jobs {
     }
 
     fn take_back(&self, key: Bytes) -> BoxFuture<'_, Result<()>> {
-        Box::pin(async move { self.change(&key, |job| job.ready_ms = NOW_MS).await.map(drop) })
+        Box::pin(async move {
+            self.change(&key, |job| job.ready_ms = NOW_MS)
+                .await
+                .map(drop)
+        })
     }
 
     fn reserve_permits(&self, rate: QueueRate) -> BoxFuture<'_, Result<Duration>> {

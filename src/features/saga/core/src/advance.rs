@@ -9,7 +9,9 @@ use bytes::Bytes;
 
 use super::apply::SagaMachine;
 use super::event::HistoryEntryKind;
-use super::state::{AfterCompensation, OutboxEntry, PauseCause, SagaMessage, SagaOutcome, SagaPhase, Signal};
+use super::state::{
+    AfterCompensation, OutboxEntry, PauseCause, SagaMessage, SagaOutcome, SagaPhase, Signal,
+};
 use super::{StepKind, TaskEvent, TaskKind, TaskRef, TaskStatus, TaskToken};
 
 impl SagaMachine<'_> {
@@ -34,7 +36,10 @@ impl SagaMachine<'_> {
         let stage = self.definition.stage(self.state.stage);
         let mut all_done = true;
         for step in stage {
-            let action = TaskRef { step, kind: TaskKind::Action };
+            let action = TaskRef {
+                step,
+                kind: TaskKind::Action,
+            };
             let status = self.status(action);
             all_done &= status == TaskStatus::Done;
             match status {
@@ -59,7 +64,10 @@ impl SagaMachine<'_> {
     }
 
     pub(super) fn status(&self, at: TaskRef) -> TaskStatus {
-        self.state.task(at).map(|task| task.status).unwrap_or_default()
+        self.state
+            .task(at)
+            .map(|task| task.status)
+            .unwrap_or_default()
     }
 
     /// Schedules a task. Sleeps, signal steps and child sagas start immediately; other tasks wait for a
@@ -67,8 +75,12 @@ impl SagaMachine<'_> {
     pub(super) fn schedule(&mut self, at: TaskRef) {
         let now_ms = self.now_ms;
         let fence = self.state.fence + 1;
-        let step_kind = self.step_kind(at.step).filter(|_| at.kind == TaskKind::Action);
-        let Some(task) = self.state.task_mut(at) else { return };
+        let step_kind = self
+            .step_kind(at.step)
+            .filter(|_| at.kind == TaskKind::Action);
+        let Some(task) = self.state.task_mut(at) else {
+            return;
+        };
         task.step(TaskEvent::Schedule);
         task.scheduled_ms = now_ms;
         self.change.must_store = true;
@@ -86,13 +98,18 @@ impl SagaMachine<'_> {
         self.state.fence = fence;
         self.record(Some(at.step), HistoryEntryKind::Waiting);
         if let Some(StepKind::Child { .. }) = step_kind {
-            self.send(SagaMessage::StartChild { token: TaskToken { task: at, fence } });
+            self.send(SagaMessage::StartChild {
+                token: TaskToken { task: at, fence },
+            });
         }
     }
 
     pub(super) fn send(&mut self, message: SagaMessage) {
         self.state.last_message_id += 1;
-        self.state.outbox.push(OutboxEntry { id: self.state.last_message_id, message });
+        self.state.outbox.push(OutboxEntry {
+            id: self.state.last_message_id,
+            message,
+        });
         self.change.must_store = true;
     }
 
@@ -101,7 +118,12 @@ impl SagaMachine<'_> {
         let Some(StepKind::Signal { signal, .. }) = self.step_kind(at.step) else {
             return false;
         };
-        let Some(index) = self.state.signals.iter().position(|sent| sent.name == *signal) else {
+        let Some(index) = self
+            .state
+            .signals
+            .iter()
+            .position(|sent| sent.name == *signal)
+        else {
             return false;
         };
         let Signal { payload, .. } = self.state.signals.remove(index);
@@ -114,17 +136,24 @@ impl SagaMachine<'_> {
     /// In all other cases, the saga is compensated.
     fn step_failed(&mut self, step: usize) -> bool {
         let name = self.step_name(step).to_owned();
-        let why = self.failure_message(TaskRef { step, kind: TaskKind::Action });
+        let why = self.failure_message(TaskRef {
+            step,
+            kind: TaskKind::Action,
+        });
         if self.state.is_past_pivot(self.definition) {
-            let reason =
-                format!("step {name} failed, but must succeed since it comes after the pivot: {why}");
+            let reason = format!(
+                "step {name} failed, but must succeed since it comes after the pivot: {why}"
+            );
             self.pause_for(PauseCause::TaskFailed { step }, reason);
             return false;
         }
         if self.is_pivot_unknown(step) {
             return self.check_pivot(step);
         }
-        self.halt(AfterCompensation::Fail, format!("step {name} failed: {why}"));
+        self.halt(
+            AfterCompensation::Fail,
+            format!("step {name} failed: {why}"),
+        );
         true
     }
 
@@ -144,8 +173,14 @@ impl SagaMachine<'_> {
     /// Schedules the check that finds out whether the pivot took effect. If there is no check, or if the
     /// check has failed, pauses the saga.
     pub(super) fn check_pivot(&mut self, step: usize) -> bool {
-        let check = TaskRef { step, kind: TaskKind::Check };
-        let has_check = self.definition.step(step).is_some_and(|step| step.check.is_some());
+        let check = TaskRef {
+            step,
+            kind: TaskKind::Check,
+        };
+        let has_check = self
+            .definition
+            .step(step)
+            .is_some_and(|step| step.check.is_some());
         match self.status(check) {
             TaskStatus::Idle if has_check => {
                 self.schedule(check);
@@ -171,20 +206,33 @@ impl SagaMachine<'_> {
     }
 
     pub(super) fn settle_pivot(&mut self, step: usize, took_effect: bool) {
-        let at = TaskRef { step, kind: TaskKind::Action };
-        let Some(task) = self.state.task_mut(at) else { return };
+        let at = TaskRef {
+            step,
+            kind: TaskKind::Action,
+        };
+        let Some(task) = self.state.task_mut(at) else {
+            return;
+        };
         task.outcome_unknown = false;
         if took_effect && task.step(TaskEvent::Resolve) {
             let attempt = task.attempts;
             self.set_output(step, Bytes::new());
-            self.record(Some(step), HistoryEntryKind::Completed { kind: TaskKind::Action, attempt });
+            self.record(
+                Some(step),
+                HistoryEntryKind::Completed {
+                    kind: TaskKind::Action,
+                    attempt,
+                },
+            );
         }
     }
 
     pub(super) fn close(&mut self, outcome: SagaOutcome) {
         let not_compensated = match outcome {
             SagaOutcome::Terminated => self.not_compensated(),
-            SagaOutcome::Completed | SagaOutcome::Compensated | SagaOutcome::Cancelled => Vec::new(),
+            SagaOutcome::Completed | SagaOutcome::Compensated | SagaOutcome::Cancelled => {
+                Vec::new()
+            }
         };
         self.state.phase = SagaPhase::Closed { outcome };
         self.state.closed_ms = self.now_ms;
@@ -193,21 +241,35 @@ impl SagaMachine<'_> {
         if self.state.parent.is_some() {
             self.send(SagaMessage::NotifyParent);
         }
-        self.record(None, HistoryEntryKind::Closed { outcome, not_compensated });
+        self.record(
+            None,
+            HistoryEntryKind::Closed {
+                outcome,
+                not_compensated,
+            },
+        );
     }
 
     /// Returns the names of the steps whose effects may remain, because they were not compensated. This
     /// includes running steps, which may still take effect.
     fn not_compensated(&self) -> Vec<String> {
-        let steps = self.definition.steps().iter().zip(&self.state.steps).filter(|(step, state)| {
-            let may_take_effect = match &step.kind {
-                StepKind::Sleep { .. } | StepKind::Signal { .. } => return false,
-                // Once the saga has closed, a running transaction can no longer commit.
-                StepKind::Task(task) if task.is_txn => false,
-                StepKind::Task(_) | StepKind::Child { .. } => state.action.status == TaskStatus::Running,
-            };
-            (state.may_have_effect() || may_take_effect) && state.compensation.status != TaskStatus::Done
-        });
+        let steps = self
+            .definition
+            .steps()
+            .iter()
+            .zip(&self.state.steps)
+            .filter(|(step, state)| {
+                let may_take_effect = match &step.kind {
+                    StepKind::Sleep { .. } | StepKind::Signal { .. } => return false,
+                    // Once the saga has closed, a running transaction can no longer commit.
+                    StepKind::Task(task) if task.is_txn => false,
+                    StepKind::Task(_) | StepKind::Child { .. } => {
+                        state.action.status == TaskStatus::Running
+                    }
+                };
+                (state.may_have_effect() || may_take_effect)
+                    && state.compensation.status != TaskStatus::Done
+            });
         steps.map(|(step, _)| step.name.clone()).collect()
     }
 }

@@ -13,8 +13,8 @@ use super::state::{
 };
 use super::task::backoff_ms;
 use super::{
-    Definition, Failure, StepKind, TaskDefinition, TaskEvent, TaskKind, TaskRef, TaskState, TaskStatus,
-    TaskToken,
+    Definition, Failure, StepKind, TaskDefinition, TaskEvent, TaskKind, TaskRef, TaskState,
+    TaskStatus, TaskToken,
 };
 
 /// The number of idempotency keys that a saga or a schedule remembers.
@@ -36,7 +36,11 @@ pub struct StartOptions {
 }
 
 /// Starts a saga. Returns its initial state, and the change to store with it.
-pub fn start(definition: &Definition, options: StartOptions, now_ms: u64) -> (SagaState, SagaChange) {
+pub fn start(
+    definition: &Definition,
+    options: StartOptions,
+    now_ms: u64,
+) -> (SagaState, SagaChange) {
     let state = SagaState {
         name: definition.name().to_owned(),
         version: definition.version(),
@@ -45,13 +49,20 @@ pub fn start(definition: &Definition, options: StartOptions, now_ms: u64) -> (Sa
         attributes: options.attributes,
         parent: options.parent,
         input_hash: options.input_hash,
-        deadline_ms: definition.timeout_ms().map(|timeout_ms| now_ms.saturating_add(timeout_ms)),
+        deadline_ms: definition
+            .timeout_ms()
+            .map(|timeout_ms| now_ms.saturating_add(timeout_ms)),
         steps: vec![StepState::default(); definition.steps().len()],
         input_bytes: options.input_bytes,
         fence: options.fence_base,
         ..SagaState::default()
     };
-    let mut machine = SagaMachine { state, definition, now_ms, change: SagaChange::default() };
+    let mut machine = SagaMachine {
+        state,
+        definition,
+        now_ms,
+        change: SagaChange::default(),
+    };
     machine.record(None, HistoryEntryKind::Started);
     machine.advance();
     machine.finish()
@@ -73,7 +84,12 @@ pub fn apply(
 ) -> Result<(SagaState, SagaChange), TransitionError> {
     // A transaction starts a saga at its timestamp, which can be a few seconds ahead of the clock.
     let now_ms = now_ms.max(state.created_ms);
-    let mut machine = SagaMachine { state: state.clone(), definition, now_ms, change: SagaChange::default() };
+    let mut machine = SagaMachine {
+        state: state.clone(),
+        definition,
+        now_ms,
+        change: SagaChange::default(),
+    };
     machine.handle(event)?;
     Ok(machine.finish())
 }
@@ -94,14 +110,22 @@ impl<'d> SagaMachine<'d> {
 
     pub(super) fn record(&mut self, step: Option<usize>, kind: HistoryEntryKind) {
         self.change.must_store = true;
-        self.change.history.push(HistoryEntry { at_ms: self.now_ms, step, kind });
+        self.change.history.push(HistoryEntry {
+            at_ms: self.now_ms,
+            step,
+            kind,
+        });
     }
 
     fn handle(&mut self, event: SagaEvent) -> Result<(), TransitionError> {
         match event {
             SagaEvent::Dispatch { task, worker } => self.dispatch(task, worker),
             SagaEvent::Return { token } => self.return_task(token),
-            SagaEvent::Complete { token, output, is_committed } => self.complete(token, output, is_committed),
+            SagaEvent::Complete {
+                token,
+                output,
+                is_committed,
+            } => self.complete(token, output, is_committed),
             SagaEvent::Fail { token, failure } => self.fail(token, failure),
             SagaEvent::Heartbeat { token } => self.heartbeat(token),
             SagaEvent::Tick => self.tick(),
@@ -118,16 +142,23 @@ impl<'d> SagaMachine<'d> {
                     why: "it belongs to an earlier saga with the same id".to_owned(),
                 })
             }
-            SagaEvent::ChildClosed { token, outcome, output, .. } => {
-                self.child_closed(token, outcome, output)
-            }
-            SagaEvent::ChildStartFailed { token, created_ms, why } => {
-                self.child_start_failed(token, created_ms, why)
-            }
+            SagaEvent::ChildClosed {
+                token,
+                outcome,
+                output,
+                ..
+            } => self.child_closed(token, outcome, output),
+            SagaEvent::ChildStartFailed {
+                token,
+                created_ms,
+                why,
+            } => self.child_start_failed(token, created_ms, why),
             SagaEvent::MessageDelivered { id } => self.message_delivered(id),
             SagaEvent::TakenOver => self.taken_over(),
             SagaEvent::StartCommitted => self.start_committed(),
-            SagaEvent::Once { request_id, event } => self.once(request_id, |machine| machine.handle(*event)),
+            SagaEvent::Once { request_id, event } => {
+                self.once(request_id, |machine| machine.handle(*event))
+            }
         }
     }
 
@@ -161,7 +192,10 @@ impl<'d> SagaMachine<'d> {
         let now_ms = self.now_ms;
         let task = self.task_mut(at)?;
         if !task.step(TaskEvent::Dispatch) {
-            return Err(TransitionError::invalid_state(format!("the task is {}", task.status.name())));
+            return Err(TransitionError::invalid_state(format!(
+                "the task is {}",
+                task.status.name()
+            )));
         }
         task.attempts = task.attempts.saturating_add(1);
         task.fence = fence;
@@ -170,7 +204,14 @@ impl<'d> SagaMachine<'d> {
         task.due_ms = task.lease_end_ms(&task_def.timeouts, now_ms);
         let attempt = task.attempts;
         self.state.fence = fence;
-        self.record(Some(at.step), HistoryEntryKind::Dispatched { kind: at.kind, attempt, worker });
+        self.record(
+            Some(at.step),
+            HistoryEntryKind::Dispatched {
+                kind: at.kind,
+                attempt,
+                worker,
+            },
+        );
         Ok(())
     }
 
@@ -184,7 +225,12 @@ impl<'d> SagaMachine<'d> {
         // An attempt that did not reach a worker does not count towards `max_attempts`.
         task.attempts = task.attempts.saturating_sub(1);
         // The history already shows the dispatch, so it must also show that the task was returned.
-        self.record(Some(token.task.step), HistoryEntryKind::Returned { kind: token.task.kind });
+        self.record(
+            Some(token.task.step),
+            HistoryEntryKind::Returned {
+                kind: token.task.kind,
+            },
+        );
         if self.is_halted(token.task) {
             self.give_up(token.task);
         }
@@ -217,7 +263,9 @@ impl<'d> SagaMachine<'d> {
     }
 
     pub(super) fn complete_task(&mut self, at: TaskRef, output: Bytes) {
-        let Some(task) = self.state.task_mut(at) else { return };
+        let Some(task) = self.state.task_mut(at) else {
+            return;
+        };
         if !task.step(TaskEvent::Complete) {
             return;
         }
@@ -226,7 +274,13 @@ impl<'d> SagaMachine<'d> {
         if at.kind == TaskKind::Action {
             self.set_output(at.step, output);
         }
-        self.record(Some(at.step), HistoryEntryKind::Completed { kind: at.kind, attempt });
+        self.record(
+            Some(at.step),
+            HistoryEntryKind::Completed {
+                kind: at.kind,
+                attempt,
+            },
+        );
     }
 
     pub(super) fn set_output(&mut self, step: usize, output: Bytes) {
@@ -238,13 +292,21 @@ impl<'d> SagaMachine<'d> {
 
     fn fail(&mut self, token: TaskToken, failure: Failure) -> Result<(), TransitionError> {
         self.task_def(token.task)?;
-        let ended = self.state.task(token.task).filter(|task| task.fence == token.fence);
+        let ended = self
+            .state
+            .task(token.task)
+            .filter(|task| task.fence == token.fence);
         let has_failed = |task: &TaskState| {
-            matches!(task.status, TaskStatus::Backoff | TaskStatus::Ready | TaskStatus::Failed)
+            matches!(
+                task.status,
+                TaskStatus::Backoff | TaskStatus::Ready | TaskStatus::Failed
+            )
         };
-        let is_same =
-            |known: &Failure| *known == failure || *known == exceeded_schedule_to_close(failure.clone());
-        if ended.is_some_and(|task| has_failed(task) && task.failure.as_ref().is_some_and(is_same)) {
+        let is_same = |known: &Failure| {
+            *known == failure || *known == exceeded_schedule_to_close(failure.clone())
+        };
+        if ended.is_some_and(|task| has_failed(task) && task.failure.as_ref().is_some_and(is_same))
+        {
             // The worker has sent the same report before.
             return Err(TransitionError::NoChange);
         }
@@ -255,26 +317,40 @@ impl<'d> SagaMachine<'d> {
     }
 
     fn end_attempt(&mut self, at: TaskRef, failure: Failure) {
-        let Some(task_def) = task_definition(self.definition, at) else { return };
+        let Some(task_def) = task_definition(self.definition, at) else {
+            return;
+        };
         let is_halted = self.is_halted(at);
         let salt = self.state.created_ms.rotate_left(32) ^ self.state.fence;
         let now_ms = self.now_ms;
         let paused_since_ms = self.state.pause.as_ref().map(|_| self.state.paused_ms);
-        let Some(task) = self.state.task_mut(at) else { return };
+        let Some(task) = self.state.task_mut(at) else {
+            return;
+        };
         // A transaction that was not committed had no effect, whatever its worker reports.
-        task.outcome_unknown |= at.kind == TaskKind::Action && !failure.did_nothing && !task_def.is_txn;
-        let attempt_since_retry = task.attempts.saturating_sub(task.attempts_before_retry).max(1);
+        task.outcome_unknown |=
+            at.kind == TaskKind::Action && !failure.did_nothing && !task_def.is_txn;
+        let attempt_since_retry = task
+            .attempts
+            .saturating_sub(task.attempts_before_retry)
+            .max(1);
         let backoff_ms = backoff_ms(&task_def.retry, attempt_since_retry, salt);
         let due_ms = now_ms.saturating_add(backoff_ms);
-        let paused_for_ms = paused_since_ms.map_or(0, |since_ms| task.paused_for_ms(since_ms, now_ms));
-        let close_by_ms =
-            task.close_by_ms(&task_def.timeouts).map(|at_ms| at_ms.saturating_add(paused_for_ms));
+        let paused_for_ms =
+            paused_since_ms.map_or(0, |since_ms| task.paused_for_ms(since_ms, now_ms));
+        let close_by_ms = task
+            .close_by_ms(&task_def.timeouts)
+            .map(|at_ms| at_ms.saturating_add(paused_for_ms));
         let is_late = close_by_ms.is_some_and(|close_by_ms| close_by_ms <= due_ms);
         let is_final = failure.is_final
             || task_def.retry.final_kinds.contains(&failure.kind)
             || task.is_exhausted(&task_def.retry)
             || is_halted;
-        let failure = if is_late && !is_final { exceeded_schedule_to_close(failure) } else { failure };
+        let failure = if is_late && !is_final {
+            exceeded_schedule_to_close(failure)
+        } else {
+            failure
+        };
         if is_final || is_late {
             return self.fail_task(at, failure);
         }
@@ -283,7 +359,15 @@ impl<'d> SagaMachine<'d> {
         task.due_ms = due_ms;
         let kind = at.kind;
         let attempt = task.attempts;
-        self.record(Some(at.step), HistoryEntryKind::AttemptFailed { kind, attempt, failure, backoff_ms });
+        self.record(
+            Some(at.step),
+            HistoryEntryKind::AttemptFailed {
+                kind,
+                attempt,
+                failure,
+                backoff_ms,
+            },
+        );
     }
 
     fn heartbeat(&mut self, token: TaskToken) -> Result<(), TransitionError> {
@@ -303,17 +387,30 @@ impl<'d> SagaMachine<'d> {
         for at in tasks {
             self.tick_task(at);
         }
-        if self.state.active_deadline_ms(self.definition).is_some_and(|at_ms| at_ms <= self.now_ms) {
+        if self
+            .state
+            .active_deadline_ms(self.definition)
+            .is_some_and(|at_ms| at_ms <= self.now_ms)
+        {
             self.record(None, HistoryEntryKind::TimedOut);
-            self.halt(AfterCompensation::Fail, "the saga took longer than its timeout_ms".to_owned());
+            self.halt(
+                AfterCompensation::Fail,
+                "the saga took longer than its timeout_ms".to_owned(),
+            );
         }
         self.advance();
-        if self.change.must_store { Ok(()) } else { Err(TransitionError::NoChange) }
+        if self.change.must_store {
+            Ok(())
+        } else {
+            Err(TransitionError::NoChange)
+        }
     }
 
     fn tick_task(&mut self, at: TaskRef) {
         let is_paused = self.state.pause.is_some();
-        let Some(task) = self.state.task_mut(at) else { return };
+        let Some(task) = self.state.task_mut(at) else {
+            return;
+        };
         let task_def = task_definition(self.definition, at);
         let is_due = task.due_ms <= self.now_ms;
         let is_late = task_def
@@ -343,7 +440,12 @@ impl<'d> SagaMachine<'d> {
             Some(StepKind::Sleep { .. }) => self.complete_task(at, Bytes::new()),
             Some(StepKind::Signal { signal, .. }) => {
                 let message = format!("timed out waiting for signal {signal}");
-                let failure = Failure { message, did_nothing: true, is_final: true, ..Failure::default() };
+                let failure = Failure {
+                    message,
+                    did_nothing: true,
+                    is_final: true,
+                    ..Failure::default()
+                };
                 self.fail_task(at, failure);
             }
             Some(StepKind::Task(_) | StepKind::Child { .. }) | None => {}
@@ -352,20 +454,34 @@ impl<'d> SagaMachine<'d> {
 
     /// Fails a task permanently.
     pub(super) fn fail_task(&mut self, at: TaskRef, failure: Failure) {
-        let Some(task) = self.state.task_mut(at) else { return };
+        let Some(task) = self.state.task_mut(at) else {
+            return;
+        };
         if task.step(TaskEvent::Fail) {
             task.failure = Some(failure.clone());
             let attempts = task.attempts;
-            self.record(Some(at.step), HistoryEntryKind::Failed { kind: at.kind, attempts, failure });
+            self.record(
+                Some(at.step),
+                HistoryEntryKind::Failed {
+                    kind: at.kind,
+                    attempts,
+                    failure,
+                },
+            );
         }
     }
 
     fn taken_over(&mut self) -> Result<(), TransitionError> {
         let now_ms = self.now_ms;
         let running: Vec<_> = self.state.running(self.definition).collect();
-        for (token, task_def) in running.into_iter().filter(|(_, it)| it.timeouts.heartbeat_ms.is_some()) {
+        for (token, task_def) in running
+            .into_iter()
+            .filter(|(_, it)| it.timeouts.heartbeat_ms.is_some())
+        {
             let task = self.task_mut(token.task)?;
-            task.due_ms = task.due_ms.max(task.lease_end_ms(&task_def.timeouts, now_ms));
+            task.due_ms = task
+                .due_ms
+                .max(task.lease_end_ms(&task_def.timeouts, now_ms));
         }
         Ok(())
     }
@@ -377,7 +493,13 @@ impl<'d> SagaMachine<'d> {
         self.state.deadline_ms.iter_mut().for_each(postpone);
         let actions = self.state.steps.iter_mut().map(|step| &mut step.action);
         for task in actions.filter(|task| task.status != TaskStatus::Idle) {
-            [&mut task.scheduled_ms, &mut task.started_ms, &mut task.due_ms].into_iter().for_each(postpone);
+            [
+                &mut task.scheduled_ms,
+                &mut task.started_ms,
+                &mut task.due_ms,
+            ]
+            .into_iter()
+            .for_each(postpone);
         }
         self.change.must_store = true;
         Ok(())
@@ -392,7 +514,9 @@ impl<'d> SagaMachine<'d> {
         if task.fence != token.fence {
             let why = match task.worker.as_str() {
                 "" => "the saga has been reset since".to_owned(),
-                worker => format!("its lease expired, and the task was dispatched again to {worker:?}"),
+                worker => {
+                    format!("its lease expired, and the task was dispatched again to {worker:?}")
+                }
             };
             return Err(TransitionError::Stale { why });
         }
@@ -400,10 +524,14 @@ impl<'d> SagaMachine<'d> {
             TaskStatus::Running if !self.state.is_closed() => Ok(()),
             TaskStatus::Done => Err(TransitionError::NoChange),
             TaskStatus::Backoff | TaskStatus::Failed | TaskStatus::Ready => {
-                Err(TransitionError::Stale { why: "it has already failed, or its lease expired".to_owned() })
+                Err(TransitionError::Stale {
+                    why: "it has already failed, or its lease expired".to_owned(),
+                })
             }
             TaskStatus::Running | TaskStatus::Withdrawn | TaskStatus::Idle => {
-                Err(TransitionError::Stale { why: format!("the saga is {}", self.state.status().name()) })
+                Err(TransitionError::Stale {
+                    why: format!("the saga is {}", self.state.status().name()),
+                })
             }
         }
     }
@@ -418,8 +546,13 @@ impl<'d> SagaMachine<'d> {
     }
 
     pub(super) fn check_open(&self) -> Result<(), TransitionError> {
-        let Some(outcome) = self.state.outcome() else { return Ok(()) };
-        Err(TransitionError::invalid_state(format!("the saga has already ended: it is {}", outcome.name())))
+        let Some(outcome) = self.state.outcome() else {
+            return Ok(());
+        };
+        Err(TransitionError::invalid_state(format!(
+            "the saga has already ended: it is {}",
+            outcome.name()
+        )))
     }
 
     /// Whether the task is an action that gets no further attempt, because the saga is halting.
@@ -463,14 +596,23 @@ fn exceeded_schedule_to_close(last: Failure) -> Failure {
 }
 
 fn lease_expired(task: &TaskState, task_def: &TaskDefinition, now_ms: u64) -> Failure {
-    let attempt_end_ms = task.started_ms.saturating_add(task_def.timeouts.start_to_close_ms);
+    let attempt_end_ms = task
+        .started_ms
+        .saturating_add(task_def.timeouts.start_to_close_ms);
     let message = if attempt_end_ms <= now_ms {
-        format!("the attempt took longer than start_to_close_ms, {} ms", task_def.timeouts.start_to_close_ms)
+        format!(
+            "the attempt took longer than start_to_close_ms, {} ms",
+            task_def.timeouts.start_to_close_ms
+        )
     } else {
         format!(
             "the worker sent no heartbeat for heartbeat_ms, {} ms",
             task_def.timeouts.heartbeat_ms.unwrap_or_default()
         )
     };
-    Failure { message, kind: "timeout".to_owned(), ..Failure::default() }
+    Failure {
+        message,
+        kind: "timeout".to_owned(),
+        ..Failure::default()
+    }
 }

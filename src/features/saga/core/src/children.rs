@@ -11,8 +11,15 @@ use kvorum_types::limits;
 
 impl SagaMachine<'_> {
     fn check_waits_for_child(&self, token: TaskToken) -> Result<(), TransitionError> {
-        let is_child = matches!(self.step_kind(token.task.step), Some(StepKind::Child { .. }));
-        if is_child && self.check_current(token).is_ok() { Ok(()) } else { Err(TransitionError::NoChange) }
+        let is_child = matches!(
+            self.step_kind(token.task.step),
+            Some(StepKind::Child { .. })
+        );
+        if is_child && self.check_current(token).is_ok() {
+            Ok(())
+        } else {
+            Err(TransitionError::NoChange)
+        }
     }
 
     pub(super) fn child_start_failed(
@@ -25,7 +32,9 @@ impl SagaMachine<'_> {
             return Err(TransitionError::NoChange);
         }
         self.check_waits_for_child(token)?;
-        self.state.outbox.retain(|entry| entry.message != SagaMessage::StartChild { token });
+        self.state
+            .outbox
+            .retain(|entry| entry.message != SagaMessage::StartChild { token });
         let failure = Failure::refused(format!("the child saga can't be started: {why}"));
         self.fail_task(token.task, failure);
         self.advance();
@@ -39,12 +48,20 @@ impl SagaMachine<'_> {
         output: Bytes,
     ) -> Result<(), TransitionError> {
         self.check_waits_for_child(token)?;
-        self.record(Some(token.task.step), HistoryEntryKind::ChildClosed { outcome });
+        self.record(
+            Some(token.task.step),
+            HistoryEntryKind::ChildClosed { outcome },
+        );
         // The outbox may still contain the message that started the child, if its delivery was never
         // acknowledged. Remove the message. Otherwise, it would start the child again once the child's id is
         // free.
-        self.state.outbox.retain(|entry| entry.message != SagaMessage::StartChild { token });
-        let total_bytes = self.state.carried_bytes().saturating_add(output.len() as u64);
+        self.state
+            .outbox
+            .retain(|entry| entry.message != SagaMessage::StartChild { token });
+        let total_bytes = self
+            .state
+            .carried_bytes()
+            .saturating_add(output.len() as u64);
         if outcome == SagaOutcome::Completed && total_bytes <= limits::MAX_SAGA_BYTES as u64 {
             self.complete_task(token.task, output);
         } else if outcome == SagaOutcome::Completed {
@@ -60,7 +77,15 @@ impl SagaMachine<'_> {
             self.task_mut(token.task)?.outcome_unknown |= !did_nothing;
             let kind = outcome.name().to_owned();
             let message = format!("the child saga was {kind}");
-            self.fail_task(token.task, Failure { message, kind, is_final: true, did_nothing });
+            self.fail_task(
+                token.task,
+                Failure {
+                    message,
+                    kind,
+                    is_final: true,
+                    did_nothing,
+                },
+            );
         }
         self.advance();
         Ok(())
@@ -68,7 +93,9 @@ impl SagaMachine<'_> {
 
     pub(super) fn message_delivered(&mut self, id: u64) -> Result<(), TransitionError> {
         let index = self.state.outbox.iter().position(|entry| entry.id == id);
-        self.state.outbox.remove(index.ok_or(TransitionError::NoChange)?);
+        self.state
+            .outbox
+            .remove(index.ok_or(TransitionError::NoChange)?);
         self.change.must_store = true;
         Ok(())
     }

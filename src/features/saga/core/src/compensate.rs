@@ -16,7 +16,9 @@
 use super::apply::SagaMachine;
 use super::event::HistoryEntryKind;
 use super::state::{AfterCompensation, PauseCause, SagaMessage, SagaOutcome, SagaPhase};
-use super::{CompensationOrder, StepKind, TaskEvent, TaskKind, TaskRef, TaskState, TaskStatus, TaskToken};
+use super::{
+    CompensationOrder, StepKind, TaskEvent, TaskKind, TaskRef, TaskState, TaskStatus, TaskToken,
+};
 
 impl SagaMachine<'_> {
     /// Stops the forward run of the saga. Compensation starts once no task of the current stage is running.
@@ -25,7 +27,10 @@ impl SagaMachine<'_> {
         self.state.reason = reason;
         self.change.must_store = true;
         for step in self.definition.stage(self.state.stage) {
-            let at = TaskRef { step, kind: TaskKind::Action };
+            let at = TaskRef {
+                step,
+                kind: TaskKind::Action,
+            };
             match self.status(at) {
                 TaskStatus::Idle | TaskStatus::Ready | TaskStatus::Backoff => self.give_up(at),
                 TaskStatus::Running => self.stop_waiting(at),
@@ -47,7 +52,9 @@ impl SagaMachine<'_> {
     }
 
     pub(super) fn withdraw(&mut self, at: TaskRef) {
-        let Some(task) = self.state.task_mut(at) else { return };
+        let Some(task) = self.state.task_mut(at) else {
+            return;
+        };
         let was_idle = task.status == TaskStatus::Idle;
         if task.step(TaskEvent::Withdraw) && !was_idle {
             self.record(Some(at.step), HistoryEntryKind::Withdrawn { kind: at.kind });
@@ -59,7 +66,9 @@ impl SagaMachine<'_> {
             Some(StepKind::Sleep { .. } | StepKind::Signal { .. }) => self.withdraw(at),
             Some(StepKind::Child { .. }) => {
                 let fence = self.state.task(at).map_or(0, |task| task.fence);
-                self.send(SagaMessage::CancelChild { token: TaskToken { task: at, fence } });
+                self.send(SagaMessage::CancelChild {
+                    token: TaskToken { task: at, fence },
+                });
             }
             Some(StepKind::Task(_)) | None => {}
         }
@@ -71,10 +80,17 @@ impl SagaMachine<'_> {
         let stage = self.definition.stage(self.state.stage);
         let is_running = |task: &TaskState| task.status == TaskStatus::Running;
         let steps = self.state.steps.get(stage.clone()).unwrap_or_default();
-        if steps.iter().any(|step| is_running(&step.action) || step.check.is_open()) {
+        if steps
+            .iter()
+            .any(|step| is_running(&step.action) || step.check.is_open())
+        {
             return false;
         }
-        if let Some(pivot) = self.definition.pivot().filter(|pivot| stage.contains(pivot)) {
+        if let Some(pivot) = self
+            .definition
+            .pivot()
+            .filter(|pivot| stage.contains(pivot))
+        {
             if self.state.is_past_pivot(self.definition) {
                 self.record(Some(pivot), HistoryEntryKind::TooLateToCompensate);
                 self.state.phase = SagaPhase::Forward;
@@ -100,10 +116,17 @@ impl SagaMachine<'_> {
         };
         let current = self.definition.stage(self.state.stage);
         let is_parallel = self.definition.compensation_order() == CompensationOrder::Parallel;
-        let steps = if is_parallel { self.definition.stage(last_stage).start..current.end } else { current };
+        let steps = if is_parallel {
+            self.definition.stage(last_stage).start..current.end
+        } else {
+            current
+        };
         let mut is_any_open = false;
         for step in steps {
-            let at = TaskRef { step, kind: TaskKind::Compensation };
+            let at = TaskRef {
+                step,
+                kind: TaskKind::Compensation,
+            };
             match self.status(at) {
                 TaskStatus::Idle if self.needs_compensation(step) => {
                     self.schedule(at);
@@ -136,8 +159,16 @@ impl SagaMachine<'_> {
     }
 
     fn needs_compensation(&self, step: usize) -> bool {
-        let has_compensation = self.definition.step(step).is_some_and(|step| step.compensation.is_some());
-        has_compensation && self.state.steps.get(step).is_some_and(|state| state.may_have_effect())
+        let has_compensation = self
+            .definition
+            .step(step)
+            .is_some_and(|step| step.compensation.is_some());
+        has_compensation
+            && self
+                .state
+                .steps
+                .get(step)
+                .is_some_and(|state| state.may_have_effect())
     }
 
     fn restart_from(&mut self, stage: usize) {
@@ -157,8 +188,10 @@ impl SagaMachine<'_> {
         self.state.stage = stage;
         self.state.phase = SagaPhase::Forward;
         self.state.reason.clear();
-        self.state.deadline_ms =
-            self.definition.timeout_ms().map(|timeout_ms| self.now_ms.saturating_add(timeout_ms));
+        self.state.deadline_ms = self
+            .definition
+            .timeout_ms()
+            .map(|timeout_ms| self.now_ms.saturating_add(timeout_ms));
         self.record(Some(first), HistoryEntryKind::ResetCompleted);
     }
 }

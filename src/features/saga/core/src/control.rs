@@ -4,8 +4,12 @@ use bytes::Bytes;
 
 use super::apply::{SagaMachine, no_such_step};
 use super::event::{HistoryEntryKind, TransitionError};
-use super::state::{AfterCompensation, PauseCause, SagaMessage, SagaOutcome, SagaPhase, task_definition};
-use super::{CompensationOrder, StepKind, TaskEvent, TaskKind, TaskRef, TaskState, TaskStatus, TaskToken};
+use super::state::{
+    AfterCompensation, PauseCause, SagaMessage, SagaOutcome, SagaPhase, task_definition,
+};
+use super::{
+    CompensationOrder, StepKind, TaskEvent, TaskKind, TaskRef, TaskState, TaskStatus, TaskToken,
+};
 
 impl SagaMachine<'_> {
     pub(super) fn cancel(&mut self, reason: String) -> Result<(), TransitionError> {
@@ -18,7 +22,12 @@ impl SagaMachine<'_> {
                 "the pivot is done, so the saga can't be cancelled any more: let it finish, or terminate it",
             ));
         }
-        self.record(None, HistoryEntryKind::CancelRequested { reason: reason.clone() });
+        self.record(
+            None,
+            HistoryEntryKind::CancelRequested {
+                reason: reason.clone(),
+            },
+        );
         match &mut self.state.phase {
             SagaPhase::Forward => {
                 // If it is unknown whether the pivot took effect, the saga stays paused until an operator
@@ -28,13 +37,19 @@ impl SagaMachine<'_> {
                 }
                 self.halt(AfterCompensation::Cancel, reason);
             }
-            SagaPhase::Halting { then: then @ AfterCompensation::Reset { .. } }
-            | SagaPhase::Compensating { then: then @ AfterCompensation::Reset { .. } } => {
+            SagaPhase::Halting {
+                then: then @ AfterCompensation::Reset { .. },
+            }
+            | SagaPhase::Compensating {
+                then: then @ AfterCompensation::Reset { .. },
+            } => {
                 *then = AfterCompensation::Cancel;
                 self.state.reason = reason;
             }
             // The saga is already being compensated or has ended, so the request changes nothing.
-            SagaPhase::Halting { .. } | SagaPhase::Compensating { .. } | SagaPhase::Closed { .. } => {
+            SagaPhase::Halting { .. }
+            | SagaPhase::Compensating { .. }
+            | SagaPhase::Closed { .. } => {
                 return Err(TransitionError::NoChange);
             }
         }
@@ -48,10 +63,17 @@ impl SagaMachine<'_> {
         }
         self.check_open()?;
         for step in 0..self.state.steps.len() {
-            let at = TaskRef { step, kind: TaskKind::Action };
+            let at = TaskRef {
+                step,
+                kind: TaskKind::Action,
+            };
             let TaskState { status, fence, .. } = self.state.steps[step].action;
-            if status == TaskStatus::Running && matches!(self.step_kind(step), Some(StepKind::Child { .. })) {
-                self.send(SagaMessage::TerminateChild { token: TaskToken { task: at, fence } });
+            if status == TaskStatus::Running
+                && matches!(self.step_kind(step), Some(StepKind::Child { .. }))
+            {
+                self.send(SagaMessage::TerminateChild {
+                    token: TaskToken { task: at, fence },
+                });
             }
         }
         self.state.reason = reason;
@@ -64,7 +86,12 @@ impl SagaMachine<'_> {
         if self.state.pause.is_some() {
             return Err(TransitionError::NoChange);
         }
-        self.pause_for(PauseCause::Requested { reason: reason.clone() }, reason);
+        self.pause_for(
+            PauseCause::Requested {
+                reason: reason.clone(),
+            },
+            reason,
+        );
         Ok(())
     }
 
@@ -82,11 +109,13 @@ impl SagaMachine<'_> {
                 "step {} has failed permanently: use `retry` to run it again, or `resolve` if it is done",
                 self.step_name(*step)
             ))),
-            Some(PauseCause::PivotUnknown { step }) => Err(TransitionError::invalid_state(format!(
-                "it is not known whether the pivot {} took effect: find out and use `resolve`, or use \
+            Some(PauseCause::PivotUnknown { step }) => {
+                Err(TransitionError::invalid_state(format!(
+                    "it is not known whether the pivot {} took effect: find out and use `resolve`, or use \
                  `retry` to try again",
-                self.step_name(*step)
-            ))),
+                    self.step_name(*step)
+                )))
+            }
         }
     }
 
@@ -101,11 +130,17 @@ impl SagaMachine<'_> {
             *deadline_ms = deadline_ms.saturating_add(self.now_ms.saturating_sub(since_ms));
         }
 
-        let open: Vec<_> =
-            self.state.all_tasks().filter(|(_, task)| task.is_open()).map(|(at, _)| at).collect();
+        let open: Vec<_> = self
+            .state
+            .all_tasks()
+            .filter(|(_, task)| task.is_open())
+            .map(|(at, _)| at)
+            .collect();
         for at in open {
             let is_signal = matches!(self.step_kind(at.step), Some(StepKind::Signal { .. }));
-            let Some(task) = self.state.task_mut(at) else { continue };
+            let Some(task) = self.state.task_mut(at) else {
+                continue;
+            };
             let paused_for_ms = task.paused_for_ms(since_ms, self.now_ms);
             task.scheduled_ms += paused_for_ms;
             if is_signal {
@@ -121,7 +156,9 @@ impl SagaMachine<'_> {
         }
         let is_selected = |step: usize| only.is_none_or(|only| only == step);
         let tasks = self.state.all_tasks().map(|(at, _)| at);
-        let retried: Vec<_> = tasks.filter(|at| is_selected(at.step) && self.can_retry(*at)).collect();
+        let retried: Vec<_> = tasks
+            .filter(|at| is_selected(at.step) && self.can_retry(*at))
+            .collect();
         if retried.is_empty() {
             return Err(TransitionError::invalid_state(
                 "nothing to retry: no task is backing off, and no failed task blocks the saga",
@@ -135,7 +172,10 @@ impl SagaMachine<'_> {
                 // Sleeps, signal steps and child sagas need no worker. Reset and schedule them again, which
                 // starts them immediately.
                 task.step(TaskEvent::Reset);
-                *task = TaskState { outcome_unknown: task.outcome_unknown, ..TaskState::default() };
+                *task = TaskState {
+                    outcome_unknown: task.outcome_unknown,
+                    ..TaskState::default()
+                };
             } else {
                 task.attempts_before_retry = task.attempts;
                 task.scheduled_ms = now_ms;
@@ -143,7 +183,10 @@ impl SagaMachine<'_> {
             }
             self.record(Some(at.step), HistoryEntryKind::RetryRequested);
         }
-        if matches!(self.state.pause, Some(PauseCause::TaskFailed { .. } | PauseCause::PivotUnknown { .. })) {
+        if matches!(
+            self.state.pause,
+            Some(PauseCause::TaskFailed { .. } | PauseCause::PivotUnknown { .. })
+        ) {
             self.end_pause();
         }
         self.advance();
@@ -164,8 +207,12 @@ impl SagaMachine<'_> {
             // If it is unknown whether the pivot took effect, and the pivot has a check, only the check is
             // retried.
             (TaskKind::Action, SagaPhase::Forward) => {
-                let has_check = self.definition.step(at.step).is_some_and(|step| step.check.is_some());
-                self.state.is_past_pivot(self.definition) || (self.is_pivot_unknown(at.step) && !has_check)
+                let has_check = self
+                    .definition
+                    .step(at.step)
+                    .is_some_and(|step| step.check.is_some());
+                self.state.is_past_pivot(self.definition)
+                    || (self.is_pivot_unknown(at.step) && !has_check)
             }
             _ => false,
         }
@@ -180,7 +227,10 @@ impl SagaMachine<'_> {
                     "a worker is checking whether the pivot took effect: wait for the result",
                 ));
             }
-            self.withdraw(TaskRef { step, kind: TaskKind::Check });
+            self.withdraw(TaskRef {
+                step,
+                kind: TaskKind::Check,
+            });
             self.record(Some(step), HistoryEntryKind::Resolved { is_done });
             self.settle_pivot(step, is_done);
             return self.continue_after(PauseCause::PivotUnknown { step });
@@ -203,7 +253,8 @@ impl SagaMachine<'_> {
                 "the saga can't continue until the task is done: use `retry` to run it again",
             ));
         }
-        self.task_mut(TaskRef { step, kind })?.step(TaskEvent::Resolve);
+        self.task_mut(TaskRef { step, kind })?
+            .step(TaskEvent::Resolve);
         if kind == TaskKind::Action {
             self.set_output(step, Bytes::new());
         }
@@ -245,8 +296,12 @@ impl SagaMachine<'_> {
         let reason = format!("reset to step {}", target.name);
         self.record(Some(step), HistoryEntryKind::ResetRequested);
         match self.state.phase {
-            SagaPhase::Halting { then: AfterCompensation::Cancel }
-            | SagaPhase::Compensating { then: AfterCompensation::Cancel } => {
+            SagaPhase::Halting {
+                then: AfterCompensation::Cancel,
+            }
+            | SagaPhase::Compensating {
+                then: AfterCompensation::Cancel,
+            } => {
                 return Err(TransitionError::invalid_state(
                     "the saga is being cancelled: wait until it has ended, and start another one",
                 ));

@@ -131,7 +131,10 @@ impl TransitionError {
     pub fn follow_up(&self, rejected: &SagaEvent) -> Option<SagaEvent> {
         match (self, rejected) {
             (Self::InvalidResult { why }, SagaEvent::Complete { token, .. }) => {
-                Some(SagaEvent::Fail { token: *token, failure: Failure::invalid_result(why) })
+                Some(SagaEvent::Fail {
+                    token: *token,
+                    failure: Failure::invalid_result(why),
+                })
             }
             _ => None,
         }

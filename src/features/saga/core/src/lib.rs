@@ -64,7 +64,7 @@ pub use reserved_ids::{check_not_reserved, child_id};
 pub use rows::*;
 pub use schedule::{Schedule, ScheduleSpec, ScheduledRun};
 pub use state::{
-    AfterCompensation, OutboxEntry, ParentSaga, PauseCause, SagaMessage, SagaOutcome, SagaPhase, SagaState,
-    Signal, StepState, task_definition,
+    AfterCompensation, OutboxEntry, ParentSaga, PauseCause, SagaMessage, SagaOutcome, SagaPhase,
+    SagaState, Signal, StepState, task_definition,
 };
 pub use task::{TaskEvent, TaskState, backoff_ms, next_status};

@@ -22,7 +22,8 @@ pub(super) fn parent_id(id: &str) -> Option<&str> {
     let (parent, suffix) = id.rsplit_once("/child-")?;
     let (step, fence) = suffix.split_once('-')?;
     let is_step = (1..=3).contains(&step.len()) && step.bytes().all(|byte| byte.is_ascii_digit());
-    let is_fence = (13..=16).contains(&fence.len()) && fence.bytes().all(|byte| byte.is_ascii_hexdigit());
+    let is_fence =
+        (13..=16).contains(&fence.len()) && fence.bytes().all(|byte| byte.is_ascii_hexdigit());
     (is_step && is_fence).then_some(parent)
 }
 
@@ -44,10 +45,16 @@ pub fn check_not_reserved(id: &str) -> Result<()> {
 }
 
 fn is_run_id(id: &str) -> bool {
-    let Some((name, time)) = id.split_once('@') else { return false };
-    let shape = time.trim_end_matches('~').replace(|c: char| c.is_ascii_digit(), "0");
-    matches!(shape.as_str(), "0000-00-00T00:00:00Z" | "0000-00-00T00:00:00.000Z")
-        && check_name("the schedule", name).is_ok()
+    let Some((name, time)) = id.split_once('@') else {
+        return false;
+    };
+    let shape = time
+        .trim_end_matches('~')
+        .replace(|c: char| c.is_ascii_digit(), "0");
+    matches!(
+        shape.as_str(),
+        "0000-00-00T00:00:00Z" | "0000-00-00T00:00:00.000Z"
+    ) && check_name("the schedule", name).is_ok()
 }
 
 #[cfg(test)]
@@ -57,10 +64,24 @@ mod tests {
 
     #[test]
     fn only_the_ids_that_nodes_choose_are_reserved() {
-        let token = TaskToken { task: TaskRef { step: 2, kind: TaskKind::Action }, fence: 7 };
+        let token = TaskToken {
+            task: TaskRef {
+                step: 2,
+                kind: TaskKind::Action,
+            },
+            fence: 7,
+        };
         let run = "nightly@2026-12-27T02:00:00Z";
-        for id in [run, "a@2026-12-27T09:30:12.345Z~~", &child_id("a/b", token), &child_id(run, token)] {
-            assert!(check_not_reserved(id).is_err_and(|error| error.message.contains("reserved")), "{id}");
+        for id in [
+            run,
+            "a@2026-12-27T09:30:12.345Z~~",
+            &child_id("a/b", token),
+            &child_id(run, token),
+        ] {
+            assert!(
+                check_not_reserved(id).is_err_and(|error| error.message.contains("reserved")),
+                "{id}"
+            );
         }
         for id in [
             "ada@example.org",

@@ -28,8 +28,8 @@ use super::{Definition, HistoryEntry, SagaChange, SagaState, SagaStatus, TaskRef
 use kvorum_definitions::saga::MIN_LIFETIME_MS;
 use kvorum_types::codec;
 use kvorum_types::codec::keyspace::{
-    SAGA_BY_ATTRIBUTE, SAGA_BY_EXPIRY, SAGA_BY_STATUS, SAGA_CLOSED, SAGA_COMMITTED_STEP, SAGA_HISTORY,
-    SAGA_LEASE, SAGA_OPEN, SAGA_PAYLOAD, saga_partition, saga_prefix, saga_row,
+    SAGA_BY_ATTRIBUTE, SAGA_BY_EXPIRY, SAGA_BY_STATUS, SAGA_CLOSED, SAGA_COMMITTED_STEP,
+    SAGA_HISTORY, SAGA_LEASE, SAGA_OPEN, SAGA_PAYLOAD, saga_partition, saga_prefix, saga_row,
 };
 use kvorum_types::{Error, Result, TxnWrite, limits};
 
@@ -80,7 +80,9 @@ fn output_key(id: &str, step: usize) -> Bytes {
 /// `Corrupt` if the suffix does not have 4 bytes.
 pub fn payload_step(suffix: &[u8]) -> Result<Option<usize>> {
     let number: [u8; 4] = suffix.try_into().map_err(|_| {
-        Error::corrupt(format!("the key of a saga payload ends with {suffix:?}, not with 4 bytes"))
+        Error::corrupt(format!(
+            "the key of a saga payload ends with {suffix:?}, not with 4 bytes"
+        ))
     })?;
     Ok((u32::from_be_bytes(number) as usize).checked_sub(1))
 }
@@ -174,13 +176,18 @@ impl SagaState {
 
     /// Returns the running attempts of `txn` tasks. Only these attempts may commit their transactions.
     pub fn txn_leases(&self, definition: &Definition) -> Vec<TaskToken> {
-        let leases = self.running(definition).filter(|(_, task_def)| task_def.is_txn && !self.is_closed());
+        let leases = self
+            .running(definition)
+            .filter(|(_, task_def)| task_def.is_txn && !self.is_closed());
         leases.map(|(token, _)| token).collect()
     }
 }
 
 fn status_number(status: SagaStatus) -> u8 {
-    SagaStatus::ALL.iter().position(|one| *one == status).unwrap_or_default() as u8
+    SagaStatus::ALL
+        .iter()
+        .position(|one| *one == status)
+        .unwrap_or_default() as u8
 }
 
 /// Returns the key prefix of the rows that list the sagas with this `status`. If `name` is set, the prefix
@@ -197,7 +204,9 @@ pub fn by_status_prefix(partition: u8, status: SagaStatus, name: Option<&str>) -
 
 /// Returns the key of a row that lists a saga by time.
 fn listing_key(prefix: &[u8], at_ms: u64, id: &str) -> Bytes {
-    [prefix, &at_ms.to_be_bytes(), id.as_bytes()].concat().into()
+    [prefix, &at_ms.to_be_bytes(), id.as_bytes()]
+        .concat()
+        .into()
 }
 
 fn by_status_key(id: &str, state: &SagaState) -> Bytes {
@@ -217,7 +226,11 @@ pub fn by_attribute_prefix(partition: u8, attribute: &str, value: &str) -> Bytes
 
 fn by_attribute_keys(id: &str, state: &SagaState) -> impl Iterator<Item = Bytes> {
     state.attributes.iter().map(move |(attribute, value)| {
-        listing_key(&by_attribute_prefix(saga_partition(id), attribute, value), state.created_ms, id)
+        listing_key(
+            &by_attribute_prefix(saga_partition(id), attribute, value),
+            state.created_ms,
+            id,
+        )
     })
 }
 
@@ -228,7 +241,10 @@ pub fn decode_listing_key(key: &[u8]) -> Option<(u64, &str)> {
         [_, _, SAGA_BY_STATUS, _status, rest @ ..] => (rest, 1),
         _ => (key.get(3..)?, 2),
     };
-    let (created_ms, id) = rest.splitn(texts + 1, |byte| *byte == 0).nth(texts)?.split_first_chunk()?;
+    let (created_ms, id) = rest
+        .splitn(texts + 1, |byte| *byte == 0)
+        .nth(texts)?
+        .split_first_chunk()?;
     Some((u64::from_be_bytes(*created_ms), str::from_utf8(id).ok()?))
 }
 
@@ -263,8 +279,14 @@ pub fn start_writes(
     input: Bytes,
 ) -> Vec<TxnWrite> {
     let mut writes = transition_writes(id, definition, None, state, change);
-    writes.push(TxnWrite::Put { key: input_key(id), value: input });
-    writes.extend(by_attribute_keys(id, state).map(|key| TxnWrite::Put { key, value: Bytes::new() }));
+    writes.push(TxnWrite::Put {
+        key: input_key(id),
+        value: input,
+    });
+    writes.extend(by_attribute_keys(id, state).map(|key| TxnWrite::Put {
+        key,
+        value: Bytes::new(),
+    }));
     writes
 }
 
@@ -281,7 +303,10 @@ pub fn transition_writes(
     if new.is_settled() {
         writes.push(TxnWrite::Delete { key: open_key(id) });
         writes.push(put(closed_key(id), new.encode()));
-        writes.push(put(by_expiry_key(id, expires_ms(new, definition)), Bytes::new()));
+        writes.push(put(
+            by_expiry_key(id, expires_ms(new, definition)),
+            Bytes::new(),
+        ));
     } else {
         writes.push(put(open_key(id), new.encode()));
     }
@@ -292,7 +317,11 @@ pub fn transition_writes(
             codec::encode(&HistoryRow(change.history.as_slice().into())).into(),
         ));
     }
-    for (step, output) in change.outputs.iter().filter(|(_, output)| !output.is_empty()) {
+    for (step, output) in change
+        .outputs
+        .iter()
+        .filter(|(_, output)| !output.is_empty())
+    {
         writes.push(put(output_key(id, *step), output.clone()));
     }
     let now = by_status_key(id, new);
@@ -301,14 +330,21 @@ pub fn transition_writes(
         writes.extend(before.map(|key| TxnWrite::Delete { key }));
         writes.push(put(now, Bytes::new()));
     }
-    let before = old.map(|old| old.txn_leases(definition)).unwrap_or_default();
+    let before = old
+        .map(|old| old.txn_leases(definition))
+        .unwrap_or_default();
     let now = new.txn_leases(definition);
     for lease in now.iter().filter(|lease| !before.contains(lease)) {
-        writes.push(put(lease_key(id, lease.task), codec::encode(&lease.fence).into()));
+        writes.push(put(
+            lease_key(id, lease.task),
+            codec::encode(&lease.fence).into(),
+        ));
     }
     let has_ended = |lease: &&TaskToken| !now.iter().any(|other| other.task == lease.task);
     for lease in before.iter().filter(has_ended) {
-        writes.push(TxnWrite::Delete { key: lease_key(id, lease.task) });
+        writes.push(TxnWrite::Delete {
+            key: lease_key(id, lease.task),
+        });
     }
     writes
 }
@@ -317,15 +353,21 @@ pub fn transition_writes(
 /// the transaction fail if another engine has changed the saga since `old` was read, or if a `txn` step was
 /// committed.
 pub fn transition_reads(id: &str, definition: &Definition, old: &SagaState) -> Vec<Bytes> {
-    let done = old.txn_leases(definition).into_iter().map(|lease| committed_step_key(id, lease.task));
+    let done = old
+        .txn_leases(definition)
+        .into_iter()
+        .map(|lease| committed_step_key(id, lease.task));
     std::iter::once(open_key(id)).chain(done).collect()
 }
 
 /// Returns the keys to delete when a closed saga is removed. The caller must also delete the key ranges of
 /// the saga's history and payloads.
 pub fn closed_saga_keys(id: &str, definition: &Definition, state: &SagaState) -> Vec<Bytes> {
-    let mut keys =
-        vec![closed_key(id), by_status_key(id, state), by_expiry_key(id, expires_ms(state, definition))];
+    let mut keys = vec![
+        closed_key(id),
+        by_status_key(id, state),
+        by_expiry_key(id, expires_ms(state, definition)),
+    ];
     keys.extend(by_attribute_keys(id, state));
     keys
 }

@@ -64,14 +64,20 @@ impl ScheduleSpec {
     /// `Invalid` if the cron expression or the time zone is malformed.
     pub fn next_after(&self, after_ms: u64) -> Result<Option<u64>> {
         let (calendar, zone) = parse_cron(&self.cron, &self.time_zone)?;
-        let next_s =
-            calendar.first_from(zone, ClockChanges::ExactlyOnce, (after_ms / 1000).cast_signed() + 1);
+        let next_s = calendar.first_from(
+            zone,
+            ClockChanges::ExactlyOnce,
+            (after_ms / 1000).cast_signed() + 1,
+        );
         Ok(next_s.map(|next_s| next_s.cast_unsigned() * 1000))
     }
 }
 
 fn utc(unix_ms: u64) -> DateTime<Utc> {
-    i64::try_from(unix_ms).ok().and_then(DateTime::from_timestamp_millis).unwrap_or(DateTime::<Utc>::MAX_UTC)
+    i64::try_from(unix_ms)
+        .ok()
+        .and_then(DateTime::from_timestamp_millis)
+        .unwrap_or(DateTime::<Utc>::MAX_UTC)
 }
 
 /// A run whose saga is about to be started.
@@ -115,7 +121,11 @@ impl Schedule {
     /// `Invalid` if the configuration is invalid.
     pub fn new(spec: ScheduleSpec, now_ms: u64) -> Result<Self> {
         spec.check()?;
-        Ok(Self { next_ms: spec.next_after(now_ms)?, spec, ..Self::default() })
+        Ok(Self {
+            next_ms: spec.next_after(now_ms)?,
+            spec,
+            ..Self::default()
+        })
     }
 
     /// Replaces the configuration. If the new one differs, the next run is the first one that is due after
@@ -136,7 +146,8 @@ impl Schedule {
     /// Whether the schedule must be checked now. If so, find out whether the saga of the last run is still
     /// open, and call [`advance`](Self::advance).
     pub fn is_due(&self, now_ms: u64) -> bool {
-        let is_time = self.waiting_ms.is_some() || self.next_ms.is_some_and(|next_ms| next_ms <= now_ms);
+        let is_time =
+            self.waiting_ms.is_some() || self.next_ms.is_some_and(|next_ms| next_ms <= now_ms);
         self.starting.is_some() || (is_time && !self.spec.is_paused)
     }
 
@@ -153,7 +164,9 @@ impl Schedule {
         if self.spec.is_paused {
             return None;
         }
-        let waits = self.waiting_ms.map(|_| now_ms.saturating_add(CHECK_INTERVAL_MS));
+        let waits = self
+            .waiting_ms
+            .map(|_| now_ms.saturating_add(CHECK_INTERVAL_MS));
         waits.into_iter().chain(self.next_ms).min()
     }
 
@@ -171,15 +184,22 @@ impl Schedule {
             self.next_ms = self.spec.next_after(now_ms)?;
             match self.spec.overlap {
                 OverlapPolicy::Skip if last_is_open => self.skipped += 1,
-                OverlapPolicy::Wait if last_is_open && self.waiting_ms.is_some() => self.skipped += 1,
+                OverlapPolicy::Wait if last_is_open && self.waiting_ms.is_some() => {
+                    self.skipped += 1
+                }
                 OverlapPolicy::Wait if last_is_open => self.waiting_ms = Some(due_ms),
-                OverlapPolicy::Cancel if last_is_open => self.prepare_run(name, due_ms, self.last_id.clone()),
+                OverlapPolicy::Cancel if last_is_open => {
+                    self.prepare_run(name, due_ms, self.last_id.clone())
+                }
                 OverlapPolicy::Wait if self.waiting_ms.is_some() => {
                     // The run that has waited longer starts first.
                     let first_ms = self.waiting_ms.replace(due_ms).unwrap_or(due_ms);
                     self.prepare_run(name, first_ms, None);
                 }
-                OverlapPolicy::Skip | OverlapPolicy::Wait | OverlapPolicy::Allow | OverlapPolicy::Cancel => {
+                OverlapPolicy::Skip
+                | OverlapPolicy::Wait
+                | OverlapPolicy::Allow
+                | OverlapPolicy::Cancel => {
                     self.prepare_run(name, due_ms, None);
                 }
             }
@@ -191,8 +211,15 @@ impl Schedule {
     }
 
     fn prepare_run(&mut self, name: &str, due_ms: u64, cancels: Option<String>) {
-        let id = format!("{name}@{}", utc(due_ms).to_rfc3339_opts(SecondsFormat::Secs, true));
-        self.starting = Some(ScheduledRun { id, due_ms, cancels });
+        let id = format!(
+            "{name}@{}",
+            utc(due_ms).to_rfc3339_opts(SecondsFormat::Secs, true)
+        );
+        self.starting = Some(ScheduledRun {
+            id,
+            due_ms,
+            cancels,
+        });
     }
 
     /// Prepares a run that starts now, regardless of the cron expression and the overlap policy. A repeated
@@ -215,8 +242,15 @@ impl Schedule {
             self.seen_requests.remove(0);
         }
         self.seen_requests.push(request_id);
-        let id = format!("{name}@{}", utc(now_ms).to_rfc3339_opts(SecondsFormat::Millis, true));
-        self.starting = Some(ScheduledRun { id, due_ms: now_ms, cancels: None });
+        let id = format!(
+            "{name}@{}",
+            utc(now_ms).to_rfc3339_opts(SecondsFormat::Millis, true)
+        );
+        self.starting = Some(ScheduledRun {
+            id,
+            due_ms: now_ms,
+            cancels: None,
+        });
         Ok(())
     }
 

@@ -12,7 +12,10 @@ impl SagaMachine<'_> {
     pub(super) fn signal(&mut self, signal: Signal) -> Result<(), TransitionError> {
         self.check_open()?;
         self.check_is_awaited(&signal.name)?;
-        let total_bytes = self.state.carried_bytes().saturating_add(signal.payload.len() as u64);
+        let total_bytes = self
+            .state
+            .carried_bytes()
+            .saturating_add(signal.payload.len() as u64);
         if total_bytes > limits::MAX_SAGA_BYTES as u64 {
             return Err(TransitionError::invalid_state(format!(
                 "with this signal, the saga's input, outputs and signals would have {total_bytes} bytes, over the \
@@ -27,12 +30,22 @@ impl SagaMachine<'_> {
             max_waiting_bytes += limits::MAX_SAGA_PAYLOAD_BYTES;
         }
 
-        self.record(None, HistoryEntryKind::Signalled { name: signal.name.clone() });
+        self.record(
+            None,
+            HistoryEntryKind::Signalled {
+                name: signal.name.clone(),
+            },
+        );
         self.state.signals.push(signal);
         self.advance();
 
         // Check this last, so that signals for later steps can't block the one that the saga is waiting for.
-        let waiting_bytes: usize = self.state.signals.iter().map(|signal| signal.payload.len()).sum();
+        let waiting_bytes: usize = self
+            .state
+            .signals
+            .iter()
+            .map(|signal| signal.payload.len())
+            .sum();
         if waiting_bytes > max_waiting_bytes {
             return Err(TransitionError::invalid_state(format!(
                 "with this signal, the signals that no step has consumed yet would have {waiting_bytes} bytes, over \
@@ -43,24 +56,36 @@ impl SagaMachine<'_> {
     }
 
     fn is_waiting_for(&self, name: &str) -> bool {
-        self.definition.steps().iter().zip(&self.state.steps).any(|(step, state)| {
-            let has_name = matches!(&step.kind, StepKind::Signal { signal, .. } if signal == name);
-            has_name && state.action.status == TaskStatus::Running
-        })
+        self.definition
+            .steps()
+            .iter()
+            .zip(&self.state.steps)
+            .any(|(step, state)| {
+                let has_name =
+                    matches!(&step.kind, StepKind::Signal { signal, .. } if signal == name);
+                has_name && state.action.status == TaskStatus::Running
+            })
     }
 
     fn check_is_awaited(&self, name: &str) -> Result<(), TransitionError> {
         let first_repeated_stage = match self.state.phase {
-            SagaPhase::Halting { then: AfterCompensation::Reset { stage } }
-            | SagaPhase::Compensating { then: AfterCompensation::Reset { stage } } => stage,
+            SagaPhase::Halting {
+                then: AfterCompensation::Reset { stage },
+            }
+            | SagaPhase::Compensating {
+                then: AfterCompensation::Reset { stage },
+            } => stage,
             _ => usize::MAX,
         };
         let mut names = BTreeSet::new();
         let mut open_steps = 0;
         for (step, state) in self.definition.steps().iter().zip(&self.state.steps) {
-            let StepKind::Signal { signal, .. } = &step.kind else { continue };
+            let StepKind::Signal { signal, .. } = &step.kind else {
+                continue;
+            };
             names.insert(signal.as_str());
-            let is_open = state.action.status != TaskStatus::Done || step.stage >= first_repeated_stage;
+            let is_open =
+                state.action.status != TaskStatus::Done || step.stage >= first_repeated_stage;
             open_steps += usize::from(signal == name && is_open);
         }
 
@@ -74,7 +99,14 @@ impl SagaMachine<'_> {
                 "no step of the saga waits for the signal {name:?}; {expected}"
             )));
         }
-        if self.state.signals.iter().filter(|signal| signal.name == name).count() >= open_steps {
+        if self
+            .state
+            .signals
+            .iter()
+            .filter(|signal| signal.name == name)
+            .count()
+            >= open_steps
+        {
             return Err(TransitionError::invalid_state(format!(
                 "every step that waits for the signal {name:?} has already received one, so this one was not stored"
             )));

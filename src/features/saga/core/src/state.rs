@@ -220,13 +220,35 @@ impl SagaState {
     /// Returns the saga's status for lists and filters.
     pub fn status(&self) -> SagaStatus {
         match (self.phase, &self.pause) {
-            (SagaPhase::Closed { outcome: SagaOutcome::Completed }, _) => SagaStatus::Completed,
-            (SagaPhase::Closed { outcome: SagaOutcome::Compensated }, _) => SagaStatus::Compensated,
-            (SagaPhase::Closed { outcome: SagaOutcome::Cancelled }, _) => SagaStatus::Cancelled,
-            (SagaPhase::Closed { outcome: SagaOutcome::Terminated }, _) => SagaStatus::Terminated,
+            (
+                SagaPhase::Closed {
+                    outcome: SagaOutcome::Completed,
+                },
+                _,
+            ) => SagaStatus::Completed,
+            (
+                SagaPhase::Closed {
+                    outcome: SagaOutcome::Compensated,
+                },
+                _,
+            ) => SagaStatus::Compensated,
+            (
+                SagaPhase::Closed {
+                    outcome: SagaOutcome::Cancelled,
+                },
+                _,
+            ) => SagaStatus::Cancelled,
+            (
+                SagaPhase::Closed {
+                    outcome: SagaOutcome::Terminated,
+                },
+                _,
+            ) => SagaStatus::Terminated,
             (_, Some(_)) => SagaStatus::Paused,
             (SagaPhase::Forward, None) => SagaStatus::Running,
-            (SagaPhase::Halting { .. } | SagaPhase::Compensating { .. }, None) => SagaStatus::Compensating,
+            (SagaPhase::Halting { .. } | SagaPhase::Compensating { .. }, None) => {
+                SagaStatus::Compensating
+            }
         }
     }
 
@@ -250,17 +272,26 @@ impl SagaState {
     }
 
     pub(super) fn task_mut(&mut self, task: TaskRef) -> Option<&mut TaskState> {
-        self.steps.get_mut(task.step).map(|step| step.task_mut(task.kind))
+        self.steps
+            .get_mut(task.step)
+            .map(|step| step.task_mut(task.kind))
     }
 
     /// Returns the total size of the input and the step outputs.
     pub fn payload_bytes(&self) -> u64 {
-        self.steps.iter().map(|step| step.output_bytes).fold(self.input_bytes, u64::saturating_add)
+        self.steps
+            .iter()
+            .map(|step| step.output_bytes)
+            .fold(self.input_bytes, u64::saturating_add)
     }
 
     /// Returns the total size of the input, the step outputs and the signals that no step has consumed yet.
     pub fn carried_bytes(&self) -> u64 {
-        self.signals.iter().fold(self.payload_bytes(), |sum, signal| sum + signal.payload.len() as u64)
+        self.signals
+            .iter()
+            .fold(self.payload_bytes(), |sum, signal| {
+                sum + signal.payload.len() as u64
+            })
     }
 
     /// Whether the pivot is done, so that the saga can only go forward.
@@ -277,7 +308,9 @@ impl SagaState {
         definition: &'s Definition,
     ) -> impl Iterator<Item = (TaskRef, &'s TaskDefinition)> + 's {
         let is_stopped = self.pause.is_some() || self.is_closed();
-        let tasks = self.all_tasks().filter(move |(_, task)| !is_stopped && task.status == TaskStatus::Ready);
+        let tasks = self
+            .all_tasks()
+            .filter(move |(_, task)| !is_stopped && task.status == TaskStatus::Ready);
         tasks.filter_map(move |(at, _)| task_definition(definition, at).map(|task| (at, task)))
     }
 
@@ -291,14 +324,21 @@ impl SagaState {
         &self,
         definition: &'d Definition,
     ) -> impl Iterator<Item = (TaskToken, &'d TaskDefinition)> {
-        let running = self.all_tasks().filter(|(_, task)| task.status == TaskStatus::Running);
-        let tokens = running.map(|(task, state)| TaskToken { task, fence: state.fence });
+        let running = self
+            .all_tasks()
+            .filter(|(_, task)| task.status == TaskStatus::Running);
+        let tokens = running.map(|(task, state)| TaskToken {
+            task,
+            fence: state.fence,
+        });
         tokens.filter_map(move |token| Some((token, task_definition(definition, token.task)?)))
     }
 
     pub fn all_tasks(&self) -> impl Iterator<Item = (TaskRef, &TaskState)> {
         self.steps.iter().enumerate().flat_map(|(step, state)| {
-            TaskKind::ALL.into_iter().map(move |kind| (TaskRef { step, kind }, state.task(kind)))
+            TaskKind::ALL
+                .into_iter()
+                .map(move |kind| (TaskRef { step, kind }, state.task(kind)))
         })
     }
 
@@ -315,19 +355,25 @@ impl SagaState {
             match task.status {
                 // The leases of workers expire even while the saga is paused.
                 TaskStatus::Running if !is_paused || task_def.is_some() => Some(task.due_ms),
-                TaskStatus::Backoff if !is_paused => Some(closes.unwrap_or(u64::MAX).min(task.due_ms)),
+                TaskStatus::Backoff if !is_paused => {
+                    Some(closes.unwrap_or(u64::MAX).min(task.due_ms))
+                }
                 TaskStatus::Ready if !is_paused => closes,
                 _ => None,
             }
         };
         // A wait without a timeout has the due time `u64::MAX` and needs no timer.
-        let dues = self.all_tasks().filter_map(task_due_ms).filter(|due_ms| *due_ms < u64::MAX);
+        let dues = self
+            .all_tasks()
+            .filter_map(task_due_ms)
+            .filter(|due_ms| *due_ms < u64::MAX);
         dues.chain(self.active_deadline_ms(definition)).min()
     }
 
     /// Returns the deadline, provided that the saga can time out in its current state.
     pub(super) fn active_deadline_ms(&self, definition: &Definition) -> Option<u64> {
-        self.deadline_ms.filter(|_| self.status() == SagaStatus::Running && !self.is_past_pivot(definition))
+        self.deadline_ms
+            .filter(|_| self.status() == SagaStatus::Running && !self.is_past_pivot(definition))
     }
 }
 

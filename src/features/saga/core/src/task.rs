@@ -95,14 +95,19 @@ pub struct TaskState {
 impl TaskState {
     /// Applies an event. Returns false if the event is not possible in the current status.
     pub(super) fn step(&mut self, event: TaskEvent) -> bool {
-        let Some(next) = next_status(self.status, event) else { return false };
+        let Some(next) = next_status(self.status, event) else {
+            return false;
+        };
         self.status = next;
         true
     }
 
     /// Whether the task has been scheduled and has not ended.
     pub fn is_open(&self) -> bool {
-        matches!(self.status, TaskStatus::Ready | TaskStatus::Running | TaskStatus::Backoff)
+        matches!(
+            self.status,
+            TaskStatus::Ready | TaskStatus::Running | TaskStatus::Backoff
+        )
     }
 
     /// Returns the time at which the lease of the running attempt ends. `heartbeat_at_ms` is the time of the
@@ -116,7 +121,9 @@ impl TaskState {
     }
 
     pub(super) fn close_by_ms(&self, timeouts: &Timeouts) -> Option<u64> {
-        timeouts.schedule_to_close_ms.map(|limit_ms| self.scheduled_ms.saturating_add(limit_ms))
+        timeouts
+            .schedule_to_close_ms
+            .map(|limit_ms| self.scheduled_ms.saturating_add(limit_ms))
     }
 
     /// Returns how long the task has been scheduled during a pause of its saga that began at `since_ms`.

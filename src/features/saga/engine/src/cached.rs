@@ -9,8 +9,8 @@ use crate::definition_cache::share_bytes;
 use crate::injected_bugs;
 use kvorum_process_driver::{ProcessRows, ProcessTimer, ReadyTask, StoredRows};
 use kvorum_saga_core::{
-    CommittedStep, Definition, Failure, SagaChange, SagaEvent, SagaState, StepState, TaskKind, TaskRef,
-    TransitionError, apply, committed_start_key, transition_writes,
+    CommittedStep, Definition, Failure, SagaChange, SagaEvent, SagaState, StepState, TaskKind,
+    TaskRef, TransitionError, apply, committed_start_key, transition_writes,
 };
 use kvorum_types::codec::{self, keyspace};
 use kvorum_types::{Result, TxnWrite};
@@ -27,8 +27,13 @@ const TASK_OVERHEAD_BYTES: u64 = 1_024;
 const KIND_BITS: u32 = 8;
 
 pub fn task_with_number(number: u64) -> Option<TaskRef> {
-    let kind = TaskKind::ALL.into_iter().find(|kind| *kind as u8 == number as u8)?;
-    Some(TaskRef { step: (number >> KIND_BITS) as usize, kind })
+    let kind = TaskKind::ALL
+        .into_iter()
+        .find(|kind| *kind as u8 == number as u8)?;
+    Some(TaskRef {
+        step: (number >> KIND_BITS) as usize,
+        kind,
+    })
 }
 
 /// Returns the ready tasks of a saga with their numbers. A retry waits behind the tasks that are older than its last attempt.
@@ -39,7 +44,9 @@ pub fn ready_tasks(state: &SagaState, definition: &Definition) -> Vec<(u64, Read
             preferred_queue: None,
             finish_tag: None,
             priority: state.priority,
-            ready_ms: state.task(at).map_or(0, |task| task.scheduled_ms.max(task.started_ms)),
+            ready_ms: state
+                .task(at)
+                .map_or(0, |task| task.scheduled_ms.max(task.started_ms)),
             size_bytes: state.payload_bytes() + TASK_OVERHEAD_BYTES,
         };
         (((at.step as u64) << KIND_BITS) | at.kind as u64, task)
@@ -52,7 +59,10 @@ pub fn timer(state: &SagaState, definition: &Definition) -> Option<ProcessTimer>
     if !state.outbox.is_empty() {
         return Some(ProcessTimer::urgent(due_ms));
     }
-    Some(ProcessTimer::at(due_ms?, state.has_running_task(definition)))
+    Some(ProcessTimer::at(
+        due_ms?,
+        state.has_running_task(definition),
+    ))
 }
 
 pub struct Transition {
@@ -103,7 +113,12 @@ pub struct CachedSaga {
 }
 
 impl CachedSaga {
-    pub fn new(id: String, state: SagaState, definition: Arc<Definition>, payloads: Payloads) -> Self {
+    pub fn new(
+        id: String,
+        state: SagaState,
+        definition: Arc<Definition>,
+        payloads: Payloads,
+    ) -> Self {
         Self {
             id,
             state,
@@ -119,7 +134,8 @@ impl CachedSaga {
     pub fn size_bytes(&self) -> usize {
         let tasks = self.state.all_tasks().map(|(_, task)| task);
         let failure_bytes = |failure: &Failure| failure.message.len() + failure.kind.len();
-        let text_bytes = tasks.map(|task| task.worker.len() + task.failure.as_ref().map_or(0, failure_bytes));
+        let text_bytes =
+            tasks.map(|task| task.worker.len() + task.failure.as_ref().map_or(0, failure_bytes));
         self.state.carried_bytes() as usize
             + self.state.steps.len() * size_of::<StepState>()
             + text_bytes.sum::<usize>()
@@ -133,8 +149,10 @@ impl CachedSaga {
             if key == committed_start_key(&self.id) {
                 self.started_by_txn = true;
             } else {
-                self.committed_steps
-                    .push((key, codec::decode(&row.value, "the record of a committed step")?));
+                self.committed_steps.push((
+                    key,
+                    codec::decode(&row.value, "the record of a committed step")?,
+                ));
             }
         }
         Ok(())
@@ -143,14 +161,20 @@ impl CachedSaga {
     /// Computes the transition for an event. First applies the records in `committed_steps`. If there are
     /// any, the transition must be written even if the event is rejected.
     pub fn prepare(&self, event: &SagaEvent, now_ms: u64) -> (Transition, Option<TransitionError>) {
-        let mut transition = Transition { state: self.state.clone(), change: SagaChange::default() };
+        let mut transition = Transition {
+            state: self.state.clone(),
+            change: SagaChange::default(),
+        };
         if self.started_by_txn {
             // Can't fail, since the saga is still in its initial state.
             let _ = transition.apply(&self.definition, now_ms, SagaEvent::StartCommitted);
         }
         for (_, step) in &self.committed_steps {
-            let complete =
-                SagaEvent::Complete { token: step.token, output: step.output.clone(), is_committed: true };
+            let complete = SagaEvent::Complete {
+                token: step.token,
+                output: step.output.clone(),
+                is_committed: true,
+            };
             // An error means that this attempt is no longer running, for example because the step is already
             // marked as done. In that case, only the record has to be deleted.
             if let Err(error) = transition.apply(&self.definition, now_ms, complete) {
@@ -166,7 +190,9 @@ impl CachedSaga {
             let _ = transition.apply(&self.definition, now_ms, event);
         }
         let event = injected_bugs::instead(&transition.state, event.clone());
-        let error = transition.apply(&self.definition, now_ms, event.clone()).err();
+        let error = transition
+            .apply(&self.definition, now_ms, event.clone())
+            .err();
         if let Some(next) = error.as_ref().and_then(|error| error.follow_up(&event)) {
             // The worker's result was invalid, so record the attempt as failed. This always succeeds, because
             // a result is only found to be invalid while its attempt is still running.
@@ -178,15 +204,28 @@ impl CachedSaga {
     /// Applies a prepared transition to this copy, and returns the writes that store it.
     pub fn finish(&mut self, Transition { state, change }: Transition) -> Vec<TxnWrite> {
         let start = std::mem::take(&mut self.started_by_txn).then(|| committed_start_key(&self.id));
-        let consumed = self.committed_steps.drain(..).map(|(key, _)| key).chain(start);
+        let consumed = self
+            .committed_steps
+            .drain(..)
+            .map(|(key, _)| key)
+            .chain(start);
         let mut writes: Vec<_> = consumed.map(|key| TxnWrite::Delete { key }).collect();
         if change.must_store || !writes.is_empty() {
-            writes.extend(transition_writes(&self.id, &self.definition, Some(&self.state), &state, &change));
+            writes.extend(transition_writes(
+                &self.id,
+                &self.definition,
+                Some(&self.state),
+                &state,
+                &change,
+            ));
         }
         // A copy doesn't keep the whole message of the request in memory.
-        self.payloads
-            .outputs
-            .extend(change.outputs.iter().map(|(step, output)| (*step, Bytes::copy_from_slice(output))));
+        self.payloads.outputs.extend(
+            change
+                .outputs
+                .iter()
+                .map(|(step, output)| (*step, Bytes::copy_from_slice(output))),
+        );
         self.replaced = Some(std::mem::replace(&mut self.state, state));
         writes
     }

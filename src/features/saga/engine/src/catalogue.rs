@@ -45,19 +45,30 @@ impl SagaCatalogue<'_> {
         match what {
             What::Define(json) => reply.definitions.push(self.define(&json).await?),
             What::Find(name) if name.is_empty() => {
-                let found = self.0.list(&keyspace::saga_records(), "a saga definition").await?;
+                let found = self
+                    .0
+                    .list(&keyspace::saga_records(), "a saga definition")
+                    .await?;
                 for (name, versions) in found {
-                    reply.definitions.extend(to_proto(&String::from_utf8_lossy(&name), versions));
+                    reply
+                        .definitions
+                        .extend(to_proto(&String::from_utf8_lossy(&name), versions));
                 }
             }
             What::Find(name) => {
                 check_name("the saga", &name)?;
-                let found = self.0.find(&keyspace::saga_record(&name), &record_of(&name)).await?;
+                let found = self
+                    .0
+                    .find(&keyspace::saga_record(&name), &record_of(&name))
+                    .await?;
                 reply.definitions = to_proto(&name, found.unwrap_or_default());
             }
             What::SetQueue(queue) => reply.queues.push(self.set_queue(queue).await?),
             What::Queues(_) => {
-                let found = self.0.list(&keyspace::saga_queues(), "a task queue").await?;
+                let found = self
+                    .0
+                    .list(&keyspace::saga_queues(), "a task queue")
+                    .await?;
                 let named = |(name, queue): (Bytes, SagaQueueSettings)| v1::SagaQueue {
                     name: String::from_utf8_lossy(&name).into_owned(),
                     rate_per_s: queue.rate_per_s,
@@ -81,7 +92,10 @@ impl SagaCatalogue<'_> {
                     return Err(Error::invalid(format!(
                         "saga {name} already has a version {version} with another definition, which running \
                          sagas may use; use version {} for the changed definition",
-                        versions.0.last_key_value().map_or(1, |(last, _)| last.saturating_add(1))
+                        versions
+                            .0
+                            .last_key_value()
+                            .map_or(1, |(last, _)| last.saturating_add(1))
                     )));
                 }
                 None => {}
@@ -97,10 +111,14 @@ impl SagaCatalogue<'_> {
             }
             Ok(Some(versions))
         };
-        let (_, versions) = self.0.change(&keyspace::saga_record(&name), &record_of(&name), change).await?;
+        let (_, versions) = self
+            .0
+            .change(&keyspace::saga_record(&name), &record_of(&name), change)
+            .await?;
         let mut all = to_proto(&name, versions.unwrap_or_default()).into_iter();
-        all.find(|one| one.version == version)
-            .ok_or_else(|| Error::corrupt(format!("version {version} of saga {name} was not stored")))
+        all.find(|one| one.version == version).ok_or_else(|| {
+            Error::corrupt(format!("version {version} of saga {name} was not stored"))
+        })
     }
 
     async fn set_queue(&self, queue: v1::SagaQueue) -> Result<v1::SagaQueue> {
@@ -114,7 +132,9 @@ impl SagaCatalogue<'_> {
         }
         let new = (rate > 0.0).then_some(SagaQueueSettings { rate_per_s: rate });
         let key = keyspace::saga_queue(&queue.name);
-        self.0.change(&key, "the settings of a task queue", |_, _| Ok(new.clone())).await?;
+        self.0
+            .change(&key, "the settings of a task queue", |_, _| Ok(new.clone()))
+            .await?;
         Ok(queue)
     }
 }

@@ -26,15 +26,25 @@ const READ_PERMIT_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Returns the tasks of a step that workers execute.
 pub fn worker_tasks(step: &StepDefinition) -> impl Iterator<Item = &TaskDefinition> {
-    let action = if let StepKind::Task(task) = &step.kind { Some(task) } else { None };
-    action.into_iter().chain(&step.compensation).chain(&step.check)
+    let action = if let StepKind::Task(task) = &step.kind {
+        Some(task)
+    } else {
+        None
+    };
+    action
+        .into_iter()
+        .chain(&step.compensation)
+        .chain(&step.check)
 }
 
 /// Estimates the memory of a definition. It contains each step twice: as it was written, and with all defaults.
 fn definition_bytes(definition: &Definition) -> usize {
     let step_bytes = |step: &StepDefinition| {
         let kinds = worker_tasks(step).flat_map(|task| &task.retry.final_kinds);
-        size_of::<StepDefinition>() + kinds.map(|kind| 2 * size_of::<String>() + kind.len()).sum::<usize>()
+        size_of::<StepDefinition>()
+            + kinds
+                .map(|kind| 2 * size_of::<String>() + kind.len())
+                .sum::<usize>()
     };
     2 * definition.steps().iter().map(step_bytes).sum::<usize>()
 }
@@ -49,10 +59,13 @@ pub fn share_bytes(definition: &Arc<Definition>) -> usize {
 type DefinitionKey = (String, u32);
 
 fn children(definition: &Definition) -> impl Iterator<Item = DefinitionKey> {
-    definition.steps().iter().filter_map(|step| match &step.kind {
-        StepKind::Child { saga, version } => Some((saga.clone(), version.unwrap_or_default())),
-        StepKind::Task(_) | StepKind::Sleep { .. } | StepKind::Signal { .. } => None,
-    })
+    definition
+        .steps()
+        .iter()
+        .filter_map(|step| match &step.kind {
+            StepKind::Child { saga, version } => Some((saga.clone(), version.unwrap_or_default())),
+            StepKind::Task(_) | StepKind::Sleep { .. } | StepKind::Signal { .. } => None,
+        })
 }
 
 /// Weighs definitions by their memory. The minimum weight limits their number.
@@ -79,7 +92,11 @@ struct CachedVersions {
 impl Default for CachedVersions {
     fn default() -> Self {
         let recent = Cache::with_weighter(MAX_CACHED, MAX_CACHED_BYTES as u64, DefinitionWeighter);
-        Self { shared: HashMap::new(), max_shared: 0, recent }
+        Self {
+            shared: HashMap::new(),
+            max_shared: 0,
+            recent,
+        }
     }
 }
 
@@ -88,7 +105,8 @@ impl CachedVersions {
         let key = (definition.name().to_owned(), definition.version());
         self.recent.insert(key.clone(), definition.clone());
         if self.shared.len() > self.max_shared {
-            self.shared.retain(|_, definition| definition.strong_count() > 0);
+            self.shared
+                .retain(|_, definition| definition.strong_count() > 0);
             self.max_shared = 2 * self.shared.len();
         }
         self.shared.insert(key, Arc::downgrade(definition));
@@ -96,7 +114,10 @@ impl CachedVersions {
 
     fn get(&self, name: &str, version: u32) -> Option<Arc<Definition>> {
         let key = (name.to_owned(), version);
-        self.recent.get(&key).cloned().or_else(|| self.shared.get(&key)?.upgrade())
+        self.recent
+            .get(&key)
+            .cloned()
+            .or_else(|| self.shared.get(&key)?.upgrade())
     }
 }
 
@@ -111,7 +132,11 @@ pub struct DefinitionCache {
 
 impl Default for DefinitionCache {
     fn default() -> Self {
-        Self { versions: Mutex::default(), newest: Mutex::default(), reads: FairSemaphore::new(4) }
+        Self {
+            versions: Mutex::default(),
+            newest: Mutex::default(),
+            reads: FairSemaphore::new(4),
+        }
     }
 }
 
@@ -124,33 +149,67 @@ impl DefinitionCache {
     /// `Invalid` if the definition or the version doesn't exist. Errors from reading the catalogue are passed
     /// on.
     pub async fn get(&self, client: &Client, name: &str, version: u32) -> Result<Arc<Definition>> {
-        let cached = || self.known(name, if version == 0 { self.known_newest(name)? } else { version });
+        let cached = || {
+            self.known(
+                name,
+                if version == 0 {
+                    self.known_newest(name)?
+                } else {
+                    version
+                },
+            )
+        };
         if let Some(known) = cached() {
             return Ok(known);
         }
-        let _permit =
-            timeout(READ_PERMIT_TIMEOUT, self.reads.acquire(&CallMemory::current())).await.map_err(|_| {
-                Error::overloaded("the node is still reading other saga definitions. Nothing was done: retry")
-            })?;
+        let _permit = timeout(
+            READ_PERMIT_TIMEOUT,
+            self.reads.acquire(&CallMemory::current()),
+        )
+        .await
+        .map_err(|_| {
+            Error::overloaded(
+                "the node is still reading other saga definitions. Nothing was done: retry",
+            )
+        })?;
         if let Some(known) = cached() {
             return Ok(known);
         }
         let requested_at = Instant::now();
-        let reply = client.connection().saga_catalogue_request(What::Find(name.to_owned())).await?;
-        let newest = reply.definitions.iter().map(|definition| definition.version).max();
+        let reply = client
+            .connection()
+            .saga_catalogue_request(What::Find(name.to_owned()))
+            .await?;
+        let newest = reply
+            .definitions
+            .iter()
+            .map(|definition| definition.version)
+            .max();
         if let Some(newest) = newest {
-            self.newest.lock().insert(name.to_owned(), (newest, requested_at));
+            self.newest
+                .lock()
+                .insert(name.to_owned(), (newest, requested_at));
         }
-        let wanted = if version == 0 { newest.unwrap_or_default() } else { version };
+        let wanted = if version == 0 {
+            newest.unwrap_or_default()
+        } else {
+            version
+        };
         if let Some(known) = self.known(name, wanted) {
             return Ok(known);
         }
-        let Some(found) = reply.definitions.iter().find(|definition| definition.version == wanted) else {
+        let Some(found) = reply
+            .definitions
+            .iter()
+            .find(|definition| definition.version == wanted)
+        else {
             let problem = match version {
                 0 => format!("there is no saga definition {name}"),
                 _ => format!("saga definition {name} has no version {version}"),
             };
-            return Err(Error::invalid(format!("{problem}; add it with `kvorum saga define`")));
+            return Err(Error::invalid(format!(
+                "{problem}; add it with `kvorum saga define`"
+            )));
         };
         let definition = Arc::new(Definition::from_json(&found.json)?);
         self.versions.lock().insert(&definition);
@@ -159,15 +218,26 @@ impl DefinitionCache {
 
     /// Like [`get`](Self::get), but also fails if the definition of a child saga, at any level, doesn't exist. The saga
     /// would otherwise run until this step, and then be undone.
-    pub async fn get_for_start(&self, client: &Client, name: &str, version: u32) -> Result<Arc<Definition>> {
+    pub async fn get_for_start(
+        &self,
+        client: &Client,
+        name: &str,
+        version: u32,
+    ) -> Result<Arc<Definition>> {
         let definition = self.get(client, name, version).await?;
         let mut seen: BTreeSet<_> = children(&definition).collect();
         let mut unchecked = seen.clone();
         while let Some((child, version)) = unchecked.pop_first() {
-            let child = self.get(client, &child, version).await.map_err(|mut error| {
-                error.message = format!("can't start {name}, because of a child saga: {}", error.message);
-                error
-            })?;
+            let child = self
+                .get(client, &child, version)
+                .await
+                .map_err(|mut error| {
+                    error.message = format!(
+                        "can't start {name}, because of a child saga: {}",
+                        error.message
+                    );
+                    error
+                })?;
             for key in children(&child) {
                 if seen.len() < MAX_CHECKED_CHILDREN && seen.insert(key.clone()) {
                     unchecked.insert(key);
@@ -183,7 +253,10 @@ impl DefinitionCache {
 
     fn known_newest(&self, name: &str) -> Option<u32> {
         let newest = self.newest.lock();
-        newest.get(name).filter(|(_, at)| at.elapsed() < NEWEST_TTL).map(|(version, _)| *version)
+        newest
+            .get(name)
+            .filter(|(_, at)| at.elapsed() < NEWEST_TTL)
+            .map(|(version, _)| *version)
     }
 }
 
@@ -205,13 +278,21 @@ mod tests {
             versions.insert(definition);
         }
         for definition in &used {
-            assert!(Arc::ptr_eq(&versions.get("large", definition.version()).unwrap(), definition));
+            assert!(Arc::ptr_eq(
+                &versions.get("large", definition.version()).unwrap(),
+                definition
+            ));
         }
         drop(used);
-        let kept: Vec<_> = (1..=10).filter_map(|version| versions.get("large", version)).collect();
+        let kept: Vec<_> = (1..=10)
+            .filter_map(|version| versions.get("large", version))
+            .collect();
         assert_eq!(kept.last().map(|definition| definition.version()), Some(10));
         assert!(
-            kept.iter().map(|definition| definition_bytes(definition)).sum::<usize>() <= MAX_CACHED_BYTES
+            kept.iter()
+                .map(|definition| definition_bytes(definition))
+                .sum::<usize>()
+                <= MAX_CACHED_BYTES
         );
     }
 }

@@ -59,16 +59,39 @@ impl SagaEngine {
         searches: Arc<CronSearches>,
     ) -> Self {
         let expiries = Timers::stored(&driver.shard, SAGA_BY_EXPIRY, SAGA_CLOSED);
-        Self { driver, rows, client, definitions, searches, end_waiters: ChangeWaiters::default(), expiries }
+        Self {
+            driver,
+            rows,
+            client,
+            definitions,
+            searches,
+            end_waiters: ChangeWaiters::default(),
+            expiries,
+        }
     }
 
     pub fn reader(&self, deadline: Instant) -> SagaReader<'_> {
-        let Self { rows, client, definitions, driver, .. } = self;
-        SagaReader { rows, client, definitions, clock: &driver.clock, deadline }
+        let Self {
+            rows,
+            client,
+            definitions,
+            driver,
+            ..
+        } = self;
+        SagaReader {
+            rows,
+            client,
+            definitions,
+            clock: &driver.clock,
+            deadline,
+        }
     }
 
     fn wait_limit(&self, until: Instant) -> WaitDeadline {
-        WaitDeadline { until, cancelled: self.driver.stopping.clone() }
+        WaitDeadline {
+            until,
+            cancelled: self.driver.stopping.clone(),
+        }
     }
 
     /// Returns ready tasks to a worker. If there are none, waits until a task becomes ready or the request's
@@ -77,18 +100,29 @@ impl SagaEngine {
     /// # Errors
     ///
     /// `Invalid` if the worker's name is too long, and the errors of [`Driver::poll`].
-    pub async fn poll_tasks(&self, request: &v1::SagaPoll, deadline: Instant) -> Result<v1::SagaTasks> {
+    pub async fn poll_tasks(
+        &self,
+        request: &v1::SagaPoll,
+        deadline: Instant,
+    ) -> Result<v1::SagaTasks> {
         check_worker(&request.worker)?;
-        let limit = self.wait_limit(deadline.min(Instant::now() + Duration::from_millis(request.wait_ms)));
+        let limit =
+            self.wait_limit(deadline.min(Instant::now() + Duration::from_millis(request.wait_ms)));
         let mut reply = v1::SagaTasks::default();
         if request.peek_only {
             reply.has_tasks = self.driver.peek(&request.queue, &limit).await?;
         } else if request.disconnect {
-            self.driver.queues.remove_poller(&request.queue, &request.worker);
+            self.driver
+                .queues
+                .remove_poller(&request.queue, &request.worker);
         } else {
             let max = (request.max as usize).clamp(1, limits::MAX_SAGA_TASKS);
-            let poll = self.driver.poll(&request.queue, &request.worker, max, &limit);
-            reply.tasks = tokio::time::timeout_at(deadline, poll).await.unwrap_or(Ok(Vec::new()))?;
+            let poll = self
+                .driver
+                .poll(&request.queue, &request.worker, max, &limit);
+            reply.tasks = tokio::time::timeout_at(deadline, poll)
+                .await
+                .unwrap_or(Ok(Vec::new()))?;
         }
         Ok(reply)
     }
@@ -97,10 +131,22 @@ impl SagaEngine {
     /// caller must check the saga's state. Returns the timestamp for this read.
     pub async fn wait_for_end(&self, id: &str, until: Instant) -> Result<ReadAt> {
         let mut ended = self.end_waiters.subscribe(open_key(id), true);
-        if self.driver.store().find(&[open_key(id)], ReadAt::Latest).await?.1.is_none() {
+        if self
+            .driver
+            .store()
+            .find(&[open_key(id)], ReadAt::Latest)
+            .await?
+            .1
+            .is_none()
+        {
             return Ok(ReadAt::Latest);
         }
-        Ok(ended.next(&self.wait_limit(until)).await.unwrap_or_default().pop().unwrap_or(ReadAt::Latest))
+        Ok(ended
+            .next(&self.wait_limit(until))
+            .await
+            .unwrap_or_default()
+            .pop()
+            .unwrap_or(ReadAt::Latest))
     }
 
     /// Checks that a saga or a schedule belongs to this shard.
@@ -119,6 +165,8 @@ impl SagaEngine {
     }
 
     pub(crate) async fn definition_of(&self, state: &SagaState) -> Result<Arc<Definition>> {
-        self.definitions.get(&self.client, &state.name, state.version).await
+        self.definitions
+            .get(&self.client, &state.name, state.version)
+            .await
     }
 }

@@ -58,7 +58,13 @@ impl SagaEngines {
     pub fn reader(&self, deadline: Instant) -> Result<SagaReader<'_>> {
         let rows = self.rows();
         let client = self.host.client()?;
-        Ok(SagaReader { rows, client, definitions: &self.definitions, clock: &self.host.clock, deadline })
+        Ok(SagaReader {
+            rows,
+            client,
+            definitions: &self.definitions,
+            clock: &self.host.clock,
+            deadline,
+        })
     }
 
     pub async fn run(&self, stopping: &CancellationToken) {
@@ -71,8 +77,15 @@ impl SagaEngines {
                 }
             }
         };
-        let gauges = ["kvorum_sagas_in_memory", "kvorum_saga_timers", "kvorum_saga_tasks_ready"];
-        tokio::join!(self.host.run(gauges, stopping), stopping.run_until_cancelled(follow_limits));
+        let gauges = [
+            "kvorum_sagas_in_memory",
+            "kvorum_saga_timers",
+            "kvorum_saga_tasks_ready",
+        ];
+        tokio::join!(
+            self.host.run(gauges, stopping),
+            stopping.run_until_cancelled(follow_limits)
+        );
     }
 
     async fn read_limits(&self) -> Result<()> {
@@ -81,15 +94,25 @@ impl SagaEngines {
         }
         let client = self.host.client()?;
         let read = async {
-            let queues = client.connection().saga_catalogue_request(What::Queues(true)).await?.queues;
-            let rates =
-                queues.into_iter().map(|queue| QueueRate { name: queue.name, tasks_per_s: queue.rate_per_s });
+            let queues = client
+                .connection()
+                .saga_catalogue_request(What::Queues(true))
+                .await?
+                .queues;
+            let rates = queues.into_iter().map(|queue| QueueRate {
+                name: queue.name,
+                tasks_per_s: queue.rate_per_s,
+            });
             Ok(rates.map(|rate| (rate.name.clone(), rate)).collect())
         };
         let new = self.stored_limits.get(self.rows().replicas(), read).await?;
         let known = std::mem::replace(&mut *self.limits.lock(), new.clone());
         for driver in self.host.drivers() {
-            for queue in known.keys().chain(new.keys()).filter(|queue| known.get(*queue) != new.get(*queue)) {
+            for queue in known
+                .keys()
+                .chain(new.keys())
+                .filter(|queue| known.get(*queue) != new.get(*queue))
+            {
                 driver.queues.set_limit(queue, new.get(queue).cloned());
             }
         }

@@ -30,7 +30,10 @@ pub struct SagaFeature {
 
 impl Feature for SagaFeature {
     fn new(node: Arc<FeatureContext>) -> Self {
-        Self { engines: SagaEngines::new(node.clone()), node }
+        Self {
+            engines: SagaEngines::new(node.clone()),
+            node,
+        }
     }
 
     fn methods() -> Vec<kvorum_gateway::GrpcMethod> {
@@ -57,7 +60,10 @@ impl Feature for SagaFeature {
         request: &'a mut Request,
     ) -> BoxFuture<'a, Result<()>> {
         Box::pin(async move {
-            let sagas = SagaAuthorizer { check, client: &self.node.client };
+            let sagas = SagaAuthorizer {
+                check,
+                client: &self.node.client,
+            };
             match request {
                 Request::SagaCatalogue(request) => sagas.saga_catalogue(request.what.as_ref()),
                 Request::Saga(request) => sagas.saga(request.what.as_ref()).await,
@@ -70,7 +76,9 @@ impl Feature for SagaFeature {
         Some(match request {
             Request::SagaCatalogue(request) => match request.what.as_ref()? {
                 saga_catalogue_request::What::Define(json) => ("saga.define", defined_name(json)),
-                saga_catalogue_request::What::SetQueue(queue) => ("saga.set_queue", queue.name.clone()),
+                saga_catalogue_request::What::SetQueue(queue) => {
+                    ("saga.set_queue", queue.name.clone())
+                }
                 _ => return None,
             },
             Request::Saga(request) => saga_action(request.what.as_ref()?)?,
@@ -81,9 +89,15 @@ impl Feature for SagaFeature {
     /// Reserves permits for the rate limit of a queue, on behalf of another shard.
     fn call(&self, key: Bytes, body: Bytes, _deadline: Instant) -> BoxFuture<'_, Result<Bytes>> {
         Box::pin(async move {
-            let rate =
-                codec::decode_message(&body, "a rate limit").map_err(|_| unknown_request(self.name()))?;
-            let wait = self.engines.host.engine_for(&key)?.driver.buckets.reserve(&rate)?;
+            let rate = codec::decode_message(&body, "a rate limit")
+                .map_err(|_| unknown_request(self.name()))?;
+            let wait = self
+                .engines
+                .host
+                .engine_for(&key)?
+                .driver
+                .buckets
+                .reserve(&rate)?;
             Ok(codec::encode_message(&wait).into())
         })
     }
@@ -96,7 +110,9 @@ impl Feature for SagaFeature {
     ) -> BoxFuture<'_, Result<Reply>> {
         Box::pin(async move {
             match request {
-                Request::SagaCatalogue(v1::SagaCatalogueRequest { what: Some(what), .. }) => {
+                Request::SagaCatalogue(v1::SagaCatalogueRequest {
+                    what: Some(what), ..
+                }) => {
                     let system = self.node.rows.system()?;
                     SagaCatalogue(self.node.rows.records(&system, deadline))
                         .serve(what)
@@ -108,17 +124,19 @@ impl Feature for SagaFeature {
                 )),
                 Request::Saga(request) => {
                     let v1::SagaRequest { place, what, .. } = *request;
-                    if place.first() != Some(&keyspace::SAGA) || place.len() > limits::MAX_KEY_BYTES {
+                    if place.first() != Some(&keyspace::SAGA) || place.len() > limits::MAX_KEY_BYTES
+                    {
                         return Err(Error::invalid(
                             "invalid place in the saga request: set it to the prefix of the rows of the saga",
                         ));
                     }
-                    let empty =
-                        "the saga request is empty: set one of its operations, such as start, get or wait";
+                    let empty = "the saga request is empty: set one of its operations, such as start, get or wait";
                     let what = what.ok_or_else(|| Error::invalid(empty))?;
                     // Not counted as reads: some of these requests wait for a long time, but use few resources meanwhile.
                     let _guard = self.node.in_flight.begin_wait()?;
-                    Ok(Reply::Saga(Box::new(serve(&self.engines, place, what, deadline).await?)))
+                    Ok(Reply::Saga(Box::new(
+                        serve(&self.engines, place, what, deadline).await?,
+                    )))
                 }
                 _ => Err(unknown_request(self.name())),
             }
@@ -129,13 +147,22 @@ impl Feature for SagaFeature {
         let may_read = |scope, name: &str| permissions.allows(AccessLevel::Read, scope, name);
         match reply {
             Reply::SagaCatalogue(reply) => {
-                reply.definitions.retain(|definition| may_read(GrantScope::Saga, &definition.name));
-                reply.queues.retain(|queue| may_read(GrantScope::Queue, &queue.name));
+                reply
+                    .definitions
+                    .retain(|definition| may_read(GrantScope::Saga, &definition.name));
+                reply
+                    .queues
+                    .retain(|queue| may_read(GrantScope::Queue, &queue.name));
             }
             Reply::Saga(reply) => match &mut reply.what {
-                Some(What::Page(page)) => page.sagas.retain(|saga| may_read(GrantScope::Saga, &saga.name)),
+                Some(What::Page(page)) => page
+                    .sagas
+                    .retain(|saga| may_read(GrantScope::Saga, &saga.name)),
                 Some(What::Schedules(page)) => page.schedules.retain(|schedule| {
-                    schedule.start.as_ref().is_some_and(|start| may_read(GrantScope::Saga, &start.name))
+                    schedule
+                        .start
+                        .as_ref()
+                        .is_some_and(|start| may_read(GrantScope::Saga, &start.name))
                 }),
                 _ => {}
             },
@@ -148,7 +175,14 @@ impl Feature for SagaFeature {
         check: RequestAuthorizer<'a>,
         commit: &'a v1::CommitRequest,
     ) -> BoxFuture<'a, Result<()>> {
-        Box::pin(async move { SagaAuthorizer { check, client: &self.node.client }.commit(commit).await })
+        Box::pin(async move {
+            SagaAuthorizer {
+                check,
+                client: &self.node.client,
+            }
+            .commit(commit)
+            .await
+        })
     }
 
     fn add_to_commit<'a>(
@@ -157,11 +191,20 @@ impl Feature for SagaFeature {
         deadline: Instant,
     ) -> BoxFuture<'a, Result<()>> {
         Box::pin(async move {
-            add_to_commit(&self.node.client_until(deadline).await?, &self.engines, builder).await
+            add_to_commit(
+                &self.node.client_until(deadline).await?,
+                &self.engines,
+                builder,
+            )
+            .await
         })
     }
 
-    fn before_restore(&self, commit: TxnCommit, _deadline: Instant) -> BoxFuture<'_, Result<TxnCommit>> {
+    fn before_restore(
+        &self,
+        commit: TxnCommit,
+        _deadline: Instant,
+    ) -> BoxFuture<'_, Result<TxnCommit>> {
         Box::pin(async move {
             self.engines.host.before_restore(&commit.part.writes)?;
             Ok(commit)

@@ -23,8 +23,16 @@ pub(super) fn before(
         is_final: false,
     };
     let tokens = state.running(definition).map(|(token, _)| token);
-    let lost = tokens.filter(|token| state.task(token.task).is_some_and(|task| task.due_ms <= now_ms));
-    lost.map(|token| SagaEvent::Fail { token, failure: failure.clone() }).collect()
+    let lost = tokens.filter(|token| {
+        state
+            .task(token.task)
+            .is_some_and(|task| task.due_ms <= now_ms)
+    });
+    lost.map(|token| SagaEvent::Fail {
+        token,
+        failure: failure.clone(),
+    })
+    .collect()
 }
 
 /// Returns the event that an injected bug applies instead of `event`.
@@ -33,12 +41,18 @@ pub(super) fn instead(state: &SagaState, mut event: SagaEvent) -> SagaEvent {
         SagaEvent::Fail { failure, .. } if bugs::on(Bug::SagaIgnoresUnknownAttempts) => {
             failure.did_nothing = true;
         }
-        SagaEvent::Complete { token, is_committed: false, .. }
+        SagaEvent::Complete {
+            token,
+            is_committed: false,
+            ..
+        }
         | SagaEvent::Fail { token, .. }
         | SagaEvent::Heartbeat { token }
             if bugs::on(Bug::SagaStaleFence) =>
         {
-            token.fence = token.fence.max(state.task(token.task).map_or(0, |task| task.fence));
+            token.fence = token
+                .fence
+                .max(state.task(token.task).map_or(0, |task| task.fence));
         }
         _ => {}
     }

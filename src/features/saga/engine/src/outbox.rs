@@ -25,8 +25,8 @@ use kvorum_process_driver::WorkKind;
 use kvorum_protocol::v1;
 use kvorum_protocol::v1::saga_request::What;
 use kvorum_saga_core::{
-    Definition, OutboxEntry, ParentSaga, SagaEvent, SagaMessage, SagaOutcome, StepKind, TaskToken, check_id,
-    child_id,
+    Definition, OutboxEntry, ParentSaga, SagaEvent, SagaMessage, SagaOutcome, StepKind, TaskToken,
+    check_id, child_id,
 };
 use kvorum_types::{Error, ErrorKind, Result};
 
@@ -46,13 +46,23 @@ pub struct OutboxContext {
 
 impl OutboxContext {
     pub fn new(now: &CachedSaga) -> Self {
-        let CachedSaga { id, state, definition, payloads, .. } = now;
+        let CachedSaga {
+            id,
+            state,
+            definition,
+            payloads,
+            ..
+        } = now;
         Self {
             id: id.to_owned(),
             created_ms: state.created_ms,
             children: children_of(definition),
             input: payloads.input.clone(),
-            output: payloads.outputs.last_key_value().map(|(_, output)| output.clone()).unwrap_or_default(),
+            output: payloads
+                .outputs
+                .last_key_value()
+                .map(|(_, output)| output.clone())
+                .unwrap_or_default(),
             priority: state.priority,
             parent: state.parent.clone(),
             outcome: state.outcome(),
@@ -65,15 +75,24 @@ impl OutboxContext {
         const DELIVERY_BYTES: usize = 8 * 1024;
         const ENTRY_BYTES: usize = 256;
         let entries = self.messages.len() + self.children.len();
-        DELIVERY_BYTES + ENTRY_BYTES * entries + REQUEST_COPIES * (self.input.len() + self.output.len())
+        DELIVERY_BYTES
+            + ENTRY_BYTES * entries
+            + REQUEST_COPIES * (self.input.len() + self.output.len())
     }
 }
 
 fn children_of(definition: &Definition) -> Vec<(usize, String, u32)> {
-    let children = definition.steps().iter().enumerate().filter_map(|(step, defined)| match &defined.kind {
-        StepKind::Child { saga, version } => Some((step, saga.clone(), version.unwrap_or_default())),
-        StepKind::Task(_) | StepKind::Sleep { .. } | StepKind::Signal { .. } => None,
-    });
+    let children =
+        definition
+            .steps()
+            .iter()
+            .enumerate()
+            .filter_map(|(step, defined)| match &defined.kind {
+                StepKind::Child { saga, version } => {
+                    Some((step, saga.clone(), version.unwrap_or_default()))
+                }
+                StepKind::Task(_) | StepKind::Sleep { .. } | StepKind::Signal { .. } => None,
+            });
     children.collect()
 }
 
@@ -102,7 +121,11 @@ impl SagaEngine {
                 tracing::warn!(id = sender.id, %error, "can't start a child saga");
                 let created_ms = sender.created_ms;
                 let why = error.message;
-                let event = SagaEvent::ChildStartFailed { token, created_ms, why };
+                let event = SagaEvent::ChildStartFailed {
+                    token,
+                    created_ms,
+                    why,
+                };
                 self.apply_event(&sender.id, event).await.map(drop)
             }
             // The child has already ended, or was never started.
@@ -112,7 +135,9 @@ impl SagaEngine {
     }
 
     async fn notify_parent(&self, sender: &OutboxContext) -> Result<()> {
-        let (Some(parent), Some(outcome)) = (&sender.parent, sender.outcome) else { return Ok(()) };
+        let (Some(parent), Some(outcome)) = (&sender.parent, sender.outcome) else {
+            return Ok(());
+        };
         let closed = v1::SagaChildClosed {
             parent: parent.id.clone(),
             parent_created_unix_ms: parent.created_ms,
@@ -120,7 +145,12 @@ impl SagaEngine {
             outcome: outcome.name().to_owned(),
             output: sender.output.clone(),
         };
-        match self.client.connection().saga_request(&parent.id, What::ChildClosed(closed)).await {
+        match self
+            .client
+            .connection()
+            .saga_request(&parent.id, What::ChildClosed(closed))
+            .await
+        {
             // The parent no longer exists, or its id belongs to a newer saga. So the message is no
             // longer needed.
             Err(error) if matches!(error.kind, ErrorKind::Invalid | ErrorKind::Denied) => Ok(()),
@@ -130,9 +160,18 @@ impl SagaEngine {
 
     /// Sends a request about a child saga. If `end` is empty, the request starts the child. Otherwise, `end`
     /// is `cancel` or `terminate`.
-    async fn send_to_child(&self, sender: &OutboxContext, token: TaskToken, end: &str) -> Result<()> {
-        let child = sender.children.iter().find(|(step, _, _)| *step == token.task.step);
-        let (_, name, version) = child.ok_or_else(|| Error::invalid("the step is not a child saga"))?;
+    async fn send_to_child(
+        &self,
+        sender: &OutboxContext,
+        token: TaskToken,
+        end: &str,
+    ) -> Result<()> {
+        let child = sender
+            .children
+            .iter()
+            .find(|(step, _, _)| *step == token.task.step);
+        let (_, name, version) =
+            child.ok_or_else(|| Error::invalid("the step is not a child saga"))?;
         let id = child_id(&sender.id, token);
         check_id(&id)?;
         let start = v1::SagaStart {
@@ -150,6 +189,10 @@ impl SagaEngine {
             token: token.to_text(&sender.id),
             end: end.to_owned(),
         };
-        self.client.connection().saga_request(&id, What::StartChild(child)).await.map(drop)
+        self.client
+            .connection()
+            .saga_request(&id, What::StartChild(child))
+            .await
+            .map(drop)
     }
 }

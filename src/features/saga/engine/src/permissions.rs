@@ -19,14 +19,20 @@ pub struct SagaAuthorizer<'a> {
 
 impl SagaAuthorizer<'_> {
     pub(super) async fn commit(self, commit: &v1::CommitRequest) -> Result<()> {
-        commit.saga_starts.iter().try_for_each(|start| self.check.named(Write, Saga, &start.name))?;
+        commit
+            .saga_starts
+            .iter()
+            .try_for_each(|start| self.check.named(Write, Saga, &start.name))?;
         match &commit.saga_step {
             Some(step) => self.task(&step.token).await,
             None => Ok(()),
         }
     }
 
-    pub(super) fn saga_catalogue(self, what: Option<&v1::saga_catalogue_request::What>) -> Result<()> {
+    pub(super) fn saga_catalogue(
+        self,
+        what: Option<&v1::saga_catalogue_request::What>,
+    ) -> Result<()> {
         use v1::saga_catalogue_request::What;
         match what {
             Some(What::Define(json)) => self.define(json),
@@ -54,24 +60,35 @@ impl SagaAuthorizer<'_> {
 
     pub(super) async fn saga(self, what: Option<&v1::saga_request::What>) -> Result<()> {
         use v1::saga_request::What;
-        let Some(what) = what else { return self.check.unrestricted() };
+        let Some(what) = what else {
+            return self.check.unrestricted();
+        };
         match what {
             What::Start(start) => self.check.named(Write, Saga, &start.name),
             What::Get(v1::SagaGet { id, .. })
             | What::Wait(v1::SagaWait { id, .. })
             | What::History(v1::SagaHistoryPage { id, .. }) => self.existing(Read, id).await,
             What::Signal(signal) => self.existing(Write, &signal.id).await,
-            What::Control(control) if control.action == "cancel" => self.existing(Write, &control.id).await,
+            What::Control(control) if control.action == "cancel" => {
+                self.existing(Write, &control.id).await
+            }
             What::Control(control) => self.existing(Admin, &control.id).await,
             What::Poll(poll) => self.check.named(Write, Queue, &poll.queue),
             What::Report(report) => {
-                report.next.iter().try_for_each(|poll| self.check.named(Write, Queue, &poll.queue))?;
+                report
+                    .next
+                    .iter()
+                    .try_for_each(|poll| self.check.named(Write, Queue, &poll.queue))?;
                 self.task(&report.token).await
             }
             What::List(page) => self.list(page.filter.as_ref()),
             What::Schedules(_) => self.check.any_in(Read, Saga),
             What::PutSchedule(schedule) => {
-                self.check.named(Admin, Saga, schedule.start.as_ref().map_or("", |start| &start.name))?;
+                self.check.named(
+                    Admin,
+                    Saga,
+                    schedule.start.as_ref().map_or("", |start| &start.name),
+                )?;
                 self.schedule(&schedule.name, true).await
             }
             What::DropSchedule(name) | What::TriggerSchedule(v1::SagaTrigger { name, .. }) => {
@@ -111,7 +128,11 @@ impl SagaAuthorizer<'_> {
         {
             return Ok(());
         }
-        Err(lacks(self.check.user, level, &format!("the saga with the id {}", printable(id.as_bytes()))))
+        Err(lacks(
+            self.check.user,
+            level,
+            &format!("the saga with the id {}", printable(id.as_bytes())),
+        ))
     }
 
     async fn schedule(self, name: &str, may_be_new: bool) -> Result<()> {
@@ -119,21 +140,36 @@ impl SagaAuthorizer<'_> {
         if self.check.user.permissions.allows_all(Admin, Saga) {
             return Ok(());
         }
-        let schedules = self.client.get().await?.connection().saga_schedules().await?;
+        let schedules = self
+            .client
+            .get()
+            .await?
+            .connection()
+            .saga_schedules()
+            .await?;
         let found = schedules.into_iter().find(|schedule| schedule.name == name);
         let name = printable(name.as_bytes());
         match found.map(|schedule| schedule.start.unwrap_or_default().name) {
             // Otherwise, the request could affect a schedule that another user is creating at this moment.
             None if !may_be_new => Err(Error::invalid(format!("there is no schedule {name}"))),
-            Some(saga) if !self.check.user.permissions.allows(Admin, Saga, &saga) => {
-                Err(lacks(self.check.user, Admin, &format!("the sagas of the schedule {name}")))
-            }
+            Some(saga) if !self.check.user.permissions.allows(Admin, Saga, &saga) => Err(lacks(
+                self.check.user,
+                Admin,
+                &format!("the sagas of the schedule {name}"),
+            )),
             _ => Ok(()),
         }
     }
 
     /// Returns the name of a saga's definition. It is not cached, because the id may later be used for another saga.
     async fn name_of_saga(self, id: &str) -> Result<String> {
-        Ok(self.client.get().await?.connection().saga_with(id, false).await?.name)
+        Ok(self
+            .client
+            .get()
+            .await?
+            .connection()
+            .saga_with(id, false)
+            .await?
+            .name)
     }
 }

@@ -13,16 +13,17 @@ use crate::engine::{SagaEngine, TRANSITION_TIMEOUT};
 use crate::outbox::OutboxContext;
 use crate::reader::read_payloads;
 use kvorum_process_driver::{
-    CONCURRENT_DELETIONS, CachePolicy, Freshness, ProcessEngine, ProcessRows, ProcessTimer, QueueRate,
-    ReadyTask, StoredRows, TaskOffer, WorkMemory,
+    CONCURRENT_DELETIONS, CachePolicy, Freshness, ProcessEngine, ProcessRows, ProcessTimer,
+    QueueRate, ReadyTask, StoredRows, TaskOffer, WorkMemory,
 };
 use kvorum_protocol::v1;
 use kvorum_saga_core::{
-    SagaEvent, SagaState, TaskToken, apply, closed_saga_keys, committed_start_key, expires_ms, id_from_key,
-    open_key, task_definition, transition_reads,
+    SagaEvent, SagaState, TaskToken, apply, closed_saga_keys, committed_start_key, expires_ms,
+    id_from_key, open_key, task_definition, transition_reads,
 };
 use kvorum_types::codec::keyspace::{
-    SAGA_COMMITTED_STEP, SAGA_HISTORY, SAGA_LEASE, SAGA_PAYLOAD, SAGA_SCHEDULE, saga_row, saga_row_range,
+    SAGA_COMMITTED_STEP, SAGA_HISTORY, SAGA_LEASE, SAGA_PAYLOAD, SAGA_SCHEDULE, saga_row,
+    saga_row_range,
 };
 use kvorum_types::{ErrorKind, KeyRange, ReadAt, Result, Timestamp, codec};
 
@@ -42,22 +43,35 @@ impl ProcessEngine for SagaEngine {
     const RETENTION_INTERVAL: Duration = Duration::from_secs(30);
 
     fn timer(saga: &Self::State) -> Option<ProcessTimer> {
-        saga.as_ref().and_then(|saga| cached::timer(&saga.state, &saga.definition))
+        saga.as_ref()
+            .and_then(|saga| cached::timer(&saga.state, &saga.definition))
     }
 
     fn ready_tasks(saga: &Self::State, _always_all: Option<&[u64]>) -> Vec<(u64, ReadyTask)> {
-        saga.as_ref().map(|saga| cached::ready_tasks(&saga.state, &saga.definition)).unwrap_or_default()
+        saga.as_ref()
+            .map(|saga| cached::ready_tasks(&saga.state, &saga.definition))
+            .unwrap_or_default()
     }
 
     fn is_busy(saga: &Self::State) -> bool {
-        let Some(CachedSaga { state, definition, .. }) = saga else { return false };
+        let Some(CachedSaga {
+            state, definition, ..
+        }) = saga
+        else {
+            return false;
+        };
         state.has_running_task(definition)
             || state.ready(definition).next().is_some()
             || !state.outbox.is_empty()
     }
 
     fn cache_policy(saga: &Self::State, now_ms: u64) -> CachePolicy {
-        let Some(CachedSaga { state, definition, .. }) = saga else { return CachePolicy::Evict };
+        let Some(CachedSaga {
+            state, definition, ..
+        }) = saga
+        else {
+            return CachePolicy::Evict;
+        };
         let is_soon = |due_ms: u64| due_ms.saturating_sub(now_ms) <= CACHE_WINDOW_MS;
         if state.has_running_task(definition) {
             CachePolicy::Pin
@@ -73,18 +87,32 @@ impl ProcessEngine for SagaEngine {
     }
 
     fn shrink(saga: &mut Self::State) {
-        *saga = saga.take().map(|CachedSaga { id, state, definition, replaced, .. }| {
-            let state = SagaState { signals: Vec::new(), ..replaced.unwrap_or(state) };
-            CachedSaga::new(id, state, definition, Payloads::default())
-        });
+        *saga = saga.take().map(
+            |CachedSaga {
+                 id,
+                 state,
+                 definition,
+                 replaced,
+                 ..
+             }| {
+                let state = SagaState {
+                    signals: Vec::new(),
+                    ..replaced.unwrap_or(state)
+                };
+                CachedSaga::new(id, state, definition, Payloads::default())
+            },
+        );
     }
 
     /// Heartbeats extend leases only in memory. Without a previous copy, the leases of tasks with heartbeats start again.
     fn resume(saga: &mut Self::State, before: Option<&Self::State>, now_ms: u64) {
         let Some(saga) = saga else { return };
         if let Some(Some(before)) = before {
-            saga.state.copy_leases_from(before.replaced.as_ref().unwrap_or(&before.state));
-        } else if let Ok((state, _)) = apply(&saga.state, &saga.definition, now_ms, SagaEvent::TakenOver) {
+            saga.state
+                .copy_leases_from(before.replaced.as_ref().unwrap_or(&before.state));
+        } else if let Ok((state, _)) =
+            apply(&saga.state, &saga.definition, now_ms, SagaEvent::TakenOver)
+        {
             saga.state = state;
         }
     }
@@ -119,14 +147,24 @@ impl ProcessEngine for SagaEngine {
             memory.add(STATE_COPIES * head.len() + state.payload_bytes() as usize)?;
             let definition = self.definition_of(&state).await?;
             memory.add(share_bytes(&definition))?;
-            let mut saga = CachedSaga::new(id_from_key(key)?, state, definition, Payloads::default());
+            let mut saga =
+                CachedSaga::new(id_from_key(key)?, state, definition, Payloads::default());
             if !saga.state.is_settled() {
                 saga.payloads =
-                    read_payloads(&self.rows, &saga.id, &saga.state, at, TRANSITION_TIMEOUT).await?;
+                    read_payloads(&self.rows, &saga.id, &saga.state, at, TRANSITION_TIMEOUT)
+                        .await?;
                 let steps = saga_row_range(&saga.id, SAGA_COMMITTED_STEP);
                 let range = KeyRange::new(committed_start_key(&saga.id), steps.end);
-                let inputs = self.rows.all(&range, ReadAt::Snapshot(at), TRANSITION_TIMEOUT).await?;
-                memory.add(inputs.iter().map(|(_, row)| STATE_COPIES * row.value.len()).sum())?;
+                let inputs = self
+                    .rows
+                    .all(&range, ReadAt::Snapshot(at), TRANSITION_TIMEOUT)
+                    .await?;
+                memory.add(
+                    inputs
+                        .iter()
+                        .map(|(_, row)| STATE_COPIES * row.value.len())
+                        .sum(),
+                )?;
                 saga.set_inputs(inputs)?;
             }
             Ok(Some(saga))
@@ -135,7 +173,14 @@ impl ProcessEngine for SagaEngine {
 
     fn tick<'a>(&'a self, key: &'a Bytes, freshness: Freshness) -> BoxFuture<'a, Result<()>> {
         Box::pin(async move {
-            self.transition(&id_from_key(key)?, freshness, &|_| Some(&SagaEvent::Tick), None).await.map(drop)
+            self.transition(
+                &id_from_key(key)?,
+                freshness,
+                &|_| Some(&SagaEvent::Tick),
+                None,
+            )
+            .await
+            .map(drop)
         })
     }
 
@@ -146,14 +191,21 @@ impl ProcessEngine for SagaEngine {
         offer: TaskOffer<v1::SagaTask>,
     ) -> BoxFuture<'a, Result<()>> {
         Box::pin(async move {
-            let Some(task) = task_with_number(number) else { return Ok(()) };
+            let Some(task) = task_with_number(number) else {
+                return Ok(());
+            };
             let id = id_from_key(key)?;
-            let event = SagaEvent::Dispatch { task, worker: offer.worker().to_owned() };
+            let event = SagaEvent::Dispatch {
+                task,
+                worker: offer.worker().to_owned(),
+            };
             // The id may belong to a newer saga by now.
             let event_for = |saga: &CachedSaga| {
                 (task_definition(&saga.definition, task)?.queue == offer.queue()).then_some(&event)
             };
-            let (error, mut process) = self.transition(&id, Freshness::Cached, &event_for, None).await?;
+            let (error, mut process) = self
+                .transition(&id, Freshness::Cached, &event_for, None)
+                .await?;
             if error.is_none() {
                 self.notify(&id, &mut process, vec![(task, offer)]);
             }
@@ -165,7 +217,9 @@ impl ProcessEngine for SagaEngine {
         Box::pin(async move {
             let (id, token) = TaskToken::from_text(&task.token)?;
             drop(task);
-            self.apply_event(&id, SagaEvent::Return { token }).await.map(drop)
+            self.apply_event(&id, SagaEvent::Return { token })
+                .await
+                .map(drop)
         })
     }
 
@@ -173,14 +227,18 @@ impl ProcessEngine for SagaEngine {
         Box::pin(async move {
             let key = saga_row(&rate.name, SAGA_ROWS.open, &[]);
             let body = codec::encode_message(&rate).into();
-            let reply =
-                self.client.connection().call_feature(kvorum_protocol::feature::SAGA, key, body).await?;
+            let reply = self
+                .client
+                .connection()
+                .call_feature(kvorum_protocol::feature::SAGA, key, body)
+                .await?;
             codec::decode_message(&reply, "a reservation of permits")
         })
     }
 
     fn delivery(self: Arc<Self>, saga: &Self::State) -> Option<BoxFuture<'static, Result<()>>> {
-        let sender = OutboxContext::new(saga.as_ref().filter(|saga| !saga.state.outbox.is_empty())?);
+        let sender =
+            OutboxContext::new(saga.as_ref().filter(|saga| !saga.state.outbox.is_empty())?);
         Some(Box::pin(async move { self.deliver_all(&sender).await }))
     }
 
@@ -194,8 +252,10 @@ impl ProcessEngine for SagaEngine {
                 let mut group = Vec::new();
                 let deleted = async {
                     while group.len() < CONCURRENT_DELETIONS
-                        && let Some(key) =
-                            self.expiries.pop_due(self.driver.store(), &self.driver.clock).await?
+                        && let Some(key) = self
+                            .expiries
+                            .pop_due(self.driver.store(), &self.driver.clock)
+                            .await?
                     {
                         group.push(key);
                     }
@@ -225,17 +285,28 @@ impl SagaEngine {
         let mut deletions = Vec::new();
         for key in closed_keys {
             if let Some(last_keys) = skip_damaged(key, self.expired_keys(key, as_of).await)? {
-                deletions
-                    .push(async move { skip_damaged(key, self.delete_saga(key, last_keys, as_of).await) });
+                deletions.push(async move {
+                    skip_damaged(key, self.delete_saga(key, last_keys, as_of).await)
+                });
             }
         }
         join_all(deletions).await.into_iter().collect()
     }
 
     /// If a saga has expired, returns the keys of its state row and of the rows that list it.
-    async fn expired_keys(&self, closed_key: &Bytes, as_of: Timestamp) -> Result<Option<Vec<Bytes>>> {
-        let found = self.driver.store().find(slice::from_ref(closed_key), ReadAt::Snapshot(as_of)).await?;
-        let (_, Some(record)) = found else { return Ok(None) };
+    async fn expired_keys(
+        &self,
+        closed_key: &Bytes,
+        as_of: Timestamp,
+    ) -> Result<Option<Vec<Bytes>>> {
+        let found = self
+            .driver
+            .store()
+            .find(slice::from_ref(closed_key), ReadAt::Snapshot(as_of))
+            .await?;
+        let (_, Some(record)) = found else {
+            return Ok(None);
+        };
         let id = id_from_key(closed_key)?;
         let state = SagaState::decode(&record.value)?;
         let definition = self.definition_of(&state).await?;
@@ -246,11 +317,19 @@ impl SagaEngine {
     /// Deletes all rows of a saga. Those from [`expired_keys`](Self::expired_keys) are deleted last, so that a later pass
     /// still finds the saga if the deletion is interrupted. Each transaction checks that the state row hasn't changed,
     /// because a new saga may already have the same id.
-    async fn delete_saga(&self, closed_key: &Bytes, last_keys: Vec<Bytes>, as_of: Timestamp) -> Result<()> {
+    async fn delete_saga(
+        &self,
+        closed_key: &Bytes,
+        last_keys: Vec<Bytes>,
+        as_of: Timestamp,
+    ) -> Result<()> {
         let id = id_from_key(closed_key)?;
         let ranges = [SAGA_HISTORY, SAGA_PAYLOAD, SAGA_LEASE, SAGA_COMMITTED_STEP]
             .map(|kind| saga_row_range(&id, kind));
-        self.driver.store().delete(&ranges, last_keys, as_of, slice::from_ref(closed_key)).await
+        self.driver
+            .store()
+            .delete(&ranges, last_keys, as_of, slice::from_ref(closed_key))
+            .await
     }
 }
 

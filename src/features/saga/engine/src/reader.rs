@@ -9,14 +9,17 @@ use tokio::time::{Duration, Instant};
 
 use crate::cached::Payloads;
 use crate::definition_cache::DefinitionCache;
-use crate::wire::{open_steps, record_to_proto, schedule_to_proto, summary_to_proto, view_to_proto};
+use crate::wire::{
+    open_steps, record_to_proto, schedule_to_proto, summary_to_proto, view_to_proto,
+};
 use kvorum_client::Client;
 use kvorum_member::internal_rows::InternalRows;
 use kvorum_process_driver::EngineClock;
 use kvorum_protocol::v1;
 use kvorum_saga_core::{
-    Definition, SagaState, SagaStatus, TaskStatus, by_attribute_prefix, by_status_prefix, check_name,
-    closed_key, decode_history, decode_listing_key, history_key, id_from_key, open_key, payload_step,
+    Definition, SagaState, SagaStatus, TaskStatus, by_attribute_prefix, by_status_prefix,
+    check_name, closed_key, decode_history, decode_listing_key, history_key, id_from_key, open_key,
+    payload_step,
 };
 use kvorum_types::codec::{self, keyspace};
 use kvorum_types::{Direction, Error, KeyRange, ReadAt, Result, Timestamp, limits};
@@ -48,7 +51,13 @@ struct ListBudget {
 
 impl ListBudget {
     fn is_spent(&self) -> bool {
-        [self.sagas, self.page_bytes, self.examined, self.examined_bytes].contains(&0)
+        [
+            self.sagas,
+            self.page_bytes,
+            self.examined,
+            self.examined_bytes,
+        ]
+        .contains(&0)
     }
 }
 
@@ -78,7 +87,13 @@ impl SagaReader<'_> {
         } else {
             None
         };
-        Ok(view_to_proto(id, &definition, &state, payloads.as_ref(), self.clock.now_ms()))
+        Ok(view_to_proto(
+            id,
+            &definition,
+            &state,
+            payloads.as_ref(),
+            self.clock.now_ms(),
+        ))
     }
 
     /// Returns the position of the step `name` in the definition of a saga.
@@ -89,21 +104,38 @@ impl SagaReader<'_> {
     pub async fn step_of(&self, id: &str, name: &str) -> Result<usize> {
         let (_, _, definition) = self.find(id, ReadAt::Latest).await?;
         definition.find(name).ok_or_else(|| {
-            let names: Vec<&str> = definition.steps().iter().map(|step| step.name.as_str()).collect();
-            Error::invalid(format!("saga {id} has no step {name:?}: its steps are {}", names.join(", ")))
+            let names: Vec<&str> = definition
+                .steps()
+                .iter()
+                .map(|step| step.name.as_str())
+                .collect();
+            Error::invalid(format!(
+                "saga {id} has no step {name:?}: its steps are {}",
+                names.join(", ")
+            ))
         })
     }
 
     /// Returns the timestamp of the read, and the state of an open or closed saga. `Invalid` if there is no such saga.
     pub async fn state(&self, id: &str, at: ReadAt) -> Result<(Timestamp, SagaState)> {
-        let (as_of, found) = self.rows.read(&[open_key(id), closed_key(id)], at, self.deadline).await?;
-        let record = found.into_iter().flatten().next().ok_or_else(|| no_saga(id))?;
+        let (as_of, found) = self
+            .rows
+            .read(&[open_key(id), closed_key(id)], at, self.deadline)
+            .await?;
+        let record = found
+            .into_iter()
+            .flatten()
+            .next()
+            .ok_or_else(|| no_saga(id))?;
         Ok((as_of, SagaState::decode(&record.value)?))
     }
 
     async fn find(&self, id: &str, at: ReadAt) -> Result<(Timestamp, SagaState, Arc<Definition>)> {
         let (as_of, state) = self.state(id, at).await?;
-        let definition = self.definitions.get(self.client, &state.name, state.version).await?;
+        let definition = self
+            .definitions
+            .get(self.client, &state.name, state.version)
+            .await?;
         Ok((as_of, state, definition))
     }
 
@@ -119,20 +151,31 @@ impl SagaReader<'_> {
         // A row can contain several entries. Find the row that contains the entry `from`.
         let mut start = whole.start.clone();
         if from > 0 {
-            let before = KeyRange::new(start.clone(), Some(history_key(id, from.saturating_add(1))));
-            let page = self.rows.page(before, Direction::Reverse, at, 1, self.deadline).await?;
+            let before =
+                KeyRange::new(start.clone(), Some(history_key(id, from.saturating_add(1))));
+            let page = self
+                .rows
+                .page(before, Direction::Reverse, at, 1, self.deadline)
+                .await?;
             start = page.rows.into_iter().next().map_or(start, |(key, _)| key);
         }
         let range = KeyRange::new(start, whole.end);
-        let page = self.rows.page(range, Direction::Forward, at, HISTORY_ROWS, self.deadline).await?;
+        let page = self
+            .rows
+            .page(range, Direction::Forward, at, HISTORY_ROWS, self.deadline)
+            .await?;
         let mut reply = v1::SagaHistoryEntries::default();
         let mut next = from;
         for (key, record) in page.rows {
-            let number = key.last_chunk::<8>().map_or(0, |number| u64::from_be_bytes(*number));
+            let number = key
+                .last_chunk::<8>()
+                .map_or(0, |number| u64::from_be_bytes(*number));
             for (number, line) in (number..).zip(decode_history(&record.value)?) {
                 next = number + 1;
                 if number >= from {
-                    reply.entries.push(record_to_proto(number, &definition, line));
+                    reply
+                        .entries
+                        .push(record_to_proto(number, &definition, line));
                 }
             }
         }
@@ -153,28 +196,46 @@ impl SagaReader<'_> {
         };
         self.clock.observe(self.rows.at_most_now(at).await?);
         let (unread, next_shard) = self.rest_of_shard(start_key)?;
-        let page = v1::SagaPage { at_ts: at.0, ..v1::SagaPage::default() };
+        let page = v1::SagaPage {
+            at_ts: at.0,
+            ..v1::SagaPage::default()
+        };
         let budget = ListBudget {
             sagas: (request.limit as usize).clamp(1, limits::MAX_PAGE_ROWS),
             page_bytes: limits::MAX_PAGE_BYTES,
             examined: MAX_EXAMINED,
             examined_bytes: MAX_EXAMINED_BYTES,
         };
-        let mut builder = SagaPageBuilder { filter, page, budget };
+        let mut builder = SagaPageBuilder {
+            filter,
+            page,
+            budget,
+        };
         let first = start_key.get(1).copied().unwrap_or_default();
         let page_end = self.page_end();
         for partition in first..=u8::MAX {
             for prefix in builder.filter.prefixes(partition) {
-                let Some(range) = KeyRange::prefix(prefix).intersect(&unread) else { continue };
+                let Some(range) = KeyRange::prefix(prefix).intersect(&unread) else {
+                    continue;
+                };
                 if partition > first && Instant::now() >= page_end {
-                    return Ok(v1::SagaPage { next: range.start, ..builder.page });
+                    return Ok(v1::SagaPage {
+                        next: range.start,
+                        ..builder.page
+                    });
                 }
                 if let Some(next) = self.list_range(range, &mut builder).await? {
-                    return Ok(v1::SagaPage { next, ..builder.page });
+                    return Ok(v1::SagaPage {
+                        next,
+                        ..builder.page
+                    });
                 }
             }
         }
-        Ok(v1::SagaPage { next: next_shard, ..builder.page })
+        Ok(v1::SagaPage {
+            next: next_shard,
+            ..builder.page
+        })
     }
 
     /// Returns the range from `start_key` to the end of its shard, and the first key of the next shard with sagas. This
@@ -182,9 +243,14 @@ impl SagaReader<'_> {
     fn rest_of_shard(&self, start_key: &Bytes) -> Result<(KeyRange, Bytes)> {
         let rest = KeyRange::new(start_key.clone(), self.rows.shard_range(start_key)?.end);
         let rest = rest.intersect(&keyspace::saga_range()).ok_or_else(|| {
-            Error::invalid("the page position is invalid; start without one, and continue with `next`")
+            Error::invalid(
+                "the page position is invalid; start without one, and continue with `next`",
+            )
         })?;
-        let next_shard = rest.end.clone().filter(|end| keyspace::saga_range().contains(end));
+        let next_shard = rest
+            .end
+            .clone()
+            .filter(|end| keyspace::saga_range().contains(end));
         Ok((rest, next_shard.unwrap_or_default()))
     }
 
@@ -206,17 +272,31 @@ impl SagaReader<'_> {
         let page_end = self.page_end();
         for partition in start_key.get(1).copied().unwrap_or_default()..=u8::MAX {
             let prefix = keyspace::saga_prefix(partition, keyspace::SAGA_SCHEDULE);
-            let Some(range) = KeyRange::prefix(prefix).intersect(&unread) else { continue };
+            let Some(range) = KeyRange::prefix(prefix).intersect(&unread) else {
+                continue;
+            };
             let page = self
                 .rows
-                .page(range.clone(), Direction::Forward, ReadAt::Latest, SCHEDULE_ROWS, self.deadline)
+                .page(
+                    range.clone(),
+                    Direction::Forward,
+                    ReadAt::Latest,
+                    SCHEDULE_ROWS,
+                    self.deadline,
+                )
                 .await?;
             for (key, record) in page.rows {
                 let schedule = codec::decode(&record.value, "a saga schedule")?;
-                reply.schedules.push(schedule_to_proto(&id_from_key(&key)?, &schedule));
+                reply
+                    .schedules
+                    .push(schedule_to_proto(&id_from_key(&key)?, &schedule));
             }
-            let is_full = reply.encoded_len() >= limits::MAX_PAGE_BYTES || Instant::now() >= page_end;
-            let rest = range.end.clone().filter(|end| is_full && keyspace::saga_range().contains(end));
+            let is_full =
+                reply.encoded_len() >= limits::MAX_PAGE_BYTES || Instant::now() >= page_end;
+            let rest = range
+                .end
+                .clone()
+                .filter(|end| is_full && keyspace::saga_range().contains(end));
             if let Some(next) = page.next.filter(|next| range.contains(next)).or(rest) {
                 reply.next = next;
                 return Ok(reply);
@@ -228,16 +308,30 @@ impl SagaReader<'_> {
 
     /// Adds the matching sagas from a range of index rows to a page. Returns the key at which the next page
     /// starts, or `None` if the whole range has been read and the budget is not spent.
-    async fn list_range(&self, mut range: KeyRange, builder: &mut SagaPageBuilder) -> Result<Option<Bytes>> {
+    async fn list_range(
+        &self,
+        mut range: KeyRange,
+        builder: &mut SagaPageBuilder,
+    ) -> Result<Option<Bytes>> {
         let at = ReadAt::Snapshot(Timestamp(builder.page.at_ts));
         loop {
-            let rows = LIST_ROWS.min(builder.budget.sagas).min(builder.budget.examined);
-            let found = self.rows.page(range.clone(), Direction::Forward, at, rows, self.deadline).await?;
+            let rows = LIST_ROWS
+                .min(builder.budget.sagas)
+                .min(builder.budget.examined);
+            let found = self
+                .rows
+                .page(range.clone(), Direction::Forward, at, rows, self.deadline)
+                .await?;
             let mut listed = Vec::new();
             for (key, _) in &found.rows {
                 let (created_ms, id) = decode_listing_key(key)
                     .ok_or_else(|| Error::corrupt("a row of a saga index has a malformed key"))?;
-                listed.extend(builder.filter.matches_key(created_ms, id).then_some((key, id)));
+                listed.extend(
+                    builder
+                        .filter
+                        .matches_key(created_ms, id)
+                        .then_some((key, id)),
+                );
             }
             if let Some(next) = self.add_matching(&listed, at, builder).await? {
                 return Ok(Some(next));
@@ -257,9 +351,16 @@ impl SagaReader<'_> {
         &self,
         listed: &[(&Bytes, &str)],
         at: ReadAt,
-        SagaPageBuilder { filter, page, budget }: &mut SagaPageBuilder,
+        SagaPageBuilder {
+            filter,
+            page,
+            budget,
+        }: &mut SagaPageBuilder,
     ) -> Result<Option<Bytes>> {
-        let keys: Vec<Bytes> = listed.iter().flat_map(|(_, id)| [open_key(id), closed_key(id)]).collect();
+        let keys: Vec<Bytes> = listed
+            .iter()
+            .flat_map(|(_, id)| [open_key(id), closed_key(id)])
+            .collect();
         let mut records = VecDeque::new();
         for (nth, (index_key, id)) in listed.iter().enumerate() {
             if budget.is_spent() {
@@ -276,7 +377,10 @@ impl SagaReader<'_> {
             })?;
             budget.examined_bytes = budget.examined_bytes.saturating_sub(record.value.len());
             let state = SagaState::decode(&record.value)?;
-            let definition = self.definitions.get(self.client, &state.name, state.version).await?;
+            let definition = self
+                .definitions
+                .get(self.client, &state.name, state.version)
+                .await?;
             if filter.matches(&definition, &state) {
                 let summary = summary_to_proto(id, &definition, &state, self.clock.now_ms());
                 budget.page_bytes = budget.page_bytes.saturating_sub(summary.encoded_len());
@@ -328,7 +432,9 @@ struct SagaListFilter {
 
 impl SagaListFilter {
     fn new(request: v1::SagaFilter) -> Result<Self> {
-        use SagaStatus::{Cancelled, Compensated, Compensating, Completed, Paused, Running, Terminated};
+        use SagaStatus::{
+            Cancelled, Compensated, Compensating, Completed, Paused, Running, Terminated,
+        };
         let statuses = match request.status.as_str() {
             "" => SagaStatus::ALL.to_vec(),
             "open" => vec![Running, Paused, Compensating],
@@ -354,7 +460,10 @@ impl SagaListFilter {
                 limits::MAX_SAGA_ID_BYTES
             )));
         }
-        request.attributes.iter().try_for_each(|(name, value)| check_attribute(name, value))?;
+        request
+            .attributes
+            .iter()
+            .try_for_each(|(name, value)| check_attribute(name, value))?;
         Ok(Self { statuses, request })
     }
 
@@ -368,7 +477,10 @@ impl SagaListFilter {
         if name.is_none() && self.request.status.is_empty() {
             return vec![keyspace::saga_prefix(partition, keyspace::SAGA_BY_STATUS).freeze()];
         }
-        self.statuses.iter().map(|status| by_status_prefix(partition, *status, name)).collect()
+        self.statuses
+            .iter()
+            .map(|status| by_status_prefix(partition, *status, name))
+            .collect()
     }
 
     /// Checks the conditions for which the key of an index row is enough. This is much cheaper than reading the saga.
@@ -383,7 +495,10 @@ impl SagaListFilter {
         let request = &self.request;
         self.statuses.contains(&state.status())
             && (request.name.is_empty() || request.name == state.name)
-            && request.attributes.iter().all(|(name, value)| state.attributes.get(name) == Some(value))
+            && request
+                .attributes
+                .iter()
+                .all(|(name, value)| state.attributes.get(name) == Some(value))
             && (request.active_step.is_empty()
                 || open_steps(definition, state).contains(&request.active_step))
     }

@@ -15,8 +15,8 @@ use kvorum_protocol::v1::saga_reply::What as Reply;
 use kvorum_protocol::v1::saga_request::What;
 use kvorum_protocol::v1::saga_task_report::What as End;
 use kvorum_saga_core::{
-    ParentSaga, SagaEvent, SagaOutcome, Signal, TaskToken, check_id, check_name, check_not_reserved,
-    check_payload,
+    ParentSaga, SagaEvent, SagaOutcome, Signal, TaskToken, check_id, check_name,
+    check_not_reserved, check_payload,
 };
 use kvorum_types::{Error, ReadAt, Result, Timestamp, limits};
 
@@ -43,15 +43,20 @@ pub async fn serve(
 ) -> Result<v1::SagaReply> {
     let reader = || engines.reader(deadline);
     let reply = match what {
-        What::Get(get) => {
-            Reply::View(reader()?.view(valid_id(&get.id)?, get.with_payloads, ReadAt::Latest).await?)
+        What::Get(get) => Reply::View(
+            reader()?
+                .view(valid_id(&get.id)?, get.with_payloads, ReadAt::Latest)
+                .await?,
+        ),
+        What::History(page) => {
+            Reply::History(reader()?.history(valid_id(&page.id)?, page.from).await?)
         }
-        What::History(page) => Reply::History(reader()?.history(valid_id(&page.id)?, page.from).await?),
         What::List(page) => Reply::Page(reader()?.list(&shard_key, page).await?),
         What::Schedules(_) => Reply::Schedules(reader()?.schedules(&shard_key).await?),
         What::CheckLease(lease) => {
             let at = Timestamp(lease.at_ts);
-            transactions::check_lease(engines, &lease.token, lease.output_bytes, at, deadline).await?;
+            transactions::check_lease(engines, &lease.token, lease.output_bytes, at, deadline)
+                .await?;
             Reply::Update(v1::SagaUpdateReply::default())
         }
         What::CheckId(free) => {
@@ -71,12 +76,20 @@ pub async fn serve(
             // The end of one saga can wake thousands of requests.
             let call = CallMemory::current();
             let timeout = deadline.saturating_duration_since(Instant::now());
-            let _memory = call.reserve_for_read(limits::MAX_SAGA_BYTES, timeout).await?;
+            let _memory = call
+                .reserve_for_read(limits::MAX_SAGA_BYTES, timeout)
+                .await?;
             Reply::View(reader()?.view(&wait.id, true, at).await?)
         }
         What::Poll(poll) => {
             check_name("the queue", &poll.queue)?;
-            Reply::Tasks(engines.host.engine_for(&shard_key)?.poll_tasks(&poll, deadline).await?)
+            Reply::Tasks(
+                engines
+                    .host
+                    .engine_for(&shard_key)?
+                    .poll_tasks(&poll, deadline)
+                    .await?,
+            )
         }
         what => {
             let engine = engines.host.engine_for(&shard_key)?;
@@ -86,13 +99,18 @@ pub async fn serve(
             let (sender, reply) = oneshot::channel();
             task::spawn(kvorum_memory::inherit(async move {
                 let reply = run_request(&engine, what, deadline).await;
-                if let Err(Ok(Reply::Update(v1::SagaUpdateReply { next_task: Some(task), .. }))) =
-                    sender.send(reply)
+                if let Err(Ok(Reply::Update(v1::SagaUpdateReply {
+                    next_task: Some(task),
+                    ..
+                }))) = sender.send(reply)
                 {
                     engine.driver.return_task(task);
                 }
             }));
-            let reply = tokio::time::timeout_at(deadline, reply).await.ok().and_then(Result::ok);
+            let reply = tokio::time::timeout_at(deadline, reply)
+                .await
+                .ok()
+                .and_then(Result::ok);
             reply.ok_or_else(|| {
                 Error::undetermined(
                     "the saga engine has not replied in time; the request may still take effect",
@@ -114,12 +132,23 @@ async fn run_request(engine: &SagaEngine, what: What, deadline: Instant) -> Resu
         What::StartRun(start) => return engine.start(&start, None).await.map(Reply::Started),
         What::StartChild(child) => return child_request(engine, child, deadline).await,
         What::PutSchedule(schedule) => {
-            return engine.put_schedule(schedule, deadline).await.map(Reply::Schedules);
+            return engine
+                .put_schedule(schedule, deadline)
+                .await
+                .map(Reply::Schedules);
         }
-        What::DropSchedule(name) => return engine.drop_schedule(&name, deadline).await.map(Reply::Schedules),
+        What::DropSchedule(name) => {
+            return engine
+                .drop_schedule(&name, deadline)
+                .await
+                .map(Reply::Schedules);
+        }
         What::TriggerSchedule(trigger) => {
             let request = parse_request_id("request_id", &trigger.request_id)?;
-            return engine.trigger_schedule(&trigger.name, request, deadline).await.map(Reply::Schedules);
+            return engine
+                .trigger_schedule(&trigger.name, request, deadline)
+                .await
+                .map(Reply::Schedules);
         }
         What::Report(mut end) => {
             next = end.next.take();
@@ -130,24 +159,56 @@ async fn run_request(engine: &SagaEngine, what: What, deadline: Instant) -> Resu
             event_from_task_end(end)?
         }
         What::Signal(signal) => event_from_signal(signal)?,
-        What::Control(control) => (control.id.clone(), event_from_control(engine, &control, deadline).await?),
+        What::Control(control) => (
+            control.id.clone(),
+            event_from_control(engine, &control, deadline).await?,
+        ),
         What::ChildClosed(closed) => {
             let (parent, token) = TaskToken::from_text(&closed.token)?;
-            let outcome = SagaOutcome::from_name(&closed.outcome)
-                .ok_or_else(|| Error::invalid(format!("unknown saga outcome {:?}", closed.outcome)))?;
+            let outcome = SagaOutcome::from_name(&closed.outcome).ok_or_else(|| {
+                Error::invalid(format!("unknown saga outcome {:?}", closed.outcome))
+            })?;
             let created_ms = closed.parent_created_unix_ms;
-            (parent, SagaEvent::ChildClosed { token, created_ms, outcome, output: closed.output })
+            (
+                parent,
+                SagaEvent::ChildClosed {
+                    token,
+                    created_ms,
+                    outcome,
+                    output: closed.output,
+                },
+            )
         }
-        _ => return Err(Error::corrupt("this saga request is not served by an engine")),
+        _ => {
+            return Err(Error::corrupt(
+                "this saga request is not served by an engine",
+            ));
+        }
     };
-    engine.apply_report(&id, event, next).await.map(Reply::Update)
+    engine
+        .apply_report(&id, event, next)
+        .await
+        .map(Reply::Update)
 }
 
-async fn child_request(engine: &SagaEngine, child: v1::SagaChildStart, deadline: Instant) -> Result<Reply> {
-    let start = child.start.ok_or_else(|| Error::invalid("the request for a child saga has no `start`"))?;
-    let reason = format!("its parent saga {} has ended or is compensating", child.parent);
+async fn child_request(
+    engine: &SagaEngine,
+    child: v1::SagaChildStart,
+    deadline: Instant,
+) -> Result<Reply> {
+    let start = child
+        .start
+        .ok_or_else(|| Error::invalid("the request for a child saga has no `start`"))?;
+    let reason = format!(
+        "its parent saga {} has ended or is compensating",
+        child.parent
+    );
     let (_, token) = TaskToken::from_text(&child.token)?;
-    let parent = ParentSaga { id: child.parent, created_ms: child.parent_created_unix_ms, token };
+    let parent = ParentSaga {
+        id: child.parent,
+        created_ms: child.parent_created_unix_ms,
+        token,
+    };
     let event = match child.end.as_str() {
         "" => return engine.start(&start, Some(parent)).await.map(Reply::Started),
         "cancel" => SagaEvent::Cancel { reason },
@@ -158,11 +219,20 @@ async fn child_request(engine: &SagaEngine, child: v1::SagaChildStart, deadline:
             )));
         }
     };
-    let (_, state) = engine.reader(deadline).state(&start.id, ReadAt::Latest).await?;
+    let (_, state) = engine
+        .reader(deadline)
+        .state(&start.id, ReadAt::Latest)
+        .await?;
     if state.parent.as_ref() != Some(&parent) {
-        return Err(Error::invalid(format!("saga {:?} is not a child of saga {:?}", start.id, parent.id)));
+        return Err(Error::invalid(format!(
+            "saga {:?} is not a child of saga {:?}",
+            start.id, parent.id
+        )));
     }
-    engine.apply_event(&start.id, event).await.map(Reply::Update)
+    engine
+        .apply_event(&start.id, event)
+        .await
+        .map(Reply::Update)
 }
 
 fn valid_id(id: &str) -> Result<&str> {
@@ -172,8 +242,15 @@ fn valid_id(id: &str) -> Result<&str> {
 fn event_from_task_end(end: v1::SagaTaskReport) -> Result<(String, SagaEvent)> {
     let (id, token) = TaskToken::from_text(&end.token)?;
     let event = match end.what {
-        Some(End::Output(output)) => SagaEvent::Complete { token, output, is_committed: false },
-        Some(End::Failure(failure)) => SagaEvent::Fail { token, failure: failure_from_proto(failure) },
+        Some(End::Output(output)) => SagaEvent::Complete {
+            token,
+            output,
+            is_committed: false,
+        },
+        Some(End::Failure(failure)) => SagaEvent::Fail {
+            token,
+            failure: failure_from_proto(failure),
+        },
         Some(End::Heartbeat(_)) => SagaEvent::Heartbeat { token },
         None => {
             return Err(Error::invalid(
@@ -191,7 +268,14 @@ fn event_from_signal(signal: v1::SagaSignal) -> Result<(String, SagaEvent)> {
     let id = parse_request_id("signal_id", &signal.signal_id)?;
     // A copy doesn't keep the whole message of the request in memory while the signal waits.
     let payload = Bytes::copy_from_slice(&signal.payload);
-    Ok((signal.id, SagaEvent::Signal(Signal { id, name: signal.name, payload })))
+    Ok((
+        signal.id,
+        SagaEvent::Signal(Signal {
+            id,
+            name: signal.name,
+            payload,
+        }),
+    ))
 }
 
 /// Converts a request id to a number. Returns a random number if `id` is empty. Error messages contain
@@ -202,7 +286,10 @@ fn parse_request_id(field: &str, id: &[u8]) -> Result<u128> {
     }
     let bytes = id.try_into();
     bytes.map(u128::from_be_bytes).map_err(|_| {
-        Error::invalid(format!("{field} has {} bytes; use 16 random bytes, or leave it empty", id.len()))
+        Error::invalid(format!(
+            "{field} has {} bytes; use 16 random bytes, or leave it empty",
+            id.len()
+        ))
     })
 }
 
@@ -222,9 +309,16 @@ async fn event_from_control(
         "pause" => SagaEvent::Pause { reason: reason() },
         "resume" => SagaEvent::Resume,
         "retry" if control.step.is_empty() => SagaEvent::Retry { step: None },
-        "retry" => SagaEvent::Retry { step: Some(step().await?) },
-        "resolve" => SagaEvent::Resolve { step: step().await?, is_done: control.is_done },
-        "reset" => SagaEvent::Reset { step: step().await? },
+        "retry" => SagaEvent::Retry {
+            step: Some(step().await?),
+        },
+        "resolve" => SagaEvent::Resolve {
+            step: step().await?,
+            is_done: control.is_done,
+        },
+        "reset" => SagaEvent::Reset {
+            step: step().await?,
+        },
         other => {
             return Err(Error::invalid(format!(
                 "unknown saga action {other:?}; expected one of: cancel, terminate, pause, resume, retry, \
@@ -232,5 +326,8 @@ async fn event_from_control(
             )));
         }
     };
-    Ok(SagaEvent::Once { request_id: request, event: Box::new(event) })
+    Ok(SagaEvent::Once {
+        request_id: request,
+        event: Box::new(event),
+    })
 }

@@ -38,7 +38,10 @@ fn spec_from_proto(request: &v1::SagaSchedule) -> Result<ScheduleSpec> {
         )));
     }
     // Reject invalid values now, since every run would fail because of them.
-    crate::start::check_start(&v1::SagaStart { id: "run".to_owned(), ..start.clone() })?;
+    crate::start::check_start(&v1::SagaStart {
+        id: "run".to_owned(),
+        ..start.clone()
+    })?;
     Ok(ScheduleSpec {
         cron: request.cron.clone(),
         time_zone: request.time_zone.clone(),
@@ -58,9 +61,13 @@ async fn search<T>(
     deadline: Instant,
     work: impl FnOnce() -> Result<T>,
 ) -> Result<T> {
-    tokio::time::timeout_at(deadline, limiter.run(work)).await.map_err(|_| {
-        Error::overloaded("the node is processing too many schedules. Nothing was changed: retry later")
-    })?
+    tokio::time::timeout_at(deadline, limiter.run(work))
+        .await
+        .map_err(|_| {
+            Error::overloaded(
+                "the node is processing too many schedules. Nothing was changed: retry later",
+            )
+        })?
 }
 
 impl SagaEngine {
@@ -77,7 +84,9 @@ impl SagaEngine {
     ) -> Result<v1::SagaSchedules> {
         let spec = spec_from_proto(&request)?;
         search(&self.searches.clients, deadline, || spec.check()).await?;
-        self.definitions.get_for_start(&self.client, &spec.saga, spec.version).await?;
+        self.definitions
+            .get_for_start(&self.client, &spec.saga, spec.version)
+            .await?;
         let change = |old: Option<Schedule>, now_ms| match old {
             None => Schedule::new(spec, now_ms).map(Some),
             Some(mut schedule) => schedule.update(spec, now_ms).map(|()| Some(schedule)),
@@ -126,37 +135,67 @@ impl SagaEngine {
         let driver = &self.driver;
         let clock = &self.driver.clock;
         let mut loaded = driver.load_record::<Schedule>(key_of(name)).await?;
-        if let Some(schedule) = loaded.value.as_mut().filter(|schedule| schedule.is_due(clock.now_ms())) {
+        if let Some(schedule) = loaded
+            .value
+            .as_mut()
+            .filter(|schedule| schedule.is_due(clock.now_ms()))
+        {
             let last_is_open = match &schedule.last_id {
-                Some(id) => self.find_saga(id).await?.is_some_and(|saga| saga.closed_unix_ms == 0),
+                Some(id) => self
+                    .find_saga(id)
+                    .await?
+                    .is_some_and(|saga| saga.closed_unix_ms == 0),
                 None => false,
             };
             let advance = || schedule.advance(name, clock.now_ms(), last_is_open);
-            search(&self.searches.engines, Instant::now() + TRANSITION_TIMEOUT, advance).await?;
+            search(
+                &self.searches.engines,
+                Instant::now() + TRANSITION_TIMEOUT,
+                advance,
+            )
+            .await?;
             driver.save_record(&mut loaded).await?;
             if let Some(schedule) = &mut loaded.value {
                 self.start_run(name, schedule).await?;
             }
             driver.save_record(&mut loaded).await?;
         }
-        if let Some(at_ms) = loaded.value.and_then(|schedule| schedule.next_check_ms(clock.now_ms())) {
+        if let Some(at_ms) = loaded
+            .value
+            .and_then(|schedule| schedule.next_check_ms(clock.now_ms()))
+        {
             driver.wake_record(&key_of(name), at_ms);
         }
         Ok(())
     }
 
     async fn start_run(&self, name: &str, schedule: &mut Schedule) -> Result<()> {
-        let (Some(run), spec) = (schedule.starting.clone(), &schedule.spec) else { return Ok(()) };
+        let (Some(run), spec) = (schedule.starting.clone(), &schedule.spec) else {
+            return Ok(());
+        };
         if let Some(cancels) = &run.cancels {
-            match self.client.sagas().cancel(cancels, "the next run of its schedule begins").await {
+            match self
+                .client
+                .sagas()
+                .cancel(cancels, "the next run of its schedule begins")
+                .await
+            {
                 // The previous run has ended, or is past its pivot and can no longer be cancelled.
                 Err(error) if error.kind == ErrorKind::Invalid => {}
                 cancelled => drop(cancelled?),
             }
         }
         let id = run.id.as_str();
-        let start = v1::SagaStart { id: id.to_owned(), ..scheduled_start(spec) };
-        match self.client.connection().saga_request(id, What::StartRun(start)).await {
+        let start = v1::SagaStart {
+            id: id.to_owned(),
+            ..scheduled_start(spec)
+        };
+        match self
+            .client
+            .connection()
+            .saga_request(id, What::StartRun(start))
+            .await
+        {
             Ok(_) => schedule.run_started(id),
             Err(error) if error.kind != ErrorKind::Invalid => return Err(error),
             Err(error) => match self.find_saga(id).await? {
@@ -174,7 +213,13 @@ impl SagaEngine {
     }
 
     async fn find_saga(&self, id: &str) -> Result<Option<v1::SagaView>> {
-        match self.client.with_deadline(TRANSITION_TIMEOUT).connection().saga(id).await {
+        match self
+            .client
+            .with_deadline(TRANSITION_TIMEOUT)
+            .connection()
+            .saga(id)
+            .await
+        {
             Ok(saga) => Ok(Some(saga)),
             // The saga has been deleted, or was never started.
             Err(error) if error.kind == ErrorKind::Invalid => Ok(None),
@@ -191,14 +236,25 @@ impl SagaEngine {
     ) -> Result<v1::SagaSchedules> {
         self.check_in_shard(name)?;
         // The lock only saves conflicts. Its holder may be waiting for another shard.
-        let _lock = tokio::time::timeout(LOCK_TIMEOUT, self.driver.lock_record(&key_of(name))).await;
+        let _lock =
+            tokio::time::timeout(LOCK_TIMEOUT, self.driver.lock_record(&key_of(name))).await;
         let mut loaded = self.driver.load_record(key_of(name)).await?;
         let existed = loaded.value.is_some();
         let old = loaded.value.take();
-        loaded.value =
-            search(&self.searches.clients, deadline, || change(old, self.driver.clock.now_ms())).await?;
+        loaded.value = search(&self.searches.clients, deadline, || {
+            change(old, self.driver.clock.now_ms())
+        })
+        .await?;
         self.driver.save_record(&mut loaded).await?;
-        let schedules = loaded.value.iter().map(|schedule| schedule_to_proto(name, schedule)).collect();
-        Ok(v1::SagaSchedules { schedules, existed, ..v1::SagaSchedules::default() })
+        let schedules = loaded
+            .value
+            .iter()
+            .map(|schedule| schedule_to_proto(name, schedule))
+            .collect();
+        Ok(v1::SagaSchedules {
+            schedules,
+            existed,
+            ..v1::SagaSchedules::default()
+        })
     }
 }

@@ -29,30 +29,64 @@ impl SagaEngine {
     ) -> Result<v1::SagaStarted> {
         self.check_in_shard(&request.id)?;
         check_start(request)?;
-        let definition = self.definitions.get_for_start(&self.client, &request.name, request.version).await?;
+        let definition = self
+            .definitions
+            .get_for_start(&self.client, &request.name, request.version)
+            .await?;
         let mut memory = self.driver.caches.work_memory(WorkKind::Coordination);
         memory.add(share_bytes(&definition))?;
         let id = request.id.as_str();
         let mut operation = |saga: &mut Option<CachedSaga>| {
             if let Some(CachedSaga { state, .. }) = saga {
-                let reply = v1::SagaStarted { version: state.version, already_started: true };
+                let reply = v1::SagaStarted {
+                    version: state.version,
+                    already_started: true,
+                };
                 let reply = check_same_start(request, parent.as_ref(), state).map(|()| reply);
                 return (ProcessChange::default(), (reply, Vec::new()));
             }
             let now_ms = self.driver.clock.now_ms();
-            let (state, change) = start(&definition, start_options(request, parent.clone(), now_ms), now_ms);
+            let (state, change) = start(
+                &definition,
+                start_options(request, parent.clone(), now_ms),
+                now_ms,
+            );
             let mut transition = Transition { state, change };
             let sync_matches = self.dispatch_ready(&mut transition, &definition, now_ms, None);
-            let writes =
-                start_writes(id, &definition, &transition.state, &transition.change, request.input.clone());
+            let writes = start_writes(
+                id,
+                &definition,
+                &transition.state,
+                &transition.change,
+                request.input.clone(),
+            );
             // A copy doesn't keep the whole message of the request in memory.
-            let payloads = Payloads { input: request.input.to_vec().into(), ..Payloads::default() };
-            *saga = Some(CachedSaga::new(id.to_owned(), transition.state, definition.clone(), payloads));
-            let reply = v1::SagaStarted { version: definition.version(), already_started: false };
-            (ProcessChange { writes, ..ProcessChange::default() }, (Ok(reply), sync_matches))
+            let payloads = Payloads {
+                input: request.input.to_vec().into(),
+                ..Payloads::default()
+            };
+            *saga = Some(CachedSaga::new(
+                id.to_owned(),
+                transition.state,
+                definition.clone(),
+                payloads,
+            ));
+            let reply = v1::SagaStarted {
+                version: definition.version(),
+                already_started: false,
+            };
+            (
+                ProcessChange {
+                    writes,
+                    ..ProcessChange::default()
+                },
+                (Ok(reply), sync_matches),
+            )
         };
-        let ((reply, sync_matches), mut process) =
-            self.driver.change(&open_key(id), Freshness::New, &mut operation).await?;
+        let ((reply, sync_matches), mut process) = self
+            .driver
+            .change(&open_key(id), Freshness::New, &mut operation)
+            .await?;
         self.notify(id, &mut process, sync_matches);
         reply
     }
@@ -66,7 +100,10 @@ impl SagaEngine {
 pub(super) fn check_start(start: &v1::SagaStart) -> Result<()> {
     kvorum_saga_core::check_id(&start.id)?;
     kvorum_saga_core::check_name("the saga", &start.name)?;
-    kvorum_saga_core::check_payload(&format!("the input of saga {}", start.id), start.input.len())?;
+    kvorum_saga_core::check_payload(
+        &format!("the input of saga {}", start.id),
+        start.input.len(),
+    )?;
     if start.priority > limits::MAX_SAGA_PRIORITY {
         return Err(Error::invalid(format!(
             "the priority of saga {} is {}; it must be between 0 and {}",
@@ -83,7 +120,10 @@ pub(super) fn check_start(start: &v1::SagaStart) -> Result<()> {
             limits::MAX_SAGA_ATTRIBUTES
         )));
     }
-    start.attributes.iter().try_for_each(|(name, value)| check_attribute(name, value))
+    start
+        .attributes
+        .iter()
+        .try_for_each(|(name, value)| check_attribute(name, value))
 }
 
 pub(super) fn start_options(
@@ -103,7 +143,11 @@ pub(super) fn start_options(
 
 /// Checks that an existing saga has the definition, input and parent of this request. If so, the request is a
 /// retry of the one that started the saga.
-fn check_same_start(start: &v1::SagaStart, parent: Option<&ParentSaga>, existing: &SagaState) -> Result<()> {
+fn check_same_start(
+    start: &v1::SagaStart,
+    parent: Option<&ParentSaga>,
+    existing: &SagaState,
+) -> Result<()> {
     let is_same = existing.name == start.name
         && existing.parent.as_ref() == parent
         && (start.version == 0 || existing.version == start.version)

@@ -28,8 +28,8 @@ use kvorum_protocol::v1::saga_request::What;
 use kvorum_protocol::v1::saga_task_report::What as End;
 use kvorum_saga_core::{
     CommittedStep, Definition, Failure, SagaState, StepKind, TaskKind, TaskToken, check_id,
-    check_not_reserved, check_payload, closed_key, committed_start_key, committed_step_key, lease_key,
-    open_key, start, start_writes,
+    check_not_reserved, check_payload, closed_key, committed_start_key, committed_step_key,
+    lease_key, open_key, start, start_writes,
 };
 use kvorum_types::bugs::{self, Bug};
 use kvorum_types::codec;
@@ -53,26 +53,51 @@ pub async fn add_to_commit(
     for request in &std::mem::take(&mut builder.operations.starts) {
         check_start(request)?;
         check_not_reserved(&request.id)?;
-        let definition = engines.definitions.get_for_start(client, &request.name, request.version).await?;
+        let definition = engines
+            .definitions
+            .get_for_start(client, &request.name, request.version)
+            .await?;
         let id = request.id.as_str();
         // Use `start_ts` as the time, so that a retried commit writes exactly the same rows (rule R8).
         let created_ms = start_ts.unix_ms();
-        let (state, change) = start(&definition, start_options(request, None, created_ms), created_ms);
+        let (state, change) = start(
+            &definition,
+            start_options(request, None, created_ms),
+            created_ms,
+        );
         // The commit fails if a saga with this id appears after `start_ts`.
         part.reads.extend([open_key(id), closed_key(id)]);
-        part.writes.extend(start_writes(id, &definition, &state, &change, request.input.clone()));
-        let index_entries = IndexEntries::new(timer(&state, &definition), ready_tasks(&state, &definition));
+        part.writes.extend(start_writes(
+            id,
+            &definition,
+            &state,
+            &change,
+            request.input.clone(),
+        ));
+        let index_entries =
+            IndexEntries::new(timer(&state, &definition), ready_tasks(&state, &definition));
         SAGA_ROWS.write_index_entries(
             &open_key(id),
             &IndexEntries::default(),
             &index_entries,
             &mut part.writes,
         );
-        part.writes.push(TxnWrite::Put { key: committed_start_key(id), value: Default::default() });
-        let free = v1::SagaIdCheck { start: Some(request.clone()), at_ts: start_ts.0 };
-        client.connection().saga_request(id, What::CheckId(free)).await?;
+        part.writes.push(TxnWrite::Put {
+            key: committed_start_key(id),
+            value: Default::default(),
+        });
+        let free = v1::SagaIdCheck {
+            start: Some(request.clone()),
+            at_ts: start_ts.0,
+        };
+        client
+            .connection()
+            .saga_request(id, What::CheckId(free))
+            .await?;
     }
-    let Some(step) = builder.operations.step.take() else { return Ok(()) };
+    let Some(step) = builder.operations.step.take() else {
+        return Ok(());
+    };
     let token = step.token.clone();
     let added = add_step(client, step, start_ts, part).await;
     if let Err(error) = &added
@@ -80,7 +105,11 @@ pub async fn add_to_commit(
     {
         // The output was rejected. Unless the attempt fails, the step is attempted again, with the same result.
         let failure = failure_to_proto(Failure::invalid_result(&error.message).did_nothing());
-        if let Err(error) = client.connection().report_saga_task(&token, End::Failure(failure)).await {
+        if let Err(error) = client
+            .connection()
+            .report_saga_task(&token, End::Failure(failure))
+            .await
+        {
             tracing::debug!(%error, "can't mark a step as failed after its output was rejected");
         }
     }
@@ -102,14 +131,22 @@ async fn add_step(
         checked => checked.map(|()| step.output)?,
     };
     if !bugs::on(Bug::SagaTxnWithoutLease) {
-        let held =
-            v1::SagaLeaseCheck { token: step.token, at_ts: start_ts.0, output_bytes: output.len() as u64 };
-        client.connection().saga_request(&id, What::CheckLease(held)).await?;
+        let held = v1::SagaLeaseCheck {
+            token: step.token,
+            at_ts: start_ts.0,
+            output_bytes: output.len() as u64,
+        };
+        client
+            .connection()
+            .saga_request(&id, What::CheckLease(held))
+            .await?;
         part.reads.push(lease_key(&id, token.task));
     }
     let done = CommittedStep { token, output };
-    part.writes
-        .push(TxnWrite::Put { key: committed_step_key(&id, token.task), value: codec::encode(&done).into() });
+    part.writes.push(TxnWrite::Put {
+        key: committed_step_key(&id, token.task),
+        value: codec::encode(&done).into(),
+    });
     Ok(())
 }
 
@@ -118,9 +155,20 @@ async fn add_step(
 /// # Errors
 ///
 /// `Invalid` if a saga with this id existed. Errors from reads are passed on.
-pub async fn check_free(rows: &InternalRows, id: &str, at: Timestamp, deadline: Instant) -> Result<()> {
+pub async fn check_free(
+    rows: &InternalRows,
+    id: &str,
+    at: Timestamp,
+    deadline: Instant,
+) -> Result<()> {
     check_id(id)?;
-    let (_, found) = rows.read(&[open_key(id), closed_key(id)], ReadAt::Snapshot(at), deadline).await?;
+    let (_, found) = rows
+        .read(
+            &[open_key(id), closed_key(id)],
+            ReadAt::Snapshot(at),
+            deadline,
+        )
+        .await?;
     match found.into_iter().flatten().next() {
         None => Ok(()),
         Some(_) => Err(Error::invalid(format!(
@@ -154,11 +202,18 @@ pub async fn check_lease(
     let (_, found) = rows.read(&keys, ReadAt::Snapshot(at), deadline).await?;
     let mut found = found.into_iter();
     let lease = found.next().flatten();
-    let fence = lease.map(|row| codec::decode::<u64>(&row.value, "the lease of a saga task")).transpose()?;
+    let fence = lease
+        .map(|row| codec::decode::<u64>(&row.value, "the lease of a saga task"))
+        .transpose()?;
     if fence == Some(token.fence) {
-        let Some(record) = found.next().flatten() else { return Ok(()) };
+        let Some(record) = found.next().flatten() else {
+            return Ok(());
+        };
         let state = SagaState::decode(&record.value)?;
-        let definition = engines.definitions.get(engines.host.client()?, &state.name, state.version).await?;
+        let definition = engines
+            .definitions
+            .get(engines.host.client()?, &state.name, state.version)
+            .await?;
         return check_output(&id, &definition, &state, output_bytes);
     }
     Err(Error::denied(match fence {
@@ -171,7 +226,12 @@ pub async fn check_lease(
 
 /// Checks that a step's output fits into the saga. The space that is left is divided equally between parallel
 /// steps, because their transactions don't see each other's outputs.
-fn check_output(id: &str, definition: &Definition, state: &SagaState, output_bytes: u64) -> Result<()> {
+fn check_output(
+    id: &str,
+    definition: &Definition,
+    state: &SagaState,
+    output_bytes: u64,
+) -> Result<()> {
     let left = (limits::MAX_SAGA_BYTES as u64).saturating_sub(state.carried_bytes());
     let is_txn = |kind: &StepKind| matches!(kind, StepKind::Task(task) if task.is_txn);
     let steps = definition.steps().iter().zip(&state.steps);

@@ -20,7 +20,8 @@ use crate::wire::task_to_proto;
 use kvorum_process_driver::{CachedProcess, Freshness, LockedProcess, ProcessChange, TaskOffer};
 use kvorum_protocol::v1;
 use kvorum_saga_core::{
-    Definition, SagaEvent, SagaPhase, TaskKind, TaskRef, TransitionError, apply, expires_ms, open_key,
+    Definition, SagaEvent, SagaPhase, TaskKind, TaskRef, TransitionError, apply, expires_ms,
+    open_key,
 };
 use kvorum_types::{Error, ReadAt, Result};
 
@@ -53,7 +54,9 @@ impl SagaEngine {
         self.check_in_shard(id)?;
         let (send, mut tasks) = mpsc::unbounded_channel();
         let next = next.as_ref().map(|poll| (poll, &send));
-        let (error, process) = self.transition(id, Freshness::Cached, &|_| Some(&event), next).await?;
+        let (error, process) = self
+            .transition(id, Freshness::Cached, &|_| Some(&event), next)
+            .await?;
         let mut reply = self.reply(id, &process, &event, error).await;
         match (&mut reply, tasks.try_recv().ok()) {
             (Err(_), Some(task)) => self.driver.return_task(task),
@@ -85,12 +88,18 @@ impl SagaEngine {
             let sync_matches = self.dispatch_ready(&mut transition, &saga.definition, now_ms, next);
             let may_be_stale = error.is_none() || !has_caller(event);
             (
-                ProcessChange { writes: saga.finish(transition), tasks: None, may_be_stale },
+                ProcessChange {
+                    writes: saga.finish(transition),
+                    tasks: None,
+                    may_be_stale,
+                },
                 (error, sync_matches),
             )
         };
-        let ((error, sync_matches), mut process) =
-            self.driver.change(&open_key(id), freshness, &mut operation).await?;
+        let ((error, sync_matches), mut process) = self
+            .driver
+            .change(&open_key(id), freshness, &mut operation)
+            .await?;
         self.notify(id, &mut process, sync_matches);
         Ok((error, process))
     }
@@ -111,8 +120,13 @@ impl SagaEngine {
                 .take_if(|(poll, _)| poll.queue == ready.queue)
                 .and_then(|(poll, send)| queues.direct_offer(&poll.queue, &poll.worker, send))
                 .or_else(|| queues.waiting_offer(&ready.queue, ready.size_bytes));
-            let Some((task, offer)) = task_with_number(number).zip(offer) else { continue };
-            let event = SagaEvent::Dispatch { task, worker: offer.worker().to_owned() };
+            let Some((task, offer)) = task_with_number(number).zip(offer) else {
+                continue;
+            };
+            let event = SagaEvent::Dispatch {
+                task,
+                worker: offer.worker().to_owned(),
+            };
             if transition.apply(definition, now_ms, event).is_ok() {
                 sync_matches.push((task, offer));
             }
@@ -128,7 +142,9 @@ impl SagaEngine {
         sync_matches: SyncMatches,
     ) {
         let Some(saga) = &mut process.state else {
-            return self.end_waiters.notify(&open_key(id), true, &ReadAt::Latest);
+            return self
+                .end_waiters
+                .notify(&open_key(id), true, &ReadAt::Latest);
         };
         saga.replaced = None;
         let dispatched_at = (self.driver.clock.now_ms(), process.as_of);
@@ -139,8 +155,10 @@ impl SagaEngine {
         }
         if saga.state.is_settled() {
             let key = open_key(id);
-            self.expiries.move_stored(&key, None, Some(expires_ms(&saga.state, &saga.definition)));
-            self.end_waiters.notify(&key, true, &ReadAt::Snapshot(process.as_of));
+            self.expiries
+                .move_stored(&key, None, Some(expires_ms(&saga.state, &saga.definition)));
+            self.end_waiters
+                .notify(&key, true, &ReadAt::Snapshot(process.as_of));
         }
     }
 
@@ -152,19 +170,35 @@ impl SagaEngine {
         error: Option<TransitionError>,
     ) -> Result<v1::SagaUpdateReply> {
         let saga = process.state.as_ref().ok_or_else(|| no_saga(id))?;
-        let mut reply = v1::SagaUpdateReply { no_change: is_repetition(error)?, ..Default::default() };
+        let mut reply = v1::SagaUpdateReply {
+            no_change: is_repetition(error)?,
+            ..Default::default()
+        };
         match event {
             SagaEvent::Heartbeat { token } if token.task.kind == TaskKind::Action => {
                 reply.cancel_requested = matches!(saga.state.phase, SagaPhase::Halting { .. });
             }
             // Return the output that was recorded the first time.
-            SagaEvent::Complete { token, .. } if reply.no_change && token.task.kind == TaskKind::Action => {
+            SagaEvent::Complete { token, .. }
+                if reply.no_change && token.task.kind == TaskKind::Action =>
+            {
                 let payloads = if saga.state.is_settled() {
-                    &read_payloads(&self.rows, id, &saga.state, process.as_of, TRANSITION_TIMEOUT).await?
+                    &read_payloads(
+                        &self.rows,
+                        id,
+                        &saga.state,
+                        process.as_of,
+                        TRANSITION_TIMEOUT,
+                    )
+                    .await?
                 } else {
                     &saga.payloads
                 };
-                reply.recorded = payloads.outputs.get(&token.task.step).cloned().unwrap_or_default();
+                reply.recorded = payloads
+                    .outputs
+                    .get(&token.task.step)
+                    .cloned()
+                    .unwrap_or_default();
             }
             _ => {}
         }
@@ -181,9 +215,9 @@ fn is_repetition(error: Option<TransitionError>) -> Result<bool> {
             "the attempt is no longer valid, and its result was not recorded: {why}"
         ))),
         Some(TransitionError::InvalidState { why }) => Err(Error::invalid(why)),
-        Some(TransitionError::InvalidResult { why }) => {
-            Err(Error::invalid(format!("the result was not recorded, and the task has failed: {why}")))
-        }
+        Some(TransitionError::InvalidResult { why }) => Err(Error::invalid(format!(
+            "the result was not recorded, and the task has failed: {why}"
+        ))),
     }
 }
 

@@ -4,14 +4,20 @@ use crate::cached::{CachedSaga, Payloads};
 use kvorum_protocol::convert::failure_to_proto;
 use kvorum_protocol::v1;
 use kvorum_saga_core::{
-    Definition, HistoryEntry, HistoryEntryKind, PauseCause, SagaState, Schedule, ScheduleSpec, StepKind,
-    StepState, TaskKind, TaskRef, TaskState, TaskStatus, TaskToken, task_definition,
+    Definition, HistoryEntry, HistoryEntryKind, PauseCause, SagaState, Schedule, ScheduleSpec,
+    StepKind, StepState, TaskKind, TaskRef, TaskState, TaskStatus, TaskToken, task_definition,
 };
 use kvorum_types::Timestamp;
 
 /// Builds the message that dispatches a task to its worker. Returns `None` if the task doesn't exist.
 pub(super) fn task_to_proto(
-    CachedSaga { id, definition, state, payloads, .. }: &CachedSaga,
+    CachedSaga {
+        id,
+        definition,
+        state,
+        payloads,
+        ..
+    }: &CachedSaga,
     at: TaskRef,
     (now_ms, dispatched): (u64, Timestamp),
 ) -> Option<v1::SagaTask> {
@@ -24,7 +30,11 @@ pub(super) fn task_to_proto(
     });
     let generation = state.steps.get(at.step)?.generation;
     Some(v1::SagaTask {
-        token: TaskToken { task: at, fence: task.fence }.to_text(id),
+        token: TaskToken {
+            task: at,
+            fence: task.fence,
+        }
+        .to_text(id),
         saga_id: id.to_owned(),
         saga: state.name.clone(),
         version: state.version,
@@ -36,10 +46,18 @@ pub(super) fn task_to_proto(
         fencing_token: task.fence,
         input: payloads.input.clone(),
         outputs: outputs.collect(),
-        lease_ms: task.started_ms.saturating_add(call.timeouts.start_to_close_ms).saturating_sub(now_ms),
+        lease_ms: task
+            .started_ms
+            .saturating_add(call.timeouts.start_to_close_ms)
+            .saturating_sub(now_ms),
         heartbeat_ms: call.timeouts.heartbeat_ms.unwrap_or_default(),
         // A later saga can have the same id.
-        idempotency_key: format!("{id}/{:x}-{generation}/{}/{}", state.created_ms, step.name, at.kind.name()),
+        idempotency_key: format!(
+            "{id}/{:x}-{generation}/{}/{}",
+            state.created_ms,
+            step.name,
+            at.kind.name()
+        ),
         queue: call.queue.clone(),
         lease_ts: dispatched.0,
     })
@@ -53,21 +71,30 @@ pub(super) fn view_to_proto(
     payloads: Option<&Payloads>,
     now_ms: u64,
 ) -> v1::SagaView {
-    let steps = definition.steps().iter().enumerate().zip(&state.steps).map(|((number, step), tasks)| {
-        v1::SagaStepView {
-            name: step.name.clone(),
-            step_type: step_kind_name(&step.kind).to_owned(),
-            stage: step.stage as u32,
-            is_pivot: step.is_pivot,
-            action: Some(task_view(&tasks.action)),
-            compensation: step.compensation.is_some().then(|| task_view(&tasks.compensation)),
-            check: step.check.is_some().then(|| task_view(&tasks.check)),
-            // After a reset, the row with the step's old output still exists, so check that the step is done.
-            output: payloads
-                .filter(|_| tasks.action.status == TaskStatus::Done)
-                .and_then(|payloads| payloads.outputs.get(&number).cloned()),
-        }
-    });
+    let steps =
+        definition
+            .steps()
+            .iter()
+            .enumerate()
+            .zip(&state.steps)
+            .map(|((number, step), tasks)| {
+                v1::SagaStepView {
+                    name: step.name.clone(),
+                    step_type: step_kind_name(&step.kind).to_owned(),
+                    stage: step.stage as u32,
+                    is_pivot: step.is_pivot,
+                    action: Some(task_view(&tasks.action)),
+                    compensation: step
+                        .compensation
+                        .is_some()
+                        .then(|| task_view(&tasks.compensation)),
+                    check: step.check.is_some().then(|| task_view(&tasks.check)),
+                    // After a reset, the row with the step's old output still exists, so check that the step is done.
+                    output: payloads
+                        .filter(|_| tasks.action.status == TaskStatus::Done)
+                        .and_then(|payloads| payloads.outputs.get(&number).cloned()),
+                }
+            });
     v1::SagaView {
         steps: steps.collect(),
         input: payloads.map(|payloads| payloads.input.clone()),
@@ -92,9 +119,17 @@ pub(super) fn summary_to_proto(
         reason: reason(definition, state),
         priority: u32::from(state.priority),
         attributes: state.attributes.clone().into_iter().collect(),
-        parent: state.parent.as_ref().map(|parent| parent.id.clone()).unwrap_or_default(),
+        parent: state
+            .parent
+            .as_ref()
+            .map(|parent| parent.id.clone())
+            .unwrap_or_default(),
         active_steps: open_steps(definition, state),
-        signals: state.signals.iter().map(|signal| signal.name.clone()).collect(),
+        signals: state
+            .signals
+            .iter()
+            .map(|signal| signal.name.clone())
+            .collect(),
         now_unix_ms: now_ms,
         ..v1::SagaView::default()
     }
@@ -106,9 +141,14 @@ fn reason(definition: &Definition, state: &SagaState) -> String {
     let name = |step: usize| definition.step(step).map_or("?", |step| step.name.as_str());
     let failure = |step: usize| {
         let tasks = state.steps.get(step);
-        let failed = tasks.into_iter().flat_map(|step| [&step.compensation, &step.action]);
+        let failed = tasks
+            .into_iter()
+            .flat_map(|step| [&step.compensation, &step.action]);
         let failed = failed.filter(|task| task.status == TaskStatus::Failed);
-        failed.filter_map(|task| task.failure.as_ref()).map(|failure| failure.message.clone()).next()
+        failed
+            .filter_map(|task| task.failure.as_ref())
+            .map(|failure| failure.message.clone())
+            .next()
     };
     match &state.pause {
         None => state.reason.clone(),
@@ -146,7 +186,8 @@ fn step_kind_name(work: &StepKind) -> &'static str {
 }
 
 fn task_view(task: &TaskState) -> v1::SagaTaskView {
-    let has_due = matches!(task.status, TaskStatus::Running | TaskStatus::Backoff) && task.due_ms < u64::MAX;
+    let has_due =
+        matches!(task.status, TaskStatus::Running | TaskStatus::Backoff) && task.due_ms < u64::MAX;
     v1::SagaTaskView {
         status: task.status.name().to_owned(),
         attempts: task.attempts,
@@ -182,16 +223,29 @@ fn history_text(what: HistoryEntryKind) -> (&'static str, Option<TaskKind>, u32,
     match what {
         HistoryEntryKind::Started => plain("started"),
         HistoryEntryKind::Waiting => plain("waiting"),
-        HistoryEntryKind::Dispatched { kind, attempt, worker } => ("dispatched", Some(kind), attempt, worker),
+        HistoryEntryKind::Dispatched {
+            kind,
+            attempt,
+            worker,
+        } => ("dispatched", Some(kind), attempt, worker),
         HistoryEntryKind::Returned { kind } => ("returned", Some(kind), 0, String::new()),
-        HistoryEntryKind::Completed { kind, attempt } => ("completed", Some(kind), attempt, String::new()),
-        HistoryEntryKind::AttemptFailed { kind, attempt, failure, backoff_ms } => {
+        HistoryEntryKind::Completed { kind, attempt } => {
+            ("completed", Some(kind), attempt, String::new())
+        }
+        HistoryEntryKind::AttemptFailed {
+            kind,
+            attempt,
+            failure,
+            backoff_ms,
+        } => {
             let detail = format!("{}; next attempt in {backoff_ms} ms", failure.message);
             ("attempt_failed", Some(kind), attempt, detail)
         }
-        HistoryEntryKind::Failed { kind, attempts, failure } => {
-            ("failed", Some(kind), attempts, failure.message)
-        }
+        HistoryEntryKind::Failed {
+            kind,
+            attempts,
+            failure,
+        } => ("failed", Some(kind), attempts, failure.message),
         HistoryEntryKind::Withdrawn { kind } => ("withdrawn", Some(kind), 0, String::new()),
         HistoryEntryKind::Signalled { name } => why("signalled", name),
         HistoryEntryKind::Compensating { reason } => why("compensating", reason),
@@ -201,17 +255,25 @@ fn history_text(what: HistoryEntryKind) -> (&'static str, Option<TaskKind>, u32,
         HistoryEntryKind::Paused { reason } => why("paused", reason),
         HistoryEntryKind::Resumed => plain("resumed"),
         HistoryEntryKind::RetryRequested => plain("retry_requested"),
-        HistoryEntryKind::Resolved { is_done } => {
-            why("resolved", if is_done { "done" } else { "not done" }.to_owned())
-        }
+        HistoryEntryKind::Resolved { is_done } => why(
+            "resolved",
+            if is_done { "done" } else { "not done" }.to_owned(),
+        ),
         HistoryEntryKind::ResetRequested => plain("reset_requested"),
         HistoryEntryKind::ResetCompleted => plain("reset_completed"),
         HistoryEntryKind::ChildClosed { outcome } => why("child_closed", outcome.name().to_owned()),
-        HistoryEntryKind::Closed { outcome, not_compensated } => {
+        HistoryEntryKind::Closed {
+            outcome,
+            not_compensated,
+        } => {
             let detail = if not_compensated.is_empty() {
                 outcome.name().to_owned()
             } else {
-                format!("{}; not compensated: {}", outcome.name(), not_compensated.join(", "))
+                format!(
+                    "{}; not compensated: {}",
+                    outcome.name(),
+                    not_compensated.join(", ")
+                )
             };
             why("closed", detail)
         }
@@ -239,7 +301,10 @@ pub(super) fn schedule_to_proto(name: &str, schedule: &Schedule) -> v1::SagaSche
         start: Some(scheduled_start(spec)),
         overlap: spec.overlap.name().to_owned(),
         paused: spec.is_paused,
-        next_unix_ms: schedule.next_ms.filter(|_| !spec.is_paused).unwrap_or_default(),
+        next_unix_ms: schedule
+            .next_ms
+            .filter(|_| !spec.is_paused)
+            .unwrap_or_default(),
         last_id: schedule.last_id.clone().unwrap_or_default(),
         runs: schedule.runs,
         skipped: schedule.skipped,

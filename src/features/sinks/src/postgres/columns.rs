@@ -29,8 +29,9 @@ impl TableColumns {
             let name: String = get(&row, 0)?;
             let comment: Option<String> = get(&row, 1)?;
             columns.has_exact_value |= name == EXACT_VALUE;
-            if let Some(definition) =
-                comment.as_deref().and_then(|comment| comment.strip_prefix(COMMENT_PREFIX))
+            if let Some(definition) = comment
+                .as_deref()
+                .and_then(|comment| comment.strip_prefix(COMMENT_PREFIX))
             {
                 columns.typed.push(format!("{name}:{definition}").parse()?);
             } else if let Some(column) = listed.iter().copied().find(|column| column.name == name) {
@@ -55,7 +56,9 @@ pub fn expression(Column { kind, path, .. }: &Column) -> String {
 
 /// Adds a typed column and fills it, unless it exists.
 pub async fn add(connection: &Connection, table: &str, column: &Column) -> Result<()> {
-    let Column { name, kind, path, .. } = column;
+    let Column {
+        name, kind, path, ..
+    } = column;
     let definition = format!("{COMMENT_PREFIX}{kind}={path}");
     let query = "SELECT col_description(attrelid, attnum) FROM pg_attribute WHERE attrelid = to_regclass($1) AND attname = $2";
     if let Some(existing) = connection.query(query, &[&table, name]).await?.first() {
@@ -75,9 +78,17 @@ pub async fn add(connection: &Connection, table: &str, column: &Column) -> Resul
            SET CONSTRAINTS ALL IMMEDIATE; SET CONSTRAINTS ALL DEFERRED"#,
         literal(&definition)
     );
-    within(TABLE_TIMEOUT, connection.client.batch_execute(&statements)).await.map_err(|error| {
-        Error::new(error.kind, format!("can't add the column {name} to the table {table}: {}", error.message))
-    })
+    within(TABLE_TIMEOUT, connection.client.batch_execute(&statements))
+        .await
+        .map_err(|error| {
+            Error::new(
+                error.kind,
+                format!(
+                    "can't add the column {name} to the table {table}: {}",
+                    error.message
+                ),
+            )
+        })
 }
 
 fn literal(text: &str) -> String {
@@ -89,16 +100,24 @@ fn literal(text: &str) -> String {
 pub fn storable(json: &[u8]) -> Option<Vec<u8>> {
     const ESCAPE_BYTES: usize = 6;
     let code_at = |position: usize| {
-        let digits = json.get(position..position + ESCAPE_BYTES)?.strip_prefix(b"\\u")?;
-        digits.iter().try_fold(0, |code, digit| Some(code * 16 + char::from(*digit).to_digit(16)?))
+        let digits = json
+            .get(position..position + ESCAPE_BYTES)?
+            .strip_prefix(b"\\u")?;
+        digits.iter().try_fold(0, |code, digit| {
+            Some(code * 16 + char::from(*digit).to_digit(16)?)
+        })
     };
     let mut replaced: Option<Vec<u8>> = None;
     let mut position = 0;
-    while let Some(offset) = json.get(position..).and_then(|rest| rest.iter().position(|byte| *byte == b'\\'))
+    while let Some(offset) = json
+        .get(position..)
+        .and_then(|rest| rest.iter().position(|byte| *byte == b'\\'))
     {
         position += offset;
         match code_at(position) {
-            Some(0xd800..=0xdbff) if matches!(code_at(position + ESCAPE_BYTES), Some(0xdc00..=0xdfff)) => {
+            Some(0xd800..=0xdbff)
+                if matches!(code_at(position + ESCAPE_BYTES), Some(0xdc00..=0xdfff)) =>
+            {
                 position += ESCAPE_BYTES;
             }
             Some(0 | 0xd800..=0xdfff) => {
@@ -127,7 +146,11 @@ mod tests {
             (r"\u000", None),
             (r"\", None),
         ] {
-            assert_eq!(storable(json.as_bytes()).as_deref(), expected.map(str::as_bytes), "{json}");
+            assert_eq!(
+                storable(json.as_bytes()).as_deref(),
+                expected.map(str::as_bytes),
+                "{json}"
+            );
         }
     }
 }

@@ -38,15 +38,21 @@ impl Server {
     pub fn new(url: &str, options: &Options) -> Result<Self> {
         // tokio-postgres doesn't know this mode. Our connector verifies the certificate and the host name in every mode.
         let url = url.replace("sslmode=verify-full", "sslmode=require");
-        let mut config = url.parse::<Config>().map_err(|error| errors::malformed_url(&error))?;
+        let mut config = url
+            .parse::<Config>()
+            .map_err(|error| errors::malformed_url(&error))?;
         if config.get_password().is_some() {
             return Err(errors::password_in_url());
         }
-        if let Some(password) = options.secret.clone().or_else(|| std::env::var("PGPASSWORD").ok()) {
+        if let Some(password) = options
+            .secret
+            .clone()
+            .or_else(|| std::env::var("PGPASSWORD").ok())
+        {
             config.password(password);
         }
-        let is_local =
-            config.get_hosts().iter().all(is_local) && config.get_hostaddrs().iter().all(IpAddr::is_loopback);
+        let is_local = config.get_hosts().iter().all(is_local)
+            && config.get_hostaddrs().iter().all(IpAddr::is_loopback);
         // With libpq's default mode, `prefer`, an attacker could turn TLS off.
         let is_plain = options.tls.is_none()
             && match config.get_ssl_mode() {
@@ -54,9 +60,21 @@ impl Server {
                 SslMode::Prefer => is_local,
                 _ => false,
             };
-        config.ssl_mode(if is_plain { SslMode::Disable } else { SslMode::Require });
-        config.connect_timeout(config.get_connect_timeout().copied().unwrap_or(CONNECT_TIMEOUT));
-        Ok(Self { address: address(&config), config })
+        config.ssl_mode(if is_plain {
+            SslMode::Disable
+        } else {
+            SslMode::Require
+        });
+        config.connect_timeout(
+            config
+                .get_connect_timeout()
+                .copied()
+                .unwrap_or(CONNECT_TIMEOUT),
+        );
+        Ok(Self {
+            address: address(&config),
+            config,
+        })
     }
 
     pub async fn connect(&self, options: &Options, sink: &SinkInfo) -> Result<Connection> {
@@ -74,10 +92,18 @@ impl Server {
                 );
             }
         }));
-        let mut connection = Connection { client, lock: 0, _task: task };
+        let mut connection = Connection {
+            client,
+            lock: 0,
+            _task: task,
+        };
         // Advisory locks belong to the database, and each of its schemas can have a sink with this name.
-        let name: String =
-            connection.value("SELECT concat(current_schema(), '.', $1::text)", &[&sink.name]).await?;
+        let name: String = connection
+            .value(
+                "SELECT concat(current_schema(), '.', $1::text)",
+                &[&sink.name],
+            )
+            .await?;
         connection.lock = (xxh3_64(name.as_bytes()) >> 33).max(1);
         Ok(connection)
     }
@@ -86,7 +112,10 @@ impl Server {
 fn is_local(host: &Host) -> bool {
     match host {
         Host::Tcp(name) => {
-            name == "localhost" || name.parse().is_ok_and(|address: IpAddr| address.is_loopback())
+            name == "localhost"
+                || name
+                    .parse()
+                    .is_ok_and(|address: IpAddr| address.is_loopback())
         }
         Host::Unix(_) => true,
     }
@@ -94,11 +123,22 @@ fn is_local(host: &Host) -> bool {
 
 fn address(config: &Config) -> String {
     let ports = config.get_ports();
-    let mut hosts = config.get_hosts().iter().enumerate().map(|(index, host)| match host {
-        Host::Tcp(name) => format!("{name}:{}", ports.get(index).or(ports.first()).unwrap_or(&5432)),
-        Host::Unix(path) => path.display().to_string(),
-    });
-    format!("postgres://{}/{}", hosts.join(","), config.get_dbname().unwrap_or_default())
+    let mut hosts = config
+        .get_hosts()
+        .iter()
+        .enumerate()
+        .map(|(index, host)| match host {
+            Host::Tcp(name) => format!(
+                "{name}:{}",
+                ports.get(index).or(ports.first()).unwrap_or(&5432)
+            ),
+            Host::Unix(path) => path.display().to_string(),
+        });
+    format!(
+        "postgres://{}/{}",
+        hosts.join(","),
+        config.get_dbname().unwrap_or_default()
+    )
 }
 
 /// A connection of one sink. Dropping it closes the socket, even during a request.
@@ -114,15 +154,25 @@ impl Connection {
         within(REQUEST_TIMEOUT, self.client.batch_execute(statements)).await
     }
 
-    pub async fn query(&self, statement: &str, parameters: &[&(dyn ToSql + Sync)]) -> Result<Vec<Row>> {
+    pub async fn query(
+        &self,
+        statement: &str,
+        parameters: &[&(dyn ToSql + Sync)],
+    ) -> Result<Vec<Row>> {
         within(REQUEST_TIMEOUT, self.client.query(statement, parameters)).await
     }
 
     /// Runs a query that returns one row with one column.
-    pub async fn value<T: FromSqlOwned>(&self, query: &str, parameters: &[&(dyn ToSql + Sync)]) -> Result<T> {
+    pub async fn value<T: FromSqlOwned>(
+        &self,
+        query: &str,
+        parameters: &[&(dyn ToSql + Sync)],
+    ) -> Result<T> {
         let rows = self.query(query, parameters).await?;
         get(
-            rows.first().ok_or_else(|| Error::corrupt(format!("PostgreSQL returned no row for: {query}")))?,
+            rows.first().ok_or_else(|| {
+                Error::corrupt(format!("PostgreSQL returned no row for: {query}"))
+            })?,
             0,
         )
     }
@@ -170,7 +220,9 @@ pub async fn within<T>(
 ) -> Result<T> {
     match tokio::time::timeout(timeout, request).await {
         Ok(result) => result.map_err(|error| convert(&error)),
-        Err(_) => Err(Error::unavailable(format!("PostgreSQL has not answered within {timeout:?}"))),
+        Err(_) => Err(Error::unavailable(format!(
+            "PostgreSQL has not answered within {timeout:?}"
+        ))),
     }
 }
 
@@ -184,14 +236,27 @@ pub fn refusal(error: &tokio_postgres::Error) -> Option<String> {
 }
 
 fn report(error: &DbError) -> String {
-    format!("PostgreSQL reports: {:.MAX_MESSAGE_CHARS$} (SQLSTATE {})", error.message(), error.code().code())
+    format!(
+        "PostgreSQL reports: {:.MAX_MESSAGE_CHARS$} (SQLSTATE {})",
+        error.message(),
+        error.code().code()
+    )
 }
 
 fn convert(error: &tokio_postgres::Error) -> Error {
-    let Some(error) = error.as_db_error() else { return convert_client_error(error) };
-    let is_any = |classes: &[&str]| classes.iter().any(|class| error.code().code().starts_with(class));
+    let Some(error) = error.as_db_error() else {
+        return convert_client_error(error);
+    };
+    let is_any = |classes: &[&str]| {
+        classes
+            .iter()
+            .any(|class| error.code().code().starts_with(class))
+    };
     if is_any(&["28"]) {
-        Error::denied(format!("{}. Check the user in the URL, and {SECRET_HINT}", report(error)))
+        Error::denied(format!(
+            "{}. Check the user in the URL, and {SECRET_HINT}",
+            report(error)
+        ))
     } else if is_any(&["42501"]) {
         Error::denied(report(error))
     } else if is_any(&["42P01"]) {
@@ -213,7 +278,8 @@ fn convert_client_error(error: &tokio_postgres::Error) -> Error {
         Error::denied(
             "PostgreSQL doesn't offer TLS: enable it, or add ?sslmode=disable to the URL and omit --to-tls-ca",
         )
-    } else if text.starts_with("invalid configuration") || text.starts_with("authentication error") {
+    } else if text.starts_with("invalid configuration") || text.starts_with("authentication error")
+    {
         Error::invalid(format!("can't connect to PostgreSQL: {text}"))
     } else {
         errors::connection_failed("PostgreSQL", error)
@@ -231,11 +297,27 @@ mod tests {
             ("postgres:///shop?host=/run/postgresql", SslMode::Disable),
             ("postgres://db/shop?sslmode=disable", SslMode::Disable),
             ("postgres://db/shop", SslMode::Require),
-            ("postgres://127.0.0.1,db/shop?sslmode=prefer", SslMode::Require),
-            ("postgres://localhost/shop?hostaddr=192.0.2.1", SslMode::Require),
-            ("postgres://localhost/shop?sslmode=verify-full", SslMode::Require),
+            (
+                "postgres://127.0.0.1,db/shop?sslmode=prefer",
+                SslMode::Require,
+            ),
+            (
+                "postgres://localhost/shop?hostaddr=192.0.2.1",
+                SslMode::Require,
+            ),
+            (
+                "postgres://localhost/shop?sslmode=verify-full",
+                SslMode::Require,
+            ),
         ] {
-            assert_eq!(Server::new(url, &Options::default()).unwrap().config.get_ssl_mode(), mode, "{url}");
+            assert_eq!(
+                Server::new(url, &Options::default())
+                    .unwrap()
+                    .config
+                    .get_ssl_mode(),
+                mode,
+                "{url}"
+            );
         }
     }
 }

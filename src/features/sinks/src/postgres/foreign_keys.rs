@@ -72,8 +72,18 @@ impl ForeignKey {
         connection: &Connection,
         keys: &[String],
     ) -> Result<ReferencedValues> {
-        let Self { parent, child, condition, .. } = self;
-        connection.query(&format!("SELECT FROM {parent} WHERE key = ANY($1) FOR UPDATE"), &[&keys]).await?;
+        let Self {
+            parent,
+            child,
+            condition,
+            ..
+        } = self;
+        connection
+            .query(
+                &format!("SELECT FROM {parent} WHERE key = ANY($1) FOR UPDATE"),
+                &[&keys],
+            )
+            .await?;
         let is_referenced = format!(
             "EXISTS (SELECT FROM {child} AS child
                       WHERE {condition} AND (child.tableoid, child.ctid) <> (parent.tableoid, parent.ctid))"
@@ -82,7 +92,11 @@ impl ForeignKey {
     }
 
     /// Fails if an update has changed the result of [`referenced_rows`](Self::referenced_rows).
-    pub async fn check_unchanged(&self, connection: &Connection, before: &ReferencedValues) -> Result<()> {
+    pub async fn check_unchanged(
+        &self,
+        connection: &Connection,
+        before: &ReferencedValues,
+    ) -> Result<()> {
         let keys: Vec<String> = before.keys().cloned().collect();
         let after = self.values(connection, &keys, "true").await?;
         match keys.iter().find(|key| before.get(*key) != after.get(*key)) {
@@ -97,17 +111,26 @@ impl ForeignKey {
         keys: &[String],
         filter: &str,
     ) -> Result<ReferencedValues> {
-        let Self { parent, referenced, .. } = self;
+        let Self {
+            parent, referenced, ..
+        } = self;
         let query = format!(
             "SELECT key, ROW({referenced})::text FROM {parent} AS parent WHERE key = ANY($1) AND {filter}"
         );
         let rows = connection.query(&query, &[&keys]).await?;
-        rows.iter().map(|row| Ok((get(row, 0)?, get(row, 1)?))).collect()
+        rows.iter()
+            .map(|row| Ok((get(row, 0)?, get(row, 1)?)))
+            .collect()
     }
 
     /// Explains why a referenced row can't be changed. `change` is "updated" or "deleted".
     pub fn error(&self, change: &str, key: &str) -> Error {
-        let Self { name, parent, child, .. } = self;
+        let Self {
+            name,
+            parent,
+            child,
+            ..
+        } = self;
         Error::invalid(format!(
             "the source has {change} the key {key:?} of the table {parent}, but the foreign key {name} of the table \
              {child} still references its row, and a sink's rows may only change with their source. Nothing was \

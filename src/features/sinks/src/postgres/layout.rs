@@ -10,11 +10,25 @@ use crate::Options;
 
 /// PostgreSQL silently truncates longer names.
 const MAX_NAME_BYTES: usize = 63;
-const TYPES: [&str; 10] =
-    ["text", "boolean", "integer", "bigint", "numeric", "float8", "uuid", "date", "timestamptz", "jsonb"];
+const TYPES: [&str; 10] = [
+    "text",
+    "boolean",
+    "integer",
+    "bigint",
+    "numeric",
+    "float8",
+    "uuid",
+    "date",
+    "timestamptz",
+    "jsonb",
+];
 /// The names and types of the columns that the sink writes.
-pub const FIXED_COLUMNS: [(&str, &str); 4] =
-    [("key", "text"), ("value", "jsonb"), ("commit_ts", "bigint"), ("key_bytes", "bytea")];
+pub const FIXED_COLUMNS: [(&str, &str); 4] = [
+    ("key", "text"),
+    ("value", "jsonb"),
+    ("commit_ts", "bigint"),
+    ("key_bytes", "bytea"),
+];
 
 /// A table in PostgreSQL, and the keys that it contains.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -45,11 +59,13 @@ impl FromStr for Column {
     type Err = Error;
 
     fn from_str(text: &str) -> Result<Self> {
-        let malformed =
-            || Error::invalid("expected [TABLE.]NAME:TYPE[=PATH], such as city:text=$.address.city");
+        let malformed = || {
+            Error::invalid("expected [TABLE.]NAME:TYPE[=PATH], such as city:text=$.address.city")
+        };
         let (name, rest) = text.split_once(':').ok_or_else(malformed)?;
-        let (table, name) =
-            name.split_once('.').map_or((None, name), |(table, name)| (Some(table.to_owned()), name));
+        let (table, name) = name
+            .split_once('.')
+            .map_or((None, name), |(table, name)| (Some(table.to_owned()), name));
         check_name(name)?;
         if FIXED_COLUMNS.iter().any(|(fixed, _)| *fixed == name) || name == EXACT_VALUE {
             return Err(Error::invalid(format!(
@@ -58,18 +74,32 @@ impl FromStr for Column {
         }
         let default_path = format!("$.\"{name}\"");
         let (kind, path) = rest.split_once('=').unwrap_or((rest, &default_path));
-        let unknown =
-            || Error::invalid(format!("unknown type {kind:?}; expected one of: {}", TYPES.join(", ")));
-        let kind = TYPES.into_iter().find(|known| *known == kind).ok_or_else(unknown)?;
+        let unknown = || {
+            Error::invalid(format!(
+                "unknown type {kind:?}; expected one of: {}",
+                TYPES.join(", ")
+            ))
+        };
+        let kind = TYPES
+            .into_iter()
+            .find(|known| *known == kind)
+            .ok_or_else(unknown)?;
         if !path.starts_with('$') || path.contains('\0') {
             return Err(malformed());
         }
-        Ok(Self { table, name: name.to_owned(), kind, path: path.to_owned() })
+        Ok(Self {
+            table,
+            name: name.to_owned(),
+            kind,
+            path: path.to_owned(),
+        })
     }
 }
 
 fn check_name(name: &str) -> Result<()> {
-    let is_plain = name.bytes().all(|byte| matches!(byte, b'a'..=b'z' | b'0'..=b'9' | b'_'));
+    let is_plain = name
+        .bytes()
+        .all(|byte| matches!(byte, b'a'..=b'z' | b'0'..=b'9' | b'_'));
     if is_plain && (1..=MAX_NAME_BYTES).contains(&name.len()) && name != "kvorum_sinks" {
         return Ok(());
     }
@@ -90,13 +120,18 @@ impl Layout {
     pub fn new(options: &Options, sink: &str, ranges: &[KeyRange]) -> Result<Self> {
         let mut tables = options.tables.clone();
         if tables.is_empty() {
-            tables.push(Table { name: sink.replace('-', "_"), keys: KeyRange::all() });
+            tables.push(Table {
+                name: sink.replace('-', "_"),
+                keys: KeyRange::all(),
+            });
         }
         tables.sort_by(|left, right| left.keys.start.cmp(&right.keys.start));
         if !tables.iter().map(|table| &table.name).all_unique()
             || !tables.iter().map(|table| &table.keys.start).all_unique()
         {
-            return Err(Error::invalid("each --table needs its own name and its own prefix"));
+            return Err(Error::invalid(
+                "each --table needs its own name and its own prefix",
+            ));
         }
         for Table { name, keys } in &tables {
             check_name(name)?;
@@ -107,29 +142,40 @@ impl Layout {
             }
         }
         let covered = KeyRange::merge(tables.iter().map(|table| table.keys.clone()).collect());
-        if let Some(rest) = ranges.iter().flat_map(|range| range.without(&covered)).next() {
+        if let Some(rest) = ranges
+            .iter()
+            .flat_map(|range| range.without(&covered))
+            .next()
+        {
             let key = printable(&rest.start);
             return Err(Error::invalid(format!(
                 "there is no table for the key {key}: add a --table, or change --prefix"
             )));
         }
         for Column { table, name, .. } in &options.columns {
-            if !table
-                .as_ref()
-                .map_or(tables.len() == 1, |name| tables.iter().any(|table| table.name == *name))
-            {
-                let names = tables.iter().map(|table| format!("{}.{name}", table.name)).join(" or ");
+            if !table.as_ref().map_or(tables.len() == 1, |name| {
+                tables.iter().any(|table| table.name == *name)
+            }) {
+                let names = tables
+                    .iter()
+                    .map(|table| format!("{}.{name}", table.name))
+                    .join(" or ");
                 return Err(Error::invalid(format!(
                     "the column {name} needs one of the sink's tables: write {names}"
                 )));
             }
         }
-        Ok(Self { tables, columns: options.columns.clone() })
+        Ok(Self {
+            tables,
+            columns: options.columns.clone(),
+        })
     }
 
     /// Returns the index of the key's table.
     pub fn table_of(&self, key: &[u8]) -> Option<usize> {
-        self.tables.iter().rposition(|table| table.keys.contains(key))
+        self.tables
+            .iter()
+            .rposition(|table| table.keys.contains(key))
     }
 
     pub fn columns_of(&self, table: &Table) -> Vec<&Column> {
@@ -156,32 +202,66 @@ mod tests {
     fn layout(tables: &[(&str, &'static str)], column: &str) -> Result<Layout> {
         let tables = tables
             .iter()
-            .map(|&(name, prefix)| Table { name: name.into(), keys: KeyRange::prefix(prefix) })
+            .map(|&(name, prefix)| Table {
+                name: name.into(),
+                keys: KeyRange::prefix(prefix),
+            })
             .collect();
-        let options = Options { tables, columns: vec![column.parse()?], ..Options::default() };
-        Layout::new(&options, "my-shop", &[KeyRange::prefix("a/"), KeyRange::prefix("b/")])
+        let options = Options {
+            tables,
+            columns: vec![column.parse()?],
+            ..Options::default()
+        };
+        Layout::new(
+            &options,
+            "my-shop",
+            &[KeyRange::prefix("a/"), KeyRange::prefix("b/")],
+        )
     }
 
     #[test]
     fn the_longest_prefix_selects_the_table() {
-        let layout = layout(&[("inner", "a/x/"), ("rest", ""), ("outer", "a/")], "rest.n:text").unwrap();
+        let layout = layout(
+            &[("inner", "a/x/"), ("rest", ""), ("outer", "a/")],
+            "rest.n:text",
+        )
+        .unwrap();
         for (key, name) in [("a/x/1", "inner"), ("a/y", "outer"), ("b/", "rest")] {
-            assert_eq!(layout.tables[layout.table_of(key.as_bytes()).unwrap()].name, name);
+            assert_eq!(
+                layout.tables[layout.table_of(key.as_bytes()).unwrap()].name,
+                name
+            );
         }
     }
 
     #[test]
     fn invalid_tables_and_columns_are_rejected() {
         assert!(layout(&[], "my_shop.n:numeric=$.a[0]").is_ok());
-        for column in ["n", "n:money", "n:text=a", "key:text", "n\":text", ":text", "other.n:text"] {
+        for column in [
+            "n",
+            "n:money",
+            "n:text=a",
+            "key:text",
+            "n\":text",
+            ":text",
+            "other.n:text",
+        ] {
             assert!(layout(&[], column).is_err(), "{column}");
         }
         assert!(layout(&[("a", "a/"), ("b", "b/")], "a.n:text").is_ok());
         assert!(layout(&[("a", "a/"), ("b", "b/")], "n:text").is_err());
-        for second in
-            [("a", "b/"), ("b", "a/"), ("b", "b/1"), ("b", "c/"), ("b\"", "b/"), ("kvorum_sinks", "b/")]
-        {
-            assert!(layout(&[("a", "a/"), second], "a.n:text").is_err(), "{second:?}");
+        for second in [
+            ("a", "b/"),
+            ("b", "a/"),
+            ("b", "b/1"),
+            ("b", "c/"),
+            ("b\"", "b/"),
+            ("kvorum_sinks", "b/"),
+        ] {
+            assert!(
+                layout(&[("a", "a/"), second], "a.n:text").is_err(),
+                "{second:?}"
+            );
         }
     }
 }

@@ -21,7 +21,9 @@ mod rows;
 mod schema;
 mod verify;
 
-use kvorum_client::sink::{Comparison, SinkBatch, SinkInfo, Target, TargetOptions, TargetState, async_trait};
+use kvorum_client::sink::{
+    Comparison, SinkBatch, SinkInfo, Target, TargetOptions, TargetState, async_trait,
+};
 use kvorum_types::Result;
 
 use crate::{Options, errors};
@@ -41,7 +43,11 @@ pub struct Postgres {
 
 impl Postgres {
     pub fn new(url: &str, options: Options) -> Result<Self> {
-        Ok(Self { server: Server::new(url, &options)?, options, session: None })
+        Ok(Self {
+            server: Server::new(url, &options)?,
+            options,
+            session: None,
+        })
     }
 
     /// Begins a transaction, unless another process has changed the checkpoint.
@@ -61,9 +67,13 @@ impl Postgres {
 
 async fn read_checkpoint(connection: &Connection, sink: &SinkInfo) -> Result<Option<Vec<u8>>> {
     let rows = connection
-        .query("SELECT checkpoint FROM kvorum_sinks WHERE name = $1 FOR UPDATE", &[&sink.name])
+        .query(
+            "SELECT checkpoint FROM kvorum_sinks WHERE name = $1 FOR UPDATE",
+            &[&sink.name],
+        )
         .await?;
-    let missing = || errors::needs_rebuild("the sink's row in the table kvorum_sinks was deleted".to_owned());
+    let missing =
+        || errors::needs_rebuild("the sink's row in the table kvorum_sinks was deleted".to_owned());
     get(rows.first().ok_or_else(missing)?, 0)
 }
 
@@ -74,7 +84,10 @@ impl Target for Postgres {
     }
 
     fn options(&self) -> TargetOptions {
-        TargetOptions { batch_events: BATCH_EVENTS, ..TargetOptions::default() }
+        TargetOptions {
+            batch_events: BATCH_EVENTS,
+            ..TargetOptions::default()
+        }
     }
 
     async fn open(&mut self, sink: &SinkInfo) -> Result<TargetState> {
@@ -99,7 +112,9 @@ impl Target for Postgres {
         let update = "UPDATE kvorum_sinks SET checkpoint = $2, watermark = $3 WHERE name = $1";
         let checkpoint = batch.checkpoint().to_vec();
         let watermark = batch.watermark().map(|ts| ts.0 as i64);
-        connection.query(update, &[&batch.sink().name, &checkpoint, &watermark]).await?;
+        connection
+            .query(update, &[&batch.sink().name, &checkpoint, &watermark])
+            .await?;
         self.commit(connection, layout).await
     }
 
@@ -107,7 +122,9 @@ impl Target for Postgres {
         let (connection, layout) = self.begin(batch).await?;
         schema::clear(&connection, &layout).await?;
         let update = "UPDATE kvorum_sinks SET layout = $2, watermark = NULL WHERE name = $1";
-        connection.query(update, &[&batch.sink().name, &layout.describe()]).await?;
+        connection
+            .query(update, &[&batch.sink().name, &layout.describe()])
+            .await?;
         self.commit(connection, layout).await
     }
 
@@ -119,6 +136,12 @@ impl Target for Postgres {
 
     async fn verify(&mut self, sink: &SinkInfo, comparison: &mut Comparison) -> Result<()> {
         let layout = Layout::new(&self.options, &sink.name, &sink.ranges)?;
-        verify::compare(&self.server.connect(&self.options, sink).await?, &layout, sink, comparison).await
+        verify::compare(
+            &self.server.connect(&self.options, sink).await?,
+            &layout,
+            sink,
+            comparison,
+        )
+        .await
     }
 }

@@ -46,7 +46,9 @@ impl TableChanges<'_> {
     }
 
     fn violates(&self, code: &SqlState) -> bool {
-        self.refused.iter().any(|(_, refusal)| refusal.code.as_ref() == Some(code))
+        self.refused
+            .iter()
+            .any(|(_, refusal)| refusal.code.as_ref() == Some(code))
     }
 }
 
@@ -92,11 +94,18 @@ async fn apply_in_valid_order(tables: &mut [(TableWriter<'_>, TableChanges<'_>)]
             writer.write_remaining(changes).await?;
             has_progressed |= changes.count() < before;
         }
-        if !has_progressed || !tables.iter().any(|(_, changes)| changes.depends_on_other_rows()) {
+        if !has_progressed
+            || !tables
+                .iter()
+                .any(|(_, changes)| changes.depends_on_other_rows())
+        {
             break;
         }
     }
-    match tables.iter_mut().find_map(|(_, changes)| changes.deletion_error.take()) {
+    match tables
+        .iter_mut()
+        .find_map(|(_, changes)| changes.deletion_error.take())
+    {
         Some(error) => Err(error),
         None => Ok(()),
     }
@@ -110,7 +119,8 @@ fn group<'a>(layout: &Layout, events: &'a [SinkEvent]) -> Result<Vec<TableChange
         if !changed.insert(key) {
             continue;
         }
-        let no_table = || Error::invalid(format!("there is no table for the key {}", printable(key)));
+        let no_table =
+            || Error::invalid(format!("there is no table for the key {}", printable(key)));
         let table = &mut tables[layout.table_of(key).ok_or_else(no_table)?];
         if event.change.value.is_some() {
             table.written.push(event);
@@ -140,10 +150,17 @@ impl<'a> TableWriter<'a> {
     /// Reads the definition of a table. Nobody can add a column, a foreign key or a trigger until the commit.
     async fn lock(connection: &'a Connection, layout: &Layout, table: &Table) -> Result<Self> {
         let name = table.quoted();
-        connection.run(&format!("LOCK TABLE {name} IN ROW EXCLUSIVE MODE")).await?;
+        connection
+            .run(&format!("LOCK TABLE {name} IN ROW EXCLUSIVE MODE"))
+            .await?;
         let columns = TableColumns::read(connection, &name, &layout.columns_of(table)).await?;
         let foreign_keys = ForeignKey::referencing(connection, &name).await?;
-        Ok(Self { connection, table: name, columns, foreign_keys })
+        Ok(Self {
+            connection,
+            table: name,
+            columns,
+            foreign_keys,
+        })
     }
 
     /// Applies the deletions that affect no other row of a sink, and leaves the others in `changes`.
@@ -157,7 +174,9 @@ impl<'a> TableWriter<'a> {
             if !foreign_key.reacts_to_deletions {
                 continue;
             }
-            let referenced = foreign_key.referenced_rows(self.connection, &unreferenced).await?;
+            let referenced = foreign_key
+                .referenced_rows(self.connection, &unreferenced)
+                .await?;
             if let Some(key) = referenced.keys().next() {
                 changes.deletion_error = Some(foreign_key.error("deleted", key));
             }
@@ -170,7 +189,11 @@ impl<'a> TableWriter<'a> {
     /// Returns the number of rows that existed.
     async fn delete(&self, keys: &[String]) -> Result<u64> {
         let statement = format!("DELETE FROM {} WHERE key = ANY($1)", self.table);
-        within(REQUEST_TIMEOUT, self.connection.client.execute(&statement, &[&keys])).await
+        within(
+            REQUEST_TIMEOUT,
+            self.connection.client.execute(&statement, &[&keys]),
+        )
+        .await
     }
 
     /// Writes the rows that PostgreSQL accepts, and leaves the others in `changes`.
@@ -182,12 +205,17 @@ impl<'a> TableWriter<'a> {
         for foreign_key in &self.foreign_keys {
             if foreign_key.reacts_to_updates {
                 let keys = keys_of(&changes.written);
-                references.push((foreign_key, foreign_key.referenced_rows(self.connection, &keys).await?));
+                references.push((
+                    foreign_key,
+                    foreign_key.referenced_rows(self.connection, &keys).await?,
+                ));
             }
         }
         changes.refused = self.write_accepted(&changes.written).await?;
         for (foreign_key, before) in references {
-            foreign_key.check_unchanged(self.connection, &before).await?;
+            foreign_key
+                .check_unchanged(self.connection, &before)
+                .await?;
         }
         // If each row depends on the next one, the reverse order needs only one more attempt.
         changes.written = changes.refused.iter().rev().map(|(row, _)| *row).collect();
@@ -198,12 +226,16 @@ impl<'a> TableWriter<'a> {
     /// values. Returns the rows that are still refused.
     async fn replace_refused<'e>(&self, changes: TableChanges<'e>) -> Result<Vec<RefusedRow<'e>>> {
         let mut operations = ON_DELETE;
-        if changes.violates(&SqlState::UNIQUE_VIOLATION) || changes.violates(&SqlState::EXCLUSION_VIOLATION) {
+        if changes.violates(&SqlState::UNIQUE_VIOLATION)
+            || changes.violates(&SqlState::EXCLUSION_VIOLATION)
+        {
             // An insertion may succeed in place of the update.
             operations |= ON_INSERT | ON_UPDATE;
         }
         let refused = changes.refused;
-        let Some((first, refusal)) = refused.first() else { return Ok(refused) };
+        let Some((first, refusal)) = refused.first() else {
+            return Ok(refused);
+        };
         let keys = keys_of(&changes.written);
         if let Some(dependent) = self.find_dependent(&keys, operations).await? {
             return Err(Error::invalid(format!(
@@ -219,7 +251,8 @@ impl<'a> TableWriter<'a> {
         if self.delete(&keys).await? == 0 {
             return Ok(refused);
         }
-        self.write_accepted(&refused.iter().map(|(row, _)| *row).collect_vec()).await
+        self.write_accepted(&refused.iter().map(|(row, _)| *row).collect_vec())
+            .await
     }
 
     /// Describes something else that deleting the rows of these keys would change. Only triggers for `operations` count.
@@ -236,14 +269,20 @@ impl<'a> TableWriter<'a> {
              ) AS found (dependent) WHERE EXISTS (SELECT FROM {} WHERE key = ANY($3))",
             self.table
         );
-        let rows = self.connection.query(&query, &[&self.table, &self.column_names(), &keys]).await?;
+        let rows = self
+            .connection
+            .query(&query, &[&self.table, &self.column_names(), &keys])
+            .await?;
         rows.first().map(|row| get(row, 0)).transpose()
     }
 
     fn column_names(&self) -> Vec<&str> {
         let fixed = FIXED_COLUMNS.iter().map(|(name, _)| *name);
         let typed = self.columns.typed.iter().map(|column| column.name.as_str());
-        fixed.chain(self.columns.has_exact_value.then_some(EXACT_VALUE)).chain(typed).collect()
+        fixed
+            .chain(self.columns.has_exact_value.then_some(EXACT_VALUE))
+            .chain(typed)
+            .collect()
     }
 
     /// Writes the rows that PostgreSQL accepts, and finds the others by bisection.
@@ -267,12 +306,20 @@ impl<'a> TableWriter<'a> {
         }
         self.connection.run("SAVEPOINT attempt").await?;
         let attempt = async {
-            let Err(error) = self.upsert(rows).await else { return Ok(None) };
+            let Err(error) = self.upsert(rows).await else {
+                return Ok(None);
+            };
             let code = error.code().cloned();
-            refusal(&error).map(|reason| Some(RowRefusal { reason, code })).ok_or(error)
+            refusal(&error)
+                .map(|reason| Some(RowRefusal { reason, code }))
+                .ok_or(error)
         };
         let refusal = within(REQUEST_TIMEOUT, attempt).await?;
-        let end = if refusal.is_some() { "ROLLBACK TO attempt; RELEASE attempt" } else { "RELEASE attempt" };
+        let end = if refusal.is_some() {
+            "ROLLBACK TO attempt; RELEASE attempt"
+        } else {
+            "RELEASE attempt"
+        };
         self.connection.run(end).await?;
         Ok(refusal)
     }
@@ -291,19 +338,28 @@ impl<'a> TableWriter<'a> {
             timestamps.push(change.original_ts.unwrap_or(*ts).0.cast_signed());
             key_bytes.push((change.key != *key).then_some(&change.key[..]));
         }
-        let values: Vec<&[u8]> =
-            rows.iter().map(|row| row.change.value.as_deref().unwrap_or_default()).collect();
+        let values: Vec<&[u8]> = rows
+            .iter()
+            .map(|row| row.change.value.as_deref().unwrap_or_default())
+            .collect();
         let statement = self.upsert_statement(rows.iter().all(|row| row.snapshot));
         self.connection
             .client
-            .execute(&statement, &[&keys, &values, &replaced, &timestamps, &key_bytes])
+            .execute(
+                &statement,
+                &[&keys, &values, &replaced, &timestamps, &key_bytes],
+            )
             .await
     }
 
     /// `are_new` means that the table has no row for any of the keys.
     fn upsert_statement(&self, are_new: bool) -> String {
         let table = &self.table;
-        let names = self.column_names().iter().map(|name| format!("\"{name}\"")).collect_vec();
+        let names = self
+            .column_names()
+            .iter()
+            .map(|name| format!("\"{name}\""))
+            .collect_vec();
         let typed = self
             .columns
             .typed
@@ -323,7 +379,10 @@ impl<'a> TableWriter<'a> {
             return format!("{new} INSERT INTO {table} ({all}) SELECT {all} FROM changed");
         }
         // The first column is the key.
-        let assignments = names[1..].iter().map(|name| format!("{name} = changed.{name}")).join(", ");
+        let assignments = names[1..]
+            .iter()
+            .map(|name| format!("{name} = changed.{name}"))
+            .join(", ");
         format!(
             "{new}, updated AS (
                UPDATE {table} AS stored SET {assignments} FROM changed

@@ -9,14 +9,19 @@ use super::layout::{FIXED_COLUMNS, Layout, Table};
 use crate::errors;
 
 /// `layout` and `watermark` are null if the tables don't match the checkpoint, until a rebuild has cleared them.
-const SINK_COLUMNS: &str =
-    "name text PRIMARY KEY, watermark bigint, tables text[] NOT NULL, layout text, checkpoint bytea";
+const SINK_COLUMNS: &str = "name text PRIMARY KEY, watermark bigint, tables text[] NOT NULL, layout text, checkpoint bytea";
 const ROW_COLUMNS: &str = r#"key text COLLATE "C" PRIMARY KEY, value jsonb NOT NULL, commit_ts bigint NOT NULL, key_bytes bytea, value_bytes bytea"#;
 
 /// Prepares the database in the current transaction, and returns its state.
-pub async fn prepare(connection: &Connection, layout: &Layout, sink: &SinkInfo) -> Result<TargetState> {
+pub async fn prepare(
+    connection: &Connection,
+    layout: &Layout,
+    sink: &SinkInfo,
+) -> Result<TargetState> {
     // Different sinks must not create or claim the same table concurrently.
-    connection.run(&format!("SELECT pg_advisory_xact_lock({LOCK_CLASS}, 0)")).await?;
+    connection
+        .run(&format!("SELECT pg_advisory_xact_lock({LOCK_CLASS}, 0)"))
+        .await?;
     create_table(connection, "kvorum_sinks", SINK_COLUMNS).await?;
     let stored = read_sink(connection, sink).await?;
     let mut damage = stored.as_ref().and_then(|stored| stored.mismatch(layout));
@@ -27,7 +32,9 @@ pub async fn prepare(connection: &Connection, layout: &Layout, sink: &SinkInfo) 
             damage.get_or_insert(format!("the table {name} no longer exists"));
         }
         check_table(connection, table, sink).await?;
-        has_rows |= connection.value::<bool>(&format!("SELECT EXISTS (SELECT FROM {name})"), &[]).await?;
+        has_rows |= connection
+            .value::<bool>(&format!("SELECT EXISTS (SELECT FROM {name})"), &[])
+            .await?;
     }
     let description = match damage {
         Some(reason) if !sink.rebuild => return Err(errors::needs_rebuild(reason)),
@@ -38,15 +45,23 @@ pub async fn prepare(connection: &Connection, layout: &Layout, sink: &SinkInfo) 
         // A rebuild that can't clear the tables must fail before it replaces the checkpoint.
         connection.run("SAVEPOINT rehearsal").await?;
         clear(connection, layout).await?;
-        connection.run("ROLLBACK TO SAVEPOINT rehearsal; RELEASE SAVEPOINT rehearsal").await?;
+        connection
+            .run("ROLLBACK TO SAVEPOINT rehearsal; RELEASE SAVEPOINT rehearsal")
+            .await?;
     } else {
         add_columns(connection, layout).await?;
     }
-    let names: Vec<&str> = layout.tables.iter().map(|table| table.name.as_str()).collect();
+    let names: Vec<&str> = layout
+        .tables
+        .iter()
+        .map(|table| table.name.as_str())
+        .collect();
     let claim = "INSERT INTO kvorum_sinks (name, tables, layout) VALUES ($1, $2, $3)
                  ON CONFLICT (name) DO UPDATE SET tables = $2, layout = $3,
                    watermark = CASE WHEN excluded.layout IS NOT NULL THEN kvorum_sinks.watermark END";
-    connection.query(claim, &[&sink.name, &names, &description]).await?;
+    connection
+        .query(claim, &[&sink.name, &names, &description])
+        .await?;
     Ok(match stored {
         Some(stored) => TargetState::Checkpoint(stored.checkpoint.into()),
         None if has_rows => TargetState::Occupied,
@@ -69,7 +84,10 @@ pub async fn clear(connection: &Connection, layout: &Layout) -> Result<()> {
         )));
     }
     // After TRUNCATE, an older snapshot would find the tables empty. A table can't be altered while checks are deferred.
-    let deletions = tables.iter().map(|table| format!("DELETE FROM {table};")).collect::<String>();
+    let deletions = tables
+        .iter()
+        .map(|table| format!("DELETE FROM {table};"))
+        .collect::<String>();
     let statements = deletions + "SET CONSTRAINTS ALL IMMEDIATE; SET CONSTRAINTS ALL DEFERRED";
     within(TABLE_TIMEOUT, connection.client.batch_execute(&statements)).await?;
     add_columns(connection, layout).await
@@ -96,7 +114,9 @@ impl StoredSink {
         let wanted = layout.describe();
         match &self.layout {
             Some(stored) if *stored == wanted => None,
-            Some(stored) => Some(format!("the sink's tables are {stored}, but --table selects {wanted}")),
+            Some(stored) => Some(format!(
+                "the sink's tables are {stored}, but --table selects {wanted}"
+            )),
             None => Some("a rebuild has not cleared the tables yet".to_owned()),
         }
     }
@@ -106,20 +126,32 @@ pub async fn read_sink(connection: &Connection, sink: &SinkInfo) -> Result<Optio
     if !exists(connection, "kvorum_sinks").await? {
         return Ok(None);
     }
-    let query = "SELECT checkpoint, layout FROM kvorum_sinks WHERE name = $1 AND checkpoint IS NOT NULL";
+    let query =
+        "SELECT checkpoint, layout FROM kvorum_sinks WHERE name = $1 AND checkpoint IS NOT NULL";
     let rows = connection.query(query, &[&sink.name]).await?;
-    rows.first().map(|row| Ok(StoredSink { checkpoint: get(row, 0)?, layout: get(row, 1)? })).transpose()
+    rows.first()
+        .map(|row| {
+            Ok(StoredSink {
+                checkpoint: get(row, 0)?,
+                layout: get(row, 1)?,
+            })
+        })
+        .transpose()
 }
 
 async fn exists(connection: &Connection, table: &str) -> Result<bool> {
-    connection.value("SELECT to_regclass($1) IS NOT NULL", &[&table]).await
+    connection
+        .value("SELECT to_regclass($1) IS NOT NULL", &[&table])
+        .await
 }
 
 /// Returns whether the table was missing. `IF NOT EXISTS` would need the privilege `CREATE` even for an existing table.
 async fn create_table(connection: &Connection, table: &str, columns: &str) -> Result<bool> {
     let is_missing = !exists(connection, table).await?;
     if is_missing {
-        connection.run(&format!("CREATE TABLE {table} ({columns})")).await?;
+        connection
+            .run(&format!("CREATE TABLE {table} ({columns})"))
+            .await?;
     }
     Ok(is_missing)
 }
@@ -150,7 +182,17 @@ async fn check_table(connection: &Connection, table: &Table, sink: &SinkInfo) ->
             SELECT FROM pg_attribute WHERE attrelid = to_regclass($1) AND attname = name AND atttypid = to_regtype(kind))";
     let name = table.quoted();
     let (columns, kinds): (Vec<&str>, Vec<&str>) = FIXED_COLUMNS.into_iter().unzip();
-    let problems = connection.query(PROBLEMS, &[&name, &table.name, &sink.name, &columns, &kinds]).await?;
-    let Some(problem) = problems.first() else { return Ok(()) };
-    Err(Error::invalid(format!("the table {name} {}, or use another --table", get::<String>(problem, 0)?)))
+    let problems = connection
+        .query(
+            PROBLEMS,
+            &[&name, &table.name, &sink.name, &columns, &kinds],
+        )
+        .await?;
+    let Some(problem) = problems.first() else {
+        return Ok(());
+    };
+    Err(Error::invalid(format!(
+        "the table {name} {}, or use another --table",
+        get::<String>(problem, 0)?
+    )))
 }

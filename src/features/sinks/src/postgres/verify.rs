@@ -22,14 +22,26 @@ pub async fn compare(
     sink: &SinkInfo,
     comparison: &mut Comparison,
 ) -> Result<()> {
-    connection.run(&format!("BEGIN ISOLATION LEVEL REPEATABLE READ READ ONLY; {TIME_FORMAT}")).await?;
+    connection
+        .run(&format!(
+            "BEGIN ISOLATION LEVEL REPEATABLE READ READ ONLY; {TIME_FORMAT}"
+        ))
+        .await?;
     let stored = schema::read_sink(connection, sink).await?;
     if let Some(reason) = stored.as_ref().and_then(|stored| stored.mismatch(layout)) {
         return Err(Error::invalid(reason));
     }
-    comparison.start(stored.map(|stored| stored.checkpoint).as_deref()).await?;
+    comparison
+        .start(stored.map(|stored| stored.checkpoint).as_deref())
+        .await?;
     let query = all_rows(connection, layout).await?;
-    let mut rows = pin!(within(TABLE_TIMEOUT, connection.client.query_raw(&query, [0_i32; 0])).await?);
+    let mut rows = pin!(
+        within(
+            TABLE_TIMEOUT,
+            connection.client.query_raw(&query, [0_i32; 0])
+        )
+        .await?
+    );
     while let Some(row) = within(TABLE_TIMEOUT, rows.try_next()).await? {
         let key: Vec<u8> = get(&row, 0)?;
         let text: String = get(&row, 1)?;
@@ -37,8 +49,13 @@ pub async fn compare(
         let is_in_place = text == key_text(&key) && layout.table_of(&key) == Some(table as usize);
         let value = get::<Option<String>>(&row, 3)?.unwrap_or_default();
         let has_right_columns: bool = get(&row, 4)?;
-        let matches = |source: &[u8]| is_same_json(storable(source).as_deref().unwrap_or(source), &value);
-        comparison.row(&key, |source| is_in_place && has_right_columns && matches(source)).await?;
+        let matches =
+            |source: &[u8]| is_same_json(storable(source).as_deref().unwrap_or(source), &value);
+        comparison
+            .row(&key, |source| {
+                is_in_place && has_right_columns && matches(source)
+            })
+            .await?;
     }
     Ok(())
 }
@@ -49,9 +66,13 @@ async fn all_rows(connection: &Connection, layout: &Layout) -> Result<String> {
         let listed = layout.columns_of(table);
         let table = table.quoted();
         let typed = TableColumns::read(connection, &table, &listed).await?.typed;
-        let checks = typed
-            .iter()
-            .map(|column| format!(" AND \"{}\" IS NOT DISTINCT FROM {}", column.name, expression(column)));
+        let checks = typed.iter().map(|column| {
+            format!(
+                " AND \"{}\" IS NOT DISTINCT FROM {}",
+                column.name,
+                expression(column)
+            )
+        });
         queries.push(format!(
             "SELECT coalesce(key_bytes, convert_to(key, 'UTF8')), key, {index}, value::text, true{} FROM {table}",
             checks.collect::<String>()
@@ -83,14 +104,20 @@ fn digest(document: &[u8]) -> Option<Digest> {
                     // Of several members with the same name, the last one counts.
                     let mut members = BTreeMap::<Digest, Digest>::new();
                     members.extend(content.into_iter().tuples::<(_, _)>());
-                    content = members.into_iter().flat_map(|(name, value)| [name, value]).collect();
+                    content = members
+                        .into_iter()
+                        .flat_map(|(name, value)| [name, value])
+                        .collect();
                 }
                 items.push(hash(first, content.as_flattened()));
             }
             b',' | b':' | b' ' | b'\t' | b'\r' | b'\n' => {}
             _ => {
-                let token =
-                    serde_json::Deserializer::from_str(rest).into_iter::<&RawValue>().next()?.ok()?.get();
+                let token = serde_json::Deserializer::from_str(rest)
+                    .into_iter::<&RawValue>()
+                    .next()?
+                    .ok()?
+                    .get();
                 items.push(scalar_digest(token)?);
                 token_bytes = token.len();
             }
@@ -106,7 +133,10 @@ fn scalar_digest(token: &str) -> Option<Digest> {
         literal @ (b't' | b'f' | b'n') => hash(literal, &[]),
         _ => {
             let (is_negative, digits, exponent) = decimal(token)?;
-            hash(if is_negative { b'-' } else { b'+' }, format!("{digits}e{exponent}").as_bytes())
+            hash(
+                if is_negative { b'-' } else { b'+' },
+                format!("{digits}e{exponent}").as_bytes(),
+            )
         }
     })
 }
@@ -121,7 +151,10 @@ fn decimal(number: &str) -> Option<(bool, String, i64)> {
     let (whole, fraction) = mantissa.split_once('.').unwrap_or((mantissa, ""));
     let digits = [whole.trim_start_matches('-'), fraction].concat();
     let zeros = digits.len() - digits.trim_end_matches('0').len();
-    let exponent = exponent.parse::<i64>().ok()?.checked_add(zeros as i64 - fraction.len() as i64)?;
+    let exponent = exponent
+        .parse::<i64>()
+        .ok()?
+        .checked_add(zeros as i64 - fraction.len() as i64)?;
     match digits.trim_matches('0') {
         "" => Some((false, String::new(), 0)),
         digits => Some((whole.starts_with('-'), digits.to_owned(), exponent)),
@@ -134,7 +167,13 @@ mod tests {
 
     #[test]
     fn documents_of_any_depth_are_compared() {
-        let nested = |number: &str| format!("{}{number}{}", r#"{"a":["#.repeat(30_000), "]}".repeat(30_000));
+        let nested = |number: &str| {
+            format!(
+                "{}{number}{}",
+                r#"{"a":["#.repeat(30_000),
+                "]}".repeat(30_000)
+            )
+        };
         assert_eq!(
             ["1.0", "2"].map(|number| is_same_json(nested("1").as_bytes(), &nested(number))),
             [true, false]
@@ -166,7 +205,11 @@ mod tests {
         ];
         for (one, other) in classes.into_iter().cartesian_product(classes) {
             for (left, right) in one.iter().cartesian_product(other) {
-                assert_eq!(is_same_json(left.as_bytes(), right), one == other, "{left} {right}");
+                assert_eq!(
+                    is_same_json(left.as_bytes(), right),
+                    one == other,
+                    "{left} {right}"
+                );
             }
         }
     }

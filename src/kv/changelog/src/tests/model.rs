@@ -106,7 +106,10 @@ fn subscribed() -> impl Strategy<Value = Vec<KeyRange>> {
     let some = (0..KEYS, 1..6u8).prop_map(|(start, keys)| {
         KeyRange::new(key(start), (start + keys < KEYS).then(|| key(start + keys)))
     });
-    prop_oneof![Just(vec![KeyRange::all()]), proptest::collection::vec(some, 1..4)]
+    prop_oneof![
+        Just(vec![KeyRange::all()]),
+        proptest::collection::vec(some, 1..4)
+    ]
 }
 
 fn key(number: u8) -> Bytes {
@@ -164,9 +167,18 @@ impl ConsumerModel {
 
     /// Returns writes to the given keys, except for locked keys. Some of the writes are deletions.
     fn writes(&self, keys: &[u8]) -> Writes {
-        let free = keys.iter().map(|number| key(*number)).filter(|key| !self.store.is_locked(key));
+        let free = keys
+            .iter()
+            .map(|number| key(*number))
+            .filter(|key| !self.store.is_locked(key));
         let value = |key: &Bytes| !(self.clock.0 + u64::from(key[0])).is_multiple_of(4);
-        free.map(|key| (key.clone(), value(&key).then(|| self.clock.to_string().into()))).collect()
+        free.map(|key| {
+            (
+                key.clone(),
+                value(&key).then(|| self.clock.to_string().into()),
+            )
+        })
+        .collect()
     }
 
     fn prepare(&mut self, keys: &[u8], parallel: bool) {
@@ -177,22 +189,33 @@ impl ConsumerModel {
         let name = self.tick().to_string();
         for (key, value) in &writes {
             let prepare_ts = self.tick();
-            self.store.prepare(&name, prepare_ts, &[(key.clone(), value.clone())].into());
+            self.store
+                .prepare(&name, prepare_ts, &[(key.clone(), value.clone())].into());
         }
         let commit_ts = parallel.then_some(self.clock);
-        self.committed.extend(commit_ts.map(|ts| (ts, writes.clone())));
-        self.txns.push(ModelTxn { name, writes, commit_ts });
+        self.committed
+            .extend(commit_ts.map(|ts| (ts, writes.clone())));
+        self.txns.push(ModelTxn {
+            name,
+            writes,
+            commit_ts,
+        });
     }
 
     /// Finishes a transaction in one of the shards where the transaction still has locks.
     fn resolve_locks(&mut self, which: usize, shard: usize) {
-        let Some(index) = which.checked_rem(self.txns.len()) else { return };
+        let Some(index) = which.checked_rem(self.txns.len()) else {
+            return;
+        };
         let now = self.tick();
         let txn = &mut self.txns[index];
         let commit_ts = *txn.commit_ts.get_or_insert(now);
-        self.committed.entry(commit_ts).or_insert_with(|| txn.writes.clone());
+        self.committed
+            .entry(commit_ts)
+            .or_insert_with(|| txn.writes.clone());
         let shards = self.store.locked(&txn.name);
-        self.store.resolve_locks(&txn.name, Some(commit_ts), shards[shard % shards.len()]);
+        self.store
+            .resolve_locks(&txn.name, Some(commit_ts), shards[shard % shards.len()]);
         if shards.len() == 1 {
             self.txns.remove(index);
         }
@@ -200,8 +223,15 @@ impl ConsumerModel {
 
     fn abort(&mut self, which: usize) {
         let undecided = |txn: &&ModelTxn| txn.commit_ts.is_none();
-        let names: Vec<String> = self.txns.iter().filter(undecided).map(|txn| txn.name.clone()).collect();
-        let Some(index) = which.checked_rem(names.len()) else { return };
+        let names: Vec<String> = self
+            .txns
+            .iter()
+            .filter(undecided)
+            .map(|txn| txn.name.clone())
+            .collect();
+        let Some(index) = which.checked_rem(names.len()) else {
+            return;
+        };
         let name = &names[index];
         for shard in self.store.locked(name) {
             self.store.resolve_locks(name, None, shard);
@@ -211,7 +241,12 @@ impl ConsumerModel {
 
     fn split(&mut self, at: u8) {
         let shard = self.store.shard_of(&key(at));
-        let begins = |shard: &ModelShard| shard.held_ranges.iter().any(|held| held.range.start == key(at));
+        let begins = |shard: &ModelShard| {
+            shard
+                .held_ranges
+                .iter()
+                .any(|held| held.range.start == key(at))
+        };
         if !begins(&self.store.shards[shard]) && at > 0 {
             self.store.split(shard, key(at));
         }
@@ -253,38 +288,62 @@ impl ConsumerModel {
         let through = page.through;
         let range = page.range.clone();
         let before = self.merger.ranges().to_vec();
-        let overlaps: Vec<&RangeProgress> =
-            before.iter().filter(|progress| progress.range.intersect(&range).is_some()).collect();
-        let new = overlaps.iter().any(|part| after <= part.position && part.position < through);
-        let advanced = self.merger.accept(page).unwrap_or_else(|error| panic!("{error}: {shown}"));
+        let overlaps: Vec<&RangeProgress> = before
+            .iter()
+            .filter(|progress| progress.range.intersect(&range).is_some())
+            .collect();
+        let new = overlaps
+            .iter()
+            .any(|part| after <= part.position && part.position < through);
+        let advanced = self
+            .merger
+            .accept(page)
+            .unwrap_or_else(|error| panic!("{error}: {shown}"));
         assert_eq!(advanced, new, "the result is correct: {shown}");
         let requests = self.merger.next_requests(usize::MAX);
         for late in overlaps.iter().filter(|progress| progress.position < after) {
             let fills_gap = |request: &ChangelogRequest| {
                 request.after == late.position && request.range.covers(&late.range)
             };
-            assert!(requests.iter().any(fills_gap), "the missing changes are requested: {shown}");
+            assert!(
+                requests.iter().any(fills_gap),
+                "the missing changes are requested: {shown}"
+            );
         }
     }
 
     fn next(&mut self, most: usize) {
         for _ in 0..most {
             let delivered = self.merger.position();
-            let Some(transaction) = self.merger.next() else { break };
-            assert!(delivered < transaction.commit_ts && transaction.commit_ts <= self.merger.position());
+            let Some(transaction) = self.merger.next() else {
+                break;
+            };
+            assert!(
+                delivered < transaction.commit_ts
+                    && transaction.commit_ts <= self.merger.position()
+            );
             self.received.push(transaction);
         }
     }
 
     fn save(&mut self) {
-        let state = CursorState::Streaming { after: self.merger.position() };
-        self.saved = (Cursor::new(CLUSTER, &self.subscribed, state).to_string(), self.received.len());
+        let state = CursorState::Streaming {
+            after: self.merger.position(),
+        };
+        self.saved = (
+            Cursor::new(CLUSTER, &self.subscribed, state).to_string(),
+            self.received.len(),
+        );
     }
 
     fn crash(&mut self) {
         let cursor: Cursor = self.saved.0.parse().expect("a valid cursor");
-        cursor.check(CLUSTER, &self.subscribed).expect("the original ranges");
-        let CursorState::Streaming { after } = *cursor.state() else { panic!("the consumer was streaming") };
+        cursor
+            .check(CLUSTER, &self.subscribed)
+            .expect("the original ranges");
+        let CursorState::Streaming { after } = *cursor.state() else {
+            panic!("the consumer was streaming")
+        };
         self.merger = ChangelogMerger::new(self.subscribed.clone(), after).expect("keys");
         self.received.truncate(self.saved.1);
     }
@@ -295,7 +354,8 @@ impl ConsumerModel {
                 let ts = self.tick();
                 let writes = self.writes(&keys);
                 self.store.write(ts, &writes);
-                self.committed.extend((!writes.is_empty()).then_some((ts, writes)));
+                self.committed
+                    .extend((!writes.is_empty()).then_some((ts, writes)));
             }
             ConsumerOp::Prepare { keys, parallel } => self.prepare(&keys, parallel),
             ConsumerOp::ResolveLocks { which, shard } => self.resolve_locks(which, shard),
@@ -307,25 +367,50 @@ impl ConsumerModel {
             ConsumerOp::Split { key } => self.split(key),
             ConsumerOp::Merge { key } => self.merge(key),
             ConsumerOp::Lag { key: number } => {
-                self.lagging.push(self.store.shards[self.store.shard_of(&key(number))].clone());
+                self.lagging
+                    .push(self.store.shards[self.store.shard_of(&key(number))].clone());
             }
-            ConsumerOp::RequestAny { which, shard, held_range, most, lagging, back, wide } => {
+            ConsumerOp::RequestAny {
+                which,
+                shard,
+                held_range,
+                most,
+                lagging,
+                back,
+                wide,
+            } => {
                 let request = self.pick_request(which);
-                let shards = if lagging { &self.lagging } else { &self.store.shards };
-                let Some(index) = shard.checked_rem(shards.len()) else { return };
+                let shards = if lagging {
+                    &self.lagging
+                } else {
+                    &self.store.shards
+                };
+                let Some(index) = shard.checked_rem(shards.len()) else {
+                    return;
+                };
                 let shard = &shards[index];
                 let held_range = &shard.held_ranges[held_range % shard.held_ranges.len()];
                 let range = if wide { KeyRange::all() } else { request.range };
-                let page =
-                    shard.page(held_range, &range, Timestamp(request.after.0.saturating_sub(back)), most);
+                let page = shard.page(
+                    held_range,
+                    &range,
+                    Timestamp(request.after.0.saturating_sub(back)),
+                    most,
+                );
                 self.send(page);
             }
             ConsumerOp::RequestValid { which, most } => {
                 self.send(self.page_for(&self.pick_request(which), most))
             }
             ConsumerOp::Arrive { which, again } => {
-                let Some(index) = which.checked_rem(self.in_transit.len()) else { return };
-                let page = if again { self.in_transit[index].clone() } else { self.in_transit.remove(index) };
+                let Some(index) = which.checked_rem(self.in_transit.len()) else {
+                    return;
+                };
+                let page = if again {
+                    self.in_transit[index].clone()
+                } else {
+                    self.in_transit.remove(index)
+                };
                 self.accept(page);
             }
             ConsumerOp::Next { most } => self.next(most),
@@ -344,20 +429,36 @@ impl ConsumerModel {
                 .map(|(key, value)| (key.clone(), value.clone()))
                 .collect()
         };
-        let all = self.committed.range(..=through).map(|(ts, writes)| (*ts, part(writes)));
+        let all = self
+            .committed
+            .range(..=through)
+            .map(|(ts, writes)| (*ts, part(writes)));
         all.filter(|(_, writes)| !writes.is_empty()).collect()
     }
 
     fn check(&self) {
         self.merger.assert_sound(&self.subscribed);
         let received = self.received.iter().map(|transaction| {
-            let changes = transaction.changes.iter().map(|change| (change.key.clone(), change.value.clone()));
+            let changes = transaction
+                .changes
+                .iter()
+                .map(|change| (change.key.clone(), change.value.clone()));
             let writes: Writes = changes.collect();
-            assert_eq!(writes.len(), transaction.changes.len(), "each key occurs once");
-            assert!(transaction.changes.is_sorted_by(|a, b| a.key < b.key), "changes are sorted");
+            assert_eq!(
+                writes.len(),
+                transaction.changes.len(),
+                "each key occurs once"
+            );
+            assert!(
+                transaction.changes.is_sorted_by(|a, b| a.key < b.key),
+                "changes are sorted"
+            );
             (transaction.commit_ts, writes)
         });
-        assert_eq!(received.collect::<Vec<_>>(), self.expected(self.merger.position()));
+        assert_eq!(
+            received.collect::<Vec<_>>(),
+            self.expected(self.merger.position())
+        );
     }
 
     /// Finishes all transactions and lets the consumer catch up.
@@ -370,15 +471,25 @@ impl ConsumerModel {
         let mut rounds = 0;
         while self.merger.position() < end {
             rounds += 1;
-            assert!(rounds < 2_000, "the consumer catches up: {:?}", self.merger.ranges());
+            assert!(
+                rounds < 2_000,
+                "the consumer catches up: {:?}",
+                self.merger.ranges()
+            );
             // With this low limit for buffered changes, most calls request only the ranges that are furthest
             // behind.
             let requests = self.merger.next_requests(200);
             let furthest = |request: &ChangelogRequest| request.after == self.merger.watermark();
-            assert!(furthest(&requests[0]), "the request that is furthest behind comes first");
+            assert!(
+                furthest(&requests[0]),
+                "the request that is furthest behind comes first"
+            );
             for request in requests {
                 let page = self.page_for(&request, 2);
-                assert!(page.is_some() || request.after == end, "a shard can serve {request:?}");
+                assert!(
+                    page.is_some() || request.after == end,
+                    "a shard can serve {request:?}"
+                );
                 if let Some(page) = page {
                     self.accept(page);
                 }
@@ -398,7 +509,10 @@ impl ConsumerModel {
             through,
             transactions: Vec::new(),
         });
-        assert_eq!(self.merger.ranges().len(), KeyRange::merge(self.subscribed.clone()).len());
+        assert_eq!(
+            self.merger.ranges().len(),
+            KeyRange::merge(self.subscribed.clone()).len()
+        );
     }
 }
 
@@ -435,7 +549,10 @@ fn buffered_changes_are_limited() {
         model.store.close(1, Timestamp(closed));
         for request in model.merger.next_requests(LIMIT) {
             pages += 1;
-            model.page_for(&request, 5).into_iter().for_each(|page| model.accept(page));
+            model
+                .page_for(&request, 5)
+                .into_iter()
+                .for_each(|page| model.accept(page));
         }
         model.next(usize::MAX);
         max_buffered = max_buffered.max(model.merger.buffered());
@@ -445,7 +562,10 @@ fn buffered_changes_are_limited() {
         );
     }
     model.check();
-    assert_eq!((model.received.len(), model.merger.position()), (1_000, Timestamp(2_000)));
+    assert_eq!(
+        (model.received.len(), model.merger.position()),
+        (1_000, Timestamp(2_000))
+    );
     assert!(
         max_buffered > LIMIT && pages > 2_000,
         "the limit was reached: {max_buffered} bytes, {pages} pages"

@@ -70,7 +70,11 @@ fn shard(text: Option<&str>) -> ScriptResult<usize> {
 /// Parses a range such as `a..c`. `..` stands for all keys.
 fn range(text: &str) -> ScriptResult<KeyRange> {
     let (start, end) = text.split_once("..").ok_or("a range is START..END")?;
-    let end = if end.is_empty() { None } else { Some(bytes(end)?) };
+    let end = if end.is_empty() {
+        None
+    } else {
+        Some(bytes(end)?)
+    };
     Ok(KeyRange::new(bytes(start)?, end))
 }
 
@@ -79,11 +83,20 @@ fn ranges(args: &mut ArgumentConsumer<'_>) -> ScriptResult<Vec<KeyRange>> {
 }
 
 fn write_of(key: &str, value: &str) -> ScriptResult<(Bytes, Option<Bytes>)> {
-    Ok((bytes(key)?, if value == "none" { None } else { Some(bytes(value)?) }))
+    Ok((
+        bytes(key)?,
+        if value == "none" {
+            None
+        } else {
+            Some(bytes(value)?)
+        },
+    ))
 }
 
 fn writes(args: &mut ArgumentConsumer<'_>) -> ScriptResult<Writes> {
-    std::iter::from_fn(|| args.next_key()).map(|(key, value)| write_of(key, value)).collect()
+    std::iter::from_fn(|| args.next_key())
+        .map(|(key, value)| write_of(key, value))
+        .collect()
 }
 
 /// Parses a commit timestamp and the changed keys, such as `10 a=1,b=2`. The values are ignored.
@@ -103,27 +116,48 @@ fn transaction(text: &str) -> ScriptResult<Changes> {
             expiry: Expiry::Never,
         })
     };
-    let changes =
-        changes.split(',').filter(|text| !text.is_empty()).map(change).collect::<ScriptResult<_>>()?;
-    Ok(Changes { commit_ts: ts(Some(commit_ts))?, changes })
+    let changes = changes
+        .split(',')
+        .filter(|text| !text.is_empty())
+        .map(change)
+        .collect::<ScriptResult<_>>()?;
+    Ok(Changes {
+        commit_ts: ts(Some(commit_ts))?,
+        changes,
+    })
 }
 
 fn show_range(range: &KeyRange) -> String {
-    let end = range.end.as_ref().map_or(String::new(), |end| end.escape_ascii().to_string());
+    let end = range
+        .end
+        .as_ref()
+        .map_or(String::new(), |end| end.escape_ascii().to_string());
     format!("{}..{end}", range.start.escape_ascii())
 }
 
 fn show_transaction(transaction: &Changes) -> String {
     let show = |change: &Change| {
-        let value = change.value.as_ref().map_or("none".into(), |value| value.escape_ascii().to_string());
+        let value = change
+            .value
+            .as_ref()
+            .map_or("none".into(), |value| value.escape_ascii().to_string());
         format!(" {}={value}", change.key.escape_ascii())
     };
-    format!("@{}{}", transaction.commit_ts, transaction.changes.iter().map(show).collect::<String>())
+    format!(
+        "@{}{}",
+        transaction.commit_ts,
+        transaction.changes.iter().map(show).collect::<String>()
+    )
 }
 
 fn show_page(page: &ChangelogPage) -> String {
-    let mut out =
-        format!("page {} epoch {}: ({}, {}]", show_range(&page.range), page.epoch, page.after, page.through);
+    let mut out = format!(
+        "page {} epoch {}: ({}, {}]",
+        show_range(&page.range),
+        page.epoch,
+        page.after,
+        page.through
+    );
     for transaction in &page.transactions {
         write!(out, " {}", show_transaction(transaction)).expect("a string");
     }
@@ -148,23 +182,39 @@ impl ChangelogScript {
         name: &str,
         args: &mut ArgumentConsumer<'_>,
     ) -> ScriptResult<Option<String>> {
-        let one = args.take_key("shard").map(|text| shard(Some(text))).transpose()?;
+        let one = args
+            .take_key("shard")
+            .map(|text| shard(Some(text)))
+            .transpose()?;
         match name {
             "shards" => {
-                let split_keys =
-                    std::iter::from_fn(|| args.next_pos()).map(bytes).collect::<ScriptResult<Vec<_>>>()?;
-                *self = Self { store: ModelStore::new(split_keys), ..Self::new() };
+                let split_keys = std::iter::from_fn(|| args.next_pos())
+                    .map(bytes)
+                    .collect::<ScriptResult<Vec<_>>>()?;
+                *self = Self {
+                    store: ModelStore::new(split_keys),
+                    ..Self::new()
+                };
             }
             "write" => self.store.write(ts(args.next_pos())?, &writes(args)?),
             "prepare" => {
                 let txn = args.next_pos().ok_or("no transaction")?;
-                self.store.prepare(txn, ts(args.next_pos())?, &writes(args)?);
+                self.store
+                    .prepare(txn, ts(args.next_pos())?, &writes(args)?);
             }
             "resolve-locks" | "abort" => {
                 let txn = args.next_pos().ok_or("no transaction")?;
-                let committed = if name == "resolve-locks" { Some(ts(args.next_pos())?) } else { None };
+                let committed = if name == "resolve-locks" {
+                    Some(ts(args.next_pos())?)
+                } else {
+                    None
+                };
                 let shards = one.map_or_else(|| self.store.locked(txn), |one| vec![one]);
-                if !shards.iter().all(|shard| self.store.locked(txn).contains(shard)) || shards.is_empty() {
+                if !shards
+                    .iter()
+                    .all(|shard| self.store.locked(txn).contains(shard))
+                    || shards.is_empty()
+                {
                     return Err("the transaction has no lock there".into());
                 }
                 for shard in shards {
@@ -178,7 +228,9 @@ impl ChangelogScript {
             }
             "split" => {
                 let parent = shard(args.next_pos())?;
-                let (child, r) = self.store.split(parent, bytes(args.next_pos().ok_or("no key")?)?);
+                let (child, r) = self
+                    .store
+                    .split(parent, bytes(args.next_pos().ok_or("no key")?)?);
                 return Ok(Some(format!("shard {} starts at r={r}\n", child + 1)));
             }
             "merge" => {
@@ -200,21 +252,48 @@ impl ChangelogScript {
     /// starts at the consumer's position for the page's first key.
     fn read_page(&mut self, args: &mut ArgumentConsumer<'_>) -> ScriptResult<String> {
         let index = shard(args.next_pos())?;
-        let requested = args.take_key("of").map(range).transpose()?.unwrap_or_else(KeyRange::all);
-        let after = args.take_key("after").map(|text| ts(Some(text))).transpose()?;
-        let most = args.take_key("most").map(str::parse).transpose()?.unwrap_or(usize::MAX);
+        let requested = args
+            .take_key("of")
+            .map(range)
+            .transpose()?
+            .unwrap_or_else(KeyRange::all);
+        let after = args
+            .take_key("after")
+            .map(|text| ts(Some(text)))
+            .transpose()?;
+        let most = args
+            .take_key("most")
+            .map(str::parse)
+            .transpose()?
+            .unwrap_or(usize::MAX);
         let shard = match args.take_key("lagging") {
-            Some(_) => self.lagging.get(&index).ok_or("the shard has no lagging replica")?,
+            Some(_) => self
+                .lagging
+                .get(&index)
+                .ok_or("the shard has no lagging replica")?,
             None => self.store.shards.get(index).ok_or("no such shard")?,
         };
         // Prefer ranges that the shard still holds over ranges that it has lost in a split or merge.
         let mut held_ranges: Vec<&HeldRange> = shard.held_ranges.iter().collect();
         held_ranges.sort_by_key(|held| (held.through.is_some(), held.range.start.clone()));
         let within = |held: &&&HeldRange| held.range.intersect(&requested).is_some();
-        let held_range = held_ranges.iter().find(within).ok_or("the shard never held these keys")?;
-        let start = held_range.range.intersect(&requested).map(|range| range.start).unwrap_or_default();
-        let known = self.merger.ranges().iter().find(|progress| progress.range.contains(&start));
-        let after = after.or(known.map(|progress| progress.position)).unwrap_or_default();
+        let held_range = held_ranges
+            .iter()
+            .find(within)
+            .ok_or("the shard never held these keys")?;
+        let start = held_range
+            .range
+            .intersect(&requested)
+            .map(|range| range.start)
+            .unwrap_or_default();
+        let known = self
+            .merger
+            .ranges()
+            .iter()
+            .find(|progress| progress.range.contains(&start));
+        let after = after
+            .or(known.map(|progress| progress.position))
+            .unwrap_or_default();
         let Some(page) = shard.page(held_range, &requested, after, most) else {
             return Ok("no changes after that\n".into());
         };
@@ -234,7 +313,11 @@ impl ChangelogScript {
             Ok(true) => {}
             Ok(false) => writeln!(out, "nothing new")?,
             Err(error) => {
-                assert_eq!(before.ranges(), self.merger.ranges(), "the page was ignored");
+                assert_eq!(
+                    before.ranges(),
+                    self.merger.ranges(),
+                    "the page was ignored"
+                );
                 writeln!(out, "{}: {error}", error.kind)?;
             }
         }
@@ -258,15 +341,26 @@ impl ChangelogScript {
 
     fn show_ranges(&self) -> String {
         let show = |progress: &RangeProgress| {
-            let epoch = progress.epoch.map_or("any".into(), |epoch| epoch.to_string());
+            let epoch = progress
+                .epoch
+                .map_or("any".into(), |epoch| epoch.to_string());
             let range = show_range(&progress.range);
-            format!("{range} up to {} epoch {epoch}, {} bytes\n", progress.position, progress.buffered)
+            format!(
+                "{range} up to {} epoch {epoch}, {} bytes\n",
+                progress.position, progress.buffered
+            )
         };
         self.merger.ranges().iter().map(show).collect()
     }
 
     fn cursor(&self) -> Cursor {
-        Cursor::new(CLUSTER, &self.subscribed, CursorState::Streaming { after: self.merger.position() })
+        Cursor::new(
+            CLUSTER,
+            &self.subscribed,
+            CursorState::Streaming {
+                after: self.merger.position(),
+            },
+        )
     }
 
     /// Runs a command about cursors. Returns `None` for other commands.
@@ -275,7 +369,11 @@ impl ChangelogScript {
         name: &str,
         args: &mut ArgumentConsumer<'_>,
     ) -> ScriptResult<Option<String>> {
-        let cluster = args.take_key("cluster").map(str::parse).transpose()?.map_or(CLUSTER, ClusterId);
+        let cluster = args
+            .take_key("cluster")
+            .map(str::parse)
+            .transpose()?
+            .map_or(CLUSTER, ClusterId);
         let shown = match name {
             "save" => {
                 self.saved = Some(self.cursor().to_string());
@@ -295,7 +393,12 @@ impl ChangelogScript {
             "scan" => {
                 let at = ts(args.next_pos())?;
                 let next = bytes(args.next_pos().ok_or("no key")?)?;
-                Cursor::new(cluster, &self.subscribed, CursorState::Scanning { at, next }).to_string()
+                Cursor::new(
+                    cluster,
+                    &self.subscribed,
+                    CursorState::Scanning { at, next },
+                )
+                .to_string()
             }
             "decode" => match args.next_pos().unwrap_or_default().parse::<Cursor>() {
                 Ok(cursor) => show_state(&cursor),
@@ -313,12 +416,19 @@ impl ChangelogScript {
         Ok(Some(format!("{shown}\n")))
     }
 
-    fn run_consumer_command(&mut self, name: &str, args: &mut ArgumentConsumer<'_>) -> ScriptResult<String> {
+    fn run_consumer_command(
+        &mut self,
+        name: &str,
+        args: &mut ArgumentConsumer<'_>,
+    ) -> ScriptResult<String> {
         match name {
             "subscribe" => self.subscribe(args),
             "page" => self.read_page(args),
             "again" => {
-                let page = self.kept.get(args.next_pos().ok_or("no name")?).ok_or("no such page")?;
+                let page = self
+                    .kept
+                    .get(args.next_pos().ok_or("no name")?)
+                    .ok_or("no such page")?;
                 self.accept(page.clone())
             }
             "raw" => {
@@ -327,18 +437,33 @@ impl ChangelogScript {
                 let through = ts(args.next_pos())?;
                 let texts = std::iter::from_fn(|| args.next_pos());
                 let transactions = texts.map(transaction).collect::<ScriptResult<_>>()?;
-                self.accept(ChangelogPage { range, epoch: Epoch(1), after, through, transactions })
+                self.accept(ChangelogPage {
+                    range,
+                    epoch: Epoch(1),
+                    after,
+                    through,
+                    transactions,
+                })
             }
             "next" => {
-                let most = args.next_pos().map(str::parse).transpose()?.unwrap_or(usize::MAX);
+                let most = args
+                    .next_pos()
+                    .map(str::parse)
+                    .transpose()?
+                    .unwrap_or(usize::MAX);
                 let mut out = String::new();
-                while let Some(transaction) =
-                    (out.lines().count() < most).then(|| self.merger.next()).flatten()
+                while let Some(transaction) = (out.lines().count() < most)
+                    .then(|| self.merger.next())
+                    .flatten()
                 {
                     writeln!(out, "{}", show_transaction(&transaction))?;
                 }
                 self.merger.assert_sound(&self.subscribed);
-                Ok(if out.is_empty() { "none yet\n".into() } else { out })
+                Ok(if out.is_empty() {
+                    "none yet\n".into()
+                } else {
+                    out
+                })
             }
             "watermark" => Ok(format!(
                 "watermark {}, delivered up to {}, {} bytes\n",
@@ -348,8 +473,13 @@ impl ChangelogScript {
             )),
             "ranges" => Ok(self.show_ranges()),
             "requests" => {
-                let requests = self.merger.next_requests(args.next_pos().ok_or("no limit")?.parse()?);
-                Ok(requests.iter().map(|request| format!("{}\n", show_request(request))).collect())
+                let requests = self
+                    .merger
+                    .next_requests(args.next_pos().ok_or("no limit")?.parse()?);
+                Ok(requests
+                    .iter()
+                    .map(|request| format!("{}\n", show_request(request)))
+                    .collect())
             }
             name => Err(format!("unknown command {name}").into()),
         }
@@ -379,7 +509,9 @@ impl Runner for ChangelogScript {
 fn scripts() {
     let dir = Path::new("src/testscripts");
     let entries = std::fs::read_dir(dir).expect("the directory of scripts");
-    let mut paths: Vec<_> = entries.map(|entry| entry.expect("an entry").path()).collect();
+    let mut paths: Vec<_> = entries
+        .map(|entry| entry.expect("an entry").path())
+        .collect();
     paths.sort();
     assert!(!paths.is_empty(), "no scripts in {}", dir.display());
     for path in paths {

@@ -45,7 +45,13 @@ pub(super) struct ModelShard {
 
 impl ModelShard {
     fn new(epoch: Epoch, held_ranges: Vec<HeldRange>, closed: Timestamp) -> Self {
-        Self { epoch, held_ranges, closed, locks: BTreeMap::new(), records: BTreeMap::new() }
+        Self {
+            epoch,
+            held_ranges,
+            closed,
+            locks: BTreeMap::new(),
+            records: BTreeMap::new(),
+        }
     }
 
     pub(super) fn resolved(&self) -> Timestamp {
@@ -83,18 +89,33 @@ impl ModelShard {
         let range = held.intersect(range)?;
         let mut through = held_range.through.unwrap_or(self.resolved());
         let mut transactions = Vec::new();
-        for (commit_ts, changes) in self.records.iter().filter(|(ts, _)| **ts > after && **ts <= through) {
-            let inside = changes.values().filter(|change| range.contains(&change.key));
+        for (commit_ts, changes) in self
+            .records
+            .iter()
+            .filter(|(ts, _)| **ts > after && **ts <= through)
+        {
+            let inside = changes
+                .values()
+                .filter(|change| range.contains(&change.key));
             let changes: Vec<Change> = inside.cloned().collect();
             if !changes.is_empty() {
-                transactions.push(Changes { commit_ts: *commit_ts, changes });
+                transactions.push(Changes {
+                    commit_ts: *commit_ts,
+                    changes,
+                });
             }
         }
         if transactions.len() > max_transactions {
             transactions.truncate(max_transactions);
             through = transactions.last().map_or(after, |last| last.commit_ts);
         }
-        (after <= through).then_some(ChangelogPage { range, epoch: self.epoch, after, through, transactions })
+        (after <= through).then_some(ChangelogPage {
+            range,
+            epoch: self.epoch,
+            after,
+            through,
+            transactions,
+        })
     }
 
     fn record(&mut self, commit_ts: Timestamp, key: &Bytes, value: Option<Bytes>) {
@@ -109,12 +130,19 @@ impl ModelShard {
             original_ts: None,
             expiry: Expiry::Never,
         };
-        self.records.entry(commit_ts).or_default().insert(key.clone(), change);
+        self.records
+            .entry(commit_ts)
+            .or_default()
+            .insert(key.clone(), change);
     }
 
     fn take_above(&mut self, range: &KeyRange, ts: Timestamp) -> Vec<(Timestamp, Change)> {
         let mut removed = Vec::new();
-        for (commit_ts, changes) in self.records.iter_mut().filter(|(commit_ts, _)| **commit_ts > ts) {
+        for (commit_ts, changes) in self
+            .records
+            .iter_mut()
+            .filter(|(commit_ts, _)| **commit_ts > ts)
+        {
             let moved = take_out(changes, |key, _| range.contains(key));
             removed.extend(moved.into_iter().map(|(_, change)| (*commit_ts, change)));
         }
@@ -125,13 +153,20 @@ impl ModelShard {
     /// `ts`.
     fn take_over(&mut self, other: &mut ModelShard, range: &KeyRange, ts: Timestamp) {
         for (commit_ts, change) in other.take_above(range, ts) {
-            self.records.entry(commit_ts).or_default().insert(change.key.clone(), change);
+            self.records
+                .entry(commit_ts)
+                .or_default()
+                .insert(change.key.clone(), change);
         }
-        self.locks.extend(take_out(&mut other.locks, |key, _| range.contains(key)));
+        self.locks
+            .extend(take_out(&mut other.locks, |key, _| range.contains(key)));
     }
 }
 
-fn take_out<V>(map: &mut BTreeMap<Bytes, V>, which: impl Fn(&Bytes, &V) -> bool) -> Vec<(Bytes, V)> {
+fn take_out<V>(
+    map: &mut BTreeMap<Bytes, V>,
+    which: impl Fn(&Bytes, &V) -> bool,
+) -> Vec<(Bytes, V)> {
     let all = std::mem::take(map).into_iter();
     let (out, rest): (Vec<_>, Vec<_>) = all.partition(|(key, value)| which(key, value));
     *map = rest.into_iter().collect();
@@ -146,8 +181,14 @@ pub(super) struct ModelStore {
 
 impl ModelStore {
     pub(super) fn new(split_keys: impl IntoIterator<Item = Bytes>) -> Self {
-        let all = HeldRange { range: KeyRange::all(), from: Timestamp::ZERO, through: None };
-        let mut store = Self { shards: vec![ModelShard::new(Epoch(1), vec![all], Timestamp::ZERO)] };
+        let all = HeldRange {
+            range: KeyRange::all(),
+            from: Timestamp::ZERO,
+            through: None,
+        };
+        let mut store = Self {
+            shards: vec![ModelShard::new(Epoch(1), vec![all], Timestamp::ZERO)],
+        };
         for at in split_keys {
             store.split(store.shard_of(&at), at);
         }
@@ -160,9 +201,15 @@ impl ModelStore {
 
     pub(super) fn shard_of(&self, key: &[u8]) -> usize {
         let holds = |shard: &ModelShard| {
-            shard.held_ranges.iter().any(|held| held.is_present() && held.range.contains(key))
+            shard
+                .held_ranges
+                .iter()
+                .any(|held| held.is_present() && held.range.contains(key))
         };
-        self.shards.iter().position(holds).expect("every key is in a shard")
+        self.shards
+            .iter()
+            .position(holds)
+            .expect("every key is in a shard")
     }
 
     fn shard_mut(&mut self, key: &[u8]) -> &mut ModelShard {
@@ -182,7 +229,11 @@ impl ModelStore {
     pub(super) fn prepare(&mut self, txn: &str, ts: Timestamp, writes: &Writes) {
         for (key, value) in writes {
             let shard = self.shard_mut(key);
-            let lock = ModelLock { txn: txn.to_owned(), prepare_ts: ts, value: value.clone() };
+            let lock = ModelLock {
+                txn: txn.to_owned(),
+                prepare_ts: ts,
+                value: value.clone(),
+            };
             shard.locks.insert(key.clone(), lock);
             shard.closed = shard.closed.max(ts);
         }
@@ -201,11 +252,15 @@ impl ModelStore {
 
     pub(super) fn locked(&self, txn: &str) -> Vec<usize> {
         let holds = |shard: &ModelShard| shard.locks.values().any(|lock| lock.txn == txn);
-        (0..self.shards.len()).filter(|index| holds(&self.shards[*index])).collect()
+        (0..self.shards.len())
+            .filter(|index| holds(&self.shards[*index]))
+            .collect()
     }
 
     pub(super) fn is_locked(&self, key: &[u8]) -> bool {
-        self.shards.iter().any(|shard| shard.locks.contains_key(key))
+        self.shards
+            .iter()
+            .any(|shard| shard.locks.contains_key(key))
     }
 
     pub(super) fn close(&mut self, shard: usize, ts: Timestamp) {
@@ -226,16 +281,29 @@ impl ModelStore {
         let (present, mut held_ranges): (Vec<_>, Vec<_>) =
             old.held_ranges.drain(..).partition(HeldRange::is_present);
         for held in present {
-            held_ranges.extend(held.range.intersect(&kept).map(|range| HeldRange { range, ..held.clone() }));
-            let Some(range) = held.range.intersect(&moved) else { continue };
+            held_ranges.extend(held.range.intersect(&kept).map(|range| HeldRange {
+                range,
+                ..held.clone()
+            }));
+            let Some(range) = held.range.intersect(&moved) else {
+                continue;
+            };
             // `r` is the old shard's resolved timestamp. If the old shard got the range in a merge, it has
             // the changes of the range only after `held.from`, which may be later than `r`.
             let from = r.max(held.from);
             if held.from < from {
-                held_ranges.push(HeldRange { range: range.clone(), from: held.from, through: Some(from) });
+                held_ranges.push(HeldRange {
+                    range: range.clone(),
+                    from: held.from,
+                    through: Some(from),
+                });
             }
             child.take_over(old, &range, from);
-            child.held_ranges.push(HeldRange { range, from, through: None });
+            child.held_ranges.push(HeldRange {
+                range,
+                from,
+                through: None,
+            });
         }
         old.held_ranges = held_ranges;
         self.shards.push(child);
@@ -254,8 +322,16 @@ impl ModelStore {
         for HeldRange { range, from, .. } in present {
             let through = r.max(from);
             joined.take_over(&mut ended, &range, through);
-            joined.held_ranges.push(HeldRange { range: range.clone(), from: through, through: None });
-            formers.push(HeldRange { range, from, through: Some(through) });
+            joined.held_ranges.push(HeldRange {
+                range: range.clone(),
+                from: through,
+                through: None,
+            });
+            formers.push(HeldRange {
+                range,
+                from,
+                through: Some(through),
+            });
         }
         ended.held_ranges = formers;
         self.shards[other] = ended;

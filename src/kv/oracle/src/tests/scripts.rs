@@ -67,7 +67,8 @@ impl Runner for OracleScript {
                 None => write!(out, "no raise due")?,
             },
             "raise" => {
-                self.oracle.raise_ceiling(parse(args.next_pos().ok_or("no ceiling")?)?);
+                self.oracle
+                    .raise_ceiling(parse(args.next_pos().ok_or("no ceiling")?)?);
                 write!(out, "ceiling {}", show(self.oracle.ceiling()))?;
             }
             "start" => {

@@ -34,7 +34,12 @@ struct Model {
 
 impl Model {
     fn new(seed: u64, zones: u64, bytes: u64) -> Self {
-        let mut model = Self { view: cluster("1", &["1* 2 3 busy=15"]), seed, zones, ..Self::default() };
+        let mut model = Self {
+            view: cluster("1", &["1* 2 3 busy=15"]),
+            seed,
+            zones,
+            ..Self::default()
+        };
         model.view.shards[0].bytes = bytes;
         model.view.nodes.clear();
         model.grow_to(3);
@@ -43,13 +48,23 @@ impl Model {
 
     fn grow_to(&mut self, nodes: u64) {
         for id in self.view.nodes.len() as u64 + 1..=nodes {
-            let zone = id.checked_rem(self.zones).map(|zone| zone.to_string()).unwrap_or_default();
-            self.view.nodes.push(PlacementNode { id: NodeId(id), zone, ..PlacementNode::default() });
+            let zone = id
+                .checked_rem(self.zones)
+                .map(|zone| zone.to_string())
+                .unwrap_or_default();
+            self.view.nodes.push(PlacementNode {
+                id: NodeId(id),
+                zone,
+                ..PlacementNode::default()
+            });
         }
     }
 
     fn shrink_to(&mut self, nodes: usize) {
-        for node in self.view.nodes[nodes..].iter_mut().filter(|node| node.accepts_replicas()) {
+        for node in self.view.nodes[nodes..]
+            .iter_mut()
+            .filter(|node| node.accepts_replicas())
+        {
             node.state = OperatorState::Decommissioning;
         }
     }
@@ -71,12 +86,15 @@ impl Model {
         let mut left = None;
         for shard in &mut view.shards {
             let id = shard.id;
-            let age = |since: &BTreeMap<ShardId, u64>| since.get(&id).map_or(u64::MAX, |at| self.round - at);
+            let age = |since: &BTreeMap<ShardId, u64>| {
+                since.get(&id).map_or(u64::MAX, |at| self.round - at)
+            };
             let on_disk = self.distort(self.distort(shard.bytes, 5, id), 3, (id, self.round / 4));
             let in_memory = self.distort(8 << 20, 100, (id, self.round / 10));
             shard.bytes = on_disk.saturating_sub(in_memory);
-            shard.merge_into =
-                left.replace(id).filter(|_| shard.is_automatic && age(&self.created) > MERGE_ROUNDS);
+            shard.merge_into = left
+                .replace(id)
+                .filter(|_| shard.is_automatic && age(&self.created) > MERGE_ROUNDS);
             if age(&self.elected) > MEASURE_ROUNDS {
                 shard.requests_per_s = Some(shard.busy_percent * 100);
             } else {
@@ -93,7 +111,11 @@ impl Model {
     fn run_round(&mut self) -> bool {
         self.round += 1;
         for shard in &mut self.view.shards {
-            if let Some(&(remove, _)) = self.moves.get(&shard.id).filter(|(_, end)| *end == self.round) {
+            if let Some(&(remove, _)) = self
+                .moves
+                .get(&shard.id)
+                .filter(|(_, end)| *end == self.round)
+            {
                 shard.voters.retain(|id| Some(*id) != remove);
                 shard.voters.append(&mut shard.learners);
                 shard.is_changing = false;
@@ -108,7 +130,12 @@ impl Model {
     }
 
     fn carry_out(&mut self, decision: &PlacementDecision) {
-        let at = self.view.shards.iter().position(|shard| shard.id == decision.shard).expect("a shard");
+        let at = self
+            .view
+            .shards
+            .iter()
+            .position(|shard| shard.id == decision.shard)
+            .expect("a shard");
         let shard = &mut self.view.shards[at];
         match decision.action {
             PlacementAction::TransferLeader { to } => {
@@ -139,14 +166,25 @@ impl Model {
         let bytes = self.view.shards[at].bytes;
         let error = if self.seed % 4 == 2 { 60 } else { 5 };
         let smaller_bytes = self.distort(bytes * percent.min(100 - percent) / 100, error, id);
-        let left_bytes = if percent <= 50 { smaller_bytes } else { bytes - smaller_bytes };
+        let left_bytes = if percent <= 50 {
+            smaller_bytes
+        } else {
+            bytes - smaller_bytes
+        };
         let left = &mut self.view.shards[at];
         let bytes = left.bytes - left_bytes;
         let busy_percent = left.busy_percent * (100 - percent) / 100;
-        let right = PlacementShard { id, bytes, busy_percent, is_automatic: true, ..left.clone() };
+        let right = PlacementShard {
+            id,
+            bytes,
+            busy_percent,
+            is_automatic: true,
+            ..left.clone()
+        };
         (left.bytes, left.busy_percent) = (left_bytes, left.busy_percent - busy_percent);
         self.created.insert(id, self.round);
-        self.elected.extend([(id, self.round), (left.id, self.round)]);
+        self.elected
+            .extend([(id, self.round), (left.id, self.round)]);
         self.view.shards.insert(at + 1, right);
     }
 
@@ -177,17 +215,31 @@ impl Model {
         }
         let context = format!("seed {}, {} zones", self.seed, self.zones);
         let moved_bytes = std::mem::take(&mut self.moved_bytes);
-        let nodes = || self.view.nodes.iter().filter(|node| node.accepts_replicas());
-        assert!(moved_bytes <= max_moved_bytes, "{context}: moved {moved_bytes} bytes");
+        let nodes = || {
+            self.view
+                .nodes
+                .iter()
+                .filter(|node| node.accepts_replicas())
+        };
+        assert!(
+            moved_bytes <= max_moved_bytes,
+            "{context}: moved {moved_bytes} bytes"
+        );
         for node in nodes() {
             let peers = || nodes().filter(|other| other.zone == node.zone);
-            let mean = peers().map(|peer| self.node_bytes(peer.id.0)).sum::<u64>() / peers().count() as u64;
+            let mean = peers().map(|peer| self.node_bytes(peer.id.0)).sum::<u64>()
+                / peers().count() as u64;
             let bytes = self.node_bytes(node.id.0);
             assert!(
                 mean < GIB || bytes.abs_diff(mean) <= mean / 5,
                 "{context}: {bytes} instead of {mean} bytes"
             );
-            let led = self.view.shards.iter().filter(|shard| shard.leader == Some(node.id)).count();
+            let led = self
+                .view
+                .shards
+                .iter()
+                .filter(|shard| shard.leader == Some(node.id))
+                .count();
             assert!(led <= 4, "{context}: node {} leads {led} shards", node.id);
         }
     }
@@ -223,7 +275,14 @@ fn several_nodes_rebuild_a_lost_one() {
     model.view.nodes[5].state = OperatorState::Lost;
     let is_parallel = (0..3).any(|_| {
         model.run_round();
-        model.view.shards.iter().flat_map(|shard| &shard.learners).collect::<BTreeSet<_>>().len() > 1
+        model
+            .view
+            .shards
+            .iter()
+            .flat_map(|shard| &shard.learners)
+            .collect::<BTreeSet<_>>()
+            .len()
+            > 1
     });
     assert!(is_parallel);
 }
@@ -272,8 +331,15 @@ fn load_adds_one_shard_for_each_node_until_it_ends() {
         model.view.shards[0].busy_percent = 5_000;
         model.settle(4 << 20);
         let leaders: BTreeSet<_> = model.view.shards.iter().map(|shard| shard.leader).collect();
-        assert_eq!([model.view.shards.len(), leaders.len()], [nodes as usize; 2]);
-        model.view.shards.iter_mut().for_each(|shard| shard.busy_percent = 2);
+        assert_eq!(
+            [model.view.shards.len(), leaders.len()],
+            [nodes as usize; 2]
+        );
+        model
+            .view
+            .shards
+            .iter_mut()
+            .for_each(|shard| shard.busy_percent = 2);
         model.settle(6 << 20);
         assert_eq!(model.view.shards.len(), 1);
     }

@@ -4,7 +4,9 @@
 use proptest::prelude::*;
 
 use super::simulation::{ChangeResult, SimulatedCluster};
-use crate::{ClusterView, OperatorState, PlacementNode, PlacementPolicy, PlacementShard, check_decommission};
+use crate::{
+    ClusterView, OperatorState, PlacementNode, PlacementPolicy, PlacementShard, check_decommission,
+};
 use kvorum_types::{NodeId, ShardId};
 
 /// After the last event, the placement must become stable within this number of rounds.
@@ -53,7 +55,8 @@ fn view() -> impl Strategy<Value = ClusterView> {
                 })
                 .collect();
             let ids = nodes.iter().map(|node| node.id).cycle();
-            let voters = |first, replicas: usize| ids.clone().skip(first).take(replicas.min(nodes.len()));
+            let voters =
+                |first, replicas: usize| ids.clone().skip(first).take(replicas.min(nodes.len()));
             let shards = (0..)
                 .zip(shards)
                 .map(|(id, (first, replicas, bytes))| PlacementShard {
@@ -61,7 +64,12 @@ fn view() -> impl Strategy<Value = ClusterView> {
                     ..PlacementShard::new(ShardId(id), voters(first, replicas).collect())
                 })
                 .collect();
-            ClusterView { nodes, shards, is_settled: true, ..ClusterView::default() }
+            ClusterView {
+                nodes,
+                shards,
+                is_settled: true,
+                ..ClusterView::default()
+            }
         })
     })
 }
@@ -74,7 +82,12 @@ fn cluster() -> impl Strategy<Value = SimulatedCluster> {
     ];
     let results = proptest::collection::vec((result, 0..4u8), 0..60);
     (view(), 1..=5u32, 1..=4u32, results).prop_map(|(view, replicas, max_moves, results)| {
-        let policy = PlacementPolicy { replicas, grace_ms: 10_000, max_moves, ..PlacementPolicy::default() };
+        let policy = PlacementPolicy {
+            replicas,
+            grace_ms: 10_000,
+            max_moves,
+            ..PlacementPolicy::default()
+        };
         SimulatedCluster::new(view, policy, results)
     })
 }
@@ -82,7 +95,11 @@ fn cluster() -> impl Strategy<Value = SimulatedCluster> {
 impl SimulatedCluster {
     fn apply(&mut self, event: &ClusterEvent) {
         let mut change = |id: &NodeId, change: &dyn Fn(&mut PlacementNode)| {
-            self.view.nodes.iter_mut().filter(|node| node.id == *id).for_each(change);
+            self.view
+                .nodes
+                .iter_mut()
+                .filter(|node| node.id == *id)
+                .for_each(change);
         };
         match event {
             ClusterEvent::Crash(id) => change(id, &|node| node.down_ms = node.down_ms.or(Some(0))),
@@ -97,19 +114,28 @@ impl SimulatedCluster {
     fn settle(&mut self) {
         let mut rounds = 0;
         loop {
-            let is_grace_over =
-                self.view.nodes.iter().all(|node| node.down_ms.is_none_or(|ms| ms > self.policy.grace_ms));
+            let is_grace_over = self
+                .view
+                .nodes
+                .iter()
+                .all(|node| node.down_ms.is_none_or(|ms| ms > self.policy.grace_ms));
             if !self.run_round() && is_grace_over {
                 return;
             }
             rounds += 1;
-            assert!(rounds <= MAX_ROUNDS, "the placement is not stable: {self:?}");
+            assert!(
+                rounds <= MAX_ROUNDS,
+                "the placement is not stable: {self:?}"
+            );
         }
     }
 
     /// Returns whether the node can receive replicas.
     fn is_available(&self, id: NodeId) -> bool {
-        self.is_alive(id) && self.node(id).is_some_and(|node| node.state == OperatorState::Active)
+        self.is_alive(id)
+            && self
+                .node(id)
+                .is_some_and(|node| node.state == OperatorState::Active)
     }
 
     fn available(&self) -> Vec<NodeId> {
@@ -120,7 +146,9 @@ impl SimulatedCluster {
     /// Returns whether the driver keeps replicas on the node.
     fn keeps_replicas(&self, id: NodeId) -> bool {
         self.node(id).is_some_and(|node| {
-            let is_up = node.down_ms.is_none_or(|down_ms| down_ms <= self.policy.grace_ms);
+            let is_up = node
+                .down_ms
+                .is_none_or(|down_ms| down_ms <= self.policy.grace_ms);
             is_up && matches!(node.state, OperatorState::Active | OperatorState::Draining)
         })
     }
@@ -134,7 +162,8 @@ impl SimulatedCluster {
     /// Returns the node's zone. A node without a configured zone is a zone of its own.
     fn zone(&self, id: NodeId) -> String {
         let zone = self.node(id).map(|node| node.zone.clone());
-        zone.filter(|zone| !zone.is_empty()).unwrap_or_else(|| id.to_string())
+        zone.filter(|zone| !zone.is_empty())
+            .unwrap_or_else(|| id.to_string())
     }
 
     /// Checks the replicas of a shard that has a majority, after the cluster has settled.
@@ -144,43 +173,84 @@ impl SimulatedCluster {
 
         let mut free = self.available();
         free.retain(|id| !shard.voters.contains(id));
-        let staying = shard.voters.iter().filter(|id| self.keeps_replicas(**id)).count();
-        assert!(staying == shard.voters.len() || free.is_empty(), "a replica can be replaced: {context}");
+        let staying = shard
+            .voters
+            .iter()
+            .filter(|id| self.keeps_replicas(**id))
+            .count();
+        assert!(
+            staying == shard.voters.len() || free.is_empty(),
+            "a replica can be replaced: {context}"
+        );
 
         let wanted = self.policy.replicas as usize;
         let usable = staying + free.len();
-        let target = if usable >= wanted { wanted } else { usable.saturating_sub(1) | 1 };
-        assert!(staying >= target.min(usable) && shard.voters.len() <= wanted, "{context}");
+        let target = if usable >= wanted {
+            wanted
+        } else {
+            usable.saturating_sub(1) | 1
+        };
+        assert!(
+            staying >= target.min(usable) && shard.voters.len() <= wanted,
+            "{context}"
+        );
 
         let zones: Vec<String> = shard.voters.iter().map(|id| self.zone(*id)).collect();
-        let is_shared = |id: &NodeId| zones.iter().filter(|zone| **zone == self.zone(*id)).count() > 1;
-        let available = shard.voters.iter().filter(|id| self.is_available(**id)).count();
+        let is_shared =
+            |id: &NodeId| zones.iter().filter(|zone| **zone == self.zone(*id)).count() > 1;
+        let available = shard
+            .voters
+            .iter()
+            .filter(|id| self.is_available(**id))
+            .count();
         // A leader's replica can only move if another node can become the leader.
-        let can_move = |id: &NodeId| self.is_available(*id) && (shard.leader != Some(*id) || available > 1);
+        let can_move =
+            |id: &NodeId| self.is_available(*id) && (shard.leader != Some(*id) || available > 1);
         let can_spread = shard.voters.iter().any(|id| can_move(id) && is_shared(id));
         let has_free_zone = free.iter().any(|id| !zones.contains(&self.zone(*id)));
         let all_alive = shard.voters.iter().all(|id| self.is_alive(*id));
-        assert!(!(can_spread && has_free_zone && all_alive), "a replica can move to another zone: {context}");
+        assert!(
+            !(can_spread && has_free_zone && all_alive),
+            "a replica can move to another zone: {context}"
+        );
 
-        assert!(available == 0 || shard.leader.is_some_and(|id| self.is_available(id)), "{context}");
+        assert!(
+            available == 0 || shard.leader.is_some_and(|id| self.is_available(id)),
+            "{context}"
+        );
     }
 
     /// Checks the balance of replicas and leaders, after the cluster has settled.
     fn assert_balanced(&self) {
         let shards = &self.view.shards;
-        if !shards.iter().all(|shard| shard.voters.iter().all(|id| self.is_available(*id))) {
+        if !shards
+            .iter()
+            .all(|shard| shard.voters.iter().all(|id| self.is_available(*id)))
+        {
             return;
         }
         let nodes = self.available();
-        let count = |id: &NodeId| shards.iter().filter(|shard| shard.voters.contains(id)).count();
+        let count = |id: &NodeId| {
+            shards
+                .iter()
+                .filter(|shard| shard.voters.contains(id))
+                .count()
+        };
         let has_zones = self.view.nodes.iter().any(|node| !node.zone.is_empty());
         for (a, b) in nodes.iter().flat_map(|a| nodes.iter().map(move |b| (a, b))) {
             let is_comparable = !has_zones || self.zone(*a) == self.zone(*b);
-            assert!(!is_comparable || count(a) <= count(b) + 1, "the replicas are not balanced: {self:?}");
+            assert!(
+                !is_comparable || count(a) <= count(b) + 1,
+                "the replicas are not balanced: {self:?}"
+            );
         }
-        let is_even = nodes.iter().map(count).max() <= nodes.iter().map(count).min().map(|min| min + 1);
+        let is_even =
+            nodes.iter().map(count).max() <= nodes.iter().map(count).min().map(|min| min + 1);
         for node in nodes.iter().filter(|_| is_even) {
-            let leaders = shards.iter().filter(|shard| shard.leader == Some(*node)).count();
+            let leaders = shards
+                .iter()
+                .filter(|shard| shard.leader == Some(*node))
+                .count();
             // The difference from the average, multiplied by the number of nodes.
             let difference = (leaders * nodes.len()).abs_diff(shards.len());
             assert!(

@@ -1,8 +1,8 @@
 //! A short notation for clusters and decisions.
 
 use crate::{
-    ClusterView, FailedChange, OperatorState, PlacementNode, PlacementPolicy, PlacementShard, PlannedMove,
-    plan,
+    ClusterView, FailedChange, OperatorState, PlacementNode, PlacementPolicy, PlacementShard,
+    PlannedMove, plan,
 };
 use kvorum_types::{ClusterVersion, NodeId, ShardId};
 
@@ -12,12 +12,19 @@ use kvorum_types::{ClusterVersion, NodeId, ShardId};
 fn node(text: &str) -> PlacementNode {
     let mut words = text.split_whitespace();
     let id = NodeId(words.next().expect("an id").parse().expect("a number"));
-    let mut node = PlacementNode { id, ..PlacementNode::default() };
+    let mut node = PlacementNode {
+        id,
+        ..PlacementNode::default()
+    };
     for word in words {
         match word.split_once('=') {
             Some(("zone", zone)) => node.zone = zone.to_owned(),
-            Some(("down", seconds)) => node.down_ms = Some(seconds.parse::<u64>().expect("seconds") * 1000),
-            Some(("trip", ms)) => node.oracle_round_trip_ms = Some(ms.parse().expect("milliseconds")),
+            Some(("down", seconds)) => {
+                node.down_ms = Some(seconds.parse::<u64>().expect("seconds") * 1000)
+            }
+            Some(("trip", ms)) => {
+                node.oracle_round_trip_ms = Some(ms.parse().expect("milliseconds"))
+            }
             Some(("bytes", bytes)) => node.store_bytes = bytes.parse().expect("bytes"),
             Some(("disk", sizes)) => {
                 let (used, capacity) = sizes.split_once('/').expect("two sizes");
@@ -31,9 +38,16 @@ fn node(text: &str) -> PlacementNode {
 }
 
 fn state(name: &str) -> OperatorState {
-    let states =
-        [OperatorState::Active, OperatorState::Draining, OperatorState::Decommissioning, OperatorState::Lost];
-    states.into_iter().find(|state| state.name() == name).unwrap_or_else(|| panic!("unknown word {name}"))
+    let states = [
+        OperatorState::Active,
+        OperatorState::Draining,
+        OperatorState::Decommissioning,
+        OperatorState::Lost,
+    ];
+    states
+        .into_iter()
+        .find(|state| state.name() == name)
+        .unwrap_or_else(|| panic!("unknown word {name}"))
 }
 
 /// Parses the replicas of a shard. In `1 2* 3 +4`, nodes 1 to 3 are voters, node 2 is the leader, and node 4
@@ -44,19 +58,30 @@ fn state(name: &str) -> OperatorState {
 /// sets `merge_into`, and `diverged=3` and `crowded=3` add a node to these lists. `3>4` sets `last_move`, and
 /// `refused=4` sets `failed`.
 fn shard(id: u64, text: &str) -> PlacementShard {
-    let mut shard =
-        PlacementShard { bytes: 1, can_split: true, ..PlacementShard::new(ShardId(id), Vec::new()) };
+    let mut shard = PlacementShard {
+        bytes: 1,
+        can_split: true,
+        ..PlacementShard::new(ShardId(id), Vec::new())
+    };
     for word in text.split_whitespace() {
         let id = |text: &str| NodeId(text.parse().expect("a number"));
         if let Some((from, to)) = word.split_once('>') {
-            shard.last_move = Some(PlannedMove { add: id(to), remove: Some(id(from)) });
+            shard.last_move = Some(PlannedMove {
+                add: id(to),
+                remove: Some(id(from)),
+            });
             continue;
         }
         if let Some((name, value)) = word.split_once('=') {
             let value: u64 = value.parse().expect("a number");
             match name {
                 "into" => (shard.merge_into, shard.is_automatic) = (Some(ShardId(value)), true),
-                "refused" => shard.failed = Some(FailedChange { add: Some(NodeId(value)), is_recent: false }),
+                "refused" => {
+                    shard.failed = Some(FailedChange {
+                        add: Some(NodeId(value)),
+                        is_recent: false,
+                    })
+                }
                 "crowded" => shard.crowded.push(NodeId(value)),
                 "diverged" => shard.diverged.push(NodeId(value)),
                 "busy" => shard.busy_percent = value,
@@ -89,7 +114,10 @@ fn shard(id: u64, text: &str) -> PlacementShard {
 pub(super) fn cluster(nodes: &str, shards: &[&str]) -> ClusterView {
     ClusterView {
         nodes: nodes.split(',').map(node).collect(),
-        shards: (1..).zip(shards).map(|(id, text)| shard(id, text)).collect(),
+        shards: (1..)
+            .zip(shards)
+            .map(|(id, text)| shard(id, text))
+            .collect(),
         is_settled: true,
         version: ClusterVersion::NEWEST,
     }
@@ -97,13 +125,23 @@ pub(super) fn cluster(nodes: &str, shards: &[&str]) -> ClusterView {
 
 /// Plans with the default policy and this number of replicas. Returns each decision as text.
 pub(super) fn decisions(replicas: u32, nodes: &str, shards: &[&str]) -> Vec<String> {
-    decisions_with(PlacementPolicy { replicas, ..PlacementPolicy::default() }, nodes, shards)
+    decisions_with(
+        PlacementPolicy {
+            replicas,
+            ..PlacementPolicy::default()
+        },
+        nodes,
+        shards,
+    )
 }
 
 pub(super) fn decisions_with(policy: PlacementPolicy, nodes: &str, shards: &[&str]) -> Vec<String> {
     let decisions = plan(&cluster(nodes, shards), &policy);
     let show = |decision: &crate::PlacementDecision| {
-        format!("{}: {}: {}", decision.shard, decision.action, decision.reason)
+        format!(
+            "{}: {}: {}",
+            decision.shard, decision.action, decision.reason
+        )
     };
     decisions.iter().map(show).collect()
 }
@@ -111,5 +149,9 @@ pub(super) fn decisions_with(policy: PlacementPolicy, nodes: &str, shards: &[&st
 /// Checks the decisions for a cluster in which each shard should have three replicas.
 #[track_caller]
 pub(super) fn check(nodes: &str, shards: &[&str], expected: &[&str]) {
-    assert_eq!(decisions(3, nodes, shards), expected, "nodes {nodes}, shards {shards:?}");
+    assert_eq!(
+        decisions(3, nodes, shards),
+        expected,
+        "nodes {nodes}, shards {shards:?}"
+    );
 }

@@ -42,8 +42,18 @@ pub(super) struct SimulatedCluster {
 }
 
 impl SimulatedCluster {
-    pub(super) fn new(view: ClusterView, policy: PlacementPolicy, results: Vec<(ChangeResult, u8)>) -> Self {
-        Self { view, policy, running: BTreeMap::new(), joint: BTreeMap::new(), results }
+    pub(super) fn new(
+        view: ClusterView,
+        policy: PlacementPolicy,
+        results: Vec<(ChangeResult, u8)>,
+    ) -> Self {
+        Self {
+            view,
+            policy,
+            running: BTreeMap::new(),
+            joint: BTreeMap::new(),
+            results,
+        }
     }
 
     pub(super) fn node(&self, id: NodeId) -> Option<&PlacementNode> {
@@ -55,12 +65,16 @@ impl SimulatedCluster {
     }
 
     pub(super) fn is_alive(&self, id: NodeId) -> bool {
-        self.node(id).is_some_and(|node| node.down_ms.is_none() && node.state != OperatorState::Lost)
+        self.node(id)
+            .is_some_and(|node| node.down_ms.is_none() && node.state != OperatorState::Lost)
     }
 
     /// Returns whether the shard can elect a leader and complete changes.
     fn has_majority(&self, shard: &PlacementShard) -> bool {
-        let sets = self.joint.get(&shard.id).map_or(vec![&shard.voters], |sets| sets.iter().collect());
+        let sets = self
+            .joint
+            .get(&shard.id)
+            .map_or(vec![&shard.voters], |sets| sets.iter().collect());
         sets.iter().all(|voters| {
             let replying = voters.iter().filter(|id| self.replies(**id)).count();
             replying > voters.len() / 2
@@ -87,7 +101,13 @@ impl SimulatedCluster {
         for mut shard in std::mem::take(&mut self.view.shards) {
             match self.running.remove(&shard.id) {
                 Some(change) if change.rounds > 0 => {
-                    self.running.insert(shard.id, RunningChange { rounds: change.rounds - 1, ..change });
+                    self.running.insert(
+                        shard.id,
+                        RunningChange {
+                            rounds: change.rounds - 1,
+                            ..change
+                        },
+                    );
                 }
                 Some(change) => {
                     shard.is_changing = false;
@@ -107,7 +127,11 @@ impl SimulatedCluster {
             shard.voters = new;
             return;
         }
-        let staying = shard.voters.iter().copied().filter(|id| Some(*id) != change.remove);
+        let staying = shard
+            .voters
+            .iter()
+            .copied()
+            .filter(|id| Some(*id) != change.remove);
         let new: Vec<NodeId> = staying.chain(change.add).collect();
         match change.result {
             ChangeResult::LeavesLearner => {
@@ -122,7 +146,9 @@ impl SimulatedCluster {
                 self.joint.insert(shard.id, [old, new]);
             }
             _ => {
-                shard.learners.retain(|id| Some(*id) != change.add && Some(*id) != change.remove);
+                shard
+                    .learners
+                    .retain(|id| Some(*id) != change.add && Some(*id) != change.remove);
                 shard.voters = new;
             }
         }
@@ -133,7 +159,11 @@ impl SimulatedCluster {
         let leader = |shard: &PlacementShard| {
             let can_lead = |id: &NodeId| shard.voters.contains(id) && self.replies(*id);
             let new = shard.voters.iter().copied().find(can_lead);
-            shard.leader.filter(can_lead).or(new).filter(|_| self.has_majority(shard))
+            shard
+                .leader
+                .filter(can_lead)
+                .or(new)
+                .filter(|_| self.has_majority(shard))
         };
         let leaders: Vec<Option<NodeId>> = self.view.shards.iter().map(leader).collect();
         for (shard, leader) in self.view.shards.iter_mut().zip(leaders) {
@@ -143,16 +173,29 @@ impl SimulatedCluster {
 
     fn begin(&mut self, decision: &PlacementDecision) {
         let shards = &mut self.view.shards;
-        let shard = shards.iter_mut().find(|shard| shard.id == decision.shard).expect("a shard");
+        let shard = shards
+            .iter_mut()
+            .find(|shard| shard.id == decision.shard)
+            .expect("a shard");
         match decision.action {
             PlacementAction::TransferLeader { to } => shard.leader = Some(to),
-            PlacementAction::Split | PlacementAction::SplitData { .. } | PlacementAction::Merge { .. } => {
+            PlacementAction::Split
+            | PlacementAction::SplitData { .. }
+            | PlacementAction::Merge { .. } => {
                 unreachable!("the sizes are unknown")
             }
             PlacementAction::ChangeReplicas { add, remove } => {
                 shard.is_changing = true;
                 let (result, rounds) = self.results.pop().unwrap_or((ChangeResult::Complete, 0));
-                self.running.insert(shard.id, RunningChange { add, remove, result, rounds });
+                self.running.insert(
+                    shard.id,
+                    RunningChange {
+                        add,
+                        remove,
+                        result,
+                        rounds,
+                    },
+                );
             }
         }
     }
@@ -160,16 +203,28 @@ impl SimulatedCluster {
     /// Checks that the decisions are safe and within the limits.
     fn check(&self, decisions: &[PlacementDecision]) {
         let shards: BTreeSet<ShardId> = decisions.iter().map(|decision| decision.shard).collect();
-        assert_eq!(shards.len(), decisions.len(), "a shard has two decisions: {decisions:?}");
-        let is_transfer =
-            |decision: &&PlacementDecision| matches!(decision.action, PlacementAction::TransferLeader { .. });
+        assert_eq!(
+            shards.len(),
+            decisions.len(),
+            "a shard has two decisions: {decisions:?}"
+        );
+        let is_transfer = |decision: &&PlacementDecision| {
+            matches!(decision.action, PlacementAction::TransferLeader { .. })
+        };
         let transfers = decisions.iter().filter(is_transfer).count();
         assert!(transfers <= MAX_TRANSFERS, "{decisions:?}");
         let changes = decisions.len() - transfers;
         let limit = self.policy.max_moves as usize;
-        assert!(changes == 0 || self.running.len() + changes <= limit, "{decisions:?}");
+        assert!(
+            changes == 0 || self.running.len() + changes <= limit,
+            "{decisions:?}"
+        );
         for decision in decisions {
-            let shard = self.view.shards.iter().find(|shard| shard.id == decision.shard);
+            let shard = self
+                .view
+                .shards
+                .iter()
+                .find(|shard| shard.id == decision.shard);
             self.check_decision(shard.expect("a shard"), decision);
         }
     }
@@ -178,26 +233,42 @@ impl SimulatedCluster {
         let context = format!("{decision:?} for {shard:?} in {:?}", self.view.nodes);
         assert!(shard.leader.is_some() && !shard.is_changing, "{context}");
         let is_available = |id| {
-            self.node(id).is_some_and(|node| node.down_ms.is_none() && node.state == OperatorState::Active)
+            self.node(id)
+                .is_some_and(|node| node.down_ms.is_none() && node.state == OperatorState::Active)
         };
         match decision.action {
             PlacementAction::TransferLeader { to } => {
                 assert!(shard.voters.contains(&to) && self.is_alive(to), "{context}");
                 assert!(shard.leader != Some(to) && !shard.is_joint, "{context}");
             }
-            PlacementAction::Split | PlacementAction::SplitData { .. } | PlacementAction::Merge { .. } => {
+            PlacementAction::Split
+            | PlacementAction::SplitData { .. }
+            | PlacementAction::Merge { .. } => {
                 panic!("the sizes are unknown: {context}")
             }
-            PlacementAction::ChangeReplicas { add: None, remove: None } => {
+            PlacementAction::ChangeReplicas {
+                add: None,
+                remove: None,
+            } => {
                 assert!(shard.is_joint, "{context}")
             }
             PlacementAction::ChangeReplicas { add, remove } => {
                 assert!(!shard.is_joint, "{context}");
-                assert!(add.is_none_or(|id| !shard.voters.contains(&id) && is_available(id)), "{context}");
+                assert!(
+                    add.is_none_or(|id| !shard.voters.contains(&id) && is_available(id)),
+                    "{context}"
+                );
                 let replicas = [&shard.voters[..], &shard.learners].concat();
                 assert!(remove.is_none_or(|id| replicas.contains(&id)), "{context}");
-                assert!(remove.is_none() || remove != shard.leader || shard.voters.len() == 1, "{context}");
-                let staying = shard.voters.iter().copied().filter(|id| Some(*id) != remove);
+                assert!(
+                    remove.is_none() || remove != shard.leader || shard.voters.len() == 1,
+                    "{context}"
+                );
+                let staying = shard
+                    .voters
+                    .iter()
+                    .copied()
+                    .filter(|id| Some(*id) != remove);
                 for voters in [shard.voters.clone(), staying.chain(add).collect()] {
                     let alive = voters.iter().filter(|id| self.is_alive(**id)).count();
                     assert!(alive > voters.len() / 2, "{context}");

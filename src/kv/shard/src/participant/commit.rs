@@ -29,7 +29,9 @@ pub fn commit(
         return Ok(Outcome::Txn(known));
     }
     let validated = match others.and_then(|others| others.expires_at) {
-        Some(at) if at <= context.timestamp => ValidationResult::Aborted(AbortReason::Expired { at }),
+        Some(at) if at <= context.timestamp => {
+            ValidationResult::Aborted(AbortReason::Expired { at })
+        }
         _ => validate::check(context, part, others.is_none())?,
     };
     let staged = match validated {
@@ -38,7 +40,13 @@ pub fn commit(
         ValidationResult::Aborted(reason) => {
             // This replaces no decision, because `find_result` has found none.
             if !bugs::on(Bug::RefusalNotRecorded) {
-                record::put(context, primary, &TxnRow::Aborted { reason: reason.clone() });
+                record::put(
+                    context,
+                    primary,
+                    &TxnRow::Aborted {
+                        reason: reason.clone(),
+                    },
+                );
             }
             return Ok(Outcome::Txn(TxnOutcome::Aborted { reason }));
         }
@@ -51,7 +59,14 @@ pub fn commit(
     if let Some(PreparedShards { spans, .. }) = others {
         // There is no COMMITTED record yet. Otherwise, `find_result` would have returned its
         // outcome.
-        record::put(context, primary, &TxnRow::Committed { commit_ts, spans: spans.clone() });
+        record::put(
+            context,
+            primary,
+            &TxnRow::Committed {
+                commit_ts,
+                spans: spans.clone(),
+            },
+        );
     } else if staged.is_empty() {
         // Record the outcome for retries, since the transaction wrote no version that proves the commit.
         return Ok(outcome::record(context, primary, committed));

@@ -25,11 +25,21 @@ pub fn decide(
     }
     release_own(context, primary, spans, Decision::Committed { commit_ts })?;
     let may_have_locks = context.is_full() && !bugs::on(Bug::DecideCoversRemainingLocks);
-    record::put(context, primary, &TxnRow::Committed { commit_ts, spans: spans.to_vec() });
+    record::put(
+        context,
+        primary,
+        &TxnRow::Committed {
+            commit_ts,
+            spans: spans.to_vec(),
+        },
+    );
     Ok(Outcome::Txn(if may_have_locks {
         TxnOutcome::Committed { commit_ts }
     } else {
-        TxnOutcome::Decided { commit_ts, covered: context.range().clone() }
+        TxnOutcome::Decided {
+            commit_ts,
+            covered: context.range().clone(),
+        }
     }))
 }
 
@@ -59,13 +69,22 @@ pub fn abort(
         return Ok(Outcome::Txn(TxnOutcome::AbortedLate));
     }
     let reason = AbortReason::RolledBack;
-    record::put(context, primary, &TxnRow::Aborted { reason: reason.clone() });
+    record::put(
+        context,
+        primary,
+        &TxnRow::Aborted {
+            reason: reason.clone(),
+        },
+    );
     Ok(Outcome::Txn(TxnOutcome::Aborted { reason }))
 }
 
 /// Deletes the COMMITTED record after all participants have finished (rule R7). Other records are kept.
 pub fn forget(context: &mut CommandContext<'_, '_>, primary: &Bytes) -> Result<Outcome> {
-    if matches!(record::own(context, primary)?, Some(TxnRow::Committed { .. })) {
+    if matches!(
+        record::own(context, primary)?,
+        Some(TxnRow::Committed { .. })
+    ) {
         record::delete(context, primary);
     }
     Ok(Outcome::Txn(TxnOutcome::Forgotten))
@@ -79,12 +98,17 @@ fn release_own(
     spans: &[KeyRange],
     decision: Decision,
 ) -> Result<bool> {
-    let primary = spans.iter().all(|span| !span.contains(primary)).then(|| KeyRange::single(primary.clone()));
+    let primary = spans
+        .iter()
+        .all(|span| !span.contains(primary))
+        .then(|| KeyRange::single(primary.clone()));
     let mut any = false;
     // Release the locks in `spans` before the lock on the primary key. That lock may contain a list of the
     // transaction's other locks in this shard. Without the list, `spans` would have to be searched for them.
     for span in spans.iter().chain(&primary) {
-        let Some(span) = context.range().intersect(span) else { continue };
+        let Some(span) = context.range().intersect(span) else {
+            continue;
+        };
         let released = resolve::release(context, &span, decision)?;
         any |= released.first.is_some();
         // After a merge, the shard can contain several parts of the transaction. If a part has written

@@ -20,7 +20,8 @@ use super::record;
 use crate::context::CommandContext;
 use kvorum_rows::mvcc::{self, ScannedKey, Version};
 use kvorum_types::{
-    AbortReason, CommitWindow, Decision, Direction, KeyRange, Outcome, Refusal, Result, Timestamp, TxnOutcome,
+    AbortReason, CommitWindow, Decision, Direction, KeyRange, Outcome, Refusal, Result, Timestamp,
+    TxnOutcome,
 };
 
 /// A `ResolveLocks` command writes about this much for deleted ranges, so that it delays other commands only briefly.
@@ -38,7 +39,9 @@ pub(super) fn prepare(
     primary: &Bytes,
     ranges: &[KeyRange],
 ) -> Result<Outcome> {
-    if let Some(known) = record::find_result(context, None, ranges.iter().map(|range| &range.start))? {
+    if let Some(known) =
+        record::find_result(context, None, ranges.iter().map(|range| &range.start))?
+    {
         return Ok(Outcome::Txn(known));
     }
     if let Some(refusal) = context.too_old() {
@@ -59,7 +62,10 @@ pub(super) fn prepare(
             record::put_aborted(context, &range.start, reason.clone())?;
             return Ok(Outcome::Txn(TxnOutcome::Aborted { reason }));
         }
-        let locked: Vec<_> = own_locks(context, range)?.iter().map(StoredLock::range).collect();
+        let locked: Vec<_> = own_locks(context, range)?
+            .iter()
+            .map(StoredLock::range)
+            .collect();
         missing.extend(range.without(&locked));
     }
     let txn = context.id;
@@ -69,10 +75,20 @@ pub(super) fn prepare(
         let kind = LockKind::Deletion { end };
         lock::insert(
             context,
-            StoredLock { key, txn, primary, prepare_ts, expires_at: None, kind, others: None },
+            StoredLock {
+                key,
+                txn,
+                primary,
+                prepare_ts,
+                expires_at: None,
+                kind,
+                others: None,
+            },
         );
     }
-    Ok(Outcome::Txn(TxnOutcome::Prepared(CommitWindow::since(prepare_ts))))
+    Ok(Outcome::Txn(TxnOutcome::Prepared(CommitWindow::since(
+        prepare_ts,
+    ))))
 }
 
 fn own_locks(context: &CommandContext<'_, '_>, span: &KeyRange) -> Result<Vec<StoredLock>> {
@@ -99,7 +115,9 @@ pub(super) fn release(
 ) -> Result<Option<Bytes>> {
     let mut has_deleted = false;
     for held in own_locks(context, span)? {
-        let Some(mut released) = held.range().intersect(span) else { continue };
+        let Some(mut released) = held.range().intersect(span) else {
+            continue;
+        };
         if has_deleted {
             return Ok(Some(released.start));
         }
@@ -132,7 +150,8 @@ fn delete_first_keys(
     let mut existing = Vec::new();
     let mut size_bytes = 0;
     let mut rest = None;
-    for (examined, found) in mvcc::scan(context.view(), range, Direction::Forward, Timestamp::MAX).enumerate()
+    for (examined, found) in
+        mvcc::scan(context.view(), range, Direction::Forward, Timestamp::MAX).enumerate()
     {
         let ScannedKey { key, row } = found?;
         // The new rows must not keep the buffers of the scan in memory.
@@ -142,8 +161,8 @@ fn delete_first_keys(
             break;
         }
         if let Some(row) = row {
-            size_bytes +=
-                ROWS_PER_KEY * (ROW_HEADER_BYTES + key.len()) + row.inline_value().map_or(0, Bytes::len);
+            size_bytes += ROWS_PER_KEY * (ROW_HEADER_BYTES + key.len())
+                + row.inline_value().map_or(0, Bytes::len);
             existing.push((key, row));
         }
     }

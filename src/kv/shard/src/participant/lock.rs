@@ -29,8 +29,8 @@ use bytes::{BufMut, Bytes, BytesMut};
 use itertools::Itertools;
 
 use super::lock_row::{
-    BOUNDED, DELETION_LOCK, LockKind, LockValue, LockValueHead, RANGE_LOCK, READ_LOCK, StagedMetadata,
-    StoredLock, UNBOUNDED, WRITE_LOCK, decode,
+    BOUNDED, DELETION_LOCK, LockKind, LockValue, LockValueHead, RANGE_LOCK, READ_LOCK,
+    StagedMetadata, StoredLock, UNBOUNDED, WRITE_LOCK, decode,
 };
 use crate::TxnCounts;
 use crate::context::CommandContext;
@@ -93,11 +93,14 @@ fn rows<'v>(
     rows: &KeyRange,
     direction: Direction,
 ) -> impl Iterator<Item = Result<StoredLock>> + use<'v> {
-    view.scan(Family::Lock, rows, direction).map(|row| row.and_then(|(row, value)| decode(&row, &value)))
+    view.scan(Family::Lock, rows, direction)
+        .map(|row| row.and_then(|(row, value)| decode(&row, &value)))
 }
 
 fn get(view: &dyn View, row: &Bytes) -> Result<Option<StoredLock>> {
-    view.get(Family::Lock, row)?.map(|value| decode(row, &value)).transpose()
+    view.get(Family::Lock, row)?
+        .map(|value| decode(row, &value))
+        .transpose()
 }
 
 pub fn write_lock(view: &dyn View, key: &[u8]) -> Result<Option<StoredLock>> {
@@ -115,7 +118,10 @@ pub fn deletions(view: &dyn View, counts: TxnCounts, range: &KeyRange) -> Result
 /// Returns the deletion locks that overlap a range, and don't start before the key `first`.
 pub fn deletions_from(view: &dyn View, first: &Bytes, range: &KeyRange) -> Result<Vec<StoredLock>> {
     let mut found = Vec::new();
-    let rows = mvcc::family_range(Family::Lock, &KeyRange::new(first.clone(), range.end.clone()));
+    let rows = mvcc::family_range(
+        Family::Lock,
+        &KeyRange::new(first.clone(), range.end.clone()),
+    );
     for row in view.scan(Family::Lock, &rows, Direction::Reverse) {
         let (row, value) = row?;
         let mut input = &row[..];
@@ -137,7 +143,11 @@ pub fn deletions_from(view: &dyn View, first: &Bytes, range: &KeyRange) -> Resul
 
 /// Returns the write lock or deletion lock with the smallest prepare timestamp in a range. The staged values, which
 /// may be large, are not decoded.
-pub fn oldest_write_lock(view: &dyn View, counts: TxnCounts, range: &KeyRange) -> Result<Option<Lock>> {
+pub fn oldest_write_lock(
+    view: &dyn View,
+    counts: TxnCounts,
+    range: &KeyRange,
+) -> Result<Option<Lock>> {
     if counts.write_locks() == 0 {
         return Ok(None);
     }
@@ -145,15 +155,29 @@ pub fn oldest_write_lock(view: &dyn View, counts: TxnCounts, range: &KeyRange) -
         .into_iter()
         .map(StoredLock::into_lock)
         .min_by_key(|lock| lock.prepare_ts);
-    for row in view.scan(Family::Lock, &mvcc::family_range(Family::Lock, range), Direction::Forward) {
+    for row in view.scan(
+        Family::Lock,
+        &mvcc::family_range(Family::Lock, range),
+        Direction::Forward,
+    ) {
         let (row, value) = row?;
         let mut input = &row[..];
-        let Some(key) = ordered::take_bytes(&mut input).filter(|_| input.first() == Some(&WRITE_LOCK)) else {
+        let Some(key) =
+            ordered::take_bytes(&mut input).filter(|_| input.first() == Some(&WRITE_LOCK))
+        else {
             continue;
         };
         let (LockValueHead(txn, primary, prepare_ts), _) = codec::decode_prefix(&value, "a lock")?;
-        if oldest.as_ref().is_none_or(|oldest| prepare_ts < oldest.prepare_ts) {
-            oldest = Some(Lock { key, txn, primary, prepare_ts });
+        if oldest
+            .as_ref()
+            .is_none_or(|oldest| prepare_ts < oldest.prepare_ts)
+        {
+            oldest = Some(Lock {
+                key,
+                txn,
+                primary,
+                prepare_ts,
+            });
         }
     }
     Ok(oldest)
@@ -163,7 +187,8 @@ pub fn range_locks_from<'v>(
     view: &'v dyn View,
     start: &[u8],
 ) -> impl Iterator<Item = Result<StoredLock>> + use<'v> {
-    let [first, end] = [RANGE_LOCK, DELETION_LOCK + 1].map(|kind| row_of_kind(start, kind).freeze());
+    let [first, end] =
+        [RANGE_LOCK, DELETION_LOCK + 1].map(|kind| row_of_kind(start, kind).freeze());
     rows(view, &KeyRange::new(first, Some(end)), Direction::Forward)
 }
 
@@ -175,7 +200,10 @@ pub fn own_lock(view: &dyn View, key: &[u8], id: TxnId) -> Result<Option<StoredL
 }
 
 pub fn own_range_lock(view: &dyn View, range: &KeyRange, id: TxnId) -> Result<Option<StoredLock>> {
-    get(view, &range_row(RANGE_LOCK, &range.start, range.end.as_ref(), id))
+    get(
+        view,
+        &range_row(RANGE_LOCK, &range.start, range.end.as_ref(), id),
+    )
 }
 
 /// Returns the locks that transaction `id` holds in a range, sorted by key, without its deletion locks.
@@ -190,13 +218,18 @@ pub fn own_locks_in(view: &dyn View, span: &KeyRange, id: TxnId) -> Result<Vec<S
     if let Some(others) = first.as_ref().and_then(|first| first.others.clone()) {
         held.extend(first);
         for row in &others {
-            held.extend(get(view, row)?.filter(|other| other.txn == id && span.contains(&other.key)));
+            held.extend(
+                get(view, row)?.filter(|other| other.txn == id && span.contains(&other.key)),
+            );
         }
         // After a merge, the transaction can have more locks in the range. They were acquired by another
         // command, when their keys were still in another shard.
         rest = end_of(&held).and_then(|end| span.intersect(&KeyRange::new(end, None)));
     }
-    for other in rest.iter().flat_map(|rest| scan(view, rest, Direction::Forward)) {
+    for other in rest
+        .iter()
+        .flat_map(|rest| scan(view, rest, Direction::Forward))
+    {
         let other = other?;
         if other.txn == id && !other.is_deletion() {
             held.push(other);
@@ -239,24 +272,35 @@ pub fn find_conflict(context: &CommandContext<'_, '_>, access: Access<'_>) -> Re
         Access::Read(key) => write_lock(view, key)?
             .filter(blocks)
             .or_else(|| ranges.covering(key).find(is_foreign_deletion).cloned()),
-        Access::Range(range) => {
-            find(scan(view, range, Direction::Forward), |held| held.is_write() && blocks(held))?
-                .or_else(|| ranges.overlapping(range).find(is_foreign_deletion).cloned())
-        }
+        Access::Range(range) => find(scan(view, range, Direction::Forward), |held| {
+            held.is_write() && blocks(held)
+        })?
+        .or_else(|| ranges.overlapping(range).find(is_foreign_deletion).cloned()),
         Access::Delete(_) if counts.locks == 0 => None,
-        Access::Delete(range) => {
-            find(scan(view, range, Direction::Forward), |held| held.is_write() || is_foreign(held))?
-                .or_else(|| ranges.overlapping(range).find(|held| is_foreign(held)).cloned())
-        }
+        Access::Delete(range) => find(scan(view, range, Direction::Forward), |held| {
+            held.is_write() || is_foreign(held)
+        })?
+        .or_else(|| {
+            ranges
+                .overlapping(range)
+                .find(|held| is_foreign(held))
+                .cloned()
+        }),
         Access::Write(key) => {
-            let mut found =
-                if counts.write_locks() > 0 { write_lock(view, key)?.filter(blocks) } else { None };
+            let mut found = if counts.write_locks() > 0 {
+                write_lock(view, key)?.filter(blocks)
+            } else {
+                None
+            };
             if found.is_none() && counts.read_locks > 0 && !bugs::on(Bug::ReadLocksIgnored) {
                 let readers = KeyRange::prefix(row_of_kind(key, READ_LOCK).freeze());
                 found = find(rows(view, &readers, Direction::Forward), blocks)?;
             }
             if found.is_none() && counts.has_locked_ranges() && !bugs::on(Bug::RangeLocksIgnored) {
-                found = ranges.covering(key).find(|held| held.is_deletion() || blocks(held)).cloned();
+                found = ranges
+                    .covering(key)
+                    .find(|held| held.is_deletion() || blocks(held))
+                    .cloned();
             }
             found
         }
@@ -277,7 +321,10 @@ pub fn find(
 pub fn acquire_all(context: &mut CommandContext<'_, '_>, mut part: Vec<StoredLock>) -> Result<()> {
     part.sort_by_cached_key(row_of);
     let others = part.iter().skip(1).map(row_of).collect();
-    if let Some(first) = part.first_mut().filter(|first| !matches!(first.kind, LockKind::Range { .. })) {
+    if let Some(first) = part
+        .first_mut()
+        .filter(|first| !matches!(first.kind, LockKind::Range { .. }))
+    {
         first.others = Some(others);
     }
     for held in part {
@@ -285,8 +332,12 @@ pub fn acquire_all(context: &mut CommandContext<'_, '_>, mut part: Vec<StoredLoc
         context.check_written()?;
         if bugs::on(Bug::OneLockPerKey) {
             let readers = KeyRange::prefix(row_of_kind(&held.key, READ_LOCK).freeze());
-            let others = rows(context.view(), &readers, Direction::Forward).collect::<Result<Vec<_>>>()?;
-            others.iter().filter(|other| other.txn != held.txn).for_each(|other| remove(context, other));
+            let others =
+                rows(context.view(), &readers, Direction::Forward).collect::<Result<Vec<_>>>()?;
+            others
+                .iter()
+                .filter(|other| other.txn != held.txn)
+                .for_each(|other| remove(context, other));
         }
         if context.overlay.get(Family::Lock, &row_of(&held))?.is_none() {
             held.count(&mut context.state.counts, |count| *count += 1);
@@ -298,14 +349,29 @@ pub fn acquire_all(context: &mut CommandContext<'_, '_>, mut part: Vec<StoredLoc
 
 fn put(overlay: &mut Overlay<'_>, held: StoredLock) {
     let row = row_of(&held);
-    let StoredLock { txn, primary, prepare_ts, expires_at, kind, others, .. } = held;
+    let StoredLock {
+        txn,
+        primary,
+        prepare_ts,
+        expires_at,
+        kind,
+        others,
+        ..
+    } = held;
     let (staged, metadata) = match kind {
         LockKind::Read | LockKind::Range { .. } | LockKind::Deletion { .. } => {
             (None, StagedMetadata::default())
         }
         LockKind::Write { value, metadata } => (value, metadata),
     };
-    let mut value = codec::encode(&LockValue { txn, primary, prepare_ts, expires_at, staged, others });
+    let mut value = codec::encode(&LockValue {
+        txn,
+        primary,
+        prepare_ts,
+        expires_at,
+        staged,
+        others,
+    });
     if metadata != StagedMetadata::default() {
         value.extend(codec::encode(&metadata));
     }
@@ -325,22 +391,44 @@ pub fn count(view: &dyn View, range: &KeyRange) -> Result<TxnCounts> {
 /// begins there. `before` is the part of the shard before `at`.
 pub fn split_range_locks(overlay: &mut Overlay<'_>, before: &KeyRange, at: &Bytes) -> Result<()> {
     let is_affected = |held: &StoredLock| held.others.is_some() || held.is_on_range();
-    let locks: Vec<_> = scan(&*overlay, before, Direction::Forward).filter_ok(is_affected).try_collect()?;
+    let locks: Vec<_> = scan(&*overlay, before, Direction::Forward)
+        .filter_ok(is_affected)
+        .try_collect()?;
     let mut divided = HashSet::new();
     for held in &locks {
-        let (LockKind::Range { end } | LockKind::Deletion { end }) = &held.kind else { continue };
+        let (LockKind::Range { end } | LockKind::Deletion { end }) = &held.kind else {
+            continue;
+        };
         if end.as_ref().is_some_and(|end| end <= at) {
             continue;
         }
         overlay.delete(Family::Lock, row_of(held));
-        put(overlay, held.with_range(KeyRange::new(held.key.clone(), Some(at.clone()))));
-        put(overlay, StoredLock { key: at.clone(), ..held.clone() });
+        put(
+            overlay,
+            held.with_range(KeyRange::new(held.key.clone(), Some(at.clone()))),
+        );
+        put(
+            overlay,
+            StoredLock {
+                key: at.clone(),
+                ..held.clone()
+            },
+        );
         divided.insert(held.txn);
     }
     // The first lock of each transaction in `divided` lists row keys that no longer exist. Remove this list,
     // so that the locks are found by a search.
-    for held in locks.into_iter().filter(|held| held.others.is_some() && divided.contains(&held.txn)) {
-        put(overlay, StoredLock { others: None, ..held });
+    for held in locks
+        .into_iter()
+        .filter(|held| held.others.is_some() && divided.contains(&held.txn))
+    {
+        put(
+            overlay,
+            StoredLock {
+                others: None,
+                ..held
+            },
+        );
     }
     Ok(())
 }

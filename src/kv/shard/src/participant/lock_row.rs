@@ -7,7 +7,8 @@ use crate::TxnCounts;
 use kvorum_rows::mvcc::{Version, VersionRow};
 use kvorum_types::codec::ordered;
 use kvorum_types::{
-    CommitWindow, Error, Expiry, KeyRange, Lock, Result, Timestamp, TxnId, TxnWrite, VersionOrigin, codec,
+    CommitWindow, Error, Expiry, KeyRange, Lock, Result, Timestamp, TxnId, TxnWrite, VersionOrigin,
+    codec,
 };
 
 pub(super) const WRITE_LOCK: u8 = 1;
@@ -29,8 +30,16 @@ pub struct StagedMetadata {
 
 impl StagedMetadata {
     pub fn of(write: &TxnWrite) -> Self {
-        let origin = if let TxnWrite::RestoredPut { origin, .. } = write { Some(**origin) } else { None };
-        Self { lease: write.lease(), origin, expiry: write.expiry() }
+        let origin = if let TxnWrite::RestoredPut { origin, .. } = write {
+            Some(**origin)
+        } else {
+            None
+        };
+        Self {
+            lease: write.lease(),
+            origin,
+            expiry: write.expiry(),
+        }
     }
 
     /// Returns the version that follows `previous`, or a tombstone if `value` is `None`.
@@ -41,12 +50,22 @@ impl StagedMetadata {
         txn: TxnId,
         value: Option<Bytes>,
     ) -> Version {
-        let Some(value) = value else { return Version::tombstone(commit_ts, txn) };
+        let Some(value) = value else {
+            return Version::tombstone(commit_ts, txn);
+        };
         let mut new = Version::put(previous, commit_ts, txn, value);
-        if let Some(VersionOrigin { commit_ts, create_ts, version }) = self.origin {
+        if let Some(VersionOrigin {
+            commit_ts,
+            create_ts,
+            version,
+        }) = self.origin
+        {
             (new.original_ts, new.create_ts, new.number) = (Some(commit_ts), create_ts, version);
         }
-        Version { lease: self.lease, ..new.with_expiry(self.expiry) }
+        Version {
+            lease: self.lease,
+            ..new.with_expiry(self.expiry)
+        }
     }
 }
 
@@ -89,12 +108,26 @@ pub struct StoredLock {
 impl StoredLock {
     /// Returns the information that is reported to blocked readers and commands.
     pub fn into_lock(self) -> Lock {
-        let Self { key, txn, primary, prepare_ts, .. } = self;
-        Lock { key, txn, primary, prepare_ts }
+        let Self {
+            key,
+            txn,
+            primary,
+            prepare_ts,
+            ..
+        } = self;
+        Lock {
+            key,
+            txn,
+            primary,
+            prepare_ts,
+        }
     }
 
     pub fn window(&self) -> CommitWindow {
-        CommitWindow { prepare_ts: self.prepare_ts, expires_at: self.expires_at }
+        CommitWindow {
+            prepare_ts: self.prepare_ts,
+            expires_at: self.expires_at,
+        }
     }
 
     pub fn is_write(&self) -> bool {
@@ -106,7 +139,10 @@ impl StoredLock {
     }
 
     pub(super) fn is_on_range(&self) -> bool {
-        matches!(self.kind, LockKind::Range { .. } | LockKind::Deletion { .. })
+        matches!(
+            self.kind,
+            LockKind::Range { .. } | LockKind::Deletion { .. }
+        )
     }
 
     /// Returns whether a deletion lock is part of its transaction's commit. A newer lock comes from a delayed copy of
@@ -127,8 +163,16 @@ impl StoredLock {
 
     /// Returns a part of a lock on a range.
     pub(super) fn with_range(&self, KeyRange { start, end }: KeyRange) -> Self {
-        let kind = if self.is_deletion() { LockKind::Deletion { end } } else { LockKind::Range { end } };
-        Self { key: start, kind, ..self.clone() }
+        let kind = if self.is_deletion() {
+            LockKind::Deletion { end }
+        } else {
+            LockKind::Range { end }
+        };
+        Self {
+            key: start,
+            kind,
+            ..self.clone()
+        }
     }
 
     /// Applies `change` to the counts that include this lock: the number of all locks and, except for a
@@ -145,12 +189,22 @@ impl StoredLock {
 }
 
 pub fn is_range_row(mut row: &[u8]) -> bool {
-    ordered::take_bytes(&mut row).is_some() && matches!(row.first(), Some(&(RANGE_LOCK | DELETION_LOCK)))
+    ordered::take_bytes(&mut row).is_some()
+        && matches!(row.first(), Some(&(RANGE_LOCK | DELETION_LOCK)))
 }
 
 pub fn decode(row: &Bytes, value: &[u8]) -> Result<StoredLock> {
-    let (LockValue { txn, primary, prepare_ts, expires_at, staged, others }, used) =
-        codec::decode_prefix(value, "a lock")?;
+    let (
+        LockValue {
+            txn,
+            primary,
+            prepare_ts,
+            expires_at,
+            staged,
+            others,
+        },
+        used,
+    ) = codec::decode_prefix(value, "a lock")?;
     let malformed = || Error::corrupt(format!("the row {} is not a lock", hex::encode(row)));
     let metadata = match &value[used..] {
         [] => StagedMetadata::default(),
@@ -168,13 +222,24 @@ pub fn decode(row: &Bytes, value: &[u8]) -> Result<StoredLock> {
         _ => Err(malformed()),
     };
     let kind = match kind {
-        WRITE_LOCK => LockKind::Write { value: staged, metadata },
+        WRITE_LOCK => LockKind::Write {
+            value: staged,
+            metadata,
+        },
         READ_LOCK if input.is_empty() => LockKind::Read,
         RANGE_LOCK => LockKind::Range { end: end()? },
         DELETION_LOCK => LockKind::Deletion { end: end()? },
         _ => return Err(malformed()),
     };
-    Ok(StoredLock { key, txn, primary, prepare_ts, expires_at, kind, others })
+    Ok(StoredLock {
+        key,
+        txn,
+        primary,
+        prepare_ts,
+        expires_at,
+        kind,
+        others,
+    })
 }
 
 /// Returns the staged value in the value of a lock's row, or `None` if it has none or is malformed.

@@ -62,20 +62,38 @@ pub fn prepare(
             return Ok(Outcome::Txn(TxnOutcome::Aborted { reason }));
         }
     };
-    let window = CommitWindow { prepare_ts: context.timestamp, expires_at };
+    let window = CommitWindow {
+        prepare_ts: context.timestamp,
+        expires_at,
+    };
     lock_all(context, primary, part, staged, window)?;
     if let Some(listed) = listed {
-        record::put(context, primary, &TxnRow::Staging { listed: listed.to_vec() });
+        record::put(
+            context,
+            primary,
+            &TxnRow::Staging {
+                listed: listed.to_vec(),
+            },
+        );
     }
     Ok(Outcome::Txn(TxnOutcome::Prepared(window)))
 }
 
 /// Returns the window of the part's locks, if all of them are held.
 fn window_of_locks(view: &dyn View, part: &TxnPart, id: TxnId) -> Result<Option<CommitWindow>> {
-    let keys = part.reads.iter().chain(part.writes.iter().map(TxnWrite::key));
-    let on_ranges = part.ranges.iter().map(|range| lock::own_range_lock(view, range, id));
+    let keys = part
+        .reads
+        .iter()
+        .chain(part.writes.iter().map(TxnWrite::key));
+    let on_ranges = part
+        .ranges
+        .iter()
+        .map(|range| lock::own_range_lock(view, range, id));
     let mut window: Option<CommitWindow> = None;
-    for held in keys.map(|key| lock::own_lock(view, key, id)).chain(on_ranges) {
+    for held in keys
+        .map(|key| lock::own_lock(view, key, id))
+        .chain(on_ranges)
+    {
         let Some(held) = held? else { return Ok(None) };
         window = Some(window.map_or(held.window(), |so_far| so_far.intersect(held.window())));
     }
@@ -88,18 +106,37 @@ fn lock_all(
     primary: &Bytes,
     part: &TxnPart,
     staged: StagedWrites,
-    CommitWindow { prepare_ts, expires_at }: CommitWindow,
+    CommitWindow {
+        prepare_ts,
+        expires_at,
+    }: CommitWindow,
 ) -> Result<()> {
     let written: BTreeSet<&Bytes> = part.writes.iter().map(TxnWrite::key).collect();
     let only_read = part.reads.iter().filter(|key| !written.contains(key));
     let reads = only_read.map(|key| (key.clone(), LockKind::Read));
-    let writes = staged.into_iter().map(|(key, value, metadata)| (key, LockKind::Write { value, metadata }));
-    let ranges =
-        part.ranges.iter().map(|range| (range.start.clone(), LockKind::Range { end: range.end.clone() }));
+    let writes = staged
+        .into_iter()
+        .map(|(key, value, metadata)| (key, LockKind::Write { value, metadata }));
+    let ranges = part.ranges.iter().map(|range| {
+        (
+            range.start.clone(),
+            LockKind::Range {
+                end: range.end.clone(),
+            },
+        )
+    });
     let txn = context.id;
     let locks = reads.chain(writes).chain(ranges).map(|(key, kind)| {
         let primary = primary.clone();
-        StoredLock { key, txn, primary, prepare_ts, expires_at, kind, others: None }
+        StoredLock {
+            key,
+            txn,
+            primary,
+            prepare_ts,
+            expires_at,
+            kind,
+            others: None,
+        }
     });
     lock::acquire_all(context, locks.collect())
 }

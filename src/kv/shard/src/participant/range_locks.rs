@@ -24,7 +24,11 @@ impl RangeLocks {
     /// Reads the range locks of a shard with the given range.
     pub fn load(view: &dyn View, range: &KeyRange) -> Result<Self> {
         let mut locks = Self::default();
-        for row in view.scan(Family::Lock, &mvcc::family_range(Family::Lock, range), Direction::Forward) {
+        for row in view.scan(
+            Family::Lock,
+            &mvcc::family_range(Family::Lock, range),
+            Direction::Forward,
+        ) {
             let (row, value) = row?;
             locks.insert(&row, &value)?;
         }
@@ -51,15 +55,25 @@ impl RangeLocks {
     /// Returns the locks that cover a key.
     pub fn covering<'a>(&'a self, key: &'a [u8]) -> impl Iterator<Item = &'a StoredLock> {
         let after = self.locked.partition_point(|range| range.start <= key);
-        let is_locked = after.checked_sub(1).is_some_and(|place| self.locked[place].contains(key));
-        let locks = self.locks.values().take(if is_locked { usize::MAX } else { 0 });
-        locks.filter(move |(range, _)| range.contains(key)).map(|(_, held)| held)
+        let is_locked = after
+            .checked_sub(1)
+            .is_some_and(|place| self.locked[place].contains(key));
+        let locks = self
+            .locks
+            .values()
+            .take(if is_locked { usize::MAX } else { 0 });
+        locks
+            .filter(move |(range, _)| range.contains(key))
+            .map(|(_, held)| held)
     }
 
     /// Returns the locks that overlap a range.
     pub fn overlapping<'a>(&'a self, other: &'a KeyRange) -> impl Iterator<Item = &'a StoredLock> {
         let is_locked = !other.overlapping(&self.locked).is_empty();
-        let locks = self.locks.values().take(if is_locked { usize::MAX } else { 0 });
+        let locks = self
+            .locks
+            .values()
+            .take(if is_locked { usize::MAX } else { 0 });
         locks
             .filter(move |(range, _)| range.contains(&other.start) || other.contains(&range.start))
             .map(|(_, held)| held)
@@ -77,7 +91,8 @@ impl RangeLocks {
 
     fn compute_union(&mut self) {
         self.locked.clear();
-        self.locked.extend(self.locks.values().map(|(range, _)| range.clone()));
+        self.locked
+            .extend(self.locks.values().map(|(range, _)| range.clone()));
         self.locked = KeyRange::merge(std::mem::take(&mut self.locked));
     }
 }

@@ -48,7 +48,9 @@ impl TxnRow {
             Self::Aborted { reason } => Some(TxnOutcome::Aborted { reason }),
             // Another kind of command has used this id, so a transaction with the same id can no longer be
             // committed.
-            Self::Outcome(_) => Some(TxnOutcome::Aborted { reason: AbortReason::RolledBack }),
+            Self::Outcome(_) => Some(TxnOutcome::Aborted {
+                reason: AbortReason::RolledBack,
+            }),
         }
     }
 
@@ -71,7 +73,9 @@ fn row_key(key: &[u8], id: RequestId) -> Bytes {
 }
 
 pub fn parse_key(mut row: &[u8]) -> Option<(Bytes, RequestId)> {
-    ordered::take_bytes(&mut row).zip(ordered::take_id(&mut row)).filter(|_| row.is_empty())
+    ordered::take_bytes(&mut row)
+        .zip(ordered::take_id(&mut row))
+        .filter(|_| row.is_empty())
 }
 
 pub fn decode(value: &[u8]) -> Result<TxnRow> {
@@ -80,9 +84,20 @@ pub fn decode(value: &[u8]) -> Result<TxnRow> {
 
 /// Returns the row of the request `id` at `key`, or `None` if there is no such row. A row that garbage
 /// collection may remove also counts as absent, so that results don't depend on which replica leads.
-pub fn get(view: &dyn View, key: &[u8], id: RequestId, safe_point: Timestamp) -> Result<Option<TxnRow>> {
-    let Some(value) = view.get(Family::Txn, &row_key(key, id))? else { return Ok(None) };
-    if may_drop_record(id, &value, safe_point)? { Ok(None) } else { decode(&value).map(Some) }
+pub fn get(
+    view: &dyn View,
+    key: &[u8],
+    id: RequestId,
+    safe_point: Timestamp,
+) -> Result<Option<TxnRow>> {
+    let Some(value) = view.get(Family::Txn, &row_key(key, id))? else {
+        return Ok(None);
+    };
+    if may_drop_record(id, &value, safe_point)? {
+        Ok(None)
+    } else {
+        decode(&value).map(Some)
+    }
 }
 
 /// Returns the row of the command at `key`, like [`get`].
@@ -93,19 +108,27 @@ pub fn own(context: &CommandContext<'_, '_>, key: &[u8]) -> Result<Option<TxnRow
 /// Writes a row at `key` under the command's id. It must not replace a COMMITTED record.
 pub fn put(context: &mut CommandContext<'_, '_>, key: &[u8], row: &TxnRow) {
     context.state.counts.committed += u64::from(matches!(row, TxnRow::Committed { .. }));
-    context.overlay.put(Family::Txn, row_key(key, context.id), codec::encode(row));
+    context
+        .overlay
+        .put(Family::Txn, row_key(key, context.id), codec::encode(row));
 }
 
 /// Deletes the COMMITTED record of the command's transaction. `key` is the transaction's primary key.
 pub fn delete(context: &mut CommandContext<'_, '_>, key: &[u8]) {
     context.state.counts.committed = context.state.counts.committed.saturating_sub(1);
-    context.overlay.delete(Family::Txn, row_key(key, context.id));
+    context
+        .overlay
+        .delete(Family::Txn, row_key(key, context.id));
 }
 
 /// Records at `key` that the command's transaction is aborted, so that a later prepare of this key is
 /// refused. If a decision is already recorded, it is kept. If the transaction is so old that every prepare
 /// would be refused anyway, nothing is recorded.
-pub fn put_aborted(context: &mut CommandContext<'_, '_>, key: &[u8], reason: AbortReason) -> Result<()> {
+pub fn put_aborted(
+    context: &mut CommandContext<'_, '_>,
+    key: &[u8],
+    reason: AbortReason,
+) -> Result<()> {
     let existing = own(context, key)?;
     if context.too_old().is_none() && existing.and_then(TxnRow::result).is_none() {
         put(context, key, &TxnRow::Aborted { reason });
@@ -126,7 +149,9 @@ pub fn find_result<'k>(
     if let Some(key) = first_written
         && let Some(row) = context.own_version(key, context.current(key)?.as_ref())?
     {
-        return Ok(Some(TxnOutcome::Committed { commit_ts: row.version.commit_ts }));
+        return Ok(Some(TxnOutcome::Committed {
+            commit_ts: row.version.commit_ts,
+        }));
     }
     let mut known = None;
     for key in keys {

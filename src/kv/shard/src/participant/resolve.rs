@@ -9,7 +9,9 @@ use crate::context::CommandContext;
 use crate::entry_rows::StagedVersion;
 use kvorum_rows::mvcc;
 use kvorum_types::bugs::{self, Bug};
-use kvorum_types::{AbortReason, Decision, KeyRange, Outcome, Result, Timestamp, TxnOutcome, limits};
+use kvorum_types::{
+    AbortReason, Decision, KeyRange, Outcome, Result, Timestamp, TxnOutcome, limits,
+};
 
 /// Resolves the transaction's locks in the part of `span` that belongs to this shard.
 ///
@@ -33,7 +35,8 @@ pub fn resolve_locks(
             covered.end = Some(rest);
         }
     }
-    let covered = covered.unwrap_or_else(|| KeyRange::new(span.start.clone(), Some(span.start.clone())));
+    let covered =
+        covered.unwrap_or_else(|| KeyRange::new(span.start.clone(), Some(span.start.clone())));
     Ok(Outcome::Txn(TxnOutcome::LocksResolved { covered }))
 }
 
@@ -64,7 +67,9 @@ pub fn release(
     let mut previous = None;
     for held in locks {
         if let Decision::Committed { commit_ts } = decision {
-            if previous.replace(held.key.clone()).is_some_and(|previous| previous != held.key)
+            if previous
+                .replace(held.key.clone())
+                .is_some_and(|previous| previous != held.key)
                 && context.is_full()
             {
                 released.rest = Some(held.key);
@@ -114,7 +119,10 @@ fn refer_to_lock(
     let is_inline = value.len() <= limits::MAX_INLINE_VALUE_BYTES;
     let writes = context.overlay.batch().entries().len();
     if writes > writes_before && is_in_earlier_entry && is_inline && !value.is_empty() {
-        context.staged.push(StagedVersion { position: writes - 1, value_bytes: value.len() });
+        context.staged.push(StagedVersion {
+            position: writes - 1,
+            value_bytes: value.len(),
+        });
     }
 }
 
@@ -123,11 +131,17 @@ fn refer_to_lock(
 /// no version that proves the commit. If this command is repeated later, it finds the record instead. Locks from
 /// before the last split or merge may always come from several commands.
 fn has_several_prepares(locks: &[StoredLock], range_since: Timestamp) -> bool {
-    locks.iter().any(|held| held.prepare_ts < range_since || held.prepare_ts != locks[0].prepare_ts)
+    locks
+        .iter()
+        .any(|held| held.prepare_ts < range_since || held.prepare_ts != locks[0].prepare_ts)
 }
 
 /// Records at a key that the transaction was committed.
-fn record_commit(context: &mut CommandContext<'_, '_>, key: &Bytes, commit_ts: Timestamp) -> Result<()> {
+fn record_commit(
+    context: &mut CommandContext<'_, '_>,
+    key: &Bytes,
+    commit_ts: Timestamp,
+) -> Result<()> {
     if !bugs::on(Bug::ReadOnlyResolutionNotRecorded) && record::own(context, key)?.is_none() {
         let committed = TxnRow::Outcome(Outcome::Txn(TxnOutcome::Committed { commit_ts }));
         record::put(context, key, &committed);

@@ -9,7 +9,8 @@ use crate::ShardState;
 use kvorum_rows::engine::{Family, View};
 use kvorum_rows::mvcc;
 use kvorum_types::{
-    CommitWindow, Direction, Error, KeyRange, Lock, Outcome, Result, Timestamp, TxnId, TxnOutcome, TxnStatus,
+    CommitWindow, Direction, Error, KeyRange, Lock, Outcome, Result, Timestamp, TxnId, TxnOutcome,
+    TxnStatus,
 };
 
 /// Returns the status of a transaction at its primary key. If there is no transaction record, a version that
@@ -22,7 +23,12 @@ use kvorum_types::{
 /// # Errors
 ///
 /// Errors of the storage engine; `Corrupt` if a row is malformed.
-pub fn txn_status(view: &dyn View, state: &ShardState, primary: &[u8], id: TxnId) -> Result<TxnStatus> {
+pub fn txn_status(
+    view: &dyn View,
+    state: &ShardState,
+    primary: &[u8],
+    id: TxnId,
+) -> Result<TxnStatus> {
     let committed = |commit_ts, spans| TxnStatus::Committed { commit_ts, spans };
     match record::get(view, primary, id, state.safe_point)? {
         Some(TxnRow::Staging { listed }) => return Ok(TxnStatus::Staging { listed }),
@@ -34,8 +40,17 @@ pub fn txn_status(view: &dyn View, state: &ShardState, primary: &[u8], id: TxnId
         Some(TxnRow::Outcome(_)) | None => {}
     }
     let current = mvcc::current(view, primary, state.safe_point)?;
-    let written = mvcc::written_by(view, state.histories(), primary, current.as_ref(), id, state.safe_point)?;
-    Ok(written.map_or(TxnStatus::Missing, |row| committed(row.version.commit_ts, Vec::new())))
+    let written = mvcc::written_by(
+        view,
+        state.histories(),
+        primary,
+        current.as_ref(),
+        id,
+        state.safe_point,
+    )?;
+    Ok(written.map_or(TxnStatus::Missing, |row| {
+        committed(row.version.commit_ts, Vec::new())
+    }))
 }
 
 /// Returns the resolved timestamp of a replica: the data at or below it will not change any more. It is
@@ -60,7 +75,10 @@ pub fn locked_at(view: &dyn View, key: &[u8], id: TxnId) -> Result<Option<Commit
     if let Some(held) = lock::own_lock(view, key, id)? {
         return Ok(Some(held.window()));
     }
-    Ok(lock::find(lock::range_locks_from(view, key), |held| held.txn == id)?.map(|held| held.window()))
+    Ok(
+        lock::find(lock::range_locks_from(view, key), |held| held.txn == id)?
+            .map(|held| held.window()),
+    )
 }
 
 /// Returns the locks in `range` that were acquired before the timestamp `before`, sorted by key. `range`
@@ -81,7 +99,10 @@ pub fn expired_locks(
     let mut expired: Vec<Lock> = Vec::new();
     for held in lock::scan(view, range, Direction::Forward) {
         let held = held?;
-        if held.prepare_ts < before && !known(held.txn) && expired.iter().all(|lock| lock.txn != held.txn) {
+        if held.prepare_ts < before
+            && !known(held.txn)
+            && expired.iter().all(|lock| lock.txn != held.txn)
+        {
             if expired.len() >= limit {
                 break;
             }
@@ -129,23 +150,41 @@ pub fn unfinished_txns(
 ) -> Result<CommittedRecords> {
     let mut found = Vec::new();
     let mut total = 0;
-    for row in view.scan(Family::Txn, &mvcc::family_range(Family::Txn, range), Direction::Forward) {
+    for row in view.scan(
+        Family::Txn,
+        &mvcc::family_range(Family::Txn, range),
+        Direction::Forward,
+    ) {
         let (row, value) = row?;
         if found.len() >= limit {
-            return Ok(CommittedRecords { unfinished: found, total: None });
+            return Ok(CommittedRecords {
+                unfinished: found,
+                total: None,
+            });
         }
         if is_committed(&value)?
             && let TxnRow::Committed { commit_ts, spans } = record::decode(&value)?
         {
             let (primary, txn) = record::parse_key(&row).ok_or_else(|| {
-                Error::corrupt(format!("the row {} is not a transaction record", hex::encode(&row)))
+                Error::corrupt(format!(
+                    "the row {} is not a transaction record",
+                    hex::encode(&row)
+                ))
             })?;
             total += 1;
             if known(txn) {
                 continue;
             }
-            found.push(UnfinishedTxn { txn, primary, commit_ts, spans });
+            found.push(UnfinishedTxn {
+                txn,
+                primary,
+                commit_ts,
+                spans,
+            });
         }
     }
-    Ok(CommittedRecords { unfinished: found, total: Some(total) })
+    Ok(CommittedRecords {
+        unfinished: found,
+        total: Some(total),
+    })
 }

@@ -45,7 +45,11 @@ pub enum ValidationResult {
 }
 
 /// Validates a shard's part of a transaction. `is_whole` means that the transaction touches no other shard.
-pub fn check(context: &CommandContext<'_, '_>, part: &TxnPart, is_whole: bool) -> Result<ValidationResult> {
+pub fn check(
+    context: &CommandContext<'_, '_>,
+    part: &TxnPart,
+    is_whole: bool,
+) -> Result<ValidationResult> {
     if let Some(refusal) = context.too_old() {
         return Ok(ValidationResult::Refused(refusal));
     }
@@ -56,8 +60,13 @@ pub fn check(context: &CommandContext<'_, '_>, part: &TxnPart, is_whole: bool) -
     }
     let reads = part.reads.iter().map(|key| Access::Read(key));
     let writes = part.writes.iter().map(|write| Access::Write(write.key()));
-    for access in reads.chain(writes).chain(part.ranges.iter().map(Access::Range)) {
-        let Some(lock) = lock::find_conflict(context, access)? else { continue };
+    for access in reads
+        .chain(writes)
+        .chain(part.ranges.iter().map(Access::Range))
+    {
+        let Some(lock) = lock::find_conflict(context, access)? else {
+            continue;
+        };
         if is_whole || may_wait(context, access, &lock) {
             return Ok(ValidationResult::Refused(Refusal::Locked(lock)));
         }
@@ -82,13 +91,22 @@ fn find_abort_reason(
         return Ok(Some(AbortReason::OverBudget(excess)));
     }
     let start_ts = context.id.seen_ts;
-    if context.state.constraints.changed_after(start_ts, &part.writes) {
+    if context
+        .state
+        .constraints
+        .changed_after(start_ts, &part.writes)
+    {
         return Ok(Some(AbortReason::ConstraintChanged));
     }
     for key in &part.reads {
-        let Some(row) = context.current(key)? else { continue };
+        let Some(row) = context.current(key)? else {
+            continue;
+        };
         if row.version.commit_ts > start_ts && !has_only_a_condition(part, key) {
-            return Ok(Some(AbortReason::Changed { key: key.clone(), commit_ts: row.version.commit_ts }));
+            return Ok(Some(AbortReason::Changed {
+                key: key.clone(),
+                commit_ts: row.version.commit_ts,
+            }));
         }
         *expires_at = Timestamp::earlier(*expires_at, after_start(row.version.expiry(), start_ts));
     }
@@ -104,9 +122,14 @@ fn find_abort_reason(
             *expires_at = Timestamp::earlier(*expires_at, validation.expires_at());
             progress
         }
-        None => {
-            validate_rows(view, &part.ranges, &Bytes::new(), start_ts, meter.budget().range_rows, expires_at)?
-        }
+        None => validate_rows(
+            view,
+            &part.ranges,
+            &Bytes::new(),
+            start_ts,
+            meter.budget().range_rows,
+            expires_at,
+        )?,
     };
     match step {
         ValidationProgress::Changed(change) => Ok(Some(change)),
@@ -156,7 +179,10 @@ fn stage_writes(
             && !bugs::on(Bug::LockingReadTrusted)
         {
             let commit_ts = row.map_or(context.timestamp, |row| row.version.commit_ts);
-            return Ok(ValidationResult::Aborted(AbortReason::Changed { key: key.clone(), commit_ts }));
+            return Ok(ValidationResult::Aborted(AbortReason::Changed {
+                key: key.clone(),
+                commit_ts,
+            }));
         }
     }
     let mut staged = Vec::with_capacity(part.writes.len());
@@ -171,7 +197,9 @@ fn stage_writes(
             match stored_sum(key, existing, *delta) {
                 Ok(sum) => value = Some(counter::text(sum)),
                 Err(refusal) => {
-                    return Ok(ValidationResult::Aborted(AbortReason::Counter(Box::new(refusal))));
+                    return Ok(ValidationResult::Aborted(AbortReason::Counter(Box::new(
+                        refusal,
+                    ))));
                 }
             }
         }

@@ -36,7 +36,8 @@ use kvorum_rows::shard_history::InheritedHistory;
 use kvorum_types::bugs::{self, Bug};
 use kvorum_types::codec;
 use kvorum_types::{
-    Epoch, KeyRange, MergeRefusalReason, Outcome, Refusal, Result, ShardDescriptor, ShardId, Timestamp,
+    Epoch, KeyRange, MergeRefusalReason, Outcome, Refusal, Result, ShardDescriptor, ShardId,
+    Timestamp,
 };
 
 /// The maximum of [`TxnCounts::committed`] after a merge, which is far above any real number of records.
@@ -49,7 +50,11 @@ pub fn freeze(state: &mut ShardState, timestamp: Timestamp, into: ShardId) -> Ou
         return Outcome::Refused(Refusal::ReplicasChanging);
     }
     let range = state.descriptor.range.clone();
-    state.frozen = Some(FrozenShard { into, range: range.clone(), at: timestamp });
+    state.frozen = Some(FrozenShard {
+        into,
+        range: range.clone(),
+        at: timestamp,
+    });
     if !bugs::on(Bug::MergeWithoutFreeze) {
         state.descriptor.range = KeyRange::new(range.start.clone(), Some(range.start));
     }
@@ -97,15 +102,21 @@ pub fn absorb(context: &mut CommandContext<'_, '_>, neighbour: &Bytes) -> Result
     state.safe_point = state.safe_point.max(neighbour.safe_point);
     state.history_start = state.history_start.max(neighbour.history_start);
     state.truncated = state.truncated.max(neighbour.truncated);
-    state.inherited.retain(|history| history.through > state.safe_point);
+    state
+        .inherited
+        .retain(|history| history.through > state.safe_point);
     state.garbage = state.garbage.plus(neighbour.garbage);
     state.constraints.absorb(&neighbour.constraints, timestamp);
     state.end_since = neighbour.end_since;
     state.range_since = timestamp;
-    let ShardDescriptor { range: own, epoch, .. } = &mut state.descriptor;
+    let ShardDescriptor {
+        range: own, epoch, ..
+    } = &mut state.descriptor;
     own.end = range.end;
     *epoch = Epoch(epoch.0.max(neighbour.descriptor.epoch.0) + 1);
-    Ok(Outcome::Absorbed { shard: state.descriptor.clone() })
+    Ok(Outcome::Absorbed {
+        shard: state.descriptor.clone(),
+    })
 }
 
 /// Returns the range of the neighbour if the shard can absorb it.
@@ -114,7 +125,10 @@ fn check(
     timestamp: Timestamp,
     neighbour: &ShardState,
 ) -> Result<KeyRange, MergeRefusalReason> {
-    let frozen = neighbour.frozen.as_ref().filter(|frozen| frozen.into == state.descriptor.id);
+    let frozen = neighbour
+        .frozen
+        .as_ref()
+        .filter(|frozen| frozen.into == state.descriptor.id);
     let frozen = frozen.ok_or(MergeRefusalReason::NotAdjacent)?;
     // The range of this shard must not have changed since the freeze. Otherwise, this shard may already have
     // absorbed the neighbour, or the neighbour may have been unfrozen because another shard confirmed the
@@ -123,7 +137,13 @@ fn check(
     if !is_adjacent || state.range_since > frozen.at {
         return Err(MergeRefusalReason::NotAdjacent);
     }
-    if state.descriptor.replicas.iter().sorted().ne(neighbour.descriptor.replicas.iter().sorted()) {
+    if state
+        .descriptor
+        .replicas
+        .iter()
+        .sorted()
+        .ne(neighbour.descriptor.replicas.iter().sorted())
+    {
         return Err(MergeRefusalReason::DifferentReplicas);
     }
     if timestamp > frozen.deadline() {
@@ -140,7 +160,10 @@ fn inherited(state: &ShardState, neighbour: &ShardState) -> Vec<InheritedHistory
         if history.shard == state.descriptor.id {
             continue;
         }
-        match inherited.iter_mut().find(|known| known.shard == history.shard) {
+        match inherited
+            .iter_mut()
+            .find(|known| known.shard == history.shard)
+        {
             Some(known) if known.through < history.through => *known = history,
             Some(_) => {}
             None => inherited.push(history),

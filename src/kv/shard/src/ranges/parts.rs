@@ -23,7 +23,12 @@ pub fn parts(range: &KeyRange, part_bytes: u64, estimate: SizeEstimator<'_>) -> 
     let mut parts = Vec::new();
     let mut start = range.start.clone();
     for number in 1..estimate(range).div_ceil(part_bytes) {
-        let end = search(range, number * part_bytes, part_bytes / ERROR_DIVISOR, estimate);
+        let end = search(
+            range,
+            number * part_bytes,
+            part_bytes / ERROR_DIVISOR,
+            estimate,
+        );
         if end > start && range.contains(&end) {
             parts.push(KeyRange::new(start, Some(end.clone())));
             start = end;
@@ -34,14 +39,25 @@ pub fn parts(range: &KeyRange, part_bytes: u64, estimate: SizeEstimator<'_>) -> 
 }
 
 /// Returns a key before which `range` has about `offset_bytes`. The key need not exist, and may be outside the range.
-pub(super) fn key_at_offset(range: &KeyRange, offset_bytes: u64, estimate: SizeEstimator<'_>) -> Bytes {
+pub(super) fn key_at_offset(
+    range: &KeyRange,
+    offset_bytes: u64,
+    estimate: SizeEstimator<'_>,
+) -> Bytes {
     search(range, offset_bytes, offset_bytes / ERROR_DIVISOR, estimate)
 }
 
-fn search(range: &KeyRange, offset_bytes: u64, error_bytes: u64, estimate: SizeEstimator<'_>) -> Bytes {
+fn search(
+    range: &KeyRange,
+    offset_bytes: u64,
+    error_bytes: u64,
+    estimate: SizeEstimator<'_>,
+) -> Bytes {
     let size_bytes = |keys: KeyRange| range.intersect(&keys).map_or(0, |keys| estimate(&keys));
     let mut key = Bytes::new();
-    while key.len() < limits::MAX_KEY_BYTES && size_bytes(KeyRange::prefix(key.clone())) > error_bytes {
+    while key.len() < limits::MAX_KEY_BYTES
+        && size_bytes(KeyRange::prefix(key.clone())) > error_bytes
+    {
         let extended = |byte: u8| Bytes::from([&key[..], &[byte][..]].concat());
         let mut byte = 0_u8;
         for bit in (0..u8::BITS).rev() {

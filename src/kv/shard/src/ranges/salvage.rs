@@ -48,7 +48,9 @@ pub struct RangeCopy {
 
 /// Divides all keys into sorted ranges. Returns each with the position of its newest copy, or `None` if it has no copy.
 pub fn newest_copies(copies: &[RangeCopy]) -> Vec<(KeyRange, Option<usize>)> {
-    let bounds = copies.iter().flat_map(|copy| copy.range.end.iter().chain([&copy.range.start]));
+    let bounds = copies
+        .iter()
+        .flat_map(|copy| copy.range.end.iter().chain([&copy.range.start]));
     let starts: BTreeSet<Bytes> = bounds.cloned().chain([Bytes::new()]).collect();
     let mut ranges: Vec<(KeyRange, Option<usize>)> = Vec::new();
     for start in starts {
@@ -64,10 +66,17 @@ pub fn newest_copies(copies: &[RangeCopy]) -> Vec<(KeyRange, Option<usize>)> {
 }
 
 fn newest_copy(copies: &[RangeCopy], key: &[u8]) -> Option<usize> {
-    let with_key = || copies.iter().enumerate().filter(|(_, copy)| copy.range.contains(key));
+    let with_key = || {
+        copies
+            .iter()
+            .enumerate()
+            .filter(|(_, copy)| copy.range.contains(key))
+    };
     let (_, owner) = with_key().max_by_key(|(_, copy)| (!copy.has_diverged, copy.owned))?;
     let of_owner = with_key().filter(|(_, copy)| copy.shard == owner.shard);
-    of_owner.max_by_key(|(_, copy)| (!copy.has_diverged, copy.last_entry)).map(|(position, _)| position)
+    of_owner
+        .max_by_key(|(_, copy)| (!copy.has_diverged, copy.last_entry))
+        .map(|(position, _)| position)
 }
 
 /// The result of [`end_open_txns`].
@@ -90,7 +99,10 @@ type RangeViews<'r, 'v> = [(&'r KeyRange, &'v dyn View)];
 /// Errors of the engine, and `Corrupt` if a row is malformed.
 pub fn end_open_txns(ranges: &RangeViews<'_, '_>) -> Result<SalvagedTxns> {
     let mut primaries = BTreeMap::new();
-    for held in ranges.iter().flat_map(|(range, view)| lock::scan(*view, range, Direction::Forward)) {
+    for held in ranges
+        .iter()
+        .flat_map(|(range, view)| lock::scan(*view, range, Direction::Forward))
+    {
         let held = held?;
         if held.is_write() {
             primaries.insert(held.txn, held.primary);
@@ -102,22 +114,32 @@ pub fn end_open_txns(ranges: &RangeViews<'_, '_>) -> Result<SalvagedTxns> {
     }
     let mut committed = HashMap::new();
     for (txn, primary) in &primaries {
-        committed.extend(commit_ts_at_primary(ranges, primary, *txn)?.map(|commit_ts| (*txn, commit_ts)));
+        committed.extend(
+            commit_ts_at_primary(ranges, primary, *txn)?.map(|commit_ts| (*txn, commit_ts)),
+        );
     }
     for (range, view) in ranges {
         if committed.len() == primaries.len() {
             break;
         }
         // Any version that a transaction has written proves its commit (rule R6).
-        let since = primaries.keys().next().map_or(Timestamp::ZERO, |oldest| oldest.seen_ts);
-        let history = shard_history::stored(*view, Family::History)?.into_iter().flat_map(|shard| {
-            view.scan(
-                Family::History,
-                &shard_history::between(shard, since, Timestamp::MAX),
-                Direction::Forward,
-            )
-        });
-        for row in view.scan(Family::Current, range, Direction::Forward).chain(history) {
+        let since = primaries
+            .keys()
+            .next()
+            .map_or(Timestamp::ZERO, |oldest| oldest.seen_ts);
+        let history = shard_history::stored(*view, Family::History)?
+            .into_iter()
+            .flat_map(|shard| {
+                view.scan(
+                    Family::History,
+                    &shard_history::between(shard, since, Timestamp::MAX),
+                    Direction::Forward,
+                )
+            });
+        for row in view
+            .scan(Family::Current, range, Direction::Forward)
+            .chain(history)
+        {
             let Version { id, commit_ts, .. } = VersionRow::decode(row?.1)?.version;
             committed.extend(primaries.contains_key(&id).then_some((id, commit_ts)));
         }
@@ -126,7 +148,11 @@ pub fn end_open_txns(ranges: &RangeViews<'_, '_>) -> Result<SalvagedTxns> {
         .iter()
         .map(|(range, view)| write_committed(*view, range, &committed))
         .collect::<Result<_>>()?;
-    Ok(SalvagedTxns { rows, committed: committed.len(), rolled_back: primaries.len() - committed.len() })
+    Ok(SalvagedTxns {
+        rows,
+        committed: committed.len(),
+        rolled_back: primaries.len() - committed.len(),
+    })
 }
 
 /// Returns the commit timestamp if the transaction record proves the commit (rule R4).
@@ -135,14 +161,24 @@ fn commit_ts_at_primary(
     primary: &[u8],
     txn: TxnId,
 ) -> Result<Option<Timestamp>> {
-    let view_of = |key: &[u8]| ranges.iter().find(|(range, _)| range.contains(key)).map(|(_, view)| *view);
-    let Some(view) = view_of(primary) else { return Ok(None) };
+    let view_of = |key: &[u8]| {
+        ranges
+            .iter()
+            .find(|(range, _)| range.contains(key))
+            .map(|(_, view)| *view)
+    };
+    let Some(view) = view_of(primary) else {
+        return Ok(None);
+    };
     match record::get(view, primary, txn, Timestamp::ZERO)? {
         Some(TxnRow::Committed { commit_ts, .. }) => Ok(Some(commit_ts)),
         Some(TxnRow::Staging { listed }) => {
             let mut commit_ts = None;
             for key in &listed {
-                let held = view_of(key).map(|view| lock::own_lock(view, key, txn)).transpose()?.flatten();
+                let held = view_of(key)
+                    .map(|view| lock::own_lock(view, key, txn))
+                    .transpose()?
+                    .flatten();
                 let Some(held) = held else { return Ok(None) };
                 commit_ts = commit_ts.max(Some(held.prepare_ts));
             }
@@ -159,20 +195,37 @@ fn write_committed(
 ) -> Result<WrittenRows> {
     let mut overlay = Overlay::new(view);
     for held in lock::scan(view, range, Direction::Forward) {
-        let StoredLock { key, txn, kind: LockKind::Write { value, metadata }, .. } = held? else { continue };
-        let Some(&commit_ts) = committed.get(&txn) else { continue };
+        let StoredLock {
+            key,
+            txn,
+            kind: LockKind::Write { value, metadata },
+            ..
+        } = held?
+        else {
+            continue;
+        };
+        let Some(&commit_ts) = committed.get(&txn) else {
+            continue;
+        };
         let previous = mvcc::current(view, &key, Timestamp::ZERO)?;
         let version = metadata.version(previous.as_ref(), commit_ts, txn, value);
         // No history is kept, so the id of the writing shard is irrelevant.
         mvcc::write(&mut overlay, ShardId::SYSTEM, &key, None, &version)?;
     }
     for held in lock::deletions_from(view, &Bytes::new(), range)? {
-        let commit_ts = committed.get(&held.txn).filter(|commit_ts| held.deletes_at(**commit_ts));
-        let (Some(&commit_ts), Some(deleted)) = (commit_ts, held.range().intersect(range)) else { continue };
+        let commit_ts = committed
+            .get(&held.txn)
+            .filter(|commit_ts| held.deletes_at(**commit_ts));
+        let (Some(&commit_ts), Some(deleted)) = (commit_ts, held.range().intersect(range)) else {
+            continue;
+        };
         let tombstone = Version::tombstone(commit_ts, held.txn);
         for found in mvcc::scan(view, &deleted, Direction::Forward, Timestamp::MAX) {
             let found = found?;
-            if found.row.is_some_and(|row| row.version.commit_ts < commit_ts) {
+            if found
+                .row
+                .is_some_and(|row| row.version.commit_ts < commit_ts)
+            {
                 mvcc::write(&mut overlay, ShardId::SYSTEM, &found.key, None, &tombstone)?;
             }
         }
@@ -194,20 +247,33 @@ mod tests {
         let range = KeyRange::new(&keys[..1], Some(keys[1..].into()));
         let owned = (Timestamp(ts), proof);
         let last_entry = (term, NodeId(1), index);
-        RangeCopy { shard: ShardId(shard), range, owned, last_entry, has_diverged: false }
+        RangeCopy {
+            shard: ShardId(shard),
+            range,
+            owned,
+            last_entry,
+            has_diverged: false,
+        }
     }
 
     /// Returns the bounds of the ranges, with the chosen copies between them.
     fn chosen(copies: &[RangeCopy]) -> String {
         let show = |(range, copy): (KeyRange, Option<usize>)| {
-            format!("{}{}", range.start.escape_ascii(), copy.map_or("-".into(), |copy| copy.to_string()))
+            format!(
+                "{}{}",
+                range.start.escape_ascii(),
+                copy.map_or("-".into(), |copy| copy.to_string())
+            )
         };
         newest_copies(copies).into_iter().map(show).collect()
     }
 
     #[test]
     fn a_newer_term_wins_over_a_longer_log_unless_its_replica_has_diverged() {
-        let mut copies = [copy(7, "az", (90, Applied), (4, 51)), copy(7, "az", (100, Applied), (3, 60))];
+        let mut copies = [
+            copy(7, "az", (90, Applied), (4, 51)),
+            copy(7, "az", (100, Applied), (3, 60)),
+        ];
         assert_eq!(chosen(&copies), "-a0z-");
         copies[0].has_diverged = true;
         assert_eq!(chosen(&copies), "-a1z-");
@@ -220,16 +286,24 @@ mod tests {
         let right = copy(8, "mz", (20, Applied), (1, 2));
         assert_eq!(chosen(&[old.clone(), left.clone()]), "-a1m0z-");
         assert_eq!(chosen(&[right.clone(), old.clone(), left]), "-a2m0z-");
-        assert_eq!(chosen(&[copy(7, "az", (40, Applied), (9, 80)), right, old]), "-a0z-");
+        assert_eq!(
+            chosen(&[copy(7, "az", (40, Applied), (9, 80)), right, old]),
+            "-a0z-"
+        );
     }
 
     #[test]
     fn a_merge_in_the_log_counts_unless_the_shard_was_unfrozen() {
         let absorbed = copy(7, "mz", (20, Absorbed), (1, 9));
-        for (owned, expected) in
-            [((20, Applied), "-m0z-"), ((20, Unfrozen), "-m1z-"), ((21, Applied), "-m1z-")]
-        {
-            assert_eq!(chosen(&[absorbed.clone(), copy(8, "mz", owned, (1, 5))]), expected);
+        for (owned, expected) in [
+            ((20, Applied), "-m0z-"),
+            ((20, Unfrozen), "-m1z-"),
+            ((21, Applied), "-m1z-"),
+        ] {
+            assert_eq!(
+                chosen(&[absorbed.clone(), copy(8, "mz", owned, (1, 5))]),
+                expected
+            );
         }
     }
 }

@@ -44,7 +44,9 @@ pub fn split(
     let timestamp = context.timestamp;
     let range = state.descriptor.range.clone();
     if *at == range.start || !keyspace::is_split_key(at) {
-        return Ok(Outcome::Refused(Refusal::InvalidSplitKey { at: at.clone() }));
+        return Ok(Outcome::Refused(Refusal::InvalidSplitKey {
+            at: at.clone(),
+        }));
     }
     if state.replicas_changing {
         return Ok(Outcome::Refused(Refusal::ReplicasChanging));
@@ -61,18 +63,30 @@ pub fn split(
     // Overlapping range locks of one transaction can have become equal, so count them again.
     let locks_before = count(state.counts, overlay, &state.descriptor.range)?.locks;
     state.counts = count(state.counts, overlay, &kept)?;
-    assert_eq!(state.counts.locks + counts.locks, locks_before, "rule R10: a split keeps all locks");
+    assert_eq!(
+        state.counts.locks + counts.locks,
+        locks_before,
+        "rule R10: a split keeps all locks"
+    );
     if state.counts.has_locked_ranges() {
-        let beyond =
-            lock::find(lock::scan(overlay, &kept, Direction::Forward), |held| held.range().contains(at))?;
-        assert!(beyond.is_none(), "rule R10: no lock reaches beyond its shard");
+        let beyond = lock::find(lock::scan(overlay, &kept, Direction::Forward), |held| {
+            held.range().contains(at)
+        })?;
+        assert!(
+            beyond.is_none(),
+            "rule R10: no lock reaches beyond its shard"
+        );
     }
     let epoch = Epoch(state.descriptor.epoch.0 + 1);
     let inherited = changes::changelogs(state, timestamp).collect();
     let replicas = state.descriptor.replicas.clone();
     state.garbage = state.garbage.half();
     let new = ShardState {
-        closed: if bugs::on(Bug::SplitForgetsClosedTimestamp) { Timestamp::ZERO } else { timestamp },
+        closed: if bugs::on(Bug::SplitForgetsClosedTimestamp) {
+            Timestamp::ZERO
+        } else {
+            timestamp
+        },
         checksum: child.0 ^ timestamp.0,
         safe_point: state.safe_point,
         truncated: state.truncated,
@@ -85,7 +99,12 @@ pub fn split(
         is_start_fixed: by_operator,
         end_since: state.end_since,
         range_since: timestamp,
-        ..ShardState::new(ShardDescriptor { id: child, range: moved, epoch, replicas })
+        ..ShardState::new(ShardDescriptor {
+            id: child,
+            range: moved,
+            epoch,
+            replicas,
+        })
     };
     state.descriptor.range = kept;
     state.descriptor.epoch = epoch;
@@ -99,6 +118,13 @@ pub fn split(
 /// the whole shard. If the shard has locks, those in the part are counted. The number of COMMITTED records is
 /// copied, so it can be too high.
 fn count(all: TxnCounts, overlay: &Overlay<'_>, range: &KeyRange) -> Result<TxnCounts> {
-    let locks = if all.locks > 0 { lock::count(overlay, range)? } else { TxnCounts::default() };
-    Ok(TxnCounts { committed: all.committed, ..locks })
+    let locks = if all.locks > 0 {
+        lock::count(overlay, range)?
+    } else {
+        TxnCounts::default()
+    };
+    Ok(TxnCounts {
+        committed: all.committed,
+        ..locks
+    })
 }

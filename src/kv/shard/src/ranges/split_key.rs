@@ -45,19 +45,38 @@ pub fn split_key_for_size(
     share: f64,
     estimate: SizeEstimator<'_>,
 ) -> Result<Option<Bytes>> {
-    let Some(first) = first_key(view, range, Direction::Forward)? else { return Ok(None) };
+    let Some(first) = first_key(view, range, Direction::Forward)? else {
+        return Ok(None);
+    };
     let estimate = (estimate(range) > MAX_READ_BYTES).then_some(estimate);
-    let rows = MeasuredRows { view, range, estimate };
+    let rows = MeasuredRows {
+        view,
+        range,
+        estimate,
+    };
     let total_bytes = rows.bytes_before(range.end.clone())?;
     let offset_bytes = total_bytes.min((total_bytes as f64 * share) as u64);
-    let Some(key) = rows.key_at(offset_bytes)? else { return Ok(None) };
-    let tolerance_bytes = offset_bytes.min(total_bytes - offset_bytes) * MAX_DEVIATION_PERCENT / 100;
+    let Some(key) = rows.key_at(offset_bytes)? else {
+        return Ok(None);
+    };
+    let tolerance_bytes =
+        offset_bytes.min(total_bytes - offset_bytes) * MAX_DEVIATION_PERCENT / 100;
     for depth in depths() {
-        let next = group(&key, depth).end.map(|end| rows.key_from(end)).transpose()?.flatten();
-        let starts = [&key].into_iter().chain(&next).filter_map(|key| group_start(key, depth));
+        let next = group(&key, depth)
+            .end
+            .map(|end| rows.key_from(end))
+            .transpose()?
+            .flatten();
+        let starts = [&key]
+            .into_iter()
+            .chain(&next)
+            .filter_map(|key| group_start(key, depth));
         let mut candidates = Vec::new();
         for at in starts.filter(|at| *at > first) {
-            candidates.push((rows.bytes_before(Some(at.clone()))?.abs_diff(offset_bytes), at));
+            candidates.push((
+                rows.bytes_before(Some(at.clone()))?.abs_diff(offset_bytes),
+                at,
+            ));
         }
         if let Some((deviation_bytes, at)) = candidates.into_iter().min()
             && (deviation_bytes <= tolerance_bytes || depth.is_none())
@@ -82,7 +101,8 @@ impl MeasuredRows<'_> {
             return Ok(estimate(&range));
         }
         let rows = self.view.scan(Family::Current, &range, Direction::Forward);
-        rows.map(|row| row.and_then(|(key, raw)| row_bytes(&key, &raw))).sum()
+        rows.map(|row| row.and_then(|(key, raw)| row_bytes(&key, &raw)))
+            .sum()
     }
 
     /// Returns the key of the row at an offset, or of the last row if there is none.
@@ -91,12 +111,19 @@ impl MeasuredRows<'_> {
             Some(estimate) => self.key_from(key_at_offset(self.range, offset_bytes, estimate))?,
             None => self.read_up_to(offset_bytes)?,
         };
-        if found.is_some() { Ok(found) } else { first_key(self.view, self.range, Direction::Reverse) }
+        if found.is_some() {
+            Ok(found)
+        } else {
+            first_key(self.view, self.range, Direction::Reverse)
+        }
     }
 
     fn read_up_to(&self, offset_bytes: u64) -> Result<Option<Bytes>> {
         let mut read_bytes = 0;
-        for row in self.view.scan(Family::Current, self.range, Direction::Forward) {
+        for row in self
+            .view
+            .scan(Family::Current, self.range, Direction::Forward)
+        {
             let (key, raw) = row?;
             read_bytes += row_bytes(&key, &raw)?;
             if read_bytes > offset_bytes {
@@ -120,7 +147,11 @@ fn first_key(view: &dyn View, range: &KeyRange, direction: Direction) -> Result<
     if range.is_empty() {
         return Ok(None);
     }
-    Ok(view.scan(Family::Current, range, direction).next().transpose()?.map(|(key, _)| key))
+    Ok(view
+        .scan(Family::Current, range, direction)
+        .next()
+        .transpose()?
+        .map(|(key, _)| key))
 }
 
 /// Returns the range in which a split key would divide an operation. The result shares no memory with the operation.
@@ -133,8 +164,13 @@ pub fn request_span(operation: &Operation) -> Option<KeyRange> {
     }
     let (first, last) = keys.into_iter().minmax().into_option()?;
     let mut ranges = part.into_iter().flat_map(|part| part.all_ranges());
-    let end = ranges.try_fold(key_after(last), |end, range| Some(end.max(range.end.clone()?)));
-    Some(KeyRange::new(Bytes::copy_from_slice(first), end.as_deref().map(Bytes::copy_from_slice)))
+    let end = ranges.try_fold(key_after(last), |end, range| {
+        Some(end.max(range.end.clone()?))
+    });
+    Some(KeyRange::new(
+        Bytes::copy_from_slice(first),
+        end.as_deref().map(Bytes::copy_from_slice),
+    ))
 }
 
 /// Returns a key that divides the work of the sampled requests in `range`. Returns `None` if no split would help, because
@@ -142,9 +178,20 @@ pub fn request_span(operation: &Operation) -> Option<KeyRange> {
 ///
 /// Never divides an index version, because an index in a single shard is updated without locks.
 pub fn split_key_for_load(sample: &[KeyRange], range: &KeyRange) -> Option<Bytes> {
-    let spans: Vec<KeyRange> = sample.iter().filter_map(|span| span.intersect(range)).collect();
-    let starts: Vec<Bytes> = spans.iter().map(|span| span.start.clone()).sorted().collect();
-    let ends: Vec<Bytes> = spans.into_iter().filter_map(|span| span.end).sorted().collect();
+    let spans: Vec<KeyRange> = sample
+        .iter()
+        .filter_map(|span| span.intersect(range))
+        .collect();
+    let starts: Vec<Bytes> = spans
+        .iter()
+        .map(|span| span.start.clone())
+        .sorted()
+        .collect();
+    let ends: Vec<Bytes> = spans
+        .into_iter()
+        .filter_map(|span| span.end)
+        .sorted()
+        .collect();
     let remaining_work = |at: &Bytes| {
         let left = ends.partition_point(|end| end <= at);
         let right = starts.len() - starts.partition_point(|start| start < at);
@@ -152,7 +199,8 @@ pub fn split_key_for_load(sample: &[KeyRange], range: &KeyRange) -> Option<Bytes
     };
     depths().find_map(|depth| {
         let candidates = starts.iter().filter_map(|key| group_start(key, depth));
-        let candidates = candidates.filter(|at| *at > range.start && !keyspace::is_inside_index(at));
+        let candidates =
+            candidates.filter(|at| *at > range.start && !keyspace::is_inside_index(at));
         let (work, at) = candidates.map(|at| (remaining_work(&at), at)).min()?;
         (work * 100 <= starts.len() * MAX_WORK_PERCENT).then_some(at)
     })

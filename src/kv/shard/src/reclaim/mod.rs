@@ -29,7 +29,9 @@ pub fn idle_safe_point(state: &ShardState, now: Timestamp, retention_ms: u64) ->
     let last_write = state.garbage.last_write;
     let expired = Timestamp::from_ms(now.ms().saturating_sub(retention_ms));
     let inherited = state.inherited.iter().map(|history| history.through).max();
-    let next = expired.min(last_write).max(inherited.filter(|end| *end <= expired).unwrap_or_default());
+    let next = expired
+        .min(last_write)
+        .max(inherited.filter(|end| *end <= expired).unwrap_or_default());
     let is_due = next >= last_write || next.ms() > state.safe_point.ms() + retention_ms / 4;
     (is_due && next > state.safe_point).then_some(next)
 }
@@ -41,16 +43,27 @@ pub fn unneeded_ranges<'s>(
 ) -> Vec<KeyRange> {
     if family == Family::Expiry {
         // These rows were deleted with their keys. A compaction keeps those whose deletion is overdue.
-        let newest = shards.into_iter().map(|state| state.safe_point).max().unwrap_or_default();
+        let newest = shards
+            .into_iter()
+            .map(|state| state.safe_point)
+            .max()
+            .unwrap_or_default();
         return vec![expiry_queue::between(0, newest.unix_ms())];
     }
     let mut needed = Vec::new();
     for state in shards {
         if shard_history::FAMILIES.contains(&family) {
             let after = state.gc_watermark().of(family);
-            needed.push(shard_history::between(state.descriptor.id, after, Timestamp::MAX));
+            needed.push(shard_history::between(
+                state.descriptor.id,
+                after,
+                Timestamp::MAX,
+            ));
             needed.extend(
-                state.inherited.iter().map(|other| shard_history::between(other.shard, after, other.through)),
+                state
+                    .inherited
+                    .iter()
+                    .map(|other| shard_history::between(other.shard, after, other.through)),
             );
         } else {
             needed.push(mvcc::family_range(family, state.stored_range()));
@@ -79,7 +92,10 @@ impl CompactionBackoff {
     }
 
     fn restart(&mut self, is_complete: bool) {
-        *self = Self { failures: if is_complete { 0 } else { self.failures + 1 }, waited_rounds: 0 };
+        *self = Self {
+            failures: if is_complete { 0 } else { self.failures + 1 },
+            waited_rounds: 0,
+        };
     }
 }
 
@@ -105,11 +121,17 @@ impl GarbageTracker {
         self.observe(state);
         let expired = self.expired.since(self.compacted);
         let retained = state.garbage.since(self.expired);
-        let deleted_bytes =
-            if expired.deleted_bytes >= retained.deleted_bytes { expired.deleted_bytes } else { 0 };
+        let deleted_bytes = if expired.deleted_bytes >= retained.deleted_bytes {
+            expired.deleted_bytes
+        } else {
+            0
+        };
         // While overwrites continue, they cause compactions themselves.
-        let overwritten_bytes =
-            if retained.overwritten_bytes < MIN_GARBAGE_BYTES / 4 { expired.overwritten_bytes } else { 0 };
+        let overwritten_bytes = if retained.overwritten_bytes < MIN_GARBAGE_BYTES / 4 {
+            expired.overwritten_bytes
+        } else {
+            0
+        };
         deleted_bytes + overwritten_bytes >= MIN_GARBAGE_BYTES
             && deleted_bytes + overwritten_bytes / 8 >= size_bytes() / 16
             && self.backoff.next_round_is_due()
@@ -125,7 +147,10 @@ impl GarbageTracker {
 
     fn observe(&mut self, state: &ShardState) {
         if self.range_since != state.range_since {
-            *self = Self { range_since: state.range_since, ..Self::default() };
+            *self = Self {
+                range_since: state.range_since,
+                ..Self::default()
+            };
         }
         let samples = &mut self.samples;
         if samples.last().unwrap_or(&self.expired).last_write < state.garbage.last_write {
@@ -133,7 +158,8 @@ impl GarbageTracker {
         }
         let passed = samples.partition_point(|sample| sample.last_write <= state.safe_point);
         self.expired = samples.drain(..passed).next_back().unwrap_or(self.expired);
-        let gap = |middle: &usize| samples[middle + 1].last_write.0 - samples[middle - 1].last_write.0;
+        let gap =
+            |middle: &usize| samples[middle + 1].last_write.0 - samples[middle - 1].last_write.0;
         if samples.len() > MAX_SAMPLES
             && let Some(closest) = (1..MAX_SAMPLES).min_by_key(gap)
         {

@@ -12,7 +12,12 @@ const MIB: u64 = 1 << 20;
 const RETENTION_MS: u64 = 120;
 
 fn new_state(range: KeyRange) -> ShardState {
-    ShardState::new(ShardDescriptor { id: ShardId(1), range, epoch: Epoch(1), replicas: Vec::new() })
+    ShardState::new(ShardDescriptor {
+        id: ShardId(1),
+        range,
+        epoch: Epoch(1),
+        replicas: Vec::new(),
+    })
 }
 
 /// Returns the rounds in which a shard of 256 MiB is compacted. `load` returns the MiB that a round deletes and overwrites.
@@ -38,16 +43,36 @@ fn compactions(is_complete: bool, load: impl Fn(u64) -> (u64, u64)) -> Vec<u64> 
 #[test]
 fn compactions_are_proportional_to_the_expired_garbage() {
     let once = |round: u64, mib: u64| if round == 1 { mib } else { 0 };
-    assert!(compactions(true, |_| (0, 100)).is_empty(), "steady overwrites");
-    assert!(compactions(true, |round| (once(round, 10), 0)).is_empty(), "a small deletion");
-    assert_eq!(compactions(true, |round| (once(round, 100), 100)), [121], "a large deletion");
-    assert_eq!(compactions(true, |round| (0, once(round, 200))), [121], "overwrites that end");
-    assert!((7..=9).contains(&compactions(true, |_| (100, 0)).len()), "a queue");
+    assert!(
+        compactions(true, |_| (0, 100)).is_empty(),
+        "steady overwrites"
+    );
+    assert!(
+        compactions(true, |round| (once(round, 10), 0)).is_empty(),
+        "a small deletion"
+    );
+    assert_eq!(
+        compactions(true, |round| (once(round, 100), 100)),
+        [121],
+        "a large deletion"
+    );
+    assert_eq!(
+        compactions(true, |round| (0, once(round, 200))),
+        [121],
+        "overwrites that end"
+    );
+    assert!(
+        (7..=9).contains(&compactions(true, |_| (100, 0)).len()),
+        "a queue"
+    );
 }
 
 #[test]
 fn useless_compactions_are_repeated_ever_more_rarely() {
-    assert_eq!(compactions(false, |round| (if round == 1 { 100 } else { 0 }, 0)), [121, 125, 141, 205, 461]);
+    assert_eq!(
+        compactions(false, |round| (if round == 1 { 100 } else { 0 }, 0)),
+        [121, 125, 141, 205, 461]
+    );
     let mut space = ReclaimableSpace::default();
     let mut rounds = Vec::new();
     for round in 0..100 {
@@ -64,7 +89,11 @@ fn useless_compactions_are_repeated_ever_more_rarely() {
 fn a_stored_tracker_is_valid_until_the_range_changes() {
     let mut state = new_state(KeyRange::all());
     let mut tracker = GarbageTracker::default();
-    state.garbage = GarbageTotals { last_write: Timestamp(5), deleted_bytes: MIB, overwritten_bytes: 0 };
+    state.garbage = GarbageTotals {
+        last_write: Timestamp(5),
+        deleted_bytes: MIB,
+        overwritten_bytes: 0,
+    };
     state.safe_point = Timestamp(5);
     assert!(tracker.is_due(&state, || MIB));
     tracker.record(true);
@@ -86,20 +115,32 @@ fn an_idle_shard_wakes_a_few_times_and_then_never_again() {
             wakes.push(now_ms);
         }
     }
-    assert_eq!((wakes, state.safe_point), (vec![151, 182, 213, 241], state.garbage.last_write));
+    assert_eq!(
+        (wakes, state.safe_point),
+        (vec![151, 182, 213, 241], state.garbage.last_write)
+    );
 }
 
 #[test]
 fn rows_outside_of_all_shards_and_before_the_safe_point_are_unneeded() {
-    let state = ShardState { safe_point: Timestamp(5), ..new_state(KeyRange::prefix("b")) };
+    let state = ShardState {
+        safe_point: Timestamp(5),
+        ..new_state(KeyRange::prefix("b"))
+    };
     assert_eq!(
         unneeded_ranges(Family::Current, [&state]),
-        [KeyRange::new("", Some("b".into())), KeyRange::new("c", None)]
+        [
+            KeyRange::new("", Some("b".into())),
+            KeyRange::new("c", None)
+        ]
     );
     let ranges = unneeded_ranges(Family::History, [&state]);
-    let rows =
-        [(1, 5), (1, 6), (2, 6)].map(|(shard, ts)| shard_history::key(ShardId(shard), Timestamp(ts), b"b"));
-    assert_eq!(rows.map(|row| ranges.iter().any(|range| range.contains(&row))), [true, false, true]);
+    let rows = [(1, 5), (1, 6), (2, 6)]
+        .map(|(shard, ts)| shard_history::key(ShardId(shard), Timestamp(ts), b"b"));
+    assert_eq!(
+        rows.map(|row| ranges.iter().any(|range| range.contains(&row))),
+        [true, false, true]
+    );
 }
 
 #[test]
@@ -112,22 +153,42 @@ fn replicas_count_overwritten_and_deleted_values() {
         value: vec![0; size_bytes].into(),
         expiry: Expiry::Never,
     };
-    let advance =
-        Operation::AdvanceSafePoint { safe_point: Timestamp(30), truncated: Timestamp(30), is_urgent: true };
-    for (ts, operation) in
-        [(10, put(1000)), (20, put(50_000)), (30, Operation::Delete { key: key.clone() }), (40, advance)]
-    {
-        let command =
-            ShardCommand::new(RequestId { seen_ts: Timestamp(ts - 1), unique: 1 }, Timestamp(ts), operation);
+    let advance = Operation::AdvanceSafePoint {
+        safe_point: Timestamp(30),
+        truncated: Timestamp(30),
+        is_urgent: true,
+    };
+    for (ts, operation) in [
+        (10, put(1000)),
+        (20, put(50_000)),
+        (30, Operation::Delete { key: key.clone() }),
+        (40, advance),
+    ] {
+        let command = ShardCommand::new(
+            RequestId {
+                seen_ts: Timestamp(ts - 1),
+                unique: 1,
+            },
+            Timestamp(ts),
+            operation,
+        );
         let evaluated =
-            Evaluator::default().evaluate(1, (&state, &*engine.view()), &[command], &|_, run| run());
+            Evaluator::default()
+                .evaluate(1, (&state, &*engine.view()), &[command], &|_, run| run());
         let entry = evaluated.expect("evaluated").entry.expect("an entry");
         let mut batch = WriteBatch::new();
         shard::apply(&mut state, &*engine.view(), &mut batch, &entry.encode()).expect("applied");
         engine.write(batch, Durability::Buffered).expect("written");
     }
-    let GarbageTotals { last_write, deleted_bytes, overwritten_bytes } = state.garbage;
-    assert_eq!((last_write, deleted_bytes / 1000, overwritten_bytes / 1000), (Timestamp(30), 50, 1));
+    let GarbageTotals {
+        last_write,
+        deleted_bytes,
+        overwritten_bytes,
+    } = state.garbage;
+    assert_eq!(
+        (last_write, deleted_bytes / 1000, overwritten_bytes / 1000),
+        (Timestamp(30), 50, 1)
+    );
 }
 
 #[test]
@@ -136,22 +197,47 @@ fn the_deletions_and_histories_that_a_split_passes_on_expire() {
     let state = new_state(KeyRange::all());
     let key = Bytes::from(vec![codec::keyspace::USER, b'k']);
     let commands = [
-        (10, Operation::Put { key: key.clone(), value: vec![0; 1000].into(), expiry: Expiry::Never }),
+        (
+            10,
+            Operation::Put {
+                key: key.clone(),
+                value: vec![0; 1000].into(),
+                expiry: Expiry::Never,
+            },
+        ),
         (20, Operation::Delete { key: key.clone() }),
-        (30, Operation::Split { at: key, child: ShardId(2), by_operator: true }),
+        (
+            30,
+            Operation::Split {
+                at: key,
+                child: ShardId(2),
+                by_operator: true,
+            },
+        ),
     ]
     .map(|(ts, operation)| {
-        ShardCommand::new(RequestId { seen_ts: Timestamp(ts - 1), unique: 1 }, Timestamp(ts), operation)
+        ShardCommand::new(
+            RequestId {
+                seen_ts: Timestamp(ts - 1),
+                unique: 1,
+            },
+            Timestamp(ts),
+            operation,
+        )
     });
-    let evaluated = Evaluator::default().evaluate(1, (&state, &*engine.view()), &commands, &|_, run| run());
+    let evaluated =
+        Evaluator::default().evaluate(1, (&state, &*engine.view()), &commands, &|_, run| run());
     let Some(shard::ShardEntry::Writes(change, _)) = evaluated.expect("evaluated").entry else {
         panic!("no writes")
     };
     let mut child = change.new_shards[0].clone();
-    assert_eq!((child.garbage.last_write, child.garbage.deleted_bytes / 1000), (Timestamp(30), 1));
+    assert_eq!(
+        (child.garbage.last_write, child.garbage.deleted_bytes / 1000),
+        (Timestamp(30), 1)
+    );
 
     child.garbage = GarbageTotals::default();
-    let points =
-        [0, 1].map(|ms| idle_safe_point(&child, Timestamp::from_ms(RETENTION_MS + ms), RETENTION_MS));
+    let points = [0, 1]
+        .map(|ms| idle_safe_point(&child, Timestamp::from_ms(RETENTION_MS + ms), RETENTION_MS));
     assert_eq!(points, [None, Some(Timestamp(30))]);
 }

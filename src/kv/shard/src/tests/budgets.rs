@@ -28,7 +28,10 @@ impl TestLeader {
     fn command(&mut self, operation: Operation) -> ShardCommand {
         self.now = self.now.plus(1);
         ShardCommand::new(
-            RequestId { seen_ts: self.now.prev(), unique: self.now.0.into() },
+            RequestId {
+                seen_ts: self.now.prev(),
+                unique: self.now.0.into(),
+            },
             self.now,
             operation,
         )
@@ -37,7 +40,10 @@ impl TestLeader {
     /// Evaluates a command at a new timestamp, without applying its entry.
     fn evaluate(&mut self, command: &ShardCommand) -> EvaluatedBatch {
         self.now = self.now.plus(1);
-        let commands = [ShardCommand { timestamp: self.now, ..command.clone() }];
+        let commands = [ShardCommand {
+            timestamp: self.now,
+            ..command.clone()
+        }];
         let view = self.engine.view();
         self.evaluator
             .evaluate(1, (&self.state, &*view), &commands, &|_, execute| execute())
@@ -46,10 +52,15 @@ impl TestLeader {
 
     /// Applies the entry of a batch, and returns its size. Returns `None` if the entry is ignored.
     fn apply(&mut self, batch: &EvaluatedBatch) -> Option<usize> {
-        let Some(payload) = batch.entry.as_ref().map(ShardEntry::encode) else { return Some(0) };
+        let Some(payload) = batch.entry.as_ref().map(ShardEntry::encode) else {
+            return Some(0);
+        };
         let mut rows = WriteBatch::new();
-        let applied = apply(&mut self.state, &*self.engine.view(), &mut rows, &payload).expect("applies");
-        self.engine.write(rows, Durability::Buffered).expect("writes");
+        let applied =
+            apply(&mut self.state, &*self.engine.view(), &mut rows, &payload).expect("applies");
+        self.engine
+            .write(rows, Durability::Buffered)
+            .expect("writes");
         (!applied.is_ignored).then_some(payload.len())
     }
 
@@ -75,25 +86,45 @@ impl TestLeader {
             Timestamp::MAX,
             &ResolvedTxns::new(),
         );
-        read.and_then(ReadAttempt::unlocked).expect("reads").map(|record| record.value)
+        read.and_then(ReadAttempt::unlocked)
+            .expect("reads")
+            .map(|record| record.value)
     }
 
     fn rows(&self, family: Family) -> usize {
-        self.engine.view().scan(family, &KeyRange::all(), Direction::Forward).count()
+        self.engine
+            .view()
+            .scan(family, &KeyRange::all(), Direction::Forward)
+            .count()
     }
 }
 
 fn put(key: impl Into<Bytes>, value: impl Into<Bytes>) -> Operation {
-    Operation::Put { key: key.into(), value: value.into(), expiry: Expiry::Never }
+    Operation::Put {
+        key: key.into(),
+        value: value.into(),
+        expiry: Expiry::Never,
+    }
 }
 
 fn add(key: &'static str) -> Operation {
-    Operation::Add { key: key.into(), delta: 1, expiry: Expiry::Never }
+    Operation::Add {
+        key: key.into(),
+        delta: 1,
+        expiry: Expiry::Never,
+    }
 }
 
 fn commit(ranges: Vec<KeyRange>, writes: Vec<TxnWrite>) -> Operation {
     let primary = writes[0].key().clone();
-    Operation::Txn(TxnCommand::Commit { primary, part: TxnPart { ranges, writes, ..TxnPart::default() } })
+    Operation::Txn(TxnCommand::Commit {
+        primary,
+        part: TxnPart {
+            ranges,
+            writes,
+            ..TxnPart::default()
+        },
+    })
 }
 
 fn key(number: usize) -> Bytes {
@@ -112,7 +143,14 @@ fn commands_and_retries_read_as_many_rows_however_often_their_key_was_written() 
         value: Some("1".into()),
         expiry: Expiry::Never,
     };
-    let txn = commit(Vec::new(), vec![TxnWrite::Add { key: "hot".into(), delta: 1, expiry: Expiry::Never }]);
+    let txn = commit(
+        Vec::new(),
+        vec![TxnWrite::Add {
+            key: "hot".into(),
+            delta: 1,
+            expiry: Expiry::Never,
+        }],
+    );
     for operation in [put("hot", "1"), add("hot"), swap, txn] {
         let read_rows = |writes: usize| {
             let mut leader = TestLeader::new();
@@ -128,7 +166,10 @@ fn commands_and_retries_read_as_many_rows_however_often_their_key_was_written() 
             [retry.read_rows, leader.evaluate(&delayed).read_rows]
         };
         assert_eq!(read_rows(2048), read_rows(1), "{operation:?}");
-        assert!(read_rows(1).iter().all(|rows| (1..=5).contains(rows)), "{operation:?}");
+        assert!(
+            read_rows(1).iter().all(|rows| (1..=5).contains(rows)),
+            "{operation:?}"
+        );
     }
 }
 
@@ -138,27 +179,41 @@ fn large_values_are_not_read_or_copied_when_they_are_deleted_and_are_collected_l
     for number in 0..41 {
         leader.run(put(key(number), large()));
     }
-    let deletes = (0..40).map(|number| TxnWrite::Delete { key: key(number) }).collect();
+    let deletes = (0..40)
+        .map(|number| TxnWrite::Delete { key: key(number) })
+        .collect();
     let command = leader.command(commit(vec![KeyRange::all()], deletes));
-    let budget = CommandBudget { read_bytes: 64 * 1024, ..CommandBudget::SMALL.larger() };
+    let budget = CommandBudget {
+        read_bytes: 64 * 1024,
+        ..CommandBudget::SMALL.larger()
+    };
     let batch = leader.evaluate(&ShardCommand { budget, ..command });
     assert!(matches!(
         batch.results[..],
-        [CommandResult::Outcome(Outcome::Txn(TxnOutcome::Committed { .. }))]
+        [CommandResult::Outcome(Outcome::Txn(
+            TxnOutcome::Committed { .. }
+        ))]
     ));
     assert!(leader.apply(&batch).expect("is applied") < 40 * 512);
     let collect = |leader: &TestLeader| {
         let watermarks = GcWatermarks::new(crate::may_drop);
         watermarks.publish(ShardId::SYSTEM, leader.state.retention());
-        let filter =
-            kvorum_rows::engine::GcPolicy::filter_for(&*watermarks, Family::History).expect("a filter");
+        let filter = kvorum_rows::engine::GcPolicy::filter_for(&*watermarks, Family::History)
+            .expect("a filter");
         let (batch, _) =
             mvcc::delete_values(&*leader.engine.view(), &KeyRange::all(), &filter).expect("reads");
-        leader.engine.write(batch, Durability::Buffered).expect("writes");
+        leader
+            .engine
+            .write(batch, Durability::Buffered)
+            .expect("writes");
         [Family::Value, Family::Garbage].map(|family| leader.rows(family))
     };
     leader.state.safe_point = leader.now.prev();
-    assert_eq!(collect(&leader), [41, 40], "snapshots before the deletion need the values");
+    assert_eq!(
+        collect(&leader),
+        [41, 40],
+        "snapshots before the deletion need the values"
+    );
     leader.state.safe_point = leader.now;
     assert_eq!(collect(&leader), [1, 0]);
     assert_eq!(leader.get("k00040"), Some(large()));
@@ -166,8 +221,19 @@ fn large_values_are_not_read_or_copied_when_they_are_deleted_and_are_collected_l
 
 #[test]
 fn a_recorded_outcome_has_no_values_but_a_retry_returns_them() {
-    let then = vec![BatchStep::Get { key: "large".into() }, BatchStep::Delete { key: "other".into() }];
-    let batch = Operation::Batch { conditions: Vec::new(), then, otherwise: Vec::new() };
+    let then = vec![
+        BatchStep::Get {
+            key: "large".into(),
+        },
+        BatchStep::Delete {
+            key: "other".into(),
+        },
+    ];
+    let batch = Operation::Batch {
+        conditions: Vec::new(),
+        then,
+        otherwise: Vec::new(),
+    };
     for operation in [
         batch,
         Operation::CompareAndSwap {
@@ -180,7 +246,10 @@ fn a_recorded_outcome_has_no_values_but_a_retry_returns_them() {
         let mut leader = TestLeader::new();
         leader.run(put("large", large()));
         let command = leader.command(operation);
-        let small = ShardCommand { budget: CommandBudget::SMALL, ..command.clone() };
+        let small = ShardCommand {
+            budget: CommandBudget::SMALL,
+            ..command.clone()
+        };
         assert_eq!(leader.submit(&small), CommandResult::NeedsLargerBudget);
         let first = leader.evaluate(&command);
         assert!(leader.apply(&first).expect("is applied") < 512);
@@ -194,41 +263,94 @@ fn a_transaction_over_the_largest_budget_is_aborted_for_all_attempts() {
     let mut leader = TestLeader::new();
     // Each lock contains the primary key, and the first one lists all others.
     let long_key = |number| Bytes::from([&key(number)[..], &[b'k'; 1500]].concat());
-    let writes = (0..limits::MAX_TXN_KEYS).map(|number| TxnWrite::Delete { key: long_key(number) }).collect();
+    let writes = (0..limits::MAX_TXN_KEYS)
+        .map(|number| TxnWrite::Delete {
+            key: long_key(number),
+        })
+        .collect();
     let primary = vec![b'a'; limits::MAX_KEY_BYTES].into();
-    let part = TxnPart { writes, ..TxnPart::default() };
-    let command =
-        leader.command(Operation::Txn(TxnCommand::Prepare { primary, part: part.clone(), listed: None }));
+    let part = TxnPart {
+        writes,
+        ..TxnPart::default()
+    };
+    let command = leader.command(Operation::Txn(TxnCommand::Prepare {
+        primary,
+        part: part.clone(),
+        listed: None,
+    }));
     let refused = leader.submit(&command);
-    let CommandResult::Outcome(Outcome::Txn(TxnOutcome::Aborted { reason: AbortReason::OverBudget(excess) })) =
-        refused
+    let CommandResult::Outcome(Outcome::Txn(TxnOutcome::Aborted {
+        reason: AbortReason::OverBudget(excess),
+    })) = refused
     else {
         panic!("the transaction was not aborted: {refused:?}")
     };
     assert_eq!(excess.kind, BudgetKind::WrittenBytes);
-    assert_eq!((leader.rows(Family::Lock), leader.state.counts), (0, TxnCounts::default()));
-    let cheaper = Operation::Txn(TxnCommand::Prepare { primary: "a".into(), part, listed: None });
-    assert_eq!(leader.submit(&ShardCommand { operation: cheaper, ..command }), refused);
+    assert_eq!(
+        (leader.rows(Family::Lock), leader.state.counts),
+        (0, TxnCounts::default())
+    );
+    let cheaper = Operation::Txn(TxnCommand::Prepare {
+        primary: "a".into(),
+        part,
+        listed: None,
+    });
+    assert_eq!(
+        leader.submit(&ShardCommand {
+            operation: cheaper,
+            ..command
+        }),
+        refused
+    );
 }
 
 #[test]
 fn a_failed_command_is_undone_and_the_others_of_its_batch_are_not() {
     let mut leader = TestLeader::new();
-    let writes = vec![TxnWrite::Add { key: "n".into(), delta: 100, expiry: Expiry::Never }];
-    let part = TxnPart { writes, ranges: vec![KeyRange::new("m", None)], ..TxnPart::default() };
-    let prepare = Operation::Txn(TxnCommand::Prepare { primary: "n".into(), part, listed: None });
+    let writes = vec![TxnWrite::Add {
+        key: "n".into(),
+        delta: 100,
+        expiry: Expiry::Never,
+    }];
+    let part = TxnPart {
+        writes,
+        ranges: vec![KeyRange::new("m", None)],
+        ..TxnPart::default()
+    };
+    let prepare = Operation::Txn(TxnCommand::Prepare {
+        primary: "n".into(),
+        part,
+        listed: None,
+    });
     let freeze = Operation::Freeze { into: ShardId(9) };
-    let commands =
-        [add("a"), add("a"), prepare, freeze, add("a"), add("n")].map(|operation| leader.command(operation));
+    let commands = [add("a"), add("a"), prepare, freeze, add("a"), add("n")]
+        .map(|operation| leader.command(operation));
     let wrapper = |position: usize, execute: &mut dyn FnMut() -> Result<Outcome>| {
         execute().and_then(|outcome| {
-            if (1..4).contains(&position) { Err(Error::corrupt("a bug")) } else { Ok(outcome) }
+            if (1..4).contains(&position) {
+                Err(Error::corrupt("a bug"))
+            } else {
+                Ok(outcome)
+            }
         })
     };
-    let batch = leader.evaluator.evaluate(1, (&leader.state, &*leader.engine.view()), &commands, &wrapper);
-    leader.apply(&batch.expect("evaluates")).expect("is applied");
-    assert_eq!([leader.get("a"), leader.get("n")], [Some("2".into()), Some("1".into())]);
-    assert_eq!((leader.state.counts, &leader.state.frozen), (TxnCounts::default(), &None));
+    let batch = leader.evaluator.evaluate(
+        1,
+        (&leader.state, &*leader.engine.view()),
+        &commands,
+        &wrapper,
+    );
+    leader
+        .apply(&batch.expect("evaluates"))
+        .expect("is applied");
+    assert_eq!(
+        [leader.get("a"), leader.get("n")],
+        [Some("2".into()), Some("1".into())]
+    );
+    assert_eq!(
+        (leader.state.counts, &leader.state.frozen),
+        (TxnCounts::default(), &None)
+    );
 }
 
 #[test]
@@ -238,22 +360,40 @@ fn entries_build_on_pending_ones_and_are_ignored_without_them() {
         let command = leader.command(add("a"));
         leader.evaluate(&command)
     });
-    assert!(matches!(batches[2].results[..], [CommandResult::Outcome(Outcome::Added { value: 3, .. })]));
+    assert!(matches!(
+        batches[2].results[..],
+        [CommandResult::Outcome(Outcome::Added { value: 3, .. })]
+    ));
     assert!(leader.apply(&batches[0]).is_some() && leader.apply(&batches[2]).is_none());
     leader.state.replicas_changing = true;
-    assert!(leader.apply(&batches[1]).is_none(), "the replicas have changed since its evaluation");
+    assert!(
+        leader.apply(&batches[1]).is_none(),
+        "the replicas have changed since its evaluation"
+    );
     leader.evaluator.reset();
-    assert!(matches!(leader.run(add("a")), Outcome::Added { value: 2, .. }));
+    assert!(matches!(
+        leader.run(add("a")),
+        Outcome::Added { value: 2, .. }
+    ));
 }
 
 #[test]
 fn a_long_range_is_validated_outside_of_the_evaluator_and_no_change_is_missed() {
-    for (changed_before, changed_during) in [(None, None), (Some(key(4000)), None), (None, Some(key(0)))] {
+    for (changed_before, changed_during) in
+        [(None, None), (Some(key(4000)), None), (None, Some(key(0)))]
+    {
         let mut leader = TestLeader::new();
-        let fill = (0..5000).map(|number| TxnWrite::Put { key: key(number), value: Bytes::new() }).collect();
+        let fill = (0..5000)
+            .map(|number| TxnWrite::Put {
+                key: key(number),
+                value: Bytes::new(),
+            })
+            .collect();
         leader.run(commit(Vec::new(), fill));
-        let mut command =
-            leader.command(commit(vec![KeyRange::prefix("k")], vec![TxnWrite::Delete { key: "z".into() }]));
+        let mut command = leader.command(commit(
+            vec![KeyRange::prefix("k")],
+            vec![TxnWrite::Delete { key: "z".into() }],
+        ));
         if let Some(key) = &changed_before {
             drop(leader.run(put(key.clone(), "new")));
         }
@@ -263,8 +403,14 @@ fn a_long_range_is_validated_outside_of_the_evaluator_and_no_change_is_missed() 
         let validation = RangeValidation::new(command.operation.read_ranges(), command.id.seen_ts);
         command.validation = Some(validation.clone());
         assert_eq!(leader.submit(&command), CommandResult::NeedsRangeValidation);
-        while !validation.read_page(&*leader.engine.view(), 1000).expect("reads") {
-            leader.run(put(changed_during.clone().unwrap_or("outside".into()), "new"));
+        while !validation
+            .read_page(&*leader.engine.view(), 1000)
+            .expect("reads")
+        {
+            leader.run(put(
+                changed_during.clone().unwrap_or("outside".into()),
+                "new",
+            ));
         }
         let last = leader.evaluate(&command);
         assert!(last.read_rows < 10);
@@ -283,12 +429,29 @@ fn a_long_range_is_validated_outside_of_the_evaluator_and_no_change_is_missed() 
 fn a_put_does_not_read_the_locks_of_other_keys() {
     let mut leader = TestLeader::new();
     let reads = (0..5000).map(key).collect();
-    let part = TxnPart { reads, ranges: vec![KeyRange::prefix("a")], ..TxnPart::default() };
-    leader.run(Operation::Txn(TxnCommand::Prepare { primary: "elsewhere".into(), part, listed: None }));
+    let part = TxnPart {
+        reads,
+        ranges: vec![KeyRange::prefix("a")],
+        ..TxnPart::default()
+    };
+    leader.run(Operation::Txn(TxnCommand::Prepare {
+        primary: "elsewhere".into(),
+        part,
+        listed: None,
+    }));
     for _ in 0..2 {
-        let command = ShardCommand { budget: CommandBudget::SMALL, ..leader.command(put("z", "1")) };
-        assert!(matches!(leader.submit(&command), CommandResult::Outcome(Outcome::Put { .. })));
-        assert!(matches!(leader.run(put("a1", "1")), Outcome::Refused(Refusal::Locked(_))));
+        let command = ShardCommand {
+            budget: CommandBudget::SMALL,
+            ..leader.command(put("z", "1"))
+        };
+        assert!(matches!(
+            leader.submit(&command),
+            CommandResult::Outcome(Outcome::Put { .. })
+        ));
+        assert!(matches!(
+            leader.run(put("a1", "1")),
+            Outcome::Refused(Refusal::Locked(_))
+        ));
         // A new leader has to read the range locks once.
         leader.evaluator.reset();
     }
@@ -304,19 +467,41 @@ fn a_range_is_deleted_in_small_steps_and_a_late_prepare_deletes_nothing() {
     let range = KeyRange::prefix("k");
     leader.run(commit(
         Vec::new(),
-        (0..KEYS).map(|number| TxnWrite::Put { key: key(number), value: "v".into() }).collect(),
+        (0..KEYS)
+            .map(|number| TxnWrite::Put {
+                key: key(number),
+                value: "v".into(),
+            })
+            .collect(),
     ));
-    let part = TxnPart { deletions: vec![range.clone()], ..TxnPart::default() };
-    let prepare =
-        leader.command(Operation::Txn(TxnCommand::Prepare { primary: "p".into(), part, listed: None }));
+    let part = TxnPart {
+        deletions: vec![range.clone()],
+        ..TxnPart::default()
+    };
+    let prepare = leader.command(Operation::Txn(TxnCommand::Prepare {
+        primary: "p".into(),
+        part,
+        listed: None,
+    }));
     leader.submit(&prepare);
-    assert!(matches!(leader.run(put("k-new", "v")), Outcome::Refused(Refusal::Locked(_))));
+    assert!(matches!(
+        leader.run(put("k-new", "v")),
+        Outcome::Refused(Refusal::Locked(_))
+    ));
     let commit_ts = leader.now;
-    let resolve =
-        TxnCommand::ResolveLocks { span: range.clone(), decision: Decision::Committed { commit_ts } };
-    let resolve = ShardCommand { operation: Operation::Txn(resolve), ..prepare.clone() };
+    let resolve = TxnCommand::ResolveLocks {
+        span: range.clone(),
+        decision: Decision::Committed { commit_ts },
+    };
+    let resolve = ShardCommand {
+        operation: Operation::Txn(resolve),
+        ..prepare.clone()
+    };
     leader.submit(&resolve);
-    assert!(matches!(leader.run(put(key(0), "later")), Outcome::Put { version: 1, .. }));
+    assert!(matches!(
+        leader.run(put(key(0), "later")),
+        Outcome::Put { version: 1, .. }
+    ));
     leader.submit(&prepare);
     assert_eq!(leader.state.counts.deletion_locks, 2);
     for _ in 0..KEYS / 1000 {
@@ -324,7 +509,10 @@ fn a_range_is_deleted_in_small_steps_and_a_late_prepare_deletes_nothing() {
         assert!(leader.apply(&batch).expect("is applied") < 1024 * 1024);
     }
     assert_eq!(leader.state.counts, TxnCounts::default());
-    assert_eq!((leader.get("k00000"), leader.get("k20499")), (Some("later".into()), None));
+    assert_eq!(
+        (leader.get("k00000"), leader.get("k20499")),
+        (Some("later".into()), None)
+    );
 
     // The first page ends before the deletion. A merger that omits the deletion doesn't need its last part.
     for (max_changes, expected) in [(None, (KEYS, 4)), (Some(limits::MAX_TXN_KEYS), (0, 3))] {
@@ -350,10 +538,19 @@ fn a_range_is_deleted_in_small_steps_and_a_late_prepare_deletes_nothing() {
             let through = page.through;
             let transactions = page.transactions;
             merger
-                .accept(ChangelogPage { range, epoch: Epoch(1), after, through, transactions })
+                .accept(ChangelogPage {
+                    range,
+                    epoch: Epoch(1),
+                    after,
+                    through,
+                    transactions,
+                })
                 .expect("valid");
             pages += 1;
         }
-        assert_eq!((merger.next().expect("the deletion").changes.len(), pages), expected);
+        assert_eq!(
+            (merger.next().expect("the deletion").changes.len(), pages),
+            expected
+        );
     }
 }

@@ -122,7 +122,10 @@ impl ChangelogModel {
     fn apply(&mut self, id: Option<RequestId>, operation: Operation) -> (Timestamp, Outcome) {
         self.now = Timestamp(self.now.0 + 7 + std::mem::take(&mut self.jump));
         let timestamp = self.now;
-        let fresh = RequestId { seen_ts: timestamp.prev(), unique: u128::from(timestamp.0) };
+        let fresh = RequestId {
+            seen_ts: timestamp.prev(),
+            unique: u128::from(timestamp.0),
+        };
         let command = ShardCommand::new(id.unwrap_or(fresh), timestamp, operation);
         let batch = {
             let view = self.engine.view();
@@ -132,14 +135,19 @@ impl ChangelogModel {
             self.new_shards = applied.new_shards;
             (overlay.into_batch(), outcomes.remove(0))
         };
-        self.engine.write(batch.0, Durability::Buffered).expect("writes");
+        self.engine
+            .write(batch.0, Durability::Buffered)
+            .expect("writes");
         (timestamp, batch.1)
     }
 
     fn note(&mut self, commit_ts: Timestamp, key: Bytes, value: Option<Bytes>) {
         let before = self.current.insert(key.clone(), value.clone()).flatten();
         if value.is_some() || before.is_some() {
-            self.committed.entry(commit_ts).or_default().insert(key, (value, before));
+            self.committed
+                .entry(commit_ts)
+                .or_default()
+                .insert(key, (value, before));
         } else {
             self.tombstones_of_missing_keys += 1;
         }
@@ -154,7 +162,11 @@ impl ChangelogModel {
                 let value = value(byte);
                 let (_, outcome) = self.apply(
                     None,
-                    Operation::Put { key: key.clone(), value: value.clone(), expiry: Expiry::Never },
+                    Operation::Put {
+                        key: key.clone(),
+                        value: value.clone(),
+                        expiry: Expiry::Never,
+                    },
                 );
                 if let Outcome::Put { commit_ts, .. } = outcome {
                     self.note(commit_ts, key, Some(value));
@@ -162,14 +174,22 @@ impl ChangelogModel {
             }
             ChangelogStep::Delete(at) => {
                 let (_, outcome) = self.apply(None, Operation::Delete { key: key(at) });
-                if let Outcome::Deleted { commit_ts, existed: true } = outcome {
+                if let Outcome::Deleted {
+                    commit_ts,
+                    existed: true,
+                } = outcome
+                {
                     self.note(commit_ts, key(at), None);
                 }
             }
             ChangelogStep::CompareAndSwap(at, byte) => {
                 let key = key(at);
                 let value = Some(value(byte));
-                let expect = if byte % 2 == 0 { Expect::Present } else { Expect::Absent };
+                let expect = if byte % 2 == 0 {
+                    Expect::Present
+                } else {
+                    Expect::Absent
+                };
                 let swap = Operation::CompareAndSwap {
                     key: key.clone(),
                     expect,
@@ -186,7 +206,13 @@ impl ChangelogModel {
             ChangelogStep::SaveCounts => self.earlier = (self.state.counts, self.state.closed),
             ChangelogStep::Split(at, to_new) => self.split(key(at), *to_new),
             ChangelogStep::Merge(with_right) => self.merge(*with_right),
-            ChangelogStep::Read { back, rows, bytes, start, end } => {
+            ChangelogStep::Read {
+                back,
+                rows,
+                bytes,
+                start,
+                end,
+            } => {
                 let range = KeyRange::new(key(start.min(end)), Some(key(start.max(end))));
                 for range in [KeyRange::all(), range] {
                     self.check(&range, *back, *rows, *bytes);
@@ -198,9 +224,20 @@ impl ChangelogModel {
     fn split(&mut self, at: Bytes, to_new: bool) {
         self.splits += 1;
         let child = ShardId(self.splits);
-        self.apply(None, Operation::Split { at, child, by_operator: true });
+        self.apply(
+            None,
+            Operation::Split {
+                at,
+                child,
+                by_operator: true,
+            },
+        );
         if let Some(new) = self.new_shards.pop() {
-            let other = if to_new { std::mem::replace(&mut self.state, new) } else { new };
+            let other = if to_new {
+                std::mem::replace(&mut self.state, new)
+            } else {
+                new
+            };
             self.others.push(other);
         }
         // The saved counts belong to the shard before the split, so replace them.
@@ -216,19 +253,31 @@ impl ChangelogModel {
                 other.descriptor.range.end.as_ref() == Some(&range.start)
             }
         };
-        let Some(at) = self.others.iter().position(is_neighbour) else { return };
+        let Some(at) = self.others.iter().position(is_neighbour) else {
+            return;
+        };
         let mut left = self.others.swap_remove(at);
         if with_right {
             std::mem::swap(&mut left, &mut self.state);
         }
         // Now, `self.state` is the right one of the two shards.
-        let (_, outcome) = self.apply(None, Operation::Freeze { into: left.descriptor.id });
+        let (_, outcome) = self.apply(
+            None,
+            Operation::Freeze {
+                into: left.descriptor.id,
+            },
+        );
         assert!(matches!(outcome, Outcome::Frozen { .. }), "{outcome:?}");
         let right = std::mem::replace(&mut self.state, left);
-        let (_, outcome) =
-            self.apply(None, Operation::Absorb { state: codec::encode_message(&right).into() });
+        let (_, outcome) = self.apply(
+            None,
+            Operation::Absorb {
+                state: codec::encode_message(&right).into(),
+            },
+        );
         assert!(matches!(outcome, Outcome::Absorbed { .. }), "{outcome:?}");
-        self.gc_watermarks.publish(self.state.descriptor.id, self.state.retention());
+        self.gc_watermarks
+            .publish(self.state.descriptor.id, self.state.retention());
         self.gc_watermarks.forget(right.descriptor.id);
         self.earlier = (self.state.counts, self.state.closed);
     }
@@ -241,16 +290,33 @@ impl ChangelogModel {
             writes.push((second, None));
         }
         let write = |(key, value): &(Bytes, Option<Bytes>)| match value {
-            Some(value) => TxnWrite::Put { key: key.clone(), value: value.clone() },
+            Some(value) => TxnWrite::Put {
+                key: key.clone(),
+                value: value.clone(),
+            },
             None => TxnWrite::Delete { key: key.clone() },
         };
-        let part = TxnPart { writes: writes.iter().map(write).collect(), ..TxnPart::default() };
-        let id = RequestId { seen_ts: self.state.closed, unique: u128::from(self.state.closed.0) << 64 };
-        let prepare = TxnCommand::Prepare { primary: "elsewhere".into(), part, listed: None };
+        let part = TxnPart {
+            writes: writes.iter().map(write).collect(),
+            ..TxnPart::default()
+        };
+        let id = RequestId {
+            seen_ts: self.state.closed,
+            unique: u128::from(self.state.closed.0) << 64,
+        };
+        let prepare = TxnCommand::Prepare {
+            primary: "elsewhere".into(),
+            part,
+            listed: None,
+        };
         if let (_, Outcome::Txn(TxnOutcome::Prepared(CommitWindow { prepare_ts, .. }))) =
             self.apply(Some(id), Operation::Txn(prepare))
         {
-            self.open.push(PreparedTxn { id, prepare_ts, writes });
+            self.open.push(PreparedTxn {
+                id,
+                prepare_ts,
+                writes,
+            });
         }
     }
 
@@ -258,7 +324,11 @@ impl ChangelogModel {
         if which >= self.open.len() {
             return;
         }
-        let PreparedTxn { id, prepare_ts, writes } = self.open.swap_remove(which);
+        let PreparedTxn {
+            id,
+            prepare_ts,
+            writes,
+        } = self.open.swap_remove(which);
         // Commit timestamps must be unique. If another change already has the chosen timestamp, abort the
         // transaction. The timestamps of commands are 7 apart, which leaves free timestamps between them.
         let is_used = |ts: &Timestamp| self.committed.contains_key(ts);
@@ -270,9 +340,13 @@ impl ChangelogModel {
         // After a split, the locks may be in several shards.
         for _ in 0..=self.others.len() {
             let span = self.state.descriptor.range.clone();
-            self.apply(Some(id), Operation::Txn(TxnCommand::ResolveLocks { span, decision }));
+            self.apply(
+                Some(id),
+                Operation::Txn(TxnCommand::ResolveLocks { span, decision }),
+            );
             if let Some(next) = self.others.pop() {
-                self.others.insert(0, std::mem::replace(&mut self.state, next));
+                self.others
+                    .insert(0, std::mem::replace(&mut self.state, next));
             }
         }
         if let Decision::Committed { commit_ts } = decision {
@@ -288,14 +362,24 @@ impl ChangelogModel {
         self.jump = Timestamp::from_ms(limits::RETENTION_MS + 1000).0;
         let safe_point = Timestamp(self.state.closed.0.saturating_sub(further.min(100)));
         let truncated = Timestamp(self.state.closed.0.saturating_sub(further));
-        self.apply(None, Operation::AdvanceSafePoint { safe_point, truncated, is_urgent: false });
+        self.apply(
+            None,
+            Operation::AdvanceSafePoint {
+                safe_point,
+                truncated,
+                is_urgent: false,
+            },
+        );
         for state in self.others.iter().chain([&self.state]) {
-            self.gc_watermarks.publish(state.descriptor.id, state.retention());
+            self.gc_watermarks
+                .publish(state.descriptor.id, state.retention());
         }
         self.check_spans();
         self.engine.compact_all().expect("compacts");
         for (family, range) in self.gc_watermarks.deletable() {
-            self.engine.delete_files_in_range(family, &range).expect("drops");
+            self.engine
+                .delete_files_in_range(family, &range)
+                .expect("drops");
         }
     }
 
@@ -305,21 +389,38 @@ impl ChangelogModel {
         for state in self.others.iter().chain([&self.state]) {
             for family in kvorum_rows::shard_history::FAMILIES {
                 let keys = |parts: Vec<ShardRows>| -> Vec<Bytes> {
-                    parts.iter().flat_map(|part| part.scan(&*view)).map(|row| row.expect("reads").0).collect()
+                    parts
+                        .iter()
+                        .flat_map(|part| part.scan(&*view))
+                        .map(|row| row.expect("reads").0)
+                        .collect()
                 };
                 let spans = state.spans();
                 let watermark = state.gc_watermark();
                 let mut expected = keys(vec![ShardRows::new(family, state.stored_range())]);
-                assert_eq!(keys(spans.all_rows(&*view, family).expect("reads")), expected);
+                assert_eq!(
+                    keys(spans.all_rows(&*view, family).expect("reads")),
+                    expected
+                );
                 expected.retain(|key| !shard::may_drop(family, key, &[], watermark.of(family)));
-                assert_eq!(keys(spans.needed_rows(&*view, family, watermark).expect("reads")), expected);
+                assert_eq!(
+                    keys(spans.needed_rows(&*view, family, watermark).expect("reads")),
+                    expected
+                );
             }
         }
     }
 
     fn check(&self, range: &KeyRange, back: u64, max_rows: usize, max_bytes: usize) {
-        let Some(range) = &self.state.descriptor.range.intersect(range) else { return };
-        let newest = self.committed.keys().last().copied().unwrap_or(self.state.closed);
+        let Some(range) = &self.state.descriptor.range.intersect(range) else {
+            return;
+        };
+        let newest = self
+            .committed
+            .keys()
+            .last()
+            .copied()
+            .unwrap_or(self.state.closed);
         let begin = Timestamp(newest.0.saturating_sub(back)).max(self.state.truncated);
         let mut after = begin;
         let mut found = Vec::new();
@@ -346,7 +447,10 @@ impl ChangelogModel {
         }
         self.check_earlier(range, begin);
         let reached = self.resolved_in(range).max(begin);
-        assert_eq!(after, reached, "the pages end before the oldest lock on the keys");
+        assert_eq!(
+            after, reached,
+            "the pages end before the oldest lock on the keys"
+        );
         assert_eq!(found, self.expected(range, begin, reached));
     }
 
@@ -367,16 +471,25 @@ impl ChangelogModel {
             max_before_bytes: 1000,
         };
         let view = self.engine.view();
-        let state = ShardState { counts, ..self.state.clone() };
+        let state = ShardState {
+            counts,
+            ..self.state.clone()
+        };
         let plan = ChangesPagePlan::new(view.as_ref(), &state, &request).expect("reads");
         let page = plan.read_values(view.as_ref(), &request).expect("reads");
         let reached = self.resolved_in(range).min(closed).max(begin);
-        assert_eq!(page.through, reached, "a later lock does not affect the earlier closed timestamp");
+        assert_eq!(
+            page.through, reached,
+            "a later lock does not affect the earlier closed timestamp"
+        );
         assert_eq!(page.transactions, self.expected(range, begin, reached));
     }
 
     fn resolved_in(&self, range: &KeyRange) -> Timestamp {
-        let locks = self.open.iter().filter(|open| open.writes.iter().any(|(key, _)| range.contains(key)));
+        let locks = self
+            .open
+            .iter()
+            .filter(|open| open.writes.iter().any(|(key, _)| range.contains(key)));
         let oldest = locks.map(|open| open.prepare_ts.prev()).min();
         oldest.unwrap_or(Timestamp::MAX).min(self.state.closed)
     }
@@ -387,15 +500,23 @@ impl ChangelogModel {
     }
 
     fn expected(&self, range: &KeyRange, after: Timestamp, through: Timestamp) -> Vec<Changes> {
-        let inside = self.committed.iter().filter(|(ts, _)| **ts > after && **ts <= through);
+        let inside = self
+            .committed
+            .iter()
+            .filter(|(ts, _)| **ts > after && **ts <= through);
         let changes = inside.map(|(commit_ts, keys)| {
             let kept = keys.iter().filter(|(key, _)| range.contains(key));
             let changes = kept.map(|(key, (value, before))| {
                 // Compare the change with a read of the same version.
                 let read_at = |at| {
                     let view = self.engine.view();
-                    let seen =
-                        shard::read_key(view.as_ref(), TxnCounts::default(), key, at, &ResolvedTxns::new());
+                    let seen = shard::read_key(
+                        view.as_ref(),
+                        TxnCounts::default(),
+                        key,
+                        at,
+                        &ResolvedTxns::new(),
+                    );
                     seen.and_then(ReadAttempt::unlocked).expect("reads")
                 };
                 let record = read_at(*commit_ts);
@@ -407,9 +528,12 @@ impl ChangelogModel {
                     expiry: Expiry::Never,
                 });
                 assert_eq!(record.as_ref().map(|record| &record.value), value.as_ref());
-                let before = before.clone().map_or(BeforeImage::Absent, BeforeImage::Value);
-                let (create_ts, version) =
-                    record.map_or((Timestamp::ZERO, 0), |record| (record.create_ts, record.version));
+                let before = before
+                    .clone()
+                    .map_or(BeforeImage::Absent, BeforeImage::Value);
+                let (create_ts, version) = record.map_or((Timestamp::ZERO, 0), |record| {
+                    (record.create_ts, record.version)
+                });
                 Change {
                     key: key.clone(),
                     value: value.clone(),
@@ -422,9 +546,14 @@ impl ChangelogModel {
                     expiry: Expiry::Never,
                 }
             });
-            Changes { commit_ts: *commit_ts, changes: changes.collect() }
+            Changes {
+                commit_ts: *commit_ts,
+                changes: changes.collect(),
+            }
         });
-        changes.filter(|changes| !changes.changes.is_empty()).collect()
+        changes
+            .filter(|changes| !changes.changes.is_empty())
+            .collect()
     }
 }
 
@@ -468,13 +597,17 @@ fn retries_and_old_snapshots_follow_a_key_through_splits_and_merges() {
         }
         assert_eq!(model.state.descriptor.id, ShardId(shard));
         for _ in 0..4 {
-            let id = RequestId { seen_ts: model.now, unique: 1 };
+            let id = RequestId {
+                seen_ts: model.now,
+                unique: 1,
+            };
             let (commit_ts, outcome) = model.apply(Some(id), put(attempts.len()));
             attempts.push((id, commit_ts, outcome));
         }
         for (value, (id, commit_ts, outcome)) in attempts.iter().enumerate() {
             assert_eq!(model.apply(Some(*id), put(value)).1, *outcome);
-            let row = kvorum_rows::mvcc::at(&*model.engine.view(), b"\x01z", *commit_ts).expect("reads");
+            let row =
+                kvorum_rows::mvcc::at(&*model.engine.view(), b"\x01z", *commit_ts).expect("reads");
             assert_eq!(row.map(|row| row.version.id), Some(*id));
         }
     }
@@ -490,19 +623,35 @@ fn a_large_changelog_is_truncated_to_its_maximum_size() {
         shard::truncation_point(model.engine.view().as_ref(), &model.state, most).expect("reads")
     };
     let all = model.state.changes.size_bytes;
-    assert_eq!(truncate(&model, all), None, "the changelog is within the limit");
+    assert_eq!(
+        truncate(&model, all),
+        None,
+        "the changelog is within the limit"
+    );
     let half = truncate(&model, all / 2).expect("the changelog must be truncated");
     let kept: usize = model.committed.range(half.plus(1)..).count();
     // About half of the changes remain. The number is not exact, because the changes have different sizes.
     assert!((47..=53).contains(&kept), "{kept} of 100 are kept");
     model.apply(
         None,
-        Operation::AdvanceSafePoint { safe_point: Timestamp::ZERO, truncated: half, is_urgent: false },
+        Operation::AdvanceSafePoint {
+            safe_point: Timestamp::ZERO,
+            truncated: half,
+            is_urgent: false,
+        },
     );
     assert_eq!(model.state.truncated, half);
-    assert_eq!(truncate(&model, all / 2), None, "it is within the limit after truncation");
+    assert_eq!(
+        truncate(&model, all / 2),
+        None,
+        "it is within the limit after truncation"
+    );
     let newest = model.committed.keys().last().copied();
-    assert_eq!(truncate(&model, 0), newest, "a limit of 0 removes all changes");
+    assert_eq!(
+        truncate(&model, 0),
+        newest,
+        "a limit of 0 removes all changes"
+    );
 }
 
 #[test]
@@ -510,13 +659,32 @@ fn before_images_over_the_limit_are_left_out() {
     let mut model = ChangelogModel::new();
     let value = |byte: u8| Bytes::from(vec![byte; 600]);
     for key in ["\x01a", "\x01b", "\x01z"] {
-        model.apply(None, Operation::Put { key: key.into(), value: value(1), expiry: Expiry::Never });
+        model.apply(
+            None,
+            Operation::Put {
+                key: key.into(),
+                value: value(1),
+                expiry: Expiry::Never,
+            },
+        );
     }
     let writes = ["\x01a", "\x01b", "\x01z"].map(|key| TxnWrite::Delete { key: key.into() });
-    let part = TxnPart { writes: writes.to_vec(), ..TxnPart::default() };
+    let part = TxnPart {
+        writes: writes.to_vec(),
+        ..TxnPart::default()
+    };
     let after = model.state.closed;
-    let id = RequestId { seen_ts: after, unique: 1 };
-    model.apply(Some(id), Operation::Txn(TxnCommand::Commit { primary: "\x01a".into(), part }));
+    let id = RequestId {
+        seen_ts: after,
+        unique: 1,
+    };
+    model.apply(
+        Some(id),
+        Operation::Txn(TxnCommand::Commit {
+            primary: "\x01a".into(),
+            part,
+        }),
+    );
     let request = ChangesRequest {
         range: KeyRange::all(),
         after,
@@ -527,11 +695,21 @@ fn before_images_over_the_limit_are_left_out() {
         max_before_bytes: 1300,
     };
     let page = model.page(model.engine.view().as_ref(), &request);
-    let [changes] = &page.transactions[..] else { panic!("one complete transaction: {page:?}") };
-    let before: Vec<&BeforeImage> = changes.changes.iter().map(|change| &change.before).collect();
+    let [changes] = &page.transactions[..] else {
+        panic!("one complete transaction: {page:?}")
+    };
+    let before: Vec<&BeforeImage> = changes
+        .changes
+        .iter()
+        .map(|change| &change.before)
+        .collect();
     assert_eq!(
         before,
-        [&BeforeImage::Value(value(1)), &BeforeImage::Value(value(1)), &BeforeImage::TooLarge]
+        [
+            &BeforeImage::Value(value(1)),
+            &BeforeImage::Value(value(1)),
+            &BeforeImage::TooLarge
+        ]
     );
 }
 
@@ -542,7 +720,11 @@ fn a_page_ends_before_a_transaction_that_does_not_fit() {
     for size_bytes in [1, 1, 1, 1, 1, 1000, 1] {
         model.apply(
             None,
-            Operation::Put { key: "\x01a".into(), value: vec![0; size_bytes].into(), expiry: Expiry::Never },
+            Operation::Put {
+                key: "\x01a".into(),
+                value: vec![0; size_bytes].into(),
+                expiry: Expiry::Never,
+            },
         );
     }
     let mut request = ChangesRequest {

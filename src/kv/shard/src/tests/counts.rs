@@ -7,12 +7,14 @@ use proptest::prelude::*;
 
 use super::{execute_one, new_state};
 use crate::count::MAX_SCANNED_KEYS;
-use crate::{CountPage, CountedSpans, KeyCounter, ResolvedTxns, ShardCommand, ShardState, TxnVisibility};
+use crate::{
+    CountPage, CountedSpans, KeyCounter, ResolvedTxns, ShardCommand, ShardState, TxnVisibility,
+};
 use kvorum_rows::engine::{Engine, Family, MemoryEngine, Overlay, RowIter, View};
 use kvorum_rows::mvcc;
 use kvorum_types::{
-    Decision, Direction, Expiry, KeyRange, Operation, RequestId, Result, Timestamp, TxnCommand, TxnPart,
-    TxnWrite,
+    Decision, Direction, Expiry, KeyRange, Operation, RequestId, Result, Timestamp, TxnCommand,
+    TxnPart, TxnWrite,
 };
 
 const KEYS: u8 = 200;
@@ -48,7 +50,14 @@ impl<'v> CountedShard<'v> {
         let (spans, resolved, read_rows) = Default::default();
         let overlay = Overlay::new(view);
         let state = new_state();
-        let mut shard = Self { overlay, state, spans, resolved, now: Timestamp(1), read_rows };
+        let mut shard = Self {
+            overlay,
+            state,
+            spans,
+            resolved,
+            now: Timestamp(1),
+            read_rows,
+        };
         for number in 0..KEYS {
             shard.write(number, Some("v"));
         }
@@ -58,7 +67,11 @@ impl<'v> CountedShard<'v> {
 
     fn run(&mut self, id: RequestId, operation: Operation) {
         self.now = self.now.plus(1);
-        execute_one(&mut self.state, &mut self.overlay, ShardCommand::new(id, self.now, operation));
+        execute_one(
+            &mut self.state,
+            &mut self.overlay,
+            ShardCommand::new(id, self.now, operation),
+        );
     }
 
     fn write(&mut self, number: u8, value: Option<&'static str>) {
@@ -68,7 +81,10 @@ impl<'v> CountedShard<'v> {
             expiry: Expiry::Never,
         });
         self.run(
-            RequestId { seen_ts: self.now, unique: 0 },
+            RequestId {
+                seen_ts: self.now,
+                unique: 0,
+            },
             put.unwrap_or(Operation::Delete { key: key(number) }),
         );
     }
@@ -77,9 +93,18 @@ impl<'v> CountedShard<'v> {
         let state = &self.state;
         let resolved = &self.resolved;
         let complete_after = self.state.truncated;
-        let counter = KeyCounter { view: &*self, state, complete_after, at, resolved, span_keys: 4 };
+        let counter = KeyCounter {
+            view: &*self,
+            state,
+            complete_after,
+            at,
+            resolved,
+            span_keys: 4,
+        };
         self.read_rows.set(0);
-        let (page, spans) = counter.count(range, self.spans.within(range)).expect("counted");
+        let (page, spans) = counter
+            .count(range, self.spans.within(range))
+            .expect("counted");
         for span in spans {
             self.spans.insert(span);
         }
@@ -125,7 +150,12 @@ fn a_count_reads_only_the_changes_unless_the_history_was_truncated() {
             shard.state.truncated = shard.now;
         }
         assert_eq!(shard.count_all(), (left, 0));
-        assert_eq!(shard.read_rows.get() > 20, is_truncated, "{} rows", shard.read_rows.get());
+        assert_eq!(
+            shard.read_rows.get() > 20,
+            is_truncated,
+            "{} rows",
+            shard.read_rows.get()
+        );
     }
 }
 
@@ -135,14 +165,32 @@ fn a_page_scans_a_limited_number_of_keys() {
     let view = engine.view();
     let mut shard = CountedShard::new(view.as_ref());
     for number in 0..MAX_SCANNED_KEYS + 10 {
-        let put =
-            Operation::Put { key: format!("m{number}").into(), value: "v".into(), expiry: Expiry::Never };
-        shard.run(RequestId { seen_ts: shard.now, unique: 0 }, put);
+        let put = Operation::Put {
+            key: format!("m{number}").into(),
+            value: "v".into(),
+            expiry: Expiry::Never,
+        };
+        shard.run(
+            RequestId {
+                seen_ts: shard.now,
+                unique: 0,
+            },
+            put,
+        );
     }
     let first = shard.count(&KeyRange::new(Bytes::from("m"), None), shard.now);
     assert_eq!(first.keys, MAX_SCANNED_KEYS as u64);
-    let rest = shard.count(&KeyRange::new(first.next.expect("a second page"), None), shard.now);
-    assert_eq!(rest, CountPage { keys: 10, ..CountPage::default() });
+    let rest = shard.count(
+        &KeyRange::new(first.next.expect("a second page"), None),
+        shard.now,
+    );
+    assert_eq!(
+        rest,
+        CountPage {
+            keys: 10,
+            ..CountPage::default()
+        }
+    );
 }
 
 #[test]
@@ -150,16 +198,40 @@ fn a_committed_transaction_is_counted_once_before_and_after_its_locks_are_resolv
     let engine = MemoryEngine::new();
     let view = engine.view();
     let mut shard = CountedShard::new(view.as_ref());
-    let id = RequestId { seen_ts: shard.now, unique: 1 };
-    let writes = vec![TxnWrite::Put { key: "k12".into(), value: "new".into() }];
-    let part = TxnPart { writes, ..TxnPart::default() };
-    shard.run(id, Operation::Txn(TxnCommand::Prepare { primary: "elsewhere".into(), part, listed: None }));
+    let id = RequestId {
+        seen_ts: shard.now,
+        unique: 1,
+    };
+    let writes = vec![TxnWrite::Put {
+        key: "k12".into(),
+        value: "new".into(),
+    }];
+    let part = TxnPart {
+        writes,
+        ..TxnPart::default()
+    };
+    shard.run(
+        id,
+        Operation::Txn(TxnCommand::Prepare {
+            primary: "elsewhere".into(),
+            part,
+            listed: None,
+        }),
+    );
     assert_eq!(shard.count_all().1, 1, "the span hides no lock");
     let commit_ts = shard.now;
-    shard.resolved.insert(id, TxnVisibility::Committed { commit_ts });
+    shard
+        .resolved
+        .insert(id, TxnVisibility::Committed { commit_ts });
     assert_eq!(shard.count_all(), (201, 0));
     let decision = Decision::Committed { commit_ts };
-    shard.run(id, Operation::Txn(TxnCommand::ResolveLocks { span: KeyRange::all(), decision }));
+    shard.run(
+        id,
+        Operation::Txn(TxnCommand::ResolveLocks {
+            span: KeyRange::all(),
+            decision,
+        }),
+    );
     assert_eq!(shard.count_all(), (201, 0));
     assert_eq!(shard.count(&KeyRange::all(), commit_ts.prev()).keys, 200);
 }

@@ -8,23 +8,43 @@ use kvorum_types::{Direction, TxnListItem};
 use super::*;
 
 fn txn(unique: u128) -> RequestId {
-    RequestId { seen_ts: Timestamp(1), unique }
+    RequestId {
+        seen_ts: Timestamp(1),
+        unique,
+    }
 }
 
 /// Returns a value that compression can't shorten.
 fn value(size_bytes: usize) -> Bytes {
-    (0..size_bytes).map(|position| xxhash_rust::xxh3::xxh3_64(&position.to_le_bytes()) as u8).collect()
+    (0..size_bytes)
+        .map(|position| xxhash_rust::xxh3::xxh3_64(&position.to_le_bytes()) as u8)
+        .collect()
 }
 
 fn prepare(key: &str, value: Bytes) -> Operation {
     let key = user_key(key.as_bytes());
-    let part = TxnPart { writes: vec![TxnWrite::Put { key: key.clone(), value }], ..TxnPart::default() };
-    Operation::Txn(TxnCommand::Prepare { primary: key, part, listed: None })
+    let part = TxnPart {
+        writes: vec![TxnWrite::Put {
+            key: key.clone(),
+            value,
+        }],
+        ..TxnPart::default()
+    };
+    Operation::Txn(TxnCommand::Prepare {
+        primary: key,
+        part,
+        listed: None,
+    })
 }
 
 fn resolve(key: &str, commit_ts: u64) -> TxnCommand {
     let span = KeyRange::single(user_key(key.as_bytes()));
-    TxnCommand::ResolveLocks { span, decision: Decision::Committed { commit_ts: Timestamp(commit_ts) } }
+    TxnCommand::ResolveLocks {
+        span,
+        decision: Decision::Committed {
+            commit_ts: Timestamp(commit_ts),
+        },
+    }
 }
 
 /// The entries of a leader, and the rows that it has computed for them.
@@ -38,14 +58,23 @@ struct LeaderLog {
 fn evaluate(batches: Vec<Vec<(u128, Operation)>>) -> LeaderLog {
     let engine = MemoryEngine::new();
     let mut evaluator = Evaluator::default();
-    let mut log = LeaderLog { payloads: Vec::new(), rows: Vec::new(), outcomes: Vec::new() };
+    let mut log = LeaderLog {
+        payloads: Vec::new(),
+        rows: Vec::new(),
+        outcomes: Vec::new(),
+    };
     let mut timestamps = (10..).step_by(10).map(Timestamp);
     for batch in batches {
         let commands = batch.into_iter().zip(&mut timestamps);
-        let commands: Vec<_> =
-            commands.map(|((unique, it), ts)| ShardCommand::new(txn(unique), ts, it)).collect();
-        let batch =
-            evaluator.evaluate(1, (&new_state(), &*engine.view()), &commands, &|_, execute| execute());
+        let commands: Vec<_> = commands
+            .map(|((unique, it), ts)| ShardCommand::new(txn(unique), ts, it))
+            .collect();
+        let batch = evaluator.evaluate(
+            1,
+            (&new_state(), &*engine.view()),
+            &commands,
+            &|_, execute| execute(),
+        );
         let batch = batch.expect("evaluates");
         let entry = batch.entry.expect("writes rows");
         if let ShardEntry::Writes(_, rows) = &entry {
@@ -62,8 +91,9 @@ fn all_rows(writes: impl IntoIterator<Item = BatchEntry>) -> Vec<(Bytes, Bytes)>
     let view = engine.view();
     let mut overlay = Overlay::new(&*view);
     add_writes(&mut overlay, writes);
-    let rows =
-        Family::ALL.into_iter().flat_map(|family| overlay.scan(family, &KeyRange::all(), Direction::Forward));
+    let rows = Family::ALL
+        .into_iter()
+        .flat_map(|family| overlay.scan(family, &KeyRange::all(), Direction::Forward));
     rows.collect::<Result<_>>().expect("rows")
 }
 
@@ -91,7 +121,10 @@ fn replicate(
         let mut batch = WriteBatch::new();
         for payload in chunk {
             let before_bytes = batch.size_bytes();
-            if apply(&mut state, &stored, &mut batch, payload).expect("applies").has_diverged {
+            if apply(&mut state, &stored, &mut batch, payload)
+                .expect("applies")
+                .has_diverged
+            {
                 return None;
             }
             assert!(batch.size_bytes() - before_bytes <= crate::applied_bytes(payload));
@@ -103,19 +136,35 @@ fn replicate(
 }
 
 fn commit_in_two_entries(size_bytes: usize) -> LeaderLog {
-    evaluate(vec![vec![(1, prepare("a", value(size_bytes)))], vec![(1, Operation::Txn(resolve("a", 10)))]])
+    evaluate(vec![
+        vec![(1, prepare("a", value(size_bytes)))],
+        vec![(1, Operation::Txn(resolve("a", 10)))],
+    ])
 }
 
 #[test]
 fn a_replica_gets_the_leaders_rows_however_entries_are_grouped() {
-    for size_bytes in
-        [0, 1, 256, limits::MAX_INLINE_VALUE_BYTES, limits::MAX_INLINE_VALUE_BYTES + 1, 1_500_000]
-    {
-        let put = Operation::Put { key: user_key(b"a"), value: "put".into(), expiry: Default::default() };
+    for size_bytes in [
+        0,
+        1,
+        256,
+        limits::MAX_INLINE_VALUE_BYTES,
+        limits::MAX_INLINE_VALUE_BYTES + 1,
+        1_500_000,
+    ] {
+        let put = Operation::Put {
+            key: user_key(b"a"),
+            value: "put".into(),
+            expiry: Default::default(),
+        };
         let log = evaluate(vec![
             vec![(1, prepare("a", value(size_bytes)))],
             // The key is committed, overwritten and locked again in one entry.
-            vec![(1, Operation::Txn(resolve("a", 10))), (2, put), (3, prepare("a", "third".into()))],
+            vec![
+                (1, Operation::Txn(resolve("a", 10))),
+                (2, put),
+                (3, prepare("a", "third".into())),
+            ],
             // The second lock is released in its own entry.
             vec![
                 (3, Operation::Txn(resolve("a", 40))),
@@ -136,18 +185,41 @@ fn a_replica_gets_the_leaders_rows_however_entries_are_grouped() {
 #[test]
 fn a_staged_value_is_in_only_one_entry() {
     let log = commit_in_two_entries(2000);
-    assert!(log.payloads[0].len() > 2000 && log.payloads[1].len() < 250, "{}", log.payloads[1].len());
+    assert!(
+        log.payloads[0].len() > 2000 && log.payloads[1].len() < 250,
+        "{}",
+        log.payloads[1].len()
+    );
 }
 
 #[test]
 fn a_replica_with_a_missing_or_wrong_lock_has_diverged() {
     let log = commit_in_two_entries(100);
-    let BatchEntry::Put(Family::Lock, row, lock) = &log.rows[0] else { panic!("the first row is the lock") };
+    let BatchEntry::Put(Family::Lock, row, lock) = &log.rows[0] else {
+        panic!("the first row is the lock")
+    };
     let mut changed = lock.to_vec();
     changed[lock.len() - 50] ^= 1;
-    assert_eq!(replicate(&log, 1, |rows| rows.delete(Family::Lock, row.clone())), None);
-    assert_eq!(replicate(&log, 1, |rows| rows.put(Family::Lock, row.clone(), changed.clone())), None);
-    assert_eq!(replicate(&log, 1, |rows| rows.put(Family::Lock, row.clone(), "malformed")), None);
+    assert_eq!(
+        replicate(&log, 1, |rows| rows.delete(Family::Lock, row.clone())),
+        None
+    );
+    assert_eq!(
+        replicate(&log, 1, |rows| rows.put(
+            Family::Lock,
+            row.clone(),
+            changed.clone()
+        )),
+        None
+    );
+    assert_eq!(
+        replicate(&log, 1, |rows| rows.put(
+            Family::Lock,
+            row.clone(),
+            "malformed"
+        )),
+        None
+    );
 }
 
 #[test]
@@ -175,16 +247,33 @@ fn a_truncated_entry_with_packed_rows_is_an_error() {
 
 #[test]
 fn each_item_of_a_list_succeeds_or_fails_by_itself() {
-    let item = |unique, command| TxnListItem { txn: txn(unique), command };
-    let Operation::Txn(not_cleanup) = prepare("c", "3".into()) else { unreachable!() };
-    let items = vec![item(1, resolve("a", 9999)), item(3, not_cleanup), item(2, resolve("b", 20))];
+    let item = |unique, command| TxnListItem {
+        txn: txn(unique),
+        command,
+    };
+    let Operation::Txn(not_cleanup) = prepare("c", "3".into()) else {
+        unreachable!()
+    };
+    let items = vec![
+        item(1, resolve("a", 9999)),
+        item(3, not_cleanup),
+        item(2, resolve("b", 20)),
+    ];
     let log = evaluate(vec![
         vec![(1, prepare("a", "1".into())), (2, prepare("b", "2".into()))],
         vec![(1, Operation::Cleanup(items))],
     ]);
-    let resolved = TxnOutcome::LocksResolved { covered: KeyRange::single(user_key(b"b")) };
-    assert_eq!(log.outcomes[2], CommandResult::Outcome(Outcome::Cleanup(vec![None, None, Some(resolved)])));
+    let resolved = TxnOutcome::LocksResolved {
+        covered: KeyRange::single(user_key(b"b")),
+    };
+    assert_eq!(
+        log.outcomes[2],
+        CommandResult::Outcome(Outcome::Cleanup(vec![None, None, Some(resolved)]))
+    );
 
-    let versions = log.rows.iter().filter(|write| matches!(write, BatchEntry::Put(Family::Current, ..)));
+    let versions = log
+        .rows
+        .iter()
+        .filter(|write| matches!(write, BatchEntry::Put(Family::Current, ..)));
     assert_eq!(versions.count(), 1);
 }

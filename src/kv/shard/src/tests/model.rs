@@ -8,7 +8,9 @@ use proptest::prelude::*;
 use super::*;
 use crate::{self as shard, PageRequest, ResolvedTxns, RowsChecksum, TxnCounts};
 use kvorum_rows::engine::{Durability, Engine, MemoryEngine, Overlay};
-use kvorum_types::{BatchResult, BatchStep, Condition, Direction, Expect, Expiry, Outcome, Record, Refusal};
+use kvorum_types::{
+    BatchResult, BatchStep, Condition, Direction, Expect, Expiry, Outcome, Record, Refusal,
+};
 
 type ModelKeys = BTreeMap<Bytes, Record>;
 
@@ -47,14 +49,21 @@ impl SerialModel {
 
 fn only_reads(operation: &Operation) -> bool {
     match operation {
-        Operation::Batch { then, otherwise, .. } => {
-            then.iter().chain(otherwise).all(|step| matches!(step, BatchStep::Get { .. }))
-        }
+        Operation::Batch {
+            then, otherwise, ..
+        } => then
+            .iter()
+            .chain(otherwise)
+            .all(|step| matches!(step, BatchStep::Get { .. })),
         _ => false,
     }
 }
 
-fn run(keys: &mut ModelKeys, commit_ts: Timestamp, operation: &Operation) -> Result<Outcome, Refusal> {
+fn run(
+    keys: &mut ModelKeys,
+    commit_ts: Timestamp,
+    operation: &Operation,
+) -> Result<Outcome, Refusal> {
     Ok(match operation {
         Operation::Txn(_)
         | Operation::AdvanceSafePoint { .. }
@@ -70,45 +79,83 @@ fn run(keys: &mut ModelKeys, commit_ts: Timestamp, operation: &Operation) -> Res
         }
         Operation::Put { key, value, .. } => {
             let (version, create_ts) = put(keys, commit_ts, key, value);
-            Outcome::Put { commit_ts, version, create_ts }
+            Outcome::Put {
+                commit_ts,
+                version,
+                create_ts,
+            }
         }
-        Operation::Delete { key } => Outcome::Deleted { commit_ts, existed: keys.remove(key).is_some() },
-        Operation::CompareAndSwap { key, expect, value, .. } => {
+        Operation::Delete { key } => Outcome::Deleted {
+            commit_ts,
+            existed: keys.remove(key).is_some(),
+        },
+        Operation::CompareAndSwap {
+            key, expect, value, ..
+        } => {
             if !is_met(keys, key, expect) {
-                return Ok(Outcome::NotMatched { commit_ts, current: keys.get(key).cloned() });
+                return Ok(Outcome::NotMatched {
+                    commit_ts,
+                    current: keys.get(key).cloned(),
+                });
             }
             return match value {
                 Some(value) => run(
                     keys,
                     commit_ts,
-                    &Operation::Put { key: key.clone(), value: value.clone(), expiry: Expiry::Never },
+                    &Operation::Put {
+                        key: key.clone(),
+                        value: value.clone(),
+                        expiry: Expiry::Never,
+                    },
                 ),
                 None => run(keys, commit_ts, &Operation::Delete { key: key.clone() }),
             };
         }
-        Operation::Add { key, delta, .. } => {
-            Outcome::Added { commit_ts, value: add(keys, commit_ts, key, *delta)? }
-        }
-        Operation::Batch { conditions, then, otherwise } => {
-            let succeeded =
-                conditions.iter().all(|condition| is_met(keys, &condition.key, &condition.expect));
+        Operation::Add { key, delta, .. } => Outcome::Added {
+            commit_ts,
+            value: add(keys, commit_ts, key, *delta)?,
+        },
+        Operation::Batch {
+            conditions,
+            then,
+            otherwise,
+        } => {
+            let succeeded = conditions
+                .iter()
+                .all(|condition| is_met(keys, &condition.key, &condition.expect));
             let steps = if succeeded { then } else { otherwise };
-            let results =
-                steps.iter().map(|step| run_step(keys, commit_ts, step)).collect::<Result<_, Refusal>>()?;
-            Outcome::Batch { commit_ts, succeeded, results }
+            let results = steps
+                .iter()
+                .map(|step| run_step(keys, commit_ts, step))
+                .collect::<Result<_, Refusal>>()?;
+            Outcome::Batch {
+                commit_ts,
+                succeeded,
+                results,
+            }
         }
     })
 }
 
-fn run_step(keys: &mut ModelKeys, commit_ts: Timestamp, step: &BatchStep) -> Result<BatchResult, Refusal> {
+fn run_step(
+    keys: &mut ModelKeys,
+    commit_ts: Timestamp,
+    step: &BatchStep,
+) -> Result<BatchResult, Refusal> {
     Ok(match step {
         BatchStep::Put { key, value, .. } => {
             let (version, create_ts) = put(keys, commit_ts, key, value);
             BatchResult::Put { version, create_ts }
         }
-        BatchStep::Delete { key } => BatchResult::Delete { existed: keys.remove(key).is_some() },
-        BatchStep::Add { key, delta, .. } => BatchResult::Add { value: add(keys, commit_ts, key, *delta)? },
-        BatchStep::Get { key } => BatchResult::Get { record: keys.get(key).cloned() },
+        BatchStep::Delete { key } => BatchResult::Delete {
+            existed: keys.remove(key).is_some(),
+        },
+        BatchStep::Add { key, delta, .. } => BatchResult::Add {
+            value: add(keys, commit_ts, key, *delta)?,
+        },
+        BatchStep::Get { key } => BatchResult::Get {
+            record: keys.get(key).cloned(),
+        },
     })
 }
 
@@ -120,12 +167,24 @@ fn put(keys: &mut ModelKeys, commit_ts: Timestamp, key: &Bytes, value: &Bytes) -
     };
     keys.insert(
         key.clone(),
-        Record { value: value.clone(), commit_ts, create_ts, version, lease: 0, expiry: Expiry::Never },
+        Record {
+            value: value.clone(),
+            commit_ts,
+            create_ts,
+            version,
+            lease: 0,
+            expiry: Expiry::Never,
+        },
     );
     (version, create_ts)
 }
 
-fn add(keys: &mut ModelKeys, commit_ts: Timestamp, key: &Bytes, delta: i64) -> Result<i64, Refusal> {
+fn add(
+    keys: &mut ModelKeys,
+    commit_ts: Timestamp,
+    key: &Bytes,
+    delta: i64,
+) -> Result<i64, Refusal> {
     let value = match keys.get(key) {
         None => 0,
         Some(held) => String::from_utf8(held.value.to_vec())
@@ -133,7 +192,11 @@ fn add(keys: &mut ModelKeys, commit_ts: Timestamp, key: &Bytes, delta: i64) -> R
             .and_then(|text| text.parse::<i64>().ok())
             .ok_or(Refusal::NotACounter { key: key.clone() })?,
     };
-    let sum = value.checked_add(delta).ok_or(Refusal::CounterOverflow { key: key.clone(), value, delta })?;
+    let sum = value.checked_add(delta).ok_or(Refusal::CounterOverflow {
+        key: key.clone(),
+        value,
+        delta,
+    })?;
     put(keys, commit_ts, key, &Bytes::from(sum.to_string()));
     Ok(sum)
 }
@@ -145,7 +208,9 @@ fn is_met(keys: &ModelKeys, key: &Bytes, expect: &Expect) -> bool {
         Expect::Present => held.is_some(),
         Expect::Version(version) => held.map(|held| held.version) == Some(*version),
         Expect::CommitTs(ts) => held.map(|held| held.commit_ts) == Some(*ts),
-        Expect::Value(value) | Expect::PermanentValue(value) => held.map(|held| &held.value) == Some(value),
+        Expect::Value(value) | Expect::PermanentValue(value) => {
+            held.map(|held| &held.value) == Some(value)
+        }
     }
 }
 
@@ -154,8 +219,15 @@ fn key() -> impl Strategy<Value = Bytes> {
 }
 
 fn value() -> impl Strategy<Value = Bytes> {
-    let small = prop_oneof![Just(""), Just("1"), Just("-7"), Just("9223372036854775807"), Just("x")];
-    let large = (b'x'..=b'y').prop_map(|byte| Bytes::from(vec![byte; limits::MAX_INLINE_VALUE_BYTES + 1]));
+    let small = prop_oneof![
+        Just(""),
+        Just("1"),
+        Just("-7"),
+        Just("9223372036854775807"),
+        Just("x")
+    ];
+    let large =
+        (b'x'..=b'y').prop_map(|byte| Bytes::from(vec![byte; limits::MAX_INLINE_VALUE_BYTES + 1]));
     prop_oneof![5 => small.prop_map(Bytes::from), 2 => large]
 }
 
@@ -175,9 +247,17 @@ fn expect() -> impl Strategy<Value = Expect> {
 
 fn step() -> impl Strategy<Value = BatchStep> {
     prop_oneof![
-        (key(), value()).prop_map(|(key, value)| BatchStep::Put { key, value, expiry: Expiry::Never }),
+        (key(), value()).prop_map(|(key, value)| BatchStep::Put {
+            key,
+            value,
+            expiry: Expiry::Never
+        }),
         key().prop_map(|key| BatchStep::Delete { key }),
-        (key(), delta()).prop_map(|(key, delta)| BatchStep::Add { key, delta, expiry: Expiry::Never }),
+        (key(), delta()).prop_map(|(key, delta)| BatchStep::Add {
+            key,
+            delta,
+            expiry: Expiry::Never
+        }),
         key().prop_map(|key| BatchStep::Get { key }),
     ]
 }
@@ -186,14 +266,34 @@ fn operation() -> impl Strategy<Value = Operation> {
     let condition = (key(), expect()).prop_map(|(key, expect)| Condition { key, expect });
     let steps = || proptest::collection::vec(step(), 1..5);
     prop_oneof![
-        (key(), value()).prop_map(|(key, value)| Operation::Put { key, value, expiry: Expiry::Never }),
-        key().prop_map(|key| Operation::Delete { key }),
-        (key(), expect(), proptest::option::weighted(0.8, value())).prop_map(|(key, expect, value)| {
-            Operation::CompareAndSwap { key, expect, value, expiry: Expiry::Never }
+        (key(), value()).prop_map(|(key, value)| Operation::Put {
+            key,
+            value,
+            expiry: Expiry::Never
         }),
-        (key(), delta()).prop_map(|(key, delta)| Operation::Add { key, delta, expiry: Expiry::Never }),
-        (proptest::collection::vec(condition, 0..3), steps(), steps())
-            .prop_map(|(conditions, then, otherwise)| Operation::Batch { conditions, then, otherwise }),
+        key().prop_map(|key| Operation::Delete { key }),
+        (key(), expect(), proptest::option::weighted(0.8, value())).prop_map(
+            |(key, expect, value)| {
+                Operation::CompareAndSwap {
+                    key,
+                    expect,
+                    value,
+                    expiry: Expiry::Never,
+                }
+            }
+        ),
+        (key(), delta()).prop_map(|(key, delta)| Operation::Add {
+            key,
+            delta,
+            expiry: Expiry::Never
+        }),
+        (proptest::collection::vec(condition, 0..3), steps(), steps()).prop_map(
+            |(conditions, then, otherwise)| Operation::Batch {
+                conditions,
+                then,
+                otherwise
+            }
+        ),
     ]
 }
 
@@ -227,13 +327,21 @@ fn entries(sources: &[(CommandSource, u64, bool, bool)]) -> Vec<(Vec<ShardComman
         let before = timestamp;
         timestamp = timestamp.plus(*rise);
         let new = |operation: Operation, behind: u64| {
-            let id = RequestId { seen_ts: Timestamp(before.0 - behind), unique: u128::from(timestamp.0) };
+            let id = RequestId {
+                seen_ts: Timestamp(before.0 - behind),
+                unique: u128::from(timestamp.0),
+            };
             ShardCommand::new(id, timestamp, operation)
         };
         let command = match source {
             CommandSource::New { operation, behind } => new(operation.clone(), *behind),
-            CommandSource::Retry(_) if earlier.is_empty() => new(Operation::Delete { key: "a".into() }, 0),
-            CommandSource::Retry(which) => ShardCommand { timestamp, ..which.get(&earlier).clone() },
+            CommandSource::Retry(_) if earlier.is_empty() => {
+                new(Operation::Delete { key: "a".into() }, 0)
+            }
+            CommandSource::Retry(which) => ShardCommand {
+                timestamp,
+                ..which.get(&earlier).clone()
+            },
         };
         earlier.push(command.clone());
         if let Some((commands, _)) = entries.last_mut() {
@@ -261,11 +369,18 @@ fn apply_all(
     let mut outcomes = Vec::new();
     let mut rest = entries;
     while !rest.is_empty() {
-        let count = rest.iter().position(|(_, end)| ends(*end)).map_or(rest.len(), |index| index + 1);
+        let count = rest
+            .iter()
+            .position(|(_, end)| ends(*end))
+            .map_or(rest.len(), |index| index + 1);
         let view = engine.view();
         let mut overlay = Overlay::new(view.as_ref());
         for (commands, _) in &rest[..count] {
-            outcomes.extend(execute(&mut state, &mut overlay, commands).expect("executes").0);
+            outcomes.extend(
+                execute(&mut state, &mut overlay, commands)
+                    .expect("executes")
+                    .0,
+            );
         }
         let batch = overlay.into_batch();
         drop(view);
@@ -297,9 +412,17 @@ fn scan_all(
     };
     let mut rows = Vec::new();
     loop {
-        let read = shard::scan_page(view.as_ref(), TxnCounts::default(), &request, &ResolvedTxns::new());
+        let read = shard::scan_page(
+            view.as_ref(),
+            TxnCounts::default(),
+            &request,
+            &ResolvedTxns::new(),
+        );
         let page = read.and_then(ReadAttempt::unlocked).expect("reads");
-        assert!(page.rows.len() <= max_rows, "pages have at most `max_rows` rows");
+        assert!(
+            page.rows.len() <= max_rows,
+            "pages have at most `max_rows` rows"
+        );
         rows.extend(page.rows);
         match page.next {
             Some(next) => request = request.rest(next),

@@ -15,7 +15,14 @@ pub(super) struct ScriptTxn {
 
 impl ScriptTxn {
     pub fn primary(&self) -> ScriptResult<Bytes> {
-        Ok(self.part.writes.iter().map(TxnWrite::key).min().ok_or("the transaction has no writes")?.clone())
+        Ok(self
+            .part
+            .writes
+            .iter()
+            .map(TxnWrite::key)
+            .min()
+            .ok_or("the transaction has no writes")?
+            .clone())
     }
 
     pub fn read(&mut self, key: Bytes) {

@@ -40,13 +40,14 @@ impl ShardScript {
         raw: bool,
     ) -> ScriptResult<String> {
         let (state, batch, outcomes) =
-            self.engines.on_each(|engine| -> Result<(ShardState, WriteBatch, _)> {
-                let view = engine.view();
-                let mut overlay = Overlay::new(view.as_ref());
-                let mut state = self.state.clone();
-                let outcomes = step(&mut state, &mut overlay)?;
-                Ok((state, overlay.into_batch(), outcomes))
-            })?;
+            self.engines
+                .on_each(|engine| -> Result<(ShardState, WriteBatch, _)> {
+                    let view = engine.view();
+                    let mut overlay = Overlay::new(view.as_ref());
+                    let mut state = self.state.clone();
+                    let outcomes = step(&mut state, &mut overlay)?;
+                    Ok((state, overlay.into_batch(), outcomes))
+                })?;
         self.engines.write(&batch);
         self.state = state;
         let mut out = String::new();
@@ -61,13 +62,20 @@ impl ShardScript {
 
     /// Parses `OPERATION... ts=N [id=SEEN.UNIQUE]`. By default, the request id is new, and its `SEEN` is the
     /// closed timestamp.
-    fn command(&mut self, name: &str, args: &mut ArgumentConsumer<'_>) -> ScriptResult<ShardCommand> {
+    fn command(
+        &mut self,
+        name: &str,
+        args: &mut ArgumentConsumer<'_>,
+    ) -> ScriptResult<ShardCommand> {
         let timestamp = testing::optional_ts(args, "ts")?.ok_or("no ts")?;
         let id = match args.take_key("id") {
             Some(id) => testing::request_id(id)?,
             None => {
                 self.next_unique += 1;
-                RequestId { seen_ts: self.state.closed, unique: 1000 + self.next_unique }
+                RequestId {
+                    seen_ts: self.state.closed,
+                    unique: 1000 + self.next_unique,
+                }
             }
         };
         Ok(ShardCommand::new(id, timestamp, operation(name, args)?))
@@ -79,10 +87,20 @@ impl ShardScript {
         let key = bytes(args.next_pos().ok_or("no key")?);
         let record = self.engines.on_each(|engine| {
             let at = at.unwrap_or(Timestamp::MAX);
-            shard::read_key(engine.view().as_ref(), self.state.counts, &key, at, &ResolvedTxns::new())?
-                .unlocked()
+            shard::read_key(
+                engine.view().as_ref(),
+                self.state.counts,
+                &key,
+                at,
+                &ResolvedTxns::new(),
+            )?
+            .unlocked()
         })?;
-        Ok(format!("{} → {}", show(&key), record.map_or("nothing".into(), |record| show_record(&record))))
+        Ok(format!(
+            "{} → {}",
+            show(&key),
+            record.map_or("nothing".into(), |record| show_record(&record))
+        ))
     }
 
     /// Runs `scan [FROM [TO]] [at=N] [reverse=true] [keys=true] [rows=N] [bytes=N] [examine=N] [all=true]`,
@@ -105,8 +123,14 @@ impl ShardScript {
             let page = self.engines.on_each(|engine| {
                 let view = engine.view();
                 let resolved = ResolvedTxns::new();
-                scan_page_examining(view.as_ref(), self.state.counts, &request, &resolved, examine)?
-                    .unlocked()
+                scan_page_examining(
+                    view.as_ref(),
+                    self.state.counts,
+                    &request,
+                    &resolved,
+                    examine,
+                )?
+                .unlocked()
             })?;
             show_page(&mut out, &page, request.direction)?;
             match page.next {
@@ -117,7 +141,12 @@ impl ShardScript {
     }
 
     fn show_state(&self) -> String {
-        let ShardState { closed, ceiling, checksum, .. } = &self.state;
+        let ShardState {
+            closed,
+            ceiling,
+            checksum,
+            ..
+        } = &self.state;
         format!("closed {closed} ceiling {ceiling} checksum {checksum:016x}")
     }
 }
@@ -128,17 +157,26 @@ pub(super) fn operation(name: &str, args: &mut ArgumentConsumer<'_>) -> ScriptRe
     }
     let key = bytes(args.next_pos().ok_or("no key")?);
     Ok(match name {
-        "put" => {
-            Operation::Put { key, value: bytes(args.next_pos().ok_or("no value")?), expiry: Expiry::Never }
-        }
+        "put" => Operation::Put {
+            key,
+            value: bytes(args.next_pos().ok_or("no value")?),
+            expiry: Expiry::Never,
+        },
         "delete" => Operation::Delete { key },
-        "add" => {
-            Operation::Add { key, delta: args.next_pos().ok_or("no delta")?.parse()?, expiry: Expiry::Never }
-        }
+        "add" => Operation::Add {
+            key,
+            delta: args.next_pos().ok_or("no delta")?.parse()?,
+            expiry: Expiry::Never,
+        },
         "cas" => {
             let value = args.next_pos().map(bytes);
             let (expect, with) = args.next_key().ok_or("nothing expected")?;
-            Operation::CompareAndSwap { key, expect: expected(expect, with)?, value, expiry: Expiry::Never }
+            Operation::CompareAndSwap {
+                key,
+                expect: expected(expect, with)?,
+                value,
+                expiry: Expiry::Never,
+            }
         }
         name => return Err(format!("unknown command {name}").into()),
     })
@@ -164,35 +202,66 @@ fn batch(args: &mut ArgumentConsumer<'_>) -> ScriptResult<Operation> {
     while let Some((part, text)) = args.next_key() {
         match part {
             "if" => {
-                let (key, expect) = text.split_once(' ').ok_or("a condition is KEY EXPECT=WITH")?;
-                let (what, with) = expect.split_once('=').ok_or("a condition is KEY EXPECT=WITH")?;
-                conditions.push(Condition { key: bytes(key), expect: expected(what, with)? });
+                let (key, expect) = text
+                    .split_once(' ')
+                    .ok_or("a condition is KEY EXPECT=WITH")?;
+                let (what, with) = expect
+                    .split_once('=')
+                    .ok_or("a condition is KEY EXPECT=WITH")?;
+                conditions.push(Condition {
+                    key: bytes(key),
+                    expect: expected(what, with)?,
+                });
             }
             "then" => then.push(step(text)?),
             "else" => otherwise.push(step(text)?),
             other => return Err(format!("unknown part of a batch: {other}").into()),
         }
     }
-    Ok(Operation::Batch { conditions, then, otherwise })
+    Ok(Operation::Batch {
+        conditions,
+        then,
+        otherwise,
+    })
 }
 
 fn step(text: &str) -> ScriptResult<BatchStep> {
     let words: Vec<_> = text.split(' ').collect();
     Ok(match words[..] {
-        ["put", key, value] => BatchStep::Put { key: bytes(key), value: bytes(value), expiry: Expiry::Never },
+        ["put", key, value] => BatchStep::Put {
+            key: bytes(key),
+            value: bytes(value),
+            expiry: Expiry::Never,
+        },
         ["delete", key] => BatchStep::Delete { key: bytes(key) },
-        ["add", key, delta] => {
-            BatchStep::Add { key: bytes(key), delta: delta.parse()?, expiry: Expiry::Never }
-        }
+        ["add", key, delta] => BatchStep::Add {
+            key: bytes(key),
+            delta: delta.parse()?,
+            expiry: Expiry::Never,
+        },
         ["get", key] => BatchStep::Get { key: bytes(key) },
         _ => return Err(format!("unknown step {text:?}").into()),
     })
 }
 
 pub(super) fn show_record(record: &Record) -> String {
-    let Record { value, commit_ts, create_ts, version, lease, .. } = record;
-    let lease = if *lease == 0 { String::new() } else { format!(" lease {lease}") };
-    format!("{} @{commit_ts} created {create_ts} v{version}{lease}", show(value))
+    let Record {
+        value,
+        commit_ts,
+        create_ts,
+        version,
+        lease,
+        ..
+    } = record;
+    let lease = if *lease == 0 {
+        String::new()
+    } else {
+        format!(" lease {lease}")
+    };
+    format!(
+        "{} @{commit_ts} created {create_ts} v{version}{lease}",
+        show(value)
+    )
 }
 
 fn show_page(out: &mut String, page: &ScanPage, direction: Direction) -> std::fmt::Result {
@@ -209,10 +278,12 @@ fn show_page(out: &mut String, page: &ScanPage, direction: Direction) -> std::fm
 /// Formats the writes of an entry. The values of recorded outcomes are left out.
 fn show_writes(batch: &WriteBatch) -> String {
     let shown = testing::show_batch(batch.entries());
-    let lines = shown.lines().map(|line| match line.strip_prefix("write txn ") {
-        Some(row) => format!("record {}\n", row.split(" = ").next().unwrap_or_default()),
-        None => format!("{line}\n"),
-    });
+    let lines = shown
+        .lines()
+        .map(|line| match line.strip_prefix("write txn ") {
+            Some(row) => format!("record {}\n", row.split(" = ").next().unwrap_or_default()),
+            None => format!("{line}\n"),
+        });
     lines.collect()
 }
 
@@ -226,12 +297,15 @@ impl Runner for ShardScript {
             "get" => self.get(&mut args)?,
             "scan" => self.scan(&mut args)?,
             "state" => self.show_state(),
-            "dump" => self.engines.on_each(|engine| testing::dump(engine.view().as_ref())),
+            "dump" => self
+                .engines
+                .on_each(|engine| testing::dump(engine.view().as_ref())),
             "sum" => {
                 let mut state = self.state.clone();
                 state.descriptor.range = testing::key_range(&mut args);
-                let sum =
-                    self.engines.on_each(|engine| shard::checksum_rows(engine.view().as_ref(), &state))?;
+                let sum = self
+                    .engines
+                    .on_each(|engine| shard::checksum_rows(engine.view().as_ref(), &state))?;
                 format!("{} rows {:016x}", sum.rows, sum.hash)
             }
             "range" => {
@@ -241,7 +315,10 @@ impl Runner for ShardScript {
             "raise" => {
                 let ceiling = testing::timestamp(args.next_pos().ok_or("no ceiling")?)?;
                 let entry = ShardEntry::RaiseCeiling { ceiling };
-                self.apply(|state, overlay| apply_to(state, overlay, &entry).map(|_| Vec::new()), raw)?
+                self.apply(
+                    |state, overlay| apply_to(state, overlay, &entry).map(|_| Vec::new()),
+                    raw,
+                )?
             }
             "outcomes" => self.recorded_outcomes()?,
             name => {
@@ -251,7 +328,10 @@ impl Runner for ShardScript {
                     return Ok(String::new());
                 }
                 let commands = std::mem::take(&mut self.waiting);
-                self.apply(|state, overlay| Ok(execute(state, overlay, &commands)?.0), raw)?
+                self.apply(
+                    |state, overlay| Ok(execute(state, overlay, &commands)?.0),
+                    raw,
+                )?
             }
         };
         args.reject_next()?;
@@ -273,8 +353,11 @@ impl ShardScript {
                         codec::ordered::take_u64(&mut input),
                         codec::ordered::take_u128(&mut input),
                     );
-                    let (Some(key), Some(seen), Some(unique)) = parts else { return Err("malformed".into()) };
-                    writeln!(out, "{} {seen}.{unique}", show(&key)).map_err(|error| error.to_string())?;
+                    let (Some(key), Some(seen), Some(unique)) = parts else {
+                        return Err("malformed".into());
+                    };
+                    writeln!(out, "{} {seen}.{unique}", show(&key))
+                        .map_err(|error| error.to_string())?;
                 }
                 Ok::<_, String>(out)
             })

@@ -18,8 +18,15 @@ fn engine_with(rows: impl IntoIterator<Item = (Bytes, usize)>) -> MemoryEngine {
     let engine = MemoryEngine::new();
     let mut batch = WriteBatch::new();
     for (key, bytes) in rows {
-        let id = RequestId { seen_ts: Timestamp::ZERO, unique: 0 };
-        mvcc::overwrite(&mut batch, &key, &Version::put(None, Timestamp(1), id, vec![0; bytes].into()));
+        let id = RequestId {
+            seen_ts: Timestamp::ZERO,
+            unique: 0,
+        };
+        mvcc::overwrite(
+            &mut batch,
+            &key,
+            &Version::put(None, Timestamp(1), id, vec![0; bytes].into()),
+        );
     }
     engine.write(batch, Durability::Buffered).expect("written");
     engine
@@ -32,11 +39,20 @@ fn middle(rows: impl IntoIterator<Item = (Bytes, usize)>) -> Option<Bytes> {
 }
 
 fn middle_of_sample(keys: Vec<Bytes>, range: &KeyRange) -> Option<Bytes> {
-    split_key_for_load(&keys.into_iter().map(KeyRange::single).collect::<Vec<_>>(), range)
+    split_key_for_load(
+        &keys.into_iter().map(KeyRange::single).collect::<Vec<_>>(),
+        range,
+    )
 }
 
 fn tuple_key(numbers: &[i128]) -> Bytes {
-    user_key(&tuple::encode(&numbers.iter().copied().map(Element::Int).collect::<Vec<_>>()))
+    user_key(&tuple::encode(
+        &numbers
+            .iter()
+            .copied()
+            .map(Element::Int)
+            .collect::<Vec<_>>(),
+    ))
 }
 
 /// Estimates one GiB for each of the first 200 user keys.
@@ -57,7 +73,9 @@ impl View for RowCountingView<'_> {
 
     fn scan(&self, family: Family, range: &KeyRange, direction: Direction) -> RowIter<'_> {
         Box::new(
-            self.base.scan(family, range, direction).inspect(move |_| self.rows.set(self.rows.get() + 1)),
+            self.base
+                .scan(family, range, direction)
+                .inspect(move |_| self.rows.set(self.rows.get() + 1)),
         )
     }
 }
@@ -75,7 +93,10 @@ fn index_row(version: u32, n: u8) -> Bytes {
 #[test]
 fn the_middle_key_divides_the_size_and_not_the_number_of_rows() {
     assert_eq!(middle((0..10).map(|n| (user(n), 100))), Some(user(5)));
-    assert_eq!(middle((0..10).map(|n| (user(n), if n == 0 { 10_000 } else { 100 }))), Some(user(1)));
+    assert_eq!(
+        middle((0..10).map(|n| (user(n), if n == 0 { 10_000 } else { 100 }))),
+        Some(user(1))
+    );
     assert_eq!(middle([(user(0), 1), (user(1), 10_000)]), Some(user(1)));
     assert_eq!(middle([(user(0), 100)]), None);
     assert_eq!(middle([]), None);
@@ -85,10 +106,15 @@ fn the_middle_key_divides_the_size_and_not_the_number_of_rows() {
 fn a_large_shard_is_divided_without_reading_it() {
     let engine = engine_with((0..200).map(|n| (user(n), 1)));
     let base = engine.view();
-    let view = RowCountingView { base: &*base, rows: Cell::new(0) };
+    let view = RowCountingView {
+        base: &*base,
+        rows: Cell::new(0),
+    };
     let range = KeyRange::new(user(20), Some(user(180)));
     for (share, expected) in [(0.0, 21), (0.25, 60), (0.5, 100), (1.0, 179)] {
-        let at = split_key_for_size(&view, &range, share, &large_estimate).expect("read").expect("a key");
+        let at = split_key_for_size(&view, &range, share, &large_estimate)
+            .expect("read")
+            .expect("a key");
         assert!(
             range.contains(&at) && (user(expected)..=user(expected + 1)).contains(&at),
             "{share}: {at:?}"
@@ -101,9 +127,22 @@ fn a_large_shard_is_divided_without_reading_it() {
 fn parts_cover_their_range_and_have_similar_sizes() {
     let range = KeyRange::new(user(20), None);
     let found = parts(&range, 50 << 30, &large_estimate);
-    assert_eq!(found.iter().map(|part| large_estimate(part) >> 30).collect::<Vec<_>>(), [51, 50, 50, 29]);
-    assert!(found.windows(2).all(|pair| pair[0].end.as_ref() == Some(&pair[1].start)));
-    assert_eq!(KeyRange::new(found[0].start.clone(), found[3].end.clone()), range);
+    assert_eq!(
+        found
+            .iter()
+            .map(|part| large_estimate(part) >> 30)
+            .collect::<Vec<_>>(),
+        [51, 50, 50, 29]
+    );
+    assert!(
+        found
+            .windows(2)
+            .all(|pair| pair[0].end.as_ref() == Some(&pair[1].start))
+    );
+    assert_eq!(
+        KeyRange::new(found[0].start.clone(), found[3].end.clone()),
+        range
+    );
     assert_eq!(parts(&KeyRange::all(), 1, &|_| 0), [KeyRange::all()]);
 }
 
@@ -111,8 +150,14 @@ fn parts_cover_their_range_and_have_similar_sizes() {
 fn tuples_with_the_same_first_elements_stay_together_if_another_key_will_do() {
     let check = |key: fn(i128) -> [i128; 3], expected: &[i128]| {
         let keys: Vec<Bytes> = (0..10).map(|n| tuple_key(&key(n))).collect();
-        assert_eq!(middle(keys.iter().map(|key| (key.clone(), 1_000))), Some(tuple_key(expected)));
-        assert_eq!(middle_of_sample(keys, &KeyRange::all()), Some(tuple_key(expected)));
+        assert_eq!(
+            middle(keys.iter().map(|key| (key.clone(), 1_000))),
+            Some(tuple_key(expected))
+        );
+        assert_eq!(
+            middle_of_sample(keys, &KeyRange::all()),
+            Some(tuple_key(expected))
+        );
     };
     check(|n| [n / 7, n, 0], &[1]);
     check(|n| [(n + 4) / 7, n, 0], &[1]);
@@ -123,23 +168,40 @@ fn tuples_with_the_same_first_elements_stay_together_if_another_key_will_do() {
 #[test]
 fn a_split_for_load_avoids_keys_that_transactions_cross() {
     let split = |spans: &[(usize, usize)]| {
-        let spans =
-            spans.iter().map(|(first, last)| KeyRange::new(user(*first), Some(key_after(&user(*last)))));
+        let spans = spans
+            .iter()
+            .map(|(first, last)| KeyRange::new(user(*first), Some(key_after(&user(*last)))));
         split_key_for_load(&spans.collect::<Vec<_>>(), &KeyRange::all())
     };
-    assert_eq!(split(&[(1, 4), (2, 4), (3, 4), (4, 4), (5, 6), (6, 6)]), Some(user(5)));
+    assert_eq!(
+        split(&[(1, 4), (2, 4), (3, 4), (4, 4), (5, 6), (6, 6)]),
+        Some(user(5))
+    );
     assert_eq!(split(&[(1, 5), (2, 6), (3, 7), (4, 8)]), None);
 }
 
 #[test]
 fn the_span_of_a_transaction_includes_its_reads_and_ranges() {
     let span = |ranges: Vec<KeyRange>| {
-        let part = TxnPart { reads: vec![user(5), user(2)], ranges, ..TxnPart::default() };
-        request_span(&Operation::Txn(TxnCommand::Commit { primary: user(3), part }))
+        let part = TxnPart {
+            reads: vec![user(5), user(2)],
+            ranges,
+            ..TxnPart::default()
+        };
+        request_span(&Operation::Txn(TxnCommand::Commit {
+            primary: user(3),
+            part,
+        }))
     };
-    assert_eq!(span(Vec::new()), Some(KeyRange::new(user(2), Some(key_after(&user(5))))));
+    assert_eq!(
+        span(Vec::new()),
+        Some(KeyRange::new(user(2), Some(key_after(&user(5)))))
+    );
     for end in [Some(user(9)), None] {
-        assert_eq!(span(vec![KeyRange::new(user(4), end.clone())]), Some(KeyRange::new(user(2), end)));
+        assert_eq!(
+            span(vec![KeyRange::new(user(4), end.clone())]),
+            Some(KeyRange::new(user(2), end))
+        );
     }
 }
 
@@ -147,18 +209,31 @@ fn the_span_of_a_transaction_includes_its_reads_and_ranges() {
 fn an_index_version_is_divided_only_if_it_has_most_of_the_data() {
     let two_versions = |first: u8| {
         let checkpoint = index_prefix(1, 2, keyspace::INDEX_CHECKPOINT).freeze();
-        middle((0..10).map(|n| (index_row(1 + u32::from(n >= first), n), 1_000)).chain([(checkpoint, 1)]))
+        middle(
+            (0..10)
+                .map(|n| (index_row(1 + u32::from(n >= first), n), 1_000))
+                .chain([(checkpoint, 1)]),
+        )
     };
-    assert_eq!(two_versions(7), Some(keyspace::index_version_range(1, 2).start));
+    assert_eq!(
+        two_versions(7),
+        Some(keyspace::index_version_range(1, 2).start)
+    );
     assert_eq!(two_versions(9), Some(index_row(1, 5)));
     assert_eq!(two_versions(0), Some(index_row(2, 5)));
-    assert_eq!(middle_of_sample((0..10).map(|n| index_row(1, n)).collect(), &KeyRange::all()), None);
+    assert_eq!(
+        middle_of_sample((0..10).map(|n| index_row(1, n)).collect(), &KeyRange::all()),
+        None
+    );
 }
 
 #[test]
 fn the_middle_of_a_sample_divides_the_requests() {
     let middle = |keys: &[usize]| {
-        middle_of_sample(keys.iter().map(|n| user(*n)).collect(), &KeyRange::new(user(1), Some(user(100))))
+        middle_of_sample(
+            keys.iter().map(|n| user(*n)).collect(),
+            &KeyRange::new(user(1), Some(user(100))),
+        )
     };
     assert_eq!(middle(&[9, 3, 5, 7]), Some(user(7)));
     assert_eq!(middle(&[5, 5, 5, 7]), Some(user(7)));

@@ -22,8 +22,8 @@ use kvorum_rows::engine::{Family, GcPolicy, View, WriteBatch};
 use kvorum_rows::mvcc::{self, GcWatermarks};
 use kvorum_test_support::{self as testing, Engines, ScriptResult, bytes, show};
 use kvorum_types::{
-    CommitWindow, Decision, Direction, Expiry, Lock, PreparedShards, Result, TxnCommand, TxnId, TxnOutcome,
-    TxnPart, TxnStatus, TxnWrite, codec,
+    CommitWindow, Decision, Direction, Expiry, Lock, PreparedShards, Result, TxnCommand, TxnId,
+    TxnOutcome, TxnPart, TxnStatus, TxnWrite, codec,
 };
 
 /// Several shards in one storage engine, as on a node.
@@ -72,7 +72,10 @@ impl TxnScript {
             let end = args.next_pos().map(bytes);
             let mut state = new_state();
             state.descriptor.id = ShardId(self.states.len() as u64);
-            state.descriptor.range = KeyRange { start, end: end.clone() };
+            state.descriptor.range = KeyRange {
+                start,
+                end: end.clone(),
+            };
             self.states.push(state);
             match end {
                 Some(end) => start = end,
@@ -83,18 +86,23 @@ impl TxnScript {
 
     fn shard_of(&self, key: &[u8]) -> usize {
         let holds = |state: &ShardState| state.stored_range().contains(key);
-        self.states.iter().position(holds).expect("the shards cover all keys")
+        self.states
+            .iter()
+            .position(holds)
+            .expect("the shards cover all keys")
     }
 
     fn apply(&mut self, shard: usize, command: ShardCommand) -> ScriptResult<Outcome> {
         let (state, batch, (mut outcomes, mut applied)) =
-            self.engines.on_each(|engine| -> Result<(ShardState, WriteBatch, _)> {
-                let view = engine.view();
-                let mut overlay = Overlay::new(view.as_ref());
-                let mut state = self.states[shard].clone();
-                let applied = execute(&mut state, &mut overlay, std::slice::from_ref(&command))?;
-                Ok((state, overlay.into_batch(), applied))
-            })?;
+            self.engines
+                .on_each(|engine| -> Result<(ShardState, WriteBatch, _)> {
+                    let view = engine.view();
+                    let mut overlay = Overlay::new(view.as_ref());
+                    let mut state = self.states[shard].clone();
+                    let applied =
+                        execute(&mut state, &mut overlay, std::slice::from_ref(&command))?;
+                    Ok((state, overlay.into_batch(), applied))
+                })?;
         self.engines.write(&batch);
         self.states[shard] = state;
         for new in applied.new_shards.drain(..) {
@@ -116,18 +124,36 @@ impl TxnScript {
             let locks: Vec<_> = lock::scan(view.as_ref(), range, Direction::Forward)
                 .map(|held| held.expect("a lock"))
                 .collect();
-            let ranges = locks.iter().filter(|held| matches!(held.kind, LockKind::Range { .. })).count();
-            let reads = locks.iter().filter(|held| held.kind == LockKind::Read).count();
+            let ranges = locks
+                .iter()
+                .filter(|held| matches!(held.kind, LockKind::Range { .. }))
+                .count();
+            let reads = locks
+                .iter()
+                .filter(|held| held.kind == LockKind::Read)
+                .count();
             (locks.len() as u64, reads as u64, ranges as u64)
         });
-        let committed = self
-            .engines
-            .on_each(|engine| shard::unfinished_txns(engine.view().as_ref(), range, usize::MAX, |_| false));
+        let committed = self.engines.on_each(|engine| {
+            shard::unfinished_txns(engine.view().as_ref(), range, usize::MAX, |_| false)
+        });
         let found = committed.expect("reads").total.expect("no limit");
         let committed = state.counts.committed;
         let was_split = state.descriptor.epoch > Epoch(1);
-        assert!(found == committed || (was_split && found < committed), "{found} of {committed} records");
-        assert_eq!(state.counts, TxnCounts { locks, read_locks, range_locks, deletion_locks: 0, committed });
+        assert!(
+            found == committed || (was_split && found < committed),
+            "{found} of {committed} records"
+        );
+        assert_eq!(
+            state.counts,
+            TxnCounts {
+                locks,
+                read_locks,
+                range_locks,
+                deletion_locks: 0,
+                committed
+            }
+        );
     }
 
     fn run_txn(
@@ -139,26 +165,36 @@ impl TxnScript {
     ) -> ScriptResult<Outcome> {
         let timestamp = self.tick(args)?;
         let id = self.txn(txn)?.id;
-        let outcome = self.apply(shard, ShardCommand::new(id, timestamp, Operation::Txn(command)))?;
+        let outcome = self.apply(
+            shard,
+            ShardCommand::new(id, timestamp, Operation::Txn(command)),
+        )?;
         match &outcome {
             Outcome::Txn(TxnOutcome::Prepared(CommitWindow { prepare_ts, .. })) => {
                 let prepared = &mut self.txn(txn)?.prepared;
                 *prepared = (*prepared).max(Some(*prepare_ts));
             }
-            Outcome::Txn(TxnOutcome::Committed { commit_ts } | TxnOutcome::Decided { commit_ts, .. }) => {
-                self.txn(txn)?.committed = Some(*commit_ts)
-            }
+            Outcome::Txn(
+                TxnOutcome::Committed { commit_ts } | TxnOutcome::Decided { commit_ts, .. },
+            ) => self.txn(txn)?.committed = Some(*commit_ts),
             _ => {}
         }
         Ok(outcome)
     }
 
     fn txn(&mut self, name: &str) -> ScriptResult<&mut ScriptTxn> {
-        Ok(self.txns.get_mut(name).ok_or_else(|| format!("no transaction {name}"))?)
+        Ok(self
+            .txns
+            .get_mut(name)
+            .ok_or_else(|| format!("no transaction {name}"))?)
     }
 
     fn name(&self, id: TxnId) -> String {
-        let name = self.txns.iter().find(|(_, txn)| txn.id == id).map(|(name, _)| name.clone());
+        let name = self
+            .txns
+            .iter()
+            .find(|(_, txn)| txn.id == id)
+            .map(|(name, _)| name.clone());
         name.unwrap_or_else(|| id.to_string())
     }
 
@@ -167,8 +203,12 @@ impl TxnScript {
         let primary = self.txn(name)?.primary()?;
         let home = self.shard_of(&primary);
         let part = self.txn(name)?.part.clone();
-        let others = (0..self.states.len())
-            .filter(|shard| *shard != home && !part.within(&self.states[*shard].descriptor.range).is_empty());
+        let others = (0..self.states.len()).filter(|shard| {
+            *shard != home
+                && !part
+                    .within(&self.states[*shard].descriptor.range)
+                    .is_empty()
+        });
         Ok(std::iter::once(home).chain(others).collect())
     }
 
@@ -192,7 +232,16 @@ impl TxnScript {
         let primary = txn.primary()?;
         let listed = (staging && range.contains(&primary)).then(|| txn.part.keys());
         let part = txn.part.within(&range);
-        self.run_txn(name, shard, TxnCommand::Prepare { primary, part, listed }, args)
+        self.run_txn(
+            name,
+            shard,
+            TxnCommand::Prepare {
+                primary,
+                part,
+                listed,
+            },
+            args,
+        )
     }
 
     /// Runs `T: commit`, which executes all commands of a coordinator.
@@ -216,20 +265,33 @@ impl TxnScript {
         let decide = match refused {
             None if parallel => {
                 let commit_ts = self.txn(name)?.prepared.ok_or("not prepared")?;
-                TxnCommand::Decide { primary, commit_ts, spans: spans.clone() }
+                TxnCommand::Decide {
+                    primary,
+                    commit_ts,
+                    spans: spans.clone(),
+                }
             }
             None => self.commit_primary(name)?,
-            Some(_) => TxnCommand::Abort { primary, certain: true, spans: spans.clone() },
+            Some(_) => TxnCommand::Abort {
+                primary,
+                certain: true,
+                spans: spans.clone(),
+            },
         };
         let decided = self.run_txn(name, shards[0], decide, args)?;
         let decision = match decided {
-            Outcome::Txn(TxnOutcome::Committed { commit_ts } | TxnOutcome::Decided { commit_ts, .. }) => {
-                Decision::Committed { commit_ts }
-            }
+            Outcome::Txn(
+                TxnOutcome::Committed { commit_ts } | TxnOutcome::Decided { commit_ts, .. },
+            ) => Decision::Committed { commit_ts },
             _ => Decision::Aborted,
         };
         for (shard, span) in shards.iter().zip(spans).skip(1) {
-            self.run_txn(name, *shard, TxnCommand::ResolveLocks { span, decision }, args)?;
+            self.run_txn(
+                name,
+                *shard,
+                TxnCommand::ResolveLocks { span, decision },
+                args,
+            )?;
         }
         let primary = self.txn(name)?.primary()?;
         self.run_txn(name, shards[0], TxnCommand::Forget { primary }, args)?;
@@ -241,22 +303,43 @@ impl TxnScript {
     fn commit_primary(&mut self, name: &str) -> ScriptResult<TxnCommand> {
         let primary = self.txn(name)?.primary()?;
         let spans = self.spans(name)?.split_off(1);
-        let home = self.states[self.shard_of(&primary)].descriptor.range.clone();
+        let home = self.states[self.shard_of(&primary)]
+            .descriptor
+            .range
+            .clone();
         let part = self.txn(name)?.part.within(&home);
         let prepare_ts = self.txn(name)?.prepared;
-        let prepared = PreparedShards { after: prepare_ts.ok_or("not prepared")?, spans, expires_at: None };
-        Ok(TxnCommand::CommitPrimary { primary, part, prepared })
+        let prepared = PreparedShards {
+            after: prepare_ts.ok_or("not prepared")?,
+            spans,
+            expires_at: None,
+        };
+        Ok(TxnCommand::CommitPrimary {
+            primary,
+            part,
+            prepared,
+        })
     }
 
     /// Runs a single command of the commit protocol. `decide` commits at the largest prepare timestamp.
     /// `resolve-locks` commits if an earlier command has committed the transaction, and aborts otherwise.
     /// With `commit=N`, both commit at the timestamp N.
-    fn step(&mut self, name: &str, step: &str, args: &mut ArgumentConsumer<'_>) -> ScriptResult<Outcome> {
+    fn step(
+        &mut self,
+        name: &str,
+        step: &str,
+        args: &mut ArgumentConsumer<'_>,
+    ) -> ScriptResult<Outcome> {
         let shard: Option<usize> = testing::optional(args, "shard")?;
         let commit_ts = testing::optional_ts(args, "commit")?;
         if step == "write-marker" {
             let key = bytes(args.next_pos().ok_or("no key")?);
-            return self.run_txn(name, self.shard_of(&key), TxnCommand::WriteRollbackMarker { key }, args);
+            return self.run_txn(
+                name,
+                self.shard_of(&key),
+                TxnCommand::WriteRollbackMarker { key },
+                args,
+            );
         }
         let primary = self.txn(name)?.primary()?;
         let home = self.shard_of(&primary);
@@ -272,19 +355,28 @@ impl TxnScript {
             "decide" => {
                 let txn = self.txn(name)?;
                 let commit_ts = commit_ts.or(txn.prepared).unwrap_or(txn.id.seen_ts);
-                TxnCommand::Decide { primary, commit_ts, spans: self.spans(name)? }
+                TxnCommand::Decide {
+                    primary,
+                    commit_ts,
+                    spans: self.spans(name)?,
+                }
             }
             "abort" => {
                 let certain = testing::optional(args, "certain")?.unwrap_or(false);
                 let spans = self.spans(name)?;
-                TxnCommand::Abort { primary, certain, spans }
+                TxnCommand::Abort {
+                    primary,
+                    certain,
+                    spans,
+                }
             }
             "resolve-locks" => {
                 let part = part.within(&self.states[shard].descriptor.range);
                 let span = part.span().ok_or("nothing in this shard")?;
                 let commit_ts = commit_ts.or(self.txn(name)?.committed);
-                let decision =
-                    commit_ts.map_or(Decision::Aborted, |commit_ts| Decision::Committed { commit_ts });
+                let decision = commit_ts.map_or(Decision::Aborted, |commit_ts| {
+                    Decision::Committed { commit_ts }
+                });
                 TxnCommand::ResolveLocks { span, decision }
             }
             "forget" => TxnCommand::Forget { primary },
@@ -299,7 +391,13 @@ impl TxnScript {
             return Ok(format!("{}: {}", error.kind, error.message));
         }
         let seen = self.engines.on_each(|engine| {
-            shard::read_key(engine.view().as_ref(), state.counts, key, at, &self.resolved)
+            shard::read_key(
+                engine.view().as_ref(),
+                state.counts,
+                key,
+                at,
+                &self.resolved,
+            )
         })?;
         Ok(match seen {
             ReadAttempt::Read(None) => format!("{} → nothing", show(key)),
@@ -321,7 +419,9 @@ impl TxnScript {
             states.reverse();
         }
         for state in states {
-            let Some(range) = state.descriptor.range.intersect(range) else { continue };
+            let Some(range) = state.descriptor.range.intersect(range) else {
+                continue;
+            };
             let mut request = PageRequest {
                 range,
                 direction,
@@ -333,7 +433,12 @@ impl TxnScript {
             };
             loop {
                 let read = self.engines.on_each(|engine| {
-                    shard::scan_page(engine.view().as_ref(), state.counts, &request, &self.resolved)
+                    shard::scan_page(
+                        engine.view().as_ref(),
+                        state.counts,
+                        &request,
+                        &self.resolved,
+                    )
                 })?;
                 let page = match read {
                     ReadAttempt::Read(page) => page,
@@ -358,13 +463,26 @@ impl TxnScript {
 
     /// Runs the commands of a client: `T: begin`, reads and writes. Reads are added to the transaction's read
     /// set, and writes are buffered until the commit.
-    fn client(&mut self, name: &str, line: &str, args: &mut ArgumentConsumer<'_>) -> ScriptResult<String> {
+    fn client(
+        &mut self,
+        name: &str,
+        line: &str,
+        args: &mut ArgumentConsumer<'_>,
+    ) -> ScriptResult<String> {
         if line == "begin" {
             let seen = self.tick(args)?;
             let unique = self.txns.len() as u128 + 1;
-            let id = TxnId { seen_ts: seen, unique };
+            let id = TxnId {
+                seen_ts: seen,
+                unique,
+            };
             let part = TxnPart::default();
-            let txn = ScriptTxn { id, part, prepared: None, committed: None };
+            let txn = ScriptTxn {
+                id,
+                part,
+                prepared: None,
+                committed: None,
+            };
             self.txns.insert(name.to_owned(), txn);
             return Ok(String::new());
         }
@@ -383,14 +501,23 @@ impl TxnScript {
             "put" => {
                 let value = bytes(args.next_pos().ok_or("no value")?);
                 self.txn(name)?.write(match args.take_key("lease") {
-                    Some(lease) => TxnWrite::LeasedPut { key, value, lease: lease.parse()?, lease_ts: None },
+                    Some(lease) => TxnWrite::LeasedPut {
+                        key,
+                        value,
+                        lease: lease.parse()?,
+                        lease_ts: None,
+                    },
                     None => TxnWrite::Put { key, value },
                 });
             }
             "delete" => self.txn(name)?.write(TxnWrite::Delete { key }),
             "add" => {
                 let delta = args.next_pos().ok_or("no delta")?.parse()?;
-                self.txn(name)?.write(TxnWrite::Add { key, delta, expiry: Expiry::Never });
+                self.txn(name)?.write(TxnWrite::Add {
+                    key,
+                    delta,
+                    expiry: Expiry::Never,
+                });
             }
             line => return Err(format!("unknown command {line}").into()),
         }
@@ -409,8 +536,9 @@ impl TxnScript {
             "lock" => {
                 let key = bytes(args.next_pos().ok_or("no key")?);
                 let id = self.txn(name)?.id;
-                let held =
-                    self.engines.on_each(|engine| shard::locked_at(engine.view().as_ref(), &key, id))?;
+                let held = self
+                    .engines
+                    .on_each(|engine| shard::locked_at(engine.view().as_ref(), &key, id))?;
                 format!("{held:?}\n")
             }
             "resolve" => {
@@ -422,8 +550,8 @@ impl TxnScript {
                 self.resolved.insert(id, visibility);
                 String::new()
             }
-            step @ ("prepare" | "commit-here" | "commit-primary" | "decide" | "abort" | "write-marker"
-            | "resolve-locks" | "forget") => {
+            step @ ("prepare" | "commit-here" | "commit-primary" | "decide" | "abort"
+            | "write-marker" | "resolve-locks" | "forget") => {
                 let outcome = self.step(name, step, args)?;
                 self.show(&outcome)
             }
@@ -439,16 +567,27 @@ impl TxnScript {
         let operation = match name {
             "safepoint" => {
                 let safe_point = testing::timestamp(args.next_pos().ok_or("no timestamp")?)?;
-                Operation::AdvanceSafePoint { safe_point, truncated: safe_point, is_urgent: false }
+                Operation::AdvanceSafePoint {
+                    safe_point,
+                    truncated: safe_point,
+                    is_urgent: false,
+                }
             }
             "split" => {
                 let at = bytes(args.next_pos().ok_or("no key")?);
-                Operation::Split { at, child: ShardId(self.states.len() as u64), by_operator: true }
+                Operation::Split {
+                    at,
+                    child: ShardId(self.states.len() as u64),
+                    by_operator: true,
+                }
             }
             name => operation(name, args)?,
         };
         self.next_unique += 1;
-        let new = RequestId { seen_ts: Timestamp(timestamp.0 - 1), unique: self.next_unique };
+        let new = RequestId {
+            seen_ts: Timestamp(timestamp.0 - 1),
+            unique: self.next_unique,
+        };
         let id = id.unwrap_or(new);
         let shards = match operation.keys().first() {
             Some(key) => vec![self.shard_of(key)],
@@ -470,20 +609,40 @@ impl TxnScript {
         let right = self.shard_of(&key);
         let left = right.checked_sub(1).ok_or("this is the first shard")?;
         let (shard, operation) = match step {
-            "freeze" => (right, Operation::Freeze { into: self.states[left].descriptor.id }),
+            "freeze" => (
+                right,
+                Operation::Freeze {
+                    into: self.states[left].descriptor.id,
+                },
+            ),
             "unfreeze" => {
-                let frozen_at =
-                    self.states[right].frozen.as_ref().map_or(Timestamp::ZERO, |frozen| frozen.at);
+                let frozen_at = self.states[right]
+                    .frozen
+                    .as_ref()
+                    .map_or(Timestamp::ZERO, |frozen| frozen.at);
                 (right, Operation::Unfreeze { frozen_at })
             }
             "absorb" => {
                 self.last_absorbed = codec::encode_message(&self.states[right]).into();
-                (left, Operation::Absorb { state: self.last_absorbed.clone() })
+                (
+                    left,
+                    Operation::Absorb {
+                        state: self.last_absorbed.clone(),
+                    },
+                )
             }
-            _ => (left, Operation::Absorb { state: self.last_absorbed.clone() }),
+            _ => (
+                left,
+                Operation::Absorb {
+                    state: self.last_absorbed.clone(),
+                },
+            ),
         };
         self.next_unique += 1;
-        let id = RequestId { seen_ts: timestamp.prev(), unique: self.next_unique };
+        let id = RequestId {
+            seen_ts: timestamp.prev(),
+            unique: self.next_unique,
+        };
         let outcome = self.apply(shard, ShardCommand::new(id, timestamp, operation))?;
         Ok(self.show(&outcome))
     }
@@ -494,15 +653,21 @@ impl TxnScript {
             let states = shards.states.iter();
             states
                 .map(|state| {
-                    shards.engines.on_each(|engine| shard::checksum_rows(engine.view().as_ref(), state))
+                    shards
+                        .engines
+                        .on_each(|engine| shard::checksum_rows(engine.view().as_ref(), state))
                 })
                 .collect()
         };
         let before = sums(self);
         for state in &self.states {
-            self.gc_watermarks.publish(state.descriptor.id, state.retention());
+            self.gc_watermarks
+                .publish(state.descriptor.id, state.retention());
         }
-        assert!(self.gc_watermarks.filter_for(Family::Lock).is_none(), "locks are never removed");
+        assert!(
+            self.gc_watermarks.filter_for(Family::Lock).is_none(),
+            "locks are never removed"
+        );
         self.engines.on_each(|engine| engine.compact_all())?;
         assert_eq!(before, sums(self));
         Ok(String::new())
@@ -542,7 +707,9 @@ impl Runner for TxnScript {
             "locks" => self.locks()?,
             "records" => self.records()?,
             "expired" => self.expired(&mut args)?,
-            "dump" => self.engines.on_each(|engine| testing::dump(engine.view().as_ref())),
+            "dump" => self
+                .engines
+                .on_each(|engine| testing::dump(engine.view().as_ref())),
             "protect" => {
                 let at = testing::optional_ts(&mut args, "at")?.ok_or("no timestamp")?;
                 match self.gc_watermarks.protect(ShardId(0), at) {

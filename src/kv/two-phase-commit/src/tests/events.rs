@@ -3,27 +3,43 @@
 
 use proptest::prelude::*;
 
-use crate::{CallId, Coordinator, LockResolver, Recovery, TxnAction, TxnCommit, TxnEvent, TxnResult};
+use crate::{
+    CallId, Coordinator, LockResolver, Recovery, TxnAction, TxnCommit, TxnEvent, TxnResult,
+};
 use kvorum_types::{
-    AbortReason, CommitWindow, KeyRange, Lock, Outcome, Refusal, Timestamp, TxnCommand, TxnId, TxnOutcome,
-    TxnPart, TxnStatus, TxnWrite,
+    AbortReason, CommitWindow, KeyRange, Lock, Outcome, Refusal, Timestamp, TxnCommand, TxnId,
+    TxnOutcome, TxnPart, TxnStatus, TxnWrite,
 };
 
 fn shards(at: &[&'static str]) -> Vec<KeyRange> {
     let starts = std::iter::once("").chain(at.iter().copied());
     let ends = at.iter().map(|key| Some((*key).into())).chain([None]);
-    starts.zip(ends).map(|(start, end)| KeyRange::new(start, end)).collect()
+    starts
+        .zip(ends)
+        .map(|(start, end)| KeyRange::new(start, end))
+        .collect()
 }
 
 fn commit(reads: &[&'static str], ranges: Vec<KeyRange>, writes: &[&'static str]) -> TxnCommit {
-    let put = |key: &&'static str| TxnWrite::Put { key: (*key).into(), value: "v".into() };
+    let put = |key: &&'static str| TxnWrite::Put {
+        key: (*key).into(),
+        value: "v".into(),
+    };
     let part = TxnPart {
         reads: reads.iter().map(|key| (*key).into()).collect(),
         ranges,
         writes: writes.iter().map(put).collect(),
         ..TxnPart::default()
     };
-    TxnCommit { id: TxnId { seen_ts: Timestamp(10), unique: 1 }, part }.normalise().expect("valid")
+    TxnCommit {
+        id: TxnId {
+            seen_ts: Timestamp(10),
+            unique: 1,
+        },
+        part,
+    }
+    .normalise()
+    .expect("valid")
 }
 
 fn sent(actions: &[TxnAction]) -> Vec<(CallId, TxnCommand)> {
@@ -40,7 +56,9 @@ fn sent_before_acknowledgement(commit: TxnCommit, shards: &[KeyRange]) -> Vec<Tx
     let mut all = Vec::new();
     let mut time = 20;
     loop {
-        let acknowledged = actions.iter().position(|action| matches!(action, TxnAction::Acknowledge(_)));
+        let acknowledged = actions
+            .iter()
+            .position(|action| matches!(action, TxnAction::Acknowledge(_)));
         let before = sent(&actions[..acknowledged.unwrap_or(actions.len())]);
         all.extend(before.iter().map(|(_, command)| command.clone()));
         if acknowledged.is_some() {
@@ -54,7 +72,13 @@ fn sent_before_acknowledgement(commit: TxnCommit, shards: &[KeyRange]) -> Vec<Tx
                 TxnCommand::Prepare { .. } => TxnOutcome::Prepared(CommitWindow::since(ts)),
                 _ => TxnOutcome::Committed { commit_ts: ts },
             };
-            coordinator.handle(TxnEvent::Outcome { call, outcome: Outcome::Txn(outcome) }, &mut actions);
+            coordinator.handle(
+                TxnEvent::Outcome {
+                    call,
+                    outcome: Outcome::Txn(outcome),
+                },
+                &mut actions,
+            );
         }
         assert!(!actions.is_empty(), "the commit makes progress");
     }
@@ -64,15 +88,31 @@ fn sent_before_acknowledgement(commit: TxnCommit, shards: &[KeyRange]) -> Vec<Tx
 fn each_shard_receives_one_command_before_the_acknowledgement() {
     let three = shards(&["h", "p"]);
     let small = || commit(&["c", "k"], vec![], &["a", "j", "z"]);
-    assert_eq!(sent_before_acknowledgement(small(), &three).len(), 3, "one prepare to each shard");
+    assert_eq!(
+        sent_before_acknowledgement(small(), &three).len(),
+        3,
+        "one prepare to each shard"
+    );
     let all = sent_before_acknowledgement(small(), &three);
-    assert!(all.iter().all(|command| matches!(command, TxnCommand::Prepare { .. })));
-    assert_eq!(sent_before_acknowledgement(small(), &shards(&[])).len(), 1, "one shard: one command");
+    assert!(
+        all.iter()
+            .all(|command| matches!(command, TxnCommand::Prepare { .. }))
+    );
+    assert_eq!(
+        sent_before_acknowledgement(small(), &shards(&[])).len(),
+        1,
+        "one shard: one command"
+    );
 
-    let last = sent_before_acknowledgement(commit(&["k"], shards(&["x"])[1..].into(), &["a"]), &three);
+    let last =
+        sent_before_acknowledgement(commit(&["k"], shards(&["x"])[1..].into(), &["a"]), &three);
     assert!(matches!(
         last[..],
-        [TxnCommand::Prepare { .. }, TxnCommand::Prepare { .. }, TxnCommand::CommitPrimary { .. }]
+        [
+            TxnCommand::Prepare { .. },
+            TxnCommand::Prepare { .. },
+            TxnCommand::CommitPrimary { .. }
+        ]
     ));
 }
 
@@ -81,13 +121,24 @@ fn a_retry_that_finds_the_commit_while_locking_its_deletions_finishes_all_shards
     let mut commit = commit(&[], vec![], &["a", "z"]);
     commit.part.deletions = vec![KeyRange::prefix("j")];
     let (mut coordinator, first) = Coordinator::start(commit, &shards(&["h", "p"]));
-    let outcome = Outcome::Txn(TxnOutcome::Committed { commit_ts: Timestamp(20) });
+    let outcome = Outcome::Txn(TxnOutcome::Committed {
+        commit_ts: Timestamp(20),
+    });
     let mut actions = Vec::new();
-    coordinator.handle(TxnEvent::Outcome { call: sent(&first)[0].0, outcome }, &mut actions);
+    coordinator.handle(
+        TxnEvent::Outcome {
+            call: sent(&first)[0].0,
+            outcome,
+        },
+        &mut actions,
+    );
     let resolutions = sent(&actions);
     for key in ["j", "z"] {
         let mut spans = resolutions.iter().flat_map(|(_, command)| command.spans());
-        assert!(spans.any(|span| span.contains(key.as_bytes())), "{key} would stay locked without a record");
+        assert!(
+            spans.any(|span| span.contains(key.as_bytes())),
+            "{key} would stay locked without a record"
+        );
     }
 }
 
@@ -116,14 +167,19 @@ fn outcome() -> impl Strategy<Value = Outcome> {
     ];
     let lock = || Lock {
         key: "a".into(),
-        txn: TxnId { seen_ts: Timestamp(1), unique: 2 },
+        txn: TxnId {
+            seen_ts: Timestamp(1),
+            unique: 2,
+        },
         primary: "a".into(),
         prepare_ts: Timestamp(2),
     };
     let refused = prop::sample::select(vec![
         Refusal::OutOfRange,
         Refusal::TooOld { age_ms: 1 },
-        Refusal::FutureId { seen_ts: Timestamp(10) },
+        Refusal::FutureId {
+            seen_ts: Timestamp(10),
+        },
         Refusal::Locked(lock()),
     ]);
     prop_oneof![4 => done.prop_map(Outcome::Txn), 1 => refused.prop_map(Outcome::Refused)]
@@ -135,7 +191,9 @@ fn event() -> impl Strategy<Value = TxnEvent> {
     let status = prop_oneof![
         Just(TxnStatus::Missing),
         Just(TxnStatus::Aborted),
-        Just(TxnStatus::Staging { listed: vec!["a".into(), "j".into()] }),
+        Just(TxnStatus::Staging {
+            listed: vec!["a".into(), "j".into()]
+        }),
         (ts(), spans).prop_map(|(commit_ts, spans)| TxnStatus::Committed { commit_ts, spans }),
     ];
     prop_oneof![
@@ -152,7 +210,10 @@ fn event() -> impl Strategy<Value = TxnEvent> {
 }
 
 fn check_actions(actions: &[TxnAction]) -> Result<(), TestCaseError> {
-    let acknowledged = actions.iter().filter(|action| matches!(action, TxnAction::Acknowledge(_))).count();
+    let acknowledged = actions
+        .iter()
+        .filter(|action| matches!(action, TxnAction::Acknowledge(_)))
+        .count();
     prop_assert!(acknowledged <= 1);
     if let Some(end) = actions.iter().position(|action| *action == TxnAction::Done) {
         prop_assert_eq!(end + 1, actions.len());

@@ -9,11 +9,14 @@ use goldenscript::{ArgumentConsumer, Command, Context, Runner};
 use crate::{Coordinator, LockResolver, Recovery, TxnAction, TxnCommit, TxnEvent, TxnResult};
 use kvorum_test_support::{self as testing, ScriptResult};
 use kvorum_types::{
-    AbortReason, CommitWindow, Decision, Expiry, KeyRange, Lock, Outcome, Refusal, Timestamp, TxnCommand,
-    TxnId, TxnOutcome, TxnPart, TxnStatus, TxnWrite,
+    AbortReason, CommitWindow, Decision, Expiry, KeyRange, Lock, Outcome, Refusal, Timestamp,
+    TxnCommand, TxnId, TxnOutcome, TxnPart, TxnStatus, TxnWrite,
 };
 
-const TXN: TxnId = TxnId { seen_ts: Timestamp(10), unique: 7 };
+const TXN: TxnId = TxnId {
+    seen_ts: Timestamp(10),
+    unique: 7,
+};
 
 enum ActiveMachine {
     None,
@@ -45,16 +48,25 @@ fn positions(args: &mut ArgumentConsumer<'_>) -> Vec<String> {
 }
 
 fn keys(text: Option<&str>) -> Vec<Bytes> {
-    text.into_iter().flat_map(|text| text.split(',')).map(testing::bytes).collect()
+    text.into_iter()
+        .flat_map(|text| text.split(','))
+        .map(testing::bytes)
+        .collect()
 }
 
 /// Parses ranges such as `a..c,m..`, where `m..` has no end.
 fn ranges(text: Option<&str>) -> ScriptResult<Vec<KeyRange>> {
     let range = |text: &str| {
         let (start, end) = text.split_once("..").ok_or("a range is START..END")?;
-        Ok(KeyRange::new(testing::bytes(start), (!end.is_empty()).then(|| testing::bytes(end))))
+        Ok(KeyRange::new(
+            testing::bytes(start),
+            (!end.is_empty()).then(|| testing::bytes(end)),
+        ))
     };
-    text.into_iter().flat_map(|text| text.split(',')).map(range).collect()
+    text.into_iter()
+        .flat_map(|text| text.split(','))
+        .map(range)
+        .collect()
 }
 
 fn show_key(key: &[u8]) -> String {
@@ -62,7 +74,10 @@ fn show_key(key: &[u8]) -> String {
 }
 
 fn show_keys<'k>(keys: impl IntoIterator<Item = &'k Bytes>) -> String {
-    keys.into_iter().map(|key| show_key(key)).collect::<Vec<_>>().join(",")
+    keys.into_iter()
+        .map(|key| show_key(key))
+        .collect::<Vec<_>>()
+        .join(",")
 }
 
 fn show_ranges(ranges: &[KeyRange]) -> String {
@@ -70,7 +85,10 @@ fn show_ranges(ranges: &[KeyRange]) -> String {
         format!(
             "{}..{}",
             show_key(&range.start),
-            range.end.as_ref().map_or(String::new(), |end| show_key(end))
+            range
+                .end
+                .as_ref()
+                .map_or(String::new(), |end| show_key(end))
         )
     };
     ranges.iter().map(show).collect::<Vec<_>>().join(",")
@@ -85,7 +103,10 @@ fn show_part(part: &TxnPart) -> String {
         shown.push(format!("ranges {}", show_ranges(&part.ranges)));
     }
     if !part.writes.is_empty() {
-        shown.push(format!("writes {}", show_keys(part.writes.iter().map(TxnWrite::key))));
+        shown.push(format!(
+            "writes {}",
+            show_keys(part.writes.iter().map(TxnWrite::key))
+        ));
     }
     shown.join(", ")
 }
@@ -102,26 +123,54 @@ fn show_command(command: &TxnCommand) -> String {
         TxnCommand::Commit { primary, part } => {
             format!("commit {} primary {}", show_part(part), show_key(primary))
         }
-        TxnCommand::Prepare { primary, part, listed } => {
-            let listed = listed.as_ref().map(|listed| format!(" listing {}", show_keys(listed)));
-            format!("prepare {} primary {}{}", show_part(part), show_key(primary), listed.unwrap_or_default())
+        TxnCommand::Prepare {
+            primary,
+            part,
+            listed,
+        } => {
+            let listed = listed
+                .as_ref()
+                .map(|listed| format!(" listing {}", show_keys(listed)));
+            format!(
+                "prepare {} primary {}{}",
+                show_part(part),
+                show_key(primary),
+                listed.unwrap_or_default()
+            )
         }
-        TxnCommand::Decide { commit_ts, spans, .. } => {
+        TxnCommand::Decide {
+            commit_ts, spans, ..
+        } => {
             format!("decide @{commit_ts} spans {}", show_ranges(spans))
         }
         TxnCommand::Abort { certain, spans, .. } => {
-            format!("abort{} spans {}", if *certain { " certain" } else { "" }, show_ranges(spans))
+            format!(
+                "abort{} spans {}",
+                if *certain { " certain" } else { "" },
+                show_ranges(spans)
+            )
         }
         TxnCommand::WriteRollbackMarker { key } => format!("write-marker {}", show_key(key)),
         TxnCommand::ResolveLocks { span, decision } => {
-            format!("resolve-locks {} {}", show_ranges(std::slice::from_ref(span)), show_decision(*decision))
+            format!(
+                "resolve-locks {} {}",
+                show_ranges(std::slice::from_ref(span)),
+                show_decision(*decision)
+            )
         }
         TxnCommand::Forget { .. } => "forget".into(),
-        TxnCommand::CommitPrimary { primary, part, prepared } => {
+        TxnCommand::CommitPrimary {
+            primary,
+            part,
+            prepared,
+        } => {
             let part = show_part(part);
             let primary = show_key(primary);
             let spans = show_ranges(&prepared.spans);
-            format!("commit last {part} primary {primary} after @{} spans {spans}", prepared.after)
+            format!(
+                "commit last {part} primary {primary} after @{} spans {spans}",
+                prepared.after
+            )
         }
     }
 }
@@ -129,10 +178,14 @@ fn show_command(command: &TxnCommand) -> String {
 fn show_result(result: &TxnResult) -> String {
     match result {
         TxnResult::Committed { commit_ts } => format!("committed @{commit_ts}"),
-        TxnResult::Aborted { reason: AbortReason::Locked(lock) } => {
+        TxnResult::Aborted {
+            reason: AbortReason::Locked(lock),
+        } => {
             format!("aborted, {} is locked", show_key(&lock.key))
         }
-        TxnResult::Aborted { reason: AbortReason::Changed { key, .. } } => {
+        TxnResult::Aborted {
+            reason: AbortReason::Changed { key, .. },
+        } => {
             format!("aborted, {} has changed", show_key(key))
         }
         TxnResult::Aborted { reason } => format!("aborted, {reason:?}"),
@@ -161,23 +214,36 @@ fn show(action: &TxnAction) -> String {
 fn lock(key: &str, primary: &str) -> Lock {
     let key = testing::bytes(key);
     let primary = testing::bytes(primary);
-    Lock { key, txn: TXN, primary, prepare_ts: Timestamp(20) }
+    Lock {
+        key,
+        txn: TXN,
+        primary,
+        prepare_ts: Timestamp(20),
+    }
 }
 
 fn foreign_lock(key: &str) -> Lock {
-    Lock { txn: TxnId { unique: 8, ..TXN }, ..lock(key, key) }
+    Lock {
+        txn: TxnId { unique: 8, ..TXN },
+        ..lock(key, key)
+    }
 }
 
 impl ScriptDriver {
     /// Starts a commit: `commit read=a,b range=c..d write=e,f add=g`.
     fn commit(&mut self, args: &mut ArgumentConsumer<'_>) -> ScriptResult<Vec<TxnAction>> {
-        let put = |key: Bytes| TxnWrite::Put { key, value: "v".into() };
-        let writes = keys(args.take_key("write")).into_iter().map(put);
-        let added = keys(args.take_key("add")).into_iter().map(|key| TxnWrite::Add {
+        let put = |key: Bytes| TxnWrite::Put {
             key,
-            delta: 1,
-            expiry: Expiry::Never,
-        });
+            value: "v".into(),
+        };
+        let writes = keys(args.take_key("write")).into_iter().map(put);
+        let added = keys(args.take_key("add"))
+            .into_iter()
+            .map(|key| TxnWrite::Add {
+                key,
+                delta: 1,
+                expiry: Expiry::Never,
+            });
         let part = TxnPart {
             reads: keys(args.take_key("read")),
             ranges: ranges(args.take_key("range"))?,
@@ -192,7 +258,11 @@ impl ScriptDriver {
 
     /// Starts a recovery or a lock resolution: `recover KEY primary=P`, `resolve KEY primary=P at=TS` or
     /// `resume primary=P at=TS spans=a..b,c..d`.
-    fn start_other(&mut self, name: &str, args: &mut ArgumentConsumer<'_>) -> ScriptResult<Vec<TxnAction>> {
+    fn start_other(
+        &mut self,
+        name: &str,
+        args: &mut ArgumentConsumer<'_>,
+    ) -> ScriptResult<Vec<TxnAction>> {
         let key = args.next_pos().unwrap_or_default().to_owned();
         let primary = args.take_key("primary").ok_or("no primary")?.to_owned();
         let at = testing::optional_ts(args, "at")?.unwrap_or_default();
@@ -222,7 +292,10 @@ impl ScriptDriver {
         let visibility = match &mut self.machine {
             ActiveMachine::Coordinator(machine) => {
                 machine.handle(event, &mut actions);
-                assert!(machine.is_done() || !actions.contains(&TxnAction::Done), "done too early");
+                assert!(
+                    machine.is_done() || !actions.contains(&TxnAction::Done),
+                    "done too early"
+                );
                 None
             }
             ActiveMachine::Recovery(machine) => {
@@ -235,7 +308,11 @@ impl ScriptDriver {
         (
             actions,
             visibility.map(|resolution| {
-                format!("{:?}{}", resolution.visibility, if resolution.confirm { ", confirm" } else { "" })
+                format!(
+                    "{:?}{}",
+                    resolution.visibility,
+                    if resolution.confirm { ", confirm" } else { "" }
+                )
             }),
         )
     }
@@ -243,10 +320,14 @@ impl ScriptDriver {
 
 /// Parses the outcome of a command, for example `prepared 20`, `aborted locked=b` or `locks-resolved b..c`.
 fn outcome(name: &str, args: &mut ArgumentConsumer<'_>) -> ScriptResult<Outcome> {
-    let ts = |args: &mut ArgumentConsumer<'_>| testing::timestamp(args.next_pos().ok_or("no timestamp")?);
+    let ts = |args: &mut ArgumentConsumer<'_>| {
+        testing::timestamp(args.next_pos().ok_or("no timestamp")?)
+    };
     Ok(Outcome::Txn(match name {
         "prepared" => TxnOutcome::Prepared(CommitWindow::since(ts(args)?)),
-        "committed" => TxnOutcome::Committed { commit_ts: ts(args)? },
+        "committed" => TxnOutcome::Committed {
+            commit_ts: ts(args)?,
+        },
         "decided" => TxnOutcome::Decided {
             commit_ts: ts(args)?,
             covered: ranges(args.next_pos())?.pop().ok_or("no range")?,
@@ -255,21 +336,34 @@ fn outcome(name: &str, args: &mut ArgumentConsumer<'_>) -> ScriptResult<Outcome>
         "aborted" => TxnOutcome::Aborted {
             reason: match (args.take_key("locked"), args.take_key("changed")) {
                 (Some(key), _) => AbortReason::Locked(foreign_lock(key)),
-                (_, Some(key)) => AbortReason::Changed { key: testing::bytes(key), commit_ts: Timestamp(11) },
+                (_, Some(key)) => AbortReason::Changed {
+                    key: testing::bytes(key),
+                    commit_ts: Timestamp(11),
+                },
                 _ => AbortReason::RolledBack,
             },
         },
         "late" => TxnOutcome::AbortedLate,
-        "staging" => TxnOutcome::StillStaging { listed: keys(args.next_pos()) },
+        "staging" => TxnOutcome::StillStaging {
+            listed: keys(args.next_pos()),
+        },
         "marker-written" => TxnOutcome::RollbackMarkerWritten,
         "not_prepared" => TxnOutcome::NotPrepared,
-        "locks-resolved" => TxnOutcome::LocksResolved { covered: ranges(args.next_pos())?.remove(0) },
+        "locks-resolved" => TxnOutcome::LocksResolved {
+            covered: ranges(args.next_pos())?.remove(0),
+        },
         "forgotten" => TxnOutcome::Forgotten,
         "out_of_range" => return Ok(Outcome::Refused(Refusal::OutOfRange)),
         "too_old" => return Ok(Outcome::Refused(Refusal::TooOld { age_ms: 600_001 })),
-        "future" => return Ok(Outcome::Refused(Refusal::FutureId { seen_ts: TXN.seen_ts })),
+        "future" => {
+            return Ok(Outcome::Refused(Refusal::FutureId {
+                seen_ts: TXN.seen_ts,
+            }));
+        }
         "refused_locked" => {
-            return Ok(Outcome::Refused(Refusal::Locked(foreign_lock(args.next_pos().ok_or("no key")?))));
+            return Ok(Outcome::Refused(Refusal::Locked(foreign_lock(
+                args.next_pos().ok_or("no key")?,
+            ))));
         }
         name => return Err(format!("no command {name}").into()),
     }))
@@ -278,7 +372,9 @@ fn outcome(name: &str, args: &mut ArgumentConsumer<'_>) -> ScriptResult<Outcome>
 fn status(args: &mut ArgumentConsumer<'_>) -> ScriptResult<TxnStatus> {
     Ok(match args.next_pos().ok_or("no status")? {
         "missing" => TxnStatus::Missing,
-        "staging" => TxnStatus::Staging { listed: keys(args.next_pos()) },
+        "staging" => TxnStatus::Staging {
+            listed: keys(args.next_pos()),
+        },
         "committed" => TxnStatus::Committed {
             commit_ts: testing::timestamp(args.next_pos().ok_or("no timestamp")?)?,
             spans: ranges(args.next_pos())?,
@@ -306,8 +402,14 @@ impl Runner for ScriptDriver {
                 let call = args.next_pos().ok_or("no call")?.parse()?;
                 let event = match name {
                     "failed" => TxnEvent::Failed { call },
-                    "moved" => TxnEvent::Moved { call, shards: shards_at(positions(args).into_iter()) },
-                    "status" => TxnEvent::Status { call, status: status(args)? },
+                    "moved" => TxnEvent::Moved {
+                        call,
+                        shards: shards_at(positions(args).into_iter()),
+                    },
+                    "status" => TxnEvent::Status {
+                        call,
+                        status: status(args)?,
+                    },
                     "lock_status" => TxnEvent::LockStatus {
                         call,
                         window: args
@@ -316,7 +418,10 @@ impl Runner for ScriptDriver {
                             .transpose()?
                             .map(kvorum_types::CommitWindow::since),
                     },
-                    name => TxnEvent::Outcome { call, outcome: outcome(name, args)? },
+                    name => TxnEvent::Outcome {
+                        call,
+                        outcome: outcome(name, args)?,
+                    },
                 };
                 self.handle(event)
             }

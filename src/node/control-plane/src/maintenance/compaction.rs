@@ -39,7 +39,12 @@ pub struct Compactor {
 
 impl Compactor {
     pub fn new(engine: SharedEngine, gc_watermarks: Arc<GcWatermarks>) -> Arc<Self> {
-        Arc::new(Self { engine, gc_watermarks, compaction_lock: Arc::default(), request: Mutex::default() })
+        Arc::new(Self {
+            engine,
+            gc_watermarks,
+            compaction_lock: Arc::default(),
+            request: Mutex::default(),
+        })
     }
 
     /// Compacts in the background until the member is dropped.
@@ -52,7 +57,9 @@ impl Compactor {
         let mut spaces = HashMap::new();
         loop {
             timer.tick().await;
-            let Some(member) = member.upgrade() else { return };
+            let Some(member) = member.upgrade() else {
+                return;
+            };
             // On a full disk, `disk_reclaim` decides what the remaining space is used for.
             if member.disk.own().level != DiskLevel::Full
                 && let Err(error) = self.round(&member, &mut trackers, &mut spaces).await
@@ -72,14 +79,23 @@ impl Compactor {
         let multiraft = member.multiraft();
         for family in Family::SHARD_DATA {
             // The rows of a replica that is not running yet would look unneeded.
-            if !multiraft.has_new_shards() && multiraft.all_groups().iter().all(|group| group.has_data()) {
-                self.compact_unneeded(member, family, spaces.entry(family).or_default(), has_compacted)
-                    .await?;
+            if !multiraft.has_new_shards()
+                && multiraft.all_groups().iter().all(|group| group.has_data())
+            {
+                self.compact_unneeded(
+                    member,
+                    family,
+                    spaces.entry(family).or_default(),
+                    has_compacted,
+                )
+                .await?;
             }
         }
-        let (recent, expired): (Vec<_>, Vec<_>) = multiraft.groups().into_iter().partition(|group| {
-            group.keeps_log_for_others() || group.state().safe_point < group.state().garbage.last_write
-        });
+        let (recent, expired): (Vec<_>, Vec<_>) =
+            multiraft.groups().into_iter().partition(|group| {
+                group.keeps_log_for_others()
+                    || group.state().safe_point < group.state().garbage.last_write
+            });
         let recent_bytes = recent.into_iter().map(|group| group.log_bytes()).sum();
         if reclaim::is_log_worth_shrinking(multiraft.log_bytes(), recent_bytes) {
             multiraft.shrink_log(expired, MIN_GARBAGE_BYTES).await?;
@@ -88,10 +104,16 @@ impl Compactor {
     }
 
     /// Compacts the replicas that have enough expired garbage. Returns whether there were any.
-    async fn compact_due_shards(&self, member: &Member, trackers: &mut GarbageTrackers) -> Result<bool> {
+    async fn compact_due_shards(
+        &self,
+        member: &Member,
+        trackers: &mut GarbageTrackers,
+    ) -> Result<bool> {
         let states = shard_states(member);
         let known = std::mem::take(trackers);
-        let (known, due) = self.on_engine(move |engine| Ok(due_shards(engine, states, known))).await?;
+        let (known, due) = self
+            .on_engine(move |engine| Ok(due_shards(engine, states, known)))
+            .await?;
         *trackers = known;
         if due.is_empty() {
             return Ok(false);
@@ -104,16 +126,20 @@ impl Compactor {
             tracing::info!(%shard, "compacting a replica to free the space of expired data");
             // A snapshot or a long read can hold back garbage collection. The compaction must then be repeated.
             let keys = range.clone();
-            let had_values =
-                self.on_engine(move |engine| has_expired_values(engine, &keys, safe_point)).await?;
+            let had_values = self
+                .on_engine(move |engine| has_expired_values(engine, &keys, safe_point))
+                .await?;
             let is_complete = self.compact_keys(member, &range, 0).await?
                 && !had_values
-                && !self.on_engine(move |engine| has_expired_tombstones(engine, &range, safe_point)).await?;
+                && !self
+                    .on_engine(move |engine| has_expired_tombstones(engine, &range, safe_point))
+                    .await?;
             trackers.0.entry(shard).or_default().record(is_complete);
         }
         let mut batch = WriteBatch::new();
         keys::put_node_record(&mut batch, TRACKERS_RECORD, &*trackers);
-        self.on_engine(move |engine| engine.write(batch, Durability::Buffered)).await?;
+        self.on_engine(move |engine| engine.write(batch, Durability::Buffered))
+            .await?;
         Ok(true)
     }
 
@@ -132,8 +158,11 @@ impl Compactor {
         }
         let ranges = unneeded_ranges(member, family);
         let before_bytes = self.size_bytes(family, ranges.clone()).await?;
-        let min_bytes =
-            if shard_history::FAMILIES.contains(&family) && !is_eager { family_bytes / 2 } else { 0 };
+        let min_bytes = if shard_history::FAMILIES.contains(&family) && !is_eager {
+            family_bytes / 2
+        } else {
+            0
+        };
         if space.is_due(before_bytes, min_bytes) {
             self.publish(member).await?;
             self.compact_ranges(member, family, &ranges).await?;
@@ -150,8 +179,9 @@ impl Compactor {
     pub async fn compact_now(&self, member: &Member, shard: Option<ShardId>) -> Result<()> {
         let node = member.record.id;
         let _request = self.request.try_lock().map_err(|_| {
-            let message =
-                format!("node {node} is compacting for another request. Nothing was done: retry later");
+            let message = format!(
+                "node {node} is compacting for another request. Nothing was done: retry later"
+            );
             Error::new(ErrorKind::Conflict, message)
         })?;
         self.publish(member).await?;
@@ -162,9 +192,14 @@ impl Compactor {
             };
             had_space = self.compact_keys(member, state.stored_range(), 0).await?;
         } else {
-            member.multiraft().shrink_log(member.multiraft().groups(), MIN_GARBAGE_BYTES).await?;
+            member
+                .multiraft()
+                .shrink_log(member.multiraft().groups(), MIN_GARBAGE_BYTES)
+                .await?;
             for family in Family::SHARD_DATA {
-                had_space &= self.compact_ranges(member, family, &unneeded_ranges(member, family)).await?;
+                had_space &= self
+                    .compact_ranges(member, family, &unneeded_ranges(member, family))
+                    .await?;
             }
         }
         if had_space {
@@ -182,8 +217,12 @@ impl Compactor {
         // Without this lock, a new replica could receive rows that are then deleted, because the ranges below
         // were determined before the replica existed.
         let _no_new_replicas = member.replica_changes.lock().await;
-        let applied: Vec<_> =
-            member.multiraft().all_groups().into_iter().map(|group| (group.id(), group.state())).collect();
+        let applied: Vec<_> = member
+            .multiraft()
+            .all_groups()
+            .into_iter()
+            .map(|group| (group.id(), group.state()))
+            .collect();
         store::sync(&self.engine).await?;
         for (shard, state) in applied {
             self.gc_watermarks.publish(shard, state.retention());
@@ -205,37 +244,64 @@ impl Compactor {
         match task::spawn_blocking(delete_files).await {
             Ok(Ok(())) => {}
             Ok(Err(error)) => tracing::warn!(%error, "can't delete old data; retrying"),
-            Err(error) => tracing::debug!(%error, "the thread that deletes files with old data failed"),
+            Err(error) => {
+                tracing::debug!(%error, "the thread that deletes files with old data failed")
+            }
         }
         Ok(())
     }
 
     /// Compacts a range of keys, of which `deleted_bytes` are known to be garbage. Returns false if there is no space for
     /// the new files.
-    pub async fn compact_keys(&self, member: &Member, range: &KeyRange, deleted_bytes: u64) -> Result<bool> {
+    pub async fn compact_keys(
+        &self,
+        member: &Member,
+        range: &KeyRange,
+        deleted_bytes: u64,
+    ) -> Result<bool> {
         let keys = range.clone();
-        let size_bytes = self.on_engine(move |engine| Ok(mvcc::approximate_bytes(engine, &keys))).await?;
+        let size_bytes = self
+            .on_engine(move |engine| Ok(mvcc::approximate_bytes(engine, &keys)))
+            .await?;
         // The old files of each part are deleted before the next one. Its compaction also rewrites overlapping files.
-        if !has_space(member, size_bytes.saturating_sub(deleted_bytes).min(4 * shard::PART_BYTES)) {
+        if !has_space(
+            member,
+            size_bytes
+                .saturating_sub(deleted_bytes)
+                .min(4 * shard::PART_BYTES),
+        ) {
             return Ok(false);
         }
         // Between two parts, the node can stop, or run a more urgent compaction.
         let keys = range.clone();
-        for part in self.on_engine(move |engine| Ok(parts(engine, &keys))).await? {
+        for part in self
+            .on_engine(move |engine| Ok(parts(engine, &keys)))
+            .await?
+        {
             for family in FAMILIES_BY_KEY {
-                self.compact(family, mvcc::family_range(family, &part)).await?;
+                self.compact(family, mvcc::family_range(family, &part))
+                    .await?;
             }
         }
         Ok(true)
     }
 
     /// Compacts the ranges, except for the smallest ones. Returns false if there is no space for the new files.
-    async fn compact_ranges(&self, member: &Member, family: Family, ranges: &[KeyRange]) -> Result<bool> {
+    async fn compact_ranges(
+        &self,
+        member: &Member,
+        family: Family,
+        ranges: &[KeyRange],
+    ) -> Result<bool> {
         let total_bytes = self.size_bytes(family, ranges.to_vec()).await?;
-        let kept_bytes = self.size_bytes(family, vec![KeyRange::all()]).await?.saturating_sub(total_bytes);
+        let kept_bytes = self
+            .size_bytes(family, vec![KeyRange::all()])
+            .await?
+            .saturating_sub(total_bytes);
         for range in ranges {
             // Measure again: the previous compaction may have rewritten the same files.
-            if self.size_bytes(family, vec![range.clone()]).await? > total_bytes / (32 * ranges.len() as u64)
+            if self.size_bytes(family, vec![range.clone()]).await?
+                > total_bytes / (32 * ranges.len() as u64)
             {
                 if !has_space(member, kept_bytes) {
                     return Ok(false);
@@ -262,7 +328,10 @@ impl Compactor {
 
     async fn size_bytes(&self, family: Family, ranges: Vec<KeyRange>) -> Result<u64> {
         self.on_engine(move |engine| {
-            Ok(ranges.iter().map(|range| engine.approximate_bytes(family, range)).sum())
+            Ok(ranges
+                .iter()
+                .map(|range| engine.approximate_bytes(family, range))
+                .sum())
         })
         .await
     }
@@ -278,11 +347,17 @@ impl Compactor {
 }
 
 fn parts(engine: &dyn Engine, range: &KeyRange) -> Vec<KeyRange> {
-    shard::parts(range, shard::PART_BYTES, &|keys| mvcc::approximate_bytes(engine, keys))
+    shard::parts(range, shard::PART_BYTES, &|keys| {
+        mvcc::approximate_bytes(engine, keys)
+    })
 }
 
 /// Uses a new view for each part, because an open view keeps the files that compactions have replaced.
-fn has_expired_tombstones(engine: &dyn Engine, keys: &KeyRange, safe_point: Timestamp) -> Result<bool> {
+fn has_expired_tombstones(
+    engine: &dyn Engine,
+    keys: &KeyRange,
+    safe_point: Timestamp,
+) -> Result<bool> {
     for part in parts(engine, keys) {
         if mvcc::has_expired_tombstones(&*engine.view(), &part, safe_point)? {
             return Ok(true);
@@ -303,7 +378,10 @@ fn has_expired_values(engine: &dyn Engine, keys: &KeyRange, safe_point: Timestam
 }
 
 fn load_trackers(engine: &dyn Engine) -> Result<GarbageTrackers> {
-    Ok(keys::read_node_record(engine, TRACKERS_RECORD, "the record of compactions")?.unwrap_or_default())
+    Ok(
+        keys::read_node_record(engine, TRACKERS_RECORD, "the record of compactions")?
+            .unwrap_or_default(),
+    )
 }
 
 /// Returns the updated trackers of `states`, and the shards that should be compacted.
@@ -315,14 +393,24 @@ fn due_shards(
     let mut trackers = GarbageTrackers::default();
     states.retain(|state| {
         let shard = state.descriptor.id;
-        let tracker = trackers.0.entry(shard).or_insert(known.0.remove(&shard).unwrap_or_default());
-        tracker.is_due(state, || mvcc::approximate_bytes(engine, state.stored_range()))
+        let tracker = trackers
+            .0
+            .entry(shard)
+            .or_insert(known.0.remove(&shard).unwrap_or_default());
+        tracker.is_due(state, || {
+            mvcc::approximate_bytes(engine, state.stored_range())
+        })
     });
     (trackers, states)
 }
 
 fn shard_states(member: &Member) -> Vec<Arc<ShardState>> {
-    member.multiraft().groups().iter().map(|group| group.state()).collect()
+    member
+        .multiraft()
+        .groups()
+        .iter()
+        .map(|group| group.state())
+        .collect()
 }
 
 fn unneeded_ranges(member: &Member, family: Family) -> Vec<KeyRange> {
@@ -332,12 +420,20 @@ fn unneeded_ranges(member: &Member, family: Family) -> Vec<KeyRange> {
 /// The engine compacts a few files at a time, so it never needs space for all of a large range.
 fn has_space(member: &Member, kept_bytes: u64) -> bool {
     let usage = member.disk.own().usage;
-    usage.is_none_or(|usage| kept_bytes.min(16 * usage.table_file_bytes()) <= usage.available_bytes())
+    usage.is_none_or(|usage| {
+        kept_bytes.min(16 * usage.table_file_bytes()) <= usage.available_bytes()
+    })
 }
 
 /// Deletes the large values of versions that no shard needs any more.
-fn delete_values(multiraft: &MultiRaft, engine: &SharedEngine, gc_watermarks: &GcWatermarks) -> Result<()> {
-    let Some(may_drop) = gc_watermarks.filter_for(Family::History) else { return Ok(()) };
+fn delete_values(
+    multiraft: &MultiRaft,
+    engine: &SharedEngine,
+    gc_watermarks: &GcWatermarks,
+) -> Result<()> {
+    let Some(may_drop) = gc_watermarks.filter_for(Family::History) else {
+        return Ok(());
+    };
     let mut ranges = gc_watermarks.garbage_ranges(&*engine.view())?;
     while let Some(range) = ranges.pop() {
         let (batch, rest) = mvcc::delete_values(&*engine.view(), &range, &may_drop)?;

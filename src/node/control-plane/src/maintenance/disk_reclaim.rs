@@ -41,22 +41,42 @@ const MAX_COPY_LOG_BYTES: u64 = 16 << 20;
 pub async fn answer(member: Arc<Member>, (shard, through): (ShardId, Timestamp)) -> Result<u64> {
     let replica = member.replica(shard)?;
     let id = member.new_request_id().await?;
-    let advance = Operation::AdvanceSafePoint { safe_point: through, truncated: through, is_urgent: true };
-    replica.execute(id, &advance, Instant::now() + CALL_TIMEOUT).await?;
+    let advance = Operation::AdvanceSafePoint {
+        safe_point: through,
+        truncated: through,
+        is_urgent: true,
+    };
+    replica
+        .execute(id, &advance, Instant::now() + CALL_TIMEOUT)
+        .await?;
     Ok(replica.group().replica().applied().index())
 }
 
 pub async fn run(member: Weak<Member>, compactor: Arc<Compactor>) {
-    let mut reclaimer = DiskReclaimer { compactor, sweep: None, follow_up_until: Instant::now() };
-    let Some(mut disk) = member.upgrade().map(|member| member.disk.own.subscribe()) else { return };
-    while disk.wait_for(|disk| disk.level != DiskLevel::Normal).await.is_ok() {
-        let Some(member) = member.upgrade() else { return };
+    let mut reclaimer = DiskReclaimer {
+        compactor,
+        sweep: None,
+        follow_up_until: Instant::now(),
+    };
+    let Some(mut disk) = member.upgrade().map(|member| member.disk.own.subscribe()) else {
+        return;
+    };
+    while disk
+        .wait_for(|disk| disk.level != DiskLevel::Normal)
+        .await
+        .is_ok()
+    {
+        let Some(member) = member.upgrade() else {
+            return;
+        };
         match reclaimer.round(&member).await {
             Ok(()) => member.disk.own.send_modify(|own| own.baseline_bytes = None),
             Err(error) => tracing::warn!(%error, "can't free disk space; retrying"),
         }
         sleep(PAUSE).await;
-        reclaimer.sweep.take_if(|_| member.disk.own().level != DiskLevel::Full);
+        reclaimer
+            .sweep
+            .take_if(|_| member.disk.own().level != DiskLevel::Full);
     }
 }
 
@@ -70,16 +90,26 @@ struct DiskReclaimer {
 impl DiskReclaimer {
     async fn round(&mut self, member: &Member) -> Result<()> {
         shrink_log(member).await?;
-        let Some(usage) = self.usage_if_short(member) else { return Ok(()) };
+        let Some(usage) = self.usage_if_short(member) else {
+            return Ok(());
+        };
         let mut groups = member.multiraft().groups();
         groups.sort_by_cached_key(|group| group.state().stored_range().start.clone());
-        let ranges: Vec<KeyRange> = groups.iter().map(|group| group.state().stored_range().clone()).collect();
+        let ranges: Vec<KeyRange> = groups
+            .iter()
+            .map(|group| group.state().stored_range().clone())
+            .collect();
         let searched = ranges.clone();
         let began = Instant::now();
-        let old =
-            self.compactor.on_engine(move |engine| mvcc::old_versions(&*engine.view(), &searched)).await?;
-        let mut old: Vec<_> =
-            groups.into_iter().zip(old).filter_map(|(group, old)| Some((group, old?))).collect();
+        let old = self
+            .compactor
+            .on_engine(move |engine| mvcc::old_versions(&*engine.view(), &searched))
+            .await?;
+        let mut old: Vec<_> = groups
+            .into_iter()
+            .zip(old)
+            .filter_map(|(group, old)| Some((group, old?)))
+            .collect();
         if Instant::now() >= self.follow_up_until {
             // All replicas would lose the history. That is justified only if the shard refuses writes.
             let with_space = member.disk.nodes_with_space(member.multiraft());
@@ -103,22 +133,37 @@ impl DiskReclaimer {
 
     /// Returns the usage of the disk if old versions may be discarded.
     fn usage_if_short(&self, member: &Member) -> Option<DiskUsage> {
-        let level = if Instant::now() < self.follow_up_until { DiskLevel::Low } else { DiskLevel::Full };
+        let level = if Instant::now() < self.follow_up_until {
+            DiskLevel::Low
+        } else {
+            DiskLevel::Full
+        };
         let own = member.disk.own();
         own.usage.filter(|_| own.level >= level)
     }
 
     async fn discard(&self, member: &Member, old: Vec<(Arc<Group>, OldVersions)>) -> Result<()> {
-        tracing::warn!(shards = old.len(), "discarding old versions and changes early, to free disk space");
-        let calls: Vec<_> = old.iter().map(|(group, old)| ask_leader(member, group, old.newest)).collect();
-        let results: Vec<_> = futures::stream::iter(calls).buffer_unordered(CONCURRENT_CALLS).collect().await;
+        tracing::warn!(
+            shards = old.len(),
+            "discarding old versions and changes early, to free disk space"
+        );
+        let calls: Vec<_> = old
+            .iter()
+            .map(|(group, old)| ask_leader(member, group, old.newest))
+            .collect();
+        let results: Vec<_> = futures::stream::iter(calls)
+            .buffer_unordered(CONCURRENT_CALLS)
+            .collect()
+            .await;
         self.compactor.publish(member).await?;
         self.compactor.on_engine(|engine| engine.flush()).await?;
         for family in shard_history::FAMILIES {
             self.compactor.compact(family, KeyRange::all()).await?;
         }
         for (_, old) in old {
-            self.compactor.compact_keys(member, &old.span, old.size_bytes).await?;
+            self.compactor
+                .compact_keys(member, &old.span, old.size_bytes)
+                .await?;
         }
         results.into_iter().collect()
     }
@@ -128,26 +173,46 @@ impl DiskReclaimer {
         if member.disk.own().level != DiskLevel::Full {
             return Ok(());
         }
-        let sweep = self.sweep.clone().filter(|(replicas, _)| *replicas == ranges.len());
-        let Some(start) = sweep.map_or(Some(Bytes::new()), |(_, next)| next) else { return Ok(()) };
-        let end = ranges.iter().map(|range| &range.start).find(|next| **next > start).cloned();
+        let sweep = self
+            .sweep
+            .clone()
+            .filter(|(replicas, _)| *replicas == ranges.len());
+        let Some(start) = sweep.map_or(Some(Bytes::new()), |(_, next)| next) else {
+            return Ok(());
+        };
+        let end = ranges
+            .iter()
+            .map(|range| &range.start)
+            .find(|next| **next > start)
+            .cloned();
         self.sweep = Some((ranges.len(), end.clone()));
-        self.compactor.compact_keys(member, &KeyRange::new(start, end), 0).await.map(drop)
+        self.compactor
+            .compact_keys(member, &KeyRange::new(start, end), 0)
+            .await
+            .map(drop)
     }
 }
 
 /// Shrinks the Raft log if it is large compared with the space that is left.
 async fn shrink_log(member: &Member) -> Result<()> {
     let is_short = |usage: &DiskUsage| member.multiraft().log_bytes() > usage.spare_bytes() / 8;
-    let Some(usage) = member.disk.own().usage.filter(is_short) else { return Ok(()) };
+    let Some(usage) = member.disk.own().usage.filter(is_short) else {
+        return Ok(());
+    };
     if member.disk.own().level == DiskLevel::Full {
         member.multiraft().release_log_of_copies(MAX_COPY_LOG_BYTES);
     }
-    member.multiraft().shrink_log(member.multiraft().groups(), usage.available_bytes() / 4).await?;
+    member
+        .multiraft()
+        .shrink_log(member.multiraft().groups(), usage.available_bytes() / 4)
+        .await?;
     // The next step depends on whether this was enough. The first measurement may have begun too early.
     let mut measurements = member.disk.own.subscribe();
     for _ in 0..2 {
-        measurements.changed().await.map_err(|_| Error::unavailable("the node is shutting down"))?;
+        measurements
+            .changed()
+            .await
+            .map_err(|_| Error::unavailable("the node is shutting down"))?;
     }
     Ok(())
 }
@@ -158,9 +223,17 @@ async fn ask_leader(member: &Member, group: &Group, through: Timestamp) -> Resul
         return Ok(());
     }
     let shard = group.id();
-    let leader = group.leadership().other_leader().unwrap_or(member.record.id);
-    let index = CALL.send(member.multiraft(), leader, &(shard, through), CALL_TIMEOUT).await?;
+    let leader = group
+        .leadership()
+        .other_leader()
+        .unwrap_or(member.record.id);
+    let index = CALL
+        .send(member.multiraft(), leader, &(shard, through), CALL_TIMEOUT)
+        .await?;
     let applied = tokio::time::timeout(CALL_TIMEOUT, group.replica().wait_applied(index)).await;
-    applied
-        .map_err(|_| Error::unavailable(format!("this node's replica of shard {shard} is behind its leader")))
+    applied.map_err(|_| {
+        Error::unavailable(format!(
+            "this node's replica of shard {shard} is behind its leader"
+        ))
+    })
 }

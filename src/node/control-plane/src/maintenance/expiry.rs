@@ -40,12 +40,23 @@ pub async fn run(member: Weak<Member>, engine: SharedEngine) {
     let mut complete_at = Instant::now();
     loop {
         timer.tick().await;
-        let Some(member) = member.upgrade() else { return };
+        let Some(member) = member.upgrade() else {
+            return;
+        };
         let is_complete = Instant::now() >= complete_at;
-        let mut sweep = Sweep { now_unix_ms: estimated_now(&member).unix_ms(), ..Sweep::default() };
-        match sweep.run(&member, &engine, if is_complete { 0 } else { from_unix_ms }).await {
+        let mut sweep = Sweep {
+            now_unix_ms: estimated_now(&member).unix_ms(),
+            ..Sweep::default()
+        };
+        match sweep
+            .run(&member, &engine, if is_complete { 0 } else { from_unix_ms })
+            .await
+        {
             Ok(()) => {
-                from_unix_ms = sweep.oldest_unix_ms.unwrap_or(u64::MAX).min(sweep.now_unix_ms - OVERLAP_MS)
+                from_unix_ms = sweep
+                    .oldest_unix_ms
+                    .unwrap_or(u64::MAX)
+                    .min(sweep.now_unix_ms - OVERLAP_MS)
             }
             Err(error) => tracing::warn!(%error, "can't read the expiry queue; retrying"),
         }
@@ -70,8 +81,16 @@ struct Sweep {
 }
 
 impl Sweep {
-    async fn run(&mut self, member: &Member, engine: &SharedEngine, from_unix_ms: u64) -> Result<()> {
-        let mut rest = Some(expiry_queue::between(from_unix_ms.min(self.now_unix_ms), self.now_unix_ms));
+    async fn run(
+        &mut self,
+        member: &Member,
+        engine: &SharedEngine,
+        from_unix_ms: u64,
+    ) -> Result<()> {
+        let mut rest = Some(expiry_queue::between(
+            from_unix_ms.min(self.now_unix_ms),
+            self.now_unix_ms,
+        ));
         while let Some(range) = rest {
             let began = Instant::now();
             let engine = engine.clone();
@@ -79,9 +98,9 @@ impl Sweep {
             let page = run_blocking("reading the expiry queue", read).await?;
             let led = self.led_keys(member, page.keys);
             self.read_time += began.elapsed();
-            let deletions = led
-                .into_iter()
-                .map(|(shard, (replica, keys))| async move { (shard, delete(member, &replica, keys).await) });
+            let deletions = led.into_iter().map(|(shard, (replica, keys))| async move {
+                (shard, delete(member, &replica, keys).await)
+            });
             for (shard, result) in futures::future::join_all(deletions).await {
                 if let Err(error) = result {
                     tracing::debug!(%shard, %error, "can't delete expired keys; retrying");
@@ -90,7 +109,9 @@ impl Sweep {
             }
             rest = page.rest;
         }
-        let lag_ms = self.oldest_unix_ms.map_or(0, |oldest| self.now_unix_ms - oldest);
+        let lag_ms = self
+            .oldest_unix_ms
+            .map_or(0, |oldest| self.now_unix_ms - oldest);
         metrics::gauge!("kvorum_expiry_lag_seconds").set(Duration::from_millis(lag_ms));
         Ok(())
     }
@@ -103,7 +124,9 @@ impl Sweep {
     ) -> BTreeMap<ShardId, (Arc<Replica>, Vec<Bytes>)> {
         let mut shards = BTreeMap::new();
         for (due_unix_ms, key) in due {
-            let Some(replica) = member.replicas().containing(&key) else { continue };
+            let Some(replica) = member.replicas().containing(&key) else {
+                continue;
+            };
             self.oldest_unix_ms.get_or_insert(due_unix_ms);
             let (_, keys) = shards.entry(replica.group().id()).or_insert_with(|| {
                 if self.now_unix_ms - due_unix_ms >= WAKE_AFTER_MS {
@@ -113,7 +136,9 @@ impl Sweep {
             });
             keys.push(key);
         }
-        shards.retain(|shard, (replica, _)| !self.failed.contains(shard) && replica.check_leads().is_ok());
+        shards.retain(|shard, (replica, _)| {
+            !self.failed.contains(shard) && replica.check_leads().is_ok()
+        });
         shards
     }
 }
@@ -124,15 +149,31 @@ async fn delete(member: &Member, replica: &Replica, mut keys: Vec<Bytes>) -> Res
     let mut remaining = keys.len() as u64;
     // A command that deletes some keys skips the locked ones. The next command waits for them.
     loop {
-        let id = RequestId { seen_ts: member.timestamps.take(1).await?, unique: rand::random() };
+        let id = RequestId {
+            seen_ts: member.timestamps.take(1).await?,
+            unique: rand::random(),
+        };
         let now_unix_ms = member.timestamps.reached(id.seen_ts).unix_ms();
-        let operation = Operation::Expire { keys: keys.clone(), now_unix_ms };
-        let deadlines = LockDeadlines { lock: lock_deadline, command: Instant::now() + COMMAND_TIMEOUT };
-        let deleted_keys = match replica.execute_unlocked(id, &operation, None, deadlines).await? {
+        let operation = Operation::Expire {
+            keys: keys.clone(),
+            now_unix_ms,
+        };
+        let deadlines = LockDeadlines {
+            lock: lock_deadline,
+            command: Instant::now() + COMMAND_TIMEOUT,
+        };
+        let deleted_keys = match replica
+            .execute_unlocked(id, &operation, None, deadlines)
+            .await?
+        {
             Outcome::Expired { deleted_keys } => deleted_keys,
             // The next sweep finds the locked keys again.
             Outcome::Refused(Refusal::Locked(_)) => 0,
-            refused => return Err(Error::unavailable(format!("the shard has answered {refused:?}"))),
+            refused => {
+                return Err(Error::unavailable(format!(
+                    "the shard has answered {refused:?}"
+                )));
+            }
         };
         metrics::counter!("kvorum_expired_keys_total").increment(deleted_keys);
         remaining = remaining.saturating_sub(deleted_keys);

@@ -49,7 +49,10 @@ pub async fn run(
     stopping: CancellationToken,
 ) {
     let mut timer = AlignedTimer::new(gc_interval(changelog));
-    let Some(mut protections) = member.upgrade().map(|member| member.protections.applied.subscribe()) else {
+    let Some(mut protections) = member
+        .upgrade()
+        .map(|member| member.protections.applied.subscribe())
+    else {
         return;
     };
     let mut checked = HashMap::new();
@@ -60,7 +63,9 @@ pub async fn run(
             _ = timer.tick() => true,
             Ok(()) = protections.changed() => false,
         };
-        let Some(member) = member.upgrade() else { return };
+        let Some(member) = member.upgrade() else {
+            return;
+        };
         if let Err(error) = advance_safe_points(&member, changelog, &mut checked).await {
             tracing::debug!(%error, "can't advance the safe points; retrying");
         }
@@ -86,20 +91,33 @@ async fn advance_safe_points(
     let checked_before = std::mem::take(checked);
     let estimate = estimated_now(member);
     // This value may be outdated. It only avoids useless advances, which would wake the shards.
-    let protected = protected_history::review(member, changelog, estimate).await?.unwrap_or(Timestamp::MAX);
+    let protected = protected_history::review(member, changelog, estimate)
+        .await?
+        .unwrap_or(Timestamp::MAX);
     let retention_ms = as_ms(changelog.time).max(limits::RETENTION_MS);
     let idle_safe_point = |state: &ShardState, now: Timestamp| {
         let now_ms = now.ms().min(protected.ms().saturating_add(retention_ms));
         reclaim::idle_safe_point(state, Timestamp::from_ms(now_ms), retention_ms)
     };
     let mut confirmed = None;
-    let led = member.replicas().all().into_iter().filter(|replica| replica.check_leads().is_ok());
+    let led = member
+        .replicas()
+        .all()
+        .into_iter()
+        .filter(|replica| replica.check_leads().is_ok());
     for replica in led {
         let shard = replica.group().id();
         let state = replica.group().state();
-        let inputs = CheckedShard { closed: state.closed, protected };
+        let inputs = CheckedShard {
+            closed: state.closed,
+            protected,
+        };
         let is_unchanged = checked_before.get(&shard) == Some(&inputs);
-        let limits = if is_unchanged { Ok(None) } else { next_limits(&replica, changelog, protected).await };
+        let limits = if is_unchanged {
+            Ok(None)
+        } else {
+            next_limits(&replica, changelog, protected).await
+        };
         let limits = match limits {
             Ok(None) if idle_safe_point(&state, estimate).is_none() => {
                 checked.insert(shard, inputs);
@@ -113,18 +131,31 @@ async fn advance_safe_points(
             }
         };
         let now = member.timestamps.take(1).await?;
-        let idle = idle_safe_point(&state, member.timestamps.reached(now)).map(|point| (point, point));
-        let Some((safe_point, truncated)) = limits.or(idle) else { continue };
+        let idle =
+            idle_safe_point(&state, member.timestamps.reached(now)).map(|point| (point, point));
+        let Some((safe_point, truncated)) = limits.or(idle) else {
+            continue;
+        };
         let deletable = match confirmed {
             Some(deletable) => deletable,
             None => *confirmed.insert(protected_history::deletable_through(member, now).await?),
         };
         let safe_point = safe_point.min(deletable);
         let truncated = truncated.min(deletable);
-        let id = RequestId { seen_ts: now, unique: rand::random() };
-        let advance = Operation::AdvanceSafePoint { safe_point, truncated, is_urgent: false };
+        let id = RequestId {
+            seen_ts: now,
+            unique: rand::random(),
+        };
+        let advance = Operation::AdvanceSafePoint {
+            safe_point,
+            truncated,
+            is_urgent: false,
+        };
         // If this fails, for example because the shard has no majority, continue with the other shards.
-        if let Err(error) = replica.execute(id, &advance, Instant::now() + ADVANCE_TIMEOUT).await {
+        if let Err(error) = replica
+            .execute(id, &advance, Instant::now() + ADVANCE_TIMEOUT)
+            .await
+        {
             tracing::debug!(%shard, %error, "can't advance the safe point; retrying");
         }
     }
@@ -147,9 +178,13 @@ async fn next_limits(
     let max_bytes = changelog.size_bytes;
     let find = move || shard::truncation_point(&*rows.view()?, &measured, max_bytes);
     let by_size = run_blocking("reading the changelog", find).await?;
-    let truncated = before(retention_ms).max(by_size.unwrap_or_default()).min(protected);
+    let truncated = before(retention_ms)
+        .max(by_size.unwrap_or_default())
+        .min(protected);
     // Keep the versions that the remaining changelog refers to.
-    let safe_point = before(limits::RETENTION_MS).min(truncated.max(state.truncated)).min(protected);
+    let safe_point = before(limits::RETENTION_MS)
+        .min(truncated.max(state.truncated))
+        .min(protected);
     let interval_ms = as_ms(gc_interval(changelog));
     let has_advanced = |new: Timestamp, old: Timestamp| new.ms() > old.ms() + interval_ms;
     let is_due = has_advanced(safe_point, state.safe_point)
@@ -161,7 +196,10 @@ async fn next_limits(
 /// Estimates the cluster's time. Unlike a new timestamp, this doesn't wake the system shard.
 pub(crate) fn estimated_now(member: &Member) -> Timestamp {
     let clock = Timestamp::from_ms(member.clocks.compare().cautious_time().0);
-    member.timestamps.cluster_time().map_or(clock, |time| time.max(clock))
+    member
+        .timestamps
+        .cluster_time()
+        .map_or(clock, |time| time.max(clock))
 }
 
 pub fn gc_interval(changelog: ChangelogRetention) -> Duration {

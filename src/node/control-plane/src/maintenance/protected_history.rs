@@ -26,14 +26,25 @@ pub async fn review(
     estimated_now: Timestamp,
 ) -> Result<Option<Timestamp>> {
     // A node that needs no timestamps learns only from its replicas that the cluster's time has moved ahead.
-    let closed = member.multiraft().groups().iter().map(|group| group.state().closed).max();
+    let closed = member
+        .multiraft()
+        .groups()
+        .iter()
+        .map(|group| group.state().closed)
+        .max();
     let now = estimated_now.max(closed.unwrap_or_default());
     let mut protections = if member.replicas().of(ShardId::SYSTEM).is_some() {
         member.protections.applied.borrow().clone()
     } else {
-        member.call_system_leader(CALL, &ProtectionsCall::ReadApplied).await?
+        member
+            .call_system_leader(CALL, &ProtectionsCall::ReadApplied)
+            .await?
     };
-    let disk_limit_bytes = member.disk.own().usage.map_or(u64::MAX, DiskUsage::protected_bytes);
+    let disk_limit_bytes = member
+        .disk
+        .own()
+        .usage
+        .map_or(u64::MAX, DiskUsage::protected_bytes);
     let limit_bytes = disk_limit_bytes.min(changelog.protected_bytes.unwrap_or(u64::MAX));
     while let Some(oldest) = protections.oldest(now) {
         let size = history_after(member, oldest).await?;
@@ -44,9 +55,15 @@ pub async fn review(
             set_metrics(age, size.total_bytes);
             break;
         }
-        protections = member.call_system_leader(CALL, &ProtectionsCall::RevokeThrough(oldest)).await?;
+        protections = member
+            .call_system_leader(CALL, &ProtectionsCall::RevokeThrough(oldest))
+            .await?;
         reached("protection_revoked");
-        for (owner, _) in protections.by_owner().iter().filter(|(_, protection)| protection.ts == oldest) {
+        for (owner, _) in protections
+            .by_owner()
+            .iter()
+            .filter(|(_, protection)| protection.ts == oldest)
+        {
             tracing::warn!(
                 owner,
                 size_bytes = size.total_bytes,
@@ -67,7 +84,9 @@ pub async fn review(
 /// An owner chooses its timestamp after it has stored its protection. So either this read finds the protection, or the
 /// owner's timestamp is after `now`.
 pub async fn deletable_through(member: &Member, now: Timestamp) -> Result<Timestamp> {
-    let protections = member.call_system_leader(CALL, &ProtectionsCall::ReadLatest).await?;
+    let protections = member
+        .call_system_leader(CALL, &ProtectionsCall::ReadLatest)
+        .await?;
     reached("protections_read");
     Ok(protections.oldest(now).unwrap_or(now).min(now))
 }
@@ -92,14 +111,18 @@ async fn history_after(member: &Member, ts: Timestamp) -> Result<HistorySize> {
         for group in groups {
             let replica = group.replica();
             let state = replica.state();
-            let changelogs =
-                replica.view().and_then(|view| kvorum_shard::change_bytes_after(&*view, &state, ts));
+            let changelogs = replica
+                .view()
+                .and_then(|view| kvorum_shard::change_bytes_after(&*view, &state, ts));
             // A replica that is being replaced must not stop the garbage collection of the others.
             let changelogs = changelogs.unwrap_or_else(|error| {
                 tracing::debug!(shard = %group.id(), %error, "can't measure the protected history");
                 BTreeMap::new()
             });
-            largest_changelog_bytes = changelogs.values().sum::<u64>().max(largest_changelog_bytes);
+            largest_changelog_bytes = changelogs
+                .values()
+                .sum::<u64>()
+                .max(largest_changelog_bytes);
             for (shard, change_bytes) in changelogs {
                 // Indexes and sagas have old versions, but no changelog.
                 let rows = shard_history::between(shard, ts, Timestamp::MAX);
@@ -108,20 +131,30 @@ async fn history_after(member: &Member, ts: Timestamp) -> Result<HistorySize> {
                 *size_bytes = change_bytes.max(version_bytes).max(*size_bytes);
             }
         }
-        Ok(HistorySize { total_bytes: histories.values().sum(), largest_changelog_bytes })
+        Ok(HistorySize {
+            total_bytes: histories.values().sum(),
+            largest_changelog_bytes,
+        })
     };
     run_blocking("measuring the protected history", measure).await
 }
 
 async fn update_gaps(member: &Member, known: &ProtectedTimestamps, now: Timestamp) -> Result<()> {
-    let replicas = member.replicas().overlapping(&keyspace::user_range(&KeyRange::all()));
-    let truncated =
-        replicas.iter().map(|replica| replica.group().state().truncated).max().unwrap_or_default();
+    let replicas = member
+        .replicas()
+        .overlapping(&keyspace::user_range(&KeyRange::all()));
+    let truncated = replicas
+        .iter()
+        .map(|replica| replica.group().state().truncated)
+        .max()
+        .unwrap_or_default();
     if known.gaps(truncated, now) == *member.protections.gaps.lock() {
         return Ok(());
     }
     // The schedule may have advanced, and this node has applied only the truncation that followed.
-    let latest = member.call_system_leader(CALL, &ProtectionsCall::ReadLatest).await?;
+    let latest = member
+        .call_system_leader(CALL, &ProtectionsCall::ReadLatest)
+        .await?;
     *member.protections.gaps.lock() = latest.gaps(truncated, now);
     Ok(())
 }
@@ -130,9 +163,16 @@ pub fn problems(member: &Member) -> Vec<Problem> {
     member.protections.gaps.lock().iter().map(problem).collect()
 }
 
-fn problem(ScheduleGap { owner, after, before }: &ScheduleGap) -> Problem {
-    let time =
-        |ts: &Timestamp| humantime::format_rfc3339_seconds(UNIX_EPOCH + Duration::from_millis(ts.unix_ms()));
+fn problem(
+    ScheduleGap {
+        owner,
+        after,
+        before,
+    }: &ScheduleGap,
+) -> Problem {
+    let time = |ts: &Timestamp| {
+        humantime::format_rfc3339_seconds(UNIX_EPOCH + Duration::from_millis(ts.unix_ms()))
+    };
     match before {
         None => Problem::new(
             ProblemKind::BackupGap,
@@ -148,7 +188,11 @@ fn problem(ScheduleGap { owner, after, before }: &ScheduleGap) -> Problem {
         ),
         Some(before) => Problem::new(
             ProblemKind::BackupGap,
-            format!("the backups of {owner} can't restore the time from {} to {}", time(after), time(before)),
+            format!(
+                "the backups of {owner} can't restore the time from {} to {}",
+                time(after),
+                time(before)
+            ),
             "add disk space, or run `kvorum backup schedule` with a shorter --every or a longer --protect-for. This \
              warning ends after a day",
         ),

@@ -55,14 +55,26 @@ pub async fn claim(
         Some(old) if old == own.grpc_addr => return Ok(()),
         // A copy of a single node connects to no other node, so it is harmless.
         Some(old) if !peers.is_empty() => {
-            let request =
-                ProbeRequest { moved: Some(peer_client::peer_to_proto(own)), ..ProbeRequest::default() };
+            let request = ProbeRequest {
+                moved: Some(peer_client::peer_to_proto(own)),
+                ..ProbeRequest::default()
+            };
             let reply = peer_client::probe_with(connector, &old, request).await;
             if reply.is_ok_and(|node| node.store_id == own.store.to_string()) {
-                let copy = DuplicateNode::new(&NodeRecord { grpc_addr: old, ..own.clone() }, &own.grpc_addr);
+                let copy = DuplicateNode::new(
+                    &NodeRecord {
+                        grpc_addr: old,
+                        ..own.clone()
+                    },
+                    &own.grpc_addr,
+                );
                 return Err(mark_as_copy(config, copy.refusal()));
             }
-            tracing::info!(old, new = own.grpc_addr, "the address of this node has changed");
+            tracing::info!(
+                old,
+                new = own.grpc_addr,
+                "the address of this node has changed"
+            );
             if !may_use_old_addresses(connector, &config.join, own, &old, &peers).await {
                 tracing::warn!(
                     "no longer using the old addresses of the other nodes: list their current ones in --join"
@@ -83,14 +95,20 @@ async fn may_use_old_addresses(
     old_addr: &str,
     peers: &[NodeRecord],
 ) -> bool {
-    let is_known = |addr: &String| addr == old_addr || peers.iter().any(|peer| peer.grpc_addr == *addr);
+    let is_known =
+        |addr: &String| addr == old_addr || peers.iter().any(|peer| peer.grpc_addr == *addr);
     if join.iter().chain([&own.grpc_addr]).any(is_known) {
         return true;
     }
     if join.iter().any(|addr| *addr != own.grpc_addr) {
         return false;
     }
-    let replies = join_all(peers.iter().map(|peer| peer_client::probe(connector, &peer.grpc_addr))).await;
+    let replies = join_all(
+        peers
+            .iter()
+            .map(|peer| peer_client::probe(connector, &peer.grpc_addr)),
+    )
+    .await;
     replies
         .into_iter()
         .zip(peers)
@@ -99,7 +117,12 @@ async fn may_use_old_addresses(
 
 /// Waits until another node refuses this process as a copy, and marks the data directory. Returns the refusal.
 pub async fn refused_as_duplicate(config: &NodeConfig, member: &Member) -> Error {
-    let refusal = member.multiraft().peers().identity_conflicts().refused_as_duplicate().await;
+    let refusal = member
+        .multiraft()
+        .peers()
+        .identity_conflicts()
+        .refused_as_duplicate()
+        .await;
     mark_as_copy(config, refusal)
 }
 
@@ -126,22 +149,36 @@ fn check_unmarked(config: &NodeConfig) -> Result<()> {
 /// Completes the reply to a probe, and records the caller if it is a copy of this node.
 pub fn answer_probe(member: &Member, request: ProbeRequest, reply: ProbeReply) -> ProbeReply {
     let multiraft = member.multiraft();
-    if let Some(copy) = request.moved.filter(|moved| moved.store_id == reply.store_id) {
+    if let Some(copy) = request
+        .moved
+        .filter(|moved| moved.store_id == reply.store_id)
+    {
         multiraft
             .peers()
             .identity_conflicts()
             .record_duplicate(DuplicateNode::new(&member.record, &copy.grpc_addr));
     }
     let peers = multiraft.peers().all();
-    let connected =
-        peers.iter().filter(|peer| multiraft.is_connected(peer.id)).map(peer_client::peer_to_proto).collect();
+    let connected = peers
+        .iter()
+        .filter(|peer| multiraft.is_connected(peer.id))
+        .map(peer_client::peer_to_proto)
+        .collect();
     let is_caller_removed = multiraft.peers().is_removed(NodeId(request.caller_id));
-    ProbeReply { connected, is_caller_removed, ..reply }
+    ProbeReply {
+        connected,
+        is_caller_removed,
+        ..reply
+    }
 }
 
 /// Returns a warning if this node has recently refused a copy of a node.
 pub fn problem(member: &Member) -> Option<Problem> {
-    let copy = member.multiraft().peers().identity_conflicts().recent_duplicate()?;
+    let copy = member
+        .multiraft()
+        .peers()
+        .identity_conflicts()
+        .recent_duplicate()?;
     Some(Problem::new(
         ProblemKind::DuplicateNode,
         format!("{copy}. The copy was refused within the last minute"),
@@ -155,7 +192,9 @@ pub async fn search(connector: Connector, join: Vec<String>, member: Weak<Member
     let mut backoff = SEARCH_BACKOFF;
     loop {
         backoff.wait().await;
-        let Some(member) = member.upgrade() else { return };
+        let Some(member) = member.upgrade() else {
+            return;
+        };
         let addresses = places_to_ask(&member, &join);
         if addresses.is_empty() {
             backoff.reset();
@@ -172,24 +211,41 @@ pub async fn search(connector: Connector, join: Vec<String>, member: Weak<Member
 /// Returns no addresses if all members are connected.
 fn places_to_ask(member: &Member, join: &[String]) -> BTreeSet<String> {
     let multiraft = member.multiraft();
-    let (connected, missing): (Vec<_>, Vec<_>) =
-        multiraft.peers().all().into_iter().partition(|peer| multiraft.is_connected(peer.id));
+    let (connected, missing): (Vec<_>, Vec<_>) = multiraft
+        .peers()
+        .all()
+        .into_iter()
+        .partition(|peer| multiraft.is_connected(peer.id));
     if missing.is_empty() || member.is_removed() {
         return BTreeSet::new();
     }
     // Another member may now run at the address of a missing one.
-    let mut addresses: BTreeSet<String> =
-        missing.into_iter().map(|peer| peer.grpc_addr).chain(join.iter().cloned()).collect();
+    let mut addresses: BTreeSet<String> = missing
+        .into_iter()
+        .map(|peer| peer.grpc_addr)
+        .chain(join.iter().cloned())
+        .collect();
     addresses.retain(|addr| {
-        !addr.is_empty() && connected.iter().chain([&member.record]).all(|node| node.grpc_addr != *addr)
+        !addr.is_empty()
+            && connected
+                .iter()
+                .chain([&member.record])
+                .all(|node| node.grpc_addr != *addr)
     });
-    addresses.extend(connected.choose(&mut rand::rng()).map(|peer| peer.grpc_addr.clone()));
+    addresses.extend(
+        connected
+            .choose(&mut rand::rng())
+            .map(|peer| peer.grpc_addr.clone()),
+    );
     addresses
 }
 
 /// Tries to connect to the node at `addr`, and to the members to which that node is connected.
 async fn ask(connector: &Connector, member: &Arc<Member>, addr: &str) -> Result<()> {
-    let request = ProbeRequest { caller_id: member.record.id.0, ..ProbeRequest::default() };
+    let request = ProbeRequest {
+        caller_id: member.record.id.0,
+        ..ProbeRequest::default()
+    };
     let reply = peer_client::probe_with(connector, addr, request).await?;
     if reply.cluster_id != member.cluster.to_string() || reply.node_id == member.record.id.0 {
         return Ok(());
@@ -198,13 +254,31 @@ async fn ask(connector: &Connector, member: &Arc<Member>, addr: &str) -> Result<
         member.set_removed();
         return Ok(());
     }
-    let ProbeReply { node_id, store_id, version, grpc_addr, http_addr, zone, connected, .. } = reply;
-    let asked = Peer { node_id, store_id, grpc_addr, http_addr, zone, version };
+    let ProbeReply {
+        node_id,
+        store_id,
+        version,
+        grpc_addr,
+        http_addr,
+        zone,
+        connected,
+        ..
+    } = reply;
+    let asked = Peer {
+        node_id,
+        store_id,
+        grpc_addr,
+        http_addr,
+        zone,
+        version,
+    };
     for peer in std::iter::once(asked).chain(connected) {
         let record = peer_client::peer_from_proto(peer)?;
         let multiraft = member.multiraft().clone();
         if !multiraft.is_connected(record.id) && !multiraft.peers().is_removed(record.id) {
-            multiraft.peers().suggest(record.id, record.grpc_addr.clone());
+            multiraft
+                .peers()
+                .suggest(record.id, record.grpc_addr.clone());
             task::run_blocking("storing a node", move || multiraft.add_peer(&record)).await?;
         }
     }

@@ -22,7 +22,9 @@ use kvorum_placement::MAX_REPLICAS;
 use kvorum_protocol::internal::v1 as internal;
 use kvorum_protocol::{convert, v1};
 use kvorum_tls::Connector;
-use kvorum_types::{ClusterId, ClusterVersion, Error, NodeId, NodeRecord, Result, ShardDescriptor, StoreId};
+use kvorum_types::{
+    ClusterId, ClusterVersion, Error, NodeId, NodeRecord, Result, ShardDescriptor, StoreId,
+};
 
 const PLAN_FILE: &str = "init.json";
 const DEFAULT_REPLICAS: usize = 3;
@@ -40,12 +42,18 @@ impl BootstrapPlan {
     pub fn single(mut node: NodeRecord) -> Self {
         node.id = NodeId(1);
         let shards = initial_shards::initial_shards(&[], &[(node.id, "")], 1);
-        Self { cluster: ClusterId(rand::random()), nodes: vec![node], shards }
+        Self {
+            cluster: ClusterId(rand::random()),
+            nodes: vec![node],
+            shards,
+        }
     }
 
     fn load(data_dir: &Path) -> Result<Option<Self>> {
         let path = data_dir.join(PLAN_FILE);
-        let Some(bytes) = identity::read_if_exists(&path)? else { return Ok(None) };
+        let Some(bytes) = identity::read_if_exists(&path)? else {
+            return Ok(None);
+        };
         serde_json::from_slice(&bytes).map(Some).map_err(|error| {
             Error::corrupt(format!(
                 "{} is damaged: {error}. Delete the data directories of all nodes, and repeat `kvorum \
@@ -63,7 +71,10 @@ impl BootstrapPlan {
     }
 
     fn assignment_for(&self, node: &NodeRecord) -> internal::AdoptRequest {
-        let shards = self.shards.iter().filter(|shard| shard.replicas.contains(&node.id));
+        let shards = self
+            .shards
+            .iter()
+            .filter(|shard| shard.replicas.contains(&node.id));
         internal::AdoptRequest {
             cluster_id: self.cluster.to_string(),
             node_id: node.id.0,
@@ -91,18 +102,31 @@ pub async fn plan(
     let split_keys = split_keys(request)?;
     initial_shards::check_split_keys(&split_keys)?;
     let stored = BootstrapPlan::load(data_dir)?;
-    let nodes = probe_all(connector, own, &request.nodes, stored.as_ref().map(|plan| plan.cluster)).await?;
+    let nodes = probe_all(
+        connector,
+        own,
+        &request.nodes,
+        stored.as_ref().map(|plan| plan.cluster),
+    )
+    .await?;
     if let Some(mut plan) = stored {
         let probed = |planned: &NodeRecord| {
             let node = nodes.iter().find(|node| node.store == planned.store)?;
-            Some(NodeRecord { id: planned.id, ..node.clone() })
+            Some(NodeRecord {
+                id: planned.id,
+                ..node.clone()
+            })
         };
         let current: Vec<NodeRecord> = plan.nodes.iter().filter_map(probed).collect();
         if current.len() != plan.nodes.len() || current.len() != nodes.len() {
             return Err(Error::denied(format!(
                 "an unfinished `kvorum cluster init` on this node was for other nodes ({}): repeat it with \
                  exactly these nodes, or delete the data directories of all nodes",
-                plan.nodes.iter().map(|node| node.grpc_addr.as_str()).collect::<Vec<_>>().join(", ")
+                plan.nodes
+                    .iter()
+                    .map(|node| node.grpc_addr.as_str())
+                    .collect::<Vec<_>>()
+                    .join(", ")
             )));
         }
         plan.nodes = current;
@@ -125,9 +149,16 @@ pub async fn plan(
             )));
         }
     };
-    let zones: Vec<(NodeId, &str)> = nodes.iter().map(|node| (node.id, node.zone.as_str())).collect();
+    let zones: Vec<(NodeId, &str)> = nodes
+        .iter()
+        .map(|node| (node.id, node.zone.as_str()))
+        .collect();
     let shards = initial_shards::initial_shards(&split_keys, &zones, replicas);
-    let plan = BootstrapPlan { cluster: ClusterId(rand::random()), nodes, shards };
+    let plan = BootstrapPlan {
+        cluster: ClusterId(rand::random()),
+        nodes,
+        shards,
+    };
     identity::write_atomically(data_dir, PLAN_FILE, &plan)?;
     Ok(plan)
 }
@@ -204,7 +235,11 @@ async fn probe_all(
 /// # Errors
 ///
 /// `Unavailable` if a node is unreachable. The `init` can then be repeated.
-pub async fn assign_others(connector: &Connector, plan: &BootstrapPlan, own: StoreId) -> Result<()> {
+pub async fn assign_others(
+    connector: &Connector,
+    plan: &BootstrapPlan,
+    own: StoreId,
+) -> Result<()> {
     let requests = plan.nodes.iter().filter(|node| node.store != own).map(|node| async {
         peer_client::adopt(connector, &node.grpc_addr, plan.assignment_for(node)).await.map_err(|error| {
             Error::unavailable(format!(
@@ -213,7 +248,10 @@ pub async fn assign_others(connector: &Connector, plan: &BootstrapPlan, own: Sto
             ))
         })
     });
-    futures::future::join_all(requests).await.into_iter().collect()
+    futures::future::join_all(requests)
+        .await
+        .into_iter()
+        .collect()
 }
 
 /// The information that a node needs to become a member of a cluster.
@@ -244,11 +282,22 @@ pub fn parse_assignment(own: StoreId, request: internal::AdoptRequest) -> Result
         return Err(Error::invalid("the node ID is 0, but IDs start at 1"));
     }
     Ok(NodeAssignment {
-        version: ClusterVersion::sent_by("the node that creates the cluster", request.cluster_version)?,
+        version: ClusterVersion::sent_by(
+            "the node that creates the cluster",
+            request.cluster_version,
+        )?,
         cluster: request.cluster_id.parse()?,
         node: NodeId(request.node_id),
-        peers: request.peers.into_iter().map(peer_from_proto).collect::<Result<_>>()?,
-        shards: request.shards.into_iter().map(convert::descriptor_from_proto).collect::<Result<_>>()?,
+        peers: request
+            .peers
+            .into_iter()
+            .map(peer_from_proto)
+            .collect::<Result<_>>()?,
+        shards: request
+            .shards
+            .into_iter()
+            .map(convert::descriptor_from_proto)
+            .collect::<Result<_>>()?,
     })
 }
 

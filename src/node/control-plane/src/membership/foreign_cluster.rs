@@ -53,10 +53,19 @@ pub async fn detect(connector: &Connector, config: &NodeConfig, member: &Member)
          directory. To keep the node in its own cluster, correct or omit --join",
         config.data_dir.display()
     ));
-    let peers: Vec<String> =
-        member.multiraft().peers().all().into_iter().map(|peer| peer.grpc_addr).collect();
+    let peers: Vec<String> = member
+        .multiraft()
+        .peers()
+        .all()
+        .into_iter()
+        .map(|peer| peer.grpc_addr)
+        .collect();
     let lists_a_member = config.join.iter().any(|addr| peers.contains(addr));
-    if lists_a_member || clusters_at(connector, &peers, member).await.contains(&cluster) {
+    if lists_a_member
+        || clusters_at(connector, &peers, member)
+            .await
+            .contains(&cluster)
+    {
         tracing::error!(%error, "the node stays in its own cluster");
         return std::future::pending().await;
     }
@@ -67,7 +76,15 @@ pub async fn detect(connector: &Connector, config: &NodeConfig, member: &Member)
 /// unreachable, or doesn't belong to a cluster.
 async fn clusters_at(connector: &Connector, addresses: &[String], member: &Member) -> Vec<String> {
     let own = member.record.store.to_string();
-    let replies = join_all(addresses.iter().map(|addr| peer_client::probe(connector, addr))).await;
+    let replies = join_all(
+        addresses
+            .iter()
+            .map(|addr| peer_client::probe(connector, addr)),
+    )
+    .await;
     let nodes = replies.into_iter().map(Result::unwrap_or_default);
-    nodes.filter(|node| node.store_id != own).map(|node| node.cluster_id).collect()
+    nodes
+        .filter(|node| node.store_id != own)
+        .map(|node| node.cluster_id)
+        .collect()
 }

@@ -28,7 +28,10 @@ pub fn check_split_keys(keys: &[Bytes]) -> Result<()> {
             limits::MAX_SHARDS
         )));
     }
-    if let Some(key) = keys.iter().find(|key| key.is_empty() || key.len() > limits::MAX_KEY_BYTES) {
+    if let Some(key) = keys
+        .iter()
+        .find(|key| key.is_empty() || key.len() > limits::MAX_KEY_BYTES)
+    {
         return Err(Error::invalid(format!(
             "a split key has {} bytes, but must have 1 to {}",
             key.len(),
@@ -55,7 +58,9 @@ pub fn even_keys(shards: usize, mut sample: Vec<Bytes>) -> Result<Vec<Bytes>> {
     }
     if sample.is_empty() {
         let letters = || (b'0'..=b'9').chain(b'a'..=b'z');
-        sample = letters().flat_map(|a| letters().map(move |b| Bytes::copy_from_slice(&[a, b]))).collect();
+        sample = letters()
+            .flat_map(|a| letters().map(move |b| Bytes::copy_from_slice(&[a, b])))
+            .collect();
     }
     sample.sort_unstable();
     sample.dedup();
@@ -66,7 +71,9 @@ pub fn even_keys(shards: usize, mut sample: Vec<Bytes>) -> Result<Vec<Bytes>> {
             sample.len()
         )));
     }
-    Ok((1..shards).map(|nth| sample[nth * sample.len() / shards].clone()).collect())
+    Ok((1..shards)
+        .map(|nth| sample[nth * sample.len() / shards].clone())
+        .collect())
 }
 
 /// Returns the shards of a new cluster, in key order. Without `split_keys`, a single shard contains
@@ -86,7 +93,9 @@ pub fn initial_shards(
         starts.push(Bytes::from_static(&[keyspace::USER]));
         starts.extend(split_keys.iter().map(|key| keyspace::user_key(key)));
         starts.push(keyspace::index_range().start);
-        starts.extend(keyspace::saga_shard_starts(nodes.len().min(split_keys.len() + 1)));
+        starts.extend(keyspace::saga_shard_starts(
+            nodes.len().min(split_keys.len() + 1),
+        ));
     }
     let shard = |index: usize| {
         // The system shard and the first shard of user keys have the same replicas.
@@ -106,9 +115,15 @@ pub fn initial_shards(
 fn spread_over_zones(mut candidates: Vec<(NodeId, &str)>, count: usize) -> Vec<NodeId> {
     let mut chosen: Vec<(NodeId, &str)> = Vec::new();
     while chosen.len() < count {
-        let replicas_in =
-            |zone: &str| chosen.iter().filter(|node| !zone.is_empty() && node.1 == zone).count();
-        let Some(best) = (0..candidates.len()).min_by_key(|index| replicas_in(candidates[*index].1)) else {
+        let replicas_in = |zone: &str| {
+            chosen
+                .iter()
+                .filter(|node| !zone.is_empty() && node.1 == zone)
+                .count()
+        };
+        let Some(best) =
+            (0..candidates.len()).min_by_key(|index| replicas_in(candidates[*index].1))
+        else {
             break;
         };
         chosen.push(candidates.remove(best));
@@ -121,7 +136,9 @@ mod tests {
     use super::*;
 
     fn keys(list: &[&'static str]) -> Vec<Bytes> {
-        list.iter().map(|key| Bytes::from_static(key.as_bytes())).collect()
+        list.iter()
+            .map(|key| Bytes::from_static(key.as_bytes()))
+            .collect()
     }
 
     #[test]
@@ -132,14 +149,24 @@ mod tests {
         let shards = initial_shards(&split_keys, &nodes, 3);
         assert_eq!(shards.len(), 13);
         assert!(shards[0].range.start.is_empty());
-        assert!(shards.windows(2).all(|pair| pair[0].range.end.as_ref() == Some(&pair[1].range.start)));
+        assert!(
+            shards
+                .windows(2)
+                .all(|pair| pair[0].range.end.as_ref() == Some(&pair[1].range.start))
+        );
         assert_eq!(shards[8].range.end, Some(keyspace::index_range().start));
         assert_eq!(shards[9].range.end, Some(keyspace::saga_range().start));
         assert_eq!(shards[12].range.end, None);
         let two = initial_shards(&keys(&["m"]), &nodes, 3);
         assert_eq!(two.len(), 6, "at most as many saga shards as user shards");
         for (first, _) in nodes {
-            assert!(shards.iter().filter(|shard| shard.replicas[0] == first).count() >= 2);
+            assert!(
+                shards
+                    .iter()
+                    .filter(|shard| shard.replicas[0] == first)
+                    .count()
+                    >= 2
+            );
         }
     }
 
@@ -162,7 +189,10 @@ mod tests {
     fn without_split_keys_one_shard_contains_everything() {
         let shards = initial_shards(&[], &[(NodeId(1), ""), (NodeId(2), "")], 3);
         assert_eq!(shards.len(), 1);
-        assert_eq!((shards[0].id, &shards[0].range), (ShardId::SYSTEM, &KeyRange::all()));
+        assert_eq!(
+            (shards[0].id, &shards[0].range),
+            (ShardId::SYSTEM, &KeyRange::all())
+        );
         assert_eq!(shards[0].replicas, [NodeId(1), NodeId(2)]);
     }
 
@@ -177,10 +207,19 @@ mod tests {
     #[test]
     fn invalid_splits_are_rejected() {
         let too_long = vec![Bytes::from(vec![b'k'; limits::MAX_KEY_BYTES + 1])];
-        for split_keys in [keys(&["b", "a"]), keys(&["a", "a"]), keys(&["", "a"]), too_long] {
+        for split_keys in [
+            keys(&["b", "a"]),
+            keys(&["a", "a"]),
+            keys(&["", "a"]),
+            too_long,
+        ] {
             assert!(check_split_keys(&split_keys).is_err(), "{split_keys:?}");
         }
-        for (shards, sample) in [(0, vec![]), (limits::MAX_SHARDS + 1, vec![]), (3, keys(&["a", "b", "b"]))] {
+        for (shards, sample) in [
+            (0, vec![]),
+            (limits::MAX_SHARDS + 1, vec![]),
+            (3, keys(&["a", "b", "b"])),
+        ] {
             assert!(even_keys(shards, sample).is_err(), "{shards} shards");
         }
     }

@@ -13,7 +13,9 @@ use kvorum_member::member::Member;
 use kvorum_multiraft::{Group, GroupScan};
 use kvorum_platform::AlignedTimer;
 use kvorum_types::codec::{self, keyspace};
-use kvorum_types::{Expect, Expiry, NodeRecord, Operation, Result, ShardDescriptor, ShardId, Timestamp};
+use kvorum_types::{
+    Expect, Expiry, NodeRecord, Operation, Result, ShardDescriptor, ShardId, Timestamp,
+};
 
 const INTERVAL: Duration = Duration::from_secs(1);
 
@@ -33,7 +35,9 @@ pub async fn run(member: Weak<Member>, stopping: CancellationToken) {
             }
         }
         let groups = scan.next(member.multiraft());
-        if let Err(error) = publish_shards(&member, groups, &mut published, &mut catalogue_version).await {
+        if let Err(error) =
+            publish_shards(&member, groups, &mut published, &mut catalogue_version).await
+        {
             // Check all replicas again, because some of these may hibernate before the next attempt.
             scan = GroupScan::default();
             tracing::debug!(%error, "can't update the shard catalogue; retrying");
@@ -55,7 +59,11 @@ pub async fn run(member: Weak<Member>, stopping: CancellationToken) {
 pub async fn put_node(member: &Member, record: &NodeRecord) -> Result<()> {
     let value = codec::encode(record).into();
     member
-        .write_system(Operation::Put { key: keyspace::node_record(record.id), value, expiry: Expiry::Never })
+        .write_system(Operation::Put {
+            key: keyspace::node_record(record.id),
+            value,
+            expiry: Expiry::Never,
+        })
         .await
         .map(drop)
 }
@@ -64,7 +72,11 @@ pub async fn put_node(member: &Member, record: &NodeRecord) -> Result<()> {
 pub async fn put_shard(member: &Member, shard: &ShardDescriptor) -> Result<()> {
     let key = keyspace::shard_record(&shard.range.start);
     member
-        .write_system(Operation::Put { key, value: codec::encode(shard).into(), expiry: Expiry::Never })
+        .write_system(Operation::Put {
+            key,
+            value: codec::encode(shard).into(),
+            expiry: Expiry::Never,
+        })
         .await
         .map(drop)
 }
@@ -81,9 +93,15 @@ async fn publish_shards(
     catalogue_version: &mut Option<Timestamp>,
 ) -> Result<()> {
     let version = member.replicas().system_version();
-    if let Some(system) = member.multiraft().group(ShardId::SYSTEM).filter(|_| *catalogue_version != version)
+    if let Some(system) = member
+        .multiraft()
+        .group(ShardId::SYSTEM)
+        .filter(|_| *catalogue_version != version)
     {
-        *published = cluster_map::catalogue(&system)?.into_iter().map(|shard| (shard.id, shard)).collect();
+        *published = cluster_map::catalogue(&system)?
+            .into_iter()
+            .map(|shard| (shard.id, shard))
+            .collect();
         *catalogue_version = version;
     }
     for group in groups {
@@ -101,7 +119,9 @@ async fn publish_shards(
 /// Deletes the catalogue entries of shards that were absorbed by other shards. Only the leader of the system
 /// shard does this, after each change of the system shard, because a delayed write can restore an entry.
 async fn delete_merged(member: &Arc<Member>) -> Result<()> {
-    let Some(system) = member.multiraft().group(ShardId::SYSTEM) else { return Ok(()) };
+    let Some(system) = member.multiraft().group(ShardId::SYSTEM) else {
+        return Ok(());
+    };
     let all = cluster_map::catalogue_with_merged(&system)?;
     let kept = cluster_map::without_merged(all.clone(), |shard| shard);
     if kept.len() == all.len() {
@@ -112,7 +132,12 @@ async fn delete_merged(member: &Arc<Member>) -> Result<()> {
         let expect = Expect::Value(codec::encode(&merged).into());
         let key = keyspace::shard_record(&merged.range.start);
         member
-            .write_system(Operation::CompareAndSwap { key, expect, value: None, expiry: Expiry::Never })
+            .write_system(Operation::CompareAndSwap {
+                key,
+                expect,
+                value: None,
+                expiry: Expiry::Never,
+            })
             .await?;
     }
     Ok(())

@@ -55,13 +55,17 @@ struct RebuildRecord {
 
 fn read(data_dir: &Path) -> Result<Option<RebuildRecord>> {
     let path = data_dir.join(FILE_NAME);
-    let bytes = identity::read_if_exists(&path).map_err(|error| store::with_advice(data_dir, error))?;
-    bytes.map(|bytes| serde_json::from_slice(&bytes)).transpose().map_err(|error| {
-        let path = path.display();
-        Error::corrupt(format!(
-            "{path} is damaged ({error}). It contains no data: repair it with `rm '{path}'`"
-        ))
-    })
+    let bytes =
+        identity::read_if_exists(&path).map_err(|error| store::with_advice(data_dir, error))?;
+    bytes
+        .map(|bytes| serde_json::from_slice(&bytes))
+        .transpose()
+        .map_err(|error| {
+            let path = path.display();
+            Error::corrupt(format!(
+                "{path} is damaged ({error}). It contains no data: repair it with `rm '{path}'`"
+            ))
+        })
 }
 
 /// Checks that the record of a rebuild is intact, if there is one.
@@ -78,25 +82,40 @@ pub fn needs_restart(data_dir: &Path) -> bool {
 /// Carries out step 3 if a rebuild has begun. Call this before the data directory is opened.
 pub fn prepare_directory(config: &mut NodeConfig) -> Result<()> {
     identity::check_version(&config.data_dir, config.supported_versions())?;
-    let Some(record) = read(&config.data_dir)? else { return Ok(()) };
+    let Some(record) = read(&config.data_dir)? else {
+        return Ok(());
+    };
     config.join.retain(|address| !record.join.contains(address));
     config.join.splice(0..0, record.join.iter().cloned());
     if record.has_moved_data {
         return Ok(());
     }
-    let old = config.data_dir.join(OLD_DATA).join(format!("node-{}", record.old_id));
+    let old = config
+        .data_dir
+        .join(OLD_DATA)
+        .join(format!("node-{}", record.old_id));
     // The record may be an old copy, so move only the data of the node that it names, or the rest of an interrupted move.
     let member = identity::read(&config.data_dir, config.supported_versions())
         .ok()
         .flatten()
         .and_then(|identity| identity.membership);
-    if member.map_or_else(|| file_system().contains(&old), |member| member.node_id == record.old_id) {
+    if member.map_or_else(
+        || file_system().contains(&old),
+        |member| member.node_id == record.old_id,
+    ) {
         move_data(config, &old).map_err(|error| {
             let message = format!("can't move the old data to {}: {error}", old.display());
             store::with_advice(&config.data_dir, Error::unavailable(message))
         })?;
     }
-    identity::write_atomically(&config.data_dir, FILE_NAME, &RebuildRecord { has_moved_data: true, ..record })
+    identity::write_atomically(
+        &config.data_dir,
+        FILE_NAME,
+        &RebuildRecord {
+            has_moved_data: true,
+            ..record
+        },
+    )
 }
 
 fn move_data(config: &NodeConfig, old: &Path) -> io::Result<()> {
@@ -124,8 +143,11 @@ fn move_data(config: &NodeConfig, old: &Path) -> io::Result<()> {
     let mut size_bytes = 0;
     for directory in [identity::store_dir(old), identity::log_dir(old)] {
         if files.contains(&directory) {
-            size_bytes +=
-                files.list(&directory)?.iter().map(|file| files.length(file)).sum::<io::Result<u64>>()?;
+            size_bytes += files
+                .list(&directory)?
+                .iter()
+                .map(|file| files.length(file))
+                .sum::<io::Result<u64>>()?;
         }
     }
     files.sync_dir(old)?;
@@ -133,7 +155,10 @@ fn move_data(config: &NodeConfig, old: &Path) -> io::Result<()> {
     if disk.is_some_and(|disk| {
         disk.spare_bytes().saturating_sub(disk.limit_bytes()) < FREE_SPACE_FACTOR * size_bytes
     }) {
-        tracing::warn!(size_bytes, "deleting the damaged data now, because the rebuild needs its space");
+        tracing::warn!(
+            size_bytes,
+            "deleting the damaged data now, because the rebuild needs its space"
+        );
         files.remove_dir_all(old)?;
     }
     files.sync_dir(data_dir)
@@ -149,7 +174,9 @@ pub fn attach(config: &NodeConfig, engine: &SharedEngine, member: &Arc<Member>) 
     }
     let member = Arc::downgrade(member);
     engine.on_corruption(Box::new(move |error| {
-        let Some(member) = member.upgrade() else { return error };
+        let Some(member) = member.upgrade() else {
+            return error;
+        };
         member.multiraft().report_corruption(&error);
         let NodeRecord { id, grpc_addr, .. } = &member.record;
         // After `Unavailable`, clients try the other replicas.
@@ -160,7 +187,10 @@ pub fn attach(config: &NodeConfig, engine: &SharedEngine, member: &Arc<Member>) 
         };
         Error::new(
             kind,
-            format!("node {id} at {grpc_addr} has a damaged file ({}): run `kvorum doctor`", error.message),
+            format!(
+                "node {id} at {grpc_addr} has a damaged file ({}): run `kvorum doctor`",
+                error.message
+            ),
         )
     }));
     Ok(())
@@ -168,7 +198,10 @@ pub fn attach(config: &NodeConfig, engine: &SharedEngine, member: &Arc<Member>) 
 
 fn report_unfinished(record: &RebuildRecord) -> Problem {
     let Some(damage) = &record.damage else {
-        let message = format!("this node is joining again, because node {} was removed", record.old_id);
+        let message = format!(
+            "this node is joining again, because node {} was removed",
+            record.old_id
+        );
         return Problem::new(ProblemKind::CatchingUp, message, replica_problems::WAIT_FIX);
     };
     let mut problem = replica_problems::of_damage(record.old_id, damage);
@@ -191,7 +224,9 @@ pub async fn run(connector: &Connector, config: &NodeConfig, member: &Arc<Member
                 tracing::warn!(%error, "can't finish the rebuild; retrying");
             }
         }
-        let Some(damage) = member.multiraft().damage() else { continue };
+        let Some(damage) = member.multiraft().damage() else {
+            continue;
+        };
         if damage.kind == DamageKind::Forked {
             return match identity::write_atomically(&config.data_dir, FORK_FILE_NAME, &damage) {
                 Ok(()) => std::future::pending().await,
@@ -199,7 +234,15 @@ pub async fn run(connector: &Connector, config: &NodeConfig, member: &Arc<Member
             };
         }
         leadership_transfer::transfer_all(member.multiraft()).await;
-        match begin(connector, &config.data_dir, &member.record, damage, peer_addresses(member)).await {
+        match begin(
+            connector,
+            &config.data_dir,
+            &member.record,
+            damage,
+            peer_addresses(member),
+        )
+        .await
+        {
             Ok(restart) => return restart,
             Err(refusal) => member.rebuild.lock().obstacle = Some(refusal.message),
         }
@@ -207,7 +250,12 @@ pub async fn run(connector: &Connector, config: &NodeConfig, member: &Arc<Member
 }
 
 fn peer_addresses(member: &Member) -> Vec<String> {
-    let addresses = member.multiraft().peers().all().into_iter().map(|peer| peer.grpc_addr);
+    let addresses = member
+        .multiraft()
+        .peers()
+        .all()
+        .into_iter()
+        .map(|peer| peer.grpc_addr);
     addresses.filter(|address| !address.is_empty()).collect()
 }
 
@@ -228,7 +276,12 @@ pub async fn rejoin_if_removed(config: &NodeConfig, member: &Member) -> Error {
         tokio::time::sleep(CHECK_INTERVAL).await;
     }
     let old_id = member.record.id;
-    let record = RebuildRecord { old_id, damage: None, join: peer_addresses(member), has_moved_data: false };
+    let record = RebuildRecord {
+        old_id,
+        damage: None,
+        join: peer_addresses(member),
+        has_moved_data: false,
+    };
     match identity::write_atomically(&config.data_dir, FILE_NAME, &record) {
         Ok(()) => Error::unavailable(format!(
             "node {old_id} was removed from the cluster. At its next start, it joins as a new node"
@@ -241,8 +294,14 @@ fn rejoin_obstacle(config: &NodeConfig, member: &Member) -> Option<String> {
     if let Some(problem) = reason_to_keep_data(member) {
         return Some(format!("{}: {}", problem.message, problem.fix));
     }
-    let mut files = config.rejoin_unless.iter().cloned().chain([config.data_dir.join(FORK_FILE_NAME)]);
-    files.find(|file| file_system().contains(file)).map(|file| format!("{} exists", file.display()))
+    let mut files = config
+        .rejoin_unless
+        .iter()
+        .cloned()
+        .chain([config.data_dir.join(FORK_FILE_NAME)]);
+    files
+        .find(|file| file_system().contains(file))
+        .map(|file| format!("{} exists", file.display()))
 }
 
 /// Returns a problem if a removed node may have the only copy of acknowledged writes.
@@ -252,7 +311,10 @@ fn rejoin_obstacle(config: &NodeConfig, member: &Member) -> Option<String> {
 pub(crate) fn reason_to_keep_data(member: &Member) -> Option<Problem> {
     let id = member.record.id;
     let multiraft = member.multiraft();
-    if let Some(fork) = multiraft.damage().filter(|damage| damage.kind == DamageKind::Forked) {
+    if let Some(fork) = multiraft
+        .damage()
+        .filter(|damage| damage.kind == DamageKind::Forked)
+    {
         return Some(replica_problems::of_damage(id, &fork));
     }
     multiraft.groups().iter().any(|group| group.members().voters.contains(&id)).then(|| {
@@ -269,10 +331,16 @@ pub(crate) fn reason_to_keep_data(member: &Member) -> Option<Problem> {
 /// Returns `true` once the node is removed, or `false` once the cluster confirms that the node isn't leaving.
 async fn starts_after_removal_began(member: &Member) -> bool {
     while !member.is_removed() {
-        match member.call_system_leader(placement::GET_PLACEMENT, &()).await {
+        match member
+            .call_system_leader(placement::GET_PLACEMENT, &())
+            .await
+        {
             Ok(reply) => {
                 let stays = reply.0.nodes.iter().any(|placed| {
-                    placed.node.as_ref().is_some_and(|node| node.id == member.record.id.0)
+                    placed
+                        .node
+                        .as_ref()
+                        .is_some_and(|node| node.id == member.record.id.0)
                         && !matches!(placed.state(), NodeState::Decommissioning | NodeState::Lost)
                 });
                 if stays {
@@ -280,7 +348,9 @@ async fn starts_after_removal_began(member: &Member) -> bool {
                     return false;
                 }
             }
-            Err(error) => tracing::debug!(%error, "can't check whether this node is leaving; retrying"),
+            Err(error) => {
+                tracing::debug!(%error, "can't check whether this node is leaving; retrying")
+            }
         }
         tokio::time::sleep(CHECK_INTERVAL).await;
     }
@@ -295,19 +365,34 @@ pub async fn after_failed_start(
     node: &NodeRecord,
     error: Error,
 ) -> Error {
-    let others: Vec<String> =
-        config.join.iter().filter(|address| **address != node.grpc_addr).cloned().collect();
+    let others: Vec<String> = config
+        .join
+        .iter()
+        .filter(|address| **address != node.grpc_addr)
+        .cloned()
+        .collect();
     if error.kind != ErrorKind::Corrupt
         || others.is_empty()
         || file_system().contains(&config.data_dir.join(FORK_FILE_NAME))
     {
         return store::with_advice(&config.data_dir, error);
     }
-    let damage =
-        NodeDamage { kind: DamageKind::Corrupt, evidence: error.message.clone(), is_quarantined: true };
+    let damage = NodeDamage {
+        kind: DamageKind::Corrupt,
+        evidence: error.message.clone(),
+        is_quarantined: true,
+    };
     let mut obstacle = String::new();
     for _ in 0..ATTEMPTS_AT_START {
-        match begin(connector, &config.data_dir, node, damage.clone(), others.clone()).await {
+        match begin(
+            connector,
+            &config.data_dir,
+            node,
+            damage.clone(),
+            others.clone(),
+        )
+        .await
+        {
             Ok(restart) => return restart,
             Err(refusal) => {
                 obstacle = refusal.message;
@@ -318,8 +403,10 @@ pub async fn after_failed_start(
         }
         tokio::time::sleep(CHECK_INTERVAL).await;
     }
-    let message =
-        format!("{}. Node {} can't be rebuilt automatically now: {obstacle}", error.message, node.id);
+    let message = format!(
+        "{}. Node {} can't be rebuilt automatically now: {obstacle}",
+        error.message, node.id
+    );
     store::with_advice(&config.data_dir, Error::corrupt(message))
 }
 
@@ -333,9 +420,16 @@ async fn begin(
 ) -> Result<Error> {
     retire(connector, node, &join).await?;
     let cause = replica_problems::of_damage(node.id, &damage).message;
-    let record = RebuildRecord { old_id: node.id, damage: Some(damage), join, has_moved_data: false };
+    let record = RebuildRecord {
+        old_id: node.id,
+        damage: Some(damage),
+        join,
+        has_moved_data: false,
+    };
     identity::write_atomically(data_dir, FILE_NAME, &record)?;
-    Ok(Error::corrupt(format!("{cause}. At its next start, the node is rebuilt from the other nodes")))
+    Ok(Error::corrupt(format!(
+        "{cause}. At its next start, the node is rebuilt from the other nodes"
+    )))
 }
 
 /// Asks the nodes at `addresses` until one agrees. A refusal is not final, because it may come from another cluster.
@@ -347,9 +441,12 @@ async fn retire(connector: &Connector, node: &NodeRecord, addresses: &[String]) 
             Err(error) => errors.push(error),
         }
     }
-    let most_useful = errors
-        .into_iter()
-        .max_by_key(|error| (error.kind == ErrorKind::Conflict, error.kind == ErrorKind::Denied));
+    let most_useful = errors.into_iter().max_by_key(|error| {
+        (
+            error.kind == ErrorKind::Conflict,
+            error.kind == ErrorKind::Denied,
+        )
+    });
     Err(most_useful.unwrap_or_else(|| {
         Error::denied("it knows no other node. Stop it, and run `kvorum doctor --data DIR` to see what can be saved, or run `kvorum backup restore` in a new cluster")
     }))

@@ -12,8 +12,8 @@ use kvorum_protocol::internal::v1::JoinReply;
 use kvorum_tls::Connector;
 use kvorum_types::codec::{self, keyspace};
 use kvorum_types::{
-    ClusterVersion, Error, ErrorKind, Expect, Expiry, NodeId, NodeRecord, Operation, Outcome, Result,
-    ShardId, StoreId,
+    ClusterVersion, Error, ErrorKind, Expect, Expiry, NodeId, NodeRecord, Operation, Outcome,
+    Result, ShardId, StoreId,
 };
 
 /// The time limit for each node to which a request is passed on.
@@ -46,14 +46,22 @@ pub async fn register(
     peers.push(member.record.clone());
     let Some(system) = member.multiraft().group(ShardId::SYSTEM) else {
         return if forwarded {
-            Err(Error::unavailable("this node has no replica of the node registry"))
+            Err(Error::unavailable(
+                "this node has no replica of the node registry",
+            ))
         } else {
             pass_on(connector, member, &joining, accepted).await
         };
     };
     check_address(member, &peers, &joining)?;
-    let known = peers.iter().find(|peer| peer.store == joining.store).map(|peer| peer.id);
-    let id = match cluster_map::registry(&system)?.into_iter().find(|record| record.store == joining.store) {
+    let known = peers
+        .iter()
+        .find(|peer| peer.store == joining.store)
+        .map(|peer| peer.id);
+    let id = match cluster_map::registry(&system)?
+        .into_iter()
+        .find(|record| record.store == joining.store)
+    {
         Some(registered) => registered.id,
         None => match known {
             Some(id) => return Err(unfinished(id)),
@@ -66,7 +74,10 @@ pub async fn register(
     // failed, all its further attempts would be rejected, because it would be a known peer without a
     // registration.
     let registering = Arc::clone(member);
-    run_blocking("storing the new node", move || registering.multiraft().add_peer(&record)).await?;
+    run_blocking("storing the new node", move || {
+        registering.multiraft().add_peer(&record)
+    })
+    .await?;
     Ok(JoinReply {
         cluster_id: member.cluster.to_string(),
         node_id: id.0,
@@ -81,23 +92,33 @@ async fn pass_on(
     joining: &NodeRecord,
     accepted: ClusterVersion,
 ) -> Result<JoinReply> {
-    let mut last =
-        Error::unavailable("this node has no replica of the node registry, and knows no other node");
+    let mut last = Error::unavailable(
+        "this node has no replica of the node registry, and knows no other node",
+    );
     let (connected, others): (Vec<_>, Vec<_>) = member
         .multiraft()
         .peers()
         .all()
         .into_iter()
         .partition(|peer| member.multiraft().is_connected(peer.id));
-    for peer in connected.into_iter().chain(others).filter(|peer| !peer.grpc_addr.is_empty()) {
+    for peer in connected
+        .into_iter()
+        .chain(others)
+        .filter(|peer| !peer.grpc_addr.is_empty())
+    {
         let request = peer_client::join(connector, &peer.grpc_addr, joining, accepted, true);
         match tokio::time::timeout(PASS_ON_TIMEOUT, request).await {
-            Ok(Err(error)) if matches!(error.kind, ErrorKind::Unavailable | ErrorKind::Undetermined) => {
+            Ok(Err(error))
+                if matches!(error.kind, ErrorKind::Unavailable | ErrorKind::Undetermined) =>
+            {
                 last = error;
             }
             Ok(reply) => return reply,
             Err(_) => {
-                last = Error::unavailable(format!("node {} has not registered the new node in time", peer.id))
+                last = Error::unavailable(format!(
+                    "node {} has not registered the new node in time",
+                    peer.id
+                ))
             }
         }
     }
@@ -109,7 +130,8 @@ async fn pass_on(
 fn check_address(member: &Member, peers: &[NodeRecord], joining: &NodeRecord) -> Result<()> {
     let is_running =
         |peer: &NodeRecord| peer.id == member.record.id || member.multiraft().is_connected(peer.id);
-    let is_used = |peer: &&NodeRecord| peer.grpc_addr == joining.grpc_addr && peer.store != joining.store;
+    let is_used =
+        |peer: &&NodeRecord| peer.grpc_addr == joining.grpc_addr && peer.store != joining.store;
     match peers.iter().filter(is_used).find(|peer| is_running(peer)) {
         None => Ok(()),
         Some(other) => Err(Error::denied(format!(
@@ -131,12 +153,20 @@ fn unfinished(id: NodeId) -> Error {
 
 /// Allocates a node ID for a data directory. If a node sends join requests to several members of the cluster,
 /// all of them return the same ID.
-async fn allocate_node_id(member: &Arc<Member>, known: &[NodeRecord], store: StoreId) -> Result<NodeId> {
+async fn allocate_node_id(
+    member: &Arc<Member>,
+    known: &[NodeRecord],
+    store: StoreId,
+) -> Result<NodeId> {
     let highest = known.iter().map(|node| node.id).max().unwrap_or_default();
     let mut id = highest;
     // `init` assigns the first IDs without this counter, so skip IDs that are or were in use.
     while id <= highest || member.multiraft().peers().is_removed(id) {
-        id = NodeId(member.increment(keyspace::LAST_NODE_ID, "the last node ID").await?);
+        id = NodeId(
+            member
+                .increment(keyspace::LAST_NODE_ID, "the last node ID")
+                .await?,
+        );
     }
     let bind = Operation::CompareAndSwap {
         key: keyspace::store_record(store),
@@ -146,9 +176,12 @@ async fn allocate_node_id(member: &Arc<Member>, known: &[NodeRecord], store: Sto
     };
     match member.write_system(bind).await? {
         Outcome::Put { .. } => Ok(id),
-        Outcome::NotMatched { current: Some(bound), .. } => {
-            codec::decode(&bound.value, "the node ID of a data directory")
-        }
-        other => Err(Error::corrupt(format!("unexpected outcome of allocating a node ID: {other:?}"))),
+        Outcome::NotMatched {
+            current: Some(bound),
+            ..
+        } => codec::decode(&bound.value, "the node ID of a data directory"),
+        other => Err(Error::corrupt(format!(
+            "unexpected outcome of allocating a node ID: {other:?}"
+        ))),
     }
 }

@@ -75,22 +75,33 @@ pub struct StoredReplicaSummary {
 pub fn check_directory(dir: &Path) -> Result<DirectoryReport> {
     let directory = OfflineDirectory::lock(dir)?;
     let mut report = DirectoryReport::default();
-    report.check_data(&directory).map_err(|error| crate::store::with_advice(dir, error))?;
+    report
+        .check_data(&directory)
+        .map_err(|error| crate::store::with_advice(dir, error))?;
     drop(directory);
     let can_salvage = std::cell::LazyCell::new(|| {
         SurvivingData::read(&[dir.to_owned()])
             .is_ok_and(|data| data.ranges.iter().any(|(_, source)| source.is_some()))
     });
-    for problem in report.problems.iter_mut().filter(|problem| problem.fix == REPLACE) {
+    for problem in report
+        .problems
+        .iter_mut()
+        .filter(|problem| problem.fix == REPLACE)
+    {
         problem.fix = match problem.message.split_once(": repair it with ") {
             Some((_, command)) => format!("run {command}, and start the node"),
-            None => format!("{REPLACE}. {}", if *can_salvage { SALVAGE } else { RESTORE }),
+            None => format!(
+                "{REPLACE}. {}",
+                if *can_salvage { SALVAGE } else { RESTORE }
+            ),
         };
     }
     if let Some(usage) = disk_space::measure(dir, None) {
         report.summary.disk_free_bytes = Some(usage.spare_bytes());
         report.summary.disk_total_bytes = Some(usage.total_bytes);
-        report.problems.extend(disk_space::problem(usage, usage.level(DiskLevel::Normal)));
+        report
+            .problems
+            .extend(disk_space::problem(usage, usage.level(DiskLevel::Normal)));
     }
     Ok(report)
 }
@@ -99,7 +110,9 @@ impl DirectoryReport {
     fn check_data(&mut self, directory: &OfflineDirectory) -> Result<()> {
         self.note(crate::membership::rebuild::check_record(&directory.path))?;
         // Without the identity, the format of the other files is unknown.
-        let Some(identity) = self.note(directory.identity())? else { return Ok(()) };
+        let Some(identity) = self.note(directory.identity())? else {
+            return Ok(());
+        };
         self.summary.cluster_version = Some(identity.version.0);
         self.summary.store_id = Some(identity.store_id.to_string());
         let Some(membership) = identity.membership else {
@@ -114,11 +127,24 @@ impl DirectoryReport {
         self.summary.cluster_id = Some(membership.cluster_id.to_string());
         self.summary.node_id = Some(membership.node_id.0);
         let log = self.note(directory.log())?;
-        self.note(log.as_ref().and_then(SegmentLog::corruption).cloned().map_or(Ok(()), Err))?;
-        let Some((store, damage)) = self.note(directory.store())? else { return Ok(()) };
+        self.note(
+            log.as_ref()
+                .and_then(SegmentLog::corruption)
+                .cloned()
+                .map_or(Ok(()), Err),
+        )?;
+        let Some((store, damage)) = self.note(directory.store())? else {
+            return Ok(());
+        };
         self.note(damage.map_or(Ok(()), Err))?;
-        let damage = self.note(kvorum_multiraft::stored_damage(&store, membership.cluster_id))?.flatten();
-        self.problems.extend(damage.map(|damage| replica_problems::of_damage(membership.node_id, &damage)));
+        let damage = self
+            .note(kvorum_multiraft::stored_damage(
+                &store,
+                membership.cluster_id,
+            ))?
+            .flatten();
+        self.problems
+            .extend(damage.map(|damage| replica_problems::of_damage(membership.node_id, &damage)));
         for family in Family::ALL {
             let view = store.view();
             let rows = view
@@ -127,32 +153,48 @@ impl DirectoryReport {
             self.summary.verified_rows += self.note(rows)?.unwrap_or_default();
         }
         let Some(log) = log else { return Ok(()) };
-        for shard in self.note(kvorum_multiraft::list_groups(&store))?.unwrap_or_default() {
+        for shard in self
+            .note(kvorum_multiraft::list_groups(&store))?
+            .unwrap_or_default()
+        {
             self.check_replica(&store, &log, shard)?;
         }
         Ok(())
     }
 
-    fn check_replica(&mut self, store: &dyn Engine, log: &SegmentLog, shard: ShardId) -> Result<()> {
+    fn check_replica(
+        &mut self,
+        store: &dyn Engine,
+        log: &SegmentLog,
+        shard: ShardId,
+    ) -> Result<()> {
         let Some(replica) = self.note(OfflineReplica::read(&*store.view(), log, shard))? else {
             return Ok(());
         };
         let Some(replica) = replica else {
             let message = "the replica has not received all of its data";
             let fix = "start the node with `kvorum serve`";
-            self.problems.push(Problem::new(ProblemKind::CatchingUp, message, fix).of_shard(shard));
+            self.problems
+                .push(Problem::new(ProblemKind::CatchingUp, message, fix).of_shard(shard));
             return Ok(());
         };
         if replica.copies.iter().any(|copy| copy.has_diverged) {
             let message = "the replica was found to differ from the other replicas";
-            self.problems.push(Problem::new(ProblemKind::CorruptData, message, REPLACE).of_shard(shard));
+            self.problems
+                .push(Problem::new(ProblemKind::CorruptData, message, REPLACE).of_shard(shard));
         }
         self.summary.replicas.push(StoredReplicaSummary {
             shard: shard.0,
             applied_index: replica.applied_index,
             last_log_index: replica.last_index,
             closed_ts: replica.state.closed.0,
-            voters: replica.state.descriptor.replicas.iter().map(|node| node.0).collect(),
+            voters: replica
+                .state
+                .descriptor
+                .replicas
+                .iter()
+                .map(|node| node.0)
+                .collect(),
         });
         self.note(replica.gap.map_or(Ok(()), Err)).map(drop)
     }
@@ -162,7 +204,8 @@ impl DirectoryReport {
         match result {
             Err(error) if error.kind == ErrorKind::Corrupt => {
                 let problem = Problem::new(ProblemKind::CorruptData, error.message, REPLACE);
-                self.problems.extend(Some(problem).filter(|problem| !self.problems.contains(problem)));
+                self.problems
+                    .extend(Some(problem).filter(|problem| !self.problems.contains(problem)));
                 Ok(None)
             }
             result => result.map(Some),

@@ -14,7 +14,11 @@ use kvorum_types::{Error, ErrorKind, Result, SupportedVersions};
 
 /// Several stores must fit into the usual limit of 1,024 open files.
 pub fn store_options() -> RocksOptions {
-    RocksOptions { block_cache_bytes: 32 << 20, max_open_files: 64, ..RocksOptions::default() }
+    RocksOptions {
+        block_cache_bytes: 32 << 20,
+        max_open_files: 64,
+        ..RocksOptions::default()
+    }
 }
 
 /// A data directory. No other process can start a node on it until this value is dropped.
@@ -41,10 +45,17 @@ impl OfflineDirectory {
         // A running node has an exclusive lock on this file of RocksDB.
         let lock = match File::open(store.join("LOCK")) {
             Err(error) if error.kind() == std::io::ErrorKind::NotFound => None,
-            opened => Some(opened.map_err(|error| Error::invalid(format!("can't read {shown}: {error}")))?),
+            opened => Some(
+                opened.map_err(|error| Error::invalid(format!("can't read {shown}: {error}")))?,
+            ),
         };
-        match lock.as_ref().map_or(Ok(()), |file| fcntl_lock(file, FlockOperation::NonBlockingLockShared)) {
-            Ok(()) => Ok(Self { path: path.to_owned(), _lock: lock }),
+        match lock.as_ref().map_or(Ok(()), |file| {
+            fcntl_lock(file, FlockOperation::NonBlockingLockShared)
+        }) {
+            Ok(()) => Ok(Self {
+                path: path.to_owned(),
+                _lock: lock,
+            }),
             Err(Errno::AGAIN | Errno::ACCESS) => Err(Error::unavailable(format!(
                 "a node is running on {shown}. Nothing was done: stop it first"
             ))),
@@ -71,6 +82,8 @@ impl OfflineDirectory {
 
     /// Reads the whole log, and verifies its checksums; see [`SegmentLog::salvage`].
     pub fn log(&self) -> Result<SegmentLog> {
-        SegmentLog::salvage(Arc::new(DiskSegments::read_only(&identity::log_dir(&self.path))))
+        SegmentLog::salvage(Arc::new(DiskSegments::read_only(&identity::log_dir(
+            &self.path,
+        ))))
     }
 }

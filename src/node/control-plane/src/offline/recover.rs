@@ -26,8 +26,8 @@ use kvorum_rows::mvcc::{self, Version};
 use kvorum_shard::{ShardState, WriteConstraints};
 use kvorum_types::codec::{self, keyspace};
 use kvorum_types::{
-    ClusterId, ConstraintStage, Epoch, Error, KeyRange, NodeId, Result, ShardDescriptor, ShardId, StoreId,
-    Timestamp, WriteConstraint,
+    ClusterId, ConstraintStage, Epoch, Error, KeyRange, NodeId, Result, ShardDescriptor, ShardId,
+    StoreId, Timestamp, WriteConstraint,
 };
 
 const NODE: NodeId = NodeId(1);
@@ -47,11 +47,18 @@ impl SurvivingData {
                 entries.all(|entry| entry.is_ok_and(|entry| entry.file_name() == "lost+found"))
             }
             Err(error) if error.kind() == std::io::ErrorKind::NotFound => true,
-            Err(error) => return Err(Error::invalid(format!("can't read {}: {error}", target.display()))),
+            Err(error) => {
+                return Err(Error::invalid(format!(
+                    "can't read {}: {error}",
+                    target.display()
+                )));
+            }
         };
         if is_empty
             || (target.join(UNFINISHED).exists()
-                && ![identity::FILE_NAME, identity::COPY_NAME].iter().any(|name| target.join(name).exists()))
+                && ![identity::FILE_NAME, identity::COPY_NAME]
+                    .iter()
+                    .any(|name| target.join(name).exists()))
         {
             return Ok(());
         }
@@ -68,7 +75,8 @@ impl SurvivingData {
     ///
     /// The errors of [`check_target`](Self::check_target); `Corrupt` if rows are damaged; `Unavailable` if a write fails.
     pub fn recover_into(&self, target: &Path, progress: &dyn Fn(u64)) -> Result<ClusterId> {
-        let failed = |error| Error::unavailable(format!("can't write to {}: {error}", target.display()));
+        let failed =
+            |error| Error::unavailable(format!("can't write to {}: {error}", target.display()));
         Self::check_target(target)?;
         let _marker = prepare(target).map_err(failed)?;
         let cluster_id = ClusterId(rand::random());
@@ -78,10 +86,17 @@ impl SurvivingData {
         drop(store);
         SegmentLog::create(&DiskSegments::open(&identity::log_dir(target))?)?;
         kvorum_platform::reached("recovery_copied");
-        let membership = Some(Membership { cluster_id, node_id: NODE });
+        let membership = Some(Membership {
+            cluster_id,
+            node_id: NODE,
+        });
         identity::write(
             target,
-            &Identity { store_id: StoreId(rand::random()), membership, version: self.version },
+            &Identity {
+                store_id: StoreId(rand::random()),
+                membership,
+                version: self.version,
+            },
         )?;
         fs::remove_file(target.join(UNFINISHED)).map_err(failed)?;
         Ok(cluster_id)
@@ -99,9 +114,11 @@ impl SurvivingData {
         let empty = nothing.view();
         let mut rows = Overlay::new(&*empty);
         // Indexes are built again, because their shards may be newer or older than the data.
-        for range in
-            [keyspace::system_range(), keyspace::user_range(&KeyRange::all()), keyspace::saga_range()]
-        {
+        for range in [
+            keyspace::system_range(),
+            keyspace::user_range(&KeyRange::all()),
+            keyspace::saga_range(),
+        ] {
             self.visit_rows(&range, |key, version| {
                 if let Some(index) = recovered_unique_index(&key, &version)? {
                     let marker = version.with_value(Some(Bytes::new()));
@@ -116,7 +133,13 @@ impl SurvivingData {
                 }
                 if let Some(value) = recovered_value(&key, &version, cluster)? {
                     // No history is kept, so the id of the writing shard is irrelevant.
-                    mvcc::write(&mut rows, ShardId::SYSTEM, &key, None, &version.with_value(Some(value)))?;
+                    mvcc::write(
+                        &mut rows,
+                        ShardId::SYSTEM,
+                        &key,
+                        None,
+                        &version.with_value(Some(value)),
+                    )?;
                 }
                 if rows.batch().size_bytes() >= BATCH_BYTES {
                     progress(rows.batch().size_bytes() as u64);
@@ -142,7 +165,11 @@ impl SurvivingData {
                 safe_point: start,
                 truncated: start,
                 history_start: start,
-                ceiling: if id == ShardId::SYSTEM { start } else { Timestamp::ZERO },
+                ceiling: if id == ShardId::SYSTEM {
+                    start
+                } else {
+                    Timestamp::ZERO
+                },
                 is_start_fixed: source.as_ref().is_some_and(|source| source.is_start_fixed),
                 ..ShardState::new(ShardDescriptor {
                     id,
@@ -151,7 +178,11 @@ impl SurvivingData {
                     replicas: vec![NODE],
                 })
             };
-            if range.end.as_ref().is_none_or(|end| *end > keyspace::user_key(b"")) {
+            if range
+                .end
+                .as_ref()
+                .is_none_or(|end| *end > keyspace::user_key(b""))
+            {
                 state.constraints = WriteConstraints::recovered(constraints, &range.start, start);
             }
             kvorum_multiraft::put_group(&mut batch, state);
@@ -163,8 +194,11 @@ impl SurvivingData {
     /// Returns a timestamp above all that the old cluster has issued. The lost nodes may have continued until now, with
     /// a ceiling that no survivor knows.
     fn start_ts(&self) -> Timestamp {
-        let by_clock = Timestamp::from_ms(PhysicalMs::from_unix_ms(now_unix_ms()).0 + CEILING_AHEAD_MS);
-        let known = self.replicas().map(|replica| replica.state.ceiling.max(replica.state.closed));
+        let by_clock =
+            Timestamp::from_ms(PhysicalMs::from_unix_ms(now_unix_ms()).0 + CEILING_AHEAD_MS);
+        let known = self
+            .replicas()
+            .map(|replica| replica.state.ceiling.max(replica.state.closed));
         known.fold(by_clock, Timestamp::max).plus(1)
     }
 }
@@ -173,9 +207,9 @@ impl SurvivingData {
 fn prepare(target: &Path) -> std::io::Result<File> {
     identity::create_dir_durably(target)?;
     let marker = File::create(target.join(UNFINISHED))?;
-    marker
-        .try_lock()
-        .map_err(|error| std::io::Error::other(format!("another recovery is using it ({error})")))?;
+    marker.try_lock().map_err(|error| {
+        std::io::Error::other(format!("another recovery is using it ({error})"))
+    })?;
     File::open(target)?.sync_all()?;
     let store = identity::store_dir(target);
     File::create(kvorum_platform::sync_mark::SyncMark::path(&store))?;
@@ -189,18 +223,29 @@ fn recovered_unique_index(key: &[u8], version: &Version) -> Result<Option<IndexD
     if !keyspace::index_records().contains(key) {
         return Ok(None);
     }
-    let Some(value) = &version.value else { return Ok(None) };
+    let Some(value) = &version.value else {
+        return Ok(None);
+    };
     let old: CatalogueEntry = codec::decode(value, "an index")?;
-    let Some(active) = old.active.filter(|active| active.spec.kind == IndexKind::Unique) else {
+    let Some(active) = old
+        .active
+        .filter(|active| active.spec.kind == IndexKind::Unique)
+    else {
         return Ok(None);
     };
     let new = CatalogueEntry::create(active.spec, old.created)?;
-    new.building.map(|building| IndexDefinition::new(new.id, building.number, building.spec)).transpose()
+    new.building
+        .map(|building| IndexDefinition::new(new.id, building.number, building.spec))
+        .transpose()
 }
 
 /// Returns the value of a row in the new cluster, or `None` if the row describes the old cluster's nodes or shards.
 fn recovered_value(key: &[u8], version: &Version, cluster: ClusterId) -> Result<Option<Bytes>> {
-    let Some(value) = version.value.as_ref().filter(|_| key.first() == Some(&keyspace::SYSTEM)) else {
+    let Some(value) = version
+        .value
+        .as_ref()
+        .filter(|_| key.first() == Some(&keyspace::SYSTEM))
+    else {
         return Ok(version.value.clone());
     };
     if keyspace::consumers().contains(key) {
@@ -208,18 +253,28 @@ fn recovered_value(key: &[u8], version: &Version, cluster: ClusterId) -> Result<
     }
     if keyspace::index_records().contains(key) {
         let old: CatalogueEntry = codec::decode(value, "an index")?;
-        let new =
-            old.active.or(old.building).map(|version| CatalogueEntry::create(version.spec, old.created));
+        let new = old
+            .active
+            .or(old.building)
+            .map(|version| CatalogueEntry::create(version.spec, old.created));
         return Ok(new.transpose()?.map(|new| codec::encode(&new).into()));
     }
     if key == keyspace::PLACEMENT {
         let PlacementRecord { policy, .. } = codec::decode(value, "the settings of the cluster")?;
-        return Ok(Some(codec::encode(&PlacementRecord { policy, ..PlacementRecord::default() }).into()));
+        return Ok(Some(
+            codec::encode(&PlacementRecord {
+                policy,
+                ..PlacementRecord::default()
+            })
+            .into(),
+        ));
     }
     let is_kept = key == keyspace::SPLIT_COUNTER
         || key == keyspace::CLUSTER_VERSION
         || key.starts_with(keyspace::RESTORE_PROGRESS)
         || keyspace::attachments().contains(key)
-        || keyspace::backed_up_records().iter().any(|range| range.contains(key));
+        || keyspace::backed_up_records()
+            .iter()
+            .any(|range| range.contains(key));
     Ok(is_kept.then(|| value.clone()))
 }

@@ -17,7 +17,8 @@ use kvorum_rows::engine::{Engine, Family, LayeredView, RowIter, View, WrittenRow
 use kvorum_rows::mvcc::{self, Version};
 use kvorum_shard::{self as shard, RangeCopy};
 use kvorum_types::{
-    ClusterId, ClusterVersion, Direction, Error, KeyRange, NodeId, Result, ShardId, Timestamp, codec,
+    ClusterId, ClusterVersion, Direction, Error, KeyRange, NodeId, Result, ShardId, Timestamp,
+    codec,
 };
 
 const PAGE_BYTES: usize = 8 << 20;
@@ -35,17 +36,27 @@ struct SurvivingNode {
 impl SurvivingNode {
     fn read(directory: OfflineDirectory) -> Result<Self> {
         let identity = directory.identity()?;
-        let membership =
-            identity.membership.ok_or_else(|| Error::invalid("its node has never joined a cluster"))?;
+        let membership = identity
+            .membership
+            .ok_or_else(|| Error::invalid("its node has never joined a cluster"))?;
         let (store, damage) = directory.store()?;
         let log = directory.log()?;
         let mut replicas = Vec::new();
         for shard in kvorum_multiraft::list_groups(&store)? {
             replicas.extend(OfflineReplica::read(&*store.view(), &log, shard)?);
         }
-        let gap = replicas.iter().find_map(|replica: &OfflineReplica| replica.gap.as_ref());
+        let gap = replicas
+            .iter()
+            .find_map(|replica: &OfflineReplica| replica.gap.as_ref());
         let damage = damage.or(log.corruption().or(gap).cloned());
-        Ok(Self { membership, version: identity.version, store, replicas, directory, damage })
+        Ok(Self {
+            membership,
+            version: identity.version,
+            store,
+            replicas,
+            directory,
+            damage,
+        })
     }
 }
 
@@ -96,13 +107,19 @@ impl SurvivingData {
     /// of them is so damaged that nothing in it can be used.
     pub fn read(directories: &[PathBuf]) -> Result<Self> {
         let read = |path: &PathBuf| {
-            SurvivingNode::read(OfflineDirectory::lock(path)?)
-                .map_err(|error| Error::new(error.kind, format!("can't use {}: {error}", path.display())))
+            SurvivingNode::read(OfflineDirectory::lock(path)?).map_err(|error| {
+                Error::new(error.kind, format!("can't use {}: {error}", path.display()))
+            })
         };
         let nodes = directories.iter().map(read).collect::<Result<Vec<_>>>()?;
-        let first = nodes.first().ok_or_else(|| Error::invalid("give at least one data directory"))?;
+        let first = nodes
+            .first()
+            .ok_or_else(|| Error::invalid("give at least one data directory"))?;
         let cluster = first.membership.cluster_id;
-        if let Some(other) = nodes.iter().find(|node| node.membership.cluster_id != cluster) {
+        if let Some(other) = nodes
+            .iter()
+            .find(|node| node.membership.cluster_id != cluster)
+        {
             return Err(Error::invalid(format!(
                 "{} belongs to cluster {cluster}, but {} belongs to cluster {}. Nothing was done: omit one of them",
                 first.directory.path.display(),
@@ -112,7 +129,10 @@ impl SurvivingData {
         }
         let mut data = Self {
             cluster,
-            version: nodes.iter().map(|node| node.version).fold(first.version, Ord::max),
+            version: nodes
+                .iter()
+                .map(|node| node.version)
+                .fold(first.version, Ord::max),
             ranges: choose_sources(&nodes),
             unreadable: Vec::new(),
             committed_txns: 0,
@@ -120,12 +140,19 @@ impl SurvivingData {
             nodes,
         };
         let unreadable = data.with_views(|views| {
-            views.iter().map(|(range, view)| unreadable_part(*view, range)).collect::<Result<Vec<_>>>()
+            views
+                .iter()
+                .map(|(range, view)| unreadable_part(*view, range))
+                .collect::<Result<Vec<_>>>()
         });
         data.unreadable = unreadable?.into_iter().flatten().collect();
         let ended = data.with_views(shard::end_open_txns)?;
         (data.committed_txns, data.rolled_back_txns) = (ended.committed, ended.rolled_back);
-        for (source, rows) in data.ranges.iter_mut().filter_map(|(_, source)| source.as_mut()).zip(ended.rows)
+        for (source, rows) in data
+            .ranges
+            .iter_mut()
+            .filter_map(|(_, source)| source.as_mut())
+            .zip(ended.rows)
         {
             source.finished = rows;
         }
@@ -134,18 +161,26 @@ impl SurvivingData {
 
     /// Returns the directories whose last writes may be missing, with the reasons.
     pub fn damaged_directories(&self) -> impl Iterator<Item = (&std::path::Path, &Error)> {
-        self.nodes.iter().filter_map(|node| Some((&*node.directory.path, node.damage.as_ref()?)))
+        self.nodes
+            .iter()
+            .filter_map(|node| Some((&*node.directory.path, node.damage.as_ref()?)))
     }
 
     /// The timestamp of the newest write.
     pub fn last_write_ts(&self) -> Timestamp {
-        self.replicas().map(|replica| replica.state.closed).max().unwrap_or_default()
+        self.replicas()
+            .map(|replica| replica.state.closed)
+            .max()
+            .unwrap_or_default()
     }
 
     /// The cluster ID for backups of this data. It differs from the real one, so that no incremental backup can
     /// build on data that may lack writes. The same data always has the same ID, so a backup can be resumed.
     pub fn backup_cluster_id(&self) -> ClusterId {
-        let sources: Vec<_> = self.sources().map(|(range, source)| (range, source.last_write_ts)).collect();
+        let sources: Vec<_> = self
+            .sources()
+            .map(|(range, source)| (range, source.last_write_ts))
+            .collect();
         ClusterId(xxh3_128(&codec::encode_message(&(self.cluster, sources))))
     }
 
@@ -178,11 +213,18 @@ impl SurvivingData {
         mut visit: impl FnMut(Bytes, Version) -> Result<ControlFlow<()>>,
     ) -> Result<()> {
         self.with_views(|views| {
-            for (range, view) in
-                views.iter().filter_map(|(range, view)| Some((range.intersect(wanted)?, *view)))
+            for (range, view) in views
+                .iter()
+                .filter_map(|(range, view)| Some((range.intersect(wanted)?, *view)))
             {
                 for scanned in mvcc::scan(view, &range, Direction::Forward, Timestamp::MAX) {
-                    let mvcc::ScannedKey { key, row: Some(row) } = scanned? else { continue };
+                    let mvcc::ScannedKey {
+                        key,
+                        row: Some(row),
+                    } = scanned?
+                    else {
+                        continue;
+                    };
                     if visit(key.clone(), row.load(view, &key)?)?.is_break() {
                         return Ok(());
                     }
@@ -197,19 +239,43 @@ impl SurvivingData {
     }
 
     fn sources(&self) -> impl Iterator<Item = (&KeyRange, &RangeSource)> {
-        self.ranges.iter().filter_map(|(range, source)| Some((range, source.as_ref()?)))
+        self.ranges
+            .iter()
+            .filter_map(|(range, source)| Some((range, source.as_ref()?)))
     }
 
     /// Calls `read` with a view of each range that has a source.
     fn with_views<T>(&self, read: impl FnOnce(&[(&KeyRange, &dyn View)]) -> T) -> T {
         let stores: Vec<_> = self.nodes.iter().map(|node| node.store.view()).collect();
         let mut views = Vec::new();
-        for (range, RangeSource { position: (node, replica), finished, .. }) in self.sources() {
+        for (
+            range,
+            RangeSource {
+                position: (node, replica),
+                finished,
+                ..
+            },
+        ) in self.sources()
+        {
             let layers = vec![&self.nodes[*node].replicas[*replica].rows, finished];
-            let rows = LayeredView { base: &*stores[*node], layers };
-            views.push((range, ReadableView { rows, unreadable: &self.unreadable }));
+            let rows = LayeredView {
+                base: &*stores[*node],
+                layers,
+            };
+            views.push((
+                range,
+                ReadableView {
+                    rows,
+                    unreadable: &self.unreadable,
+                },
+            ));
         }
-        read(&views.iter().map(|(range, view)| (*range, view as &dyn View)).collect::<Vec<_>>())
+        read(
+            &views
+                .iter()
+                .map(|(range, view)| (*range, view as &dyn View))
+                .collect::<Vec<_>>(),
+        )
     }
 }
 
@@ -221,8 +287,13 @@ struct ReadableView<'a> {
 
 impl View for ReadableView<'_> {
     fn get(&self, family: Family, key: &[u8]) -> Result<Option<Bytes>> {
-        let is_hidden = family == Family::Current && self.unreadable.iter().any(|range| range.contains(key));
-        if is_hidden { Ok(None) } else { self.rows.get(family, key) }
+        let is_hidden =
+            family == Family::Current && self.unreadable.iter().any(|range| range.contains(key));
+        if is_hidden {
+            Ok(None)
+        } else {
+            self.rows.get(family, key)
+        }
     }
 
     fn scan(&self, family: Family, range: &KeyRange, direction: Direction) -> RowIter<'_> {
@@ -230,7 +301,11 @@ impl View for ReadableView<'_> {
         if direction == Direction::Reverse {
             parts.reverse();
         }
-        Box::new(parts.into_iter().flat_map(move |part| self.rows.scan(family, &part, direction)))
+        Box::new(
+            parts
+                .into_iter()
+                .flat_map(move |part| self.rows.scan(family, &part, direction)),
+        )
     }
 }
 
@@ -250,7 +325,9 @@ fn unreadable_part(view: &dyn View, range: &KeyRange) -> Result<Option<KeyRange>
             result => Ok((result.is_err(), last)),
         }
     };
-    let (true, before) = read(Direction::Forward)? else { return Ok(None) };
+    let (true, before) = read(Direction::Forward)? else {
+        return Ok(None);
+    };
     let start = before.unwrap_or_else(|| range.start.clone());
     let after = read(Direction::Reverse)?.1.filter(|after| *after > start);
     Ok(Some(KeyRange::new(start, after.or(range.end.clone()))))
@@ -266,12 +343,20 @@ fn choose_sources(nodes: &[SurvivingNode]) -> Vec<(KeyRange, Option<RangeSource>
         }
     }
     let source = |chosen: usize| {
-        let RangeCopy { shard, has_diverged, .. } = copies[chosen].clone();
+        let RangeCopy {
+            shard,
+            has_diverged,
+            ..
+        } = copies[chosen].clone();
         let position = positions[chosen];
         let state = &nodes[position.0].replicas[position.1].state;
-        let of_shard = copies.iter().zip(&positions).filter(|(copy, _)| copy.shard == shard);
-        let holders: BTreeSet<NodeId> =
-            of_shard.map(|(_, (node, _))| nodes[*node].membership.node_id).collect();
+        let of_shard = copies
+            .iter()
+            .zip(&positions)
+            .filter(|(copy, _)| copy.shard == shard);
+        let holders: BTreeSet<NodeId> = of_shard
+            .map(|(_, (node, _))| nodes[*node].membership.node_id)
+            .collect();
         RangeSource {
             shard,
             node: nodes[position.0].membership.node_id,
@@ -290,5 +375,8 @@ fn choose_sources(nodes: &[SurvivingNode]) -> Vec<(KeyRange, Option<RangeSource>
             finished: WrittenRows::default(),
         }
     };
-    shard::newest_copies(&copies).into_iter().map(|(range, chosen)| (range, chosen.map(source))).collect()
+    shard::newest_copies(&copies)
+        .into_iter()
+        .map(|(range, chosen)| (range, chosen.map(source)))
+        .collect()
 }

@@ -15,13 +15,15 @@ use kvorum_protocol::v1;
 use kvorum_replica::peer_call::{CallKind, PeerCall, Protobuf};
 use kvorum_shard::RowsChecksum;
 use kvorum_types::{
-    ClusterVersion, Epoch, KeyRange, NodeId, NodeRecord, Result, ShardDescriptor, ShardId, Timestamp,
+    ClusterVersion, Epoch, KeyRange, NodeId, NodeRecord, Result, ShardDescriptor, ShardId,
+    Timestamp,
 };
 
 /// Requests a [`NodeReport`]. Every node can answer.
 pub const REPORT: PeerCall<ReportRequest, NodeReport> = PeerCall::new(CallKind::Report);
 /// Creates an empty replica on the node that receives the call.
-pub const CREATE_REPLICA: PeerCall<(ShardId, KeyRange), ()> = PeerCall::new(CallKind::CreateReplica);
+pub const CREATE_REPLICA: PeerCall<(ShardId, KeyRange), ()> =
+    PeerCall::new(CallKind::CreateReplica);
 /// Sends a [`PlacementCommand`] to the leader of a shard.
 pub const COMMAND: PeerCall<PlacementCommand, ()> = PeerCall::new(CallKind::PlacementCommand);
 /// Asks the leader of a shard whether a node was removed from the shard's group.
@@ -39,13 +41,16 @@ pub const CHANGE_PLACEMENT: PeerCall<
     Protobuf<v1::ChangePlacementReply>,
 > = PeerCall::new(CallKind::ChangePlacement);
 /// Asks a node to apply the log of a shard up to a closed timestamp, and to sync its rows.
-pub const PREPARE_FREEZE: PeerCall<(ShardId, Timestamp), ()> = PeerCall::new(CallKind::PrepareFreeze);
+pub const PREPARE_FREEZE: PeerCall<(ShardId, Timestamp), ()> =
+    PeerCall::new(CallKind::PrepareFreeze);
 /// Asks a node to confirm that its replica of a shard is frozen.
-pub const CONFIRM_FREEZE: PeerCall<(ShardId, Timestamp), ()> = PeerCall::new(CallKind::ConfirmFreeze);
+pub const CONFIRM_FREEZE: PeerCall<(ShardId, Timestamp), ()> =
+    PeerCall::new(CallKind::ConfirmFreeze);
 /// Sends the state of a frozen shard to the leader of its left neighbour, which absorbs the shard.
 pub const ABSORB: PeerCall<(ShardId, Bytes), Option<String>> = PeerCall::new(CallKind::Absorb);
 /// Asks whether a shard was absorbed by another one.
-pub const FIND_MERGE: PeerCall<MergeStatusRequest, MergeOutcome> = PeerCall::new(CallKind::FindMerge);
+pub const FIND_MERGE: PeerCall<MergeStatusRequest, MergeOutcome> =
+    PeerCall::new(CallKind::FindMerge);
 /// Asks a node for a checksum of its replica of a shard.
 pub const CHECKSUM: PeerCall<ComparedRecords, RowsChecksum> = PeerCall::new(CallKind::Checksum);
 /// Tells a node that its replica of a shard differs from the other replicas.
@@ -202,9 +207,13 @@ pub struct ComparedRecords {
 pub async fn ask_removal_vote(member: &Member, shard: ShardId) -> Result<Option<RemovalVote>> {
     let own = member.record.id;
     let nodes = member.multiraft().peers().ids();
-    Candidates { nodes, limit: CallTimeout::Each(REMOVAL_VOTE_TIMEOUT), follow_hints: true }
-        .try_each("this node knows no other node", |node, timeout| {
-            REMOVAL_VOTE.send(member.multiraft(), node, &(shard, own), timeout)
-        })
-        .await
+    Candidates {
+        nodes,
+        limit: CallTimeout::Each(REMOVAL_VOTE_TIMEOUT),
+        follow_hints: true,
+    }
+    .try_each("this node knows no other node", |node, timeout| {
+        REMOVAL_VOTE.send(member.multiraft(), node, &(shard, own), timeout)
+    })
+    .await
 }

@@ -78,7 +78,10 @@ impl ReplicaChanges {
         let mut failed = self.failed.lock();
         failed.retain(|_, command| command.at.elapsed() < AVOID_AFTER_FAILURE);
         let command = failed.get(&shard)?;
-        Some(FailedChange { add: command.add, is_recent: command.at.elapsed() < PAUSE_AFTER_FAILURE })
+        Some(FailedChange {
+            add: command.add,
+            is_recent: command.at.elapsed() < PAUSE_AFTER_FAILURE,
+        })
     }
 
     /// Returns why the last command for a shard has failed, if it failed within the last few minutes.
@@ -89,7 +92,10 @@ impl ReplicaChanges {
     /// Returns whether it makes sense to split a shard of this size. If there was no key at which the shard
     /// could be split, the next search begins when the shard has twice the size.
     pub fn can_split(&self, shard: ShardId, size_bytes: u64) -> bool {
-        self.unsplittable.lock().get(&shard).is_none_or(|before| size_bytes > 2 * before)
+        self.unsplittable
+            .lock()
+            .get(&shard)
+            .is_none_or(|before| size_bytes > 2 * before)
     }
 
     /// Returns the load of a shard that this node leads. Must be called regularly. If the load could not be
@@ -101,7 +107,12 @@ impl ReplicaChanges {
         hot.retain(|_, noticed| noticed.elapsed() < HOT_PAUSE);
         let is_busy = load.busy_percent > MAX_BUSY_PERCENT || load.reads_per_s > MAX_READS_PER_S;
         if is_busy && hot.contains_key(&replica.group().id()) {
-            ShardLoad { busy_percent: 0, reads_per_s: 0, is_indivisible: true, ..load }
+            ShardLoad {
+                busy_percent: 0,
+                reads_per_s: 0,
+                is_indivisible: true,
+                ..load
+            }
         } else {
             load
         }
@@ -114,11 +125,19 @@ impl ReplicaChanges {
     /// `Moved` or `Unavailable` if this node doesn't lead the shard. `Conflict` if it is still carrying out
     /// another command for the shard.
     pub fn start(self: &Arc<Self>, member: &Arc<Member>, command: PlacementCommand) -> Result<()> {
-        let PlacementCommand { shard, action, split_at, by_operator } = command;
+        let PlacementCommand {
+            shard,
+            action,
+            split_at,
+            by_operator,
+        } = command;
         let replica = member.replica(shard)?;
         replica.check_leads()?;
         let running = self.begin(shard, action)?;
-        self.failed.lock().entry(shard).and_modify(|command| command.message = None);
+        self.failed
+            .lock()
+            .entry(shard)
+            .and_modify(|command| command.message = None);
         let member = Arc::downgrade(member);
         task::spawn(async move {
             // Move `running` into this task. When it is dropped, the shard no longer counts as changing.
@@ -126,14 +145,26 @@ impl ReplicaChanges {
             let began = Instant::now();
             let group = replica.group();
             let result = match action {
-                PlacementAction::TransferLeader { to } => group.transfer_leader(to, TRANSFER_TIMEOUT).await,
+                PlacementAction::TransferLeader { to } => {
+                    group.transfer_leader(to, TRANSFER_TIMEOUT).await
+                }
                 PlacementAction::ChangeReplicas { add, remove } => {
                     change_replicas(&member, group, add, remove).await
                 }
-                PlacementAction::Split if !by_operator => running.changes.split_load(&member, &replica).await,
-                PlacementAction::Split => running.changes.split(&member, &replica, split_at, 50, true).await,
+                PlacementAction::Split if !by_operator => {
+                    running.changes.split_load(&member, &replica).await
+                }
+                PlacementAction::Split => {
+                    running
+                        .changes
+                        .split(&member, &replica, split_at, 50, true)
+                        .await
+                }
                 PlacementAction::SplitData { percent } => {
-                    running.changes.split(&member, &replica, None, percent, false).await
+                    running
+                        .changes
+                        .split(&member, &replica, None, percent, false)
+                        .await
                 }
                 PlacementAction::Merge { into } => match upgrade(&member) {
                     Ok(member) => merge::merge(&member, &replica, into).await,
@@ -150,12 +181,23 @@ impl ReplicaChanges {
                 }
                 Err(error) => {
                     tracing::warn!(%shard, %action, %error, "can't change the shard");
-                    let add =
-                        if let PlacementAction::ChangeReplicas { add, .. } = action { add } else { None };
-                    let failed = if add.is_some_and(|node| can_continue(&member, group, node)) {
-                        FailedCommand { at: Instant::now(), add: None, message: None }
+                    let add = if let PlacementAction::ChangeReplicas { add, .. } = action {
+                        add
                     } else {
-                        FailedCommand { at: Instant::now(), add, message: Some(error.message) }
+                        None
+                    };
+                    let failed = if add.is_some_and(|node| can_continue(&member, group, node)) {
+                        FailedCommand {
+                            at: Instant::now(),
+                            add: None,
+                            message: None,
+                        }
+                    } else {
+                        FailedCommand {
+                            at: Instant::now(),
+                            add,
+                            message: Some(error.message),
+                        }
                     };
                     running.changes.failed.lock().insert(shard, failed);
                 }
@@ -169,16 +211,25 @@ impl ReplicaChanges {
     /// # Errors
     ///
     /// `Conflict` if another change is running.
-    pub fn begin(self: &Arc<Self>, shard: ShardId, action: PlacementAction) -> Result<RunningChange> {
+    pub fn begin(
+        self: &Arc<Self>,
+        shard: ShardId,
+        action: PlacementAction,
+    ) -> Result<RunningChange> {
         match self.running.lock().entry(shard) {
             Entry::Vacant(free) => drop(free.insert(action)),
             Entry::Occupied(running) => {
-                let message =
-                    format!("shard {shard} is already being changed ({}): retry later", running.get());
+                let message = format!(
+                    "shard {shard} is already being changed ({}): retry later",
+                    running.get()
+                );
                 return Err(Error::new(kvorum_types::ErrorKind::Conflict, message));
             }
         }
-        Ok(RunningChange { changes: self.clone(), shard })
+        Ok(RunningChange {
+            changes: self.clone(),
+            shard,
+        })
     }
 
     /// Splits a shard at a key that divides its requests.
@@ -206,7 +257,11 @@ impl ReplicaChanges {
         percent: u64,
         by_operator: bool,
     ) -> Result<()> {
-        let at = if at.is_some() { at } else { split::key_at(replica, percent).await? };
+        let at = if at.is_some() {
+            at
+        } else {
+            split::key_at(replica, percent).await?
+        };
         reached("split_key_found");
         let member = upgrade(member)?;
         let group = replica.group();
@@ -241,8 +296,13 @@ impl Drop for RunningChange {
 
 /// Returns whether a move to a node that has just failed can continue. It can't if the node has refused its copy.
 fn can_continue(member: &Weak<Member>, group: &Group, node: NodeId) -> bool {
-    let is_connected = member.upgrade().is_some_and(|member| member.multiraft().is_connected(node));
-    let has_refused = is_connected && group.lag_of(node).is_some_and(|entries| entries > VOTER_LAG_ENTRIES);
+    let is_connected = member
+        .upgrade()
+        .is_some_and(|member| member.multiraft().is_connected(node));
+    let has_refused = is_connected
+        && group
+            .lag_of(node)
+            .is_some_and(|entries| entries > VOTER_LAG_ENTRIES);
     group.members().contains(node) && !has_refused
 }
 
@@ -309,8 +369,14 @@ async fn change_replicas(
     reached("replica_removed");
     // Tell the node that its replica was removed from the group, so that the node deletes the replica. If the
     // node can't be reached, the placement driver tells it later.
-    if let Err(error) =
-        calls::REMOVED.send(upgrade(member)?.multiraft(), node, &group.id(), CALL_TIMEOUT).await
+    if let Err(error) = calls::REMOVED
+        .send(
+            upgrade(member)?.multiraft(),
+            node,
+            &group.id(),
+            CALL_TIMEOUT,
+        )
+        .await
     {
         tracing::debug!(%node, %error, "can't tell a node that its replica was removed");
     }
@@ -334,7 +400,8 @@ fn check_unfrozen(group: &Group) -> Result<()> {
 /// committed nor reverted.
 fn check_majority(member: &Weak<Member>, group: &Group, voters: &BTreeSet<NodeId>) -> Result<()> {
     let member = upgrade(member)?;
-    let is_connected = |node: &&NodeId| **node == group.node() || member.multiraft().is_connected(**node);
+    let is_connected =
+        |node: &&NodeId| **node == group.node() || member.multiraft().is_connected(**node);
     let connected = voters.iter().filter(is_connected).count();
     if connected > voters.len() / 2 {
         return Ok(());
@@ -348,7 +415,14 @@ fn check_majority(member: &Weak<Member>, group: &Group, voters: &BTreeSet<NodeId
 
 async fn create_replica(member: &Weak<Member>, node: NodeId, group: &Group) -> Result<()> {
     let range = group.state().descriptor.range.clone();
-    calls::CREATE_REPLICA.send(upgrade(member)?.multiraft(), node, &(group.id(), range), CALL_TIMEOUT).await
+    calls::CREATE_REPLICA
+        .send(
+            upgrade(member)?.multiraft(),
+            node,
+            &(group.id(), range),
+            CALL_TIMEOUT,
+        )
+        .await
 }
 
 async fn wait_until_caught_up(member: &Weak<Member>, group: &Group, node: NodeId) -> Result<()> {

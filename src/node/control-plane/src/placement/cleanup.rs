@@ -35,7 +35,9 @@ impl Placement {
     /// Removes this node's replica of a shard in the background if it no longer belongs to the group. Does
     /// nothing if the replica is already being checked.
     pub fn start_cleanup(&self, shard: ShardId) {
-        let Some(running) = self.cleanups.try_lock(shard) else { return };
+        let Some(running) = self.cleanups.try_lock(shard) else {
+            return;
+        };
         let member = self.member.clone();
         let manager = self.manager.clone();
         task::spawn(async move {

@@ -6,7 +6,9 @@ use super::calls::{NodeReport, ShardReport};
 use super::record::PlacementRecord;
 use kvorum_member::cluster_map;
 use kvorum_placement::{ClusterView, PlacementNode, PlacementShard, stop_obstacle};
-use kvorum_types::{ClusterVersion, Error, KeyRange, NodeId, NodeRecord, Result, ShardDescriptor, ShardId};
+use kvorum_types::{
+    ClusterVersion, Error, KeyRange, NodeId, NodeRecord, Result, ShardDescriptor, ShardId,
+};
 
 /// The minimum age of the boundary between two shards before they are merged automatically.
 const MERGE_AFTER_MS: u64 = 30_000;
@@ -27,7 +29,11 @@ impl ClusterReport {
     /// Returns a copy of the cluster report in which the nodes have the states from `record`.
     pub fn with_states(&self, record: &PlacementRecord) -> Self {
         let mut cluster_report = self.clone();
-        cluster_report.view.nodes.iter_mut().for_each(|node| node.state = record.state(node.id));
+        cluster_report
+            .view
+            .nodes
+            .iter_mut()
+            .for_each(|node| node.state = record.state(node.id));
         cluster_report
     }
 
@@ -37,8 +43,15 @@ impl ClusterReport {
 
     /// Returns the leader of a shard, or `Unavailable` if it is unknown.
     pub fn leader(&self, id: ShardId) -> Result<NodeId> {
-        let leader = self.view.shards.iter().find(|shard| shard.id == id).and_then(|shard| shard.leader);
-        leader.ok_or_else(|| Error::unavailable(format!("shard {id} has no known leader: retry later")))
+        let leader = self
+            .view
+            .shards
+            .iter()
+            .find(|shard| shard.id == id)
+            .and_then(|shard| shard.leader);
+        leader.ok_or_else(|| {
+            Error::unavailable(format!("shard {id} has no known leader: retry later"))
+        })
     }
 
     /// Returns why a shard would become unavailable if `node` stopped now.
@@ -48,7 +61,9 @@ impl ClusterReport {
 
     /// Whether a node has confirmed that its replica of a shard is up to date.
     pub fn serves(&self, node: NodeId, shard: ShardId) -> bool {
-        self.reports.get(&node).is_some_and(|report| report.serving.contains(&shard))
+        self.reports
+            .get(&node)
+            .is_some_and(|report| report.serving.contains(&shard))
     }
 
     /// Returns the newest cluster version that a node supports, or `None` if the node has not replied.
@@ -65,15 +80,23 @@ pub fn shards(
     record: &PlacementRecord,
 ) -> (Vec<PlacementShard>, BTreeMap<ShardId, KeyRange>) {
     let mut led: BTreeMap<ShardId, (NodeId, &ShardReport)> = BTreeMap::new();
-    for (node, shard) in reports.iter().flat_map(|(node, report)| report.led.iter().map(|led| (*node, led))) {
+    for (node, shard) in reports
+        .iter()
+        .flat_map(|(node, report)| report.led.iter().map(|led| (*node, led)))
+    {
         let newest = led.entry(shard.descriptor.id).or_insert((node, shard));
         if newest.1.term < shard.term {
             *newest = (node, shard);
         }
     }
-    let mut known: BTreeMap<ShardId, ShardDescriptor> =
-        catalogue.into_iter().map(|descriptor| (descriptor.id, descriptor)).collect();
-    known.extend(led.iter().map(|(id, (_, shard))| (*id, shard.descriptor.clone())));
+    let mut known: BTreeMap<ShardId, ShardDescriptor> = catalogue
+        .into_iter()
+        .map(|descriptor| (descriptor.id, descriptor))
+        .collect();
+    known.extend(
+        led.iter()
+            .map(|(id, (_, shard))| (*id, shard.descriptor.clone())),
+    );
     let known = cluster_map::without_merged(known.into_values().collect(), |descriptor| descriptor);
     // The left neighbour into which a shard may be merged automatically.
     let neighbours: BTreeMap<ShardId, ShardId> = known
@@ -83,13 +106,23 @@ pub fn shards(
             let (_, left) = led.get(&pair[0].id)?;
             let (_, right) = led.get(&pair[1].id)?;
             let is_old = left.end_age_ms >= MERGE_AFTER_MS;
-            (is_old && !right.is_start_fixed && !left.load.is_indivisible && !right.load.is_indivisible)
+            (is_old
+                && !right.is_start_fixed
+                && !left.load.is_indivisible
+                && !right.load.is_indivisible)
                 .then_some((pair[1].id, pair[0].id))
         })
         .collect();
-    let ranges = known.iter().map(|descriptor| (descriptor.id, descriptor.range.clone())).collect();
+    let ranges = known
+        .iter()
+        .map(|descriptor| (descriptor.id, descriptor.range.clone()))
+        .collect();
     let nodes_that_list = |shard: ShardId, list: fn(&NodeReport) -> &Vec<ShardId>| -> Vec<NodeId> {
-        reports.iter().filter(|(_, report)| list(report).contains(&shard)).map(|(node, _)| *node).collect()
+        reports
+            .iter()
+            .filter(|(_, report)| list(report).contains(&shard))
+            .map(|(node, _)| *node)
+            .collect()
     };
     let shard = |descriptor: ShardDescriptor| match led.get(&descriptor.id) {
         Some((leader, shard)) => PlacementShard {
@@ -125,8 +158,10 @@ pub fn shards(
 
 /// Returns the median of the replicas' sizes. These differ, because each node flushes and compacts at its own times.
 fn median_bytes(shard: &ShardDescriptor, reports: &BTreeMap<NodeId, NodeReport>) -> u64 {
-    let sizes =
-        shard.replicas.iter().filter_map(|node| reports.get(node)?.sizes.get(&(shard.id, shard.epoch)));
+    let sizes = shard
+        .replicas
+        .iter()
+        .filter_map(|node| reports.get(node)?.sizes.get(&(shard.id, shard.epoch)));
     let mut sizes: Vec<u64> = sizes.copied().collect();
     sizes.sort_unstable();
     sizes.get(sizes.len() / 2).copied().unwrap_or(0)

@@ -56,16 +56,26 @@ struct ComparisonRound {
 
 impl ComparisonRound {
     fn new(parts: Vec<KeyRange>, end: Instant) -> Self {
-        Self { end, parts: parts.into(), failure: None }
+        Self {
+            end,
+            parts: parts.into(),
+            failure: None,
+        }
     }
 
     fn next_part(&mut self, now: Instant) -> Option<KeyRange> {
-        if self.failure.is_some_and(|(at, pause)| now < at + pause) { None } else { self.parts.pop_front() }
+        if self.failure.is_some_and(|(at, pause)| now < at + pause) {
+            None
+        } else {
+            self.parts.pop_front()
+        }
     }
 
     /// Postpones a part that has failed. Returns the pause before the next part.
     fn postpone(&mut self, part: KeyRange, now: Instant, interval: Duration) -> Duration {
-        let pause = self.failure.map_or(interval / RETRY_DIVISOR, |(_, pause)| pause * 2);
+        let pause = self
+            .failure
+            .map_or(interval / RETRY_DIVISOR, |(_, pause)| pause * 2);
         self.parts.push_back(part);
         self.failure = Some((now, pause));
         pause
@@ -79,23 +89,44 @@ pub async fn run(member: Weak<Member>, interval: Duration) {
     tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
     loop {
         tick.tick().await;
-        let Some(member) = member.upgrade() else { return };
-        let led = member.replicas().all().into_iter().filter(|replica| replica.check_leads().is_ok());
+        let Some(member) = member.upgrade() else {
+            return;
+        };
+        let led = member
+            .replicas()
+            .all()
+            .into_iter()
+            .filter(|replica| replica.check_leads().is_ok());
         let led: Vec<_> = led.collect();
         let led_shards: HashSet<ShardId> = led.iter().map(|replica| replica.group().id()).collect();
         rounds.retain(|shard, _| led_shards.contains(shard));
         for replica in led {
             let shard = replica.group().id();
             // Begin at a random time, so that the comparisons of different shards are spread over the interval.
-            let first =
-                || ComparisonRound::new(Vec::new(), Instant::now() + interval.mul_f64(rand::random()));
-            find_diverged(&member, &replica, rounds.entry(shard).or_insert_with(first), interval).await;
+            let first = || {
+                ComparisonRound::new(
+                    Vec::new(),
+                    Instant::now() + interval.mul_f64(rand::random()),
+                )
+            };
+            find_diverged(
+                &member,
+                &replica,
+                rounds.entry(shard).or_insert_with(first),
+                interval,
+            )
+            .await;
         }
     }
 }
 
 /// Compares the parts of a shard that are due, and marks the replicas that have diverged.
-async fn find_diverged(member: &Member, replica: &Replica, round: &mut ComparisonRound, interval: Duration) {
+async fn find_diverged(
+    member: &Member,
+    replica: &Replica,
+    round: &mut ComparisonRound,
+    interval: Duration,
+) {
     let shard = replica.group().id();
     if round.end <= Instant::now() {
         if !round.parts.is_empty() {
@@ -103,14 +134,18 @@ async fn find_diverged(member: &Member, replica: &Replica, round: &mut Compariso
         }
         match parts_of(replica).await {
             Ok(parts) => *round = ComparisonRound::new(parts, Instant::now() + interval),
-            Err(error) => tracing::info!(%shard, %error, "can't begin to compare the replicas; retrying"),
+            Err(error) => {
+                tracing::info!(%shard, %error, "can't begin to compare the replicas; retrying")
+            }
         }
     }
     while replica.check_leads().is_ok()
         && let Some(part) = round.next_part(Instant::now())
     {
         // The shard may have been split in the meantime.
-        let Some(part) = part.intersect(&replica.group().state().descriptor.range) else { continue };
+        let Some(part) = part.intersect(&replica.group().state().descriptor.range) else {
+            continue;
+        };
         match mark_diverged(member, replica, &part).await {
             Ok(true) => round.parts.clear(),
             Ok(false) => round.failure = None,
@@ -125,8 +160,11 @@ async fn find_diverged(member: &Member, replica: &Replica, round: &mut Compariso
 async fn parts_of(replica: &Replica) -> Result<Vec<KeyRange>> {
     let engine = replica.group().engine().clone();
     let range = replica.group().state().descriptor.range.clone();
-    let divide =
-        move || Ok(shard::parts(&range, shard::PART_BYTES, &|keys| mvcc::approximate_bytes(&*engine, keys)));
+    let divide = move || {
+        Ok(shard::parts(&range, shard::PART_BYTES, &|keys| {
+            mvcc::approximate_bytes(&*engine, keys)
+        }))
+    };
     let mut parts: Vec<KeyRange> = run_blocking("dividing a shard into parts", divide).await?;
     // Begin at a random part, so that repeated interruptions don't always leave out the same keys.
     let first = rand::random::<u32>() as usize % parts.len().max(1);
@@ -152,7 +190,9 @@ async fn mark_diverged(member: &Member, replica: &Replica, range: &KeyRange) -> 
     nodes.retain(|node| second.contains(node));
     for &node in &nodes {
         tracing::error!(%shard, %node, "a replica differs from the other replicas, and will be replaced");
-        calls::DIVERGED.send(member.multiraft(), node, &shard, MARK_TIMEOUT).await?;
+        calls::DIVERGED
+            .send(member.multiraft(), node, &shard, MARK_TIMEOUT)
+            .await?;
     }
     Ok(!nodes.is_empty())
 }
@@ -160,8 +200,12 @@ async fn mark_diverged(member: &Member, replica: &Replica, range: &KeyRange) -> 
 fn record_dispute(replica: &Replica, compared: &KeyRange, is_disputed: bool) {
     let state = replica.group().state();
     let mut disputed = replica.disputed_ranges.lock();
-    let in_shard = disputed.iter().filter_map(|range| range.intersect(&state.descriptor.range));
-    *disputed = in_shard.flat_map(|range| range.without([compared])).collect();
+    let in_shard = disputed
+        .iter()
+        .filter_map(|range| range.intersect(&state.descriptor.range));
+    *disputed = in_shard
+        .flat_map(|range| range.without([compared]))
+        .collect();
     if is_disputed {
         disputed.push(compared.clone());
     }
@@ -169,22 +213,41 @@ fn record_dispute(replica: &Replica, compared: &KeyRange, is_disputed: bool) {
 
 /// Returns a problem if this node leads a shard whose replicas differ without a majority.
 pub fn problem(member: &Member) -> Option<Problem> {
-    let is_disputed =
-        |replica: &Arc<Replica>| !replica.disputed_ranges.lock().is_empty() && replica.check_leads().is_ok();
-    let shard = member.replicas().all().into_iter().find(is_disputed)?.group().id();
+    let is_disputed = |replica: &Arc<Replica>| {
+        !replica.disputed_ranges.lock().is_empty() && replica.check_leads().is_ok()
+    };
+    let shard = member
+        .replicas()
+        .all()
+        .into_iter()
+        .find(is_disputed)?
+        .group()
+        .id();
     let message = format!(
         "the replicas of shard {shard} differ, and no majority has the same data, so reads can be wrong"
     );
-    let fix =
-        "compare the replicas with `kvorum checksum`, keep all data directories, and follow the runbook";
+    let fix = "compare the replicas with `kvorum checksum`, keep all data directories, and follow the runbook";
     Some(Problem::new(ProblemKind::ReplicasDiffer, message, fix).of_shard(shard))
 }
 
 /// Returns the nodes whose checksum differs from that of the majority, or `None` if there is no majority.
 fn diverged(checksums: &[(NodeId, RowsChecksum)]) -> Option<Vec<NodeId>> {
-    let count = |wanted: &RowsChecksum| checksums.iter().filter(|(_, found)| found == wanted).count();
-    let (_, majority) = checksums.iter().find(|(_, found)| count(found) > checksums.len() / 2)?;
-    Some(checksums.iter().filter(|(_, found)| found != majority).map(|(node, _)| *node).collect())
+    let count = |wanted: &RowsChecksum| {
+        checksums
+            .iter()
+            .filter(|(_, found)| found == wanted)
+            .count()
+    };
+    let (_, majority) = checksums
+        .iter()
+        .find(|(_, found)| count(found) > checksums.len() / 2)?;
+    Some(
+        checksums
+            .iter()
+            .filter(|(_, found)| found != majority)
+            .map(|(node, _)| *node)
+            .collect(),
+    )
 }
 
 /// Returns the checksums of all voters.
@@ -198,9 +261,16 @@ async fn checksums(
     // applied the log up to this index has also released all locks up to the timestamp.
     let at = replica.resolved_ts()?;
     let index = group.applied_index();
-    let records = ComparedRecords { shard: group.id(), range: range.clone(), at, index };
+    let records = ComparedRecords {
+        shard: group.id(),
+        range: range.clone(),
+        at,
+        index,
+    };
     let ask = async |node: NodeId| {
-        let reply = calls::CHECKSUM.send(member.multiraft(), node, &records, CHECKSUM_TIMEOUT).await?;
+        let reply = calls::CHECKSUM
+            .send(member.multiraft(), node, &records, CHECKSUM_TIMEOUT)
+            .await?;
         Ok::<_, Error>((node, reply))
     };
     try_join_all(group.members().voters.into_iter().map(ask)).await
@@ -212,12 +282,22 @@ async fn checksums(
 ///
 /// `Unavailable` if this node has no replica of the shard, or if the replica lags behind. `Moved` if the shard
 /// no longer contains the whole range. `TooOld` if some of the records may have been deleted.
-pub async fn answer_checksum(member: Arc<Member>, records: ComparedRecords) -> Result<RowsChecksum> {
+pub async fn answer_checksum(
+    member: Arc<Member>,
+    records: ComparedRecords,
+) -> Result<RowsChecksum> {
     let replica = member.replica(records.shard)?;
-    replica.group().wait_applied(records.index, CATCH_UP_TIMEOUT).await?;
-    let protected = replica.context.gc_watermarks.protect(records.shard, records.at)?;
+    replica
+        .group()
+        .wait_applied(records.index, CATCH_UP_TIMEOUT)
+        .await?;
+    let protected = replica
+        .context
+        .gc_watermarks
+        .protect(records.shard, records.at)?;
     let data = replica.group().replica();
-    #[allow(clippy::disallowed_methods)] // In the simulation, computing takes no time, so the pause is zero.
+    #[allow(clippy::disallowed_methods)]
+    // In the simulation, computing takes no time, so the pause is zero.
     let compute = move || {
         let _protected = protected;
         let (state, view) = data.state_and_view(|range| range.covers(&records.range))?;
@@ -267,9 +347,17 @@ mod tests {
     #[test]
     fn replicas_diverge_from_the_majority() {
         let diverged = |hashes: &[u64]| {
-            let sums =
-                (1..).zip(hashes).map(|(id, hash)| (NodeId(id), RowsChecksum { rows: 1, hash: *hash }));
-            super::diverged(&sums.collect::<Vec<_>>()).map(|nodes| nodes.iter().map(|node| node.0).collect())
+            let sums = (1..).zip(hashes).map(|(id, hash)| {
+                (
+                    NodeId(id),
+                    RowsChecksum {
+                        rows: 1,
+                        hash: *hash,
+                    },
+                )
+            });
+            super::diverged(&sums.collect::<Vec<_>>())
+                .map(|nodes| nodes.iter().map(|node| node.0).collect())
         };
         assert_eq!(diverged(&[7, 7, 7]), Some(vec![]));
         assert_eq!(diverged(&[7, 8, 7]), Some(vec![2]));

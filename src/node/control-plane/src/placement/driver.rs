@@ -20,15 +20,16 @@ use kvorum_member::member::Member;
 use kvorum_member::system_records::SystemRecords;
 use kvorum_multiraft::LeaderToken;
 use kvorum_placement::{
-    self as placement, ClusterView, OperatorState, PlacementAction, PlacementDecision, PlacementNode,
-    PlacementShard, PlannedMove,
+    self as placement, ClusterView, OperatorState, PlacementAction, PlacementDecision,
+    PlacementNode, PlacementShard, PlannedMove,
 };
 use kvorum_platform::{AlignedTimer, task};
 use kvorum_replica::replica::Replica;
 use kvorum_replica::system_cache::SystemCache;
 use kvorum_types::codec::keyspace;
 use kvorum_types::{
-    ClusterVersion, Error, ErrorKind, KeyRange, NodeId, NodeRecord, Operation, Result, ShardId, Timestamp,
+    ClusterVersion, Error, ErrorKind, KeyRange, NodeId, NodeRecord, Operation, Result, ShardId,
+    Timestamp,
 };
 
 /// How often the driver collects the state of the cluster, and decides what to change.
@@ -118,7 +119,10 @@ impl LastContacts {
     /// Records the reply of a node. Returns how long the node has been down, or `None` if it is running.
     fn record(&mut self, node: NodeId, reply: &Result<NodeReport>) -> Option<Duration> {
         // A node that replies with an error is running. For example, it may run another version.
-        if reply.as_ref().is_err_and(|error| error.kind == ErrorKind::Unavailable) {
+        if reply
+            .as_ref()
+            .is_err_and(|error| error.kind == ErrorKind::Unavailable)
+        {
             return Some(self.at.entry(node).or_insert(self.collected).elapsed());
         }
         self.at.insert(node, self.collected);
@@ -163,7 +167,9 @@ impl PlacementDriver {
             let round = async { self.begin_round(ROUND_TIMEOUT)?.run().await };
             match round.await {
                 Ok(interval) => every.set_period(interval),
-                Err(error) => tracing::debug!(%error, "can't check the placement of replicas now; retrying"),
+                Err(error) => {
+                    tracing::debug!(%error, "can't check the placement of replicas now; retrying")
+                }
             }
         }
     }
@@ -176,10 +182,15 @@ impl PlacementDriver {
     pub fn begin_round(&self, timeout: Duration) -> Result<DriverRound<'_>> {
         let member = self.member.clone();
         let system = member.replicas().of(ShardId::SYSTEM);
-        let system =
-            system.ok_or_else(|| Error::unavailable("this node has no replica of the system shard"))?;
+        let system = system
+            .ok_or_else(|| Error::unavailable("this node has no replica of the system shard"))?;
         system.check_leads()?;
-        Ok(DriverRound { driver: self, member, system, deadline: Instant::now() + timeout })
+        Ok(DriverRound {
+            driver: self,
+            member,
+            system,
+            deadline: Instant::now() + timeout,
+        })
     }
 }
 
@@ -196,14 +207,26 @@ impl DriverRound<'_> {
     /// the interval until the next round.
     async fn run(&self) -> Result<Duration> {
         let member = &self.member;
-        let record = match self.driver.record.get(member.replicas(), self.find_record()).await? {
+        let record = match self
+            .driver
+            .record
+            .get(member.replicas(), self.find_record())
+            .await?
+        {
             Some(record) => record,
             // Give `kvorum cluster init` time to write the record.
             None if self.driver.created.elapsed() < INIT_TIME => {
                 // A single node has no such record, and doesn't have to wait for the newest version.
                 let record = PlacementRecord::default();
-                if member.multiraft().peers().all().iter().all(|peer| peer.id == member.record.id) {
-                    self.raise_version(&record, &mut self.collect_report(&record).await?).await;
+                if member
+                    .multiraft()
+                    .peers()
+                    .all()
+                    .iter()
+                    .all(|peer| peer.id == member.record.id)
+                {
+                    self.raise_version(&record, &mut self.collect_report(&record).await?)
+                        .await;
                 }
                 return Ok(INTERVAL);
             }
@@ -221,8 +244,11 @@ impl DriverRound<'_> {
         }
         send_corrections(member, corrections);
         self.carry_out(&cluster_report, decisions).await?;
-        let interval =
-            if has_work { INTERVAL } else { idle_interval(&cluster_report.view, record.policy.grace_ms) };
+        let interval = if has_work {
+            INTERVAL
+        } else {
+            idle_interval(&cluster_report.view, record.policy.grace_ms)
+        };
         let kept = self.cache_report(cluster_report, record);
         // A removal may have been interrupted, or a delayed write may have registered the node again.
         self.unregister_removed(&kept.record).await?;
@@ -230,11 +256,24 @@ impl DriverRound<'_> {
     }
 
     /// Replaces the last cluster report.
-    fn cache_report(&self, cluster_report: ClusterReport, record: PlacementRecord) -> Arc<CachedReport> {
+    fn cache_report(
+        &self,
+        cluster_report: ClusterReport,
+        record: PlacementRecord,
+    ) -> Arc<CachedReport> {
         let term = self.system.group().leadership().token();
-        let kept =
-            CachedReport { unix_ms: now_unix_ms(), cluster_report, record, term, made: Instant::now() };
-        self.driver.last_report.lock().insert(Arc::new(kept)).clone()
+        let kept = CachedReport {
+            unix_ms: now_unix_ms(),
+            cluster_report,
+            record,
+            term,
+            made: Instant::now(),
+        };
+        self.driver
+            .last_report
+            .lock()
+            .insert(Arc::new(kept))
+            .clone()
     }
 
     /// Returns the last cluster report. Makes a new one if it is from another leader term, is older than `max_age`,
@@ -246,13 +285,20 @@ impl DriverRound<'_> {
             last.term == term && last.made + max_age.min(MAX_INTERVAL + INTERVAL) >= asked
         };
         let recent = || self.driver.last_report.lock().clone().filter(is_recent);
-        let _one_at_a_time =
-            if recent().is_none() { Some(self.driver.collecting.lock().await) } else { None };
+        let _one_at_a_time = if recent().is_none() {
+            Some(self.driver.collecting.lock().await)
+        } else {
+            None
+        };
         if let Some(last) = recent() {
             return Ok(last);
         }
-        let record =
-            self.driver.record.get(self.member.replicas(), self.find_record()).await?.unwrap_or_default();
+        let record = self
+            .driver
+            .record
+            .get(self.member.replicas(), self.find_record())
+            .await?
+            .unwrap_or_default();
         Ok(self.cache_report(self.collect_report(&record).await?, record))
     }
 
@@ -285,10 +331,17 @@ impl DriverRound<'_> {
         let mut accepted = Vec::new();
         for decision in decisions {
             let PlacementDecision { shard, action, .. } = decision;
-            let command = PlacementCommand { shard, action, split_at: None, by_operator: false };
+            let command = PlacementCommand {
+                shard,
+                action,
+                split_at: None,
+                by_operator: false,
+            };
             match self.send_command(cluster_report, command).await {
                 Ok(()) => accepted.push(decision),
-                Err(error) => tracing::debug!(%shard, %error, "a leader has not accepted a command"),
+                Err(error) => {
+                    tracing::debug!(%shard, %error, "a leader has not accepted a command")
+                }
             }
         }
         accepted
@@ -304,18 +357,35 @@ impl DriverRound<'_> {
         cluster_report: &ClusterReport,
         command: PlacementCommand,
     ) -> Result<()> {
-        if let PlacementAction::ChangeReplicas { add: Some(add), remove } = command.action {
-            self.store_move(cluster_report, command.shard, PlannedMove { add, remove }).await;
+        if let PlacementAction::ChangeReplicas {
+            add: Some(add),
+            remove,
+        } = command.action
+        {
+            self.store_move(cluster_report, command.shard, PlannedMove { add, remove })
+                .await;
         }
         calls::COMMAND
-            .send(self.member.multiraft(), cluster_report.leader(command.shard)?, &command, COMMAND_TIMEOUT)
+            .send(
+                self.member.multiraft(),
+                cluster_report.leader(command.shard)?,
+                &command,
+                COMMAND_TIMEOUT,
+            )
             .await
     }
 
     /// Stores a move, so that any driver can continue it. A failure must not prevent the move, which may be a repair.
-    async fn store_move(&self, cluster_report: &ClusterReport, shard: ShardId, planned: PlannedMove) {
+    async fn store_move(
+        &self,
+        cluster_report: &ClusterReport,
+        shard: ShardId,
+        planned: PlannedMove,
+    ) {
         let update = |mut record: PlacementRecord, _| {
-            record.moves.retain(|shard, _| cluster_report.ranges.contains_key(shard));
+            record
+                .moves
+                .retain(|shard, _| cluster_report.ranges.contains_key(shard));
             record.moves.insert(shard, planned);
             Ok(record)
         };
@@ -354,11 +424,19 @@ impl DriverRound<'_> {
             Ok(record)
         };
         let record = self.change_record(&update).await?;
-        for node in empty.into_iter().filter(|node| record.removed.contains(node)) {
+        for node in empty
+            .into_iter()
+            .filter(|node| record.removed.contains(node))
+        {
             // Tell the node that it was removed, so that its status shows this. Ignore errors, because the
             // removal is complete without this call.
             let _ = calls::REPORT
-                .send(self.member.multiraft(), node, &record.report_request(&[]), REPORT_TIMEOUT)
+                .send(
+                    self.member.multiraft(),
+                    node,
+                    &record.report_request(&[]),
+                    REPORT_TIMEOUT,
+                )
                 .await;
         }
         self.unregister_removed(&record).await
@@ -368,7 +446,11 @@ impl DriverRound<'_> {
     async fn unregister_removed(&self, record: &PlacementRecord) -> Result<()> {
         for node in cluster_map::registry(self.system.group())? {
             if record.removed.contains(&node.id) {
-                self.member.write_system(Operation::Delete { key: keyspace::node_record(node.id) }).await?;
+                self.member
+                    .write_system(Operation::Delete {
+                        key: keyspace::node_record(node.id),
+                    })
+                    .await?;
             }
         }
         Ok(())
@@ -385,17 +467,29 @@ impl DriverRound<'_> {
         system.check_leads()?;
         let term = system.group().leadership().token();
         let records = self.records(Instant::now() + VERSION_TIMEOUT);
-        let version = self.driver.version.get(member.replicas(), records.cluster_version()).await?;
-        let mut nodes: BTreeMap<NodeId, NodeRecord> =
-            cluster_map::registry(system.group())?.into_iter().map(|node| (node.id, node)).collect();
+        let version = self
+            .driver
+            .version
+            .get(member.replicas(), records.cluster_version())
+            .await?;
+        let mut nodes: BTreeMap<NodeId, NodeRecord> = cluster_map::registry(system.group())?
+            .into_iter()
+            .map(|node| (node.id, node))
+            .collect();
         // The nodes' own records are newer than those in the registry, so they replace them.
-        let connected = member.multiraft().peers().all().into_iter().chain([member.record.clone()]);
+        let connected = member
+            .multiraft()
+            .peers()
+            .all()
+            .into_iter()
+            .chain([member.record.clone()]);
         nodes.extend(connected.map(|node| (node.id, node)));
         nodes.retain(|id, _| !record.removed.contains(id));
         let nodes: Vec<NodeRecord> = nodes.into_values().collect();
         let request = record.report_request(&nodes);
-        let ask =
-            |node: &NodeRecord| calls::REPORT.send(member.multiraft(), node.id, &request, REPORT_TIMEOUT);
+        let ask = |node: &NodeRecord| {
+            calls::REPORT.send(member.multiraft(), node.id, &request, REPORT_TIMEOUT)
+        };
         let replies = join_all(nodes.iter().map(ask)).await;
         let mut last = self.driver.replies.lock();
         last.note_collection(term);
@@ -406,28 +500,59 @@ impl DriverRound<'_> {
                 id: node.id,
                 zone: node.zone.clone(),
                 state: record.state(node.id),
-                down_ms: last.record(node.id, &reply).map(|down| down.as_millis() as u64),
+                down_ms: last
+                    .record(node.id, &reply)
+                    .map(|down| down.as_millis() as u64),
                 store_bytes: reply.as_ref().map_or(0, |report| report.store_bytes),
                 capacity_bytes: reply.as_ref().ok().and_then(|report| report.capacity_bytes),
                 oracle_round_trip_ms: if node.id == member.record.id {
                     Some(0)
                 } else {
-                    member.clocks.round_trips().of_peer(node.id).map(|trip| trip.as_millis() as u64)
+                    member
+                        .clocks
+                        .round_trips()
+                        .of_peer(node.id)
+                        .map(|trip| trip.as_millis() as u64)
                 },
             });
             reports.extend(reply.map(|report| (node.id, report)));
         }
         let is_settled = last.began.elapsed() >= BALANCE_AFTER;
         drop(last);
-        let (mut shards, ranges) = shards(cluster_map::catalogue(system.group())?, &reports, record);
-        self.driver.replies.lock().leaderless.mark_stalled(&mut shards, Instant::now());
-        let view = ClusterView { nodes: placed, shards, is_settled, version };
-        Ok(ClusterReport { view, nodes, reports, ranges })
+        let (mut shards, ranges) =
+            shards(cluster_map::catalogue(system.group())?, &reports, record);
+        self.driver
+            .replies
+            .lock()
+            .leaderless
+            .mark_stalled(&mut shards, Instant::now());
+        let view = ClusterView {
+            nodes: placed,
+            shards,
+            is_settled,
+            version,
+        };
+        Ok(ClusterReport {
+            view,
+            nodes,
+            reports,
+            ranges,
+        })
     }
 
     /// See [`version::raise`].
-    pub async fn raise_version(&self, record: &PlacementRecord, cluster_report: &mut ClusterReport) {
-        version::raise(&self.member, &self.records(self.deadline), record, cluster_report).await;
+    pub async fn raise_version(
+        &self,
+        record: &PlacementRecord,
+        cluster_report: &mut ClusterReport,
+    ) {
+        version::raise(
+            &self.member,
+            &self.records(self.deadline),
+            record,
+            cluster_report,
+        )
+        .await;
     }
 
     fn records(&self, deadline: Instant) -> SystemRecords<'_> {
@@ -435,7 +560,9 @@ impl DriverRound<'_> {
     }
 
     async fn find_record(&self) -> Result<Option<PlacementRecord>> {
-        self.records(self.deadline).find(&keyspace::PLACEMENT.into(), RECORD).await
+        self.records(self.deadline)
+            .find(&keyspace::PLACEMENT.into(), RECORD)
+            .await
     }
 
     pub async fn read_record(&self) -> Result<PlacementRecord> {
@@ -447,9 +574,12 @@ impl DriverRound<'_> {
         &self,
         change: &(dyn Fn(PlacementRecord, Timestamp) -> Result<PlacementRecord> + Sync),
     ) -> Result<PlacementRecord> {
-        let change = |old: Option<PlacementRecord>, now| change(old.unwrap_or_default(), now).map(Some);
-        let (_, new) =
-            self.records(self.deadline).change(&keyspace::PLACEMENT.into(), RECORD, change).await?;
+        let change =
+            |old: Option<PlacementRecord>, now| change(old.unwrap_or_default(), now).map(Some);
+        let (_, new) = self
+            .records(self.deadline)
+            .change(&keyspace::PLACEMENT.into(), RECORD, change)
+            .await?;
         Ok(new.unwrap_or_default())
     }
 }
@@ -457,13 +587,19 @@ impl DriverRound<'_> {
 /// Returns the interval after a round that has found nothing to do.
 fn idle_interval(view: &ClusterView, grace_ms: u64) -> Duration {
     let is_stable = view.nodes.iter().all(|node| node.down_ms.is_none())
-        && view.shards.iter().all(|shard| shard.leader.is_some() && !shard.is_changing);
+        && view
+            .shards
+            .iter()
+            .all(|shard| shard.leader.is_some() && !shard.is_changing);
     if !is_stable {
         return INTERVAL;
     }
     // The grace period of a node begins with its last reply, so the interval must be much shorter.
     let by_grace = Duration::from_millis(grace_ms / 10);
-    IDLE_INTERVAL_PER_SHARD.mul_f64(view.shards.len() as f64).min(by_grace).clamp(INTERVAL, MAX_INTERVAL)
+    IDLE_INTERVAL_PER_SHARD
+        .mul_f64(view.shards.len() as f64)
+        .min(by_grace)
+        .clamp(INTERVAL, MAX_INTERVAL)
 }
 
 /// Tells a node that it lacks a replica, or has a replica that is not a member of the shard's Raft group.
@@ -484,7 +620,12 @@ struct ReplicaCorrection {
 ///   replica of the new shard. The shard may need the vote of this replica to elect a leader.
 fn corrections(cluster_report: &ClusterReport) -> Vec<ReplicaCorrection> {
     let mut corrections = Vec::new();
-    let known: HashSet<ShardId> = cluster_report.view.shards.iter().map(|shard| shard.id).collect();
+    let known: HashSet<ShardId> = cluster_report
+        .view
+        .shards
+        .iter()
+        .map(|shard| shard.id)
+        .collect();
     for (node, report) in &cluster_report.reports {
         let replicas: BTreeSet<ShardId> = report.replicas.iter().copied().collect();
         for shard in &cluster_report.view.shards {
@@ -498,17 +639,30 @@ fn corrections(cluster_report: &ClusterReport) -> Vec<ReplicaCorrection> {
                 _ if is_member || shard.leader.is_none() => continue,
                 _ => None,
             };
-            corrections.push(ReplicaCorrection { node: *node, shard: shard.id, missing });
+            corrections.push(ReplicaCorrection {
+                node: *node,
+                shard: shard.id,
+                missing,
+            });
         }
         for shard in replicas.iter().filter(|id| !known.contains(id)) {
-            corrections.push(ReplicaCorrection { node: *node, shard: *shard, missing: None });
+            corrections.push(ReplicaCorrection {
+                node: *node,
+                shard: *shard,
+                missing: None,
+            });
         }
     }
     corrections
 }
 
 fn send_corrections(member: &Arc<Member>, corrections: Vec<ReplicaCorrection>) {
-    for ReplicaCorrection { node, shard, missing } in corrections {
+    for ReplicaCorrection {
+        node,
+        shard,
+        missing,
+    } in corrections
+    {
         let member = member.clone();
         task::spawn(async move {
             // If this fails, the next round tries again.
@@ -518,7 +672,11 @@ fn send_corrections(member: &Arc<Member>, corrections: Vec<ReplicaCorrection>) {
                         .send(member.multiraft(), node, &(shard, range), COMMAND_TIMEOUT)
                         .await
                 }
-                None => calls::REMOVED.send(member.multiraft(), node, &shard, COMMAND_TIMEOUT).await,
+                None => {
+                    calls::REMOVED
+                        .send(member.multiraft(), node, &shard, COMMAND_TIMEOUT)
+                        .await
+                }
             };
         });
     }
@@ -533,13 +691,23 @@ fn leaves(state: OperatorState) -> bool {
 fn nodes_without_replicas(view: &ClusterView) -> Vec<NodeId> {
     // The replicas of a shard are only known if its leader has reported them, and if they aren't changing.
     let is_changing = |shard: &PlacementShard| shard.is_changing && !shard.is_splitting;
-    if view.shards.iter().any(|shard| shard.leader.is_none() || is_changing(shard)) {
+    if view
+        .shards
+        .iter()
+        .any(|shard| shard.leader.is_none() || is_changing(shard))
+    {
         return Vec::new();
     }
     let has_replica = |id: NodeId| {
-        view.shards.iter().any(|shard| shard.voters.contains(&id) || shard.learners.contains(&id))
+        view.shards
+            .iter()
+            .any(|shard| shard.voters.contains(&id) || shard.learners.contains(&id))
     };
-    let left = view.nodes.iter().filter(|node| leaves(node.state)).map(|node| node.id);
+    let left = view
+        .nodes
+        .iter()
+        .filter(|node| leaves(node.state))
+        .map(|node| node.id);
     left.filter(|id| !has_replica(*id)).collect()
 }
 
@@ -552,7 +720,13 @@ fn replaced_nodes(cluster_report: &ClusterReport) -> Vec<NodeId> {
         })
     };
     let is_down = |node: &PlacementNode| {
-        node.state != OperatorState::Lost && node.down_ms.is_some_and(|down_ms| down_ms >= REPLACED_AFTER_MS)
+        node.state != OperatorState::Lost
+            && node
+                .down_ms
+                .is_some_and(|down_ms| down_ms >= REPLACED_AFTER_MS)
     };
-    nodes().filter(|(record, node)| is_down(node) && is_taken(record)).map(|(record, _)| record.id).collect()
+    nodes()
+        .filter(|(record, node)| is_down(node) && is_taken(record))
+        .map(|(record, _)| record.id)
+        .collect()
 }

@@ -34,9 +34,18 @@ mod tests {
     fn a_shard_is_stalled_after_a_whole_minute_without_a_leader() {
         let mut leaderless = LeaderlessShards::default();
         let start = Instant::now();
-        let reports = [(0, None), (59, None), (60, None), (61, Some(NodeId(1))), (62, None)];
+        let reports = [
+            (0, None),
+            (59, None),
+            (60, None),
+            (61, Some(NodeId(1))),
+            (62, None),
+        ];
         let stalled = reports.map(|(seconds, leader)| {
-            let mut shards = [PlacementShard { leader, ..PlacementShard::default() }];
+            let mut shards = [PlacementShard {
+                leader,
+                ..PlacementShard::default()
+            }];
             leaderless.mark_stalled(&mut shards, start + Duration::from_secs(seconds));
             shards[0].is_stalled
         });

@@ -66,14 +66,19 @@ impl ShardLoads {
 
     fn update(&self, shard: ShardId, now: Instant, totals: WorkTotals) -> ShardLoad {
         let mut all = self.0.lock();
-        let unknown = MeasuredLoad { measured: now, totals, load: ShardLoad::default() };
+        let unknown = MeasuredLoad {
+            measured: now,
+            totals,
+            load: ShardLoad::default(),
+        };
         let last = all.entry(shard).or_insert_with(|| unknown.clone());
         let period = now - last.measured;
         if period > 2 * LOAD_PERIOD || totals.range_since != last.totals.range_since {
             // Another node has led the shard in the meantime, or the shard has other keys now.
             *last = unknown;
         } else if period >= LOAD_PERIOD {
-            let per_s = |now: u64, before| now.saturating_sub(before) * 1000 / period.as_millis() as u64;
+            let per_s =
+                |now: u64, before| now.saturating_sub(before) * 1000 / period.as_millis() as u64;
             let reads_per_s = per_s(totals.reads, last.totals.reads);
             let writes_per_s = per_s(totals.writes, last.totals.writes);
             let worked = totals.write_time.saturating_sub(last.totals.write_time);
@@ -84,7 +89,11 @@ impl ShardLoads {
                 busy_percent: (worked.as_micros() * 100 / period.as_micros()) as u64,
                 is_indivisible: false,
             };
-            *last = MeasuredLoad { measured: now, totals, load };
+            *last = MeasuredLoad {
+                measured: now,
+                totals,
+                load,
+            };
         }
         last.load
     }
@@ -118,7 +127,11 @@ mod tests {
         };
         assert_eq!(at(10, 3_000, 90_000, 107), busy);
         assert_eq!(at(15, 3_000, 90_000, 107), busy);
-        let quiet = ShardLoad { requests_per_s: Some(100), writes_per_s: 100, ..ShardLoad::default() };
+        let quiet = ShardLoad {
+            requests_per_s: Some(100),
+            writes_per_s: 100,
+            ..ShardLoad::default()
+        };
         assert_eq!(at(20, 3_000, 91_000, 107), quiet);
         loads.forget(ShardId(1));
         assert_eq!(at(22, 3_000, 91_000, 107), ShardLoad::default());
@@ -137,7 +150,9 @@ mod tests {
                 write_time: Duration::ZERO,
                 range_since: Timestamp(merged_at),
             };
-            loads.update(ShardId(1), start + Duration::from_secs(s), totals).requests_per_s
+            loads
+                .update(ShardId(1), start + Duration::from_secs(s), totals)
+                .requests_per_s
         };
         assert_eq!([at(0, 0, 1), at(10, 100, 1)], [None, Some(10)]);
         assert_eq!([at(12, 120, 2), at(22, 320, 2)], [None, Some(20)]);

@@ -32,7 +32,8 @@ use kvorum_replica::replica::Replica;
 use kvorum_shard::ShardState;
 use kvorum_types::codec;
 use kvorum_types::{
-    Error, ErrorKind, MergeRefusalReason, NodeId, Operation, Outcome, Refusal, Result, ShardId, Timestamp,
+    Error, ErrorKind, MergeRefusalReason, NodeId, Operation, Outcome, Refusal, Result, ShardId,
+    Timestamp,
 };
 
 const PREPARE_TIMEOUT: Duration = Duration::from_secs(10);
@@ -71,12 +72,21 @@ pub async fn merge(member: &Arc<Member>, replica: &Arc<Replica>, into: ShardId) 
                 ));
             }
             let state = Bytes::from(codec::encode_message(&*state));
-            let leader = neighbour.leadership().other_leader().unwrap_or(group.node());
-            let reply = calls::ABSORB.send(member.multiraft(), leader, &(into, state), ABSORB_TIMEOUT).await;
+            let leader = neighbour
+                .leadership()
+                .other_leader()
+                .unwrap_or(group.node());
+            let reply = calls::ABSORB
+                .send(member.multiraft(), leader, &(into, state), ABSORB_TIMEOUT)
+                .await;
             let refused = reply.map_err(|error| {
-                Error::undetermined(format!("the left neighbour may have absorbed the shard: {error}"))
+                Error::undetermined(format!(
+                    "the left neighbour may have absorbed the shard: {error}"
+                ))
             })?;
-            let Some(refused) = refused else { return Ok(()) };
+            let Some(refused) = refused else {
+                return Ok(());
+            };
             Error::new(ErrorKind::Conflict, refused)
         }
         Err(error) => error,
@@ -106,7 +116,8 @@ fn check(member: &Member, group: &Group, into: ShardId) -> Result<Arc<Group>> {
     if members.is_joint || !members.learners.is_empty() {
         return Err(convert::refusal_to_error(&Refusal::ReplicasChanging));
     }
-    let is_down = |node: &&NodeId| **node != group.node() && !member.multiraft().is_connected(**node);
+    let is_down =
+        |node: &&NodeId| **node != group.node() && !member.multiraft().is_connected(**node);
     match members.voters.iter().find(is_down) {
         None => Ok(neighbour),
         Some(node) => Err(Error::unavailable(format!(
@@ -118,7 +129,10 @@ fn check(member: &Member, group: &Group, into: ShardId) -> Result<Arc<Group>> {
 
 async fn execute(member: &Member, replica: &Replica, operation: Operation) -> Result<Outcome> {
     let id = member.new_request_id().await?;
-    match replica.execute(id, &operation, Instant::now() + COMMAND_TIMEOUT).await? {
+    match replica
+        .execute(id, &operation, Instant::now() + COMMAND_TIMEOUT)
+        .await?
+    {
         Outcome::Refused(refusal) => Err(convert::refusal_to_error(&refusal)),
         outcome => Ok(outcome),
     }
@@ -133,12 +147,18 @@ fn unexpected(outcome: &Outcome) -> Error {
 async fn prepare_freeze(member: &Member, group: &Group) -> Result<()> {
     let state = group.state();
     let request = (group.id(), state.closed);
-    let prepare = |node| calls::PREPARE_FREEZE.send(member.multiraft(), node, &request, PREPARE_TIMEOUT);
-    try_join_all(state.descriptor.replicas.iter().copied().map(prepare)).await.map(drop)
+    let prepare =
+        |node| calls::PREPARE_FREEZE.send(member.multiraft(), node, &request, PREPARE_TIMEOUT);
+    try_join_all(state.descriptor.replicas.iter().copied().map(prepare))
+        .await
+        .map(drop)
 }
 
 /// Answers [`calls::PREPARE_FREEZE`].
-pub async fn answer_prepare_freeze(member: Arc<Member>, (shard, at): (ShardId, Timestamp)) -> Result<()> {
+pub async fn answer_prepare_freeze(
+    member: Arc<Member>,
+    (shard, at): (ShardId, Timestamp),
+) -> Result<()> {
     let group = member.group(shard)?;
     if !applies_in_time(&group, at).await {
         return Err(Error::unavailable(format!(
@@ -152,22 +172,45 @@ pub async fn answer_prepare_freeze(member: Arc<Member>, (shard, at): (ShardId, T
 async fn applies_in_time(group: &Group, at: Timestamp) -> bool {
     let mut applied = group.watch_applied();
     let is_applied = applied.wait_for(|progress| progress.closed >= at);
-    matches!(tokio::time::timeout(CONFIRM_TIMEOUT, is_applied).await, Ok(Ok(_)))
+    matches!(
+        tokio::time::timeout(CONFIRM_TIMEOUT, is_applied).await,
+        Ok(Ok(_))
+    )
 }
 
 /// Waits until all replicas of the shard have applied the freeze, and have synced their rows. After that, none
 /// of them serves a request, even after a crash.
 async fn confirm_freeze(member: &Member, group: &Group, at: Timestamp) -> Result<()> {
-    let confirm =
-        |node| calls::CONFIRM_FREEZE.send(member.multiraft(), node, &(group.id(), at), CONFIRM_TIMEOUT);
-    try_join_all(group.state().descriptor.replicas.iter().copied().map(confirm)).await.map(drop)
+    let confirm = |node| {
+        calls::CONFIRM_FREEZE.send(member.multiraft(), node, &(group.id(), at), CONFIRM_TIMEOUT)
+    };
+    try_join_all(
+        group
+            .state()
+            .descriptor
+            .replicas
+            .iter()
+            .copied()
+            .map(confirm),
+    )
+    .await
+    .map(drop)
 }
 
 /// Answers [`calls::CONFIRM_FREEZE`].
-pub async fn answer_confirm_freeze(member: Arc<Member>, (shard, at): (ShardId, Timestamp)) -> Result<()> {
+pub async fn answer_confirm_freeze(
+    member: Arc<Member>,
+    (shard, at): (ShardId, Timestamp),
+) -> Result<()> {
     let group = member.group(shard)?;
     let is_applied = applies_in_time(&group, at).await;
-    if !is_applied || group.state().frozen.as_ref().is_none_or(|frozen| frozen.at != at) {
+    if !is_applied
+        || group
+            .state()
+            .frozen
+            .as_ref()
+            .is_none_or(|frozen| frozen.at != at)
+    {
         return Err(Error::unavailable(format!(
             "the replica of shard {shard} on node {} is not frozen",
             member.record.id
@@ -183,10 +226,15 @@ pub async fn answer_confirm_freeze(member: Arc<Member>, (shard, at): (ShardId, T
 /// # Errors
 ///
 /// `Undetermined` if the shard may have been absorbed.
-pub async fn answer_absorb(member: Arc<Member>, (shard, state): (ShardId, Bytes)) -> Result<Option<String>> {
+pub async fn answer_absorb(
+    member: Arc<Member>,
+    (shard, state): (ShardId, Bytes),
+) -> Result<Option<String>> {
     let absorbed = match member.replicas().of(shard) {
         Some(replica) => execute(&member, &replica, Operation::Absorb { state }).await,
-        None => Err(Error::unavailable(format!("this node has no replica of shard {shard}"))),
+        None => Err(Error::unavailable(format!(
+            "this node has no replica of shard {shard}"
+        ))),
     };
     match absorbed {
         Ok(Outcome::Absorbed { shard }) => {
@@ -210,30 +258,54 @@ pub async fn answer_absorb(member: Arc<Member>, (shard, state): (ShardId, Bytes)
 /// # Errors
 ///
 /// `Unavailable` if no node can tell yet what has happened to the shard.
-pub async fn settle(member: &Arc<Member>, manager: &ReplicaManager, replica: &Arc<Replica>) -> Result<()> {
+pub async fn settle(
+    member: &Arc<Member>,
+    manager: &ReplicaManager,
+    replica: &Arc<Replica>,
+) -> Result<()> {
     let group = replica.group();
-    let Some(frozen) = group.state().frozen.clone() else { return Ok(()) };
+    let Some(frozen) = group.state().frozen.clone() else {
+        return Ok(());
+    };
     let leads = group.leadership().token().is_some();
     if member.timestamps.take(1).await? <= frozen.deadline() {
         return Ok(());
     }
     let deadline = frozen.deadline();
     let start = frozen.range.start.clone();
-    let question = MergeStatusRequest { shard: group.id(), start, existed_at: frozen.at, deadline };
+    let question = MergeStatusRequest {
+        shard: group.id(),
+        start,
+        existed_at: frozen.at,
+        deadline,
+    };
     match find_outcome(member, &question).await? {
         MergeOutcome::Separate if leads => {
             tracing::info!(shard = %group.id(), "the shard was not merged, so it serves its keys again");
             reached("merge_abandoned");
-            execute(member, replica, Operation::Unfreeze { frozen_at: frozen.at }).await.map(drop)
+            execute(
+                member,
+                replica,
+                Operation::Unfreeze {
+                    frozen_at: frozen.at,
+                },
+            )
+            .await
+            .map(drop)
         }
         MergeOutcome::Separate => Ok(()),
         MergeOutcome::Absorbed => {
             // This node may still have to apply the merge, for which it needs the rows.
             if let Some(neighbour) = member.replicas().of(frozen.into) {
                 let deadline = Instant::now() + BOUNDARY_TIMEOUT;
-                neighbour.ready(ReadRequirement::Latest(Vec::new()), deadline).await?;
+                neighbour
+                    .ready(ReadRequirement::Latest(Vec::new()), deadline)
+                    .await?;
             }
-            let is_left = member.multiraft().group(group.id()).is_some_and(|left| Arc::ptr_eq(&left, group));
+            let is_left = member
+                .multiraft()
+                .group(group.id())
+                .is_some_and(|left| Arc::ptr_eq(&left, group));
             if is_left && !member.multiraft().is_absorbed(group.id()) {
                 manager.remove_leftover(group.id()).await?;
             }
@@ -244,12 +316,22 @@ pub async fn settle(member: &Arc<Member>, manager: &ReplicaManager, replica: &Ar
 
 async fn find_outcome(member: &Member, question: &MergeStatusRequest) -> Result<MergeOutcome> {
     let own = member.record.id;
-    let nodes = member.multiraft().peers().ids().into_iter().chain([own]).collect();
-    Candidates { nodes, limit: CallTimeout::Each(BOUNDARY_TIMEOUT), follow_hints: false }
-        .try_each("this node knows no other node", |node, timeout| {
-            calls::FIND_MERGE.send(member.multiraft(), node, question, timeout)
-        })
-        .await
+    let nodes = member
+        .multiraft()
+        .peers()
+        .ids()
+        .into_iter()
+        .chain([own])
+        .collect();
+    Candidates {
+        nodes,
+        limit: CallTimeout::Each(BOUNDARY_TIMEOUT),
+        follow_hints: false,
+    }
+    .try_each("this node knows no other node", |node, timeout| {
+        calls::FIND_MERGE.send(member.multiraft(), node, question, timeout)
+    })
+    .await
 }
 
 /// Removes a replica that is not frozen, but whose shard was merged. This happens if the replica was removed from
@@ -259,14 +341,25 @@ async fn find_outcome(member: &Member, question: &MergeStatusRequest) -> Result<
 /// # Errors
 ///
 /// `Unavailable` if no node can tell what has happened to the shard.
-pub async fn remove_if_merged(member: &Member, manager: &ReplicaManager, shard: ShardId) -> Result<()> {
-    let Some(replica) = member.replicas().of(shard) else { return Ok(()) };
+pub async fn remove_if_merged(
+    member: &Member,
+    manager: &ReplicaManager,
+    shard: ShardId,
+) -> Result<()> {
+    let Some(replica) = member.replicas().of(shard) else {
+        return Ok(());
+    };
     let state = replica.group().state();
     if state.frozen.is_some() {
         return Ok(());
     }
     let start = state.descriptor.range.start.clone();
-    let question = MergeStatusRequest { shard, start, existed_at: state.closed, deadline: state.closed };
+    let question = MergeStatusRequest {
+        shard,
+        start,
+        existed_at: state.closed,
+        deadline: state.closed,
+    };
     match find_outcome(member, &question).await? {
         MergeOutcome::Absorbed => manager.remove_leftover(shard).await,
         MergeOutcome::Separate => Ok(()),
@@ -281,7 +374,12 @@ pub async fn remove_if_merged(member: &Member, manager: &ReplicaManager, shard: 
 /// `Unavailable` if this node can't answer.
 pub async fn answer_find_merge(
     member: Arc<Member>,
-    MergeStatusRequest { shard, start, existed_at, deadline }: MergeStatusRequest,
+    MergeStatusRequest {
+        shard,
+        start,
+        existed_at,
+        deadline,
+    }: MergeStatusRequest,
 ) -> Result<MergeOutcome> {
     let touches = |state: &ShardState| {
         let range = &state.descriptor.range;
@@ -301,13 +399,22 @@ pub async fn answer_find_merge(
             break;
         }
         let batches = replica.barrier().before_snapshot(now);
-        replica.confirm_leadership(batches, Instant::now() + BOUNDARY_TIMEOUT).await?;
+        replica
+            .confirm_leadership(batches, Instant::now() + BOUNDARY_TIMEOUT)
+            .await?;
         let state = group.state();
         if touches(&state) {
             let is_boundary = state.descriptor.range.end.as_ref() == Some(&start);
             let is_separate = is_boundary && state.end_since <= existed_at;
-            return Ok(if is_separate { MergeOutcome::Separate } else { MergeOutcome::Absorbed });
+            return Ok(if is_separate {
+                MergeOutcome::Separate
+            } else {
+                MergeOutcome::Absorbed
+            });
         }
     }
-    Err(Error::unavailable(format!("node {} doesn't know what happened to shard {shard}", member.record.id)))
+    Err(Error::unavailable(format!(
+        "node {} doesn't know what happened to shard {shard}",
+        member.record.id
+    )))
 }

@@ -74,21 +74,40 @@ impl Placement {
         let config = node.config.clone();
         let driver = Arc::new(PlacementDriver::new(member.clone(), node.rows.clone()));
         let (changes, cleanups) = Default::default();
-        Arc::new(Self { member, changes, cleanups, manager, driver, config })
+        Arc::new(Self {
+            member,
+            changes,
+            cleanups,
+            manager,
+            driver,
+            config,
+        })
     }
 
     /// Regularly checks the frozen replicas on this node until the node stops; see [`merge::settle`].
     async fn settle_merges(placement: Weak<Self>, stopping: CancellationToken) {
         let mut every = AlignedTimer::new(SETTLE_INTERVAL);
         while let Some(placement) = next_tick(&mut every, &placement, &stopping).await {
-            let Self { member, changes, manager, .. } = &*placement;
+            let Self {
+                member,
+                changes,
+                manager,
+                ..
+            } = &*placement;
             let is_frozen = |replica: &Replica| replica.group().state().frozen.is_some();
-            for replica in member.replicas().matching(&member.multiraft().active_groups(), is_frozen) {
+            for replica in member
+                .replicas()
+                .matching(&member.multiraft().active_groups(), is_frozen)
+            {
                 let group = replica.group();
-                let Some(frozen) = group.state().frozen.clone() else { continue };
+                let Some(frozen) = group.state().frozen.clone() else {
+                    continue;
+                };
                 // Do nothing while the merge is running.
                 let action = PlacementAction::Merge { into: frozen.into };
-                let Ok(_running) = changes.begin(group.id(), action) else { continue };
+                let Ok(_running) = changes.begin(group.id(), action) else {
+                    continue;
+                };
                 if let Err(error) = merge::settle(member, manager, &replica).await {
                     tracing::debug!(shard = %group.id(), %error, "can't settle an interrupted merge yet; retrying");
                 }
@@ -99,42 +118,71 @@ impl Placement {
     /// Starts the background tasks, which run until `stopping` is cancelled.
     pub fn start_tasks(self: &Arc<Self>, stopping: &CancellationToken) {
         task::spawn(self.driver.clone().run(stopping.clone()));
-        let comparisons = comparison::run(Arc::downgrade(&self.member), self.config.compare_interval);
+        let comparisons =
+            comparison::run(Arc::downgrade(&self.member), self.config.compare_interval);
         task::spawn(stopping.clone().run_until_cancelled_owned(comparisons));
         task::spawn(Self::settle_merges(Arc::downgrade(self), stopping.clone()));
     }
 
     pub fn add_peer_calls(self: &Arc<Self>, handlers: &mut CallHandlers) {
         handlers.add(calls::REPORT, self, report::report);
-        handlers.add(calls::CREATE_REPLICA, self, |own, (shard, range)| async move {
-            own.check_no_leftover(shard).await?;
-            own.manager.create(shard, range).await
-        });
         handlers.add(
-            calls::COMMAND,
+            calls::CREATE_REPLICA,
             self,
-            |own, command| async move { own.changes.start(&own.member, command) },
+            |own, (shard, range)| async move {
+                own.check_no_leftover(shard).await?;
+                own.manager.create(shard, range).await
+            },
         );
+        handlers.add(calls::COMMAND, self, |own, command| async move {
+            own.changes.start(&own.member, command)
+        });
         handlers.add(calls::REMOVED, self, |own, shard| async move {
             if !kvorum_replica::failpoint::ignores_removals() {
                 own.start_cleanup(shard);
             }
             Ok(())
         });
-        handlers.add(calls::REMOVAL_VOTE, &self.member, |member, (shard, node)| async move {
-            member.group(shard)?.removal_vote(node).await
-        });
-        handlers.add(calls::PREPARE_FREEZE, &self.member, merge::answer_prepare_freeze);
-        handlers.add(calls::CONFIRM_FREEZE, &self.member, merge::answer_confirm_freeze);
+        handlers.add(
+            calls::REMOVAL_VOTE,
+            &self.member,
+            |member, (shard, node)| async move { member.group(shard)?.removal_vote(node).await },
+        );
+        handlers.add(
+            calls::PREPARE_FREEZE,
+            &self.member,
+            merge::answer_prepare_freeze,
+        );
+        handlers.add(
+            calls::CONFIRM_FREEZE,
+            &self.member,
+            merge::answer_confirm_freeze,
+        );
         handlers.add(calls::ABSORB, &self.member, merge::answer_absorb);
         handlers.add(calls::FIND_MERGE, &self.member, merge::answer_find_merge);
         handlers.add(calls::CHECKSUM, &self.member, comparison::answer_checksum);
         handlers.add(calls::DIVERGED, &self.member, comparison::answer_diverged);
         handlers.add(calls::STORE_VERSION, &self.member, version::answer_store);
-        handlers.add(calls::GET_PLACEMENT, &self.driver, PlacementDriver::answer_get);
-        handlers.add(calls::REDUNDANCY, &self.driver, PlacementDriver::answer_redundancy);
+        handlers.add(
+            calls::GET_PLACEMENT,
+            &self.driver,
+            PlacementDriver::answer_get,
+        );
+        handlers.add(
+            calls::REDUNDANCY,
+            &self.driver,
+            PlacementDriver::answer_redundancy,
+        );
         handlers.add(calls::RETIRE, &self.driver, PlacementDriver::answer_retire);
-        handlers.add(calls::LAST_REPORT, &self.driver, PlacementDriver::answer_last_report);
-        handlers.add(calls::CHANGE_PLACEMENT, &self.driver, PlacementDriver::answer_change);
+        handlers.add(
+            calls::LAST_REPORT,
+            &self.driver,
+            PlacementDriver::answer_last_report,
+        );
+        handlers.add(
+            calls::CHANGE_PLACEMENT,
+            &self.driver,
+            PlacementDriver::answer_change,
+        );
     }
 }

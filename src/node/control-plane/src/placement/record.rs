@@ -40,7 +40,12 @@ impl PlacementEvent {
     pub fn new(ts: Timestamp, decision: &PlacementDecision) -> Self {
         let action = decision.action.to_string();
         let reason = decision.reason.to_string();
-        Self { ts, shard: decision.shard, action, reason }
+        Self {
+            ts,
+            shard: decision.shard,
+            action,
+            reason,
+        }
     }
 }
 
@@ -57,7 +62,10 @@ impl PlacementRecord {
     }
 
     pub(super) fn report_request(&self, nodes: &[NodeRecord]) -> calls::ReportRequest {
-        calls::ReportRequest { nodes: nodes.to_vec(), removed: self.removed.iter().copied().collect() }
+        calls::ReportRequest {
+            nodes: nodes.to_vec(),
+            removed: self.removed.iter().copied().collect(),
+        }
     }
 
     /// Removes a node that has no replicas left.
@@ -69,8 +77,13 @@ impl PlacementRecord {
     /// Adds an event. Ignores it if the last event of the shard has the same action and is younger than
     /// [`REPEATED_MS`]: the action has then probably failed, and is being repeated.
     pub fn add_event(&mut self, event: PlacementEvent) {
-        let last = self.events.iter().rev().find(|last| last.shard == event.shard);
-        let is_recent = |last: &PlacementEvent| event.ts.ms().saturating_sub(last.ts.ms()) < REPEATED_MS;
+        let last = self
+            .events
+            .iter()
+            .rev()
+            .find(|last| last.shard == event.shard);
+        let is_recent =
+            |last: &PlacementEvent| event.ts.ms().saturating_sub(last.ts.ms()) < REPEATED_MS;
         if last.is_some_and(|last| last.action == event.action && is_recent(last)) {
             return;
         }

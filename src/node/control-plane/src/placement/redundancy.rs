@@ -32,7 +32,12 @@ kvorum_types::stored!(NewNodeRecord);
 
 /// Blocks until the record is on disk.
 pub fn set_new_node(engine: &dyn Engine, is_new_node: bool) -> Result<()> {
-    keys::write_node_record(engine, NEW_NODE, &NewNodeRecord(is_new_node), Durability::Synced)
+    keys::write_node_record(
+        engine,
+        NEW_NODE,
+        &NewNodeRecord(is_new_node),
+        Durability::Synced,
+    )
 }
 
 pub fn is_new_node(engine: &dyn Engine) -> Result<bool> {
@@ -50,11 +55,16 @@ impl PlacementDriver {
         let cluster_report = &kept.cluster_report;
         // Such a cluster report may be from before the node has replaced another one.
         if cluster_report.node(node).is_none() {
-            return Err(Error::unavailable(format!("node {node} was not part of the last cluster report")));
+            return Err(Error::unavailable(format!(
+                "node {node} was not part of the last cluster report"
+            )));
         }
-        Ok(Redundancy::assess(&cluster_report.view, &kept.record.policy, node, |voter, shard| {
-            cluster_report.serves(voter, shard)
-        }))
+        Ok(Redundancy::assess(
+            &cluster_report.view,
+            &kept.record.policy,
+            node,
+            |voter, shard| cluster_report.serves(voter, shard),
+        ))
     }
 }
 
@@ -65,8 +75,8 @@ pub async fn run(member: Weak<Member>, engine: SharedEngine) {
     let mut max_age = Duration::ZERO;
     while let Some(member) = member.upgrade() {
         let refreshed = refresh(&member, &engine, max_age).await;
-        let refreshed =
-            refreshed.inspect_err(|error| tracing::debug!(%error, "can't check the replicas of this node"));
+        let refreshed = refreshed
+            .inspect_err(|error| tracing::debug!(%error, "can't check the replicas of this node"));
         let is_settled = member.is_removed() || (refreshed.is_ok() && problem(&member).is_none());
         drop(member);
         if is_settled {
@@ -80,7 +90,9 @@ pub async fn run(member: Weak<Member>, engine: SharedEngine) {
 }
 
 async fn refresh(member: &Member, engine: &SharedEngine, max_age: Duration) -> Result<()> {
-    let mut redundancy = member.call_system_leader(calls::REDUNDANCY, &(member.record.id, max_age)).await?;
+    let mut redundancy = member
+        .call_system_leader(calls::REDUNDANCY, &(member.record.id, max_age))
+        .await?;
     redundancy.owed.retain(|shard| !has_voter(member, *shard));
     // The replica may have moved away since the cluster report.
     if max_age == Duration::MAX && !redundancy.owed.is_empty() {
@@ -88,7 +100,10 @@ async fn refresh(member: &Member, engine: &SharedEngine, max_age: Duration) -> R
     }
     if redundancy.under_replicated.is_none() && member.redundancy.lock().is_new_node {
         let engine = engine.clone();
-        task::run_blocking("storing the state of the node", move || set_new_node(&*engine, false)).await?;
+        task::run_blocking("storing the state of the node", move || {
+            set_new_node(&*engine, false)
+        })
+        .await?;
         member.redundancy.lock().is_new_node = false;
     }
     member.redundancy.lock().last = Some((redundancy, Instant::now()));
@@ -97,17 +112,22 @@ async fn refresh(member: &Member, engine: &SharedEngine, max_age: Duration) -> R
 
 /// Whether the node has a voting replica. Such a replica reports its problems itself.
 fn has_voter(member: &Member, shard: ShardId) -> bool {
-    member
-        .multiraft()
-        .group(shard)
-        .is_some_and(|group| group.state().descriptor.replicas.contains(&member.record.id))
+    member.multiraft().group(shard).is_some_and(|group| {
+        group
+            .state()
+            .descriptor
+            .replicas
+            .contains(&member.record.id)
+    })
 }
 
 /// Returns the problem of a node that lacks a replica, or doesn't know yet whether it does.
 pub fn problem(member: &Member) -> Option<Problem> {
     let state = member.redundancy.lock();
-    let under_replicated =
-        state.last.as_ref().and_then(|(redundancy, _)| redundancy.under_replicated.as_ref());
+    let under_replicated = state
+        .last
+        .as_ref()
+        .and_then(|(redundancy, _)| redundancy.under_replicated.as_ref());
     let message = match (&state.last, under_replicated) {
         (None, _) if member.multiraft().peers().ids().is_empty() => return None,
         (None, _) => "the node doesn't know yet which replicas it should have".to_owned(),
@@ -118,12 +138,19 @@ pub fn problem(member: &Member) -> Option<Problem> {
             under_replicated.message.clone()
         }
         (Some((redundancy, _)), _) => {
-            let shard = redundancy.owed.iter().find(|shard| !has_voter(member, **shard))?;
+            let shard = redundancy
+                .owed
+                .iter()
+                .find(|shard| !has_voter(member, **shard))?;
             format!("the node lacks its replica of shard {shard}")
         }
     };
     let fix = under_replicated.and_then(|under_replicated| under_replicated.obstacle.as_deref());
-    Some(Problem::new(ProblemKind::CatchingUp, message, fix.unwrap_or(crate::replica_problems::WAIT_FIX)))
+    Some(Problem::new(
+        ProblemKind::CatchingUp,
+        message,
+        fix.unwrap_or(crate::replica_problems::WAIT_FIX),
+    ))
 }
 
 /// Returns how many more nodes can fail before some shard loses its majority, or `None` if this is unknown.
@@ -134,23 +161,41 @@ pub fn tolerated_failures(member: &Member) -> Option<u32> {
     let full = full_disks
         .iter()
         .filter(|(node, _)| redundancy.running.contains(node) && !failed_since.contains(node));
-    Some(redundancy.tolerated_failures.saturating_sub((failed_since.len() + full.count()) as u32))
+    Some(
+        redundancy
+            .tolerated_failures
+            .saturating_sub((failed_since.len() + full.count()) as u32),
+    )
 }
 
 /// Returns whether every shard would keep its majority without this node, and otherwise the reason. Returns `None` if
 /// this is unknown.
 pub fn check_stop(member: &Member) -> Option<std::result::Result<(), String>> {
     let (redundancy, failed_since) = recent_answer(member)?;
-    let has_failed = || failed_since.first().map(|node| format!("node {node} has just stopped replying"));
-    Some(redundancy.stop_obstacle.or_else(has_failed).map_or(Ok(()), Err))
+    let has_failed = || {
+        failed_since
+            .first()
+            .map(|node| format!("node {node} has just stopped replying"))
+    };
+    Some(
+        redundancy
+            .stop_obstacle
+            .or_else(has_failed)
+            .map_or(Ok(()), Err),
+    )
 }
 
 /// Returns the driver's last answer unless it is outdated, and the nodes that have become silent since then.
 fn recent_answer(member: &Member) -> Option<(Redundancy, Vec<NodeId>)> {
     let silent = member.multiraft().health().silent_nodes;
     let state = member.redundancy.lock();
-    let (redundancy, _) =
-        state.last.as_ref().filter(|(_, received)| received.elapsed() < INTERVAL + TIMEOUT)?;
-    let failed_since = silent.into_iter().filter(|node| redundancy.running.contains(node)).collect();
+    let (redundancy, _) = state
+        .last
+        .as_ref()
+        .filter(|(_, received)| received.elapsed() < INTERVAL + TIMEOUT)?;
+    let failed_since = silent
+        .into_iter()
+        .filter(|node| redundancy.running.contains(node))
+        .collect();
     Some((redundancy.clone(), failed_since))
 }

@@ -11,9 +11,16 @@ use kvorum_protocol::{convert, v1};
 use kvorum_types::NodeId;
 
 /// Describes the placement, without the next steps.
-pub fn report_to_proto(cluster_report: &ClusterReport, record: &PlacementRecord) -> v1::GetPlacementReply {
+pub fn report_to_proto(
+    cluster_report: &ClusterReport,
+    record: &PlacementRecord,
+) -> v1::GetPlacementReply {
     let is_moving = |shard| is_move_unfinished(&cluster_report.view, &record.policy, shard);
-    let changing = cluster_report.view.shards.iter().filter(|shard| shard.is_changing || is_moving(shard));
+    let changing = cluster_report
+        .view
+        .shards
+        .iter()
+        .filter(|shard| shard.is_changing || is_moving(shard));
     v1::GetPlacementReply {
         nodes: placed_nodes(cluster_report),
         settings: Some(settings_to_proto(&record.policy)),
@@ -46,9 +53,13 @@ fn copies(cluster_report: &ClusterReport) -> Vec<v1::ShardCopy> {
 }
 
 fn placed_shards(cluster_report: &ClusterReport) -> Vec<v1::PlacedShard> {
-    let led = cluster_report.reports.values().flat_map(|report| &report.led);
-    let errors: HashMap<_, _> =
-        led.filter_map(|led| Some((led.descriptor.id, led.last_error.as_ref()?))).collect();
+    let led = cluster_report
+        .reports
+        .values()
+        .flat_map(|report| &report.led);
+    let errors: HashMap<_, _> = led
+        .filter_map(|led| Some((led.descriptor.id, led.last_error.as_ref()?)))
+        .collect();
     let ids = |nodes: &[NodeId]| nodes.iter().map(|node| node.0).collect();
     let placed = |shard: &PlacementShard| {
         let range = cluster_report.ranges.get(&shard.id)?;
@@ -62,10 +73,18 @@ fn placed_shards(cluster_report: &ClusterReport) -> Vec<v1::PlacedShard> {
             size_bytes: shard.bytes,
             requests_per_s: shard.requests_per_s,
             paused: shard.failed.is_some_and(|failed| failed.is_recent),
-            last_error: errors.get(&shard.id).map(ToString::to_string).unwrap_or_default(),
+            last_error: errors
+                .get(&shard.id)
+                .map(ToString::to_string)
+                .unwrap_or_default(),
         })
     };
-    cluster_report.view.shards.iter().filter_map(placed).collect()
+    cluster_report
+        .view
+        .shards
+        .iter()
+        .filter_map(placed)
+        .collect()
 }
 
 fn placed_nodes(cluster_report: &ClusterReport) -> Vec<v1::PlacedNode> {
@@ -80,8 +99,14 @@ fn placed_nodes(cluster_report: &ClusterReport) -> Vec<v1::PlacedNode> {
             OperatorState::Lost => v1::NodeState::Lost,
         }
         .into(),
-        replicas: shards.iter().filter(|shard| shard.voters.contains(&node.id)).count() as u32,
-        leaders: shards.iter().filter(|shard| shard.leader == Some(node.id)).count() as u32,
+        replicas: shards
+            .iter()
+            .filter(|shard| shard.voters.contains(&node.id))
+            .count() as u32,
+        leaders: shards
+            .iter()
+            .filter(|shard| shard.leader == Some(node.id))
+            .count() as u32,
         down_ms: node.down_ms,
         store_bytes: node.store_bytes,
         capacity_bytes: node.capacity_bytes,
@@ -109,6 +134,18 @@ pub fn step_to_proto(decision: &PlacementDecision) -> v1::PlacementStep {
 }
 
 fn event_to_proto(event: &PlacementEvent) -> v1::PlacementEvent {
-    let PlacementEvent { ts, shard, action, reason } = event.clone();
-    v1::PlacementEvent { ts: ts.0, step: Some(v1::PlacementStep { shard: shard.0, action, reason }) }
+    let PlacementEvent {
+        ts,
+        shard,
+        action,
+        reason,
+    } = event.clone();
+    v1::PlacementEvent {
+        ts: ts.0,
+        step: Some(v1::PlacementStep {
+            shard: shard.0,
+            action,
+            reason,
+        }),
+    }
 }

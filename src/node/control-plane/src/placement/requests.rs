@@ -11,8 +11,8 @@ use super::driver::{DriverRound, PlacementDriver};
 use super::record::{PlacementEvent, PlacementRecord};
 use super::replies::{report_to_proto, step_to_proto};
 use kvorum_placement::{
-    OperatorState, PlacementAction, PlacementNode, PlacementPolicy, PlacementShard, check_decommission,
-    check_space, plan, plan_rebalance,
+    OperatorState, PlacementAction, PlacementNode, PlacementPolicy, PlacementShard,
+    check_decommission, check_space, plan, plan_rebalance,
 };
 use kvorum_protocol::v1::change_placement_request::What;
 use kvorum_protocol::{convert, v1};
@@ -32,8 +32,14 @@ impl PlacementDriver {
         let round = self.begin_round(TIMEOUT)?;
         let record = round.read_record().await?;
         let cluster_report = round.collect_report(&record).await?;
-        let next = plan(&cluster_report.view, &record.policy).iter().map(step_to_proto).collect();
-        Ok(Protobuf(v1::GetPlacementReply { next, ..report_to_proto(&cluster_report, &record) }))
+        let next = plan(&cluster_report.view, &record.policy)
+            .iter()
+            .map(step_to_proto)
+            .collect();
+        Ok(Protobuf(v1::GetPlacementReply {
+            next,
+            ..report_to_proto(&cluster_report, &record)
+        }))
     }
 
     /// Returns the last cluster report and its time, or `None` if the caller already has it.
@@ -41,8 +47,16 @@ impl PlacementDriver {
         self: Arc<Self>,
         known_unix_ms: u64,
     ) -> Result<Option<(u64, Protobuf<v1::GetPlacementReply>)>> {
-        let last = self.begin_round(TIMEOUT)?.last_report(Duration::MAX).await?;
-        let reply = || (last.unix_ms, Protobuf(report_to_proto(&last.cluster_report, &last.record)));
+        let last = self
+            .begin_round(TIMEOUT)?
+            .last_report(Duration::MAX)
+            .await?;
+        let reply = || {
+            (
+                last.unix_ms,
+                Protobuf(report_to_proto(&last.cluster_report, &last.record)),
+            )
+        };
         Ok((last.unix_ms != known_unix_ms).then(reply))
     }
 
@@ -64,10 +78,20 @@ impl PlacementDriver {
         }
         let send = |command| send_and_record(&round, &cluster_report, command, request.dry_run);
         let next = match request.what {
-            None => return Err(Error::invalid("the request has no change: set one of its fields")),
-            Some(What::MoveReplica(wanted)) => vec![send(check_move(&cluster_report, &wanted)?).await?],
-            Some(What::SplitShard(wanted)) => vec![send(check_split(&cluster_report, wanted)?).await?],
-            Some(What::MergeShard(wanted)) => vec![send(check_merge(&cluster_report, wanted.shard)?).await?],
+            None => {
+                return Err(Error::invalid(
+                    "the request has no change: set one of its fields",
+                ));
+            }
+            Some(What::MoveReplica(wanted)) => {
+                vec![send(check_move(&cluster_report, &wanted)?).await?]
+            }
+            Some(What::SplitShard(wanted)) => {
+                vec![send(check_split(&cluster_report, wanted)?).await?]
+            }
+            Some(What::MergeShard(wanted)) => {
+                vec![send(check_merge(&cluster_report, wanted.shard)?).await?]
+            }
             Some(What::Rebalance(v1::Rebalance {})) => {
                 let decisions = plan_rebalance(&cluster_report.view, &record.policy);
                 let next = decisions.iter().map(step_to_proto).collect();
@@ -80,11 +104,17 @@ impl PlacementDriver {
                 let policy = change_policy(record.policy, &settings)?;
                 if !request.dry_run {
                     let update = |old: PlacementRecord, _| {
-                        Ok(PlacementRecord { policy: change_policy(old.policy, &settings)?, ..old })
+                        Ok(PlacementRecord {
+                            policy: change_policy(old.policy, &settings)?,
+                            ..old
+                        })
                     };
                     round.change_record(&update).await?;
                 }
-                plan(&cluster_report.view, &policy).iter().map(step_to_proto).collect()
+                plan(&cluster_report.view, &policy)
+                    .iter()
+                    .map(step_to_proto)
+                    .collect()
             }
             Some(What::NodeState(wanted)) => {
                 let (node, state) = check_node_state(&cluster_report, &record, &wanted)?;
@@ -98,10 +128,18 @@ impl PlacementDriver {
                     };
                     round.change_record(&update).await?;
                 }
-                if let Some(known) = cluster_report.view.nodes.iter_mut().find(|known| known.id == node) {
+                if let Some(known) = cluster_report
+                    .view
+                    .nodes
+                    .iter_mut()
+                    .find(|known| known.id == node)
+                {
                     known.state = state;
                 }
-                plan(&cluster_report.view, &record.policy).iter().map(step_to_proto).collect()
+                plan(&cluster_report.view, &record.policy)
+                    .iter()
+                    .map(step_to_proto)
+                    .collect()
             }
         };
         Ok(Protobuf(v1::ChangePlacementReply { next }))
@@ -122,7 +160,12 @@ async fn send_and_record(
     if !dry_run {
         round.send_command(cluster_report, command).await?;
         let update = |mut record: PlacementRecord, ts| {
-            record.add_event(PlacementEvent { ts, shard, action: action.clone(), reason: reason.to_owned() });
+            record.add_event(PlacementEvent {
+                ts,
+                shard,
+                action: action.clone(),
+                reason: reason.to_owned(),
+            });
             Ok(record)
         };
         // The change has begun, so don't report an error if only its event can't be stored.
@@ -130,7 +173,11 @@ async fn send_and_record(
             tracing::warn!(%error, "can't store the event of a change");
         }
     }
-    Ok(v1::PlacementStep { shard: shard.0, action, reason: reason.to_owned() })
+    Ok(v1::PlacementStep {
+        shard: shard.0,
+        action,
+        reason: reason.to_owned(),
+    })
 }
 
 fn refuse<T>(why: String) -> Result<T> {
@@ -138,9 +185,16 @@ fn refuse<T>(why: String) -> Result<T> {
 }
 
 fn find_shard(cluster_report: &ClusterReport, id: u64) -> Result<&PlacementShard> {
-    let shard = cluster_report.view.shards.iter().find(|shard| shard.id.0 == id);
-    shard
-        .ok_or_else(|| Error::invalid(format!("shard {id} does not exist; `kvorum status` lists all shards")))
+    let shard = cluster_report
+        .view
+        .shards
+        .iter()
+        .find(|shard| shard.id.0 == id);
+    shard.ok_or_else(|| {
+        Error::invalid(format!(
+            "shard {id} does not exist; `kvorum status` lists all shards"
+        ))
+    })
 }
 
 /// Checks that the replicas of a shard aren't being changed.
@@ -150,7 +204,10 @@ fn check_unchanging(shard: &PlacementShard) -> Result<()> {
     }
     Err(Error::new(
         ErrorKind::Conflict,
-        format!("shard {} is being changed. Nothing was done: retry later", shard.id),
+        format!(
+            "shard {} is being changed. Nothing was done: retry later",
+            shard.id
+        ),
     ))
 }
 
@@ -161,7 +218,9 @@ fn check_split(cluster_report: &ClusterReport, wanted: v1::SplitShard) -> Result
     cluster_report.leader(shard.id)?;
     let range = &cluster_report.ranges[&shard.id];
     if cluster_report.view.shards.len() >= MAX_SHARDS {
-        return refuse(format!("the cluster already has {MAX_SHARDS} shards, which is the limit"));
+        return refuse(format!(
+            "the cluster already has {MAX_SHARDS} shards, which is the limit"
+        ));
     }
     // The size is 0 if all rows are still in memory. It then doesn't show whether the shard has grown since
     // the last search for a split key.
@@ -171,7 +230,10 @@ fn check_split(cluster_report: &ClusterReport, wanted: v1::SplitShard) -> Result
             shard.id
         ));
     }
-    if let Some(at) = split_at.as_ref().filter(|at| !range.contains(at) || **at == range.start) {
+    if let Some(at) = split_at
+        .as_ref()
+        .filter(|at| !range.contains(at) || **at == range.start)
+    {
         return refuse(format!(
             "shard {} can't be split at {}: choose a key inside the shard's range that is not its first key; \
              `kvorum status` shows the range",
@@ -180,7 +242,12 @@ fn check_split(cluster_report: &ClusterReport, wanted: v1::SplitShard) -> Result
         ));
     }
     check_unchanging(shard)?;
-    Ok(PlacementCommand { shard: shard.id, action: PlacementAction::Split, split_at, by_operator: true })
+    Ok(PlacementCommand {
+        shard: shard.id,
+        action: PlacementAction::Split,
+        split_at,
+        by_operator: true,
+    })
 }
 
 /// Checks a request to merge a shard with its right neighbour. The leader of the neighbour carries it out.
@@ -194,21 +261,29 @@ fn check_merge(cluster_report: &ClusterReport, id: u64) -> Result<PlacementComma
     };
     let follows = |shard: &&PlacementShard| cluster_report.ranges[&shard.id].start == *end;
     let Some(right) = cluster_report.view.shards.iter().find(follows) else {
-        return Err(Error::unavailable(format!("the shard after shard {id} is unknown: retry later")));
+        return Err(Error::unavailable(format!(
+            "the shard after shard {id} is unknown: retry later"
+        )));
     };
     for shard in [left, right] {
         cluster_report.leader(shard.id)?;
         check_unchanging(shard)?;
     }
     let only_in = |a: &PlacementShard, b: &PlacementShard| -> Option<NodeId> {
-        a.voters.iter().copied().find(|node| !b.voters.contains(node))
+        a.voters
+            .iter()
+            .copied()
+            .find(|node| !b.voters.contains(node))
     };
     let from = only_in(right, left);
     let to = only_in(left, right);
     if from.is_some() || to.is_some() {
         let how = match (from, to) {
             (Some(from), Some(to)) => {
-                format!("move a replica (`kvorum cluster move {} --from {from} --to {to}`)", right.id)
+                format!(
+                    "move a replica (`kvorum cluster move {} --from {from} --to {to}`)",
+                    right.id
+                )
             }
             _ => "wait until both have the same number of replicas".to_owned(),
         };
@@ -220,18 +295,30 @@ fn check_merge(cluster_report: &ClusterReport, id: u64) -> Result<PlacementComma
             right.voters.iter().join(", ")
         ));
     }
-    let is_down = |node: &&NodeId| cluster_report.node(**node).is_some_and(|node| node.down_ms.is_some());
+    let is_down = |node: &&NodeId| {
+        cluster_report
+            .node(**node)
+            .is_some_and(|node| node.down_ms.is_some())
+    };
     if let Some(node) = right.voters.iter().find(is_down) {
         return refuse(format!(
             "node {node} is down. All nodes with replicas of the two shards must be running for a merge"
         ));
     }
     let action = PlacementAction::Merge { into: left.id };
-    Ok(PlacementCommand { shard: right.id, action, split_at: None, by_operator: true })
+    Ok(PlacementCommand {
+        shard: right.id,
+        action,
+        split_at: None,
+        by_operator: true,
+    })
 }
 
 /// Checks a request to move a replica.
-fn check_move(cluster_report: &ClusterReport, wanted: &v1::MoveReplica) -> Result<PlacementCommand> {
+fn check_move(
+    cluster_report: &ClusterReport,
+    wanted: &v1::MoveReplica,
+) -> Result<PlacementCommand> {
     let from = NodeId(wanted.from);
     let to = NodeId(wanted.to);
     let shard = find_shard(cluster_report, wanted.shard)?;
@@ -243,14 +330,23 @@ fn check_move(cluster_report: &ClusterReport, wanted: &v1::MoveReplica) -> Resul
         ));
     }
     if shard.voters.contains(&to) {
-        return refuse(format!("shard {} already has a replica on node {to}", shard.id));
+        return refuse(format!(
+            "shard {} already has a replica on node {to}",
+            shard.id
+        ));
     }
     let target = find_node(cluster_report, to)?;
     if target.state != OperatorState::Active {
-        return refuse(format!("node {to} is {} and receives no replicas", target.state));
+        return refuse(format!(
+            "node {to} is {} and receives no replicas",
+            target.state
+        ));
     }
     if let Some(down_ms) = target.down_ms {
-        return refuse(format!("node {to} has not replied for {} s", down_ms.div_ceil(1000)));
+        return refuse(format!(
+            "node {to} has not replied for {} s",
+            down_ms.div_ceil(1000)
+        ));
     }
     check_unchanging(shard)?;
     check_space(target, shard)?;
@@ -261,8 +357,16 @@ fn check_move(cluster_report: &ClusterReport, wanted: &v1::MoveReplica) -> Resul
             shard.id
         ));
     }
-    let action = PlacementAction::ChangeReplicas { add: Some(to), remove: Some(from) };
-    Ok(PlacementCommand { shard: shard.id, action, split_at: None, by_operator: true })
+    let action = PlacementAction::ChangeReplicas {
+        add: Some(to),
+        remove: Some(from),
+    };
+    Ok(PlacementCommand {
+        shard: shard.id,
+        action,
+        split_at: None,
+        by_operator: true,
+    })
 }
 
 /// Checks a request to change the state of a node.
@@ -278,13 +382,17 @@ fn check_node_state(
         Ok(v1::NodeState::Decommissioning) => OperatorState::Decommissioning,
         Ok(v1::NodeState::Lost) => OperatorState::Lost,
         Ok(v1::NodeState::Unspecified) | Err(_) => {
-            return Err(Error::invalid(format!("{} is not a state of a node", wanted.state)));
+            return Err(Error::invalid(format!(
+                "{} is not a state of a node",
+                wanted.state
+            )));
         }
     };
     let known = find_node(cluster_report, node)?;
     // A node that is marked as lost can get another state only while it is running. A running node still has
     // its data: when a node connects, the other nodes check that it has the same data directory as before.
-    if known.state == OperatorState::Lost && state != OperatorState::Lost && known.down_ms.is_some() {
+    if known.state == OperatorState::Lost && state != OperatorState::Lost && known.down_ms.is_some()
+    {
         return Err(Error::invalid(format!(
             "the data of node {node} is recorded as lost, so the node can't become {state}. Start it with an empty \
              data directory: it then joins as a new node"
@@ -307,7 +415,9 @@ fn check_node_state(
     }
     if let Some(down_ms) = known.down_ms.filter(|_| state == OperatorState::Draining) {
         let down_s = down_ms.div_ceil(1000);
-        return refuse(format!("node {node} has not replied for {down_s} s, so it can't hand over shards"));
+        return refuse(format!(
+            "node {node} has not replied for {down_s} s, so it can't hand over shards"
+        ));
     }
     if state == OperatorState::Decommissioning {
         check_decommission(&cluster_report.view, &record.policy, node)?;
@@ -318,13 +428,18 @@ fn check_node_state(
 fn find_node(cluster_report: &ClusterReport, id: NodeId) -> Result<&PlacementNode> {
     let Some(node) = cluster_report.node(id) else {
         let known = cluster_report.nodes.iter().map(|node| node.id).join(", ");
-        return refuse(format!("node {id} does not exist: the cluster has nodes {known}"));
+        return refuse(format!(
+            "node {id} does not exist: the cluster has nodes {known}"
+        ));
     };
     Ok(node)
 }
 
 /// Returns a copy of the policy with the changes from a request.
-fn change_policy(old: PlacementPolicy, settings: &v1::PlacementSettings) -> Result<PlacementPolicy> {
+fn change_policy(
+    old: PlacementPolicy,
+    settings: &v1::PlacementSettings,
+) -> Result<PlacementPolicy> {
     let policy = PlacementPolicy {
         replicas: settings.replicas.unwrap_or(old.replicas),
         grace_ms: settings.grace_ms.unwrap_or(old.grace_ms),

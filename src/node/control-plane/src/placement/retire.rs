@@ -34,11 +34,21 @@ impl PlacementDriver {
     }
 }
 
-fn check(cluster_report: &ClusterReport, record: &PlacementRecord, node: &NodeRecord) -> Result<()> {
+fn check(
+    cluster_report: &ClusterReport,
+    record: &PlacementRecord,
+    node: &NodeRecord,
+) -> Result<()> {
     let id = node.id;
-    let is_intact = |node: NodeId| cluster_report.reports.get(&node).is_some_and(|report| !report.is_damaged);
-    let is_same =
-        |known: &NodeRecord| (known.id, known.store, &known.grpc_addr) == (id, node.store, &node.grpc_addr);
+    let is_intact = |node: NodeId| {
+        cluster_report
+            .reports
+            .get(&node)
+            .is_some_and(|report| !report.is_damaged)
+    };
+    let is_same = |known: &NodeRecord| {
+        (known.id, known.store, &known.grpc_addr) == (id, node.store, &node.grpc_addr)
+    };
     if is_intact(id) || !cluster_report.nodes.iter().any(is_same) {
         return Err(Error::denied(format!(
             "the cluster has no damaged node {id} at {}. Start the node with an empty data directory",
@@ -50,14 +60,24 @@ fn check(cluster_report: &ClusterReport, record: &PlacementRecord, node: &NodeRe
             "changes of replicas are paused. Run `kvorum cluster settings --max-moves 2`",
         ));
     }
-    let mut shards = cluster_report.view.shards.iter().filter(|shard| shard.voters.contains(&id));
+    let mut shards = cluster_report
+        .view
+        .shards
+        .iter()
+        .filter(|shard| shard.voters.contains(&id));
     let obstacle = cluster_report.stop_obstacle(id).or_else(|| {
         let shard = shards.find(|shard| !shard.leader.is_some_and(is_intact))?;
         Some(format!("shard {} has no leader with intact data", shard.id))
     });
     // A quarantined node has nothing to lose.
-    let serves = cluster_report.reports.get(&id).is_some_and(|report| !report.serving.is_empty());
-    let obstacle =
-        obstacle.or_else(|| kvorum_placement::rebuild_obstacle(&cluster_report.view, id).filter(|_| serves));
-    obstacle.map_or(Ok(()), |obstacle| Err(Error::new(ErrorKind::Conflict, obstacle)))
+    let serves = cluster_report
+        .reports
+        .get(&id)
+        .is_some_and(|report| !report.serving.is_empty());
+    let obstacle = obstacle.or_else(|| {
+        kvorum_placement::rebuild_obstacle(&cluster_report.view, id).filter(|_| serves)
+    });
+    obstacle.map_or(Ok(()), |obstacle| {
+        Err(Error::new(ErrorKind::Conflict, obstacle))
+    })
 }

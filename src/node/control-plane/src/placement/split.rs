@@ -37,9 +37,12 @@ pub async fn key_at(replica: &Replica, percent: u64) -> Result<Option<Bytes>> {
     let engine = replica.group().engine().clone();
     let search = move || {
         let (state, view) = data.state_and_view(|_| true)?;
-        shard::split_key_for_size(&*view, &state.descriptor.range, percent as f64 / 100.0, &|keys| {
-            mvcc::approximate_bytes(&*engine, keys)
-        })
+        shard::split_key_for_size(
+            &*view,
+            &state.descriptor.range,
+            percent as f64 / 100.0,
+            &|keys| mvcc::approximate_bytes(&*engine, keys),
+        )
     };
     run_blocking("the search for a split key", search).await
 }
@@ -51,16 +54,36 @@ pub async fn key_at(replica: &Replica, percent: u64) -> Result<Option<Bytes>> {
 ///
 /// `Invalid` if the shard can't be split at this key. `Conflict` if its replicas are being changed. `Moved`
 /// if this node doesn't lead the shard. `Undetermined` if the shard may have been split.
-pub async fn split(member: &Member, replica: &Arc<Replica>, at: Bytes, by_operator: bool) -> Result<ShardId> {
-    let id =
-        ShardId(ID_OFFSET + member.increment(keyspace::SPLIT_COUNTER, "the counter for shard IDs").await?);
+pub async fn split(
+    member: &Member,
+    replica: &Arc<Replica>,
+    at: Bytes,
+    by_operator: bool,
+) -> Result<ShardId> {
+    let id = ShardId(
+        ID_OFFSET
+            + member
+                .increment(keyspace::SPLIT_COUNTER, "the counter for shard IDs")
+                .await?,
+    );
     reached("shard_id_allocated");
     let request = member.new_request_id().await?;
-    let operation = Operation::Split { at, child: id, by_operator };
-    let new = match replica.execute(request, &operation, Instant::now() + SPLIT_TIMEOUT).await? {
+    let operation = Operation::Split {
+        at,
+        child: id,
+        by_operator,
+    };
+    let new = match replica
+        .execute(request, &operation, Instant::now() + SPLIT_TIMEOUT)
+        .await?
+    {
         Outcome::Split { child } => child,
         Outcome::Refused(refusal) => return Err(convert::refusal_to_error(&refusal)),
-        other => return Err(Error::corrupt(format!("unexpected outcome of a split: {other:?}"))),
+        other => {
+            return Err(Error::corrupt(format!(
+                "unexpected outcome of a split: {other:?}"
+            )));
+        }
     };
     reached("shard_split");
     // Add the new shard to the catalogue, unless its leader has already done so. If this fails, that leader does it
@@ -68,7 +91,12 @@ pub async fn split(member: &Member, replica: &Arc<Replica>, at: Bytes, by_operat
     let key = keyspace::shard_record(&new.range.start);
     let value = Some(codec::encode(&new).into());
     if let Err(error) = member
-        .write_system(Operation::CompareAndSwap { key, expect: Expect::Absent, value, expiry: Expiry::Never })
+        .write_system(Operation::CompareAndSwap {
+            key,
+            expect: Expect::Absent,
+            value,
+            expiry: Expiry::Never,
+        })
         .await
     {
         tracing::debug!(shard = %id, %error, "can't add a new shard to the catalogue yet");

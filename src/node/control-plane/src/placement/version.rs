@@ -36,32 +36,58 @@ pub async fn raise(
     cluster_report: &mut ClusterReport,
 ) {
     // `None` is less than any version.
-    let common = cluster_report.nodes.iter().map(|node| cluster_report.max_version(node.id)).min().flatten();
-    let Some(version) = common.filter(|common| *common > cluster_report.view.version) else { return };
+    let common = cluster_report
+        .nodes
+        .iter()
+        .map(|node| cluster_report.max_version(node.id))
+        .min()
+        .flatten();
+    let Some(version) = common.filter(|common| *common > cluster_report.view.version) else {
+        return;
+    };
     let raised = async {
-        let store = |node| calls::STORE_VERSION.send(member.multiraft(), node, &version, STORE_TIMEOUT);
+        let store =
+            |node| calls::STORE_VERSION.send(member.multiraft(), node, &version, STORE_TIMEOUT);
         try_join_all(cluster_report.nodes.iter().map(|node| store(node.id))).await?;
         let system = records.reads.replica.group();
         system.ensure_leader().await?;
-        let is_known =
-            |id| record.removed.contains(&id) || cluster_report.nodes.iter().any(|node| node.id == id);
-        if let Some(new) = cluster_map::registry(system)?.iter().find(|node| !is_known(node.id)) {
-            return Err(Error::unavailable(format!("node {} has just joined", new.id)));
+        let is_known = |id| {
+            record.removed.contains(&id) || cluster_report.nodes.iter().any(|node| node.id == id)
+        };
+        if let Some(new) = cluster_map::registry(system)?
+            .iter()
+            .find(|node| !is_known(node.id))
+        {
+            return Err(Error::unavailable(format!(
+                "node {} has just joined",
+                new.id
+            )));
         }
         let raise = |old: Option<ClusterVersion>, _| Ok(old.max(Some(version)));
-        records.change(&keyspace::CLUSTER_VERSION.into(), "the cluster version", raise).await.map(drop)
+        records
+            .change(
+                &keyspace::CLUSTER_VERSION.into(),
+                "the cluster version",
+                raise,
+            )
+            .await
+            .map(drop)
     };
     match raised.await {
         Ok(()) => {
             tracing::info!(%version, "raised the cluster version");
             cluster_report.view.version = version;
         }
-        Err(error) => tracing::info!(%version, %error, "can't raise the cluster version yet; retrying"),
+        Err(error) => {
+            tracing::info!(%version, %error, "can't raise the cluster version yet; retrying")
+        }
     }
 }
 
 /// Answers [`calls::STORE_VERSION`].
 pub async fn answer_store(member: Arc<Member>, version: ClusterVersion) -> Result<()> {
     let stored = member.multiraft().version().clone();
-    run_blocking("storing the cluster version", move || stored.raise(version)).await.map(drop)
+    run_blocking("storing the cluster version", move || stored.raise(version))
+        .await
+        .map(drop)
 }

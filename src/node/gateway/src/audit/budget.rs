@@ -35,7 +35,12 @@ pub(super) struct AuditBudgets {
 
 impl AuditBudgets {
     pub(super) fn new(caller_rate: ByteRate, total_rate: ByteRate) -> Self {
-        Self { caller_rate, callers: HashMap::new(), total: total_rate.limiter(), refused: BTreeMap::new() }
+        Self {
+            caller_rate,
+            callers: HashMap::new(),
+            total: total_rate.limiter(),
+            refused: BTreeMap::new(),
+        }
     }
 
     /// Takes the size of an entry from the budgets. If they don't suffice, counts the entry and returns false.
@@ -43,19 +48,27 @@ impl AuditBudgets {
         let size_bytes = u32::try_from(size_bytes).unwrap_or(u32::MAX);
         let has_own = self.callers.len() < MAX_CALLERS || self.callers.contains_key(caller);
         let name = if has_own { caller } else { OTHERS };
-        let own = self.callers.entry(name.to_owned()).or_insert_with(|| self.caller_rate.limiter());
+        let own = self
+            .callers
+            .entry(name.to_owned())
+            .or_insert_with(|| self.caller_rate.limiter());
         if own.check(size_bytes, now).is_ok() && self.total.take(size_bytes, now).is_ok() {
             own.reserve(size_bytes, now);
             return true;
         }
-        let is_named = self.refused.len() < MAX_SUMMARY_CALLERS || self.refused.contains_key(caller);
-        *self.refused.entry(if is_named { caller } else { OTHERS }.to_owned()).or_default() += 1;
+        let is_named =
+            self.refused.len() < MAX_SUMMARY_CALLERS || self.refused.contains_key(caller);
+        *self
+            .refused
+            .entry(if is_named { caller } else { OTHERS }.to_owned())
+            .or_default() += 1;
         false
     }
 
     /// Returns the number of entries over budget since the last call, by caller. Also forgets idle callers.
     pub(super) fn summarise(&mut self, now: Instant) -> BTreeMap<String, u64> {
-        self.callers.retain(|_, bucket| !bucket.fill_time(now).is_zero());
+        self.callers
+            .retain(|_, bucket| !bucket.fill_time(now).is_zero());
         std::mem::take(&mut self.refused)
     }
 }
@@ -68,13 +81,24 @@ mod tests {
 
     #[test]
     fn a_caller_uses_only_its_own_budget_and_many_callers_only_the_total() {
-        let rate = |burst_bytes, bytes_per_s| ByteRate { burst_bytes, bytes_per_s };
+        let rate = |burst_bytes, bytes_per_s| ByteRate {
+            burst_bytes,
+            bytes_per_s,
+        };
         let mut budgets = AuditBudgets::new(rate(100, 10), rate(1000, 20));
         let now = Instant::now();
         assert_eq!((0..50).filter(|_| budgets.take("eve", 10, now)).count(), 10);
         assert!(budgets.take("ada", 10, now));
-        assert_eq!(budgets.summarise(now), BTreeMap::from([("eve".to_owned(), 40)]));
-        assert_eq!((0..10_000).filter(|n| budgets.take(&n.to_string(), 10, now)).count(), 89);
+        assert_eq!(
+            budgets.summarise(now),
+            BTreeMap::from([("eve".to_owned(), 40)])
+        );
+        assert_eq!(
+            (0..10_000)
+                .filter(|n| budgets.take(&n.to_string(), 10, now))
+                .count(),
+            89
+        );
         assert_eq!(budgets.callers.len(), MAX_CALLERS + 1);
         let later = now + Duration::from_secs(60);
         assert_eq!(budgets.summarise(later).len(), MAX_SUMMARY_CALLERS + 1);

@@ -54,8 +54,16 @@ impl AuditFile {
         lost: WriteFailurePolicy,
         summary: impl Fn() -> Option<String> + Send + 'static,
     ) -> Result<Self> {
-        let error = |error| Error::invalid(format!("can't write the audit log {}: {error}", path.display()));
-        let file = RotatingFile { path: path.to_owned(), max_bytes: MAX_FILE_BYTES };
+        let error = |error| {
+            Error::invalid(format!(
+                "can't write the audit log {}: {error}",
+                path.display()
+            ))
+        };
+        let file = RotatingFile {
+            path: path.to_owned(),
+            max_bytes: MAX_FILE_BYTES,
+        };
         file.append(b"").map_err(error)?;
         let (lines, queued) = mpsc::sync_channel(QUEUE_LINES);
         std::thread::Builder::new()
@@ -66,8 +74,9 @@ impl AuditFile {
     }
 
     pub(super) fn push(&self, line: String, on_disk: Option<oneshot::Sender<()>>) {
-        if let Err(mpsc::TrySendError::Full((line, _)) | mpsc::TrySendError::Disconnected((line, _))) =
-            self.lines.try_send((line, on_disk))
+        if let Err(
+            mpsc::TrySendError::Full((line, _)) | mpsc::TrySendError::Disconnected((line, _)),
+        ) = self.lines.try_send((line, on_disk))
         {
             self.lost.report(&line, &"the queue is full");
         }
@@ -84,8 +93,10 @@ fn write_lines(
     loop {
         let first = queued.recv_timeout(summary_at.saturating_duration_since(Instant::now()));
         let is_last = matches!(first, Err(RecvTimeoutError::Disconnected));
-        let mut batch: Vec<AuditLine> =
-            first.into_iter().chain(queued.try_iter().take(QUEUE_LINES)).collect();
+        let mut batch: Vec<AuditLine> = first
+            .into_iter()
+            .chain(queued.try_iter().take(QUEUE_LINES))
+            .collect();
         if is_last || Instant::now() >= summary_at {
             summary_at = Instant::now() + SUMMARY_INTERVAL;
             batch.extend(summary().map(|line| (line, None)));
@@ -110,16 +121,26 @@ struct RotatingFile {
 impl RotatingFile {
     /// Appends and syncs. The file is opened each time, so other tools may move it away.
     fn append(&self, lines: &[u8]) -> io::Result<()> {
-        let mut file = OpenOptions::new().create(true).append(true).mode(0o600).open(&self.path)?;
+        let mut file = OpenOptions::new()
+            .create(true)
+            .append(true)
+            .mode(0o600)
+            .open(&self.path)?;
         let size_bytes = file.metadata()?.len();
         file.write_all(lines)?;
         file.sync_data()?;
         if size_bytes == 0 {
-            let directory = self.path.parent().filter(|parent| !parent.as_os_str().is_empty());
+            let directory = self
+                .path
+                .parent()
+                .filter(|parent| !parent.as_os_str().is_empty());
             File::open(directory.unwrap_or(Path::new(".")))?.sync_all()?;
         }
         if size_bytes + lines.len() as u64 >= self.max_bytes {
-            for number in (0..OLD_FILES).rev().filter(|number| self.numbered(*number).exists()) {
+            for number in (0..OLD_FILES)
+                .rev()
+                .filter(|number| self.numbered(*number).exists())
+            {
                 fs::rename(self.numbered(number), self.numbered(number + 1))?;
             }
         }
@@ -142,10 +163,19 @@ mod tests {
     #[test]
     fn full_files_are_rotated_and_the_oldest_are_deleted() {
         let dir = tempfile::tempdir().unwrap();
-        let file = RotatingFile { path: dir.path().join("audit.log"), max_bytes: 6 };
+        let file = RotatingFile {
+            path: dir.path().join("audit.log"),
+            max_bytes: 6,
+        };
         (10..=30).for_each(|line| file.append(format!("{line}\n").as_bytes()).unwrap());
         let read = |number| fs::read_to_string(file.numbered(number)).unwrap();
-        assert_eq!([read(0), read(1), read(OLD_FILES)], ["30\n", "28\n29\n", "16\n17\n"]);
-        assert_eq!(fs::read_dir(dir.path()).unwrap().count(), 1 + OLD_FILES as usize);
+        assert_eq!(
+            [read(0), read(1), read(OLD_FILES)],
+            ["30\n", "28\n29\n", "16\n17\n"]
+        );
+        assert_eq!(
+            fs::read_dir(dir.path()).unwrap().count(),
+            1 + OLD_FILES as usize
+        );
     }
 }

@@ -33,10 +33,22 @@ const MAX_TEXT_BYTES: usize = 512;
 /// A longer action is not the path of any gRPC method.
 const MAX_ACTION_BYTES: usize = 128;
 /// With these rates, the old files cover at least three weeks.
-const USER_ACTIONS: ByteRate = ByteRate { burst_bytes: 1024 * 1024, bytes_per_s: 16 };
-const ALL_ACTIONS: ByteRate = ByteRate { burst_bytes: 16 * 1024 * 1024, bytes_per_s: 192 };
-const CALLER_DENIALS: ByteRate = ByteRate { burst_bytes: 32 * 1024, bytes_per_s: 16 };
-const ALL_DENIALS: ByteRate = ByteRate { burst_bytes: 1024 * 1024, bytes_per_s: 192 };
+const USER_ACTIONS: ByteRate = ByteRate {
+    burst_bytes: 1024 * 1024,
+    bytes_per_s: 16,
+};
+const ALL_ACTIONS: ByteRate = ByteRate {
+    burst_bytes: 16 * 1024 * 1024,
+    bytes_per_s: 192,
+};
+const CALLER_DENIALS: ByteRate = ByteRate {
+    burst_bytes: 32 * 1024,
+    bytes_per_s: 16,
+};
+const ALL_DENIALS: ByteRate = ByteRate {
+    burst_bytes: 1024 * 1024,
+    bytes_per_s: 192,
+};
 
 /// The audit log of a node. The default records nothing. Cheap to clone.
 #[derive(Clone, Default)]
@@ -59,11 +71,18 @@ impl BudgetedFile {
         let counted = budgets.clone();
         let summary = move || {
             let omitted = counted.lock().summarise(Instant::now());
-            let line =
-                || format!("{}\n", json!({ "time": now(), "action": "audit.omitted", "omitted": omitted }));
+            let line = || {
+                format!(
+                    "{}\n",
+                    json!({ "time": now(), "action": "audit.omitted", "omitted": omitted })
+                )
+            };
             (!omitted.is_empty()).then(line)
         };
-        Ok(Self { file: AuditFile::open(path, lost, summary)?, budgets })
+        Ok(Self {
+            file: AuditFile::open(path, lost, summary)?,
+            budgets,
+        })
     }
 
     fn admits(&self, caller: &str, line: &str) -> bool {
@@ -82,8 +101,16 @@ impl AuditLog {
         let denials = AuditBudgets::new(CALLER_DENIALS, ALL_DENIALS);
         Ok(Self(Some(Arc::new(AuditFiles {
             actions: BudgetedFile::open(&path, WriteFailurePolicy::Logged, actions)?,
-            excess: AuditFile::open(&sibling(&path, "-excess"), WriteFailurePolicy::Counted, || None)?,
-            denials: BudgetedFile::open(&sibling(&path, "-denied"), WriteFailurePolicy::Counted, denials)?,
+            excess: AuditFile::open(
+                &sibling(&path, "-excess"),
+                WriteFailurePolicy::Counted,
+                || None,
+            )?,
+            denials: BudgetedFile::open(
+                &sibling(&path, "-denied"),
+                WriteFailurePolicy::Counted,
+                denials,
+            )?,
         }))))
     }
 
@@ -107,14 +134,20 @@ impl AuditLog {
         target: impl Borrow<OnceLock<String>>,
         run: impl Future<Output = Result<T>>,
     ) -> Result<T> {
-        let Some(files) = &self.0 else { return run.await };
-        let mut unfinished =
-            UnfinishedAction { files, target: target.borrow(), entry: Some(entry(caller, action, "")) };
+        let Some(files) = &self.0 else {
+            return run.await;
+        };
+        let mut unfinished = UnfinishedAction {
+            files,
+            target: target.borrow(),
+            entry: Some(entry(caller, action, "")),
+        };
         let result = run.await;
         let error = result.as_ref().err();
         // After `Moved`, the client repeats the request on another node, which logs it.
-        if let Some(entry) =
-            unfinished.take_entry().filter(|_| error.is_none_or(|error| error.kind != ErrorKind::Moved))
+        if let Some(entry) = unfinished
+            .take_entry()
+            .filter(|_| error.is_none_or(|error| error.kind != ErrorKind::Moved))
         {
             let (on_disk, written) = oneshot::channel();
             files.push_action(entry, error, Some(on_disk));
@@ -130,7 +163,12 @@ impl AuditLog {
     }
 
     /// Like [`denied`](Self::denied), for an action with a target.
-    pub fn denied_for(&self, caller: &Caller, (action, target): (&str, &str), error: Error) -> Error {
+    pub fn denied_for(
+        &self,
+        caller: &Caller,
+        (action, target): (&str, &str),
+        error: Error,
+    ) -> Error {
         if error.kind != ErrorKind::Denied {
             return error;
         }
@@ -162,7 +200,9 @@ fn denied_caller(caller: &Caller, action: &str) -> String {
     match (user, caller.addr.map(|addr| addr.ip().to_canonical())) {
         (Some(user), _) => truncated(user).to_owned(),
         // A single machine can usually use all addresses of a /64 network.
-        (None, Some(IpAddr::V6(addr))) => Ipv6Addr::from_bits(addr.to_bits() >> 64 << 64).to_string(),
+        (None, Some(IpAddr::V6(addr))) => {
+            Ipv6Addr::from_bits(addr.to_bits() >> 64 << 64).to_string()
+        }
         (None, addr) => addr.map(|addr| addr.to_string()).unwrap_or_default(),
     }
 }
@@ -173,7 +213,9 @@ fn now() -> String {
 
 fn entry(caller: &Caller, action: &str, target: &str) -> Value {
     let is_plain = action.len() <= MAX_ACTION_BYTES
-        && action.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"/._- ".contains(&byte));
+        && action
+            .bytes()
+            .all(|byte| byte.is_ascii_alphanumeric() || b"/._- ".contains(&byte));
     json!({
         "time": now(),
         "user": caller.principal.name().map(truncated),
@@ -192,7 +234,10 @@ fn line(mut entry: Value, error: Option<&Error>) -> String {
 }
 
 fn truncated(text: &str) -> &str {
-    (0..=MAX_TEXT_BYTES.min(text.len())).rev().find_map(|end| text.get(..end)).unwrap_or_default()
+    (0..=MAX_TEXT_BYTES.min(text.len()))
+        .rev()
+        .find_map(|end| text.get(..end))
+        .unwrap_or_default()
 }
 
 struct UnfinishedAction<'a> {
@@ -219,10 +264,19 @@ impl Drop for UnfinishedAction<'_> {
 }
 
 impl AuditFiles {
-    fn push_action(&self, entry: Value, error: Option<&Error>, on_disk: Option<oneshot::Sender<()>>) {
+    fn push_action(
+        &self,
+        entry: Value,
+        error: Option<&Error>,
+        on_disk: Option<oneshot::Sender<()>>,
+    ) {
         let user = entry["user"].as_str().unwrap_or_default().to_owned();
         let line = line(entry, error);
-        let file = if self.actions.admits(&user, &line) { &self.actions.file } else { &self.excess };
+        let file = if self.actions.admits(&user, &line) {
+            &self.actions.file
+        } else {
+            &self.excess
+        };
         file.push(line, on_disk);
     }
 }
@@ -240,8 +294,14 @@ mod tests {
     async fn floods_use_only_the_budget_of_their_caller() {
         let dir = tempfile::tempdir().unwrap();
         let log = AuditLog::open(dir.path().join("audit.log")).unwrap();
-        let user = |name| Caller { principal: Principal::named(name), addr: None };
-        let stranger = Caller { principal: Principal::Anonymous, addr: Some(([10, 0, 0, 1], 1).into()) };
+        let user = |name| Caller {
+            principal: Principal::named(name),
+            addr: None,
+        };
+        let stranger = Caller {
+            principal: Principal::Anonymous,
+            addr: Some(([10, 0, 0, 1], 1).into()),
+        };
         let long = "x".repeat(10_000);
         for _ in 0..2_000 {
             log.denied(&stranger, &long, Error::denied("no credentials"));
@@ -249,22 +309,37 @@ mod tests {
         log.denied(&user("ada"), "put", Error::denied("no grant"));
         let eve = user("eve");
         for _ in 0..4 {
-            let actions = (0..500).map(|_| log.record(&eve, ("console.put", &long), async { Ok(()) }));
+            let actions =
+                (0..500).map(|_| log.record(&eve, ("console.put", &long), async { Ok(()) }));
             futures::future::try_join_all(actions).await.unwrap();
         }
-        log.record(&user("root"), ("role.create", "shop"), async { Ok(()) }).await.unwrap();
+        log.record(&user("root"), ("role.create", "shop"), async { Ok(()) })
+            .await
+            .unwrap();
         let (on_disk, written) = oneshot::channel();
-        log.0.as_ref().unwrap().denials.file.push("\n".into(), Some(on_disk));
+        log.0
+            .as_ref()
+            .unwrap()
+            .denials
+            .file
+            .push("\n".into(), Some(on_disk));
         let _ = written.await;
 
         let [actions, excess, denials] = ["audit.log", "audit-excess.log", "audit-denied.log"]
             .map(|name| fs::read_to_string(dir.path().join(name)).unwrap());
         assert!(
-            actions.len() < 1030 * 1024 && actions.contains("role.create") && !actions.contains("denied")
+            actions.len() < 1030 * 1024
+                && actions.contains("role.create")
+                && !actions.contains("denied")
         );
         let of_eve = |text: &str| text.matches("console.put").count();
-        assert!(of_eve(&excess) > 0 && of_eve(&actions) + of_eve(&excess) == 2_000, "no action is lost");
-        assert!(denials.len() < 36 * 1024 && denials.contains("no grant") && !denials.contains("xxx"));
+        assert!(
+            of_eve(&excess) > 0 && of_eve(&actions) + of_eve(&excess) == 2_000,
+            "no action is lost"
+        );
+        assert!(
+            denials.len() < 36 * 1024 && denials.contains("no grant") && !denials.contains("xxx")
+        );
     }
 
     #[tokio::test]
@@ -286,10 +361,18 @@ mod tests {
                     .is_none()
             );
         }
-        log.record(&Caller::THIS_NODE, ("second", "other"), async { Ok(()) }).await.unwrap();
-        let entries: Vec<Value> =
-            fs::read_to_string(path).unwrap().lines().map(|line| line.parse().unwrap()).collect();
-        let found: Value = entries.iter().map(|entry| json!([entry["target"], entry["outcome"]])).collect();
+        log.record(&Caller::THIS_NODE, ("second", "other"), async { Ok(()) })
+            .await
+            .unwrap();
+        let entries: Vec<Value> = fs::read_to_string(path)
+            .unwrap()
+            .lines()
+            .map(|line| line.parse().unwrap())
+            .collect();
+        let found: Value = entries
+            .iter()
+            .map(|entry| json!([entry["target"], entry["outcome"]]))
+            .collect();
         assert_eq!(found, json!([["shop", "undetermined"], ["other", "ok"]]));
     }
 
@@ -298,12 +381,20 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("audit.log");
         let log = AuditLog::open(path.clone()).unwrap();
-        let abandoned = log.record(&Caller::THIS_NODE, ("first", ""), std::future::pending::<Result<()>>());
+        let abandoned = log.record(
+            &Caller::THIS_NODE,
+            ("first", ""),
+            std::future::pending::<Result<()>>(),
+        );
         assert!(abandoned.now_or_never().is_none());
-        log.record(&Caller::THIS_NODE, ("second", ""), async { Ok(()) }).await.unwrap();
+        log.record(&Caller::THIS_NODE, ("second", ""), async { Ok(()) })
+            .await
+            .unwrap();
         let text = fs::read_to_string(path).unwrap();
-        let outcomes: Vec<Value> =
-            text.lines().map(|line| line.parse::<Value>().unwrap()["outcome"].take()).collect();
+        let outcomes: Vec<Value> = text
+            .lines()
+            .map(|line| line.parse::<Value>().unwrap()["outcome"].take())
+            .collect();
         assert_eq!(outcomes, ["undetermined", "ok"]);
     }
 }

@@ -6,7 +6,9 @@ use itertools::Itertools;
 
 use kvorum_access::{AccessChange, Grant, UserRecord, check_user_name};
 use kvorum_control_plane::lifecycle::NodeLifecycle;
-use kvorum_gateway::{CallRoute, Caller, GrpcMethod, GrpcService, MAX_LOGIN_BYTES, Principal, no_grants};
+use kvorum_gateway::{
+    CallRoute, Caller, GrpcMethod, GrpcService, MAX_LOGIN_BYTES, Principal, no_grants,
+};
 use kvorum_member::access::{self, PasswordAuthenticator};
 use kvorum_protocol::v1::change_access_request::What;
 use kvorum_protocol::{convert, v1};
@@ -24,14 +26,28 @@ pub fn methods() -> Vec<GrpcMethod> {
         .route(CallRoute::ANY_GRANT)
         .unary("GetCaller", |call, _: v1::GetCallerRequest| async move {
             let user = call.caller.principal.name().unwrap_or_default().to_owned();
-            let grants = call.user.permissions.grants().iter().map(grant_to_proto).collect();
+            let grants = call
+                .user
+                .permissions
+                .grants()
+                .iter()
+                .map(grant_to_proto)
+                .collect();
             charged(v1::GetCallerReply { user, grants })
         })
         .route(CallRoute::ADMIN)
-        .unary("ListAccess", |call, _: v1::ListAccessRequest| async move { call.node.list_access().await })
-        .unary("ChangeAccess", |call, request: v1::ChangeAccessRequest| async move {
-            call.node.change_access(&call.caller, request).await.map(|()| v1::ChangeAccessReply {})
+        .unary("ListAccess", |call, _: v1::ListAccessRequest| async move {
+            call.node.list_access().await
         })
+        .unary(
+            "ChangeAccess",
+            |call, request: v1::ChangeAccessRequest| async move {
+                call.node
+                    .change_access(&call.caller, request)
+                    .await
+                    .map(|()| v1::ChangeAccessReply {})
+            },
+        )
         .finish()
 }
 
@@ -48,36 +64,81 @@ fn charged<R: prost::Message>(reply: R) -> Result<R> {
 
 impl AccessService {
     pub fn new(core: Arc<NodeLifecycle>) -> Self {
-        Self { core, passwords: PasswordAuthenticator::default() }
+        Self {
+            core,
+            passwords: PasswordAuthenticator::default(),
+        }
     }
 
-    pub async fn log_in(&self, caller: &Caller, request: v1::LoginRequest) -> Result<v1::LoginReply> {
-        let v1::LoginRequest { user: name, password, lifetime_s, renew_on_use } = request;
+    pub async fn log_in(
+        &self,
+        caller: &Caller,
+        request: v1::LoginRequest,
+    ) -> Result<v1::LoginReply> {
+        let v1::LoginRequest {
+            user: name,
+            password,
+            lifetime_s,
+            renew_on_use,
+        } = request;
         let (Some(addr), true) = (caller.addr, self.core.security.uses_tls()) else {
-            return Err(Error::invalid("this node doesn't use TLS, and needs no login"));
+            return Err(Error::invalid(
+                "this node doesn't use TLS, and needs no login",
+            ));
         };
         if lifetime_s > MAX_TOKEN_LIFETIME_S {
             return Err(Error::invalid(format!(
                 "the token would be valid for {lifetime_s} s, but the limit is {MAX_TOKEN_LIFETIME_S} s (30 days)"
             )));
         }
-        let lifetime_s = if lifetime_s == 0 { DEFAULT_TOKEN_LIFETIME_S } else { lifetime_s };
-        let mut caller = Caller { principal: Principal::Anonymous, addr: Some(addr) };
+        let lifetime_s = if lifetime_s == 0 {
+            DEFAULT_TOKEN_LIFETIME_S
+        } else {
+            lifetime_s
+        };
+        let mut caller = Caller {
+            principal: Principal::Anonymous,
+            addr: Some(addr),
+        };
         let audit = &self.core.security.audit;
         check_user_name(&name)
             .map_err(|error| audit.denied(&caller, "login", Error::denied(error.message)))?;
-        caller.principal = Principal::User { name: name.as_str().into(), token: None };
+        caller.principal = Principal::User {
+            name: name.as_str().into(),
+            token: None,
+        };
         let denied = |error| audit.denied(&caller, "login", error);
-        let user = self.core.gate()?.rules.latest().await?.users.get(&name).cloned();
-        let hash = user.as_ref().and_then(|user| user.record.password_hash.clone());
-        self.passwords.verify(addr.ip(), name, password, hash).await.map_err(denied)?;
-        let user = user.ok_or_else(|| Error::corrupt("the password of an unknown user was accepted"))?;
+        let user = self
+            .core
+            .gate()?
+            .rules
+            .latest()
+            .await?
+            .users
+            .get(&name)
+            .cloned();
+        let hash = user
+            .as_ref()
+            .and_then(|user| user.record.password_hash.clone());
+        self.passwords
+            .verify(addr.ip(), name, password, hash)
+            .await
+            .map_err(denied)?;
+        let user =
+            user.ok_or_else(|| Error::corrupt("the password of an unknown user was accepted"))?;
         if user.permissions.grants().is_empty() {
             return Err(denied(no_grants(&user)));
         }
-        let lifetime = access::TokenLifetime { seconds: lifetime_s, renew_on_use };
+        let lifetime = access::TokenLifetime {
+            seconds: lifetime_s,
+            renew_on_use,
+        };
         let token = access::issue_token(&user.name, user.record.token_key, lifetime);
-        audit.record(&caller, ("login", ""), async { Ok(v1::LoginReply { token, lifetime_s }) }).await
+        audit
+            .record(&caller, ("login", ""), async {
+                Ok(v1::LoginReply { token, lifetime_s })
+            })
+            .await
     }
 
     pub async fn list(&self) -> Result<v1::ListAccessReply> {
@@ -97,25 +158,38 @@ impl AccessService {
             name: name.clone(),
             grants: grants.iter().map(grant_to_proto).collect(),
         });
-        charged(v1::ListAccessReply { users: users.collect(), roles: roles.collect() })
+        charged(v1::ListAccessReply {
+            users: users.collect(),
+            roles: roles.collect(),
+        })
     }
 
     pub async fn change(&self, caller: &Caller, request: v1::ChangeAccessRequest) -> Result<()> {
-        let what =
-            request.what.ok_or_else(|| Error::invalid("the request has no change: set one of its fields"))?;
+        let what = request
+            .what
+            .ok_or_else(|| Error::invalid("the request has no change: set one of its fields"))?;
         let change = self.change_from_proto(what).await?;
         let (action, details) = describe(&change);
         let target = format!("{} {details}", request.name);
         let member = self.core.member()?;
         let change = access::change_rules(&member, &request.name, change);
-        self.core.security.audit.record(caller, (action, target.trim_end()), change).await
+        self.core
+            .security
+            .audit
+            .record(caller, (action, target.trim_end()), change)
+            .await
     }
 
     async fn change_from_proto(&self, what: What) -> Result<AccessChange> {
-        let grant = |grant: v1::Grant| Grant::new(grant.level.parse()?, grant.scope.parse()?, grant.target);
+        let grant =
+            |grant: v1::Grant| Grant::new(grant.level.parse()?, grant.scope.parse()?, grant.target);
         Ok(match what {
             What::CreateUser(user) => {
-                let grants = user.grants.into_iter().map(grant).collect::<Result<Vec<_>>>()?;
+                let grants = user
+                    .grants
+                    .into_iter()
+                    .map(grant)
+                    .collect::<Result<Vec<_>>>()?;
                 let record = UserRecord {
                     roles: user.roles.into_iter().collect(),
                     password_hash: self.passwords.hash(user.password).await?,
@@ -129,20 +203,28 @@ impl AccessService {
                 }
             }
             What::DropUser(_) => AccessChange::DropUser,
-            What::SetPassword(password) => {
-                AccessChange::SetPassword(self.passwords.hash(password).await?, access::new_token_key())
-            }
+            What::SetPassword(password) => AccessChange::SetPassword(
+                self.passwords.hash(password).await?,
+                access::new_token_key(),
+            ),
             What::AddRole(role) => AccessChange::AddRole(role),
             What::RemoveRole(role) => AccessChange::RemoveRole(role),
-            What::SetQuota(v1::Quota { connections, requests_per_s, memory_mib }) => {
-                AccessChange::SetQuota { connections, requests_per_s, memory_mib }
-            }
+            What::SetQuota(v1::Quota {
+                connections,
+                requests_per_s,
+                memory_mib,
+            }) => AccessChange::SetQuota {
+                connections,
+                requests_per_s,
+                memory_mib,
+            },
             What::CreateRole(_) => AccessChange::CreateRole,
             What::DropRole(_) => AccessChange::DropRole,
             What::Grant(added) => AccessChange::Grant(grant(added)?),
-            What::Revoke(removed) => {
-                AccessChange::Revoke(grant(v1::Grant { level: "write".into(), ..removed })?)
-            }
+            What::Revoke(removed) => AccessChange::Revoke(grant(v1::Grant {
+                level: "write".into(),
+                ..removed
+            })?),
         })
     }
 }
@@ -151,28 +233,44 @@ impl AccessService {
 fn describe(change: &AccessChange) -> (&'static str, String) {
     match change {
         AccessChange::CreateUser(user) => ("user.create", user.roles.iter().join(",")),
-        AccessChange::CreateUserWithRole(user, grants) => {
-            ("user.create", user.roles.iter().cloned().chain(grants.iter().map(Grant::to_string)).join(","))
-        }
+        AccessChange::CreateUserWithRole(user, grants) => (
+            "user.create",
+            user.roles
+                .iter()
+                .cloned()
+                .chain(grants.iter().map(Grant::to_string))
+                .join(","),
+        ),
         AccessChange::DropUser => ("user.drop", String::new()),
         AccessChange::SetPassword(..) => ("user.set_password", String::new()),
         AccessChange::AddRole(role) => ("user.add_role", role.clone()),
         AccessChange::RemoveRole(role) => ("user.remove_role", role.clone()),
-        AccessChange::SetQuota { connections, requests_per_s, memory_mib } => {
+        AccessChange::SetQuota {
+            connections,
+            requests_per_s,
+            memory_mib,
+        } => {
             let limits = [
                 ("connections", connections),
                 ("requests_per_s", requests_per_s),
                 ("memory_mib", memory_mib),
             ];
-            let set = limits.iter().filter_map(|(name, limit)| Some(format!("{name}={}", (**limit)?)));
+            let set = limits
+                .iter()
+                .filter_map(|(name, limit)| Some(format!("{name}={}", (**limit)?)));
             ("user.set_quota", set.collect::<Vec<_>>().join(" "))
         }
         AccessChange::CreateRole => ("role.create", String::new()),
         AccessChange::DropRole => ("role.drop", String::new()),
         AccessChange::Grant(grant) => ("role.grant", grant.to_string()),
-        AccessChange::Revoke(grant) => {
-            ("role.revoke", format!("{} {}", grant.scope.name(), convert::printable(&grant.target)))
-        }
+        AccessChange::Revoke(grant) => (
+            "role.revoke",
+            format!(
+                "{} {}",
+                grant.scope.name(),
+                convert::printable(&grant.target)
+            ),
+        ),
     }
 }
 

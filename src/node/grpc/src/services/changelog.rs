@@ -5,10 +5,12 @@ use std::sync::Arc;
 
 use futures::Stream;
 
-use kvorum_client::{ChangeEvent, ChangeStream, Cursor, Delivery, Oversized, Since, SubscribeOptions};
+use kvorum_client::{
+    ChangeEvent, ChangeStream, Cursor, Delivery, Oversized, Since, SubscribeOptions,
+};
 use kvorum_gateway::{
-    CallRoute, ConcurrencyLimit, GrpcMethod, GrpcService, QuotaPermit, ServiceCall, default_to_header_id,
-    refuse_request_id, required,
+    CallRoute, ConcurrencyLimit, GrpcMethod, GrpcService, QuotaPermit, ServiceCall,
+    default_to_header_id, refuse_request_id, required,
 };
 use kvorum_protocol::v1::consumer_request::What;
 use kvorum_protocol::v1::subscribe_request::From;
@@ -29,34 +31,71 @@ pub fn methods() -> Vec<GrpcMethod> {
     let streams = Arc::new(ConcurrencyLimit::new("change streams", MAX_STREAMS));
     GrpcService::new("kvorum.v1.Changelog", CallRoute::DATA, streams)
         .stream("Subscribe", subscribe)
-        .unary("OpenConsumer", |call, request: v1::OpenConsumerRequest| async move {
-            let mut open = required(request.open, "open")?;
-            default_to_header_id(&mut open.opening, request.header.as_ref())?;
-            let open = What::Open(open);
-            let mut records =
-                call.client_for(request.header).await?.connection().consumer_request(open).await?;
-            records.pop().ok_or_else(|| Error::corrupt("the opened consumer is missing in the reply"))
-        })
-        .unary("Acknowledge", |call, request: v1::AcknowledgeRequest| async move {
-            let acknowledge = What::Acknowledge(required(request.acknowledge, "acknowledge")?);
-            call.client_for(request.header).await?.connection().consumer_request(acknowledge).await?;
-            Ok(v1::AcknowledgeReply {})
-        })
-        .unary("ListConsumers", |call, request: v1::ListConsumersRequest| async move {
-            let consumers = call.client_for(request.header).await?.connection().consumers().await?;
-            let consumers = consumers.into_iter().map(|status| v1::Consumer {
-                record: Some(status.record),
-                lag_ms: status.lag_ms,
-                lag_entries: status.lag_entries,
-                truncated: status.truncated,
-            });
-            Ok(v1::ListConsumersReply { consumers: consumers.collect() })
-        })
-        .unary("DropConsumer", |call, request: v1::DropConsumerRequest| async move {
-            refuse_request_id(request.header.as_ref(), "call `ListConsumers` before you repeat the request")?;
-            let existed = call.client_for(request.header).await?.consumers().delete(&request.name).await?;
-            Ok(v1::DropConsumerReply { existed })
-        })
+        .unary(
+            "OpenConsumer",
+            |call, request: v1::OpenConsumerRequest| async move {
+                let mut open = required(request.open, "open")?;
+                default_to_header_id(&mut open.opening, request.header.as_ref())?;
+                let open = What::Open(open);
+                let mut records = call
+                    .client_for(request.header)
+                    .await?
+                    .connection()
+                    .consumer_request(open)
+                    .await?;
+                records
+                    .pop()
+                    .ok_or_else(|| Error::corrupt("the opened consumer is missing in the reply"))
+            },
+        )
+        .unary(
+            "Acknowledge",
+            |call, request: v1::AcknowledgeRequest| async move {
+                let acknowledge = What::Acknowledge(required(request.acknowledge, "acknowledge")?);
+                call.client_for(request.header)
+                    .await?
+                    .connection()
+                    .consumer_request(acknowledge)
+                    .await?;
+                Ok(v1::AcknowledgeReply {})
+            },
+        )
+        .unary(
+            "ListConsumers",
+            |call, request: v1::ListConsumersRequest| async move {
+                let consumers = call
+                    .client_for(request.header)
+                    .await?
+                    .connection()
+                    .consumers()
+                    .await?;
+                let consumers = consumers.into_iter().map(|status| v1::Consumer {
+                    record: Some(status.record),
+                    lag_ms: status.lag_ms,
+                    lag_entries: status.lag_entries,
+                    truncated: status.truncated,
+                });
+                Ok(v1::ListConsumersReply {
+                    consumers: consumers.collect(),
+                })
+            },
+        )
+        .unary(
+            "DropConsumer",
+            |call, request: v1::DropConsumerRequest| async move {
+                refuse_request_id(
+                    request.header.as_ref(),
+                    "call `ListConsumers` before you repeat the request",
+                )?;
+                let existed = call
+                    .client_for(request.header)
+                    .await?
+                    .consumers()
+                    .delete(&request.name)
+                    .await?;
+                Ok(v1::DropConsumerReply { existed })
+            },
+        )
         .finish()
 }
 
@@ -138,7 +177,9 @@ fn omit_large_before_images(changes: &mut Changes) {
     });
     let available_bytes =
         PORTABLE_EVENT_BYTES.checked_sub(changes.encoded_bytes() - before_bytes.sum::<usize>());
-    let mut left = available_bytes.unwrap_or(usize::MAX).min(limits::MAX_BEFORE_IMAGE_BYTES);
+    let mut left = available_bytes
+        .unwrap_or(usize::MAX)
+        .min(limits::MAX_BEFORE_IMAGE_BYTES);
     for change in &mut changes.changes {
         if let BeforeImage::Value(value) = &change.before {
             match left.checked_sub(value.len()) {
@@ -156,13 +197,25 @@ fn event_to_proto(delivery: Delivery) -> (v1::ChangeEvent, usize) {
     let (size_bytes, event) = match delivery.event {
         ChangeEvent::Row(row) => (
             row.key.len() + row.record.value.len(),
-            Proto::Row(v1::Row { key: row.key, record: Some(convert::record_to_proto(row.record)) }),
+            Proto::Row(v1::Row {
+                key: row.key,
+                record: Some(convert::record_to_proto(row.record)),
+            }),
         ),
         ChangeEvent::Changes(mut changes) => {
             omit_large_before_images(&mut changes);
-            (changes.encoded_bytes(), Proto::Changes(convert::changes_to_proto(changes)))
+            (
+                changes.encoded_bytes(),
+                Proto::Changes(convert::changes_to_proto(changes)),
+            )
         }
         ChangeEvent::Progress(ts) => (0, Proto::ProgressTs(ts.0)),
     };
-    (v1::ChangeEvent { event: Some(event), cursor }, size_bytes)
+    (
+        v1::ChangeEvent {
+            event: Some(event),
+            cursor,
+        },
+        size_bytes,
+    )
 }

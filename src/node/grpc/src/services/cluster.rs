@@ -44,21 +44,30 @@ pub fn methods(core: Arc<NodeLifecycle>) -> Vec<GrpcMethod> {
             cluster_map::read(&member).await
         })
         .route(CallRoute::STATUS)
-        .unary("GetStatus", |call, _: v1::GetStatusRequest| async move { Ok(call.state.core.status()) })
+        .unary("GetStatus", |call, _: v1::GetStatusRequest| async move {
+            Ok(call.state.core.status())
+        })
         .route(CallRoute::READ_CLUSTER)
-        .unary("GetDiagnostics", |call, _: v1::GetDiagnosticsRequest| async move {
-            let missing = || Error::unavailable("this node is starting, or keeps no metrics and no log");
-            let collect = call.state.core.diagnostics.get().ok_or_else(missing)?;
-            Ok(collect(&call.state.core.status()))
-        })
-        .unary("GetPlacement", |call, _: v1::GetPlacementRequest| async move {
-            call.state
-                .core
-                .member()?
-                .call_system_leader(placement::GET_PLACEMENT, &())
-                .await
-                .map(|reply| reply.0)
-        })
+        .unary(
+            "GetDiagnostics",
+            |call, _: v1::GetDiagnosticsRequest| async move {
+                let missing =
+                    || Error::unavailable("this node is starting, or keeps no metrics and no log");
+                let collect = call.state.core.diagnostics.get().ok_or_else(missing)?;
+                Ok(collect(&call.state.core.status()))
+            },
+        )
+        .unary(
+            "GetPlacement",
+            |call, _: v1::GetPlacementRequest| async move {
+                call.state
+                    .core
+                    .member()?
+                    .call_system_leader(placement::GET_PLACEMENT, &())
+                    .await
+                    .map(|reply| reply.0)
+            },
+        )
         .route(CallRoute::WRITE_CLUSTER)
         .unary("Checksum", checksums)
         .unary("Compact", compact)
@@ -76,13 +85,19 @@ async fn init(call: ClusterCall, request: v1::InitRequest) -> Result<v1::InitRep
     let nodes = request.nodes.join(",");
     let init = async {
         let formed = task::spawn(async move { core.init(request).await }).await;
-        formed.map_err(|error| Error::undetermined(format!("the initialisation was aborted: {error}")))?
+        formed.map_err(|error| {
+            Error::undetermined(format!("the initialisation was aborted: {error}"))
+        })?
     };
     let plan = call.audited(("cluster.init", &nodes), init).await?;
     Ok(v1::InitReply {
         cluster_id: plan.cluster.to_string(),
         nodes: plan.nodes.iter().map(convert::node_to_proto).collect(),
-        shards: plan.shards.iter().map(convert::descriptor_to_proto).collect(),
+        shards: plan
+            .shards
+            .iter()
+            .map(convert::descriptor_to_proto)
+            .collect(),
     })
 }
 
@@ -98,7 +113,12 @@ async fn checksums(call: ClusterCall, request: v1::ChecksumRequest) -> Result<v1
         let permit = call.state.checksums.clone().acquire_owned().await;
         // Otherwise, rows could expire and disappear from the view while a large replica is read.
         let protected = match member.replica(group.id()) {
-            Ok(replica) => Some(replica.context.gc_watermarks.protect(group.id(), group.state().safe_point)?),
+            Ok(replica) => Some(
+                replica
+                    .context
+                    .gc_watermarks
+                    .protect(group.id(), group.state().safe_point)?,
+            ),
             // A replica that is not running doesn't advance its safe point.
             Err(_) => None,
         };
@@ -115,8 +135,12 @@ async fn compact(call: ClusterCall, request: v1::CompactRequest) -> Result<v1::C
     let shard = request.shard.map(ShardId);
     let target = shard.map_or_else(|| "node".to_owned(), |shard| format!("shard {shard}"));
     let before_bytes = call.state.core.status().store_bytes;
-    call.audited(("cluster.compact", &target), call.state.core.compact(shard)).await?;
-    Ok(v1::CompactReply { before_bytes, after_bytes: call.state.core.status().store_bytes })
+    call.audited(("cluster.compact", &target), call.state.core.compact(shard))
+        .await?;
+    Ok(v1::CompactReply {
+        before_bytes,
+        after_bytes: call.state.core.status().store_bytes,
+    })
 }
 
 async fn change_placement(
@@ -125,12 +149,18 @@ async fn change_placement(
 ) -> Result<v1::ChangePlacementReply> {
     let request = Protobuf(request);
     let change = async {
-        let reply = call.state.core.member()?.call_system_leader(placement::CHANGE_PLACEMENT, &request).await;
+        let reply = call
+            .state
+            .core
+            .member()?
+            .call_system_leader(placement::CHANGE_PLACEMENT, &request)
+            .await;
         reply.map(|reply| reply.0)
     };
     match &request.0.what {
         Some(what) if !request.0.dry_run => {
-            call.audited(("cluster.change", &format!("{what:?}")), change).await
+            call.audited(("cluster.change", &format!("{what:?}")), change)
+                .await
         }
         _ => change.await,
     }
@@ -142,12 +172,16 @@ async fn replica_scan(
 ) -> Result<ReceiverStream<Result<v1::ReplicaScanReply>>> {
     let shard = ShardId(request.shard);
     let found = async { group(&*call.state.core.member()?, shard) };
-    let group = call.audited(("cluster.scan_replica", &format!("shard {shard}")), found).await?;
+    let group = call
+        .audited(("cluster.scan_replica", &format!("shard {shard}")), found)
+        .await?;
     // Can't fail: the semaphore is never closed.
     let permit = call.state.replica_scans.clone().acquire_owned().await;
     // One page is buffered while the next one is read, so rows don't pile up if the client reads slowly.
-    let memory =
-        kvorum_memory::reserve(Purpose::Streams, 2 * (limits::MAX_PAGE_BYTES + limits::MAX_VALUE_BYTES))?;
+    let memory = kvorum_memory::reserve(
+        Purpose::Streams,
+        2 * (limits::MAX_PAGE_BYTES + limits::MAX_VALUE_BYTES),
+    )?;
     let (rows, stream) = mpsc::channel(1);
     kvorum_platform::thread::spawn_blocking_future(move || async move {
         let _held = (permit, memory);
@@ -161,7 +195,10 @@ async fn replica_scan(
 
 fn group(member: &Member, shard: ShardId) -> Result<Arc<Group>> {
     member.group(shard).map_err(|error| {
-        Error::invalid(format!("{}; `kvorum status` shows which nodes have one", error.message))
+        Error::invalid(format!(
+            "{}; `kvorum status` shows which nodes have one",
+            error.message
+        ))
     })
 }
 
@@ -188,20 +225,30 @@ fn applied_record(view: &dyn View, shard: ShardId) -> Result<AppliedRecord> {
     })
 }
 
-async fn scan_replica(group: &Group, replies: &mpsc::Sender<Result<v1::ReplicaScanReply>>) -> Result<()> {
+async fn scan_replica(
+    group: &Group,
+    replies: &mpsc::Sender<Result<v1::ReplicaScanReply>>,
+) -> Result<()> {
     let replica = group.replica();
     let view = replica.view()?;
     let applied = applied_record(&*view, group.id())?;
     let mut request = PageRequest::new(user_part(applied.state.stored_range()), Timestamp::MAX);
     loop {
         // Ignore locks: the values that they contain may not be committed yet.
-        let page =
-            shard::scan_page(&*view, TxnCounts::default(), &request, &ResolvedTxns::new())?.unlocked()?;
-        let rows = page.rows.into_iter().map(|(key, record)| convert::row_to_proto(key, record));
-        let reply =
-            v1::ReplicaScanReply { rows: rows.collect::<Result<_>>()?, applied_index: applied.index() };
+        let page = shard::scan_page(&*view, TxnCounts::default(), &request, &ResolvedTxns::new())?
+            .unlocked()?;
+        let rows = page
+            .rows
+            .into_iter()
+            .map(|(key, record)| convert::row_to_proto(key, record));
+        let reply = v1::ReplicaScanReply {
+            rows: rows.collect::<Result<_>>()?,
+            applied_index: applied.index(),
+        };
         // Stop after the last page, or if the caller has disconnected.
-        let (Ok(()), Some(next)) = (replies.send(Ok(reply)).await, page.next) else { return Ok(()) };
+        let (Ok(()), Some(next)) = (replies.send(Ok(reply)).await, page.next) else {
+            return Ok(());
+        };
         request = request.rest(next);
     }
 }
@@ -209,5 +256,7 @@ async fn scan_replica(group: &Group, replies: &mpsc::Sender<Result<v1::ReplicaSc
 /// Returns the part of a shard's range that contains user keys. It may be empty.
 fn user_part(range: &KeyRange) -> KeyRange {
     let users = kvorum_types::codec::keyspace::user_range(&KeyRange::all());
-    range.intersect(&users).unwrap_or_else(|| KeyRange::new(users.start.clone(), Some(users.start)))
+    range
+        .intersect(&users)
+        .unwrap_or_else(|| KeyRange::new(users.start.clone(), Some(users.start)))
 }

@@ -49,9 +49,14 @@ pub fn methods(core: Arc<NodeLifecycle>) -> Vec<GrpcMethod> {
         .unary("Batch", forward!(Batch))
         .unary("Commit", forward!(Commit))
         .unary("GetMany", get_many)
-        .unary("Timestamp", |call, request: v1::TimestampRequest| async move {
-            Ok(v1::TimestampReply { ts: call.client_for(request.header).await?.timestamp().await?.0 })
-        })
+        .unary(
+            "Timestamp",
+            |call, request: v1::TimestampRequest| async move {
+                Ok(v1::TimestampReply {
+                    ts: call.client_for(request.header).await?.timestamp().await?.0,
+                })
+            },
+        )
         .stream("Scan", scan)
         .route(CallRoute::ROUTING)
         .duplex("Session", |call, requests| async move {
@@ -63,7 +68,12 @@ pub fn methods(core: Arc<NodeLifecycle>) -> Vec<GrpcMethod> {
 async fn forward(call: &KvCall, request: Call) -> Result<Reply> {
     let header = convert::header_of(&request)?;
     header.check_cluster(call.node.cluster()?)?;
-    call.client().await?.with_deadline(header.deadline).connection().forward(request, header.id).await
+    call.client()
+        .await?
+        .with_deadline(header.deadline)
+        .connection()
+        .forward(request, header.id)
+        .await
 }
 
 async fn get_many(call: KvCall, request: v1::GetManyRequest) -> Result<v1::GetManyReply> {
@@ -75,10 +85,17 @@ async fn get_many(call: KvCall, request: v1::GetManyRequest) -> Result<v1::GetMa
         ReadAt::Latest => client.get_many(&request.keys).await?,
         ReadAt::Snapshot(at) => client.get_many_at(&request.keys, at).await?,
         ReadAt::Bounded { max_staleness_ms } => {
-            client.bounded(Duration::from_millis(max_staleness_ms)).get_many(&request.keys).await?
+            client
+                .bounded(Duration::from_millis(max_staleness_ms))
+                .get_many(&request.keys)
+                .await?
         }
     };
-    let served = values.read_info.into_iter().map(convert::read_info_to_proto).collect();
+    let served = values
+        .read_info
+        .into_iter()
+        .map(convert::read_info_to_proto)
+        .collect();
     let mut reply = convert::get_many_reply(values.records, values.at_ts, served);
     if let Some(limit_bytes) = request.limit_bytes {
         let fits = count_fitting(reply.records.iter().map(Message::encoded_len), limit_bytes);
@@ -87,7 +104,10 @@ async fn get_many(call: KvCall, request: v1::GetManyRequest) -> Result<v1::GetMa
     Ok(reply)
 }
 
-async fn scan(call: KvCall, request: v1::ScanRequest) -> Result<impl Stream<Item = Result<v1::ScanReply>>> {
+async fn scan(
+    call: KvCall,
+    request: v1::ScanRequest,
+) -> Result<impl Stream<Item = Result<v1::ScanReply>>> {
     validate::scan(&request)?;
     let client = call.client_for(request.header).await?;
     let mut options = ScanOptions::all();
@@ -101,7 +121,9 @@ async fn scan(call: KvCall, request: v1::ScanRequest) -> Result<impl Stream<Item
     options.at = (request.at_ts != 0).then_some(Timestamp(request.at_ts));
     Ok(reply_stream(match request.max_staleness_ms {
         None => client.scan(options),
-        Some(max_ms) => client.bounded(Duration::from_millis(max_ms.into())).scan(options),
+        Some(max_ms) => client
+            .bounded(Duration::from_millis(max_ms.into()))
+            .scan(options),
     }))
 }
 

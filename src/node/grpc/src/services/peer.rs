@@ -13,8 +13,8 @@ use kvorum_gateway::{Caller, status};
 use kvorum_platform::task;
 use kvorum_protocol::internal::v1::node_server::Node;
 use kvorum_protocol::internal::v1::{
-    AdoptReply, AdoptRequest, Frames, JoinReply, JoinRequest, ProbeReply, ProbeRequest, RetireReply,
-    RetireRequest, SnapshotChunk, SnapshotReply,
+    AdoptReply, AdoptRequest, Frames, JoinReply, JoinRequest, ProbeReply, ProbeRequest,
+    RetireReply, RetireRequest, SnapshotChunk, SnapshotReply,
 };
 use kvorum_types::{ClusterVersion, Error};
 
@@ -34,34 +34,63 @@ impl Node for PeerService {
         // Assign this node to the cluster in a separate task, so that the assignment is completed even if the
         // caller disconnects. An incomplete assignment would leave the node unusable.
         let adopting = task::spawn(async move {
-            core.adopt(bootstrap::parse_assignment(core.record().store, request.into_inner())?).await
+            core.adopt(bootstrap::parse_assignment(
+                core.record().store,
+                request.into_inner(),
+            )?)
+            .await
         });
-        let aborted = |error| Status::internal(format!("the assignment to a cluster was aborted: {error}"));
+        let aborted =
+            |error| Status::internal(format!("the assignment to a cluster was aborted: {error}"));
         respond(adopting.await.map_err(aborted)?.map(|()| AdoptReply {}))
     }
 
     async fn join(&self, request: Request<JoinRequest>) -> Result<Response<JoinReply>, Status> {
         let caller = request.extensions().get::<Caller>().cloned();
-        let caller =
-            caller.ok_or_else(|| Status::unauthenticated("the caller of this request is unknown"))?;
-        let JoinRequest { node, forwarded, cluster_version } = request.into_inner();
+        let caller = caller
+            .ok_or_else(|| Status::unauthenticated("the caller of this request is unknown"))?;
+        let JoinRequest {
+            node,
+            forwarded,
+            cluster_version,
+        } = request.into_inner();
         let node = node.ok_or_else(|| Error::invalid("the join request has no node: set `node`"));
         let joining = node.and_then(peer_from_proto).map_err(status)?;
         let addr = joining.grpc_addr.clone();
         let security = &self.0.security;
         let join = async {
             let accepted = ClusterVersion::sent_by("the new node", cluster_version)?;
-            registration::register(&security.connector, &self.0.member()?, joining, accepted, forwarded).await
+            registration::register(
+                &security.connector,
+                &self.0.member()?,
+                joining,
+                accepted,
+                forwarded,
+            )
+            .await
         };
-        respond(security.audit.record(&caller, ("cluster.join", &addr), join).await)
+        respond(
+            security
+                .audit
+                .record(&caller, ("cluster.join", &addr), join)
+                .await,
+        )
     }
 
-    async fn retire(&self, request: Request<RetireRequest>) -> Result<Response<RetireReply>, Status> {
+    async fn retire(
+        &self,
+        request: Request<RetireRequest>,
+    ) -> Result<Response<RetireReply>, Status> {
         let RetireRequest { node } = request.into_inner();
         let node = node.ok_or_else(|| Error::invalid("the request has no node: set `node`"));
         let node = node.and_then(peer_from_proto).map_err(status)?;
         let member = self.0.member().map_err(status)?;
-        respond(member.call_system_leader(placement::RETIRE, &node).await.map(|()| RetireReply {}))
+        respond(
+            member
+                .call_system_leader(placement::RETIRE, &node)
+                .await
+                .map(|()| RetireReply {}),
+        )
     }
 
     type ChannelStream = BoxStream<'static, Result<Frames, Status>>;
@@ -71,7 +100,10 @@ impl Node for PeerService {
         request: Request<Streaming<Frames>>,
     ) -> Result<Response<Self::ChannelStream>, Status> {
         let member = self.0.member().map_err(status)?;
-        let frames = member.multiraft().accept_channel(request.into_inner()).await?;
+        let frames = member
+            .multiraft()
+            .accept_channel(request.into_inner())
+            .await?;
         Ok(Response::new(Box::pin(frames)))
     }
 
@@ -81,7 +113,11 @@ impl Node for PeerService {
     ) -> Result<Response<SnapshotReply>, Status> {
         let member = self.0.member().map_err(status)?;
         let is_disk_full = member.disk.own().if_full().is_some();
-        member.multiraft().accept_snapshot(request.into_inner(), is_disk_full).await.map(Response::new)
+        member
+            .multiraft()
+            .accept_snapshot(request.into_inner(), is_disk_full)
+            .await
+            .map(Response::new)
     }
 }
 

@@ -26,7 +26,8 @@ use tonic::Status;
 use super::session_replies::{MAX_REPLIES, ReplyMessage, ReplyResources};
 use kvorum_control_plane::lifecycle::NodeLifecycle;
 use kvorum_gateway::{
-    Caller, KVORUM_DIALECT, MessageReader, STREAM_WINDOW_BYTES, decode_request, decode_request_into, status,
+    Caller, KVORUM_DIALECT, MessageReader, STREAM_WINDOW_BYTES, decode_request,
+    decode_request_into, status,
 };
 use kvorum_member::requests::gate::{self, RequestGate};
 use kvorum_member::requests::reply_memory::{REQUEST_OVERHEAD_BYTES, ReplyMemory};
@@ -158,9 +159,12 @@ impl ServedSession {
         &self,
         messages: &mut MessageReader,
     ) -> Result<Option<(SessionRequests, Reservation)>, Status> {
-        let Some(header) = messages.header().await? else { return Ok(None) };
+        let Some(header) = messages.header().await? else {
+            return Ok(None);
+        };
         let mut memory = self.account.reservation(Purpose::Requests);
-        self.grow(&mut memory, REQUEST_COPIES * header.size_bytes, 0).await?;
+        self.grow(&mut memory, REQUEST_COPIES * header.size_bytes, 0)
+            .await?;
         let (encoded, mut memory) = messages.message(header, memory).await?;
         let size_bytes = encoded.len();
         let decoded_bytes = (KVORUM_DIALECT.decoded_bytes)(PATH, &encoded).map_err(status)?;
@@ -168,15 +172,26 @@ impl ServedSession {
         let message: SessionRequests;
         (message, memory) = if decoded_bytes <= MAX_INLINE_DECODED_BYTES {
             // The estimate counts each request three times.
-            let requests =
-                Vec::with_capacity(MAX_REPLIES.min(decoded_bytes / (3 * size_of::<SessionRequest>())));
-            (decode_request_into(SessionRequests { requests }, encoded)?, memory)
+            let requests = Vec::with_capacity(
+                MAX_REPLIES.min(decoded_bytes / (3 * size_of::<SessionRequest>())),
+            );
+            (
+                decode_request_into(SessionRequests { requests }, encoded)?,
+                memory,
+            )
         } else {
-            let decoded = task::spawn_blocking(move || Ok::<_, Status>((decode_request(encoded)?, memory)));
-            decoded.await.map_err(|error| Status::internal(format!("decoding was aborted: {error}")))??
+            let decoded =
+                task::spawn_blocking(move || Ok::<_, Status>((decode_request(encoded)?, memory)));
+            decoded
+                .await
+                .map_err(|error| Status::internal(format!("decoding was aborted: {error}")))??
         };
-        self.grow(&mut memory, message.requests.len() * REQUEST_OVERHEAD_BYTES, size_bytes + decoded_bytes)
-            .await?;
+        self.grow(
+            &mut memory,
+            message.requests.len() * REQUEST_OVERHEAD_BYTES,
+            size_bytes + decoded_bytes,
+        )
+        .await?;
         Ok(Some((message, memory)))
     }
 
@@ -193,7 +208,9 @@ impl ServedSession {
                 let missing_bytes = memory.size_bytes() + more_bytes - allocated_bytes;
                 memory.shrink_to(allocated_bytes);
                 let _window = self.reserve_window()?;
-                Box::pin(memory.grow_within(missing_bytes, MEMORY_TIMEOUT)).await.map_err(status)
+                Box::pin(memory.grow_within(missing_bytes, MEMORY_TIMEOUT))
+                    .await
+                    .map_err(status)
             }
             grown => grown.map_err(status),
         }
@@ -205,9 +222,11 @@ impl ServedSession {
         let size_bytes = STREAM_WINDOW_BYTES as usize;
         match memory.overdraw(size_bytes) {
             Ok(()) => Ok(memory),
-            Err(error) => {
-                self.call.reserve_for_read(size_bytes, Duration::ZERO).now_or_never().unwrap_or(Err(error))
-            }
+            Err(error) => self
+                .call
+                .reserve_for_read(size_bytes, Duration::ZERO)
+                .now_or_never()
+                .unwrap_or(Err(error)),
         }
         .map_err(status)
     }
@@ -224,13 +243,21 @@ impl ServedSession {
         while let Some(request) = requests.as_slice().get(admissions.len()) {
             let size_bytes = (REQUEST_COPIES - 1) * request.encoded_len() + REQUEST_OVERHEAD_BYTES;
             let is_wait = request.request.as_ref().is_some_and(request_kind::is_wait);
-            let slots = if is_wait { &self.waiting_slots } else { &self.in_flight_slots };
+            let slots = if is_wait {
+                &self.waiting_slots
+            } else {
+                &self.in_flight_slots
+            };
             let slot = match slots.clone().try_acquire_owned() {
                 Ok(slot) => slot,
                 Err(_) => {
                     // Start the earlier requests first. Otherwise they would never release their slots.
                     let earlier: Vec<_> = requests.by_ref().take(admissions.len()).collect();
-                    self.start(earlier.into_iter(), std::mem::take(&mut admissions), message_memory.clone());
+                    self.start(
+                        earlier.into_iter(),
+                        std::mem::take(&mut admissions),
+                        message_memory.clone(),
+                    );
                     let _window = self.reserve_window()?;
                     slots
                         .clone()
@@ -240,7 +267,11 @@ impl ServedSession {
                 }
             };
             let quota = memory.check_quota().map_err(Box::new);
-            admissions.push(RequestAdmission { slot, memory: memory.split_off(size_bytes), quota });
+            admissions.push(RequestAdmission {
+                slot,
+                memory: memory.split_off(size_bytes),
+                quota,
+            });
         }
         message_memory.get_or_init(|| memory);
         self.start(requests, admissions, message_memory);
@@ -285,7 +316,8 @@ impl ServedSession {
         mut calls: impl Iterator<Item: Future<Output = (SessionReply, ReplyResources)>>,
     ) {
         // Sending fails only if the caller has disconnected, which also ends this task.
-        let send = |message: Option<ReplyMessage>| drop(message.map(|message| self.replies.send(message)));
+        let send =
+            |message: Option<ReplyMessage>| drop(message.map(|message| self.replies.send(message)));
         let mut in_flight = FuturesUnordered::new();
         let mut poll_batch = |context: &mut Context<'_>| {
             let mut message = ReplyMessage::default();
@@ -302,7 +334,9 @@ impl ServedSession {
                         }
                     }
                     idle => {
-                        let Some(call) = calls.next() else { break idle.map(|_| false) };
+                        let Some(call) = calls.next() else {
+                            break idle.map(|_| false);
+                        };
                         in_flight.push(call);
                     }
                 }
@@ -320,13 +354,21 @@ impl ServedSession {
         &self,
         gate: &Result<Arc<RequestGate>>,
         SessionRequest { call, request }: SessionRequest,
-        RequestAdmission { slot, mut memory, quota }: RequestAdmission,
+        RequestAdmission {
+            slot,
+            mut memory,
+            quota,
+        }: RequestAdmission,
     ) -> impl Future<Output = (SessionReply, ReplyResources)> {
         let overhead = memory.split_off(REQUEST_OVERHEAD_BYTES);
-        let delegated = request.as_ref().and_then(|request| gate::delegated_user(&self.caller, request));
+        let delegated = request
+            .as_ref()
+            .and_then(|request| gate::delegated_user(&self.caller, request));
         let account = delegated.map(|user| self.core.memory.user_account(user));
-        let mut reply_memory =
-            ReplyMemory::new(account.as_ref().unwrap_or(&self.account), memory_timeout(request.as_ref()));
+        let mut reply_memory = ReplyMemory::new(
+            account.as_ref().unwrap_or(&self.account),
+            memory_timeout(request.as_ref()),
+        );
         let admitted = quota.and_then(|()| {
             // A request that a node has forwarded counts for its user.
             if let Some(account) = account {
@@ -345,18 +387,28 @@ impl ServedSession {
         async move {
             let reply = match admitted {
                 Ok((call, gate, request)) => {
-                    call.scope(gate.call(&self.caller, request, &mut reply_memory)).await
+                    call.scope(gate.call(&self.caller, request, &mut reply_memory))
+                        .await
                 }
                 Err(error) => Reply::Error(convert::error_to_proto(&error)),
             };
-            (SessionReply { call, reply: Some(reply) }, (slot, overhead, reply_memory))
+            (
+                SessionReply {
+                    call,
+                    reply: Some(reply),
+                },
+                (slot, overhead, reply_memory),
+            )
         }
     }
 }
 
 /// Returns how long a request may wait for memory. The client must get the refusal before its deadline.
 fn memory_timeout(request: Option<&Request>) -> Duration {
-    let deadline_ms = match request.and_then(convert::raw_header).map_or(0, |header| header.deadline_ms) {
+    let deadline_ms = match request
+        .and_then(convert::raw_header)
+        .map_or(0, |header| header.deadline_ms)
+    {
         0 => limits::DEFAULT_DEADLINE_MS,
         deadline_ms => limits::MAX_DEADLINE_MS.min(deadline_ms.into()),
     };

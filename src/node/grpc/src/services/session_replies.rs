@@ -36,7 +36,10 @@ pub struct ReplyMessage<T = ReplyResources> {
 
 impl<T> Default for ReplyMessage<T> {
     fn default() -> Self {
-        Self { frame: Vec::new(), held: Vec::new() }
+        Self {
+            frame: Vec::new(),
+            held: Vec::new(),
+        }
     }
 }
 
@@ -54,9 +57,15 @@ impl<T> ReplyMessage<T> {
     #[must_use]
     pub fn push(&mut self, reply: &SessionReply, held: T) -> Option<Self> {
         let size_bytes = reply.encoded_len();
-        let full = if self.has_capacity(1, MAX_PREFIX_BYTES + size_bytes) { None } else { self.take() };
-        self.frame.reserve(FRAME_HEADER_BYTES + MAX_PREFIX_BYTES + size_bytes);
-        self.frame.resize(self.frame.len().max(FRAME_HEADER_BYTES), 0);
+        let full = if self.has_capacity(1, MAX_PREFIX_BYTES + size_bytes) {
+            None
+        } else {
+            self.take()
+        };
+        self.frame
+            .reserve(FRAME_HEADER_BYTES + MAX_PREFIX_BYTES + size_bytes);
+        self.frame
+            .resize(self.frame.len().max(FRAME_HEADER_BYTES), 0);
         encode_key(REPLIES_FIELD, WireType::LengthDelimited, &mut self.frame);
         encode_varint(size_bytes as u64, &mut self.frame);
         reply.encode_raw(&mut self.frame);
@@ -98,7 +107,10 @@ mod tests {
 
     fn messages(replies: &[SessionReply]) -> Vec<ReplyMessage<()>> {
         let mut message = ReplyMessage::default();
-        let mut full: Vec<_> = replies.iter().filter_map(|reply| message.push(reply, ())).collect();
+        let mut full: Vec<_> = replies
+            .iter()
+            .filter_map(|reply| message.push(reply, ()))
+            .collect();
         full.extend(message.take());
         full
     }
@@ -106,7 +118,10 @@ mod tests {
     #[track_caller]
     fn assert_contains(message: ReplyMessage<()>, replies: &[SessionReply]) {
         assert_eq!(message.held.len(), replies.len());
-        let expected = SessionReplies { replies: replies.to_vec() }.encode_to_vec();
+        let expected = SessionReplies {
+            replies: replies.to_vec(),
+        }
+        .encode_to_vec();
         assert!(message.into_frame().expect("fits") == kvorum_gateway::frame(&expected));
     }
 
@@ -123,7 +138,8 @@ mod tests {
     #[test]
     fn a_message_is_appended_as_a_whole_or_not_at_all() {
         let replies = replies(&[1, 2, 3, MAX_BYTES]);
-        let [mut first, small, large] = [0..1, 1..3, 3..4].map(|part| messages(&replies[part]).remove(0));
+        let [mut first, small, large] =
+            [0..1, 1..3, 3..4].map(|part| messages(&replies[part]).remove(0));
         assert!(first.append(small).is_none());
         assert_contains(first.append(large).expect("no room"), &replies[3..]);
         assert_contains(first, &replies[..3]);
@@ -131,8 +147,10 @@ mod tests {
 
     #[test]
     fn a_reply_above_the_limit_is_an_error() {
-        let status =
-            messages(&replies(&[limits::MAX_MESSAGE_BYTES])).remove(0).into_frame().expect_err("too large");
+        let status = messages(&replies(&[limits::MAX_MESSAGE_BYTES]))
+            .remove(0)
+            .into_frame()
+            .expect_err("too large");
         assert_eq!(status.code(), tonic::Code::OutOfRange);
     }
 }

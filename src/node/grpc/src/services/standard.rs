@@ -18,7 +18,8 @@ use tower::ServiceExt;
 use tower::util::BoxCloneSyncService;
 
 use kvorum_gateway::{
-    CallRoute, GatewayNode, GrpcMethod, GrpcService, MessageReader, MessageStream, ServiceCall, frame,
+    CallRoute, GatewayNode, GrpcMethod, GrpcService, MessageReader, MessageStream, ServiceCall,
+    frame,
 };
 use kvorum_memory::{CallMemory, Purpose};
 use kvorum_platform::{AlignedTimer, task};
@@ -33,10 +34,21 @@ const HEALTH_INTERVAL: Duration = Duration::from_millis(500);
 type TonicService = BoxCloneSyncService<Request<Body>, Response<Body>, Infallible>;
 
 /// Returns the methods for the health of the node, and of the services to which `methods` belong.
-pub fn health(node: Arc<dyn GatewayNode>, route: CallRoute, methods: &[GrpcMethod]) -> Vec<GrpcMethod> {
+pub fn health(
+    node: Arc<dyn GatewayNode>,
+    route: CallRoute,
+    methods: &[GrpcMethod],
+) -> Vec<GrpcMethod> {
     let (reporter, service) = health_reporter();
-    let names = methods.iter().filter_map(|method| method.path.split('/').nth(1)).chain([""]);
-    task::spawn(report_health(node, reporter, names.map(str::to_owned).collect()));
+    let names = methods
+        .iter()
+        .filter_map(|method| method.path.split('/').nth(1))
+        .chain([""]);
+    task::spawn(report_health(
+        node,
+        reporter,
+        names.map(str::to_owned).collect(),
+    ));
     let handler = |call: ServiceCall<TonicService>, requests: MessageReader| async move {
         let request = requests.only_message(call.head.path()).await?;
         forward(call, futures::stream::iter([Ok(request)]).boxed()).await
@@ -49,19 +61,36 @@ pub fn health(node: Arc<dyn GatewayNode>, route: CallRoute, methods: &[GrpcMetho
 }
 
 /// Updates the gRPC health status. It has the same meaning as `/readyz`.
-async fn report_health(node: Arc<dyn GatewayNode>, mut reporter: HealthReporter, services: BTreeSet<String>) {
+async fn report_health(
+    node: Arc<dyn GatewayNode>,
+    mut reporter: HealthReporter,
+    services: BTreeSet<String>,
+) {
     let mut timer = AlignedTimer::new(HEALTH_INTERVAL);
-    while node.stopping().run_until_cancelled(timer.tick()).await.is_some() {
-        let status = if node.is_ready() { ServingStatus::Serving } else { ServingStatus::NotServing };
+    while node
+        .stopping()
+        .run_until_cancelled(timer.tick())
+        .await
+        .is_some()
+    {
+        let status = if node.is_ready() {
+            ServingStatus::Serving
+        } else {
+            ServingStatus::NotServing
+        };
         for service in &services {
             reporter.set_service_status(service, status).await;
         }
     }
     for service in &services {
-        reporter.set_service_status(service, ServingStatus::NotServing).await;
+        reporter
+            .set_service_status(service, ServingStatus::NotServing)
+            .await;
         // Open `Watch` streams would delay the shutdown. Clearing the status ends them. `Check` needs the status again.
         reporter.clear_service_status(service).await;
-        reporter.set_service_status(service, ServingStatus::NotServing).await;
+        reporter
+            .set_service_status(service, ServingStatus::NotServing)
+            .await;
     }
 }
 
@@ -70,7 +99,9 @@ pub fn reflection() -> Result<Vec<GrpcMethod>> {
         .register_encoded_file_descriptor_set(DESCRIPTORS)
         .register_encoded_file_descriptor_set(tonic_health::pb::FILE_DESCRIPTOR_SET)
         .build_v1()
-        .map_err(|error| Error::corrupt(format!("can't start the gRPC reflection service: {error}")))?;
+        .map_err(|error| {
+            Error::corrupt(format!("can't start the gRPC reflection service: {error}"))
+        })?;
     Ok(GrpcService::new(
         "grpc.reflection.v1.ServerReflection",
         CallRoute::ANY_GRANT,
@@ -108,7 +139,9 @@ async fn forward(
 
 fn check_status(headers: &HeaderMap) -> Result<(), Status> {
     match Status::from_header_map(headers) {
-        Some(status) if status.code() != Code::Ok => Err(Status::new(status.code(), status.message())),
+        Some(status) if status.code() != Code::Ok => {
+            Err(Status::new(status.code(), status.message()))
+        }
         _ => Ok(()),
     }
 }

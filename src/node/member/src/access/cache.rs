@@ -57,7 +57,11 @@ impl RulesSnapshot {
             };
             (name.clone(), Arc::new(rights))
         };
-        Self { version, users: rules.users.iter().map(rights).collect(), rules }
+        Self {
+            version,
+            users: rules.users.iter().map(rights).collect(),
+            rules,
+        }
     }
 }
 
@@ -87,9 +91,18 @@ impl RulesCache {
     /// # Errors
     ///
     /// `Denied` if the token is invalid or has expired. `Unavailable` if the rules can't be read.
-    pub async fn authenticate(self: &Arc<Self>, token: &str, age: RulesFreshness) -> Result<Principal> {
+    pub async fn authenticate(
+        self: &Arc<Self>,
+        token: &str,
+        age: RulesFreshness,
+    ) -> Result<Principal> {
         let verify = |snapshot: &RulesSnapshot| {
-            verify_token(token, |user| snapshot.users.get(user).map(|rights| rights.record.token_key))
+            verify_token(token, |user| {
+                snapshot
+                    .users
+                    .get(user)
+                    .map(|rights| rights.record.token_key)
+            })
         };
         let mut claim = match verify(&*self.snapshot(age).await?) {
             Some(claim) => claim,
@@ -99,9 +112,14 @@ impl RulesCache {
         if let Some(lifetime_s) = claim.renewal_s {
             let signed_unix_s = claim.token.expires_unix_s;
             claim.token.expires_unix_s =
-                self.renewed.lock().renew(token, signed_unix_s, lifetime_s, unix_now_s());
+                self.renewed
+                    .lock()
+                    .renew(token, signed_unix_s, lifetime_s, unix_now_s());
         }
-        let principal = Principal::User { name: claim.user.into(), token: Some(claim.token) };
+        let principal = Principal::User {
+            name: claim.user.into(),
+            token: Some(claim.token),
+        };
         self.rights(&principal, age).await?;
         Ok(principal)
     }
@@ -117,18 +135,28 @@ impl RulesCache {
         principal: &Principal,
         age: RulesFreshness,
     ) -> Result<Arc<UserPermissions>> {
-        let Principal::User { name, token } = principal else { return Ok(UserPermissions::root()) };
+        let Principal::User { name, token } = principal else {
+            return Ok(UserPermissions::root());
+        };
         let rights = match self.snapshot(age).await?.users.get(&**name) {
             Some(rights) => rights.clone(),
-            None => self.latest().await?.users.get(&**name).cloned().ok_or_else(|| {
-                Error::denied(format!("there is no user {name:?}: create it with `kvorum user create`"))
-            })?,
+            None => self
+                .latest()
+                .await?
+                .users
+                .get(&**name)
+                .cloned()
+                .ok_or_else(|| {
+                    Error::denied(format!(
+                        "there is no user {name:?}: create it with `kvorum user create`"
+                    ))
+                })?,
         };
         match token {
             Some(token) if token.key != rights.record.token_key => Err(invalid_token()),
-            Some(token) if token.expires_unix_s < unix_now_s() => {
-                Err(Error::denied("the token has expired: get a new one with `kvorum login`"))
-            }
+            Some(token) if token.expires_unix_s < unix_now_s() => Err(Error::denied(
+                "the token has expired: get a new one with `kvorum login`",
+            )),
             _ => Ok(rights),
         }
     }
@@ -142,8 +170,11 @@ impl RulesCache {
         if age == RulesFreshness::Current {
             return self.recent().await;
         }
-        if let Some((known, _)) =
-            self.fallback.read().clone().filter(|(_, since)| since.elapsed() < FALLBACK_DELAY)
+        if let Some((known, _)) = self
+            .fallback
+            .read()
+            .clone()
+            .filter(|(_, since)| since.elapsed() < FALLBACK_DELAY)
         {
             return Ok(known);
         }
@@ -165,7 +196,10 @@ impl RulesCache {
         let newer = stored.filter(|(version, _)| *version > cached.version);
         let (version, rules) = newer.unwrap_or_else(|| (cached.version, cached.rules.clone()));
         let mut known = RulesSnapshot::new(version, rules);
-        known.users.retain(|_, user| user.permissions.allows_any(AccessLevel::Read, GrantScope::Cluster));
+        known.users.retain(|_, user| {
+            user.permissions
+                .allows_any(AccessLevel::Read, GrantScope::Cluster)
+        });
         known
     }
 
@@ -222,7 +256,9 @@ impl RulesCache {
         let old = self.current.read().0.clone();
         let read = timeout(ATTEMPT_TIMEOUT, read_rules(&self.member, old.version)).await;
         let changed = read.map_err(|_| Error::unavailable("no reply"))??;
-        let snapshot = changed.map_or(old, |(version, rules)| Arc::new(RulesSnapshot::new(version, rules)));
+        let snapshot = changed.map_or(old, |(version, rules)| {
+            Arc::new(RulesSnapshot::new(version, rules))
+        });
         *self.current.write() = (snapshot, Some(began));
         *self.fallback.write() = None;
         Ok(())

@@ -26,7 +26,9 @@ impl RequestAuthorizer<'_> {
             Request::CompareAndSwap(swap) => self.key(Write, &swap.key),
             Request::Add(add) => self.key(Write, &add.key),
             Request::Lock(lock) => {
-                lock.range.iter().try_for_each(|range| self.range(Write, &unvalidated_range(range)))?;
+                lock.range
+                    .iter()
+                    .try_for_each(|range| self.range(Write, &unvalidated_range(range)))?;
                 lock.keys.iter().try_for_each(|key| self.key(Write, key))
             }
             Request::Get(get) => self.key(Read, &get.key),
@@ -42,28 +44,47 @@ impl RequestAuthorizer<'_> {
         }
     }
 
-    fn require(self, is_allowed: bool, level: AccessLevel, what: impl FnOnce() -> String) -> Result<()> {
-        if is_allowed { Ok(()) } else { Err(lacks(self.user, level, &what())) }
+    fn require(
+        self,
+        is_allowed: bool,
+        level: AccessLevel,
+        what: impl FnOnce() -> String,
+    ) -> Result<()> {
+        if is_allowed {
+            Ok(())
+        } else {
+            Err(lacks(self.user, level, &what()))
+        }
     }
 
     fn any_grant(self) -> Result<()> {
-        self.require(!self.user.permissions.grants().is_empty(), Read, || "anything".into())
+        self.require(!self.user.permissions.grants().is_empty(), Read, || {
+            "anything".into()
+        })
     }
 
     /// For requests that are malformed, or that only nodes send.
     pub fn unrestricted(self) -> Result<()> {
-        self.require(self.user.permissions.is_unrestricted(), Admin, || "the cluster".into())
+        self.require(self.user.permissions.is_unrestricted(), Admin, || {
+            "the cluster".into()
+        })
     }
 
     pub fn named(self, level: AccessLevel, scope: GrantScope, name: &str) -> Result<()> {
         let what = || format!("the {} {}", scope.name(), printable(name.as_bytes()));
-        self.require(self.user.permissions.allows(level, scope, name), level, what)
+        self.require(
+            self.user.permissions.allows(level, scope, name),
+            level,
+            what,
+        )
     }
 
     pub fn any_in(self, level: AccessLevel, scope: GrantScope) -> Result<()> {
-        self.require(self.user.permissions.allows_any(level, scope), level, || {
-            format!("any {}", scope.name())
-        })
+        self.require(
+            self.user.permissions.allows_any(level, scope),
+            level,
+            || format!("any {}", scope.name()),
+        )
     }
 
     fn key(self, level: AccessLevel, key: &[u8]) -> Result<()> {
@@ -73,11 +94,19 @@ impl RequestAuthorizer<'_> {
     }
 
     pub fn range(self, level: AccessLevel, range: &KeyRange) -> Result<()> {
-        self.require(self.user.permissions.allows_range(level, range), level, || match &range.end {
-            None if range.start.is_empty() => "all keys".into(),
-            None => format!("all keys from {}", printable(&range.start)),
-            Some(end) => format!("all keys from {} to {}", printable(&range.start), printable(end)),
-        })
+        self.require(
+            self.user.permissions.allows_range(level, range),
+            level,
+            || match &range.end {
+                None if range.start.is_empty() => "all keys".into(),
+                None => format!("all keys from {}", printable(&range.start)),
+                Some(end) => format!(
+                    "all keys from {} to {}",
+                    printable(&range.start),
+                    printable(end)
+                ),
+            },
+        )
     }
 
     fn read_range(self, range: Option<&v1::KeyRange>) -> Result<()> {
@@ -87,14 +116,25 @@ impl RequestAuthorizer<'_> {
     /// Checks the ranges of a consumer. An empty list stands for all keys.
     pub(super) fn read_subscribed(self, ranges: &[v1::KeyRange]) -> Result<()> {
         self.read_range(ranges.first())?;
-        ranges.iter().try_for_each(|range| self.read_range(Some(range)))
+        ranges
+            .iter()
+            .try_for_each(|range| self.read_range(Some(range)))
     }
 
     fn scan(self, page: &v1::ScanPageRequest) -> Result<()> {
-        let Some(scan) = &page.scan else { return self.unrestricted() };
+        let Some(scan) = &page.scan else {
+            return self.unrestricted();
+        };
         let bounds = KeyRange::new(scan.start.clone(), scan.end.clone());
         match bounds.intersect(&KeyRange::prefix(scan.prefix.clone())) {
-            Some(range) => self.range(if page.lock_owner.is_empty() { Read } else { Write }, &range),
+            Some(range) => self.range(
+                if page.lock_owner.is_empty() {
+                    Read
+                } else {
+                    Write
+                },
+                &range,
+            ),
             None => self.any_grant(),
         }
     }
@@ -102,33 +142,51 @@ impl RequestAuthorizer<'_> {
     fn batch(self, batch: &v1::BatchRequest) -> Result<()> {
         use v1::step::Step;
         self.any_in(Read, GrantScope::Keys)?;
-        batch.conditions.iter().try_for_each(|condition| self.key(Read, &condition.key))?;
-        batch.then.iter().chain(&batch.otherwise).try_for_each(|step| match &step.step {
-            Some(Step::Get(key)) => self.key(Read, key),
-            Some(
-                Step::Put(v1::PutStep { key, .. }) | Step::Add(v1::AddStep { key, .. }) | Step::Delete(key),
-            ) => self.key(Write, key),
-            None => self.unrestricted(),
-        })
+        batch
+            .conditions
+            .iter()
+            .try_for_each(|condition| self.key(Read, &condition.key))?;
+        batch
+            .then
+            .iter()
+            .chain(&batch.otherwise)
+            .try_for_each(|step| match &step.step {
+                Some(Step::Get(key)) => self.key(Read, key),
+                Some(
+                    Step::Put(v1::PutStep { key, .. })
+                    | Step::Add(v1::AddStep { key, .. })
+                    | Step::Delete(key),
+                ) => self.key(Write, key),
+                None => self.unrestricted(),
+            })
     }
 
     /// Checks the reads and writes of a commit, but not its operations for features.
     fn commit_keys(self, commit: &v1::CommitRequest) -> Result<()> {
         use v1::write::Write;
-        commit.read_keys.iter().try_for_each(|key| self.key(Read, key))?;
-        commit.read_ranges.iter().try_for_each(|range| self.read_range(Some(range)))?;
+        commit
+            .read_keys
+            .iter()
+            .try_for_each(|key| self.key(Read, key))?;
+        commit
+            .read_ranges
+            .iter()
+            .try_for_each(|range| self.read_range(Some(range)))?;
         for range in &commit.delete_ranges {
             self.range(AccessLevel::Write, &unvalidated_range(range))?;
         }
-        commit.writes.iter().try_for_each(|write| match &write.write {
-            Some(
-                Write::Put(v1::PutStep { key, .. })
-                | Write::Add(v1::AddStep { key, .. })
-                | Write::LeasedPut(v1::LeasedPut { key, .. })
-                | Write::Delete(key),
-            ) => self.key(AccessLevel::Write, key),
-            None => self.unrestricted(),
-        })
+        commit
+            .writes
+            .iter()
+            .try_for_each(|write| match &write.write {
+                Some(
+                    Write::Put(v1::PutStep { key, .. })
+                    | Write::Add(v1::AddStep { key, .. })
+                    | Write::LeasedPut(v1::LeasedPut { key, .. })
+                    | Write::Delete(key),
+                ) => self.key(AccessLevel::Write, key),
+                None => self.unrestricted(),
+            })
     }
 
     fn consumer(self, what: Option<&v1::consumer_request::What>) -> Result<()> {

@@ -34,7 +34,12 @@ pub struct DelegatedClients {
 
 impl DelegatedClients {
     pub fn new(dialer: Arc<dyn Dialer>, own: NodeRecord) -> Self {
-        Self { dialer, links: Arc::default(), own, clients: Mutex::default() }
+        Self {
+            dialer,
+            links: Arc::default(),
+            own,
+            clients: Mutex::default(),
+        }
     }
 
     /// Returns the client of a user.
@@ -56,7 +61,10 @@ impl DelegatedClients {
                 };
                 Arc::new(InternalClient::new(Arc::new(dialer), self.own.clone()))
             };
-            clients.entry(user.to_owned()).or_insert_with(create).clone()
+            clients
+                .entry(user.to_owned())
+                .or_insert_with(create)
+                .clone()
         };
         client.get().await
     }
@@ -72,9 +80,15 @@ impl Dialer for DelegatingDialer {
     fn link(&self, to: &NodeAddress) -> Arc<dyn Link> {
         let mut links = self.links.lock();
         links.retain(|_, link| link.strong_count() > 0);
-        let link = links.get(to).and_then(Weak::upgrade).unwrap_or_else(|| self.dialer.link(to));
+        let link = links
+            .get(to)
+            .and_then(Weak::upgrade)
+            .unwrap_or_else(|| self.dialer.link(to));
         links.insert(to.clone(), Arc::downgrade(&link));
-        Arc::new(DelegatingLink { link, user: self.user.clone() })
+        Arc::new(DelegatingLink {
+            link,
+            user: self.user.clone(),
+        })
     }
 
     fn map(&self, addr: &str) -> BoxFuture<'static, Result<v1::GetMapReply>> {

@@ -45,16 +45,22 @@ impl LoginFailures {
             IpAddr::V6(addr) => Ipv6Addr::from_bits(addr.to_bits() >> 64 << 64).into(),
             addr => addr,
         };
-        [((addr, Some(user.to_owned())), FREE_FAILURES_PER_USER), ((addr, None), FREE_FAILURES_PER_ADDRESS)]
+        [
+            ((addr, Some(user.to_owned())), FREE_FAILURES_PER_USER),
+            ((addr, None), FREE_FAILURES_PER_ADDRESS),
+        ]
     }
 
     /// Returns how long the next attempt must still wait.
     fn pause(&self, addr: IpAddr, user: &str, now: Instant) -> Duration {
-        let pauses = Self::counters(addr, user).into_iter().filter_map(|(key, free)| {
-            let (failures, last) = self.0.get(&key)?;
-            let pause = Backoff::new(FIRST_PAUSE, MAX_PAUSE).ceiling(failures.checked_sub(free)?);
-            Some((*last + pause).saturating_duration_since(now))
-        });
+        let pauses = Self::counters(addr, user)
+            .into_iter()
+            .filter_map(|(key, free)| {
+                let (failures, last) = self.0.get(&key)?;
+                let pause =
+                    Backoff::new(FIRST_PAUSE, MAX_PAUSE).ceiling(failures.checked_sub(free)?);
+                Some((*last + pause).saturating_duration_since(now))
+            });
         pauses.max().unwrap_or_default()
     }
 
@@ -66,11 +72,16 @@ impl LoginFailures {
             return;
         }
         if self.0.len() >= MAX_TRACKED {
-            self.0.retain(|_, (_, last)| now.duration_since(*last) < MAX_PAUSE);
+            self.0
+                .retain(|_, (_, last)| now.duration_since(*last) < MAX_PAUSE);
         }
         let mut count = |key| {
             let (failures, last) = self.0.entry(key).or_insert((0, now));
-            *failures = if now.duration_since(*last) < FORGET_AFTER { failures.saturating_add(1) } else { 1 };
+            *failures = if now.duration_since(*last) < FORGET_AFTER {
+                failures.saturating_add(1)
+            } else {
+                1
+            };
             *last = now;
             *failures
         };
@@ -88,7 +99,10 @@ pub struct PasswordAuthenticator {
 
 impl Default for PasswordAuthenticator {
     fn default() -> Self {
-        Self { hashing: Arc::new(Semaphore::new(HASHES_AT_A_TIME)), failures: Arc::default() }
+        Self {
+            hashing: Arc::new(Semaphore::new(HASHES_AT_A_TIME)),
+            failures: Arc::default(),
+        }
     }
 }
 
@@ -108,7 +122,11 @@ impl PasswordAuthenticator {
                 password.len()
             )));
         }
-        run_blocking(self.acquire_permit().await?, move || hash_password(&password)).await?.map(Some)
+        run_blocking(self.acquire_permit().await?, move || {
+            hash_password(&password)
+        })
+        .await?
+        .map(Some)
     }
 
     /// Checks the password of a user. `hash` is `None` if the user doesn't exist or has no password. The caller can't
@@ -131,9 +149,13 @@ impl PasswordAuthenticator {
         let failures = self.failures.clone();
         // Record the failure in the blocking task, which completes even if the caller disconnects.
         let verify = move || {
-            static UNKNOWN_USER: LazyLock<String> = LazyLock::new(|| hash_password("").unwrap_or_default());
-            let is_correct = is_match(&password, hash.as_deref().unwrap_or(&UNKNOWN_USER)) && hash.is_some();
-            failures.lock().record(addr, &user, is_correct, Instant::now());
+            static UNKNOWN_USER: LazyLock<String> =
+                LazyLock::new(|| hash_password("").unwrap_or_default());
+            let is_correct =
+                is_match(&password, hash.as_deref().unwrap_or(&UNKNOWN_USER)) && hash.is_some();
+            failures
+                .lock()
+                .record(addr, &user, is_correct, Instant::now());
             is_correct
         };
         if run_blocking(permit, verify).await? {
@@ -173,7 +195,8 @@ async fn run_blocking<T: Send + 'static>(
         let _permit = permit;
         work()
     });
-    done.await.map_err(|error| Error::unavailable(format!("hashing the password was aborted: {error}")))
+    done.await
+        .map_err(|error| Error::unavailable(format!("hashing the password was aborted: {error}")))
 }
 
 fn hash_password(password: &str) -> Result<String> {
@@ -183,8 +206,11 @@ fn hash_password(password: &str) -> Result<String> {
 }
 
 fn is_match(password: &str, hash: &str) -> bool {
-    PasswordHash::new(hash)
-        .is_ok_and(|hash| Argon2::default().verify_password(password.as_bytes(), &hash).is_ok())
+    PasswordHash::new(hash).is_ok_and(|hash| {
+        Argon2::default()
+            .verify_password(password.as_bytes(), &hash)
+            .is_ok()
+    })
 }
 
 #[cfg(test)]
@@ -205,7 +231,8 @@ mod tests {
         });
         assert_eq!(pauses_s[..10], [0, 0, 1, 2, 4, 8, 16, 32, 60, 60]);
         assert!(
-            failures.pause(ELSEWHERE, "ada", now).is_zero() && failures.pause(HERE, "bob", now).is_zero()
+            failures.pause(ELSEWHERE, "ada", now).is_zero()
+                && failures.pause(HERE, "bob", now).is_zero()
         );
         assert!(failures.pause(HERE, "ada", now + MAX_PAUSE).is_zero());
     }
@@ -225,9 +252,16 @@ mod tests {
     async fn only_the_right_password_of_an_existing_user_is_accepted() {
         let passwords = PasswordAuthenticator::default();
         let hash = passwords.hash("correct horse".into()).await.unwrap();
-        assert!(hash.as_ref().is_some_and(|hash| hash.starts_with("$argon2id$")), "{hash:?}");
-        let verify =
-            async |password: &str, hash| passwords.verify(HERE, "ada".into(), password.into(), hash).await;
+        assert!(
+            hash.as_ref()
+                .is_some_and(|hash| hash.starts_with("$argon2id$")),
+            "{hash:?}"
+        );
+        let verify = async |password: &str, hash| {
+            passwords
+                .verify(HERE, "ada".into(), password.into(), hash)
+                .await
+        };
         assert_eq!(verify("correct horse", hash.clone()).await, Ok(()));
         let wrong = verify("wrong horse", hash).await.unwrap_err();
         assert_eq!(wrong.kind, ErrorKind::Denied);

@@ -27,7 +27,9 @@ pub struct Quotas(Mutex<HashMap<String, Arc<UserUsage>>>);
 impl Quotas {
     fn usage(&self, user: &UserPermissions) -> Arc<UserUsage> {
         let mut all = self.0.lock();
-        all.get(&user.name).cloned().unwrap_or_else(|| all.entry(user.name.clone()).or_default().clone())
+        all.get(&user.name)
+            .cloned()
+            .unwrap_or_else(|| all.entry(user.name.clone()).or_default().clone())
     }
 
     /// Counts a connection. Connections are counted even without a limit, so that a new limit includes them.
@@ -35,18 +37,27 @@ impl Quotas {
         let limit = user.record.quota.connections;
         let max = if limit == 0 { u64::MAX } else { limit.into() };
         let permit = QuotaPermit::take(&self.usage(user).connections, 1, max);
-        permit.ok_or_else(|| exceeded(user, &format!("{limit} connections"), CONNECTION_RETRY_PAUSE))
+        permit.ok_or_else(|| {
+            exceeded(
+                user,
+                &format!("{limit} connections"),
+                CONNECTION_RETRY_PAUSE,
+            )
+        })
     }
 
     /// Counts a request towards the user's rate.
     pub fn count_request(&self, user: &UserPermissions) -> Result<()> {
-        let limit @ 1.. = user.record.quota.requests_per_s else { return Ok(()) };
+        let limit @ 1.. = user.record.quota.requests_per_s else {
+            return Ok(());
+        };
         let usage = self.usage(user);
         let mut rate = usage.rate.lock();
         let now = Instant::now();
         let rate = rate.get_or_insert_with(|| RateLimiter::per_second(limit.into()));
         rate.set_rate(limit.into(), now);
-        rate.take(1, now).map_err(|pause| exceeded(user, &format!("{limit} requests per second"), pause))
+        rate.take(1, now)
+            .map_err(|pause| exceeded(user, &format!("{limit} requests per second"), pause))
     }
 }
 

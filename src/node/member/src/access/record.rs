@@ -15,9 +15,11 @@ use kvorum_types::codec::{self, keyspace};
 use kvorum_types::{Error, ErrorKind, ReadAt, Result, Timestamp};
 
 /// Returns the version and the record, unless the version is the one in the request.
-pub const GET_RULES: PeerCall<Timestamp, Option<(Timestamp, Bytes)>> = PeerCall::new(CallKind::GetRules);
+pub const GET_RULES: PeerCall<Timestamp, Option<(Timestamp, Bytes)>> =
+    PeerCall::new(CallKind::GetRules);
 /// Changes the record. The request has an id for retries, and the name of the user or role.
-pub const CHANGE_RULES: PeerCall<(u128, String, AccessChange), ()> = PeerCall::new(CallKind::ChangeRules);
+pub const CHANGE_RULES: PeerCall<(u128, String, AccessChange), ()> =
+    PeerCall::new(CallKind::ChangeRules);
 
 kvorum_replica::peer_calls!(GET_RULES, CHANGE_RULES);
 
@@ -27,20 +29,32 @@ const CHANGE_TIMEOUT: Duration = Duration::from_secs(8);
 
 /// Returns the current rules and their version, or `None` if the version is still `known`. Without a record, the
 /// version is zero.
-pub async fn read_rules(member: &Member, known: Timestamp) -> Result<Option<(Timestamp, AccessRules)>> {
+pub async fn read_rules(
+    member: &Member,
+    known: Timestamp,
+) -> Result<Option<(Timestamp, AccessRules)>> {
     let changed = member.call_system_leader(GET_RULES, &known).await?;
-    changed.map(|(version, record)| Ok((version, codec::decode(&record, RECORD)?))).transpose()
+    changed
+        .map(|(version, record)| Ok((version, codec::decode(&record, RECORD)?)))
+        .transpose()
 }
 
 /// Returns the rules and their version as this node's replica has applied them, or `None` if it has none.
 pub fn read_local_rules(member: &Member) -> Result<Option<(Timestamp, AccessRules)>> {
-    let Some(system) = member.multiraft().group(kvorum_types::ShardId::SYSTEM) else { return Ok(None) };
+    let Some(system) = member.multiraft().group(kvorum_types::ShardId::SYSTEM) else {
+        return Ok(None);
+    };
     let replica = system.replica();
     let key = Bytes::from_static(keyspace::ACCESS_RULES);
     let view = replica.view()?;
-    let Some(row) = kvorum_rows::mvcc::current(&*view, &key, Timestamp::ZERO)? else { return Ok(None) };
+    let Some(row) = kvorum_rows::mvcc::current(&*view, &key, Timestamp::ZERO)? else {
+        return Ok(None);
+    };
     let version = row.load(&*view, &key)?;
-    version.value.map(|record| Ok((version.commit_ts, codec::decode(&record, RECORD)?))).transpose()
+    version
+        .value
+        .map(|record| Ok((version.commit_ts, codec::decode(&record, RECORD)?)))
+        .transpose()
 }
 
 /// Changes the user or role `name`.
@@ -53,7 +67,13 @@ pub async fn change_rules(member: &Member, name: &str, change: AccessChange) -> 
     let deadline = Instant::now() + CHANGE_TIMEOUT;
     let is_final = |error: &Error| matches!(error.kind, ErrorKind::Invalid | ErrorKind::Corrupt);
     let may_retry = |error: &Error| !is_final(error) && Instant::now() < deadline;
-    match Backoff::REQUEST.retry(|| member.call_system_leader(CHANGE_RULES, &request), may_retry).await {
+    match Backoff::REQUEST
+        .retry(
+            || member.call_system_leader(CHANGE_RULES, &request),
+            may_retry,
+        )
+        .await
+    {
         Err(error) if !is_final(&error) => Err(Error::undetermined(format!(
             "the change may or may not have been stored ({error}): see `kvorum user list` and `kvorum role list`"
         ))),
@@ -62,11 +82,20 @@ pub async fn change_rules(member: &Member, name: &str, change: AccessChange) -> 
 }
 
 /// Handles [`GET_RULES`].
-pub async fn answer_get(rows: Arc<InternalRows>, known: Timestamp) -> Result<Option<(Timestamp, Bytes)>> {
+pub async fn answer_get(
+    rows: Arc<InternalRows>,
+    known: Timestamp,
+) -> Result<Option<(Timestamp, Bytes)>> {
     let system = rows.system()?;
     let key = Bytes::from_static(keyspace::ACCESS_RULES);
-    let record = rows.reads(&system, Instant::now() + ANSWER_TIMEOUT).get(&key, ReadAt::Latest).await?.value;
-    Ok(record.map(|record| (record.commit_ts, record.value)).filter(|(version, _)| *version != known))
+    let record = rows
+        .reads(&system, Instant::now() + ANSWER_TIMEOUT)
+        .get(&key, ReadAt::Latest)
+        .await?
+        .value;
+    Ok(record
+        .map(|record| (record.commit_ts, record.value))
+        .filter(|(version, _)| *version != known))
 }
 
 /// Handles [`CHANGE_RULES`].
@@ -77,7 +106,13 @@ pub async fn answer_change(
     let system = rows.system()?;
     let records = rows.records(&system, Instant::now() + ANSWER_TIMEOUT);
     records.check_leads()?;
-    let apply =
-        |old: Option<AccessRules>, _| old.unwrap_or_default().apply(id, &name, change.clone()).map(Some);
-    records.change(&keyspace::ACCESS_RULES.into(), RECORD, apply).await.map(drop)
+    let apply = |old: Option<AccessRules>, _| {
+        old.unwrap_or_default()
+            .apply(id, &name, change.clone())
+            .map(Some)
+    };
+    records
+        .change(&keyspace::ACCESS_RULES.into(), RECORD, apply)
+        .await
+        .map(drop)
 }

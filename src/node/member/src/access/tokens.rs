@@ -48,17 +48,31 @@ pub struct TokenClaim<'t> {
 }
 
 /// Checks the signature of a token, but not its expiry. `key_of` returns the key of a user.
-pub fn verify_token(token: &str, key_of: impl Fn(&str) -> Option<TokenKey>) -> Option<TokenClaim<'_>> {
+pub fn verify_token(
+    token: &str,
+    key_of: impl Fn(&str) -> Option<TokenKey>,
+) -> Option<TokenClaim<'_>> {
     let (claim, signature) = token.rsplit_once('.')?;
     let (user, times) = claim.rsplit_once('.')?;
     let key = key_of(user)?;
-    hmac::verify(&hmac::Key::new(hmac::HMAC_SHA256, &key.0), claim.as_bytes(), &hex::decode(signature).ok()?)
-        .ok()?;
+    hmac::verify(
+        &hmac::Key::new(hmac::HMAC_SHA256, &key.0),
+        claim.as_bytes(),
+        &hex::decode(signature).ok()?,
+    )
+    .ok()?;
     let (expiry, renewal_s) = match times.split_once('r') {
         Some((expiry, renewal)) => (expiry, Some(renewal.parse().ok()?)),
         None => (times, None),
     };
-    Some(TokenClaim { user, token: VerifiedToken { key, expires_unix_s: expiry.parse().ok()? }, renewal_s })
+    Some(TokenClaim {
+        user,
+        token: VerifiedToken {
+            key,
+            expires_unix_s: expiry.parse().ok()?,
+        },
+        renewal_s,
+    })
 }
 
 /// The expiries of the tokens that this node has renewed, in Unix seconds.
@@ -94,9 +108,15 @@ mod tests {
     fn a_token_is_renewed_until_it_is_unused_for_its_lifetime() {
         let mut renewed = RenewedTokens::default();
         let mut is_valid = |now_s| renewed.renew("token", 3_600, 3_600, now_s) >= now_s;
-        assert!((0..=7 * 86_400).step_by(120).all(&mut is_valid), "a call every two minutes, for a week");
+        assert!(
+            (0..=7 * 86_400).step_by(120).all(&mut is_valid),
+            "a call every two minutes, for a week"
+        );
         assert!(!is_valid(7 * 86_400 + 3_601));
-        assert!(!is_valid(7 * 86_400 + 3_602), "an expired token stays invalid");
+        assert!(
+            !is_valid(7 * 86_400 + 3_602),
+            "an expired token stays invalid"
+        );
     }
 
     #[test]
@@ -111,12 +131,28 @@ mod tests {
     #[test]
     fn every_part_of_a_token_is_signed() {
         let key = new_token_key();
-        let token = issue_token("ada", key, TokenLifetime { seconds: 60, renew_on_use: false });
-        let TokenClaim { user, token: verified, .. } = verify_token(&token, |_| Some(key)).expect("valid");
+        let token = issue_token(
+            "ada",
+            key,
+            TokenLifetime {
+                seconds: 60,
+                renew_on_use: false,
+            },
+        );
+        let TokenClaim {
+            user,
+            token: verified,
+            ..
+        } = verify_token(&token, |_| Some(key)).expect("valid");
         assert_eq!(user, "ada");
         let later = token.replacen(&verified.expires_unix_s.to_string(), "99999999999", 1);
         let unsigned = format!("ada.{}.", verified.expires_unix_s);
-        for changed in [token.replacen("ada", "bob", 1), later, unsigned, String::new()] {
+        for changed in [
+            token.replacen("ada", "bob", 1),
+            later,
+            unsigned,
+            String::new(),
+        ] {
             assert!(verify_token(&changed, |_| Some(key)).is_none(), "{changed}");
         }
         assert!(verify_token(&token, |_| Some(new_token_key())).is_none());

@@ -50,17 +50,32 @@ impl LagHistory {
         }
         let points = all.entry(source).or_default();
         points.retain(is_recent);
-        if points.back().is_none_or(|last| last.unix_ms + MIN_SPACING_MS <= unix_ms) {
-            points.push_back(LagPoint { unix_ms, lag_ms: (seconds * 1000.0).round() as u64, changes });
+        if points
+            .back()
+            .is_none_or(|last| last.unix_ms + MIN_SPACING_MS <= unix_ms)
+        {
+            points.push_back(LagPoint {
+                unix_ms,
+                lag_ms: (seconds * 1000.0).round() as u64,
+                changes,
+            });
         }
     }
 
     /// Returns the measurements since a time, oldest first.
     pub fn since(&self, unix_ms: u64) -> BTreeMap<LagSource, Vec<LagPoint>> {
         let recent = |points: &VecDeque<LagPoint>| {
-            points.iter().filter(|point| point.unix_ms >= unix_ms).copied().collect()
+            points
+                .iter()
+                .filter(|point| point.unix_ms >= unix_ms)
+                .copied()
+                .collect()
         };
-        self.0.lock().iter().map(|(source, points)| (source.clone(), recent(points))).collect()
+        self.0
+            .lock()
+            .iter()
+            .map(|(source, points)| (source.clone(), recent(points)))
+            .collect()
     }
 }
 
@@ -78,7 +93,11 @@ mod tests {
         history.record(source(5_000), 3_600_000, 1.0, 1.0);
         let lengths: Vec<usize> = history.since(0).values().map(Vec::len).collect();
         assert_eq!(lengths, [451, 1]);
-        let last = LagPoint { unix_ms: 3_600_000, lag_ms: 500, changes: 2.0 };
+        let last = LagPoint {
+            unix_ms: 3_600_000,
+            lag_ms: 500,
+            changes: 2.0,
+        };
         assert_eq!(history.since(3_599_000)[&source(0)], [last]);
     }
 }

@@ -69,10 +69,16 @@ impl TrafficInterval {
     /// Estimates a quantile of the latency. Returns `None` if there were no requests.
     pub fn quantile_ms(&self, quantile: f64) -> Option<f64> {
         let mut rank = quantile * self.latencies.values().copied().map(f64::from).sum::<f64>();
-        for (bucket, count) in self.latencies.iter().map(|(bucket, count)| (*bucket, f64::from(*count))) {
+        for (bucket, count) in self
+            .latencies
+            .iter()
+            .map(|(bucket, count)| (*bucket, f64::from(*count)))
+        {
             if rank <= count {
                 let width_us = 2f64.powi(i32::from(bucket / 4));
-                return Some((width_us * (f64::from(4 + bucket % 4) + rank / count)).round() / 1000.0);
+                return Some(
+                    (width_us * (f64::from(4 + bucket % 4) + rank / count)).round() / 1000.0,
+                );
             }
             rank -= count;
         }
@@ -81,7 +87,9 @@ impl TrafficInterval {
 }
 
 fn bucket_of(latency: Duration) -> usize {
-    let micros = u64::try_from(latency.as_micros()).unwrap_or(u64::MAX).max(4);
+    let micros = u64::try_from(latency.as_micros())
+        .unwrap_or(u64::MAX)
+        .max(4);
     let octave = micros.ilog2() - 2;
     (octave as usize * 4 + (micros >> octave) as usize % 4).min(BUCKETS - 1)
 }
@@ -129,15 +137,20 @@ impl TrafficRecorder {
     /// Returns whether any interval [shows overload](TrafficInterval::shows_overload).
     pub fn shows_overload(&self, now_unix_ms: u64) -> bool {
         self.advance(now_unix_ms);
-        self.closed.lock().iter().any(|interval| interval.shows_overload(now_unix_ms))
+        self.closed
+            .lock()
+            .iter()
+            .any(|interval| interval.shows_overload(now_unix_ms))
     }
 
     /// Closes the current interval if it has ended. Concurrent requests may be counted in either interval.
     fn advance(&self, now_unix_ms: u64) {
         let start_unix_ms = now_unix_ms - now_unix_ms % INTERVAL_MS;
         // Another thread may have read the clock a moment later. A larger difference means that the clock was set back.
-        let is_current =
-            || (start_unix_ms..=start_unix_ms + INTERVAL_MS).contains(&self.start_unix_ms.load(Relaxed));
+        let is_current = || {
+            (start_unix_ms..=start_unix_ms + INTERVAL_MS)
+                .contains(&self.start_unix_ms.load(Relaxed))
+        };
         if is_current() {
             return;
         }
@@ -179,13 +192,26 @@ mod tests {
         let nodes = [TrafficRecorder::default(), TrafficRecorder::default()];
         for latency_ms in 1..=1000 {
             let node = &nodes[usize::from(latency_ms > 900)];
-            node.record(10_000, TrafficClass::Read, Duration::from_millis(latency_ms));
+            node.record(
+                10_000,
+                TrafficClass::Read,
+                Duration::from_millis(latency_ms),
+            );
         }
         nodes[0].record(11_999, TrafficClass::Rejected, Duration::MAX);
         assert!(nodes[0].since(11_999, 0).is_empty());
         let mut sum = TrafficInterval::default();
-        nodes.iter().flat_map(|node| node.since(12_000, 0)).for_each(|interval| sum.add(&interval));
-        assert_eq!((sum.per_s(TrafficClass::Read), sum.per_s(TrafficClass::Rejected)), (500.0, 0.5));
+        nodes
+            .iter()
+            .flat_map(|node| node.since(12_000, 0))
+            .for_each(|interval| sum.add(&interval));
+        assert_eq!(
+            (
+                sum.per_s(TrafficClass::Read),
+                sum.per_s(TrafficClass::Rejected)
+            ),
+            (500.0, 0.5)
+        );
         for (quantile, exact_ms) in [(0.5, 500.0), (0.99, 990.0)] {
             let estimate_ms = sum.quantile_ms(quantile).unwrap();
             assert!((estimate_ms / exact_ms - 1.0).abs() < 0.06, "{estimate_ms}");
@@ -196,9 +222,13 @@ mod tests {
     #[test]
     fn old_intervals_are_deleted() {
         let recorder = TrafficRecorder::default();
-        (10..3_600).for_each(|second| recorder.record(second * 1000, TrafficClass::Write, Duration::MAX));
+        (10..3_600)
+            .for_each(|second| recorder.record(second * 1000, TrafficClass::Write, Duration::MAX));
         let intervals = recorder.since(4_000_000, 0);
-        assert_eq!((intervals.len(), intervals[0].start_unix_ms), (MAX_INTERVALS, 2_700_000));
+        assert_eq!(
+            (intervals.len(), intervals[0].start_unix_ms),
+            (MAX_INTERVALS, 2_700_000)
+        );
         assert_eq!(recorder.since(4_000_000, 3_596_000).len(), 2);
     }
 }

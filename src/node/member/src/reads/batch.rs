@@ -7,8 +7,8 @@ use bytes::Bytes;
 use super::ReplicaReader;
 use kvorum_types::batch::BatchExecutor;
 use kvorum_types::{
-    BatchStep, BudgetExceeded, BudgetKind, Condition, Error, Outcome, ReadAt, Record, Refusal, Result,
-    Timestamp,
+    BatchStep, BudgetExceeded, BudgetKind, Condition, Error, Outcome, ReadAt, Record, Refusal,
+    Result, Timestamp,
 };
 
 impl ReplicaReader<'_> {
@@ -31,14 +31,28 @@ impl ReplicaReader<'_> {
         }
         let succeeded = BatchExecutor::new(commit_ts, records.clone()).matches(conditions);
         let steps = if succeeded { then } else { otherwise };
-        if let Some(refusal) =
-            self.read_missing(steps.iter().map(BatchStep::key).collect(), commit_ts, &mut records).await?
+        if let Some(refusal) = self
+            .read_missing(
+                steps.iter().map(BatchStep::key).collect(),
+                commit_ts,
+                &mut records,
+            )
+            .await?
         {
             return Ok(Outcome::Refused(refusal));
         }
         let mut executor = BatchExecutor::new(commit_ts, records);
-        let results = steps.iter().map(|step| executor.execute(step)).collect::<Result<_, Refusal>>();
-        Ok(results.map_or_else(Outcome::Refused, |results| Outcome::Batch { commit_ts, succeeded, results }))
+        let results = steps
+            .iter()
+            .map(|step| executor.execute(step))
+            .collect::<Result<_, Refusal>>();
+        Ok(
+            results.map_or_else(Outcome::Refused, |results| Outcome::Batch {
+                commit_ts,
+                succeeded,
+                results,
+            }),
+        )
     }
 
     /// Adds the keys that `records` doesn't have yet. Stops with a refusal if their records are too large.
@@ -48,18 +62,29 @@ impl ReplicaReader<'_> {
         at: Timestamp,
         records: &mut BTreeMap<Bytes, Option<Record>>,
     ) -> Result<Option<Refusal>> {
-        let keys: Vec<Bytes> = keys.into_iter().filter(|key| !records.contains_key(*key)).cloned().collect();
+        let keys: Vec<Bytes> = keys
+            .into_iter()
+            .filter(|key| !records.contains_key(*key))
+            .cloned()
+            .collect();
         let mut rest = &keys[..];
         let mut size_bytes = 0;
         while !rest.is_empty() {
             let page = self.get_many(rest, ReadAt::Snapshot(at)).await?.value;
             let read = rest.split_off(..page.len()).filter(|read| !read.is_empty());
-            let read =
-                read.ok_or_else(|| Error::corrupt("a read has returned the wrong number of records"))?;
-            size_bytes += page.iter().flatten().map(|record| record.value.len()).sum::<usize>();
+            let read = read
+                .ok_or_else(|| Error::corrupt("a read has returned the wrong number of records"))?;
+            size_bytes += page
+                .iter()
+                .flatten()
+                .map(|record| record.value.len())
+                .sum::<usize>();
             let kind = BudgetKind::ReturnedBytes;
             if size_bytes > kind.limit() {
-                return Ok(Some(Refusal::OverBudget(BudgetExceeded { kind, amount: size_bytes as u64 })));
+                return Ok(Some(Refusal::OverBudget(BudgetExceeded {
+                    kind,
+                    amount: size_bytes as u64,
+                })));
             }
             records.extend(read.iter().cloned().zip(page));
         }

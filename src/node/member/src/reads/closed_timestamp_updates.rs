@@ -83,15 +83,27 @@ pub async fn run(member: Weak<Member>, stopping: CancellationToken) {
     let requests = task::SharedTask::default();
     while let Some(member) = next_tick(&mut every, &member, &stopping).await {
         // Nothing is read from frozen shards.
-        let serves = |replica: &Replica| is_active(replica) && replica.group().state().frozen.is_none();
-        let replicas: Vec<_> = member.replicas().matching(&member.multiraft().active_groups(), serves);
-        every.set_period(if replicas.is_empty() { IDLE_INTERVAL } else { REQUEST_INTERVAL });
+        let serves =
+            |replica: &Replica| is_active(replica) && replica.group().state().frozen.is_none();
+        let replicas: Vec<_> = member
+            .replicas()
+            .matching(&member.multiraft().active_groups(), serves);
+        every.set_period(if replicas.is_empty() {
+            IDLE_INTERVAL
+        } else {
+            REQUEST_INTERVAL
+        });
         // A search for locks also steps over all that were released since the last compaction.
         let is_unlocked = |replica: &Arc<Replica>| replica.group().state().counts.locks == 0;
         if member.closed_timestamps.begin_update() || replicas.iter().all(is_unlocked) {
-            let resolved_ts: Result<Vec<_>> = replicas.iter().map(|replica| replica.resolved_ts()).collect();
+            let resolved_ts: Result<Vec<_>> = replicas
+                .iter()
+                .map(|replica| replica.resolved_ts())
+                .collect();
             match resolved_ts {
-                Ok(resolved_ts) => member.closed_timestamps.update_node_wide(resolved_ts.into_iter()),
+                Ok(resolved_ts) => member
+                    .closed_timestamps
+                    .update_node_wide(resolved_ts.into_iter()),
                 Err(error) => tracing::debug!(%error, "can't read a replica's locks now; retrying"),
             }
         }
@@ -105,7 +117,9 @@ pub async fn run(member: Weak<Member>, stopping: CancellationToken) {
         // Send the requests in parallel, so that a slow leader doesn't delay the others. Each leader has at
         // most one pending request.
         for (leader, shards) in shards_by_leader {
-            let Some(guard) = member.closed_timestamps.requests.try_lock(leader) else { continue };
+            let Some(guard) = member.closed_timestamps.requests.try_lock(leader) else {
+                continue;
+            };
             let member = Arc::clone(&member);
             requests.run(async move {
                 if let Err(error) = request_update(&member, leader, shards).await {
@@ -127,27 +141,45 @@ async fn request_update(member: &Arc<Member>, leader: NodeId, shards: Vec<ShardI
     let reply = if leader == member.record.id {
         create_reply(member, leader, shards).await?
     } else {
-        let is_used =
-            |shard: &ShardId| member.replicas().of(*shard).is_some_and(|replica| replica.group().is_in_use());
+        let is_used = |shard: &ShardId| {
+            member
+                .replicas()
+                .of(*shard)
+                .is_some_and(|replica| replica.group().is_in_use())
+        };
         let used = shards.iter().copied().filter(is_used).collect();
         let from = member.record.id;
         let health = member.health.reports();
-        let request = ClosedTimestampRequest { from, shards, used, health };
+        let request = ClosedTimestampRequest {
+            from,
+            shards,
+            used,
+            health,
+        };
         let timeout = ORACLE_TIMEOUT + BARRIER_TIMEOUT + MAJORITY_TIMEOUT + NETWORK_TIMEOUT;
-        let reply = CALL.send(member.multiraft(), leader, &request, timeout).await?;
+        let reply = CALL
+            .send(member.multiraft(), leader, &request, timeout)
+            .await?;
         member.health.receive(leader, &reply.health);
         reply
     };
     if reply.closed == Timestamp::ZERO {
         return Ok(());
     }
-    member.closed_timestamps.ages.lock().record(reply.closed, requested_at);
+    member
+        .closed_timestamps
+        .ages
+        .lock()
+        .record(reply.closed, requested_at);
     for (shard, index) in reply.indexes {
         // If the leader was replaced, the next request goes to the new one.
         if let Some(replica) = member.replicas().of(shard)
             && let Ok(index) = index.accept(Some(replica.group()))
         {
-            replica.apply_closed_timestamp_update(ClosedTimestampUpdate { closed: reply.closed, index });
+            replica.apply_closed_timestamp_update(ClosedTimestampUpdate {
+                closed: reply.closed,
+                index,
+            });
         }
     }
     Ok(())
@@ -160,10 +192,18 @@ async fn request_update(member: &Arc<Member>, leader: NodeId, shards: Vec<ShardI
 /// `Unavailable` if the oracle doesn't return a timestamp in time.
 pub async fn answer(
     member: Arc<Member>,
-    ClosedTimestampRequest { from, shards, used, health }: ClosedTimestampRequest,
+    ClosedTimestampRequest {
+        from,
+        shards,
+        used,
+        health,
+    }: ClosedTimestampRequest,
 ) -> Result<ClosedTimestampReply> {
     member.health.receive(from, &health);
-    for replica in used.into_iter().filter_map(|shard| member.replicas().of(shard)) {
+    for replica in used
+        .into_iter()
+        .filter_map(|shard| member.replicas().of(shard))
+    {
         replica.group().mark_used();
     }
     create_reply(&member, from, shards).await
@@ -179,23 +219,48 @@ async fn create_reply(
     from: NodeId,
     shards: Vec<ShardId>,
 ) -> Result<ClosedTimestampReply> {
-    let replicas: Vec<_> = shards.into_iter().filter_map(|shard| member.replicas().of(shard)).collect();
-    let used: Vec<_> = replicas.into_iter().filter(|replica| replica.group().is_in_use()).collect();
+    let replicas: Vec<_> = shards
+        .into_iter()
+        .filter_map(|shard| member.replicas().of(shard))
+        .collect();
+    let used: Vec<_> = replicas
+        .into_iter()
+        .filter(|replica| replica.group().is_in_use())
+        .collect();
     if used.is_empty() {
         let closed = Timestamp::ZERO;
         let indexes = Vec::new();
-        return Ok(ClosedTimestampReply { closed, indexes, health: member.health.reports() });
+        return Ok(ClosedTimestampReply {
+            closed,
+            indexes,
+            health: member.health.reports(),
+        });
     }
-    let closed = tokio::time::timeout(ORACLE_TIMEOUT, member.timestamps.take(1)).await.map_err(|_| {
-        let timeout_ms = ORACLE_TIMEOUT.as_millis();
-        Error::unavailable(format!("the timestamp oracle didn't answer within {timeout_ms} ms"))
-    })??;
+    let closed = tokio::time::timeout(ORACLE_TIMEOUT, member.timestamps.take(1))
+        .await
+        .map_err(|_| {
+            let timeout_ms = ORACLE_TIMEOUT.as_millis();
+            Error::unavailable(format!(
+                "the timestamp oracle didn't answer within {timeout_ms} ms"
+            ))
+        })??;
     let deadline = Instant::now() + BARRIER_TIMEOUT;
     let need = ReadRequirement::Snapshot(closed);
     let index_of = async |replica: Arc<Replica>| {
-        let index = replica.read_index_in_background(from, &need, deadline).await.ok()?;
+        let index = replica
+            .read_index_in_background(from, &need, deadline)
+            .await
+            .ok()?;
         Some((replica.group().id(), index))
     };
-    let indexes = join_all(used.into_iter().map(index_of)).await.into_iter().flatten().collect();
-    Ok(ClosedTimestampReply { closed, indexes, health: member.health.reports() })
+    let indexes = join_all(used.into_iter().map(index_of))
+        .await
+        .into_iter()
+        .flatten()
+        .collect();
+    Ok(ClosedTimestampReply {
+        closed,
+        indexes,
+        health: member.health.reports(),
+    })
 }

@@ -35,7 +35,8 @@ use kvorum_replica::replica::Replica;
 use kvorum_replica::wait_times::{WaitCause, WaitTimer};
 use kvorum_shard::{CountPage, PageRequest, ReadAttempt, ResolvedTxns, ScanPage};
 use kvorum_types::{
-    Error, KeyRange, Lock, NodeId, ReadAt, ReadInfo, ReadLevel, Record, ReplicaRole, Result, Timestamp,
+    Error, KeyRange, Lock, NodeId, ReadAt, ReadInfo, ReadLevel, Record, ReplicaRole, Result,
+    Timestamp,
 };
 
 /// The time limit for getting a new timestamp for a bounded-staleness read. Such a read needs a new timestamp
@@ -58,7 +59,13 @@ pub struct ReadResponse<T> {
 impl<T> ReadResponse<T> {
     /// Creates the response for data that was read at the timestamp `at` without a [`ReplicaReader`].
     pub fn from_snapshot(value: T, at: Timestamp, ready: ReadSource) -> Self {
-        Self { value, at, ready, level: ReadLevel::Snapshot, staleness_ms: 0 }
+        Self {
+            value,
+            at,
+            ready,
+            level: ReadLevel::Snapshot,
+            staleness_ms: 0,
+        }
     }
 
     /// Returns information for the client about how the read was served, and counts the read in the metrics.
@@ -125,7 +132,8 @@ impl ReplicaReader<'_> {
         if at == ReadAt::Latest {
             // Determine the timestamp before the read, so that the result includes all writes up to it.
             let at = self.replica.closed_ts();
-            if let (ReadAttempt::Read(value), ready) = self.replica.get_latest(key, self.deadline).await?
+            if let (ReadAttempt::Read(value), ready) =
+                self.replica.get_latest(key, self.deadline).await?
                 && !self.may_have_expired(value.as_ref()).await?
             {
                 return Ok(ReadPlan::new(at, ReadLevel::Linearizable, None).response(value, ready));
@@ -133,9 +141,20 @@ impl ReplicaReader<'_> {
             // Read again at a new timestamp. If the transaction that holds the lock commits after this
             // timestamp, the read can ignore its writes (rule R3). An expired key may have been written again.
         }
-        let ReadResponse { value: mut records, at, ready, level, staleness_ms } =
-            Box::pin(self.get_many(std::slice::from_ref(key), at)).await?;
-        Ok(ReadResponse { value: records.pop().flatten(), at, ready, level, staleness_ms })
+        let ReadResponse {
+            value: mut records,
+            at,
+            ready,
+            level,
+            staleness_ms,
+        } = Box::pin(self.get_many(std::slice::from_ref(key), at)).await?;
+        Ok(ReadResponse {
+            value: records.pop().flatten(),
+            at,
+            ready,
+            level,
+            staleness_ms,
+        })
     }
 
     /// Reads several keys at the same timestamp. For [`ReadAt::Latest`], this is a new timestamp (rule R2).
@@ -144,7 +163,11 @@ impl ReplicaReader<'_> {
     /// # Errors
     ///
     /// The errors of [`get`](Self::get); `TooOld` for a timestamp below the safe point.
-    pub async fn get_many(&self, keys: &[Bytes], at: ReadAt) -> Result<ReadResponse<Vec<Option<Record>>>> {
+    pub async fn get_many(
+        &self,
+        keys: &[Bytes],
+        at: ReadAt,
+    ) -> Result<ReadResponse<Vec<Option<Record>>>> {
         let plan = self.plan(at).await?;
         self.get_as_planned(plan, keys).await
     }
@@ -154,8 +177,9 @@ impl ReplicaReader<'_> {
         plan: ReadPlan,
         keys: &[Bytes],
     ) -> Result<ReadResponse<Vec<Option<Record>>>> {
-        let mut response =
-            self.read_as_planned(plan, |at, resolved| self.replica.get_at(keys, at, resolved)).await?;
+        let mut response = self
+            .read_as_planned(plan, |at, resolved| self.replica.get_at(keys, at, resolved))
+            .await?;
         let mut last_expiry = None;
         for record in &mut response.value {
             if let Some(expired) = record.take_if(|record| record.expiry.has_passed(response.at)) {
@@ -168,7 +192,9 @@ impl ReplicaReader<'_> {
 
     /// Compares the expiry of a record that was read without a timestamp with a new one (rule R18).
     async fn may_have_expired(&self, record: Option<&Record>) -> Result<bool> {
-        let Some(expires_at) = record.and_then(|record| record.expiry.timestamp()) else { return Ok(false) };
+        let Some(expires_at) = record.and_then(|record| record.expiry.timestamp()) else {
+            return Ok(false);
+        };
         let now = Box::pin(self.replica.read_timestamp(Timestamp::ZERO)).await?;
         Ok(expires_at <= now)
     }
@@ -176,7 +202,9 @@ impl ReplicaReader<'_> {
     /// Waits until the clock has reached an expiry that is not after the timestamp `at`, so that no client sees a key
     /// disappear early. Only the first seconds of a new oracle need this (rule R18).
     async fn wait_for_expiry(&self, expires_at: Option<Timestamp>, at: Timestamp) -> Result<()> {
-        let Some(expires_at) = expires_at else { return Ok(()) };
+        let Some(expires_at) = expires_at else {
+            return Ok(());
+        };
         let clock_ms = at.ms() - self.replica.context.timestamps.lead_ms(at);
         let wait = Duration::from_millis(expires_at.ms().saturating_sub(clock_ms));
         if wait.is_zero() {
@@ -199,9 +227,18 @@ impl ReplicaReader<'_> {
     ///
     /// The errors of [`get_many`](Self::get_many).
     pub async fn page(&self, request: PageRequest, at: ReadAt) -> Result<ReadResponse<ScanPage>> {
-        let scan = |at, resolved| self.replica.scan_page(PageRequest { at, ..request.clone() }, resolved);
+        let scan = |at, resolved| {
+            self.replica.scan_page(
+                PageRequest {
+                    at,
+                    ..request.clone()
+                },
+                resolved,
+            )
+        };
         let response = self.read(at, scan).await?;
-        self.wait_for_expiry(response.value.last_expiry, response.at).await?;
+        self.wait_for_expiry(response.value.last_expiry, response.at)
+            .await?;
         Ok(response)
     }
 
@@ -213,10 +250,15 @@ impl ReplicaReader<'_> {
     pub async fn count(&self, range: &KeyRange, at: ReadAt) -> Result<ReadResponse<CountPage>> {
         let count = |at, resolved| async move {
             let page = self.replica.count_page(range.clone(), at, resolved).await?;
-            Ok(if page.locks.is_empty() { ReadAttempt::Read(page) } else { ReadAttempt::Locked(page.locks) })
+            Ok(if page.locks.is_empty() {
+                ReadAttempt::Read(page)
+            } else {
+                ReadAttempt::Locked(page.locks)
+            })
         };
         let response = self.read(at, count).await?;
-        self.wait_for_expiry(response.value.last_expiry, response.at).await?;
+        self.wait_for_expiry(response.value.last_expiry, response.at)
+            .await?;
         Ok(response)
     }
 
@@ -238,13 +280,19 @@ impl ReplicaReader<'_> {
         loop {
             let ready = match plan.ready.take() {
                 Some(ready) => ready,
-                None => self.replica.wait_readable_at(plan.at, plan.confirm, self.deadline).await?,
+                None => {
+                    self.replica
+                        .wait_readable_at(plan.at, plan.confirm, self.deadline)
+                        .await?
+                }
             };
             match attempt(plan.at, plan.resolved.clone()).await? {
                 ReadAttempt::Read(value) => return Ok(plan.response(value, ready)),
                 // Locks are rare. Box the future that resolves them, so that the future of every read stays
                 // small.
-                ReadAttempt::Locked(locks) => Box::pin(self.resolve_locks(&mut plan, locks)).await?,
+                ReadAttempt::Locked(locks) => {
+                    Box::pin(self.resolve_locks(&mut plan, locks)).await?
+                }
             }
         }
     }
@@ -257,13 +305,21 @@ impl ReplicaReader<'_> {
                 Ok(ReadPlan::linearizable(fresh.at, fresh.source))
             }
             // A closed timestamp is never in the future, so it needs no check with the oracle.
-            ReadAt::Snapshot(at) if at <= self.replica.closed_ts() => Ok(plan(at, ReadLevel::Snapshot, None)),
-            ReadAt::Snapshot(at) => {
-                Ok(plan(self.replica.read_timestamp(at).await?, ReadLevel::Snapshot, None))
+            ReadAt::Snapshot(at) if at <= self.replica.closed_ts() => {
+                Ok(plan(at, ReadLevel::Snapshot, None))
             }
+            ReadAt::Snapshot(at) => Ok(plan(
+                self.replica.read_timestamp(at).await?,
+                ReadLevel::Snapshot,
+                None,
+            )),
             ReadAt::Bounded { max_staleness_ms } => {
                 if let Some((at, age_ms)) = self.replica.closed_within(max_staleness_ms) {
-                    return Ok(plan(at, ReadLevel::Bounded, Some((max_staleness_ms, age_ms))));
+                    return Ok(plan(
+                        at,
+                        ReadLevel::Bounded,
+                        Some((max_staleness_ms, age_ms)),
+                    ));
                 }
                 // No closed timestamp of this replica is recent enough, so read at a new timestamp.
                 let fresh = self.replica.read_timestamp(Timestamp::ZERO);
@@ -299,35 +355,58 @@ impl ReplicaReader<'_> {
             && first <= plan.at
         {
             let before = first.prev();
-            if let Some(age_ms) = self.replica.age_ms(before).filter(|age_ms| *age_ms <= max_staleness_ms) {
+            if let Some(age_ms) = self
+                .replica
+                .age_ms(before)
+                .filter(|age_ms| *age_ms <= max_staleness_ms)
+            {
                 *plan = ReadPlan::new(before, plan.level, Some((max_staleness_ms, age_ms)));
                 return Ok(());
             }
         }
         let holders: Vec<Lock> = locks.into_iter().unique_by(|lock| lock.txn).collect();
-        let requests = holders.iter().map(|lock| resolve(self.router, lock, plan.at, self.deadline));
+        let requests = holders
+            .iter()
+            .map(|lock| resolve(self.router, lock, plan.at, self.deadline));
         let resolutions = futures::future::try_join_all(requests).await?;
         // A follower may still have locks that the leader released long ago. In this case, the next attempt
         // needs a read index from the leader (rule R6).
         plan.confirm |= resolutions.iter().any(|resolution| resolution.confirm);
         let visibilities = resolutions.iter().map(|resolution| resolution.visibility);
-        plan.resolved.extend(holders.iter().map(|lock| lock.txn).zip(visibilities));
+        plan.resolved
+            .extend(holders.iter().map(|lock| lock.txn).zip(visibilities));
         Ok(())
     }
 }
 
 impl ReadPlan {
     fn new(at: Timestamp, level: ReadLevel, bound: Option<(u64, u64)>) -> Self {
-        Self { at, ready: None, confirm: false, level, bound, resolved: ResolvedTxns::default() }
+        Self {
+            at,
+            ready: None,
+            confirm: false,
+            level,
+            bound,
+            resolved: ResolvedTxns::default(),
+        }
     }
 
     /// Returns the plan for a replica that is readable at the new timestamp `at`.
     fn linearizable(at: Timestamp, ready: ReadSource) -> Self {
-        Self { ready: Some(ready), ..Self::new(at, ReadLevel::Linearizable, None) }
+        Self {
+            ready: Some(ready),
+            ..Self::new(at, ReadLevel::Linearizable, None)
+        }
     }
 
     fn response<T>(&self, value: T, ready: ReadSource) -> ReadResponse<T> {
         let staleness_ms = self.bound.map_or(0, |(_, age_ms)| age_ms);
-        ReadResponse { value, at: self.at, ready, level: self.level, staleness_ms }
+        ReadResponse {
+            value,
+            at: self.at,
+            ready,
+            level: self.level,
+            staleness_ms,
+        }
     }
 }

@@ -35,9 +35,15 @@ pub fn divide<'k>(replicas: &LocalReplicas, mut keys: &'k [Bytes]) -> Vec<ShardK
     {
         let state = replica.group().state();
         // If a split has just moved the first key, its read fails.
-        let count = 1 + keys[1..].iter().take_while(|key| state.descriptor.range.contains(key)).count();
+        let count = 1 + keys[1..]
+            .iter()
+            .take_while(|key| state.descriptor.range.contains(key))
+            .count();
         let (here, rest) = keys.split_at(count);
-        shards.push(ShardKeys { replica, keys: here });
+        shards.push(ShardKeys {
+            replica,
+            keys: here,
+        });
         keys = rest;
     }
     shards
@@ -54,14 +60,20 @@ pub async fn get_latest(
     router: &TxnRouter,
     deadline: Instant,
 ) -> Result<Vec<ReadResponse<Vec<Option<Record>>>>> {
-    let Some(first) = shards.first() else { return Ok(Vec::new()) };
+    let Some(first) = shards.first() else {
+        return Ok(Vec::new());
+    };
     let at = read_timestamp(&first.replica.context.timestamps, Timestamp::ZERO).await?;
     let readiness = wait_readable(shards, at, deadline).await;
 
     let mut responses = Vec::new();
     let mut size_bytes = 0;
     for (ShardKeys { replica, keys }, ready) in shards.iter().zip(readiness) {
-        let reader = ReplicaReader { replica, router, deadline };
+        let reader = ReplicaReader {
+            replica,
+            router,
+            deadline,
+        };
         let read = async {
             let plan = ReadPlan::linearizable(at, ready?);
             reader.get_as_planned(plan, keys).await
@@ -73,7 +85,12 @@ pub async fn get_latest(
             Err(_) => break,
         };
         let is_complete = response.value.len() == keys.len();
-        size_bytes += response.value.iter().flatten().map(|record| record.value.len()).sum::<usize>();
+        size_bytes += response
+            .value
+            .iter()
+            .flatten()
+            .map(|record| record.value.len())
+            .sum::<usize>();
         responses.push(response);
         if !is_complete || size_bytes >= limits::MAX_PAGE_BYTES {
             break;

@@ -22,8 +22,8 @@ use kvorum_shard::PageRequest;
 use kvorum_two_phase_commit::TxnCommit;
 use kvorum_types::codec::{self, keyspace};
 use kvorum_types::{
-    Direction, Error, Expiry, KeyRange, ReadAt, Record, RequestId, Result, ShardId, Timestamp, TxnPart,
-    TxnWrite, VersionOrigin, limits,
+    Direction, Error, Expiry, KeyRange, ReadAt, Record, RequestId, Result, ShardId, Timestamp,
+    TxnPart, TxnWrite, VersionOrigin, limits,
 };
 
 const ACCESS_RECORD: &str = "the record of users and roles";
@@ -37,7 +37,11 @@ const MAX_DIVIDED_BOUNDS_BYTES: usize = 4 * limits::MAX_KEY_BYTES;
 /// # Errors
 ///
 /// `Invalid` if the range is not part of backups. Otherwise, the errors of [`InternalRows::page`].
-pub async fn read(rows: &InternalRows, read: v1::BackupRead, deadline: Instant) -> Result<v1::BackupReply> {
+pub async fn read(
+    rows: &InternalRows,
+    read: v1::BackupRead,
+    deadline: Instant,
+) -> Result<v1::BackupReply> {
     let range = KeyRange::new(read.start, Some(read.end));
     check_readable(&range)?;
     let at = match read.at_ts {
@@ -50,7 +54,11 @@ pub async fn read(rows: &InternalRows, read: v1::BackupRead, deadline: Instant) 
     }
     let page = rows.page_of(request, at, deadline).await?;
     let rows = page.rows.into_iter().map(|(key, record)| row(key, record));
-    Ok(v1::BackupReply { rows: rows.collect::<Result<_>>()?, next: page.next, ..Default::default() })
+    Ok(v1::BackupReply {
+        rows: rows.collect::<Result<_>>()?,
+        next: page.next,
+        ..Default::default()
+    })
 }
 
 /// Divides the keys that a range has in its first shard into parts of similar size. Reads no rows.
@@ -68,17 +76,24 @@ pub async fn divide(rows: &InternalRows, range: v1::KeyRange) -> Result<v1::Back
         )));
     }
     let replica = rows.containing(&range.start)?;
-    let here = first_part(&replica.group().state().descriptor.range, &range, Direction::Forward);
+    let here = first_part(
+        &replica.group().state().descriptor.range,
+        &range,
+        Direction::Forward,
+    );
     let here = here.ok_or_else(|| replica.moved(None))?;
     let engine = replica.group().engine().clone();
     let search = move || {
         let estimate = |keys: &KeyRange| mvcc::approximate_bytes(&*engine, keys);
-        let part_bytes = estimate(&here).div_ceil(MAX_PARTS_PER_SHARD).max(limits::MAX_PAGE_BYTES as u64);
+        let part_bytes = estimate(&here)
+            .div_ceil(MAX_PARTS_PER_SHARD)
+            .max(limits::MAX_PAGE_BYTES as u64);
         let mut reply = v1::BackupReply::default();
         for part in kvorum_shard::parts(&here, part_bytes, &estimate) {
-            reply
-                .parts
-                .push(v1::BackupPart { size_bytes: estimate(&part), end: part.end.unwrap_or_default() });
+            reply.parts.push(v1::BackupPart {
+                size_bytes: estimate(&part),
+                end: part.end.unwrap_or_default(),
+            });
         }
         Ok(reply)
     };
@@ -86,7 +101,8 @@ pub async fn divide(rows: &InternalRows, range: v1::KeyRange) -> Result<v1::Back
 }
 
 fn check_readable(range: &KeyRange) -> Result<()> {
-    let mut readable = accessible_ranges().chain([KeyRange::single(keyspace::CLUSTER_VERSION.into())]);
+    let mut readable =
+        accessible_ranges().chain([KeyRange::single(keyspace::CLUSTER_VERSION.into())]);
     if range.is_empty() || !readable.any(|readable| readable.covers(range)) {
         return Err(not_in_backups(&range.start));
     }
@@ -104,7 +120,11 @@ kvorum_types::stored!(BackupMarks);
 /// # Errors
 ///
 /// `TooOld` if the cluster lacks the earlier mark. `Moved` unless this node leads the system shard.
-pub async fn mark(rows: &InternalRows, mark: v1::BackupMark, deadline: Instant) -> Result<v1::BackupReply> {
+pub async fn mark(
+    rows: &InternalRows,
+    mark: v1::BackupMark,
+    deadline: Instant,
+) -> Result<v1::BackupReply> {
     const MAX_MARKS: usize = 2048;
     let add = |old: Option<BackupMarks>, _| {
         let BackupMarks(mut marks) = old.unwrap_or_default();
@@ -116,12 +136,16 @@ pub async fn mark(rows: &InternalRows, mark: v1::BackupMark, deadline: Instant) 
             return Err(Error::new(kvorum_types::ErrorKind::TooOld, message));
         }
         marks.extend(Some(mark.id).filter(|id| !marks.contains(id)));
-        Ok(Some(BackupMarks(marks.split_off(marks.len().saturating_sub(MAX_MARKS)))))
+        Ok(Some(BackupMarks(
+            marks.split_off(marks.len().saturating_sub(MAX_MARKS)),
+        )))
     };
     let system = rows.system()?;
     let records = rows.records(&system, deadline);
     records.check_leads()?;
-    records.change(&keyspace::BACKUP_MARKS.into(), "the marks of backups", add).await?;
+    records
+        .change(&keyspace::BACKUP_MARKS.into(), "the marks of backups", add)
+        .await?;
     Ok(v1::BackupReply::default())
 }
 
@@ -142,7 +166,9 @@ pub async fn record_completion(rows: &InternalRows, ts: u64, deadline: Instant) 
     let system = rows.system()?;
     let records = rows.records(&system, deadline);
     records.check_leads()?;
-    records.change(&keyspace::LAST_BACKUP.into(), LAST_BACKUP_RECORD, advance).await?;
+    records
+        .change(&keyspace::LAST_BACKUP.into(), LAST_BACKUP_RECORD, advance)
+        .await?;
     Ok(Reply::Backup(v1::BackupReply::default()))
 }
 
@@ -164,33 +190,57 @@ pub async fn transaction(
     restored: v1::RestoreWrite,
     deadline: Instant,
 ) -> Result<TxnCommit> {
-    if let Some(guard) = restored.guard.as_ref().filter(|key| !key.starts_with(keyspace::RESTORE_PROGRESS)) {
+    if let Some(guard) = restored
+        .guard
+        .as_ref()
+        .filter(|key| !key.starts_with(keyspace::RESTORE_PROGRESS))
+    {
         return Err(not_in_backups(guard));
     }
     // Indexes are created again instead, because their rows are not in backups.
-    let writable: Vec<KeyRange> =
-        accessible_ranges().filter(|range| *range != keyspace::index_records()).collect();
-    let mut part = TxnPart { reads: restored.guard.into_iter().collect(), ..TxnPart::default() };
+    let writable: Vec<KeyRange> = accessible_ranges()
+        .filter(|range| *range != keyspace::index_records())
+        .collect();
+    let mut part = TxnPart {
+        reads: restored.guard.into_iter().collect(),
+        ..TxnPart::default()
+    };
     for row in restored.rows {
         if !writable.iter().any(|range| range.contains(&row.key)) {
             return Err(not_in_backups(&row.key));
         }
         if row.key == keyspace::RESTORE_PROGRESS && row.value.is_none() {
             // The lessor then starts a new term, in which all leases have their full time to live again.
-            part.writes.push(TxnWrite::Delete { key: keyspace::LESSOR_EPOCH.into() });
+            part.writes.push(TxnWrite::Delete {
+                key: keyspace::LESSOR_EPOCH.into(),
+            });
             // Earlier backups of this cluster lack the restored data.
-            part.writes.push(TxnWrite::Delete { key: keyspace::LAST_BACKUP.into() });
+            part.writes.push(TxnWrite::Delete {
+                key: keyspace::LAST_BACKUP.into(),
+            });
         }
         part.writes.push(write(row, id.seen_ts)?);
     }
-    let users = part.writes.iter_mut().find(|write| write.key() == keyspace::ACCESS_RULES);
+    let users = part
+        .writes
+        .iter_mut()
+        .find(|write| write.key() == keyspace::ACCESS_RULES);
     if let Some(TxnWrite::Put { key, value }) = users {
-        let (_, mut found) =
-            rows.read(std::slice::from_ref(key), ReadAt::Snapshot(id.seen_ts), deadline).await?;
-        let existing =
-            found.pop().flatten().map(|record| codec::decode::<AccessRules>(&record.value, ACCESS_RECORD));
-        let (merged, _) =
-            existing.transpose()?.unwrap_or_default().merge(codec::decode(value, ACCESS_RECORD)?)?;
+        let (_, mut found) = rows
+            .read(
+                std::slice::from_ref(key),
+                ReadAt::Snapshot(id.seen_ts),
+                deadline,
+            )
+            .await?;
+        let existing = found
+            .pop()
+            .flatten()
+            .map(|record| codec::decode::<AccessRules>(&record.value, ACCESS_RECORD));
+        let (merged, _) = existing
+            .transpose()?
+            .unwrap_or_default()
+            .merge(codec::decode(value, ACCESS_RECORD)?)?;
         *value = codec::encode(&merged).into();
         part.reads.push(key.clone());
     }
@@ -198,12 +248,28 @@ pub async fn transaction(
 }
 
 fn write(row: v1::BackupRow, start_ts: Timestamp) -> Result<TxnWrite> {
-    let v1::BackupRow { key, value, lease, original_ts, create_ts, version, expires_unix_ms, .. } = row;
+    let v1::BackupRow {
+        key,
+        value,
+        lease,
+        original_ts,
+        create_ts,
+        version,
+        expires_unix_ms,
+        ..
+    } = row;
     let user_key = keyspace::strip_user(&key);
-    user_key.iter().try_for_each(|user_key| validate::key(user_key))?;
-    let Some(value) = value else { return Ok(TxnWrite::Delete { key }) };
+    user_key
+        .iter()
+        .try_for_each(|user_key| validate::key(user_key))?;
+    let Some(value) = value else {
+        return Ok(TxnWrite::Delete { key });
+    };
     let Some(user_key) = user_key else {
-        return Ok(TxnWrite::Put { value: replace_token_keys(&key, value, new_token_key)?, key });
+        return Ok(TxnWrite::Put {
+            value: replace_token_keys(&key, value, new_token_key)?,
+            key,
+        });
     };
     validate::value(&user_key, &value)?;
     let expiry = kvorum_protocol::convert::checked_expiry(Expiry::from_unix_ms(expires_unix_ms))?;
@@ -211,7 +277,12 @@ fn write(row: v1::BackupRow, start_ts: Timestamp) -> Result<TxnWrite> {
         return Ok(if lease == 0 {
             TxnWrite::put(key, value, expiry)
         } else {
-            TxnWrite::LeasedPut { key, value, lease, lease_ts: None }
+            TxnWrite::LeasedPut {
+                key,
+                value,
+                lease,
+                lease_ts: None,
+            }
         });
     }
     if ![1, create_ts, original_ts, start_ts.0].is_sorted() || version > Timestamp::MAX.0 {
@@ -221,9 +292,18 @@ fn write(row: v1::BackupRow, start_ts: Timestamp) -> Result<TxnWrite> {
             printable(&user_key)
         )));
     }
-    let origin =
-        VersionOrigin { commit_ts: Timestamp(original_ts), create_ts: Timestamp(create_ts), version };
-    Ok(TxnWrite::RestoredPut { key, value, lease, expiry, origin: Box::new(origin) })
+    let origin = VersionOrigin {
+        commit_ts: Timestamp(original_ts),
+        create_ts: Timestamp(create_ts),
+        version,
+    };
+    Ok(TxnWrite::RestoredPut {
+        key,
+        value,
+        lease,
+        expiry,
+        origin: Box::new(origin),
+    })
 }
 
 /// Keeps [`Member::is_restoring`], [`Member::last_backup`] and [`Member::protections`] up to date. Reads only the local
@@ -233,23 +313,31 @@ pub async fn watch_records(member: Weak<Member>) {
     let mut checked = None;
     loop {
         timer.tick().await;
-        let Some(member) = member.upgrade() else { return };
+        let Some(member) = member.upgrade() else {
+            return;
+        };
         let version = member.replicas().system_version();
         if version == checked {
             continue;
         }
         match read_records(&member).await {
             Ok(()) => checked = version,
-            Err(error) => tracing::debug!(%error, "can't read the records of backups and restores; retrying"),
+            Err(error) => {
+                tracing::debug!(%error, "can't read the records of backups and restores; retrying")
+            }
         }
     }
 }
 
 async fn read_records(member: &Member) -> Result<()> {
     let restore = first_local_value(member, keyspace::RESTORE_PROGRESS).await?;
-    member.is_restoring.store(restore.is_some(), Ordering::Relaxed);
+    member
+        .is_restoring
+        .store(restore.is_some(), Ordering::Relaxed);
     let last = first_local_value(member, keyspace::LAST_BACKUP).await?;
-    let last = last.map(|value| codec::decode::<u64>(&value, LAST_BACKUP_RECORD)).transpose()?;
+    let last = last
+        .map(|value| codec::decode::<u64>(&value, LAST_BACKUP_RECORD))
+        .transpose()?;
     *member.last_backup.lock() = last.map(Timestamp);
     if let Some(system) = member.replicas().of(ShardId::SYSTEM) {
         let applied = super::protections::read_applied(&system).await?;
@@ -261,8 +349,13 @@ async fn read_records(member: &Member) -> Result<()> {
 }
 
 async fn first_local_value(member: &Member, prefix: &'static [u8]) -> Result<Option<Bytes>> {
-    let Some(system) = member.replicas().of(ShardId::SYSTEM) else { return Ok(None) };
-    Ok(local_rows(&system, KeyRange::prefix(prefix), 1).await?.pop().map(|(_, value)| value))
+    let Some(system) = member.replicas().of(ShardId::SYSTEM) else {
+        return Ok(None);
+    };
+    Ok(local_rows(&system, KeyRange::prefix(prefix), 1)
+        .await?
+        .pop()
+        .map(|(_, value)| value))
 }
 
 /// Reports an unfinished restore. Only the nodes with a replica of the system shard know about it.
@@ -287,7 +380,10 @@ fn accessible_ranges() -> impl Iterator<Item = KeyRange> {
 }
 
 fn not_in_backups(key: &[u8]) -> Error {
-    Error::invalid(format!("the rows at the internal key {} are not part of backups", printable(key)))
+    Error::invalid(format!(
+        "the rows at the internal key {} are not part of backups",
+        printable(key)
+    ))
 }
 
 /// If `key` is the record of users, gives each user a key from `new_key`. Otherwise, returns `value` unchanged.
@@ -296,6 +392,9 @@ fn replace_token_keys(key: &[u8], value: Bytes, new_key: impl Fn() -> TokenKey) 
         return Ok(value);
     }
     let mut rules: AccessRules = codec::decode(&value, ACCESS_RECORD)?;
-    rules.users.values_mut().for_each(|user| user.token_key = new_key());
+    rules
+        .users
+        .values_mut()
+        .for_each(|user| user.token_key = new_key());
     Ok(codec::encode(&rules).into())
 }

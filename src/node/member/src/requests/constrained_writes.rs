@@ -24,8 +24,8 @@ use kvorum_replica::replica::Replica;
 use kvorum_two_phase_commit::TxnCommit;
 use kvorum_types::batch::{BatchAsTxn, set_commit_ts};
 use kvorum_types::{
-    BatchResult, BatchStep, Error, ErrorKind, KeyRange, Operation, Outcome, ReadAt, Record, Refusal,
-    RequestId, Result, Timestamp, TxnPart,
+    BatchResult, BatchStep, Error, ErrorKind, KeyRange, Operation, Outcome, ReadAt, Record,
+    Refusal, RequestId, Result, Timestamp, TxnPart,
 };
 
 pub struct ConstrainedWrites {
@@ -36,7 +36,10 @@ pub struct ConstrainedWrites {
 
 impl ConstrainedWrites {
     pub fn new(rows: InternalRows) -> Self {
-        Self { rows, queues: parking_lot::Mutex::default() }
+        Self {
+            rows,
+            queues: parking_lot::Mutex::default(),
+        }
     }
 
     fn queue(&self, key: &[u8]) -> Arc<Mutex<()>> {
@@ -52,7 +55,11 @@ impl ConstrainedWrites {
     /// Returns whether a command may need [`execute`](Self::execute).
     pub fn applies(replica: &Replica, operation: &Operation) -> bool {
         let state = replica.group().state();
-        !state.constraints.is_empty() && operation.keys().iter().any(|key| state.constraints.has_covered(key))
+        !state.constraints.is_empty()
+            && operation
+                .keys()
+                .iter()
+                .any(|key| state.constraints.has_covered(key))
     }
 
     /// Like [`Replica::execute`].
@@ -63,9 +70,16 @@ impl ConstrainedWrites {
         operation: &Operation,
         deadline: Instant,
     ) -> Result<Outcome> {
-        let first = operation.keys().into_iter().find(|key| replica.group().state().constraints.covers(key));
+        let first = operation
+            .keys()
+            .into_iter()
+            .find(|key| replica.group().state().constraints.covers(key));
         let _permit = match first.map(|key| self.queue(key)) {
-            Some(queue) => Some(timeout_at(deadline, queue.lock_owned()).await.map_err(|_| contended())?),
+            Some(queue) => Some(
+                timeout_at(deadline, queue.lock_owned())
+                    .await
+                    .map_err(|_| contended())?,
+            ),
             None => None,
         };
         let mut backoff = Backoff::from_millis(1, 25);
@@ -83,8 +97,11 @@ impl ConstrainedWrites {
             };
             id.seen_ts = at;
             match self.commit(id, operation, succeeded, deadline).await {
-                Err(Error { kind: ErrorKind::Conflict, conflict: Some(conflict), .. })
-                    if conflict.is_final => {}
+                Err(Error {
+                    kind: ErrorKind::Conflict,
+                    conflict: Some(conflict),
+                    ..
+                }) if conflict.is_final => {}
                 result => return result,
             }
             has_lost = true;
@@ -96,8 +113,18 @@ impl ConstrainedWrites {
 
     /// Takes one turn among locking reads for both the command and its transaction. With two turns, others could always
     /// write in between. Like other commands, it waits for only half of its time.
-    async fn lock_keys(&self, id: RequestId, operation: &Operation, deadline: Instant) -> Result<TxnLocks> {
-        let ranges = operation.keys().into_iter().cloned().map(KeyRange::single).collect();
+    async fn lock_keys(
+        &self,
+        id: RequestId,
+        operation: &Operation,
+        deadline: Instant,
+    ) -> Result<TxnLocks> {
+        let ranges = operation
+            .keys()
+            .into_iter()
+            .cloned()
+            .map(KeyRange::single)
+            .collect();
         let mut locks = TxnLocks::new(self.rows.router.clone(), id.unique, ranges);
         let until = deadline - deadline.saturating_duration_since(Instant::now()) / 2;
         timeout_at(until, locks.acquire()).await.unwrap_or(Ok(()))?;
@@ -113,20 +140,38 @@ impl ConstrainedWrites {
     ) -> Result<Outcome> {
         let steps = steps(operation, succeeded);
         let records = self.read(&steps, id.seen_ts, deadline).await?;
-        let BatchAsTxn { mut results, writes } =
-            BatchAsTxn::new(&records, &steps).map_err(|refusal| convert::refusal_to_error(&refusal))?;
-        let mut part = TxnPart { reads: records.into_keys().collect(), writes, ..TxnPart::default() };
+        let BatchAsTxn {
+            mut results,
+            writes,
+        } = BatchAsTxn::new(&records, &steps)
+            .map_err(|refusal| convert::refusal_to_error(&refusal))?;
+        let mut part = TxnPart {
+            reads: records.into_keys().collect(),
+            writes,
+            ..TxnPart::default()
+        };
         if let Operation::Batch { conditions, .. } = operation {
-            part.reads.extend(conditions.iter().map(|condition| condition.key.clone()));
+            part.reads
+                .extend(conditions.iter().map(|condition| condition.key.clone()));
         }
         let commit_ts =
             txn_driver::commit_command(&self.rows.router, TxnCommit { id, part }, deadline).await?;
         set_commit_ts(&mut results, commit_ts);
-        let single = results.first().filter(|_| !matches!(operation, Operation::Batch { .. }));
+        let single = results
+            .first()
+            .filter(|_| !matches!(operation, Operation::Batch { .. }));
         Ok(match single {
-            Some(&BatchResult::Put { version, create_ts }) => Outcome::Put { commit_ts, version, create_ts },
+            Some(&BatchResult::Put { version, create_ts }) => Outcome::Put {
+                commit_ts,
+                version,
+                create_ts,
+            },
             Some(&BatchResult::Add { value }) => Outcome::Added { commit_ts, value },
-            _ => Outcome::Batch { commit_ts, succeeded, results },
+            _ => Outcome::Batch {
+                commit_ts,
+                succeeded,
+                results,
+            },
         })
     }
 
@@ -139,15 +184,19 @@ impl ConstrainedWrites {
     ) -> Result<BTreeMap<Bytes, Option<Record>>> {
         let mut uses_value = BTreeMap::new();
         for step in steps {
-            uses_value
-                .entry(step.key().clone())
-                .or_insert(matches!(step, BatchStep::Get { .. } | BatchStep::Add { .. }));
+            uses_value.entry(step.key().clone()).or_insert(matches!(
+                step,
+                BatchStep::Get { .. } | BatchStep::Add { .. }
+            ));
         }
         let keys = uses_value.keys().cloned().collect::<Vec<_>>();
         let mut records = BTreeMap::new();
         while records.len() < keys.len() {
             let rest = &keys[records.len()..];
-            let (_, found) = self.rows.read_first(rest, ReadAt::Snapshot(at), deadline).await?;
+            let (_, found) = self
+                .rows
+                .read_first(rest, ReadAt::Snapshot(at), deadline)
+                .await?;
             for (key, mut record) in rest.iter().zip(found) {
                 if let Some(record) = record.as_mut().filter(|_| !uses_value[key]) {
                     record.value = Bytes::new();
@@ -163,7 +212,12 @@ impl ConstrainedWrites {
 fn steps(operation: &Operation, succeeded: bool) -> Vec<BatchStep> {
     match operation.clone() {
         Operation::Put { key, value, expiry } => vec![BatchStep::Put { key, value, expiry }],
-        Operation::CompareAndSwap { key, value: Some(value), expiry, .. } => {
+        Operation::CompareAndSwap {
+            key,
+            value: Some(value),
+            expiry,
+            ..
+        } => {
             vec![BatchStep::Put { key, value, expiry }]
         }
         Operation::Add { key, delta, expiry } => vec![BatchStep::Add { key, delta, expiry }],

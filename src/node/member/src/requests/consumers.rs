@@ -50,8 +50,16 @@ kvorum_types::stored!(ConsumerState);
 impl ConsumerState {
     /// Returns the new state of a consumer that is being opened. `old` is `None` if the consumer does not
     /// exist yet. `ranges` are the validated ranges of the request.
-    fn open(old: Option<Self>, open: &v1::OpenConsumer, ranges: &[KeyRange], now: Timestamp) -> Self {
-        let mut consumer = old.unwrap_or_else(|| Self { created: now, ..Self::default() });
+    fn open(
+        old: Option<Self>,
+        open: &v1::OpenConsumer,
+        ranges: &[KeyRange],
+        now: Timestamp,
+    ) -> Self {
+        let mut consumer = old.unwrap_or_else(|| Self {
+            created: now,
+            ..Self::default()
+        });
         if !open.opening.is_empty() && consumer.opening == open.opening {
             return consumer;
         }
@@ -120,7 +128,12 @@ impl ConsumerState {
             done_ts: self.done_ts()?.0,
             created_ts: self.created.0,
             acknowledged_ts: self.acknowledged.0,
-            ranges: self.ranges.iter().cloned().map(convert::range_to_proto).collect(),
+            ranges: self
+                .ranges
+                .iter()
+                .cloned()
+                .map(convert::range_to_proto)
+                .collect(),
             sink: self.sink_report()?,
         })
     }
@@ -163,10 +176,18 @@ impl Consumers<'_> {
 
     async fn open(&self, mut open: v1::OpenConsumer) -> Result<v1::ConsumerRecord> {
         let ranges = std::mem::take(&mut open.ranges);
-        let v1::OpenConsumer { name, start, opening, .. } = &open;
+        let v1::OpenConsumer {
+            name,
+            start,
+            opening,
+            ..
+        } = &open;
         validate::name("a consumer", name)?;
-        let ranges =
-            if ranges.is_empty() { Vec::new() } else { convert::subscribed_ranges(ranges, Vec::new())? };
+        let ranges = if ranges.is_empty() {
+            Vec::new()
+        } else {
+            convert::subscribed_ranges(ranges, Vec::new())?
+        };
         let range_bytes: usize = ranges.iter().map(KeyRange::size_bytes).sum();
         if range_bytes > MAX_RANGE_BYTES || opening.len() > MAX_OPENING_BYTES {
             return Err(Error::invalid(format!(
@@ -182,7 +203,10 @@ impl Consumers<'_> {
             start.check(self.cluster, &key_ranges)?;
             check_not_future(&start, self.records.now().await?)?;
         }
-        let old = self.records.find::<ConsumerState>(&keyspace::consumer(name), &record_of(name)).await?;
+        let old = self
+            .records
+            .find::<ConsumerState>(&keyspace::consumer(name), &record_of(name))
+            .await?;
         if old.is_none() && self.list().await?.len() >= MAX_CONSUMERS {
             return Err(Error::invalid(format!(
                 "the cluster already has {MAX_CONSUMERS} consumers, which is the limit: delete one with \
@@ -190,7 +214,8 @@ impl Consumers<'_> {
             )));
         }
         let change = |old: Option<ConsumerState>, now| {
-            old.iter().try_for_each(|old| old.check_kind(name, open.sink.is_some()))?;
+            old.iter()
+                .try_for_each(|old| old.check_kind(name, open.sink.is_some()))?;
             // The client library checks this too, but another process may have created the consumer since
             // then.
             if let Some(old) = &old
@@ -203,9 +228,14 @@ impl Consumers<'_> {
                 )));
             }
             match &open.sink {
-                Some(report) => {
-                    ConsumerState::open_sink(old, &open, report, &ranges, now, self.records.reached(now))
-                }
+                Some(report) => ConsumerState::open_sink(
+                    old,
+                    &open,
+                    report,
+                    &ranges,
+                    now,
+                    self.records.reached(now),
+                ),
                 None => Ok(ConsumerState::open(old, &open, &ranges, now)),
             }
         };
@@ -213,11 +243,18 @@ impl Consumers<'_> {
     }
 
     async fn acknowledge(&self, acknowledge: v1::Acknowledge) -> Result<v1::ConsumerRecord> {
-        let v1::Acknowledge { name, epoch, cursor: bytes, sink } = acknowledge;
+        let v1::Acknowledge {
+            name,
+            epoch,
+            cursor: bytes,
+            sink,
+        } = acknowledge;
         validate::name("a consumer", &name)?;
         let change = |old: Option<ConsumerState>, now| {
             let consumer = old.ok_or_else(|| {
-                Error::invalid(format!("consumer {name} does not exist: open it before acknowledging events"))
+                Error::invalid(format!(
+                    "consumer {name} does not exist: open it before acknowledging events"
+                ))
             })?;
             consumer.check_kind(&name, sink.is_some())?;
             if let Some(report) = &sink {
@@ -225,7 +262,10 @@ impl Consumers<'_> {
                 return consumer.report(report, &bytes, now);
             }
             let cursor = Cursor::decode(&bytes)?;
-            cursor.check(self.cluster, &validate::subscribed_ranges(&consumer.ranges)?)?;
+            cursor.check(
+                self.cluster,
+                &validate::subscribed_ranges(&consumer.ranges)?,
+            )?;
             check_not_future(&cursor, now)?;
             consumer.acknowledge(&name, epoch, (&cursor, bytes.clone()), now)
         };
@@ -235,7 +275,10 @@ impl Consumers<'_> {
     async fn drop(&self, name: &str) -> Result<Option<v1::ConsumerRecord>> {
         validate::name("a consumer", name)?;
         let drop = |_: Option<ConsumerState>, _| Ok(None);
-        let (dropped, _) = self.records.change(&keyspace::consumer(name), &record_of(name), drop).await?;
+        let (dropped, _) = self
+            .records
+            .change(&keyspace::consumer(name), &record_of(name), drop)
+            .await?;
         dropped.map(|consumer| consumer.to_proto(name)).transpose()
     }
 
@@ -245,20 +288,32 @@ impl Consumers<'_> {
         change: impl Fn(Option<ConsumerState>, Timestamp) -> Result<ConsumerState>,
     ) -> Result<v1::ConsumerRecord> {
         let change = |old, now| change(old, now).map(Some);
-        let (_, consumer) = self.records.change(&keyspace::consumer(name), &record_of(name), change).await?;
+        let (_, consumer) = self
+            .records
+            .change(&keyspace::consumer(name), &record_of(name), change)
+            .await?;
         let consumer =
             consumer.ok_or_else(|| Error::corrupt("a consumer is missing after it was written"))?;
         consumer.to_proto(name)
     }
 
     async fn list(&self) -> Result<Vec<v1::ConsumerRecord>> {
-        let consumers =
-            self.records.list::<ConsumerState>(&keyspace::consumers(), "the record of a consumer").await?;
-        let to_proto =
-            |(name, consumer): (Bytes, ConsumerState)| consumer.to_proto(&String::from_utf8_lossy(&name));
-        let mut records = consumers.into_iter().map(to_proto).collect::<Result<Vec<_>>>()?;
+        let consumers = self
+            .records
+            .list::<ConsumerState>(&keyspace::consumers(), "the record of a consumer")
+            .await?;
+        let to_proto = |(name, consumer): (Bytes, ConsumerState)| {
+            consumer.to_proto(&String::from_utf8_lossy(&name))
+        };
+        let mut records = consumers
+            .into_iter()
+            .map(to_proto)
+            .collect::<Result<Vec<_>>>()?;
         if records.iter().any(|record| record.sink.is_some()) {
-            sinks::mark_unreachable(&mut records, self.records.reached(self.records.now().await?));
+            sinks::mark_unreachable(
+                &mut records,
+                self.records.reached(self.records.now().await?),
+            );
         }
         Ok(records)
     }
@@ -287,7 +342,9 @@ fn check_not_future(cursor: &Cursor, now: Timestamp) -> Result<()> {
 pub fn recovered_record(record: &[u8], cluster: ClusterId) -> Result<Bytes> {
     let mut consumer: ConsumerState = kvorum_types::codec::decode(record, "a consumer")?;
     if !consumer.cursor.is_empty() {
-        consumer.cursor = Cursor::decode(&consumer.cursor)?.in_cluster(cluster).encode();
+        consumer.cursor = Cursor::decode(&consumer.cursor)?
+            .in_cluster(cluster)
+            .encode();
     }
     Ok(kvorum_types::codec::encode(&consumer).into())
 }
@@ -300,35 +357,65 @@ mod tests {
     const CLUSTER: ClusterId = ClusterId(7);
 
     fn streaming(after: u64) -> Cursor {
-        Cursor::new(CLUSTER, &[], CursorState::Streaming { after: Timestamp(after) })
+        Cursor::new(
+            CLUSTER,
+            &[],
+            CursorState::Streaming {
+                after: Timestamp(after),
+            },
+        )
     }
 
     fn scanning(at: u64, next: &'static [u8]) -> Cursor {
         let next = Bytes::from_static(next);
-        Cursor::new(CLUSTER, &[], CursorState::Scanning { at: Timestamp(at), next })
+        Cursor::new(
+            CLUSTER,
+            &[],
+            CursorState::Scanning {
+                at: Timestamp(at),
+                next,
+            },
+        )
     }
 
     fn acknowledge(consumer: &ConsumerState, epoch: u64, cursor: &Cursor) -> Result<ConsumerState> {
-        consumer.clone().acknowledge("c", epoch, (cursor, cursor.encode()), Timestamp(99))
+        consumer
+            .clone()
+            .acknowledge("c", epoch, (cursor, cursor.encode()), Timestamp(99))
     }
 
     #[test]
     fn a_cursor_never_moves_backwards() {
         let opened = ConsumerState::open(None, &v1::OpenConsumer::default(), &[], Timestamp(5));
-        assert_eq!((opened.epoch, opened.created, opened.done_ts()), (5, Timestamp(5), Ok(Timestamp::ZERO)));
-        let steps = [scanning(10, b""), scanning(10, b"k"), streaming(10), streaming(11), scanning(20, b"a")];
+        assert_eq!(
+            (opened.epoch, opened.created, opened.done_ts()),
+            (5, Timestamp(5), Ok(Timestamp::ZERO))
+        );
+        let steps = [
+            scanning(10, b""),
+            scanning(10, b"k"),
+            streaming(10),
+            streaming(11),
+            scanning(20, b"a"),
+        ];
         let mut consumer = opened;
         for (position, cursor) in steps.iter().enumerate() {
             consumer = acknowledge(&consumer, 5, cursor).expect("the cursor moves forward");
-            consumer = acknowledge(&consumer, 5, cursor).expect("repeating an acknowledgement succeeds");
+            consumer =
+                acknowledge(&consumer, 5, cursor).expect("repeating an acknowledgement succeeds");
             for earlier in &steps[..position] {
                 assert_eq!(
-                    acknowledge(&consumer, 5, earlier).expect_err("the cursor would move backwards").kind,
+                    acknowledge(&consumer, 5, earlier)
+                        .expect_err("the cursor would move backwards")
+                        .kind,
                     ErrorKind::Invalid
                 );
             }
         }
-        assert_eq!((consumer.done_ts(), consumer.acknowledged), (Ok(Timestamp::ZERO), Timestamp(99)));
+        assert_eq!(
+            (consumer.done_ts(), consumer.acknowledged),
+            (Ok(Timestamp::ZERO), Timestamp(99))
+        );
     }
 
     #[test]
@@ -340,18 +427,36 @@ mod tests {
             start: start.encode(),
             ..v1::OpenConsumer::default()
         };
-        let second = ConsumerState::open(Some(first), &opening(b"second", &streaming(3)), &[], Timestamp(6));
+        let second = ConsumerState::open(
+            Some(first),
+            &opening(b"second", &streaming(3)),
+            &[],
+            Timestamp(6),
+        );
         assert_eq!(
-            ConsumerState::open(Some(second.clone()), &opening(b"second", &streaming(3)), &[], Timestamp(7)),
+            ConsumerState::open(
+                Some(second.clone()),
+                &opening(b"second", &streaming(3)),
+                &[],
+                Timestamp(7)
+            ),
             second
         );
-        assert_eq!((second.epoch, second.created, second.done_ts()), (6, Timestamp(5), Ok(Timestamp(10))));
         assert_eq!(
-            acknowledge(&second, 5, &streaming(11)).expect_err("an old epoch").kind,
+            (second.epoch, second.created, second.done_ts()),
+            (6, Timestamp(5), Ok(Timestamp(10)))
+        );
+        assert_eq!(
+            acknowledge(&second, 5, &streaming(11))
+                .expect_err("an old epoch")
+                .kind,
             ErrorKind::Denied
         );
         acknowledge(&second, 6, &streaming(11)).expect("the current epoch");
-        let reset = v1::OpenConsumer { reset: true, ..opening(b"third", &streaming(4)) };
+        let reset = v1::OpenConsumer {
+            reset: true,
+            ..opening(b"third", &streaming(4))
+        };
         let reset = ConsumerState::open(Some(second), &reset, &[], Timestamp(6));
         assert_eq!(
             (reset.epoch, reset.done_ts()),
@@ -359,7 +464,8 @@ mod tests {
             "the start cursor counts as acknowledged"
         );
         acknowledge(&reset, 7, &streaming(5)).expect("after the reset");
-        let again = ConsumerState::open(None, &opening(b"fourth", &streaming(1)), &[], Timestamp(8));
+        let again =
+            ConsumerState::open(None, &opening(b"fourth", &streaming(1)), &[], Timestamp(8));
         assert_eq!(again.epoch, 8, "a new consumer does not reuse epochs");
     }
 }

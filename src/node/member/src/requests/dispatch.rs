@@ -26,7 +26,8 @@ use kvorum_replica::wait_times::{WaitCause, WaitTimer};
 use kvorum_shard::{ChangesPage, PageRequest, check_in_history};
 use kvorum_two_phase_commit::TxnCommit;
 use kvorum_types::{
-    Direction, Error, Moved, Operation, ReadAt, RequestId, Result, ShardDescriptor, Timestamp, limits,
+    Direction, Error, Moved, Operation, ReadAt, RequestId, Result, ShardDescriptor, Timestamp,
+    limits,
 };
 
 /// The maximum age of the timestamp in a request ID that this node creates. The node creates a request ID for
@@ -45,15 +46,22 @@ pub struct Dispatcher {
 impl Dispatcher {
     pub fn new(node: Arc<FeatureContext>, features: &[FeatureEntry]) -> Self {
         let features = Features::new(features, &node);
-        let checks =
-            features.all().iter().filter_map(|feature| Some((feature.keyspace(), feature.write_check()?)));
+        let checks = features
+            .all()
+            .iter()
+            .filter_map(|feature| Some((feature.keyspace(), feature.write_check()?)));
         node.rows.router.set_write_checks(checks.collect());
-        Self { constrained: ConstrainedWrites::new(node.rows.clone()), node, features }
+        Self {
+            constrained: ConstrainedWrites::new(node.rows.clone()),
+            node,
+            features,
+        }
     }
 
     /// Handles a request, without checking permissions.
     pub fn call(&self, request: Box<Request>) -> BoxFuture<'_, Result<Reply>> {
-        self.validate(request).unwrap_or_else(|error| Box::pin(std::future::ready(Err(error))))
+        self.validate(request)
+            .unwrap_or_else(|error| Box::pin(std::future::ready(Err(error))))
     }
 
     fn validate(&self, request: Box<Request>) -> Result<BoxFuture<'_, Result<Reply>>> {
@@ -89,19 +97,29 @@ impl Dispatcher {
             ValidatedRequest::Lock { owner, request } => Box::pin(async move {
                 // Waiters must not keep a holder from releasing its lock.
                 let waits = request.action() == v1::lock_request::Action::Acquire;
-                let _guard = waits.then(|| self.node.in_flight.begin_wait()).transpose()?;
+                let _guard = waits
+                    .then(|| self.node.in_flight.begin_wait())
+                    .transpose()?;
                 let replica = self.containing(request.keys.first().ok_or_else(no_keys)?)?;
                 locks::handle(self.node.rows.reads(&replica, deadline), owner, *request)
                     .await
                     .map(Reply::Lock)
             }),
             ValidatedRequest::ScanPage(scan) => Box::pin(self.scan_page(scan, deadline)),
-            ValidatedRequest::Commit { id, part, sagas: operations } => {
+            ValidatedRequest::Commit {
+                id,
+                part,
+                sagas: operations,
+            } => {
                 let commit = TxnCommit { id, part };
                 if operations.is_empty() {
                     return Box::pin(self.commit(commit, TxnCommit::normalise, deadline));
                 }
-                let builder = CommitBuilder { commit, operations, has_internal_limits: false };
+                let builder = CommitBuilder {
+                    commit,
+                    operations,
+                    has_internal_limits: false,
+                };
                 Box::pin(self.commit_with_features(builder, deadline))
             }
             ValidatedRequest::ChangesPage(query) => Box::pin(self.changes_page(query, deadline)),
@@ -109,24 +127,32 @@ impl Dispatcher {
             ValidatedRequest::Feature(request) => Box::pin(self.feature(request, id, deadline)),
             ValidatedRequest::Backup(What::Read(read)) => Box::pin(async move {
                 let _guard = self.node.in_flight.begin_read()?;
-                backup::read(&self.node.rows, read, deadline).await.map(Reply::Backup)
+                backup::read(&self.node.rows, read, deadline)
+                    .await
+                    .map(Reply::Backup)
             }),
             ValidatedRequest::Backup(What::Divide(range)) => Box::pin(async move {
                 let _guard = self.node.in_flight.begin_read()?;
-                backup::divide(&self.node.rows, range).await.map(Reply::Backup)
+                backup::divide(&self.node.rows, range)
+                    .await
+                    .map(Reply::Backup)
             }),
             ValidatedRequest::Backup(What::Protection(request)) => Box::pin(async move {
-                protections::handle(&self.node.rows, request, deadline).await.map(Reply::Backup)
+                protections::handle(&self.node.rows, request, deadline)
+                    .await
+                    .map(Reply::Backup)
             }),
-            ValidatedRequest::Backup(What::Mark(mark)) => {
-                Box::pin(
-                    async move { backup::mark(&self.node.rows, mark, deadline).await.map(Reply::Backup) },
-                )
-            }
+            ValidatedRequest::Backup(What::Mark(mark)) => Box::pin(async move {
+                backup::mark(&self.node.rows, mark, deadline)
+                    .await
+                    .map(Reply::Backup)
+            }),
             ValidatedRequest::Backup(What::CompletedTs(ts)) => {
                 Box::pin(backup::record_completion(&self.node.rows, ts, deadline))
             }
-            ValidatedRequest::Backup(What::Write(write)) => Box::pin(self.restore(id, write, deadline)),
+            ValidatedRequest::Backup(What::Write(write)) => {
+                Box::pin(self.restore(id, write, deadline))
+            }
             ValidatedRequest::Backup(What::AdvancePastTs(ts)) => {
                 Box::pin(history::advance(&self.node.member, ts, deadline))
             }
@@ -142,11 +168,21 @@ impl Dispatcher {
         }
     }
 
-    async fn write(&self, operation: &Operation, id: Option<RequestId>, deadline: Instant) -> Result<Reply> {
+    async fn write(
+        &self,
+        operation: &Operation,
+        id: Option<RequestId>,
+        deadline: Instant,
+    ) -> Result<Reply> {
         // A write that has only waited must say so before its client stops listening.
-        let deadline = deadline - MAX_REPLY_TIME.min(deadline.saturating_duration_since(Instant::now()) / 8);
+        let deadline =
+            deadline - MAX_REPLY_TIME.min(deadline.saturating_duration_since(Instant::now()) / 8);
         let replica = self.replica_for(&operation.keys())?;
-        if let Operation::Batch { conditions, then, otherwise } = operation
+        if let Operation::Batch {
+            conditions,
+            then,
+            otherwise,
+        } = operation
             && operation.is_read_only()
         {
             let _guard = self.node.in_flight.begin_read()?;
@@ -154,12 +190,19 @@ impl Dispatcher {
             let outcome = Box::pin(reads.batch(conditions, then, otherwise)).await?;
             return convert::write_reply(operation, outcome);
         }
-        self.node.rows.router.check_space(|| needs_of_command(operation)).await?;
+        self.node
+            .rows
+            .router
+            .check_space(|| needs_of_command(operation))
+            .await?;
         let id = match id {
             Some(id) => id,
             None => {
                 let seen = self.node.member.timestamps.recent(MAX_SEEN_AGE).await?;
-                RequestId { seen_ts: seen, unique: rand::random() }
+                RequestId {
+                    seen_ts: seen,
+                    unique: rand::random(),
+                }
             }
         };
         let outcome = if ConstrainedWrites::applies(&replica, operation) {
@@ -184,8 +227,17 @@ impl Dispatcher {
         }
         let mut commit = normalise(commit)?;
         self.check_coordinates(&commit).await?;
-        if let Some(name) = commit.part.writes.iter().find_map(kvorum_protocol::feature::of_write) {
-            commit = self.features.get(name)?.before_commit(commit, deadline).await?;
+        if let Some(name) = commit
+            .part
+            .writes
+            .iter()
+            .find_map(kvorum_protocol::feature::of_write)
+        {
+            commit = self
+                .features
+                .get(name)?
+                .before_commit(commit, deadline)
+                .await?;
         }
         self.coordinate(commit, deadline).await
     }
@@ -197,7 +249,9 @@ impl Dispatcher {
         write: v1::RestoreWrite,
         deadline: Instant,
     ) -> Result<Reply> {
-        let id = id.ok_or_else(|| Error::invalid("the request has no id: set `request_id` in its header"))?;
+        let id = id.ok_or_else(|| {
+            Error::invalid("the request has no id: set `request_id` in its header")
+        })?;
         let mut commit = backup::transaction(&self.node.rows, id, write, deadline).await?;
         self.check_coordinates(&commit).await?;
         for feature in self.features.all() {
@@ -216,16 +270,24 @@ impl Dispatcher {
                 check_in_history(commit.id.seen_ts, replica.group().state().history_start)?;
             }
         }
-        read_timestamp(&self.node.member.timestamps, commit.id.seen_ts).await.map(drop)
+        read_timestamp(&self.node.member.timestamps, commit.id.seen_ts)
+            .await
+            .map(drop)
     }
 
     async fn coordinate(&self, commit: TxnCommit, deadline: Instant) -> Result<Reply> {
         let commit_ts = txn_driver::commit(&self.node.rows.router, commit, deadline).await?;
-        Ok(Reply::Commit(v1::CommitReply { commit_ts: commit_ts.0 }))
+        Ok(Reply::Commit(v1::CommitReply {
+            commit_ts: commit_ts.0,
+        }))
     }
 
     /// Commits a transaction with operations for features, which first translate them into reads and writes.
-    async fn commit_with_features(&self, mut builder: CommitBuilder, deadline: Instant) -> Result<Reply> {
+    async fn commit_with_features(
+        &self,
+        mut builder: CommitBuilder,
+        deadline: Instant,
+    ) -> Result<Reply> {
         // Check that the transaction's start timestamp is not in the future.
         read_timestamp(&self.node.member.timestamps, builder.commit.id.seen_ts).await?;
         for feature in self.features.all() {
@@ -234,8 +296,11 @@ impl Dispatcher {
         if !builder.operations.is_empty() {
             return Err(missing("a feature that the transaction uses"));
         }
-        let normalise =
-            if builder.has_internal_limits { TxnCommit::normalise_internal } else { TxnCommit::normalise };
+        let normalise = if builder.has_internal_limits {
+            TxnCommit::normalise_internal
+        } else {
+            TxnCommit::normalise
+        };
         self.commit(builder.commit, normalise, deadline).await
     }
 
@@ -245,8 +310,9 @@ impl Dispatcher {
         id: Option<RequestId>,
         deadline: Instant,
     ) -> Result<Reply> {
-        let feature =
-            self.features.get(kvorum_protocol::feature::of_request(&request).unwrap_or_default())?;
+        let feature = self
+            .features
+            .get(kvorum_protocol::feature::of_request(&request).unwrap_or_default())?;
         let Request::Feature(v1::FeatureRequest { key, body, .. }) = *request else {
             return feature.handle(*request, id, deadline).await;
         };
@@ -265,7 +331,12 @@ impl Dispatcher {
     async fn get(&self, key: Bytes, at: ReadAt, deadline: Instant) -> Result<Reply> {
         let replica = self.containing(&key)?;
         let guard = self.node.in_flight.begin_read()?;
-        let response = self.node.rows.reads(&replica, deadline).get(&key, at).await?;
+        let response = self
+            .node
+            .rows
+            .reads(&replica, deadline)
+            .get(&key, at)
+            .await?;
         let read_info = self.read_info(&response, &guard);
         Ok(Reply::Get(convert::get_reply(response.value, read_info)))
     }
@@ -279,24 +350,49 @@ impl Dispatcher {
             }
             // All keys of this request must be in one shard. The client's cluster map is probably outdated.
             return Err(Error::moved(
-                format!("shard {} does not contain {}", descriptor.id, convert::printable_internal(other)),
-                Moved { shard: Some(descriptor), leader: None },
+                format!(
+                    "shard {} does not contain {}",
+                    descriptor.id,
+                    convert::printable_internal(other)
+                ),
+                Moved {
+                    shard: Some(descriptor),
+                    leader: None,
+                },
             ));
         }
         let guard = self.node.in_flight.begin_read()?;
-        let response = self.node.rows.reads(&replica, deadline).get_many(&keys, at).await?;
+        let response = self
+            .node
+            .rows
+            .reads(&replica, deadline)
+            .get_many(&keys, at)
+            .await?;
         let read_info = self.read_info(&response, &guard);
-        Ok(Reply::GetMany(convert::get_many_reply(response.value, response.at, vec![read_info])))
+        Ok(Reply::GetMany(convert::get_many_reply(
+            response.value,
+            response.at,
+            vec![read_info],
+        )))
     }
 
     async fn get_latest_in_shards(&self, keys: &[Bytes], deadline: Instant) -> Result<Reply> {
         let guard = self.node.in_flight.begin_read()?;
         let shards = several_shards::divide(self.node.member.replicas(), keys);
-        let responses = several_shards::get_latest(&shards, &self.node.rows.router, deadline).await?;
+        let responses =
+            several_shards::get_latest(&shards, &self.node.rows.router, deadline).await?;
         let at = responses.first().ok_or_else(|| not_here(&keys[0]))?.at;
-        let read_info = responses.iter().map(|response| self.read_info(response, &guard)).collect();
-        let records = responses.into_iter().flat_map(|response| response.value).collect();
-        Ok(Reply::GetMany(convert::get_many_reply(records, at, read_info)))
+        let read_info = responses
+            .iter()
+            .map(|response| self.read_info(response, &guard))
+            .collect();
+        let records = responses
+            .into_iter()
+            .flat_map(|response| response.value)
+            .collect();
+        Ok(Reply::GetMany(convert::get_many_reply(
+            records, at, read_info,
+        )))
     }
 
     async fn scan_page(&self, scan: ScanQuery, deadline: Instant) -> Result<Reply> {
@@ -305,19 +401,32 @@ impl Dispatcher {
                 ReadAt::Snapshot(at) => at.0,
                 ReadAt::Latest | ReadAt::Bounded { .. } => 0,
             };
-            return Ok(Reply::ScanPage(v1::ScanPageReply { at_ts, ..Default::default() }));
+            return Ok(Reply::ScanPage(v1::ScanPageReply {
+                at_ts,
+                ..Default::default()
+            }));
         }
         let replica = match scan.direction {
             Direction::Forward => self.node.member.replicas().containing(&scan.range.start),
-            Direction::Reverse => self.node.member.replicas().containing_below(scan.range.end.as_ref()),
+            Direction::Reverse => self
+                .node
+                .member
+                .replicas()
+                .containing_below(scan.range.end.as_ref()),
         };
         let replica = replica.ok_or_else(|| not_here(&scan.range.start))?;
-        let here = first_part(&replica.group().state().descriptor.range, &scan.range, scan.direction);
+        let here = first_part(
+            &replica.group().state().descriptor.range,
+            &scan.range,
+            scan.direction,
+        );
         let here = here.ok_or_else(|| not_here(&scan.range.start))?;
         let guard = self.node.in_flight.begin_read()?;
         let reads = self.node.rows.reads(&replica, deadline);
         let next_bound = |next: Option<Bytes>| {
-            Some(user_bound(&next.or_else(|| rest(&here, &scan.range, scan.direction))?))
+            Some(user_bound(
+                &next.or_else(|| rest(&here, &scan.range, scan.direction))?,
+            ))
         };
         if scan.count_only {
             let response = reads.count(&here, scan.at).await?;
@@ -325,7 +434,13 @@ impl Dispatcher {
             let read_info = Some(self.read_info(&response, &guard));
             let next = next_bound(response.value.next);
             let count = response.value.keys;
-            let reply = v1::ScanPageReply { at_ts, next, read_info, count, ..Default::default() };
+            let reply = v1::ScanPageReply {
+                at_ts,
+                next,
+                read_info,
+                count,
+                ..Default::default()
+            };
             return Ok(Reply::ScanPage(reply));
         }
         let limit = |limit: Option<u64>, max: usize| {
@@ -347,17 +462,32 @@ impl Dispatcher {
         let at = response.at;
         let read_info = Some(self.read_info(&response, &guard));
         let page = response.value;
-        let size_bytes: usize =
-            page.rows.iter().map(|(key, record)| key.len() - 1 + record.value.len()).sum();
-        let limited = scan.limit_rows.is_some_and(|limit| page.rows.len() as u64 >= limit)
+        let size_bytes: usize = page
+            .rows
+            .iter()
+            .map(|(key, record)| key.len() - 1 + record.value.len())
+            .sum();
+        let limited = scan
+            .limit_rows
+            .is_some_and(|limit| page.rows.len() as u64 >= limit)
             || (page.next.is_some()
                 && scan.limit_bytes.is_some_and(|limit| {
                     limit <= limits::MAX_PAGE_BYTES as u64 || size_bytes as u64 >= limit
                 }));
-        let rows = page.rows.into_iter().map(|(key, record)| convert::row_to_proto(key, record));
+        let rows = page
+            .rows
+            .into_iter()
+            .map(|(key, record)| convert::row_to_proto(key, record));
         let rows = rows.collect::<Result<_>>()?;
         let next = next_bound(page.next);
-        Ok(Reply::ScanPage(v1::ScanPageReply { rows, at_ts: at.0, next, limited, read_info, count: 0 }))
+        Ok(Reply::ScanPage(v1::ScanPageReply {
+            rows,
+            at_ts: at.0,
+            next,
+            limited,
+            read_info,
+            count: 0,
+        }))
     }
 
     /// Counts changes, waits for new changes, or returns a page of changes, depending on `query`. Considers
@@ -365,7 +495,10 @@ impl Dispatcher {
     async fn changes_page(&self, query: ChangesQuery, deadline: Instant) -> Result<Reply> {
         let replica = self.containing(&query.range.start)?;
         let descriptor = replica.group().state().descriptor.clone();
-        let range = descriptor.range.intersect(&query.range).ok_or_else(|| not_here(&query.range.start))?;
+        let range = descriptor
+            .range
+            .intersect(&query.range)
+            .ok_or_else(|| not_here(&query.range.start))?;
         let mut reply = v1::ChangesPageReply {
             range: Some(convert::range_to_proto(convert::user_range_of(&range))),
             epoch: descriptor.epoch.0,
@@ -382,25 +515,31 @@ impl Dispatcher {
             let remaining = deadline.saturating_duration_since(Instant::now());
             let timeout = Duration::from_millis(query.wait_ms).min(remaining);
             let content = if query.new_changes {
-                WaitContent::Changes { before_images: query.before_images }
+                WaitContent::Changes {
+                    before_images: query.before_images,
+                }
             } else {
                 WaitContent::Timestamp
             };
-            let waited = replica.wait_for_changes(&range, query.after, content, timeout).await?;
+            let waited = replica
+                .wait_for_changes(&range, query.after, content, timeout)
+                .await?;
             reply.through_ts = waited.page.through.0;
             reply.available_ts = waited.available.unwrap_or_default().0;
             reply.transactions = transactions_to_proto(waited.page)?;
             return Ok(Reply::ChangesPage(Box::new(reply)));
         };
         let guard = self.node.in_flight.begin_read()?;
-        let (page, ready) =
-            replica.changes(&range, (query.after, up_to), query.before_images, deadline).await?;
+        let (page, ready) = replica
+            .changes(&range, (query.after, up_to), query.before_images, deadline)
+            .await?;
         reply.through_ts = page.through.0;
         if let (Some(covered), Some(rest)) = (&mut reply.range, &page.rest) {
             covered.end = Some(user_bound(rest));
         }
         reply.transactions = transactions_to_proto(page)?;
-        reply.read_info = Some(self.read_info(&ReadResponse::from_snapshot((), up_to, ready), &guard));
+        reply.read_info =
+            Some(self.read_info(&ReadResponse::from_snapshot((), up_to, ready), &guard));
         Ok(Reply::ChangesPage(Box::new(reply)))
     }
 
@@ -411,18 +550,33 @@ impl Dispatcher {
         }
         let system = self.node.rows.system()?;
         let records = self.node.rows.records(&system, deadline);
-        Consumers { cluster: self.node.member.cluster, records }.handle(what).await.map(Reply::Consumer)
+        Consumers {
+            cluster: self.node.member.cluster,
+            records,
+        }
+        .handle(what)
+        .await
+        .map(Reply::Consumer)
     }
 
     /// Returns information about how a read was served, including the load of this node and the slow nodes
     /// that clients should avoid.
     fn read_info<T>(&self, response: &ReadResponse<T>, guard: &InFlightGuard<'_>) -> v1::ReadInfo {
-        let info = convert::read_info_to_proto(response.read_info(self.node.member.record.id, guard.load()));
-        v1::ReadInfo { slow_nodes: self.node.member.health.slow_nodes().to_vec(), ..info }
+        let info = convert::read_info_to_proto(
+            response.read_info(self.node.member.record.id, guard.load()),
+        );
+        v1::ReadInfo {
+            slow_nodes: self.node.member.health.slow_nodes().to_vec(),
+            ..info
+        }
     }
 
     fn containing(&self, key: &Bytes) -> Result<Arc<Replica>> {
-        self.node.member.replicas().containing(key).ok_or_else(|| not_here(key))
+        self.node
+            .member
+            .replicas()
+            .containing(key)
+            .ok_or_else(|| not_here(key))
     }
 
     /// Returns the replica of the shard that contains `keys`, or an error if they are in different shards.
@@ -439,7 +593,9 @@ fn no_keys() -> Error {
 
 /// Checks that the shard that was found for the first key contains all keys.
 fn check_one_shard(shard: &ShardDescriptor, keys: &[&Bytes]) -> Result<()> {
-    let Some(other) = keys.iter().find(|key| !shard.range.contains(key)) else { return Ok(()) };
+    let Some(other) = keys.iter().find(|key| !shard.range.contains(key)) else {
+        return Ok(());
+    };
     if *other == keys[0] {
         // The shard was split or frozen after it was found.
         return Err(not_here(other));
@@ -451,12 +607,20 @@ fn check_one_shard(shard: &ShardDescriptor, keys: &[&Bytes]) -> Result<()> {
         convert::printable_internal(other)
     ));
     // The client's map may be outdated, so return the current range of the shard with the error.
-    Err(Error { moved: Some(Box::new(Moved { shard: Some(shard.clone()), leader: None })), ..error })
+    Err(Error {
+        moved: Some(Box::new(Moved {
+            shard: Some(shard.clone()),
+            leader: None,
+        })),
+        ..error
+    })
 }
 
 fn transactions_to_proto(page: ChangesPage) -> Result<Vec<v1::Changes>> {
     let transactions = page.transactions.into_iter();
-    transactions.map(|changes| convert::to_user_changes(changes).map(convert::changes_to_proto)).collect()
+    transactions
+        .map(|changes| convert::to_user_changes(changes).map(convert::changes_to_proto))
+        .collect()
 }
 
 fn user_bound(internal: &Bytes) -> Bytes {
@@ -464,7 +628,10 @@ fn user_bound(internal: &Bytes) -> Bytes {
 }
 
 fn not_here(key: &Bytes) -> Error {
-    internal_rows::not_here(&format!("the shard that contains {}", convert::printable_internal(key)))
+    internal_rows::not_here(&format!(
+        "the shard that contains {}",
+        convert::printable_internal(key)
+    ))
 }
 
 #[cfg(test)]
@@ -476,14 +643,27 @@ mod tests {
     fn a_write_is_redirected_if_its_shard_has_just_lost_the_key() {
         let error = |end: &'static str, keys: &[&Bytes]| {
             let range = KeyRange::new("a", Some(end.into()));
-            let shard = ShardDescriptor { id: ShardId(1), range, epoch: Epoch(2), replicas: Vec::new() };
+            let shard = ShardDescriptor {
+                id: ShardId(1),
+                range,
+                epoch: Epoch(2),
+                replicas: Vec::new(),
+            };
             check_one_shard(&shard, keys).err().map(|error| error.kind)
         };
         let left = Bytes::from("b");
         let right = Bytes::from("x");
         assert_eq!(error("m", &[&left]), None);
         assert_eq!(error("m", &[&left, &right]), Some(ErrorKind::Invalid));
-        assert_eq!(error("m", &[&right]), Some(ErrorKind::Moved), "after a split");
-        assert_eq!(error("a", &[&left]), Some(ErrorKind::Moved), "after a freeze");
+        assert_eq!(
+            error("m", &[&right]),
+            Some(ErrorKind::Moved),
+            "after a split"
+        );
+        assert_eq!(
+            error("a", &[&left]),
+            Some(ErrorKind::Moved),
+            "after a freeze"
+        );
     }
 }

@@ -122,7 +122,11 @@ pub trait Feature: Send + Sync + 'static {
     }
 
     /// Extends a valid commit that has [writes for this feature](kvorum_protocol::feature::of_write).
-    fn before_commit(&self, commit: TxnCommit, _deadline: Instant) -> BoxFuture<'_, Result<TxnCommit>> {
+    fn before_commit(
+        &self,
+        commit: TxnCommit,
+        _deadline: Instant,
+    ) -> BoxFuture<'_, Result<TxnCommit>> {
         Box::pin(async move { Ok(commit) })
     }
 
@@ -132,14 +136,20 @@ pub trait Feature: Send + Sync + 'static {
     }
 
     /// Sees, and may extend, each commit with rows from a backup. This node leads the shard of its first row.
-    fn before_restore(&self, commit: TxnCommit, _deadline: Instant) -> BoxFuture<'_, Result<TxnCommit>> {
+    fn before_restore(
+        &self,
+        commit: TxnCommit,
+        _deadline: Instant,
+    ) -> BoxFuture<'_, Result<TxnCommit>> {
         Box::pin(async move { Ok(commit) })
     }
 }
 
 /// Returns the error for a kind of request that a feature doesn't have.
 pub fn unknown_request(feature: &str) -> Error {
-    Error::invalid(format!("the feature {feature} has no such request. Nothing was done"))
+    Error::invalid(format!(
+        "the feature {feature} has no such request. Nothing was done"
+    ))
 }
 
 /// A commit whose operations on features are being translated into reads and writes.
@@ -167,7 +177,11 @@ pub struct FeatureContext {
 impl FeatureContext {
     /// Returns the node's internal client with a deadline.
     pub async fn client_until(&self, deadline: Instant) -> Result<Client> {
-        Ok(self.client.get().await?.with_deadline_at(deadline.into_std()))
+        Ok(self
+            .client
+            .get()
+            .await?
+            .with_deadline_at(deadline.into_std()))
     }
 }
 
@@ -178,11 +192,14 @@ pub struct SharedValues(Mutex<Vec<Box<dyn Any + Send>>>);
 impl SharedValues {
     pub fn get_or_create<T: Any + Clone + Send>(&self, create: impl FnOnce() -> T) -> T {
         let mut values = self.0.lock();
-        values.iter().find_map(|value| value.downcast_ref::<T>().cloned()).unwrap_or_else(|| {
-            let value = create();
-            values.push(Box::new(value.clone()));
-            value
-        })
+        values
+            .iter()
+            .find_map(|value| value.downcast_ref::<T>().cloned())
+            .unwrap_or_else(|| {
+                let value = create();
+                values.push(Box::new(value.clone()));
+                value
+            })
     }
 }
 
@@ -195,7 +212,10 @@ pub struct FeatureEntry {
 
 impl FeatureEntry {
     pub const fn of<F: Feature>() -> Self {
-        Self { create: |node| Arc::new(F::new(node)), methods: F::methods }
+        Self {
+            create: |node| Arc::new(F::new(node)),
+            methods: F::methods,
+        }
     }
 }
 
@@ -207,7 +227,11 @@ impl Features {
         let mut features = Self(Vec::new());
         for entry in entries {
             let feature = (entry.create)(node.clone());
-            assert!(features.get(feature.name()).is_err(), "two features have the name {}", feature.name());
+            assert!(
+                features.get(feature.name()).is_err(),
+                "two features have the name {}",
+                feature.name()
+            );
             features.0.push(feature);
         }
         features
@@ -220,12 +244,15 @@ impl Features {
     /// Returns a feature, or `Invalid` if this node was built without it.
     pub fn get(&self, name: &str) -> Result<&dyn Feature> {
         let found = self.0.iter().find(|feature| feature.name() == name);
-        found.map(Arc::as_ref).ok_or_else(|| missing(&format!("the feature {}", printable(name.as_bytes()))))
+        found
+            .map(Arc::as_ref)
+            .ok_or_else(|| missing(&format!("the feature {}", printable(name.as_bytes()))))
     }
 
     /// Returns the feature that handles a request, if this node has one.
     pub fn of_request(&self, request: &Request) -> Option<&dyn Feature> {
-        self.get(kvorum_protocol::feature::of_request(request)?).ok()
+        self.get(kvorum_protocol::feature::of_request(request)?)
+            .ok()
     }
 }
 

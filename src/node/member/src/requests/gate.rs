@@ -39,27 +39,53 @@ impl RequestGate {
     pub fn new(dispatcher: Dispatcher) -> Self {
         let rules = RulesCache::new(dispatcher.node.member.clone());
         let writes = ConcurrencyLimit::new("writes", dispatcher.node.config.max_requests);
-        Self { dispatcher, rules, quotas: Quotas::default(), writes, slow_logged_at: Mutex::default() }
+        Self {
+            dispatcher,
+            rules,
+            quotas: Quotas::default(),
+            writes,
+            slow_logged_at: Mutex::default(),
+        }
     }
 
     /// Handles a request. Errors are returned as replies. Afterwards, `memory` covers the reply.
     ///
     /// The request is boxed. Otherwise, each of the nested futures would contain and copy it.
-    pub async fn call(&self, caller: &Caller, request: Box<Request>, memory: &mut ReplyMemory) -> Reply {
+    pub async fn call(
+        &self,
+        caller: &Caller,
+        request: Box<Request>,
+        memory: &mut ReplyMemory,
+    ) -> Reply {
         let began = Instant::now();
         let kind = RequestKind::of(&request);
         let is_wait = request_kind::is_wait(&request);
         let class = request_kind::traffic_class(&request);
-        let delegated = delegated_user(caller, &request)
-            .map(|user| Caller { principal: Principal::named(user), addr: None });
+        let delegated = delegated_user(caller, &request).map(|user| Caller {
+            principal: Principal::named(user),
+            addr: None,
+        });
         let caller = delegated.as_ref().unwrap_or(caller);
         let span = self.span(&request, kind, is_wait);
         let waits = WaitTimes::default();
         let result = match caller.principal {
-            Principal::Node => waits.clone().scope(self.dispatch(request, memory)).instrument(span).await,
-            Principal::Anonymous => waits.clone().scope(self.execute(request, memory)).instrument(span).await,
+            Principal::Node => {
+                waits
+                    .clone()
+                    .scope(self.dispatch(request, memory))
+                    .instrument(span)
+                    .await
+            }
+            Principal::Anonymous => {
+                waits
+                    .clone()
+                    .scope(self.execute(request, memory))
+                    .instrument(span)
+                    .await
+            }
             Principal::Root | Principal::User { .. } => {
-                let call = Box::pin(self.call_as_user(caller, delegated.is_some(), request, memory));
+                let call =
+                    Box::pin(self.call_as_user(caller, delegated.is_some(), request, memory));
                 waits.clone().scope(call).instrument(span).await
             }
         };
@@ -67,7 +93,9 @@ impl RequestGate {
         kind.record(took, result.as_ref().err());
         let traffic = &self.dispatcher.node.member.traffic;
         match &result {
-            Err(error) if error.overloaded => traffic.record(now_unix_ms(), TrafficClass::Rejected, took),
+            Err(error) if error.overloaded => {
+                traffic.record(now_unix_ms(), TrafficClass::Rejected, took)
+            }
             Err(error) if error.kind == ErrorKind::Moved => {}
             _ if is_wait => {}
             Err(error)
@@ -98,8 +126,18 @@ impl RequestGate {
         let action = request_kind::administrative_action(&request)
             .or_else(|| feature?.administrative_action(&request));
         let audit = &self.dispatcher.node.security.audit;
-        let denied = |error| audit.denied(caller, action.as_ref().map_or(kind, |(action, _)| action), error);
-        let user = self.rules.rights(&caller.principal, RulesFreshness::Current).await.map_err(denied)?;
+        let denied = |error| {
+            audit.denied(
+                caller,
+                action.as_ref().map_or(kind, |(action, _)| action),
+                error,
+            )
+        };
+        let user = self
+            .rules
+            .rights(&caller.principal, RulesFreshness::Current)
+            .await
+            .map_err(denied)?;
         // The node that has received a delegated request has already counted it.
         if !is_delegated {
             self.quotas.count_request(&user)?;
@@ -110,21 +148,30 @@ impl RequestGate {
         }
         self.authorize(&user, &mut request).await.map_err(denied)?;
         // A generic call may change data, so its reply must never be replaced with a denial.
-        let only_waits = request_kind::is_wait(&request) && !matches!(*request, Request::Feature(_));
+        let only_waits =
+            request_kind::is_wait(&request) && !matches!(*request, Request::Feature(_));
         let waiting = only_waits.then(|| request.clone());
         let is_list = matches!(
             &*request,
-            Request::Consumer(v1::ConsumerRequest { what: Some(v1::consumer_request::What::List(_)), .. })
+            Request::Consumer(v1::ConsumerRequest {
+                what: Some(v1::consumer_request::What::List(_)),
+                ..
+            })
         );
         let result = match &action {
             None => self.execute(request, memory).await,
             Some((action, target)) => {
-                Box::pin(audit.record(caller, (action, target), self.execute(request, memory))).await
+                Box::pin(audit.record(caller, (action, target), self.execute(request, memory)))
+                    .await
             }
         };
         // The user may have lost the permission while the request was waiting.
         if let (Some(mut request), Ok(_)) = (waiting, &result) {
-            let user = self.rules.rights(&caller.principal, RulesFreshness::Current).await.map_err(denied)?;
+            let user = self
+                .rules
+                .rights(&caller.principal, RulesFreshness::Current)
+                .await
+                .map_err(denied)?;
             self.authorize(&user, &mut request).await.map_err(denied)?;
         }
         let mut reply = result.map_err(|error| access::filter_error(&user.permissions, error))?;
@@ -158,7 +205,9 @@ impl RequestGate {
     /// Executes a client's request. Rejects a write if too many are in progress: a longer queue would only add
     /// latency. The dispatcher has its own limits for reads.
     async fn execute(&self, request: Box<Request>, memory: &mut ReplyMemory) -> Result<Reply> {
-        let _permit = request_kind::is_write(&request).then(|| self.writes.admit()).transpose()?;
+        let _permit = request_kind::is_write(&request)
+            .then(|| self.writes.admit())
+            .transpose()?;
         self.dispatch(request, memory).await
     }
 
@@ -168,12 +217,19 @@ impl RequestGate {
         // for enough, and reads again.
         let mut again = matches!(*request, Request::Get(_)).then(|| request.clone());
         // Otherwise, each of thousands of gets would read a large value only to drop it.
-        if again.take_if(|_| reply_memory::lacks_memory_for_a_value()).is_some() {
+        if again
+            .take_if(|_| reply_memory::lacks_memory_for_a_value())
+            .is_some()
+        {
             estimate = ReplyEstimate::PAGE;
         }
         loop {
             memory.reserve(estimate).await?;
-            let reply = self.dispatcher.call(request).await.inspect_err(|_| memory.release())?;
+            let reply = self
+                .dispatcher
+                .call(request)
+                .await
+                .inspect_err(|_| memory.release())?;
             match (memory.settle(estimate, reply), again.take()) {
                 (Err(_), Some(get)) => (request, estimate) = (get, ReplyEstimate::PAGE),
                 (settled, _) => return settled,
@@ -187,7 +243,8 @@ impl RequestGate {
             return Span::none();
         }
         let parent = convert::raw_header(request).map_or("", |header| &header.trace_parent);
-        if parent.is_empty() && (is_wait || rand::random::<f64>() >= self.dispatcher.node.config.trace_ratio)
+        if parent.is_empty()
+            && (is_wait || rand::random::<f64>() >= self.dispatcher.node.config.trace_ratio)
         {
             return Span::none();
         }

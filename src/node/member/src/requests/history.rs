@@ -39,7 +39,9 @@ pub fn chosen_timestamp(request: &ValidatedRequest) -> Option<Timestamp> {
         ValidatedRequest::Get { at, .. } | ValidatedRequest::GetMany { at, .. } => *at,
         ValidatedRequest::ScanPage(scan) => scan.at,
         ValidatedRequest::ChangesPage(query) => ReadAt::Snapshot(query.after),
-        ValidatedRequest::Commit { id, part, .. } if part.has_reads() => ReadAt::Snapshot(id.seen_ts),
+        ValidatedRequest::Commit { id, part, .. } if part.has_reads() => {
+            ReadAt::Snapshot(id.seen_ts)
+        }
         ValidatedRequest::Backup(v1::backup_request::What::Read(read)) => {
             ReadAt::Snapshot(Timestamp(read.at_ts))
         }
@@ -64,7 +66,10 @@ pub async fn check(member: &Member, at: Timestamp, deadline: Instant) -> Result<
 }
 
 async fn find_start(member: &Member, deadline: Instant) -> Result<Timestamp> {
-    let local = member.multiraft().group(ShardId::SYSTEM).map(|group| group.state());
+    let local = member
+        .multiraft()
+        .group(ShardId::SYSTEM)
+        .map(|group| group.state());
     let start = match local.filter(|state| state.ceiling != Timestamp::ZERO) {
         Some(state) => state.history_start,
         None => advance_past(member, Timestamp::ZERO, deadline).await?,
@@ -76,7 +81,9 @@ async fn find_start(member: &Member, deadline: Instant) -> Result<Timestamp> {
 pub async fn prefetch(member: Weak<Member>) {
     loop {
         sleep(Backoff::BACKGROUND.steady_delay()).await;
-        let Some(member) = member.upgrade() else { return };
+        let Some(member) = member.upgrade() else {
+            return;
+        };
         match find_start(&member, Instant::now() + CALL_TIMEOUT).await {
             Ok(_) => return,
             Err(error) => tracing::debug!(%error, "can't find the start of the history; retrying"),
@@ -86,19 +93,28 @@ pub async fn prefetch(member: Weak<Member>) {
 
 /// Handles a restore's request to move the time past `ts`.
 pub async fn advance(member: &Member, ts: u64, deadline: Instant) -> Result<Reply> {
-    advance_past(member, validate::timestamp("advance_past_ts", ts)?, deadline).await?;
+    advance_past(
+        member,
+        validate::timestamp("advance_past_ts", ts)?,
+        deadline,
+    )
+    .await?;
     Ok(Reply::Backup(v1::BackupReply::default()))
 }
 
 /// Makes sure that all new timestamps are above `ts`. Returns the start of the history.
 async fn advance_past(member: &Member, ts: Timestamp, deadline: Instant) -> Result<Timestamp> {
-    timeout_at(deadline, member.call_system_leader(CALL, &ts)).await.map_err(|_| no_oracle())?
+    timeout_at(deadline, member.call_system_leader(CALL, &ts))
+        .await
+        .map_err(|_| no_oracle())?
 }
 
 /// Handles [`CALL`].
 pub async fn answer(oracle: Arc<OracleClient>, ts: Timestamp) -> Result<Timestamp> {
     let oracle = oracle.local().ok_or_else(no_oracle)?;
-    tokio::time::timeout(CALL_TIMEOUT, oracle.advance_past(ts)).await.map_err(|_| no_oracle())?
+    tokio::time::timeout(CALL_TIMEOUT, oracle.advance_past(ts))
+        .await
+        .map_err(|_| no_oracle())?
 }
 
 fn no_oracle() -> Error {
@@ -123,12 +139,25 @@ pub async fn discard(
     }
     let replica = rows.containing(&key)?;
     let state = replica.group().state();
-    let reply = |next| Reply::Backup(v1::BackupReply { next, ..Default::default() });
-    if id.is_some_and(|id| id.seen_ts < state.history_start) && state.descriptor.range.contains(&key) {
+    let reply = |next| {
+        Reply::Backup(v1::BackupReply {
+            next,
+            ..Default::default()
+        })
+    };
+    if id.is_some_and(|id| id.seen_ts < state.history_start)
+        && state.descriptor.range.contains(&key)
+    {
         return Ok(reply(state.descriptor.range.end.clone()));
     }
-    let id = RequestId { seen_ts: rows.now().await?, unique: rand::random() };
-    match replica.execute(id, &Operation::DiscardHistory, deadline).await? {
+    let id = RequestId {
+        seen_ts: rows.now().await?,
+        unique: rand::random(),
+    };
+    match replica
+        .execute(id, &Operation::DiscardHistory, deadline)
+        .await?
+    {
         Outcome::HistoryDiscarded { range } if range.contains(&key) => Ok(reply(range.end)),
         Outcome::Refused(refusal) => Err(convert::refusal_to_error(&refusal)),
         // The shard was split in the meantime.

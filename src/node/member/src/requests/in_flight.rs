@@ -36,7 +36,11 @@ pub struct InFlightRequests {
 
 impl InFlightRequests {
     pub fn new(node: NodeId) -> Self {
-        Self { node, reads: AtomicU32::new(0), waits: AtomicU32::new(0) }
+        Self {
+            node,
+            reads: AtomicU32::new(0),
+            waits: AtomicU32::new(0),
+        }
     }
 
     /// Counts a read as in progress.

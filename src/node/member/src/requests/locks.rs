@@ -40,7 +40,9 @@ pub async fn handle(
             ));
         }
         Action::Renew => replica.unreplicated_locks.renew(owner),
-        Action::Release => replica.unreplicated_locks.release_round(owner, request.round),
+        Action::Release => replica
+            .unreplicated_locks
+            .release_round(owner, request.round),
         Action::Acquire => return acquire(&reader, owner, &request).await,
     }
     Ok(v1::LockReply::default())
@@ -75,11 +77,20 @@ async fn acquire(
 ) -> Result<v1::LockReply> {
     let state = reader.replica.group().state();
     // If a split has just moved the first key, its read fails.
-    let count = 1 + request.keys[1..].iter().take_while(|key| state.descriptor.range.contains(key)).count();
+    let count = 1 + request.keys[1..]
+        .iter()
+        .take_while(|key| state.descriptor.range.contains(key))
+        .count();
     let keys = &request.keys[..count];
     let now = Instant::now();
     let until = now + MAX_WAIT.min(reader.deadline.saturating_duration_since(now) / 2);
-    let mut acquirer = LockAcquirer { reader, owner, request, until, last_blocked: None };
+    let mut acquirer = LockAcquirer {
+        reader,
+        owner,
+        request,
+        until,
+        last_blocked: None,
+    };
 
     let mut reply = v1::LockReply::default();
     for (key, position) in keys.iter().zip(0..) {
@@ -88,7 +99,10 @@ async fn acquire(
         match wait {
             LockWait::Granted => continue,
             LockWait::Provisional(value) => {
-                let record = value.map(|value| v1::Record { value, ..v1::Record::default() });
+                let record = value.map(|value| v1::Record {
+                    value,
+                    ..v1::Record::default()
+                });
                 reply.records.push(v1::MaybeRecord { record });
                 reply.set_state(State::Provisional);
             }
@@ -102,12 +116,19 @@ async fn acquire(
     if request.read_ts != 0 {
         // The new timestamp is closed now, so this read asks no other node.
         let at = ReadAt::Snapshot(Timestamp(request.read_ts));
-        let earlier = Box::pin(reader.get_many(&keys[..latest.value.len()], at)).await?.value;
+        let earlier = Box::pin(reader.get_many(&keys[..latest.value.len()], at))
+            .await?
+            .value;
         let differs = |position: &usize| earlier.get(*position) != latest.value.get(*position);
-        reply.first_changed = (0..latest.value.len()).find(differs).map(|position| position as u32);
+        reply.first_changed = (0..latest.value.len())
+            .find(differs)
+            .map(|position| position as u32);
     }
     reply.at_ts = latest.at.0;
-    let records = latest.value.into_iter().map(|record| record.map(convert::record_to_proto));
+    let records = latest
+        .value
+        .into_iter()
+        .map(|record| record.map(convert::record_to_proto));
     reply.records = records.map(|record| v1::MaybeRecord { record }).collect();
     reply.set_state(State::Granted);
     Ok(reply)
@@ -115,7 +136,13 @@ async fn acquire(
 
 impl LockAcquirer<'_> {
     async fn lock(&mut self, key: &Bytes, position: u32) -> LockWait {
-        let Self { reader, owner, request, until, .. } = *self;
+        let Self {
+            reader,
+            owner,
+            request,
+            until,
+            ..
+        } = *self;
         let range = match request.range.clone() {
             Some(range) => KeyRange::new(range.start, range.end),
             None => KeyRange::single(key.clone()),
@@ -132,8 +159,12 @@ impl LockAcquirer<'_> {
                 round: request.round,
                 has_queued: self.last_blocked == Some(position),
             };
-            let lock =
-                reader.replica.unreplicated_locks.lock_for_read(owner, range.clone(), options, wake_at);
+            let lock = reader.replica.unreplicated_locks.lock_for_read(
+                owner,
+                range.clone(),
+                options,
+                wake_at,
+            );
             let holder = match lock.await {
                 // Without room for its lock, the transaction continues optimistically.
                 AcquireResult::Granted | AcquireResult::TableFull => return LockWait::Granted,
@@ -148,7 +179,9 @@ impl LockAcquirer<'_> {
             wake_at = until;
             if holds_others {
                 if reported.replace(holder) != Some(holder) {
-                    if timeout_at(until, is_deadlock(reader.router, owner, holder)).await == Ok(true) {
+                    if timeout_at(until, is_deadlock(reader.router, owner, holder)).await
+                        == Ok(true)
+                    {
                         metrics::counter!("kvorum_deadlocks_total").increment(1);
                         return LockWait::Deadlock;
                     }
@@ -185,7 +218,11 @@ pub async fn scan(
                 "the shard has too many locks. Nothing was locked: retry, or lock fewer keys at a time",
             )
         })?;
-        page.next = Some(if direction == Direction::Forward { key_after(last) } else { last.clone() });
+        page.next = Some(if direction == Direction::Forward {
+            key_after(last)
+        } else {
+            last.clone()
+        });
     }
     let mut owned = owned.into_iter();
     page.rows.retain(|_| owned.next() == Some(true));

@@ -16,7 +16,8 @@ use kvorum_types::codec::{self, keyspace};
 use kvorum_types::{Error, KeyRange, Result, Timestamp};
 
 /// The call with which garbage collection reads and revokes protections.
-pub const CALL: PeerCall<ProtectionsCall, ProtectedTimestamps> = PeerCall::new(CallKind::Protections);
+pub const CALL: PeerCall<ProtectionsCall, ProtectedTimestamps> =
+    PeerCall::new(CallKind::Protections);
 
 kvorum_replica::peer_calls!(CALL);
 
@@ -49,7 +50,14 @@ pub async fn answer(rows: Arc<InternalRows>, call: ProtectionsCall) -> Result<Pr
 
 /// Returns the protections as this replica of the system shard has applied them.
 pub async fn read_applied(system: &Replica) -> Result<ProtectedTimestamps> {
-    match local_rows(system, KeyRange::single(keyspace::PROTECTED_TIMESTAMPS.into()), 1).await?.pop() {
+    match local_rows(
+        system,
+        KeyRange::single(keyspace::PROTECTED_TIMESTAMPS.into()),
+        1,
+    )
+    .await?
+    .pop()
+    {
         Some((_, value)) => codec::decode(&value, RECORD),
         None => Ok(ProtectedTimestamps::default()),
     }
@@ -57,7 +65,10 @@ pub async fn read_applied(system: &Replica) -> Result<ProtectedTimestamps> {
 
 async fn read_latest(rows: &InternalRows, deadline: Instant) -> Result<ProtectedTimestamps> {
     let system = rows.system()?;
-    let found = rows.records(&system, deadline).find(&keyspace::PROTECTED_TIMESTAMPS.into(), RECORD).await?;
+    let found = rows
+        .records(&system, deadline)
+        .find(&keyspace::PROTECTED_TIMESTAMPS.into(), RECORD)
+        .await?;
     Ok(found.unwrap_or_default())
 }
 
@@ -72,7 +83,10 @@ pub async fn handle(
     deadline: Instant,
 ) -> Result<v1::BackupReply> {
     let action = Action::try_from(request.action).map_err(|_| {
-        Error::invalid(format!("unknown action {} for a protection. Nothing was changed", request.action))
+        Error::invalid(format!(
+            "unknown action {} for a protection. Nothing was changed",
+            request.action
+        ))
     })?;
     let edit = |all: &mut ProtectedTimestamps, now| apply(all, &request, now);
     let mut all = match action {
@@ -96,9 +110,17 @@ pub async fn handle(
     Ok(reply)
 }
 
-fn apply(all: &mut ProtectedTimestamps, request: &v1::ProtectionRequest, now: Timestamp) -> Result<()> {
+fn apply(
+    all: &mut ProtectedTimestamps,
+    request: &v1::ProtectionRequest,
+    now: Timestamp,
+) -> Result<()> {
     let ts = Timestamp(request.ts).min(now);
-    let expires = Timestamp::from_ms(now.ms().saturating_add(request.ttl_ms).min(Timestamp::MAX.ms()));
+    let expires = Timestamp::from_ms(
+        now.ms()
+            .saturating_add(request.ttl_ms)
+            .min(Timestamp::MAX.ms()),
+    );
     match request.action() {
         Action::Unspecified => {}
         Action::Protect => all.protect(&request.owner, ts, expires, now)?,
@@ -140,16 +162,29 @@ async fn change(
     let records = rows.records(&system, deadline);
     records.check_leads()?;
     let member = rows.router.member()?;
-    let _changing = timeout_at(deadline, member.protections.changing.lock()).await.map_err(|_| {
-        Error::unavailable(format!("other requests kept changing {RECORD}. Nothing was done: retry"))
-    })?;
+    let _changing = timeout_at(deadline, member.protections.changing.lock())
+        .await
+        .map_err(|_| {
+            Error::unavailable(format!(
+                "other requests kept changing {RECORD}. Nothing was done: retry"
+            ))
+        })?;
     let replace = |old: Option<ProtectedTimestamps>, now| {
         let mut all = old.unwrap_or_default();
         all.remove_expired(now);
         edit(&mut all, now)?;
-        Ok(if all.by_owner().is_empty() { None } else { Some(all) })
+        Ok(if all.by_owner().is_empty() {
+            None
+        } else {
+            Some(all)
+        })
     };
-    let (old, new) = records.change(&keyspace::PROTECTED_TIMESTAMPS.into(), RECORD, replace).await?;
+    let (old, new) = records
+        .change(&keyspace::PROTECTED_TIMESTAMPS.into(), RECORD, replace)
+        .await?;
     reached("protection_stored");
-    Ok(ProtectionsChange { old: old.unwrap_or_default(), new: new.unwrap_or_default() })
+    Ok(ProtectionsChange {
+        old: old.unwrap_or_default(),
+        new: new.unwrap_or_default(),
+    })
 }

@@ -12,7 +12,9 @@ use kvorum_memory::{CallMemory, MemoryAccount, Purpose, Reservation};
 use kvorum_protocol::feature::{self, RequestEffect};
 use kvorum_protocol::v1::session_reply::Reply;
 use kvorum_protocol::v1::session_request::Request;
-use kvorum_protocol::v1::{self, backup_request, before_image, consumer_request, step, step_result};
+use kvorum_protocol::v1::{
+    self, backup_request, before_image, consumer_request, step, step_result,
+};
 use kvorum_types::{Error, Result, limits};
 
 /// The memory for a request in addition to its data. It includes a reply of up to `SMALL_REPLY_BYTES`.
@@ -22,7 +24,8 @@ const REPLY_COPIES: usize = 2;
 /// The memory for a key or a value in addition to its bytes.
 const ITEM_OVERHEAD_BYTES: usize = 128;
 /// A page ends with the value that reaches its limit.
-const PAGE_BYTES: usize = REPLY_COPIES * (limits::MAX_PAGE_BYTES + limits::MAX_VALUE_BYTES) + 64 * 1024;
+const PAGE_BYTES: usize =
+    REPLY_COPIES * (limits::MAX_PAGE_BYTES + limits::MAX_VALUE_BYTES) + 64 * 1024;
 
 /// What is known about the reply to a request before it runs.
 #[derive(Clone, Copy)]
@@ -37,10 +40,18 @@ pub struct ReplyEstimate {
 impl ReplyEstimate {
     /// The estimate for any read of up to a page.
     pub const PAGE: Self = Self::read(PAGE_BYTES);
-    const CHANGE: Self = Self { reserved_bytes: 0, is_read: false, awaited_after_ts: None };
+    const CHANGE: Self = Self {
+        reserved_bytes: 0,
+        is_read: false,
+        awaited_after_ts: None,
+    };
 
     const fn read(reserved_bytes: usize) -> Self {
-        Self { reserved_bytes, is_read: true, awaited_after_ts: None }
+        Self {
+            reserved_bytes,
+            is_read: true,
+            awaited_after_ts: None,
+        }
     }
 
     pub fn of(request: &Request) -> Self {
@@ -55,9 +66,10 @@ impl ReplyEstimate {
             Request::ScanPage(_) => Self::PAGE,
             Request::Batch(batch) => Self::of_batch(batch),
             Request::ChangesPage(page) if page.count_only => Self::read(0),
-            Request::ChangesPage(page) if page.up_to_ts == 0 => {
-                Self { awaited_after_ts: Some(page.after_ts), ..Self::read(0) }
-            }
+            Request::ChangesPage(page) if page.up_to_ts == 0 => Self {
+                awaited_after_ts: Some(page.after_ts),
+                ..Self::read(0)
+            },
             Request::ChangesPage(_) => Self::read(limits::MAX_MESSAGE_BYTES),
             Request::Backup(it) => match &it.what {
                 Some(backup_request::What::Read(_) | backup_request::What::Divide(_)) => Self::PAGE,
@@ -66,7 +78,9 @@ impl ReplyEstimate {
                 }
                 _ => Self::CHANGE,
             },
-            Request::Consumer(it) => page_if(matches!(it.what, Some(consumer_request::What::List(_)))),
+            Request::Consumer(it) => {
+                page_if(matches!(it.what, Some(consumer_request::What::List(_))))
+            }
             _ => match feature::effect(request) {
                 RequestEffect::ReadsPage => Self::PAGE,
                 RequestEffect::Reads => Self::read(0),
@@ -77,7 +91,10 @@ impl ReplyEstimate {
 
     fn of_batch(batch: &v1::BatchRequest) -> Self {
         let gets = |steps: &[v1::Step]| {
-            steps.iter().filter(|it| matches!(it.step, Some(step::Step::Get(_)))).count()
+            steps
+                .iter()
+                .filter(|it| matches!(it.step, Some(step::Step::Get(_))))
+                .count()
         };
         let then = gets(&batch.then);
         let otherwise = gets(&batch.otherwise);
@@ -99,14 +116,18 @@ pub struct ReplyMemory {
 
 impl ReplyMemory {
     pub fn new(account: &MemoryAccount, timeout: Duration) -> Self {
-        Self { reserved: account.reservation(Purpose::Results), timeout }
+        Self {
+            reserved: account.reservation(Purpose::Results),
+            timeout,
+        }
     }
 
     /// Waits for the memory that the request needs in advance.
     pub async fn reserve(&mut self, estimate: ReplyEstimate) -> Result<()> {
         if estimate.reserved_bytes > 0 {
             let call = CallMemory::current();
-            let reserved = Box::pin(call.reserve_for_read(estimate.reserved_bytes, self.timeout)).await?;
+            let reserved =
+                Box::pin(call.reserve_for_read(estimate.reserved_bytes, self.timeout)).await?;
             if call.account().is_some() {
                 self.reserved.merge(reserved);
             }
@@ -129,18 +150,31 @@ impl ReplyMemory {
         visit_items(&mut reply, &mut |_| size_bytes += ITEM_OVERHEAD_BYTES);
         if let Reply::Consumer(list) = &reply {
             // The bounds of a range are often much shorter than their structs.
-            size_bytes +=
-                list.consumers.iter().map(|it| 2 * ITEM_OVERHEAD_BYTES * it.ranges.len()).sum::<usize>();
+            size_bytes += list
+                .consumers
+                .iter()
+                .map(|it| 2 * ITEM_OVERHEAD_BYTES * it.ranges.len())
+                .sum::<usize>();
         }
         let has_no_effect = matches!(&reply, Reply::CompareAndSwap(it) if !it.swapped);
         let reserved = if estimate.is_read {
             self.reserved.keep_result(size_bytes)
         } else {
             self.reserved.shrink_to(size_bytes);
-            let added = self.reserved.overdraw(size_bytes - self.reserved.size_bytes());
-            added.map_err(|error| if has_no_effect { error } else { dropped(encoded_bytes) })
+            let added = self
+                .reserved
+                .overdraw(size_bytes - self.reserved.size_bytes());
+            added.map_err(|error| {
+                if has_no_effect {
+                    error
+                } else {
+                    dropped(encoded_bytes)
+                }
+            })
         };
-        let Err(error) = reserved else { return Ok(reply) };
+        let Err(error) = reserved else {
+            return Ok(reply);
+        };
         self.release();
         match (estimate.awaited_after_ts, reply) {
             // The client sees that there are changes, and asks for them with a request that waits for the memory.
@@ -161,7 +195,9 @@ impl ReplyMemory {
         let mut has_items = false;
         visit_items(reply, &mut |item| {
             has_items = true;
-            let part = self.reserved.split_off(REPLY_COPIES * item.len() + ITEM_OVERHEAD_BYTES);
+            let part = self
+                .reserved
+                .split_off(REPLY_COPIES * item.len() + ITEM_OVERHEAD_BYTES);
             *item = part.attach(std::mem::take(item));
         });
         if !has_items {
@@ -173,8 +209,11 @@ impl ReplyMemory {
 /// Whether the current caller has no memory for a reply with the largest value.
 pub fn lacks_memory_for_a_value() -> bool {
     let call = CallMemory::current();
-    call.account().is_some_and(|account| !account.is_idle() && account.is_memory_short())
-        && call.reserve(Purpose::Results, REPLY_COPIES * limits::MAX_VALUE_BYTES).is_err()
+    call.account()
+        .is_some_and(|account| !account.is_idle() && account.is_memory_short())
+        && call
+            .reserve(Purpose::Results, REPLY_COPIES * limits::MAX_VALUE_BYTES)
+            .is_err()
 }
 
 fn dropped(size_bytes: usize) -> Error {
@@ -189,13 +228,22 @@ fn visit_items(reply: &mut Reply, visit: &mut dyn FnMut(&mut Bytes)) {
     fn value(record: &mut Option<v1::Record>) -> Option<&mut Bytes> {
         record.as_mut().map(|record| &mut record.value)
     }
-    let mut visit =
-        |item: Option<&mut Bytes>| item.filter(|item| !item.is_empty()).into_iter().for_each(&mut *visit);
+    let mut visit = |item: Option<&mut Bytes>| {
+        item.filter(|item| !item.is_empty())
+            .into_iter()
+            .for_each(&mut *visit)
+    };
     match reply {
         Reply::Get(get) => visit(value(&mut get.record)),
         Reply::CompareAndSwap(swap) => visit(value(&mut swap.current)),
-        Reply::Lock(lock) => lock.records.iter_mut().for_each(|it| visit(value(&mut it.record))),
-        Reply::GetMany(many) => many.records.iter_mut().for_each(|it| visit(value(&mut it.record))),
+        Reply::Lock(lock) => lock
+            .records
+            .iter_mut()
+            .for_each(|it| visit(value(&mut it.record))),
+        Reply::GetMany(many) => many
+            .records
+            .iter_mut()
+            .for_each(|it| visit(value(&mut it.record))),
         Reply::Batch(batch) => {
             for result in &mut batch.results {
                 if let Some(step_result::Result::Got(got)) = &mut result.result {
@@ -212,11 +260,17 @@ fn visit_items(reply: &mut Reply, visit: &mut dyn FnMut(&mut Bytes)) {
         Reply::IndexVersion(reply) => {
             // A stream keeps the rest of such a page while it waits for its client.
             if let Some(v1::index_version_reply::What::DeadLetters(page)) = &mut reply.what {
-                page.letters.iter_mut().for_each(|letter| visit(Some(&mut letter.key)));
+                page.letters
+                    .iter_mut()
+                    .for_each(|letter| visit(Some(&mut letter.key)));
             }
         }
         Reply::ChangesPage(page) => {
-            for change in page.transactions.iter_mut().flat_map(|transaction| &mut transaction.changes) {
+            for change in page
+                .transactions
+                .iter_mut()
+                .flat_map(|transaction| &mut transaction.changes)
+            {
                 visit(Some(&mut change.key));
                 visit(change.value.as_mut());
                 visit(value(&mut change.replaced));
@@ -238,17 +292,26 @@ mod tests {
     use kvorum_types::ErrorKind;
 
     fn record(size_bytes: usize) -> Option<v1::Record> {
-        Some(v1::Record { value: vec![0; size_bytes].into(), ..Default::default() })
+        Some(v1::Record {
+            value: vec![0; size_bytes].into(),
+            ..Default::default()
+        })
     }
 
     #[test]
     fn a_value_keeps_its_memory_until_it_is_dropped() {
         let limit = MemoryLimit::new(1 << 20);
         let mut memory = ReplyMemory::new(&limit.connection_account(), Duration::ZERO);
-        let get = Reply::Get(v1::GetReply { record: record(5000), read_info: None });
+        let get = Reply::Get(v1::GetReply {
+            record: record(5000),
+            read_info: None,
+        });
         let mut reply = memory.settle(ReplyEstimate::read(0), get).expect("fits");
         memory.hand_over(&mut reply);
-        assert_eq!(limit.used_bytes(Purpose::Results), REPLY_COPIES * 5000 + ITEM_OVERHEAD_BYTES);
+        assert_eq!(
+            limit.used_bytes(Purpose::Results),
+            REPLY_COPIES * 5000 + ITEM_OVERHEAD_BYTES
+        );
         drop(reply);
         assert_eq!(limit.used_bytes(Purpose::Results), 0);
     }
@@ -258,12 +321,16 @@ mod tests {
         let account = MemoryLimit::new(1 << 20).connection_account();
         let mut others = account.reservation(Purpose::Responses);
         others.force_size(1 << 20);
-        let got = step_result::Result::Got(v1::MaybeRecord { record: record(100_000) });
-        let reply =
-            v1::BatchReply { results: vec![v1::StepResult { result: Some(got) }], ..Default::default() };
+        let got = step_result::Result::Got(v1::MaybeRecord {
+            record: record(100_000),
+        });
+        let reply = v1::BatchReply {
+            results: vec![v1::StepResult { result: Some(got) }],
+            ..Default::default()
+        };
         let kinds = [ReplyEstimate::read(0), ReplyEstimate::CHANGE].map(|estimate| {
-            let settled =
-                ReplyMemory::new(&account, Duration::ZERO).settle(estimate, Reply::Batch(reply.clone()));
+            let settled = ReplyMemory::new(&account, Duration::ZERO)
+                .settle(estimate, Reply::Batch(reply.clone()));
             settled.expect_err("no memory").kind
         });
         assert_eq!(kinds, [ErrorKind::Unavailable, ErrorKind::Undetermined]);

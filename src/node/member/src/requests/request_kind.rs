@@ -43,7 +43,10 @@ static METRICS: [OnceLock<(metrics::Counter, metrics::Histogram)>; RequestKind::
 impl RequestKind {
     /// Returns all outcomes that [`record`](Self::record) counts.
     pub fn outcomes() -> impl Iterator<Item = &'static str> {
-        ErrorKind::ALL.into_iter().map(ErrorKind::name).chain(["ok", "overloaded"])
+        ErrorKind::ALL
+            .into_iter()
+            .map(ErrorKind::name)
+            .chain(["ok", "overloaded"])
     }
 
     pub fn of(request: &Request) -> Self {
@@ -74,10 +77,12 @@ impl RequestKind {
 
     /// Counts a finished request. Redirects and rejections because of overload are not part of the durations.
     pub fn record(self, took: Duration, error: Option<&Error>) {
-        let requests =
-            |outcome| metrics::counter!("kvorum_requests_total", "kind" => self.name(), "outcome" => outcome);
+        let requests = |outcome| metrics::counter!("kvorum_requests_total", "kind" => self.name(), "outcome" => outcome);
         let (successes, durations) = METRICS[self as usize].get_or_init(|| {
-            (requests("ok"), metrics::histogram!("kvorum_request_duration_seconds", "kind" => self.name()))
+            (
+                requests("ok"),
+                metrics::histogram!("kvorum_request_duration_seconds", "kind" => self.name()),
+            )
         });
         match error {
             None => successes.increment(1),
@@ -101,7 +106,10 @@ pub fn is_wait(request: &Request) -> bool {
 /// Whether a request writes keys.
 pub fn is_write(request: &Request) -> bool {
     use Request::{Add, Batch, Commit, CompareAndSwap, Delete, Put};
-    matches!(request, Put(_) | Delete(_) | CompareAndSwap(_) | Add(_) | Batch(_) | Commit(_))
+    matches!(
+        request,
+        Put(_) | Delete(_) | CompareAndSwap(_) | Add(_) | Batch(_) | Commit(_)
+    )
 }
 
 /// Returns the class under which the console counts a request.
@@ -138,11 +146,19 @@ fn backup_action(what: &backup_request::What) -> Option<(&'static str, String)> 
         backup_request::What::Protection(_) | backup_request::What::Divide(_) => return None,
         backup_request::What::Mark(_) => return Some(("backup.mark", String::new())),
         backup_request::What::CompletedTs(ts) => return Some(("backup.complete", ts.to_string())),
-        backup_request::What::AdvancePastTs(ts) => return Some(("backup.advance_time", ts.to_string())),
-        backup_request::What::DiscardHistoryAt(_) => return Some(("backup.discard_history", String::new())),
-        backup_request::What::Write(write) => {
-            ("backup.restore", write.rows.iter().map(|row| &row.key).min()?)
+        backup_request::What::AdvancePastTs(ts) => {
+            return Some(("backup.advance_time", ts.to_string()));
         }
+        backup_request::What::DiscardHistoryAt(_) => {
+            return Some(("backup.discard_history", String::new()));
+        }
+        backup_request::What::Write(write) => (
+            "backup.restore",
+            write.rows.iter().map(|row| &row.key).min()?,
+        ),
     };
-    Some((action, String::from_utf8_lossy(key.strip_prefix(&[keyspace::SYSTEM])?).into_owned()))
+    Some((
+        action,
+        String::from_utf8_lossy(key.strip_prefix(&[keyspace::SYSTEM])?).into_owned(),
+    ))
 }

@@ -10,7 +10,9 @@ use kvorum_protocol::convert;
 use kvorum_shard::WriteConstraints;
 use kvorum_two_phase_commit::TxnCommit;
 use kvorum_types::codec::keyspace;
-use kvorum_types::{AbortReason, Error, Outcome, Result, Timestamp, TxnId, TxnWrite, WriteConstraint};
+use kvorum_types::{
+    AbortReason, Error, Outcome, Result, Timestamp, TxnId, TxnWrite, WriteConstraint,
+};
 
 /// Returns the rules that may apply to a commit.
 pub(super) async fn rules_for(
@@ -21,12 +23,16 @@ pub(super) async fn rules_for(
     let writes = &commit.part.writes;
     let is_user_value =
         |write: &&TxnWrite| !write.is_delete() && write.key().first() == Some(&keyspace::USER);
-    let Some(key) = writes.iter().find(is_user_value).map(TxnWrite::key) else { return Ok(Vec::new()) };
+    let Some(key) = writes.iter().find(is_user_value).map(TxnWrite::key) else {
+        return Ok(Vec::new());
+    };
     // A constraint that is announced after the start has no rule at the start timestamp.
     if let Some(state) = router.state_including(key, commit.start_ts()) {
         return Ok(state.constraints.rules_for(commit.start_ts(), writes));
     }
-    if let Some(state) = Box::pin(router.next_state_including(key, commit.start_ts(), deadline)).await {
+    if let Some(state) =
+        Box::pin(router.next_state_including(key, commit.start_ts(), deadline)).await
+    {
         return Ok(state.constraints.rules_for(commit.start_ts(), writes));
     }
     match timeout_at(deadline, Box::pin(ask_leader(router, commit.id, key))).await {
@@ -41,7 +47,8 @@ pub(super) async fn rules_for(
 async fn ask_leader(router: &TxnRouter, id: TxnId, key: &Bytes) -> WriteConstraints {
     let mut backoff = Backoff::REQUEST;
     loop {
-        if let Ok(TxnReply::Constraints(constraints)) = router.attempt(id, key, TxnRequest::Constraints).await
+        if let Ok(TxnReply::Constraints(constraints)) =
+            router.attempt(id, key, TxnRequest::Constraints).await
         {
             return constraints;
         }
@@ -57,14 +64,19 @@ pub(super) async fn check(
     deadline: Instant,
 ) -> Result<TxnCommit> {
     for rule in rules {
-        let added = router.write_check(rule)?.check(rule, &commit, deadline).await?;
+        let added = router
+            .write_check(rule)?
+            .check(rule, &commit, deadline)
+            .await?;
         commit.part.reads.extend(added.reads);
         commit.part.writes.extend(added.writes);
     }
     commit.part.reads.sort_unstable();
     commit.part.reads.dedup();
     commit.normalise_internal().map_err(|error| {
-        Error::invalid(format!("together with the rows for its unique indexes, {error}. Nothing was written"))
+        Error::invalid(format!(
+            "together with the rows for its unique indexes, {error}. Nothing was written"
+        ))
     })
 }
 
@@ -91,14 +103,27 @@ pub(super) async fn check_and_confirm(
 pub async fn set_constraint(router: &TxnRouter, constraint: &WriteConstraint) {
     let mut next = Some(keyspace::user_key(b""));
     let mut backoff = Backoff::BACKGROUND;
-    while let Some(key) = next.clone().filter(|key| constraint.range.end.as_ref().is_none_or(|end| key < end))
+    while let Some(key) = next
+        .clone()
+        .filter(|key| constraint.range.end.as_ref().is_none_or(|end| key < end))
     {
         // The command is idempotent, so its id is irrelevant.
-        let id = TxnId { seen_ts: Timestamp::ZERO, unique: rand::random() };
-        match router.attempt(id, &key, TxnRequest::SetConstraint(Box::new(constraint.clone()))).await {
-            Ok(TxnReply::Outcome(Outcome::ConstraintSet { range, has_earlier_locks: false }))
-                if range.contains(&key) =>
-            {
+        let id = TxnId {
+            seen_ts: Timestamp::ZERO,
+            unique: rand::random(),
+        };
+        match router
+            .attempt(
+                id,
+                &key,
+                TxnRequest::SetConstraint(Box::new(constraint.clone())),
+            )
+            .await
+        {
+            Ok(TxnReply::Outcome(Outcome::ConstraintSet {
+                range,
+                has_earlier_locks: false,
+            })) if range.contains(&key) => {
                 next = range.end;
                 backoff.reset();
             }

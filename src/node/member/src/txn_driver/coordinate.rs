@@ -37,22 +37,37 @@ const ROLLBACK_MARGIN: Duration = Duration::from_secs(1);
 ///
 /// `Conflict` if the transaction was aborted. `Invalid` if the commit is invalid. `Unavailable` if the commit
 /// was not started. `Undetermined` if the transaction may have been committed.
-pub async fn commit(router: &TxnRouter, mut commit: TxnCommit, deadline: Instant) -> Result<Timestamp> {
+pub async fn commit(
+    router: &TxnRouter,
+    mut commit: TxnCommit,
+    deadline: Instant,
+) -> Result<Timestamp> {
     let give_up = give_up_time(deadline);
     let rules = constraints::rules_for(router, &commit, give_up).await?;
     if !rules.is_empty() {
-        commit = Box::pin(constraints::check_and_confirm(router, commit, &rules, give_up)).await?;
+        commit = Box::pin(constraints::check_and_confirm(
+            router, commit, &rules, give_up,
+        ))
+        .await?;
     }
     commit_checked(router, commit, (give_up, deadline)).await
 }
 
 /// Like [`commit`], for the transaction that replaces a command on constrained keys. Only its writes must be sorted. All
 /// attempts agree on whether it has a conflict or a duplicate.
-pub async fn commit_command(router: &TxnRouter, commit: TxnCommit, deadline: Instant) -> Result<Timestamp> {
+pub async fn commit_command(
+    router: &TxnRouter,
+    commit: TxnCommit,
+    deadline: Instant,
+) -> Result<Timestamp> {
     let give_up = give_up_time(deadline);
     let rules = constraints::rules_for(router, &commit, give_up).await?;
-    commit_checked(router, constraints::check(router, commit, &rules, give_up).await?, (give_up, deadline))
-        .await
+    commit_checked(
+        router,
+        constraints::check(router, commit, &rules, give_up).await?,
+        (give_up, deadline),
+    )
+    .await
 }
 
 fn give_up_time(deadline: Instant) -> Instant {
@@ -64,23 +79,39 @@ async fn commit_checked(
     commit: TxnCommit,
     (give_up, deadline): (Instant, Instant),
 ) -> Result<Timestamp> {
-    router.check_space(|| needs_of_writes(&commit.part.writes)).await?;
+    router
+        .check_space(|| needs_of_writes(&commit.part.writes))
+        .await?;
     if !commit.part.deletions.is_empty() {
         let shards = router.shard_ranges(&commit.part.deletions).await?;
         let first_key = |shard: &KeyRange| {
-            Some(shard.overlapping(&commit.part.deletions).first()?.intersect(shard)?.start)
+            Some(
+                shard
+                    .overlapping(&commit.part.deletions)
+                    .first()?
+                    .intersect(shard)?
+                    .start,
+            )
         };
         let keys: Vec<_> = shards.iter().filter_map(first_key).collect();
-        router.check_space(|| keys.iter().map(|key| (key, SpaceNeed::Temporary)).collect()).await?;
+        router
+            .check_space(|| keys.iter().map(|key| (key, SpaceNeed::Temporary)).collect())
+            .await?;
     }
     let txn = commit.id;
     // The memory of the request stays reserved until the coordinator has ended. Work outside of calls has none.
     let call = CallMemory::current();
-    let permit =
-        call.account().is_none().then(|| router.reserve_memory(commit.part.size_bytes())).transpose()?;
+    let permit = call
+        .account()
+        .is_none()
+        .then(|| router.reserve_memory(commit.part.size_bytes()))
+        .transpose()?;
     let span = trace::child(|| tracing::info_span!(target: TRACE_TARGET, "coordinator", %txn));
     // A single command leaves nothing to clean up, so it needs no coordinator.
-    let attempt = router.commit_here(&commit, give_up).instrument(span.clone()).await;
+    let attempt = router
+        .commit_here(&commit, give_up)
+        .instrument(span.clone())
+        .await;
     let was_sent = match attempt {
         Some(Ok(Outcome::Txn(TxnOutcome::Committed { commit_ts }))) => return Ok(commit_ts),
         Some(Ok(Outcome::Txn(TxnOutcome::Aborted { reason }))) => {
@@ -106,7 +137,11 @@ async fn commit_checked(
         _call: call,
         _permit: permit,
         _running: router.coordinators.token(),
-        _large_commit: if is_large { LargeCommit::register(&member, txn) } else { None },
+        _large_commit: if is_large {
+            LargeCommit::register(&member, txn)
+        } else {
+            None
+        },
     };
     let (coordinator, actions) = Coordinator::start(commit, &shards);
     let (sender, receiver) = oneshot::channel();
@@ -140,7 +175,9 @@ fn unknown_outcome() -> Error {
 
 /// Requests that find a lock expedite its transaction at the leader of the primary key.
 fn leads_primary(member: &Member, commit: &TxnCommit) -> bool {
-    let replica = commit.primary().and_then(|primary| member.replicas().containing(primary));
+    let replica = commit
+        .primary()
+        .and_then(|primary| member.replicas().containing(primary));
     replica.is_some_and(|replica| replica.group().leadership().token().is_some())
 }
 
@@ -162,7 +199,10 @@ impl LargeCommit {
     /// Returns `None` if another coordinator of the transaction has the entry.
     fn register(member: &Arc<Member>, txn: TxnId) -> Option<Self> {
         let is_new = member.large_commits.lock().insert(txn);
-        is_new.then(|| Self { member: Arc::downgrade(member), txn })
+        is_new.then(|| Self {
+            member: Arc::downgrade(member),
+            txn,
+        })
     }
 }
 
@@ -175,7 +215,13 @@ impl Drop for LargeCommit {
 }
 
 fn spans(commit: &TxnCommit) -> Vec<KeyRange> {
-    commit.part.keys().into_iter().map(KeyRange::single).chain(commit.part.all_ranges().cloned()).collect()
+    commit
+        .part
+        .keys()
+        .into_iter()
+        .map(KeyRange::single)
+        .chain(commit.part.all_ranges().cloned())
+        .collect()
 }
 
 fn to_reply(result: TxnResult) -> Result<Timestamp> {

@@ -55,7 +55,10 @@ struct JobId {
 }
 
 enum DriverMessage {
-    Start { job: Box<TxnJob>, actions: Vec<TxnAction> },
+    Start {
+        job: Box<TxnJob>,
+        actions: Vec<TxnAction>,
+    },
     Expedite(TxnId),
 }
 
@@ -70,14 +73,20 @@ pub struct TxnDriverHandle {
 impl Default for TxnDriverHandle {
     fn default() -> Self {
         let (sender, receiver) = mpsc::unbounded_channel();
-        Self { sender, receiver: Mutex::new(Some(receiver)) }
+        Self {
+            sender,
+            receiver: Mutex::new(Some(receiver)),
+        }
     }
 }
 
 impl TxnDriverHandle {
     /// Runs a state machine, beginning with `actions`. If the node is stopping, the job is dropped without a result.
     pub(super) fn start(&self, job: TxnJob, actions: Vec<TxnAction>) {
-        let _ = self.sender.send(DriverMessage::Start { job: Box::new(job), actions });
+        let _ = self.sender.send(DriverMessage::Start {
+            job: Box::new(job),
+            actions,
+        });
     }
 
     /// Lets a transaction release its locks without delay, if this node coordinates it.
@@ -131,7 +140,12 @@ struct TxnDriver {
 /// Runs the driver of a node. The unfinished transactions are left to recovery when this future is dropped.
 pub async fn run(router: TxnRouter) {
     let Ok(member) = router.member() else { return };
-    let mut messages = member.txn_driver.receiver.lock().take().expect("a node has one driver");
+    let mut messages = member
+        .txn_driver
+        .receiver
+        .lock()
+        .take()
+        .expect("a node has one driver");
     let mut driver = TxnDriver::new(router);
     drop(member);
 
@@ -154,7 +168,9 @@ pub async fn run(router: TxnRouter) {
             received.push(message);
         }
 
-        let Ok(member) = driver.router.member() else { return };
+        let Ok(member) = driver.router.member() else {
+            return;
+        };
         let wake_at = driver.run_round(&member, ended, &mut received);
         // A timer that is too early only causes an empty round, which is cheaper than moving it each time.
         if let Some(wake_at) = wake_at
@@ -187,7 +203,10 @@ impl TxnDriver {
         received: &mut Vec<DriverMessage>,
     ) -> Option<Instant> {
         self.now = Instant::now();
-        while let Some(call) = ended.take().or_else(|| self.calls.next().now_or_never().flatten()) {
+        while let Some(call) = ended
+            .take()
+            .or_else(|| self.calls.next().now_or_never().flatten())
+        {
             match call {
                 EndedCall::List(list) => self.on_list(member, list),
                 EndedCall::Single { job, event } => self.handle(member, job, event),
@@ -215,7 +234,10 @@ impl TxnDriver {
 
     fn start(&mut self, member: &Member, job: Box<TxnJob>, actions: Vec<TxnAction>) {
         self.started_jobs += 1;
-        let id = JobId { txn: job.txn, number: self.started_jobs };
+        let id = JobId {
+            txn: job.txn,
+            number: self.started_jobs,
+        };
         let running = RunningTxn::new(job);
         self.timers.insert((running.scheduled, id));
         self.table.insert(id, running);
@@ -230,7 +252,9 @@ impl TxnDriver {
 
     /// Passes an event to a state machine, unless that has ended.
     fn handle(&mut self, member: &Member, job: JobId, event: TxnEvent) {
-        let Some(running) = self.table.get_mut(&job) else { return };
+        let Some(running) = self.table.get_mut(&job) else {
+            return;
+        };
         let mut actions = Vec::new();
         running.handle(event, self.now, &mut actions);
         if running.wake_at() != running.scheduled {
@@ -244,7 +268,9 @@ impl TxnDriver {
     fn execute(&mut self, member: &Member, job: JobId, actions: Vec<TxnAction>) {
         for action in actions {
             failpoint::before(&action);
-            let Some(running) = self.table.get_mut(&job) else { return };
+            let Some(running) = self.table.get_mut(&job) else {
+                return;
+            };
             let route = list_route(&self.router, member, &action);
             match (action, route) {
                 (TxnAction::Acknowledge(result), _) => running.acknowledge(result),
@@ -257,15 +283,34 @@ impl TxnDriver {
                     } else {
                         Urgency::Cleanup
                     };
-                    self.enqueue(member, route, OutgoingCommand { job, call, to, command }, urgency);
+                    self.enqueue(
+                        member,
+                        route,
+                        OutgoingCommand {
+                            job,
+                            call,
+                            to,
+                            command,
+                        },
+                        urgency,
+                    );
                 }
                 (request, _) => self.send_alone(job, request, None),
             }
         }
     }
 
-    fn enqueue(&mut self, member: &Member, route: ShardRoute, outgoing: OutgoingCommand, urgency: Urgency) {
-        let outbox = self.outboxes.entry(route.shard).or_insert_with(|| Outbox::new(self.now));
+    fn enqueue(
+        &mut self,
+        member: &Member,
+        route: ShardRoute,
+        outgoing: OutgoingCommand,
+        urgency: Urgency,
+    ) {
+        let outbox = self
+            .outboxes
+            .entry(route.shard)
+            .or_insert_with(|| Outbox::new(self.now));
         if outbox.is_empty() {
             outbox.pacing = pacing_for(member, route);
         }
@@ -274,7 +319,9 @@ impl TxnDriver {
     }
 
     fn send_alone(&mut self, job: JobId, action: TxnAction, blocked_by: Option<Box<BlockingLock>>) {
-        let (Some(running), Some(call)) = (self.table.get_mut(&job), action.call()) else { return };
+        let (Some(running), Some(call)) = (self.table.get_mut(&job), action.call()) else {
+            return;
+        };
         let router = self.router.clone();
         let is_large = is_large(&action);
         let request = async move {
@@ -283,25 +330,42 @@ impl TxnDriver {
             }
             Some(single_call::execute(&router, job.txn, action, blocked_by)?.await)
         };
-        let request = running.job.wait_times.clone().scope(request).instrument(running.job.span.clone());
+        let request = running
+            .job
+            .wait_times
+            .clone()
+            .scope(request)
+            .instrument(running.job.span.clone());
         let request = if is_large {
             // Copying and encoding the command would delay the other transactions.
-            AbortOnDropHandle::new(task::spawn(request)).map(Result::ok).boxed()
+            AbortOnDropHandle::new(task::spawn(request))
+                .map(Result::ok)
+                .boxed()
         } else {
-            AssertUnwindSafe(request).catch_unwind().map(Result::ok).boxed()
+            AssertUnwindSafe(request)
+                .catch_unwind()
+                .map(Result::ok)
+                .boxed()
         };
         let (request, abort) = futures::future::abortable(request);
         running.add_single_call(call, abort);
         self.calls.push(Box::pin(request.map(move |result| {
             // A call that has panicked or was aborted has failed.
-            let event = result.ok().flatten().flatten().unwrap_or(TxnEvent::Failed { call });
+            let event = result
+                .ok()
+                .flatten()
+                .flatten()
+                .unwrap_or(TxnEvent::Failed { call });
             EndedCall::Single { job, event }
         })));
     }
 
     /// Ends the delay of a transaction's cleanup. Returns whether the transaction is in the table.
     fn expedite(&mut self, txn: TxnId) -> bool {
-        let jobs = JobId { txn, number: 0 }..=JobId { txn, number: u64::MAX };
+        let jobs = JobId { txn, number: 0 }..=JobId {
+            txn,
+            number: u64::MAX,
+        };
         let mut is_here = false;
         let mut has_deferred = false;
         for (_, running) in self.table.range_mut(jobs) {
@@ -324,16 +388,27 @@ impl TxnDriver {
         let mut next_list = None;
         for (shard, outbox) in &mut self.outboxes {
             while outbox.next_list_at(now).is_some_and(|due| due <= now) {
-                let wait_cause =
-                    if outbox.pacing.is_some() { WaitCause::OtherNode } else { WaitCause::Replication };
+                let wait_cause = if outbox.pacing.is_some() {
+                    WaitCause::OtherNode
+                } else {
+                    WaitCause::Replication
+                };
                 let (to, list, items) = build_list(&self.table, outbox.take_list(now));
                 let router = self.router.clone();
                 let shard = *shard;
                 self.calls.push(Box::pin(async move {
-                    let reply = AssertUnwindSafe(router.send_list(&to, list)).catch_unwind().await;
-                    let reply =
-                        reply.unwrap_or_else(|_| Err(Error::corrupt("sending the list has panicked")));
-                    EndedCall::List(EndedList { shard, items, sent: now, wait_cause, reply })
+                    let reply = AssertUnwindSafe(router.send_list(&to, list))
+                        .catch_unwind()
+                        .await;
+                    let reply = reply
+                        .unwrap_or_else(|_| Err(Error::corrupt("sending the list has panicked")));
+                    EndedCall::List(EndedList {
+                        shard,
+                        items,
+                        sent: now,
+                        wait_cause,
+                        reply,
+                    })
                 }));
             }
             next_list = next_list.into_iter().chain(outbox.next_list_at(now)).min();
@@ -341,9 +416,22 @@ impl TxnDriver {
         next_list
     }
 
-    fn on_list(&mut self, member: &Member, EndedList { shard, items, sent, wait_cause, reply }: EndedList) {
+    fn on_list(
+        &mut self,
+        member: &Member,
+        EndedList {
+            shard,
+            items,
+            sent,
+            wait_cause,
+            reply,
+        }: EndedList,
+    ) {
         let duration = self.now - sent;
-        let outbox = self.outboxes.get_mut(&shard).expect("an outbox is kept while its lists are in flight");
+        let outbox = self
+            .outboxes
+            .get_mut(&shard)
+            .expect("an outbox is kept while its lists are in flight");
         outbox.list_ended(reply.is_ok().then_some(duration));
         for SentItem { job, .. } in &items {
             if let Some(running) = self.table.get(job) {
@@ -367,16 +455,28 @@ impl TxnDriver {
             }
             match item {
                 ItemReply::Outcome(outcome) => {
-                    self.handle(member, job, TxnEvent::Outcome { call, outcome: Outcome::Txn(outcome) });
+                    self.handle(
+                        member,
+                        job,
+                        TxnEvent::Outcome {
+                            call,
+                            outcome: Outcome::Txn(outcome),
+                        },
+                    );
                 }
                 ItemReply::SendAlone { blocked_by } => {
                     kvorum_platform::reached("list_item_returned");
-                    let pending =
-                        self.table.get(&job).and_then(|running| running.job.machine.pending_call(call));
+                    let pending = self
+                        .table
+                        .get(&job)
+                        .and_then(|running| running.job.machine.pending_call(call));
                     if let Some(action) = pending.cloned() {
                         let blocked_by = blocked_by.map(|lock| {
                             let is_expedited = self.expedite(lock.txn);
-                            Box::new(BlockingLock { lock: *lock, is_expedited })
+                            Box::new(BlockingLock {
+                                lock: *lock,
+                                is_expedited,
+                            })
                         });
                         self.send_alone(job, action, blocked_by);
                     }
@@ -392,7 +492,9 @@ fn is_large(action: &TxnAction) -> bool {
 
 /// Returns the shard in whose list an action can be sent, or `None` if it needs a call of its own.
 fn list_route(router: &TxnRouter, member: &Member, action: &TxnAction) -> Option<ShardRoute> {
-    let TxnAction::Send { to, .. } = action else { return None };
+    let TxnAction::Send { to, .. } = action else {
+        return None;
+    };
     if is_large(action) || failpoint::may_delay(action) {
         return None;
     }
@@ -403,8 +505,13 @@ fn pacing_for(member: &Member, route: ShardRoute) -> Option<BatchPacing> {
     if route.leader == Some(member.record.id) {
         return None;
     }
-    let round_trip = route.leader.and_then(|leader| member.clocks.round_trips().of_peer(leader));
-    Some(BatchPacing::with_round_trips(round_trip, ROUND_TRIPS_PER_LIST))
+    let round_trip = route
+        .leader
+        .and_then(|leader| member.clocks.round_trips().of_peer(leader));
+    Some(BatchPacing::with_round_trips(
+        round_trip,
+        ROUND_TRIPS_PER_LIST,
+    ))
 }
 
 /// Returns a key of the shard, the list, and the senders of its items. `commands` must not be empty.
@@ -413,9 +520,18 @@ fn build_list(
     commands: Vec<OutgoingCommand>,
 ) -> (Bytes, TxnList, Vec<SentItem>) {
     let to = commands[0].to.clone();
-    let mut list = TxnList { items: Vec::with_capacity(commands.len()), trace_parents: Vec::new() };
+    let mut list = TxnList {
+        items: Vec::with_capacity(commands.len()),
+        trace_parents: Vec::new(),
+    };
     let mut senders = Vec::with_capacity(commands.len());
-    for (OutgoingCommand { job, call, command, .. }, position) in commands.into_iter().zip(0..) {
+    for (
+        OutgoingCommand {
+            job, call, command, ..
+        },
+        position,
+    ) in commands.into_iter().zip(0..)
+    {
         if trace::is_enabled()
             && let Some(running) = table.get(&job)
             && !running.job.span.is_none()
@@ -423,7 +539,10 @@ fn build_list(
         {
             list.trace_parents.push((position, parent));
         }
-        list.items.push(TxnListItem { txn: job.txn, command });
+        list.items.push(TxnListItem {
+            txn: job.txn,
+            command,
+        });
         senders.push(SentItem { job, call });
     }
     (to, list, senders)

@@ -18,16 +18,21 @@ const RECENT_TXNS: usize = 64;
 pub fn expediter(router: TxnRouter) -> (mpsc::Sender<Lock>, impl Future<Output = ()> + Send) {
     let (sender, mut receiver) = mpsc::channel(MAX_LOCKS);
     let mut recent = VecDeque::with_capacity(RECENT_TXNS);
-    let locks =
-        futures::stream::poll_fn(move |context| receiver.poll_recv(context)).filter(move |lock: &Lock| {
+    let locks = futures::stream::poll_fn(move |context| receiver.poll_recv(context)).filter(
+        move |lock: &Lock| {
             let is_new = !recent.contains(&lock.txn);
             if is_new {
                 recent.truncate(RECENT_TXNS - 1);
                 recent.push_front(lock.txn);
             }
             std::future::ready(is_new)
-        });
-    (sender, async move { locks.for_each_concurrent(MAX_LOCKS, |lock| expedite(&router, lock)).await })
+        },
+    );
+    (sender, async move {
+        locks
+            .for_each_concurrent(MAX_LOCKS, |lock| expedite(&router, lock))
+            .await
+    })
 }
 
 /// Only a coordinator on the leader of the primary key's shard defers its cleanup.

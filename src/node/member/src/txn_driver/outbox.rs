@@ -94,7 +94,11 @@ impl<T> Outbox<T> {
         if self.waiting.is_empty() {
             self.waiting_since = now;
         }
-        self.waiting.push_back(WaitingItem { item, size_bytes, urgency });
+        self.waiting.push_back(WaitingItem {
+            item,
+            size_bytes,
+            urgency,
+        });
     }
 
     fn is_busy(&self, now: Instant) -> bool {
@@ -120,7 +124,12 @@ impl<T> Outbox<T> {
         if let Some(pacing) = &self.pacing
             && self.in_flight.batches > 0
         {
-            allowed_at = pacing.start_time(&self.in_flight, self.urgent_items, Some(self.last_sent), now)?;
+            allowed_at = pacing.start_time(
+                &self.in_flight,
+                self.urgent_items,
+                Some(self.last_sent),
+                now,
+            )?;
         }
         if self.urgent_items > 0 || self.waiting.len() >= MAX_LIST_ITEMS {
             return Some(allowed_at);
@@ -173,7 +182,10 @@ mod tests {
     use super::*;
 
     fn remote_outbox(now: Instant) -> Outbox<u32> {
-        Outbox { pacing: Some(BatchPacing::new(None)), ..Outbox::new(now) }
+        Outbox {
+            pacing: Some(BatchPacing::new(None)),
+            ..Outbox::new(now)
+        }
     }
 
     fn busy_outbox(now: Instant) -> Outbox<u32> {
@@ -230,8 +242,10 @@ mod tests {
     #[test]
     fn a_list_is_limited_in_items_and_in_bytes() {
         let now = Instant::now();
-        for (size_bytes, expected) in [(1, MAX_LIST_ITEMS), (MAX_ITEM_BYTES, MAX_LIST_BYTES / MAX_ITEM_BYTES)]
-        {
+        for (size_bytes, expected) in [
+            (1, MAX_LIST_ITEMS),
+            (MAX_ITEM_BYTES, MAX_LIST_BYTES / MAX_ITEM_BYTES),
+        ] {
             let mut outbox = Outbox::new(now);
             for item in 0..1000 {
                 outbox.push(item, size_bytes, Urgency::Commit, now);

@@ -57,20 +57,25 @@ pub async fn run(member: Weak<Member>, router: TxnRouter) {
         failure: None,
     };
     let mut every = AlignedTimer::new(SCAN_INTERVAL);
-    let Some(mut failures) = member.upgrade().map(|member| member.multiraft().watch_failures()) else {
+    let Some(mut failures) = member
+        .upgrade()
+        .map(|member| member.multiraft().watch_failures())
+    else {
         return;
     };
     loop {
-        recoveries
-            .failure
-            .take_if(|failure| failure.detected.elapsed() > Duration::from_millis(limits::LOCK_TTL_MS));
+        recoveries.failure.take_if(|failure| {
+            failure.detected.elapsed() > Duration::from_millis(limits::LOCK_TTL_MS)
+        });
         tokio::select! {
             () = every.tick() => {}
             () = sleep(FAILOVER_SCAN_INTERVAL), if recoveries.failure.is_some() => {}
             Ok(()) = failures.changed() => recoveries.failure = Some(NodeFailure { detected: Instant::now(), timestamp: None }),
             () = stopping.cancelled() => return,
         }
-        let Some(member) = member.upgrade() else { return };
+        let Some(member) = member.upgrade() else {
+            return;
+        };
         if let Err(error) = recoveries.scan(&member).await {
             tracing::debug!(%error, "can't scan for transactions to recover; retrying");
         }
@@ -117,7 +122,8 @@ impl Recoveries {
     async fn scan(&mut self, member: &Member) -> Result<()> {
         self.running.retain(|_, task| !task.is_finished());
         let groups = self.replicas.next(member.multiraft());
-        let is_due = |replica: &Replica| replica.may_hold_locks() && self.next_scan(replica).is_some();
+        let is_due =
+            |replica: &Replica| replica.may_hold_locks() && self.next_scan(replica).is_some();
         let led = member.replicas().matching(&groups, is_due);
         if led.is_empty() {
             return Ok(());
@@ -145,12 +151,19 @@ impl Recoveries {
         let leadership = group.leadership().token();
         let state = group.state();
         let last = self.last_record_scans.get(&group.id());
-        let overcount =
-            last.filter(|last| last.epoch == state.descriptor.epoch).map_or(0, |last| last.overcount);
-        let due = last
-            .is_none_or(|last| last.leadership != leadership || last.at.elapsed() >= RECORD_SCAN_INTERVAL);
+        let overcount = last
+            .filter(|last| last.epoch == state.descriptor.epoch)
+            .map_or(0, |last| last.overcount);
+        let due = last.is_none_or(|last| {
+            last.leadership != leadership || last.at.elapsed() >= RECORD_SCAN_INTERVAL
+        });
         let records = due && state.counts.committed > overcount;
-        let next = RecordScan { leadership, at: Instant::now(), epoch: state.descriptor.epoch, overcount };
+        let next = RecordScan {
+            leadership,
+            at: Instant::now(),
+            epoch: state.descriptor.epoch,
+            overcount,
+        };
         (records || state.counts.locks > 0).then_some(PlannedScan { due, records, next })
     }
 
@@ -164,14 +177,20 @@ impl Recoveries {
         let is_same_leader = last.is_some_and(|last| last.leadership == next.leadership);
         for (txn, found) in found.txns {
             // The coordinator of a recent commit is usually on this node, and still running.
-            let is_recent = matches!(&found, RecoveryTarget::Committed(record) if record.commit_ts >= before);
+            let is_recent =
+                matches!(&found, RecoveryTarget::Committed(record) if record.commit_ts >= before);
             if !(is_recent && is_same_leader) {
                 self.start_recovery(txn, found).await?;
             }
         }
         if due {
             let (epoch, overcount) = found.overcount.unwrap_or((next.epoch, next.overcount));
-            let scan = RecordScan { at: Instant::now(), epoch, overcount, ..next };
+            let scan = RecordScan {
+                at: Instant::now(),
+                epoch,
+                overcount,
+                ..next
+            };
             self.last_record_scans.insert(replica.group().id(), scan);
         }
         Ok(())
@@ -200,10 +219,13 @@ impl Recoveries {
         let permits = self.permits.clone();
         let task = task::spawn(async move {
             // Can't fail: the semaphore is never closed.
-            let Ok(_permit) = permits.acquire().await else { return };
+            let Ok(_permit) = permits.acquire().await else {
+                return;
+            };
             if let Some(primary) = primary
-                && let Ok(TxnReply::Coordinating(true)) =
-                    router.attempt(txn, &primary, TxnRequest::IsCoordinating).await
+                && let Ok(TxnReply::Coordinating(true)) = router
+                    .attempt(txn, &primary, TxnRequest::IsCoordinating)
+                    .await
             {
                 return;
             }
@@ -262,21 +284,29 @@ async fn find_unfinished(
         let replica = group.replica();
         let view = replica.view()?;
         // The state must match the rows exactly, so read it from the same view.
-        let Some(applied) = AppliedRecord::read(&*view, group.id())? else { return Ok(FoundTxns::default()) };
+        let Some(applied) = AppliedRecord::read(&*view, group.id())? else {
+            return Ok(FoundTxns::default());
+        };
         let descriptor = &applied.state.descriptor;
         let counts = applied.state.counts;
         let range = &descriptor.range;
         let mut found = FoundTxns::default();
         let known = |txn: TxnId| running.contains(&txn);
         for lock in shard::expired_locks(&*view, range, before, MAX_PER_SCAN, known)? {
-            found.txns.entry(lock.txn).or_insert(RecoveryTarget::Lock(lock));
+            found
+                .txns
+                .entry(lock.txn)
+                .or_insert(RecoveryTarget::Lock(lock));
         }
         if records {
             let committed = shard::unfinished_txns(&*view, range, MAX_PER_SCAN, known)?;
-            found.overcount =
-                committed.total.map(|total| (descriptor.epoch, counts.committed.saturating_sub(total)));
+            found.overcount = committed
+                .total
+                .map(|total| (descriptor.epoch, counts.committed.saturating_sub(total)));
             for record in committed.unfinished {
-                found.txns.insert(record.txn, RecoveryTarget::Committed(record));
+                found
+                    .txns
+                    .insert(record.txn, RecoveryTarget::Committed(record));
             }
         }
         Ok(found)

@@ -24,7 +24,13 @@ pub async fn resolve(
     at: Timestamp,
     deadline: Instant,
 ) -> Result<LockResolution> {
-    run_resolver(|action| execute(router, lock.txn, action, None), lock, at, deadline).await
+    run_resolver(
+        |action| execute(router, lock.txn, action, None),
+        lock,
+        at,
+        deadline,
+    )
+    .await
 }
 
 async fn run_resolver<'a>(
@@ -70,22 +76,46 @@ mod tests {
 
     #[tokio::test]
     async fn a_query_is_sent_again_if_it_fails_or_reaches_the_wrong_shard() {
-        let txn = TxnId { seen_ts: Timestamp(10), unique: 1 };
+        let txn = TxnId {
+            seen_ts: Timestamp(10),
+            unique: 1,
+        };
         let commit_ts = Timestamp(30);
-        let lock = Lock { key: "z".into(), txn, primary: "a".into(), prepare_ts: Timestamp(20) };
+        let lock = Lock {
+            key: "z".into(),
+            txn,
+            primary: "a".into(),
+            prepare_ts: Timestamp(20),
+        };
         let mut queries = 0;
         let send = |action| {
-            let TxnAction::QueryStatus { call, .. } = action else { panic!("unexpected action: {action:?}") };
+            let TxnAction::QueryStatus { call, .. } = action else {
+                panic!("unexpected action: {action:?}")
+            };
             queries += 1;
             let event = match queries {
-                1 => TxnEvent::Moved { call, shards: Vec::new() },
+                1 => TxnEvent::Moved {
+                    call,
+                    shards: Vec::new(),
+                },
                 2 => TxnEvent::Failed { call },
-                _ => TxnEvent::Status { call, status: TxnStatus::Committed { commit_ts, spans: Vec::new() } },
+                _ => TxnEvent::Status {
+                    call,
+                    status: TxnStatus::Committed {
+                        commit_ts,
+                        spans: Vec::new(),
+                    },
+                },
             };
             Some(std::future::ready(event).boxed())
         };
         let deadline = Instant::now() + Duration::from_secs(60);
-        let resolution = run_resolver(send, &lock, Timestamp(50), deadline).await.expect("resolves");
-        assert_eq!((resolution.visibility, queries), (TxnVisibility::Committed { commit_ts }, 3));
+        let resolution = run_resolver(send, &lock, Timestamp(50), deadline)
+            .await
+            .expect("resolves");
+        assert_eq!(
+            (resolution.visibility, queries),
+            (TxnVisibility::Committed { commit_ts }, 3)
+        );
     }
 }

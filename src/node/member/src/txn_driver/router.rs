@@ -25,7 +25,8 @@ use kvorum_replica::wait_times::{WaitCause, WaitTimer};
 use kvorum_shard::ShardState;
 use kvorum_two_phase_commit::TxnCommit;
 use kvorum_types::{
-    Error, KeyRange, NodeId, Operation, Outcome, Result, ShardId, Timestamp, TxnCommand, TxnId, TxnPart,
+    Error, KeyRange, NodeId, Operation, Outcome, Result, ShardId, Timestamp, TxnCommand, TxnId,
+    TxnPart,
 };
 
 /// The time limit for one attempt to send a request, which may try several nodes.
@@ -96,8 +97,14 @@ impl TxnRouter {
     /// they expire.
     pub async fn drain(&self) {
         self.coordinators.close();
-        if tokio::time::timeout(DRAIN_TIMEOUT, self.coordinators.wait()).await.is_err() {
-            tracing::info!(count = self.coordinators.len(), "leaving unfinished transactions to recovery");
+        if tokio::time::timeout(DRAIN_TIMEOUT, self.coordinators.wait())
+            .await
+            .is_err()
+        {
+            tracing::info!(
+                count = self.coordinators.len(),
+                "leaving unfinished transactions to recovery"
+            );
         }
     }
 
@@ -111,7 +118,12 @@ impl TxnRouter {
     }
 
     pub(super) fn write_check(&self, rule: &Bytes) -> Result<Arc<dyn WriteCheck>> {
-        let found = self.checks.get().into_iter().flatten().find(|(keyspace, _)| keyspace.contains(rule));
+        let found = self
+            .checks
+            .get()
+            .into_iter()
+            .flatten()
+            .find(|(keyspace, _)| keyspace.contains(rule));
         found.and_then(|(_, check)| check.upgrade()).ok_or_else(|| {
             Error::unavailable(
                 "this node doesn't run the feature that checks these keys. Nothing was written: retry",
@@ -128,7 +140,9 @@ impl TxnRouter {
             group.state()
         } else if group.id() == ShardId::SYSTEM {
             // The commands of later leaders have timestamps above the ceiling.
-            group.state_in_own_term().filter(|state| ts <= state.ceiling)?
+            group
+                .state_in_own_term()
+                .filter(|state| ts <= state.ceiling)?
         } else {
             return None;
         };
@@ -145,14 +159,26 @@ impl TxnRouter {
         ts: Timestamp,
         deadline: Instant,
     ) -> Option<Arc<ShardState>> {
-        let batch = self.member.upgrade()?.replicas().containing(key)?.barrier().closing(ts);
+        let batch = self
+            .member
+            .upgrade()?
+            .replicas()
+            .containing(key)?
+            .barrier()
+            .closing(ts);
         // After a failure, the timestamp is not closed, and the caller asks the leader.
-        batch.wait(deadline.min(Instant::now() + ATTEMPT_TIMEOUT)).await.ok()?;
+        batch
+            .wait(deadline.min(Instant::now() + ATTEMPT_TIMEOUT))
+            .await
+            .ok()?;
         self.state_including(key, ts)
     }
 
     /// Checks that the shards have the disk space for a write; see [`disk_monitor::admit`].
-    pub async fn check_space<'k>(&self, needs: impl FnOnce() -> Vec<(&'k Bytes, SpaceNeed)>) -> Result<()> {
+    pub async fn check_space<'k>(
+        &self,
+        needs: impl FnOnce() -> Vec<(&'k Bytes, SpaceNeed)>,
+    ) -> Result<()> {
         let member = self.member()?;
         disk_monitor::admit(&member, needs).await
     }
@@ -175,8 +201,14 @@ impl TxnRouter {
 
     /// Makes one attempt to commit a transaction with a single command, if this node leads a shard without locks that
     /// contains all of its keys. Returns `None` otherwise.
-    pub async fn commit_here(&self, commit: &TxnCommit, deadline: Instant) -> Option<Result<Outcome>> {
-        let primary = commit.primary().filter(|_| commit.part.deletions.is_empty())?;
+    pub async fn commit_here(
+        &self,
+        commit: &TxnCommit,
+        deadline: Instant,
+    ) -> Option<Result<Outcome>> {
+        let primary = commit
+            .primary()
+            .filter(|_| commit.part.deletions.is_empty())?;
         let replica = self.member.upgrade()?.replicas().containing(primary)?;
         let state = replica.group().state();
         let range = &state.descriptor.range;
@@ -185,13 +217,21 @@ impl TxnRouter {
         if !is_inside || state.counts.locks > 0 || replica.group().leadership().token().is_none() {
             return None;
         }
-        let command = TxnCommand::Commit { primary: primary.clone(), part: commit.part.clone() };
-        let span =
-            trace::child(|| wire::shard_span(wire::command_name(&command), Some(replica.group().id())));
+        let command = TxnCommand::Commit {
+            primary: primary.clone(),
+            part: commit.part.clone(),
+        };
+        let span = trace::child(|| {
+            wire::shard_span(wire::command_name(&command), Some(replica.group().id()))
+        });
         let operation = Operation::Txn(command);
         let timeout = ATTEMPT_TIMEOUT + transfer_time(&commit.part);
         replica
-            .execute_once(commit.id, &operation, deadline.min(Instant::now() + timeout))
+            .execute_once(
+                commit.id,
+                &operation,
+                deadline.min(Instant::now() + timeout),
+            )
             .instrument(span)
             .await
     }
@@ -208,15 +248,28 @@ impl TxnRouter {
         let limit = CallTimeout::Total(timeout);
         let mut last = None;
         // Trying another node is safe, because a repeated request is recognised.
-        let result = Candidates { nodes, limit, follow_hints: true }
-            .try_each("the leader of the shard is unknown; try again", |node, timeout| {
+        let result = Candidates {
+            nodes,
+            limit,
+            follow_hints: true,
+        }
+        .try_each(
+            "the leader of the shard is unknown; try again",
+            |node, timeout| {
                 last = Some(node);
                 let timeout_ms = timeout.as_millis() as u64;
-                let call = TxnMessage { txn, to: to.clone(), timeout_ms, request: request.clone() };
+                let call = TxnMessage {
+                    txn,
+                    to: to.clone(),
+                    timeout_ms,
+                    request: request.clone(),
+                };
                 send(&member, node, call, timeout)
-            })
-            .await;
-        self.other_shards.record_leader(to, last.filter(|_| result.is_ok()));
+            },
+        )
+        .await;
+        self.other_shards
+            .record_leader(to, last.filter(|_| result.is_ok()));
         result
     }
 
@@ -235,13 +288,20 @@ impl TxnRouter {
     pub(super) async fn send_list(&self, to: &Bytes, list: TxnList) -> Result<ListReply> {
         let replica = self.member()?.replicas().containing(to);
         // This saves a copy of the list, which `attempt` keeps for other nodes.
-        if let Some(replica) = replica.filter(|replica| replica.group().leadership().token().is_some()) {
+        if let Some(replica) =
+            replica.filter(|replica| replica.group().leadership().token().is_some())
+        {
             return wire::serve_list(&replica, list, Instant::now() + ATTEMPT_TIMEOUT).await;
         }
         let count = list.items.len();
-        match self.attempt(list.items[0].txn, to, TxnRequest::List(list)).await? {
+        match self
+            .attempt(list.items[0].txn, to, TxnRequest::List(list))
+            .await?
+        {
             TxnReply::List(reply) if reply.items.len() == count => Ok(reply),
-            _ => Err(Error::corrupt(format!("a list of {count} commands did not get one reply for each"))),
+            _ => Err(Error::corrupt(format!(
+                "a list of {count} commands did not get one reply for each"
+            ))),
         }
     }
 
@@ -251,10 +311,16 @@ impl TxnRouter {
         if let Some(replica) = member.replicas().containing(key) {
             let leader = cluster_map::leader_of(replica.group());
             let state = replica.group().state();
-            return Ok(leader.iter().chain(&state.descriptor.replicas).copied().collect());
+            return Ok(leader
+                .iter()
+                .chain(&state.descriptor.replicas)
+                .copied()
+                .collect());
         }
         let found = self.other_shards.get(member, key).await?;
-        Ok(found.map_or_else(Vec::new, |(shard, leader)| leader.into_iter().chain(shard.replicas).collect()))
+        Ok(found.map_or_else(Vec::new, |(shard, leader)| {
+            leader.into_iter().chain(shard.replicas).collect()
+        }))
     }
 
     /// Returns the ranges of the shards that contain `spans`, in key order. The result may be outdated, and may
@@ -270,13 +336,14 @@ impl TxnRouter {
             let mut at = span.start.clone();
             loop {
                 let local = member.replicas().containing(&at);
-                let range = match local.map(|replica| replica.group().state().descriptor.range.clone()) {
-                    Some(range) => range,
-                    None => match self.other_shards.get(&member, &at).await? {
-                        Some((shard, _)) => shard.range,
-                        None => return self.newest_ranges().await,
-                    },
-                };
+                let range =
+                    match local.map(|replica| replica.group().state().descriptor.range.clone()) {
+                        Some(range) => range,
+                        None => match self.other_shards.get(&member, &at).await? {
+                            Some((shard, _)) => shard.range,
+                            None => return self.newest_ranges().await,
+                        },
+                    };
                 let end = range.end.clone();
                 if shard_ranges.last() != Some(&range) {
                     shard_ranges.push(range);
@@ -305,13 +372,28 @@ impl TxnRouter {
     }
 }
 
-async fn send(member: &Member, node: NodeId, call: TxnMessage, timeout: Duration) -> Result<TxnReply> {
+async fn send(
+    member: &Member,
+    node: NodeId,
+    call: TxnMessage,
+    timeout: Duration,
+) -> Result<TxnReply> {
     if node == member.record.id {
         let span = trace::child(|| wire::span(member.replicas(), &call));
-        return wire::serve(member, call, Instant::now() + timeout).instrument(span).await;
+        return wire::serve(member, call, Instant::now() + timeout)
+            .instrument(span)
+            .await;
     }
     let _timer = WaitTimer::start(WaitCause::OtherNode);
     let replica = member.replicas().containing(&call.to);
-    let reply = call.request.call().send(member.multiraft(), node, &(trace::current(), call), timeout);
-    unless_replaced(replica.as_ref().map(|replica| &**replica.group()), node, reply).await
+    let reply =
+        call.request
+            .call()
+            .send(member.multiraft(), node, &(trace::current(), call), timeout);
+    unless_replaced(
+        replica.as_ref().map(|replica| &**replica.group()),
+        node,
+        reply,
+    )
+    .await
 }

@@ -121,12 +121,18 @@ impl RunningTxn {
     }
 
     fn time_limit(&self) -> Instant {
-        if self.has_given_up { self.job.end } else { self.job.give_up }
+        if self.has_given_up {
+            self.job.end
+        } else {
+            self.job.give_up
+        }
     }
 
     /// Returns the time at which [`timer_event`](Self::timer_event) is due.
     pub fn wake_at(&self) -> Instant {
-        self.resend_at.map_or(self.time_limit(), |resend_at| resend_at.min(self.time_limit()))
+        self.resend_at.map_or(self.time_limit(), |resend_at| {
+            resend_at.min(self.time_limit())
+        })
     }
 
     /// Returns the event that is due, or `None` if the state machine's time is over.
@@ -150,22 +156,30 @@ impl RunningTxn {
             TxnEvent::GiveUp => self.has_given_up = true,
             // The command has already waited for the lock. Send it again soon, so that newer commands don't
             // overtake it.
-            TxnEvent::Outcome { outcome: Outcome::Refused(Refusal::Locked(_)), .. } => self.resends = 0,
+            TxnEvent::Outcome {
+                outcome: Outcome::Refused(Refusal::Locked(_)),
+                ..
+            } => self.resends = 0,
             TxnEvent::Failed { .. }
             | TxnEvent::Moved { .. }
-            | TxnEvent::Outcome { outcome: Outcome::Refused(_), .. } => {}
+            | TxnEvent::Outcome {
+                outcome: Outcome::Refused(_),
+                ..
+            } => {}
             _ => self.resends = 0,
         }
 
         // A failed assertion must not stop the other transactions. Recovery completes this one.
-        let Ok(needs_resend) = catch_unwind(AssertUnwindSafe(|| self.job.machine.handle(event, actions)))
+        let Ok(needs_resend) =
+            catch_unwind(AssertUnwindSafe(|| self.job.machine.handle(event, actions)))
         else {
             metrics::counter!("kvorum_command_panics_total").increment(1);
             *actions = vec![TxnAction::Done];
             return;
         };
         if needs_resend {
-            self.resend_at.get_or_insert(now + RESEND_BACKOFF.ceiling(self.resends));
+            self.resend_at
+                .get_or_insert(now + RESEND_BACKOFF.ceiling(self.resends));
         } else {
             self.resend_at = None;
         }

@@ -27,8 +27,12 @@ struct CachedShards {
 
 impl CachedShards {
     fn find(&mut self, key: &[u8]) -> Option<&mut (ShardDescriptor, NodeId)> {
-        let after = self.shards.partition_point(|(shard, _)| shard.range.start <= *key);
-        self.shards[..after].last_mut().filter(|(shard, _)| shard.range.contains(key))
+        let after = self
+            .shards
+            .partition_point(|(shard, _)| shard.range.start <= *key);
+        self.shards[..after]
+            .last_mut()
+            .filter(|(shard, _)| shard.range.contains(key))
     }
 
     /// Returns whether the caller must refresh the cache. Meanwhile, other callers use the old entries.
@@ -59,16 +63,25 @@ impl ShardCache {
     pub fn known_route(&self, key: &[u8]) -> Option<ShardRoute> {
         let mut cached = self.0.lock();
         let (shard, leader) = cached.find(key)?;
-        Some(ShardRoute { shard: shard.id, leader: (*leader != NodeId(0)).then_some(*leader) })
+        Some(ShardRoute {
+            shard: shard.id,
+            leader: (*leader != NodeId(0)).then_some(*leader),
+        })
     }
 
     /// Reads the catalogue, and returns the ranges of all shards.
     pub async fn refresh(&self, member: &Member) -> Result<Vec<KeyRange>> {
         let mut shards = cluster_map::placements(member).await?;
-        let ranges = shards.iter().map(|(shard, _)| shard.range.clone()).collect();
+        let ranges = shards
+            .iter()
+            .map(|(shard, _)| shard.range.clone())
+            .collect();
         let mut cached = self.0.lock();
-        let leaders: BTreeMap<_, _> =
-            cached.shards.iter().map(|(shard, leader)| (shard.id, *leader)).collect();
+        let leaders: BTreeMap<_, _> = cached
+            .shards
+            .iter()
+            .map(|(shard, leader)| (shard.id, *leader))
+            .collect();
         for (shard, leader) in shards.iter_mut().filter(|(_, leader)| *leader == NodeId(0)) {
             *leader = leaders.get(&shard.id).copied().unwrap_or_default();
         }

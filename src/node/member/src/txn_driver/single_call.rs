@@ -17,11 +17,20 @@ pub(super) fn execute(
     blocked_by: Option<Box<BlockingLock>>,
 ) -> Option<BoxFuture<'_, TxnEvent>> {
     let (call, to, request) = match action {
-        TxnAction::Send { call, to, command } => (call, to, TxnRequest::Command { command, blocked_by }),
+        TxnAction::Send { call, to, command } => (
+            call,
+            to,
+            TxnRequest::Command {
+                command,
+                blocked_by,
+            },
+        ),
         TxnAction::QueryStatus { call, primary, at } => {
             (call, primary.clone(), TxnRequest::Status { primary, at })
         }
-        TxnAction::QueryLock { call, key, at } => (call, key.clone(), TxnRequest::LockStatus { key, at }),
+        TxnAction::QueryLock { call, key, at } => {
+            (call, key.clone(), TxnRequest::LockStatus { key, at })
+        }
         TxnAction::Acknowledge(_) | TxnAction::Done => return None,
     };
     Some(Box::pin(async move {
@@ -31,9 +40,10 @@ pub(super) fn execute(
         };
         match router.attempt(txn, &to, request).await {
             // The request was sent to the wrong shard, and had no effect.
-            Ok(TxnReply::Outcome(Outcome::Refused(Refusal::OutOfRange))) => {
-                router.newest_ranges().await.map_or_else(failed, |shards| TxnEvent::Moved { call, shards })
-            }
+            Ok(TxnReply::Outcome(Outcome::Refused(Refusal::OutOfRange))) => router
+                .newest_ranges()
+                .await
+                .map_or_else(failed, |shards| TxnEvent::Moved { call, shards }),
             Ok(TxnReply::Outcome(outcome)) => TxnEvent::Outcome { call, outcome },
             Ok(TxnReply::Status(status)) => TxnEvent::Status { call, status },
             Ok(TxnReply::LockStatus(window)) => TxnEvent::LockStatus { call, window },

@@ -14,9 +14,14 @@ use kvorum_types::{KeyRange, Result, Timestamp, TxnId};
 /// Reports a wait to the leader of the system shard, and returns whether `waiter` must give up. A report can be lost, so
 /// repeat it while the wait lasts.
 pub async fn is_deadlock(router: &TxnRouter, waiter: u128, holder: u128) -> bool {
-    let waiter = TxnId { seen_ts: Timestamp::ZERO, unique: waiter };
+    let waiter = TxnId {
+        seen_ts: Timestamp::ZERO,
+        unique: waiter,
+    };
     let to = Bytes::from_static(&[keyspace::SYSTEM]);
-    let result = router.attempt(waiter, &to, TxnRequest::WaitFor(holder)).await;
+    let result = router
+        .attempt(waiter, &to, TxnRequest::WaitFor(holder))
+        .await;
     matches!(result, Ok(TxnReply::Deadlock))
 }
 
@@ -32,21 +37,36 @@ pub struct TxnLocks {
 impl TxnLocks {
     /// `unique` must be the unique part of the id of each attempt. `ranges` contains internal keys.
     pub fn new(router: TxnRouter, unique: u128, ranges: Vec<KeyRange>) -> Self {
-        let owner = TxnId { seen_ts: Timestamp::ZERO, unique };
-        Self { router, owner, ranges: KeyRange::merge(ranges), locked: BTreeSet::new() }
+        let owner = TxnId {
+            seen_ts: Timestamp::ZERO,
+            unique,
+        };
+        Self {
+            router,
+            owner,
+            ranges: KeyRange::merge(ranges),
+            locked: BTreeSet::new(),
+        }
     }
 
     /// Acquires or renews the locks, in the order of the keys, so that transactions don't wait for each other in a
     /// cycle. The caller must limit the time.
     pub async fn acquire(&mut self) -> Result<()> {
         for shard in self.router.shard_ranges(&self.ranges).await? {
-            let here: Vec<_> =
-                shard.overlapping(&self.ranges).iter().filter_map(|range| range.intersect(&shard)).collect();
-            let Some(to) = here.first().map(|range| range.start.clone()) else { continue };
+            let here: Vec<_> = shard
+                .overlapping(&self.ranges)
+                .iter()
+                .filter_map(|range| range.intersect(&shard))
+                .collect();
+            let Some(to) = here.first().map(|range| range.start.clone()) else {
+                continue;
+            };
             self.locked.insert(to.clone());
             // After a failure, or if the shard has no room, continue without this lock.
-            while let Ok(TxnReply::LockedByOther(Some(holder))) =
-                self.router.attempt(self.owner, &to, TxnRequest::Lock(here.clone())).await
+            while let Ok(TxnReply::LockedByOther(Some(holder))) = self
+                .router
+                .attempt(self.owner, &to, TxnRequest::Lock(here.clone()))
+                .await
             {
                 if is_deadlock(&self.router, self.owner.unique, holder).await {
                     break;

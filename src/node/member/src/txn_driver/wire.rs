@@ -135,7 +135,9 @@ impl TxnRequest {
             Self::List(_) => LIST_CALL,
             Self::Command {
                 command:
-                    TxnCommand::Commit { .. } | TxnCommand::Prepare { .. } | TxnCommand::CommitPrimary { .. },
+                    TxnCommand::Commit { .. }
+                    | TxnCommand::Prepare { .. }
+                    | TxnCommand::CommitPrimary { .. },
                 ..
             }
             | Self::Lock(_) => WAITING_CALL,
@@ -156,7 +158,8 @@ pub async fn answer(member: Arc<Member>, (trace_parent, call): TracedMessage) ->
         trace::set_parent(&span, &parent);
         span
     });
-    let deadline = Instant::now() + Duration::from_millis(call.timeout_ms.min(limits::MAX_DEADLINE_MS));
+    let deadline =
+        Instant::now() + Duration::from_millis(call.timeout_ms.min(limits::MAX_DEADLINE_MS));
     serve(&member, call, deadline).instrument(span).await
 }
 
@@ -169,11 +172,17 @@ pub fn span(replicas: &LocalReplicas, call: &TxnMessage) -> Span {
         TxnRequest::Status { .. } | TxnRequest::LockStatus { .. } | TxnRequest::IsCoordinating => {
             "shard status"
         }
-        TxnRequest::Lock(_) | TxnRequest::Unlock | TxnRequest::WaitFor(_) | TxnRequest::Expedite => {
-            "shard lock"
-        }
+        TxnRequest::Lock(_)
+        | TxnRequest::Unlock
+        | TxnRequest::WaitFor(_)
+        | TxnRequest::Expedite => "shard lock",
     };
-    shard_span(name, replicas.containing(&call.to).map(|replica| replica.group().id()))
+    shard_span(
+        name,
+        replicas
+            .containing(&call.to)
+            .map(|replica| replica.group().id()),
+    )
 }
 
 pub fn shard_span(name: &str, shard: Option<ShardId>) -> Span {
@@ -197,11 +206,18 @@ pub fn command_name(command: &TxnCommand) -> &'static str {
 /// Executes a request at this node's replica of the shard.
 pub async fn serve(member: &Member, call: TxnMessage, deadline: Instant) -> Result<TxnReply> {
     let replica = member.replicas().containing(&call.to).ok_or_else(|| {
-        Error::moved("this node has no replica of the key's shard; refresh the shard map", Moved::default())
+        Error::moved(
+            "this node has no replica of the key's shard; refresh the shard map",
+            Moved::default(),
+        )
     })?;
     // The tombstones of a deleted range can need far more space than the disk had when the deletion was accepted.
     if let TxnRequest::Command {
-        command: TxnCommand::ResolveLocks { decision: Decision::Committed { .. }, .. },
+        command:
+            TxnCommand::ResolveLocks {
+                decision: Decision::Committed { .. },
+                ..
+            },
         ..
     } = &call.request
         && replica.group().state().counts.deletion_locks > 0
@@ -209,12 +225,17 @@ pub async fn serve(member: &Member, call: TxnMessage, deadline: Instant) -> Resu
         disk_monitor::admit(member, || vec![(&call.to, SpaceNeed::Temporary)]).await?;
     }
     match call.request {
-        TxnRequest::IsCoordinating => {
-            Ok(TxnReply::Coordinating(member.large_commits.lock().contains(&call.txn)))
-        }
+        TxnRequest::IsCoordinating => Ok(TxnReply::Coordinating(
+            member.large_commits.lock().contains(&call.txn),
+        )),
         TxnRequest::Constraints => {
-            replica.confirm_leadership(BarrierWait::default(), deadline).await?;
-            let (state, _) = replica.group().replica().state_and_view(|range| range.contains(&call.to))?;
+            replica
+                .confirm_leadership(BarrierWait::default(), deadline)
+                .await?;
+            let (state, _) = replica
+                .group()
+                .replica()
+                .state_and_view(|range| range.contains(&call.to))?;
             Ok(TxnReply::Constraints(state.constraints.clone()))
         }
         TxnRequest::SetConstraint(constraint) => {
@@ -222,11 +243,16 @@ pub async fn serve(member: &Member, call: TxnMessage, deadline: Instant) -> Resu
                 .await
                 .map(TxnReply::Outcome)
         }
-        TxnRequest::Command { command, blocked_by } => Ok(replica
+        TxnRequest::Command {
+            command,
+            blocked_by,
+        } => Ok(replica
             .execute_txn(call.txn, command, blocked_by.map(|lock| *lock), deadline)
             .await?
             .map_or(TxnReply::LockedByOther(None), TxnReply::Outcome)),
-        TxnRequest::List(list) => serve_list(&replica, list, deadline).await.map(TxnReply::List),
+        TxnRequest::List(list) => serve_list(&replica, list, deadline)
+            .await
+            .map(TxnReply::List),
         TxnRequest::Expedite => {
             replica.check_leads()?;
             member.txn_driver.expedite(call.txn);
@@ -235,16 +261,31 @@ pub async fn serve(member: &Member, call: TxnMessage, deadline: Instant) -> Resu
         TxnRequest::Lock(ranges) => {
             replica.check_leads()?;
             let until = deadline - deadline.saturating_duration_since(Instant::now()) / 2;
-            Ok(match replica.unreplicated_locks.lock_ranges(call.txn.unique, ranges, until).await {
-                AcquireResult::Granted | AcquireResult::Provisional(_) => TxnReply::Done,
-                AcquireResult::BlockedBy(holder) => TxnReply::LockedByOther(Some(holder)),
-                AcquireResult::TableFull | AcquireResult::Released => TxnReply::LockedByOther(None),
-            })
+            Ok(
+                match replica
+                    .unreplicated_locks
+                    .lock_ranges(call.txn.unique, ranges, until)
+                    .await
+                {
+                    AcquireResult::Granted | AcquireResult::Provisional(_) => TxnReply::Done,
+                    AcquireResult::BlockedBy(holder) => TxnReply::LockedByOther(Some(holder)),
+                    AcquireResult::TableFull | AcquireResult::Released => {
+                        TxnReply::LockedByOther(None)
+                    }
+                },
+            )
         }
         TxnRequest::WaitFor(holder) => {
             replica.check_leads()?;
-            let may_wait = replica.waits.lock().try_wait(call.txn.unique, holder, Instant::now());
-            Ok(if may_wait { TxnReply::Done } else { TxnReply::Deadlock })
+            let may_wait = replica
+                .waits
+                .lock()
+                .try_wait(call.txn.unique, holder, Instant::now());
+            Ok(if may_wait {
+                TxnReply::Done
+            } else {
+                TxnReply::Deadlock
+            })
         }
         TxnRequest::Unlock => {
             replica.unreplicated_locks.release(call.txn.unique);
@@ -253,11 +294,15 @@ pub async fn serve(member: &Member, call: TxnMessage, deadline: Instant) -> Resu
         TxnRequest::Status { primary, at } => {
             // A reader has found one of the transaction's locks.
             member.txn_driver.expedite(call.txn);
-            replica.txn_status(&primary, call.txn, at, deadline).await.map(TxnReply::Status)
+            replica
+                .txn_status(&primary, call.txn, at, deadline)
+                .await
+                .map(TxnReply::Status)
         }
-        TxnRequest::LockStatus { key, at } => {
-            replica.locked_at(&key, call.txn, at, deadline).await.map(TxnReply::LockStatus)
-        }
+        TxnRequest::LockStatus { key, at } => replica
+            .locked_at(&key, call.txn, at, deadline)
+            .await
+            .map(TxnReply::LockStatus),
     }
 }
 

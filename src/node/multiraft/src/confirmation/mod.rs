@@ -55,11 +55,17 @@ pub struct LeaderReply<T> {
 impl<T> LeaderReply<T> {
     /// Wraps a value that a majority has already confirmed.
     pub fn confirmed(value: T) -> Self {
-        Self { value, unconfirmed: None }
+        Self {
+            value,
+            unconfirmed: None,
+        }
     }
 
     pub fn map<U>(self, convert: impl FnOnce(T) -> U) -> LeaderReply<U> {
-        LeaderReply { value: convert(self.value), unconfirmed: self.unconfirmed }
+        LeaderReply {
+            value: convert(self.value),
+            unconfirmed: self.unconfirmed,
+        }
     }
 
     /// Returns the value for the leader's own use. It may be from a leader that has been replaced.
@@ -130,7 +136,9 @@ impl Group {
     /// Whether [`ensure_leader`](Self::ensure_leader) would confirm the leadership `token` without waiting. This requires
     /// a group with a single voter.
     pub fn can_read_now(&self, token: LeaderToken) -> bool {
-        let Ok(view) = self.leader_view() else { return false };
+        let Ok(view) = self.leader_view() else {
+            return false;
+        };
         view.token == token
             && is_majority(&view.voter_sets, &[self.node()])
             && view.committed_index <= self.applied_index()
@@ -142,11 +150,18 @@ impl Group {
     /// # Errors
     ///
     /// The same as for [`ensure_leader`](Self::ensure_leader).
-    pub async fn read_index(&self, token: LeaderToken, witness: Option<NodeId>) -> Result<LeaderReply<u64>> {
+    pub async fn read_index(
+        &self,
+        token: LeaderToken,
+        witness: Option<NodeId>,
+    ) -> Result<LeaderReply<u64>> {
         self.mark_used_in_background();
         let view = self.leader_view()?;
         if view.token != token {
-            return Err(Error::unavailable(format!("the leader of shard {} has changed: retry", self.id())));
+            return Err(Error::unavailable(format!(
+                "the leader of shard {} has changed: retry",
+                self.id()
+            )));
         }
         // The core publishes its commit index with a short delay, so the latest acknowledged writes may be missing.
         let index = view.committed_index.max(self.applied_index());
@@ -159,7 +174,10 @@ impl Group {
         if !is_majority(&view.voter_sets, &supporters) {
             Box::pin(self.ask_voters(&view, supporters)).await?;
         }
-        Ok(LeaderReply { value: index, unconfirmed: witness.map(|_| token.0) })
+        Ok(LeaderReply {
+            value: index,
+            unconfirmed: witness.map(|_| token.0),
+        })
     }
 
     /// Returns the state of a replica that has not heard of a leader after itself. It includes all commands that this or
@@ -216,19 +234,28 @@ impl Group {
         let core = self.core();
         let metrics = core.metrics.borrow_watched();
         // The metrics of a failed core still show its last state.
-        metrics.running_state.as_ref().map_err(|error| self.stopped(error))?;
+        metrics
+            .running_state
+            .as_ref()
+            .map_err(|error| self.stopped(error))?;
         let token = leading_token(&metrics);
         let committed_index = metrics.local_committed.map_or(0, |log_id| log_id.index);
         // These may lack the newest change, but the majorities before and after a change always overlap.
-        let voter_sets = metrics.membership_config.membership().get_joint_config().clone();
+        let voter_sets = metrics
+            .membership_config
+            .membership()
+            .get_joint_config()
+            .clone();
         let known_leader = metrics.current_leader;
         drop(metrics);
 
         // The replica may have voted for another node since it published its metrics.
         match token {
-            Some(token) if self.stored_vote() == Some(token.0) => {
-                Ok(LeaderView { token, committed_index, voter_sets })
-            }
+            Some(token) if self.stored_vote() == Some(token.0) => Ok(LeaderView {
+                token,
+                committed_index,
+                voter_sets,
+            }),
             _ => Err(self.not_leader(known_leader)),
         }
     }
@@ -259,14 +286,23 @@ mod tests {
     #[test]
     fn a_majority_counts_each_voter_once_and_is_needed_in_both_sets() {
         let check = |voter_sets: &[&[u64]], nodes: &[u64]| {
-            let voter_sets =
-                Vec::from_iter(voter_sets.iter().map(|set| set.iter().copied().map(NodeId).collect()));
-            is_majority(&voter_sets, &Vec::from_iter(nodes.iter().copied().map(NodeId)))
+            let voter_sets = Vec::from_iter(
+                voter_sets
+                    .iter()
+                    .map(|set| set.iter().copied().map(NodeId).collect()),
+            );
+            is_majority(
+                &voter_sets,
+                &Vec::from_iter(nodes.iter().copied().map(NodeId)),
+            )
         };
         assert!(check(&[&[1]], &[1]));
         assert!(!check(&[&[1, 2]], &[1]));
         assert!(check(&[&[1, 2, 3]], &[1, 3]));
-        assert!(!check(&[&[1, 2, 3]], &[1, 1]), "the leader is its own witness");
+        assert!(
+            !check(&[&[1, 2, 3]], &[1, 1]),
+            "the leader is its own witness"
+        );
         assert!(!check(&[&[1, 2, 3]], &[1, 4]), "the witness is a learner");
         assert!(!check(&[&[1, 2, 3, 4]], &[1, 2]));
         assert!(!check(&[&[1, 2, 3], &[1, 2, 4]], &[1, 3]));

@@ -82,17 +82,26 @@ fn join_next_query(env: &Arc<Env>, node: NodeId, shard: ShardId) -> Arc<SetOnce<
     let peer = Arc::clone(env.vote_queries.peers.lock().entry(node).or_default());
     let mut query = peer.next.lock();
     if query.shards.is_empty() {
-        peer.senders.run(send_next_query(Arc::clone(env), node, Arc::clone(&peer)));
+        peer.senders
+            .run(send_next_query(Arc::clone(env), node, Arc::clone(&peer)));
     }
     query.shards.insert(shard);
     Arc::clone(&query.reply)
 }
 
 async fn send_next_query(env: Arc<Env>, node: NodeId, peer: Arc<PeerQueries>) {
-    let _permit = peer.in_flight.acquire().await.expect("the semaphore is never closed");
+    let _permit = peer
+        .in_flight
+        .acquire()
+        .await
+        .expect("the semaphore is never closed");
     let query = std::mem::take(&mut *peer.next.lock());
 
-    let votes = match env.closing.run_until_cancelled(call(&env, node, &query.shards)).await {
+    let votes = match env
+        .closing
+        .run_until_cancelled(call(&env, node, &query.shards))
+        .await
+    {
         Some(Ok(votes)) => votes,
         Some(Err(error)) => {
             tracing::debug!(%node, %error, "can't get the votes of a node");
@@ -106,7 +115,16 @@ async fn send_next_query(env: Arc<Env>, node: NodeId, peer: Arc<PeerQueries>) {
 async fn call(env: &Env, node: NodeId, shards: &BTreeSet<ShardId>) -> Result<Votes> {
     kvorum_platform::count_work("vote_queries", 1);
     let request = codec::encode_message(shards).into();
-    let reply = env.transport.call(node, FrameKind::VoteQuery, 0, request, env.timing.election_max).await?;
+    let reply = env
+        .transport
+        .call(
+            node,
+            FrameKind::VoteQuery,
+            0,
+            request,
+            env.timing.election_max,
+        )
+        .await?;
     codec::decode_message(&reply, "the votes of another node")
 }
 

@@ -25,18 +25,25 @@ impl Env {
     }
 
     fn seems_failed(&self, node: NodeId) -> bool {
-        self.suspicion_time(node).is_some_and(|time| time <= Instant::now())
+        self.suspicion_time(node)
+            .is_some_and(|time| time <= Instant::now())
     }
 
     /// Returns when a node will be suspected unless it sends a message, or `None` if there is no link to it yet.
     fn suspicion_time(&self, node: NodeId) -> Option<Instant> {
         let last_message = self.transport.existing_link(node)?.last_message();
-        Some(last_message.map_or_else(Instant::now, |arrival| arrival + self.timing.failure_timeout()))
+        Some(last_message.map_or_else(Instant::now, |arrival| {
+            arrival + self.timing.failure_timeout()
+        }))
     }
 }
 
 pub(crate) async fn run(registry: Arc<GroupRegistry>) {
-    registry.env.closing.run_until_cancelled(detect(&registry)).await;
+    registry
+        .env
+        .closing
+        .run_until_cancelled(detect(&registry))
+        .await;
 }
 
 async fn detect(registry: &GroupRegistry) {
@@ -60,7 +67,11 @@ async fn detect(registry: &GroupRegistry) {
             continue;
         }
         // If the timer was late, this process was paused or is overloaded, and messages may be waiting.
-        sleep(due.elapsed().clamp(env.timing.heartbeat / 25, env.timing.heartbeat * 2)).await;
+        sleep(
+            due.elapsed()
+                .clamp(env.timing.heartbeat / 25, env.timing.heartbeat * 2),
+        )
+        .await;
         for node in trusted.into_iter().filter(|node| env.seems_failed(*node)) {
             env.failures.suspects.lock().insert(node);
             env.failures.events.send_replace(());

@@ -19,7 +19,12 @@ pub(crate) struct DiskStall {
 
 impl DiskStall {
     /// `limit` is the stall time from which a leader gives way.
-    pub fn observe(&mut self, passed: Duration, overdue: Option<OverdueOperation>, limit: Duration) {
+    pub fn observe(
+        &mut self,
+        passed: Duration,
+        overdue: Option<OverdueOperation>,
+        limit: Duration,
+    ) {
         if overdue.is_some() {
             self.time = (self.time + passed).min(limit * HEALTHIER_FACTOR);
             self.cause = overdue;
@@ -43,7 +48,10 @@ mod tests {
 
     /// Returns the tick at which the limit is reached, if `overdue_ticks` of every eight ticks find an overdue operation.
     fn tick_of_limit(overdue_ticks: usize) -> Option<usize> {
-        let operation = OverdueOperation { kind: DiskOperation::StoreRead, delay: Duration::ZERO };
+        let operation = OverdueOperation {
+            kind: DiskOperation::StoreRead,
+            delay: Duration::ZERO,
+        };
         let mut stall = DiskStall::default();
         (0..1000).find(|tick| {
             stall.observe(TICK, (tick % 8 < overdue_ticks).then_some(operation), LIMIT);

@@ -21,7 +21,8 @@ const MAX_ATTEMPTS: u32 = 8;
 pub(super) fn replace_leaders(registry: &GroupRegistry, failed: NodeId) {
     let mut count = 0;
     for group in registry.groups() {
-        let is_needed = !group.is_hibernating() || group.is_in_use() || group.id() == ShardId::SYSTEM;
+        let is_needed =
+            !group.is_hibernating() || group.is_in_use() || group.id() == ShardId::SYSTEM;
         if is_needed && group.leadership().other_leader() == Some(failed) {
             count += 1;
             task::spawn(async move {
@@ -46,14 +47,20 @@ async fn replace_leader(group: &Arc<Group>, failed: NodeId) -> Result<()> {
     *group.suspected_leader.lock() = Some(vote.leader_id);
     // A transfer to another node has no other effect on this replica than to lift the rule.
     let request = TransferLeaderRequest::new(vote, failed, None);
-    let lifted = core.raft.handle_transfer_leader(request).await.map_err(|error| group.stopped(error))?;
+    let lifted = core
+        .raft
+        .handle_transfer_leader(request)
+        .await
+        .map_err(|error| group.stopped(error))?;
     lifted.map_err(|error| group.stopped(error))?;
     group.wake();
 
     // The voters take turns, so that they rarely campaign at the same time. Different shards prefer different nodes.
     let mut voters = group.members().voters;
     voters.retain(|voter| *voter != failed);
-    let Some(position) = voters.iter().position(|voter| *voter == group.node()) else { return Ok(()) };
+    let Some(position) = voters.iter().position(|voter| *voter == group.node()) else {
+        return Ok(());
+    };
     let turn = (position as u64 + group.id().0) % voters.len() as u64;
     let step = group.env.timing.heartbeat / 10;
     sleep(step * turn as u32).await;
@@ -72,7 +79,9 @@ async fn replace_leader(group: &Arc<Group>, failed: NodeId) -> Result<()> {
 impl Group {
     /// Refuses a vote while a leader that was suspected sends messages again. openraft no longer protects it.
     pub(crate) fn protect_returned_leader(&self, candidate: NodeId) -> Result<()> {
-        let Some(leader) = *self.suspected_leader.lock() else { return Ok(()) };
+        let Some(leader) = *self.suspected_leader.lock() else {
+            return Ok(());
+        };
         let is_protected = leader.node_id != candidate
             && self.stored_vote() == Some(leader)
             && self.activity.leader_message.elapsed() < self.env.timing.election_max

@@ -33,7 +33,9 @@ impl GiveWay {
         let pending = &env.writer.segments.pending;
         pending.advance_clock(passed);
         let overdue = pending.overdue().max_by_key(|operation| operation.delay);
-        env.disk_stall.lock().observe(passed, overdue, env.timing.election_max);
+        env.disk_stall
+            .lock()
+            .observe(passed, overdue, env.timing.election_max);
 
         let mut previous = std::mem::take(&mut self.0);
         let healthier = env.healthier_nodes();
@@ -44,7 +46,9 @@ impl GiveWay {
         };
         let mut woken = 0;
         for group in groups {
-            let Some(successor) = group.successor(&healthier) else { continue };
+            let Some(successor) = group.successor(&healthier) else {
+                continue;
+            };
             woken += usize::from(group.is_hibernating());
             if group.is_hibernating() && woken > MAX_WOKEN_GROUPS {
                 continue;
@@ -77,7 +81,10 @@ impl Env {
             } else {
                 heartbeat.can_lead(&self.timing)
             };
-            is_better && heartbeat.stores_entries && !heartbeat.is_damaged && !self.is_suspected(*node)
+            is_better
+                && heartbeat.stores_entries
+                && !heartbeat.is_damaged
+                && !self.is_suspected(*node)
         });
         heartbeats.into_keys().collect()
     }
@@ -89,7 +96,11 @@ impl Group {
         use openraft::async_runtime::watch::WatchReceiver;
         let core = self.core();
         let metrics = core.metrics.borrow_watched();
-        let mut voter_sets = metrics.membership_config.membership().get_joint_config().iter();
+        let mut voter_sets = metrics
+            .membership_config
+            .membership()
+            .get_joint_config()
+            .iter();
         voter_sets.all(|voters| 2 * voters.intersection(nodes).count() > voters.len())
     }
 
@@ -98,8 +109,14 @@ impl Group {
         if self.leadership().other_leader().is_some() || !self.has_majority_among(healthier) {
             return None;
         }
-        let voters = self.members().voters.into_iter().filter(|voter| healthier.contains(voter));
-        let (lag, successor) = voters.filter_map(|voter| Some((self.lag_of(voter)?, voter))).min()?;
+        let voters = self
+            .members()
+            .voters
+            .into_iter()
+            .filter(|voter| healthier.contains(voter));
+        let (lag, successor) = voters
+            .filter_map(|voter| Some((self.lag_of(voter)?, voter)))
+            .min()?;
         (lag <= TRANSFER_LAG_ENTRIES).then_some(successor)
     }
 
@@ -107,8 +124,15 @@ impl Group {
         self.set_gives_way(true);
         self.mark_used_in_background();
         let core = self.core();
-        core.replica.needed_index.raise(core.log.bounds().map_or(0, |(_, last)| last));
+        core.replica
+            .needed_index
+            .raise(core.log.bounds().map_or(0, |(_, last)| last));
         // If the queue of the core is full, or the core has stopped, the followers hold an election.
-        drop(core.raft.trigger().transfer_leader(successor).now_or_never());
+        drop(
+            core.raft
+                .trigger()
+                .transfer_leader(successor)
+                .now_or_never(),
+        );
     }
 }

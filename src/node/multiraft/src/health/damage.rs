@@ -32,7 +32,10 @@ pub struct DamageState {
 
 impl DamageState {
     pub fn new(node_closing: &CancellationToken) -> Self {
-        Self { worst: Mutex::default(), replicas_closing: node_closing.child_token() }
+        Self {
+            worst: Mutex::default(),
+            replicas_closing: node_closing.child_token(),
+        }
     }
 
     pub fn get(&self) -> Option<NodeDamage> {
@@ -40,16 +43,26 @@ impl DamageState {
     }
 
     pub fn is_quarantined(&self) -> bool {
-        self.worst.lock().as_ref().is_some_and(|damage| damage.is_quarantined)
+        self.worst
+            .lock()
+            .as_ref()
+            .is_some_and(|damage| damage.is_quarantined)
     }
 
     /// Records the damage, unless equal or worse damage is known. Returns whether it was recorded.
     pub fn raise(&self, damage: &NodeDamage) -> bool {
         let mut worst = self.worst.lock();
-        if worst.as_ref().is_some_and(|known| known.is_quarantined || !damage.is_quarantined) {
+        if worst
+            .as_ref()
+            .is_some_and(|known| known.is_quarantined || !damage.is_quarantined)
+        {
             return false;
         }
-        let NodeDamage { kind, evidence, is_quarantined } = damage;
+        let NodeDamage {
+            kind,
+            evidence,
+            is_quarantined,
+        } = damage;
         tracing::error!(
             ?kind,
             evidence,

@@ -13,12 +13,17 @@ use kvorum_types::{Error, Result};
 
 /// Whether no log can contain both entries, because the ids of leaders never decrease along a log.
 pub(super) fn contradict(a: &LogId, b: &LogId) -> bool {
-    (a.index <= b.index && a.leader_id > b.leader_id) || (a.index >= b.index && a.leader_id < b.leader_id)
+    (a.index <= b.index && a.leader_id > b.leader_id)
+        || (a.index >= b.index && a.leader_id < b.leader_id)
 }
 
 /// Whether this replica has committed another entry at the index of `other`, which is from an earlier leader than
 /// `committed`. The ids alone don't show this. `id_at` looks up the local log.
-fn replaces_committed(committed: &LogId, other: &LogId, id_at: impl Fn(u64) -> Option<LogId>) -> bool {
+fn replaces_committed(
+    committed: &LogId,
+    other: &LogId,
+    id_at: impl Fn(u64) -> Option<LogId>,
+) -> bool {
     other.index < committed.index
         && other.leader_id < committed.leader_id
         // After a snapshot, the log may still have entries that were never committed.
@@ -42,10 +47,15 @@ impl Group {
             return Ok(());
         }
         let entries = request.entries.iter().map(|entry| &entry.log_id);
-        let mut in_leader_log = request.prev_log_id.iter().chain(&request.leader_commit).chain(entries);
+        let mut in_leader_log = request
+            .prev_log_id
+            .iter()
+            .chain(&request.leader_commit)
+            .chain(entries);
         if let Some(own) = committed
             && let Some(other) = in_leader_log.find(|other| {
-                contradict(&own, other) || replaces_committed(&own, other, |index| core.log.id_at(index))
+                contradict(&own, other)
+                    || replaces_committed(&own, other, |index| core.log.id_at(index))
             })
         {
             let evidence = format!(
@@ -57,7 +67,9 @@ impl Group {
             return Err(Error::unavailable(evidence));
         }
         let leader_commit = request.leader_commit.map_or(0, |log_id| log_id.index);
-        self.progress.leader_commit.fetch_max(leader_commit, Ordering::Relaxed);
+        self.progress
+            .leader_commit
+            .fetch_max(leader_commit, Ordering::Relaxed);
         if !request.entries.is_empty()
             && self.env.disk_budget.pressure() == crate::DiskPressure::Exhausted
             && self.has_majority_among(&self.env.healthier_nodes())
@@ -96,7 +108,11 @@ impl Group {
     /// # Errors
     ///
     /// `Unavailable` if the leader lacks a committed entry. The node is then quarantined.
-    pub(crate) fn check_removal(&self, committed: Option<LogId>, leader: &RemovalVote) -> Result<()> {
+    pub(crate) fn check_removal(
+        &self,
+        committed: Option<LogId>,
+        leader: &RemovalVote,
+    ) -> Result<()> {
         if let Some(own) = committed
             && leader
                 .last_applied
@@ -110,11 +126,19 @@ impl Group {
     /// Returns the last entry of this replica that is known to be committed.
     pub(crate) fn last_committed(&self) -> Option<LogId> {
         let core = self.core();
-        core.replica.applied().last_log_id.max(core.committed_at_start)
+        core.replica
+            .applied()
+            .last_log_id
+            .max(core.committed_at_start)
     }
 
     fn is_former_leader(&self, sender: Vote) -> bool {
-        self.core().log.state.lock().vote.is_some_and(|vote| sender.leader_id < vote.leader_id)
+        self.core()
+            .log
+            .state
+            .lock()
+            .vote
+            .is_some_and(|vote| sender.leader_id < vote.leader_id)
     }
 
     fn report_fork(&self, committed: LogId, leader: Vote) -> Error {
@@ -130,20 +154,32 @@ impl Group {
     /// Whether the log has another entry at the index of `probed`, and has not applied it.
     pub(crate) fn has_other_entry(&self, probed: LogId) -> bool {
         let core = self.core();
-        core.log.id_at(probed.index).is_some_and(|own| own != probed)
-            && core.replica.applied().last_log_id.is_none_or(|applied| applied.index < probed.index)
+        core.log
+            .id_at(probed.index)
+            .is_some_and(|own| own != probed)
+            && core
+                .replica
+                .applied()
+                .last_log_id
+                .is_none_or(|applied| applied.index < probed.index)
     }
 
     /// Quarantines the node because this replica lacks `acknowledged`, which it has confirmed to its leader.
     pub(crate) fn report_missing_entry(&self, acknowledged: LogId) {
-        let evidence =
-            format!("it has acknowledged entry {acknowledged} of shard {}, but doesn't have it", self.id());
+        let evidence = format!(
+            "it has acknowledged entry {acknowledged} of shard {}, but doesn't have it",
+            self.id()
+        );
         self.quarantine(DamageKind::LostState, evidence);
     }
 
     fn quarantine(&self, kind: DamageKind, evidence: String) {
         self.replica().close();
-        self.env.rollback_detector().report(NodeDamage { kind, evidence, is_quarantined: true });
+        self.env.rollback_detector().report(NodeDamage {
+            kind,
+            evidence,
+            is_quarantined: true,
+        });
     }
 
     /// Writes to the log, without a sync, how far this leader has committed. Applied rows stay in memory for a while,
@@ -151,14 +187,28 @@ impl Group {
     pub(crate) fn note_commit(&self) -> bool {
         let core = self.core();
         let metrics = core.metrics.borrow_watched();
-        let has_followers = metrics.membership_config.membership().voter_ids().nth(1).is_some();
-        let Some(upto) = metrics.local_committed.filter(|_| metrics.state.is_leader() && has_followers)
+        let has_followers = metrics
+            .membership_config
+            .membership()
+            .voter_ids()
+            .nth(1)
+            .is_some();
+        let Some(upto) = metrics
+            .local_committed
+            .filter(|_| metrics.state.is_leader() && has_followers)
         else {
             return false;
         };
-        let is_new = self.progress.noted_commit.fetch_max(upto.index, Ordering::Relaxed) < upto.index;
+        let is_new = self
+            .progress
+            .noted_commit
+            .fetch_max(upto.index, Ordering::Relaxed)
+            < upto.index;
         if is_new {
-            self.env.writer.write_ordered(LogChange::Commit { group: self.id(), upto });
+            self.env.writer.write_ordered(LogChange::Commit {
+                group: self.id(),
+                upto,
+            });
         }
         is_new
     }
@@ -172,7 +222,15 @@ mod tests {
 
     #[test]
     fn a_newer_leader_must_not_own_a_committed_index() {
-        let id = |term, index| LogId::new(LeaderId { term, node_id: NodeId(1) }, index);
+        let id = |term, index| {
+            LogId::new(
+                LeaderId {
+                    term,
+                    node_id: NodeId(1),
+                },
+                index,
+            )
+        };
         let committed = id(2, 10);
         for other in [id(1, 9), id(2, 9), id(2, 10), id(2, 11), id(3, 11)] {
             assert!(!contradict(&committed, &other), "{other}");
@@ -184,14 +242,31 @@ mod tests {
 
     #[test]
     fn an_entry_of_an_earlier_leader_must_not_replace_a_committed_one() {
-        let id = |term, index| LogId::new(LeaderId { term, node_id: kvorum_types::NodeId(1) }, index);
+        let id = |term, index| {
+            LogId::new(
+                LeaderId {
+                    term,
+                    node_id: kvorum_types::NodeId(1),
+                },
+                index,
+            )
+        };
         let log = [id(1, 5), id(3, 6), id(3, 7)];
         let id_at = |index: u64| log.into_iter().find(|entry| entry.index == index);
         assert!(!contradict(&id(3, 7), &id(2, 6)));
         assert!(replaces_committed(&id(3, 7), &id(2, 6), id_at));
-        assert!(!replaces_committed(&id(3, 7), &id(1, 5), id_at), "the same entry");
+        assert!(
+            !replaces_committed(&id(3, 7), &id(1, 5), id_at),
+            "the same entry"
+        );
         assert!(!replaces_committed(&id(3, 7), &id(1, 4), id_at), "purged");
-        assert!(!replaces_committed(&id(1, 5), &id(2, 6), id_at), "not committed");
-        assert!(!replaces_committed(&id(4, 9), &id(2, 6), id_at), "a snapshot has replaced the log");
+        assert!(
+            !replaces_committed(&id(1, 5), &id(2, 6), id_at),
+            "not committed"
+        );
+        assert!(
+            !replaces_committed(&id(4, 9), &id(2, 6), id_at),
+            "a snapshot has replaced the log"
+        );
     }
 }

@@ -34,7 +34,9 @@ pub struct NodeHeartbeat {
 
 impl NodeHeartbeat {
     pub fn is_up_to_date(&self, shard: ShardId) -> bool {
-        self.behind.as_ref().is_some_and(|behind| !behind.contains(&shard))
+        self.behind
+            .as_ref()
+            .is_some_and(|behind| !behind.contains(&shard))
     }
 
     pub fn stall_time(&self) -> Duration {
@@ -58,6 +60,9 @@ impl LivenessTable {
     pub fn recent(&self, limit: Duration) -> RecentHeartbeats {
         let mut table = self.0.lock();
         table.retain(|_, (requested, _)| requested.elapsed() < limit);
-        table.iter().map(|(node, (_, heartbeat))| (*node, Arc::clone(heartbeat))).collect()
+        table
+            .iter()
+            .map(|(node, (_, heartbeat))| (*node, Arc::clone(heartbeat)))
+            .collect()
     }
 }

@@ -19,7 +19,11 @@ pub struct Lineage(Arc<VecDeque<LogId>>);
 impl Lineage {
     /// Records the next entry of the log.
     pub(crate) fn push(&mut self, entry: LogId) {
-        if self.0.back().is_some_and(|first| first.leader_id == entry.leader_id) {
+        if self
+            .0
+            .back()
+            .is_some_and(|first| first.leader_id == entry.leader_id)
+        {
             return;
         }
         let first_entries = Arc::make_mut(&mut self.0);
@@ -36,7 +40,10 @@ impl Lineage {
         }
         match self.0.iter().rfind(|first| first.index <= entry.index) {
             Some(first) => first.leader_id != entry.leader_id,
-            None => self.0.front().is_some_and(|oldest| oldest.leader_id <= entry.leader_id),
+            None => self
+                .0
+                .front()
+                .is_some_and(|oldest| oldest.leader_id <= entry.leader_id),
         }
     }
 }
@@ -48,7 +55,13 @@ mod tests {
     use kvorum_types::NodeId;
 
     fn id(term: u64, index: u64) -> LogId {
-        LogId::new(LeaderId { term, node_id: NodeId(1) }, index)
+        LogId::new(
+            LeaderId {
+                term,
+                node_id: NodeId(1),
+            },
+            index,
+        )
     }
 
     #[test]
@@ -60,7 +73,11 @@ mod tests {
         }
         for term in 1..=5 {
             for entry in (1..=5).map(|index| id(term, index)) {
-                assert_eq!(lineage.excludes(entry, log[4]), !log.contains(&entry), "{entry}");
+                assert_eq!(
+                    lineage.excludes(entry, log[4]),
+                    !log.contains(&entry),
+                    "{entry}"
+                );
             }
             assert_eq!(lineage.excludes(id(term, 6), log[4]), term < 4);
         }

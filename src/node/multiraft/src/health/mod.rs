@@ -85,8 +85,11 @@ impl Env {
     }
 
     fn report_corruption(&self, error: &Error) {
-        let damage =
-            NodeDamage { kind: DamageKind::Corrupt, evidence: error.message.clone(), is_quarantined: false };
+        let damage = NodeDamage {
+            kind: DamageKind::Corrupt,
+            evidence: error.message.clone(),
+            is_quarantined: false,
+        };
         self.rollback_detector().damage.raise(&damage);
     }
 
@@ -95,32 +98,49 @@ impl Env {
         let heartbeats = self.node_heartbeats.recent(self.timing.health_limit());
         let is_impaired = self.disk_budget.pressure() != DiskPressure::Normal
             || self.disk_stall.lock().time >= self.timing.election_max;
-        !is_impaired && heartbeats.get(&node).is_some_and(|heartbeat| !heartbeat.can_lead(&self.timing))
+        !is_impaired
+            && heartbeats
+                .get(&node)
+                .is_some_and(|heartbeat| !heartbeat.can_lead(&self.timing))
     }
 
     fn hanging_operations(&self) -> impl Iterator<Item = OverdueOperation> {
         // The allowance of the operation has passed, too.
         let min_delay = self.timing.health_limit() * 3 / 4;
-        self.writer.segments.pending.overdue().filter(move |operation| operation.delay >= min_delay)
+        self.writer
+            .segments
+            .pending
+            .overdue()
+            .filter(move |operation| operation.delay >= min_delay)
     }
 
     fn slow_operation(&self) -> Option<OverdueOperation> {
         let stall = *self.disk_stall.lock();
         let is_slower_than_others = stall.time >= self.timing.health_limit()
             && 2 * self.healthier_nodes().len() > self.transport.peers.ids().len();
-        let hanging = self.hanging_operations().max_by_key(|operation| operation.delay);
-        if hanging.is_none() && is_slower_than_others { stall.cause } else { hanging }
+        let hanging = self
+            .hanging_operations()
+            .max_by_key(|operation| operation.delay);
+        if hanging.is_none() && is_slower_than_others {
+            stall.cause
+        } else {
+            hanging
+        }
     }
 
     fn stores_entries(&self) -> bool {
-        self.hanging_operations().all(|operation| operation.kind != DiskOperation::LogWrite)
+        self.hanging_operations()
+            .all(|operation| operation.kind != DiskOperation::LogWrite)
             && !self.writer.has_failed()
             && !self.rollback_detector().damage.is_quarantined()
     }
 
     /// Writes what this node knows about the logs of the others. Can block.
     pub fn save_marks(&self) {
-        if let Err(error) = self.rollback_detector().save_marks(&self.transport.peers.ids()) {
+        if let Err(error) = self
+            .rollback_detector()
+            .save_marks(&self.transport.peers.ids())
+        {
             self.writer.fail(&error);
         }
     }
@@ -133,17 +153,31 @@ fn assess(registry: &GroupRegistry) -> MultiRaftHealth {
     silent_nodes.retain(|node| !node_heartbeats.contains_key(node));
     // A replica hibernates only when it is up to date. After that, only trouble on another node can affect it.
     let are_others_well = silent_nodes.is_empty()
-        && node_heartbeats.values().all(|heartbeat| heartbeat.stores_entries && heartbeat.stuck.is_empty());
-    let groups = if are_others_well { registry.active_groups() } else { registry.groups() };
+        && node_heartbeats
+            .values()
+            .all(|heartbeat| heartbeat.stores_entries && heartbeat.stuck.is_empty());
+    let groups = if are_others_well {
+        registry.active_groups()
+    } else {
+        registry.groups()
+    };
     let voters = groups.iter().filter(|group| group.is_voter());
-    let reaches_system = registry.group(ShardId::SYSTEM).is_some_and(|group| group.is_voter())
+    let reaches_system = registry
+        .group(ShardId::SYSTEM)
+        .is_some_and(|group| group.is_voter())
         || node_heartbeats
             .values()
             .any(|heartbeat| heartbeat.leads_system && !heartbeat.stuck.contains(&ShardId::SYSTEM));
     MultiRaftHealth {
         damage: env.rollback_detector().damage.get(),
-        stalled_merge: voters.clone().filter(|group| group.has_stalled_merge()).map(|group| group.id()).min(),
-        outages: voters.filter_map(|group| Some((group.id(), group.outage(&node_heartbeats)?))).collect(),
+        stalled_merge: voters
+            .clone()
+            .filter(|group| group.has_stalled_merge())
+            .map(|group| group.id())
+            .min(),
+        outages: voters
+            .filter_map(|group| Some((group.id(), group.outage(&node_heartbeats)?)))
+            .collect(),
         lacks_system_shard: !reaches_system,
         silent_nodes,
         relays: node_heartbeats
@@ -157,15 +191,25 @@ fn assess(registry: &GroupRegistry) -> MultiRaftHealth {
 /// Returns the encoded [`NodeHeartbeat`] of this node.
 pub(super) fn answer(registry: &GroupRegistry) -> Bytes {
     let health = assess(registry);
-    let leads =
-        |shard: &ShardId| registry.group(*shard).is_some_and(|group| group.leadership().token().is_some());
+    let leads = |shard: &ShardId| {
+        registry
+            .group(*shard)
+            .is_some_and(|group| group.leadership().token().is_some())
+    };
     let heartbeat = NodeHeartbeat {
         mark: registry.env.rollback_detector().own_mark(),
         stores_entries: registry.env.stores_entries(),
         is_damaged: health.damage.is_some(),
         leads_system: leads(&ShardId::SYSTEM),
-        stuck: health.outages.iter().map(|(shard, _)| *shard).filter(leads).collect(),
-        behind: registry.is_complete().then(|| health.outages.iter().map(|(shard, _)| *shard).collect()),
+        stuck: health
+            .outages
+            .iter()
+            .map(|(shard, _)| *shard)
+            .filter(leads)
+            .collect(),
+        behind: registry
+            .is_complete()
+            .then(|| health.outages.iter().map(|(shard, _)| *shard).collect()),
         stall_ms: registry.env.disk_stall.lock().time.as_millis() as u32,
         is_disk_full: registry.env.disk_budget.pressure() != DiskPressure::Normal,
         without_direct_link: registry.env.transport.without_direct_link(),
@@ -178,11 +222,19 @@ pub(super) async fn run(registry: Arc<GroupRegistry>) {
     let env: &Arc<Env> = &registry.env;
     let mut timer = AlignedTimer::new(env.timing.heartbeat * 2);
     let mut saving: Option<tokio::task::JoinHandle<()>> = None;
-    while env.closing.run_until_cancelled(timer.tick()).await.is_some() {
+    while env
+        .closing
+        .run_until_cancelled(timer.tick())
+        .await
+        .is_some()
+    {
         for node in env.transport.peers.ids() {
             let env = Arc::clone(env);
             task::spawn(async move {
-                if let Some(Err(error)) = env.closing.run_until_cancelled(request_heartbeat(&env, node)).await
+                if let Some(Err(error)) = env
+                    .closing
+                    .run_until_cancelled(request_heartbeat(&env, node))
+                    .await
                 {
                     tracing::debug!(%node, %error, "a node has not sent its heartbeat");
                 }
@@ -194,10 +246,15 @@ pub(super) async fn run(registry: Arc<GroupRegistry>) {
         if registry.is_complete() {
             let health = assess(&registry);
             if health.outages.is_empty() && !health.lacks_system_shard {
-                env.rollback_detector().has_caught_up.store(true, Ordering::Relaxed);
+                env.rollback_detector()
+                    .has_caught_up
+                    .store(true, Ordering::Relaxed);
             }
         }
-        if saving.as_ref().is_none_or(tokio::task::JoinHandle::is_finished) {
+        if saving
+            .as_ref()
+            .is_none_or(tokio::task::JoinHandle::is_finished)
+        {
             let env = Arc::clone(env);
             saving = Some(task::spawn(save_marks(env)));
         }
@@ -224,13 +281,22 @@ async fn request_heartbeat(env: &Env, node: NodeId) -> Result<()> {
     let requested = Instant::now();
     let reply = env
         .transport
-        .call(node, FrameKind::NodeHeartbeat, 0, Bytes::new(), env.timing.health_limit())
+        .call(
+            node,
+            FrameKind::NodeHeartbeat,
+            0,
+            Bytes::new(),
+            env.timing.health_limit(),
+        )
         .await?;
     let heartbeat: NodeHeartbeat = codec::decode_message(&reply, "the heartbeat of a node")?;
     metrics::histogram!("kvorum_peer_round_trip_seconds", "node" => node.to_string())
         .record(requested.elapsed());
-    env.transport.link(node).set_without_direct_link(heartbeat.without_direct_link.clone());
-    env.rollback_detector().remember(node, heartbeat.mark.clone());
+    env.transport
+        .link(node)
+        .set_without_direct_link(heartbeat.without_direct_link.clone());
+    env.rollback_detector()
+        .remember(node, heartbeat.mark.clone());
     let mut table = env.node_heartbeats.0.lock();
     if table.get(&node).is_none_or(|(known, _)| *known < requested) {
         table.insert(node, (requested, Arc::new(heartbeat)));

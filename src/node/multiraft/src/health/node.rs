@@ -20,7 +20,11 @@ impl MultiRaft {
         for (shard, _) in &health.outages {
             shards.remove(shard);
         }
-        if self.env.stores_entries() { shards } else { BTreeSet::new() }
+        if self.env.stores_entries() {
+            shards
+        } else {
+            BTreeSet::new()
+        }
     }
 
     /// Whether there is a connection to a node, possibly through a relay.
@@ -35,9 +39,16 @@ impl MultiRaft {
 
     /// Returns the nodes that have recently said that they can store log entries. This may include this node.
     pub fn storing_nodes(&self) -> BTreeSet<NodeId> {
-        let mut heartbeats = self.env.node_heartbeats.recent(self.env.timing.health_limit());
-        heartbeats.retain(|node, heartbeat| heartbeat.stores_entries && !self.env.is_suspected(*node));
-        heartbeats.into_keys().chain(self.env.stores_entries().then_some(self.node_id())).collect()
+        let mut heartbeats = self
+            .env
+            .node_heartbeats
+            .recent(self.env.timing.health_limit());
+        heartbeats
+            .retain(|node, heartbeat| heartbeat.stores_entries && !self.env.is_suspected(*node));
+        heartbeats
+            .into_keys()
+            .chain(self.env.stores_entries().then_some(self.node_id()))
+            .collect()
     }
 
     /// Returns a channel that changes whenever another node seems to have failed.

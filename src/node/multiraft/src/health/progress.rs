@@ -32,9 +32,20 @@ pub(super) struct LagTracker {
 
 impl LagTracker {
     /// Returns whether the replica keeps up. This is false until the replica has proven it.
-    pub(super) fn observe(&mut self, applied: u64, newest: u64, now: Instant, limit: Duration) -> bool {
+    pub(super) fn observe(
+        &mut self,
+        applied: u64,
+        newest: u64,
+        now: Instant,
+        limit: Duration,
+    ) -> bool {
         match self.goal {
-            _ if applied >= newest => *self = Self { goal: None, keeps_up: true },
+            _ if applied >= newest => {
+                *self = Self {
+                    goal: None,
+                    keeps_up: true,
+                }
+            }
             Some((goal, since)) if applied < goal => self.keeps_up &= now - since < limit,
             reached => {
                 self.keeps_up |= reached.is_some_and(|(_, since)| now - since < limit);

@@ -109,7 +109,10 @@ impl RollbackDetector {
     }
 
     pub fn own_mark(&self) -> LogWatermark {
-        LogWatermark { synced: self.segments.synced_end(), ..self.own.clone() }
+        LogWatermark {
+            synced: self.segments.synced_end(),
+            ..self.own.clone()
+        }
     }
 
     /// Encodes the marks for a Hello: this node's own one, and the one that it knows of the receiver.
@@ -128,10 +131,15 @@ impl RollbackDetector {
         let too_old = |error: Error| Error::new(ErrorKind::TooOld, error.message);
         check_address(from, &theirs, self.marks.lock().get(&from)).map_err(too_old)?;
         check_address(self.node, &self.own, remembered.as_ref())?;
-        let (own, Some(earlier)) = (self.own_mark(), remembered) else { return Ok(()) };
+        let (own, Some(earlier)) = (self.own_mark(), remembered) else {
+            return Ok(());
+        };
         let seen = format!("node {from} has seen it reach {}", earlier.synced);
         if own.lacks(&earlier) {
-            self.report_loss(format!("its Raft log ended at {} when it started, but {seen}", own.at_start));
+            self.report_loss(format!(
+                "its Raft log ended at {} when it started, but {seen}",
+                own.at_start
+            ));
         } else if own.synced < earlier.synced {
             // A snapshot of a virtual machine has restored the process, too.
             self.has_caught_up.store(false, Ordering::Relaxed);
@@ -144,7 +152,11 @@ impl RollbackDetector {
     pub fn report_loss(self: &Arc<Self>, evidence: String) {
         // If the replicas have caught up, stopping them prevents nothing, and could stop the cluster.
         let is_quarantined = !self.has_caught_up.load(Ordering::Relaxed);
-        self.report(NodeDamage { kind: DamageKind::LostState, evidence, is_quarantined });
+        self.report(NodeDamage {
+            kind: DamageKind::LostState,
+            evidence,
+            is_quarantined,
+        });
     }
 
     /// Remembers the sender's mark from a Hello that has passed all checks.
@@ -152,7 +164,12 @@ impl RollbackDetector {
         let (theirs, _): (LogWatermark, Option<LogWatermark>) =
             codec::decode_message(marks, "the log positions in a Hello")?;
         // Keep the proof of a loss until the node has received it. Its next heartbeat replaces the mark.
-        if !self.marks.lock().get(&from).is_some_and(|earlier| theirs.lacks(earlier)) {
+        if !self
+            .marks
+            .lock()
+            .get(&from)
+            .is_some_and(|earlier| theirs.lacks(earlier))
+        {
             self.remember(from, theirs);
         }
         Ok(())
@@ -160,7 +177,10 @@ impl RollbackDetector {
 
     pub fn remember(&self, node: NodeId, mark: LogWatermark) {
         let mut marks = self.marks.lock();
-        if marks.get(&node).is_none_or(|known| known.synced < mark.synced) {
+        if marks
+            .get(&node)
+            .is_none_or(|known| known.synced < mark.synced)
+        {
             marks.insert(node, mark);
             self.has_unsaved_marks.store(true, Ordering::Relaxed);
         }
@@ -184,9 +204,12 @@ impl RollbackDetector {
         let rollback_detector = Arc::clone(self);
         kvorum_platform::task::spawn_blocking(move || {
             let record = HealthRecord(rollback_detector.cluster, damage);
-            if let Err(error) =
-                keys::write_node_record(&*rollback_detector.engine, DAMAGE, &record, Durability::Synced)
-            {
+            if let Err(error) = keys::write_node_record(
+                &*rollback_detector.engine,
+                DAMAGE,
+                &record,
+                Durability::Synced,
+            ) {
                 tracing::error!(%error, "can't store that this node is damaged: don't restart it with the same data");
             }
         });
@@ -208,10 +231,15 @@ where
 {
     let stored: Option<HealthRecord<T>> =
         keys::read_node_record(engine, number, "a record about the health of the node")?;
-    Ok(stored.and_then(|HealthRecord(written_in, record)| (written_in == cluster).then_some(record)))
+    Ok(stored
+        .and_then(|HealthRecord(written_in, record)| (written_in == cluster).then_some(record)))
 }
 
-fn check_address(node: NodeId, current: &LogWatermark, earlier: Option<&LogWatermark>) -> Result<()> {
+fn check_address(
+    node: NodeId,
+    current: &LogWatermark,
+    earlier: Option<&LogWatermark>,
+) -> Result<()> {
     match earlier.filter(|earlier| current.lacks(earlier) && current.address != earlier.address) {
         None => Ok(()),
         Some(earlier) => Err(Error::denied(format!(
@@ -228,7 +256,12 @@ mod tests {
 
     fn mark(run: u64, address: &str, at_start: u64, synced: u64) -> LogWatermark {
         let position = |offset| RecordPosition { segment: 1, offset };
-        LogWatermark { run, address: address.into(), at_start: position(at_start), synced: position(synced) }
+        LogWatermark {
+            run,
+            address: address.into(),
+            at_start: position(at_start),
+            synced: position(synced),
+        }
     }
 
     #[test]
@@ -236,7 +269,10 @@ mod tests {
         let earlier = mark(1, "a", 100, 500);
         assert!(!mark(1, "a", 100, 900).lacks(&earlier), "the same run");
         assert!(!mark(2, "a", 500, 550).lacks(&earlier), "a restart");
-        assert!(mark(2, "a", 100, 900).lacks(&earlier), "later writes don't hide the loss");
+        assert!(
+            mark(2, "a", 100, 900).lacks(&earlier),
+            "later writes don't hide the loss"
+        );
     }
 
     #[test]
@@ -245,6 +281,9 @@ mod tests {
         let is_refused = |current| check_address(NodeId(2), &current, Some(&earlier)).is_err();
         assert!(is_refused(mark(2, "b", 100, 150)));
         assert!(!is_refused(mark(2, "b", 500, 550)), "the node has moved");
-        assert!(!is_refused(mark(2, "a", 100, 150)), "the node must be told about its loss");
+        assert!(
+            !is_refused(mark(2, "a", 100, 150)),
+            "the node must be told about its loss"
+        );
     }
 }

@@ -20,7 +20,9 @@ pub struct AtomicInstant {
 
 impl AtomicInstant {
     fn now_ms(&self) -> u64 {
-        u64::try_from(self.started.elapsed().as_millis()).unwrap_or(u64::MAX).max(1)
+        u64::try_from(self.started.elapsed().as_millis())
+            .unwrap_or(u64::MAX)
+            .max(1)
     }
 
     pub fn set_now(&self) {
@@ -55,7 +57,10 @@ pub struct GroupActivity {
 impl GroupActivity {
     pub fn new() -> Self {
         let started = Instant::now();
-        let at = |ms| AtomicInstant { started, ms: AtomicU64::new(ms) };
+        let at = |ms| AtomicInstant {
+            started,
+            ms: AtomicU64::new(ms),
+        };
         Self {
             state: AtomicU8::new(AWAKE),
             used: at(NEVER),
@@ -87,7 +92,9 @@ impl GroupActivity {
     pub fn set_awake(&self) {
         // This fails if the replica hibernates again, or is already awake. In both cases, nothing has to
         // change.
-        let _ = self.state.compare_exchange(WOKEN, AWAKE, Ordering::SeqCst, Ordering::SeqCst);
+        let _ = self
+            .state
+            .compare_exchange(WOKEN, AWAKE, Ordering::SeqCst, Ordering::SeqCst);
     }
 }
 

@@ -37,8 +37,16 @@ impl Group {
     /// The time after which the group hibernates if no client uses it. It is shorter if many replicas are awake,
     /// for example after a client has scanned all shards. This limits the CPU time for heartbeats.
     fn hibernate_after(&self) -> Duration {
-        let awake = self.env.hibernation.awake.load(Ordering::Relaxed).max(MANY_AWAKE);
-        self.env.timing.hibernate_after.mul_f64(MANY_AWAKE as f64 / awake as f64)
+        let awake = self
+            .env
+            .hibernation
+            .awake
+            .load(Ordering::Relaxed)
+            .max(MANY_AWAKE);
+        self.env
+            .timing
+            .hibernate_after
+            .mul_f64(MANY_AWAKE as f64 / awake as f64)
     }
 
     fn min_background_idle(&self) -> Duration {
@@ -62,7 +70,9 @@ impl Group {
     /// [`mark_used`](Self::mark_used), this keeps the group awake only briefly.
     pub(crate) fn mark_used_in_background(&self) {
         self.activity.used_in_background.set_now();
-        if self.is_hibernating() && self.env.hibernation.role(self.id()) == Some(HibernatingRole::Leader) {
+        if self.is_hibernating()
+            && self.env.hibernation.role(self.id()) == Some(HibernatingRole::Leader)
+        {
             self.wake();
         }
     }
@@ -131,8 +141,11 @@ impl Group {
         let (idle, others) = self.idle_state()?;
         let is_ready = core.active_transfers.load(Ordering::SeqCst) == 0
             && self.state().counts.locks == 0
-            && others.iter().all(|node| self.env.transport.is_connected(*node));
-        (is_ready && self.hibernate(&core, HibernatingRole::Leader, idle_time)).then_some((idle, others))
+            && others
+                .iter()
+                .all(|node| self.env.transport.is_connected(*node));
+        (is_ready && self.hibernate(&core, HibernatingRole::Leader, idle_time))
+            .then_some((idle, others))
     }
 
     /// Returns the state of the group and its other voters, if this replica leads the group, all voters have the
@@ -144,15 +157,25 @@ impl Group {
         let leader = leading_token(&metrics)?.0;
         let last = metrics.last_applied?;
         let membership = metrics.membership_config.membership();
-        let is_stable =
-            membership.get_joint_config().len() == 1 && membership.non_write_voter_ids().next().is_none();
+        let is_stable = membership.get_joint_config().len() == 1
+            && membership.non_write_voter_ids().next().is_none();
         let voters: Vec<NodeId> = membership.voter_ids().collect();
         let replication = metrics.replication.as_ref()?;
         let others = voters.iter().copied().filter(|node| *node != self.node());
         let have_complete_log = metrics.last_log_index == Some(last.index)
-            && others.clone().all(|node| replication.get(&node) == Some(&Some(last)));
-        (is_stable && voters.contains(&self.node()) && have_complete_log)
-            .then(|| (IdleGroup { shard: self.id(), leader, last }, others.collect()))
+            && others
+                .clone()
+                .all(|node| replication.get(&node) == Some(&Some(last)));
+        (is_stable && voters.contains(&self.node()) && have_complete_log).then(|| {
+            (
+                IdleGroup {
+                    shard: self.id(),
+                    leader,
+                    last,
+                },
+                others.collect(),
+            )
+        })
     }
 
     /// Lets this replica hibernate if it follows the given leader, and has applied the same log.
@@ -167,7 +190,9 @@ impl Group {
                 && metrics.last_log_index == Some(idle.last.index)
                 && metrics.last_applied == Some(idle.last)
         };
-        let role = HibernatingRole::Follower { leader: idle.leader.node_id };
+        let role = HibernatingRole::Follower {
+            leader: idle.leader.node_id,
+        };
         has_same_state && self.hibernate(&core, role, Duration::ZERO)
     }
 }

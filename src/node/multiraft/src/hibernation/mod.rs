@@ -72,7 +72,12 @@ pub(super) async fn run(registry: Arc<GroupRegistry>) {
     let mut preparing = Vec::new();
     let mut give_way = GiveWay::default();
     let mut timer = AlignedTimer::new(interval);
-    while env.closing.run_until_cancelled(timer.tick()).await.is_some() {
+    while env
+        .closing
+        .run_until_cancelled(timer.tick())
+        .await
+        .is_some()
+    {
         // If this process was paused, messages of other nodes may be waiting. So don't count the whole pause.
         let passed = last_round.elapsed().min(interval * 2);
         last_round = Instant::now();
@@ -82,7 +87,10 @@ pub(super) async fn run(registry: Arc<GroupRegistry>) {
         // These leaders turned off their timers in the previous round. By now, the followers have received
         // all earlier heartbeats, which would otherwise wake them again.
         if !preparing.is_empty() {
-            task::spawn(leader::ask_followers(Arc::clone(env), std::mem::take(&mut preparing)));
+            task::spawn(leader::ask_followers(
+                Arc::clone(env),
+                std::mem::take(&mut preparing),
+            ));
         }
         registry.remove_inactive();
         let mut awake = registry.active_groups();
@@ -93,7 +101,11 @@ pub(super) async fn run(registry: Arc<GroupRegistry>) {
             if preparing.len() < leader::MAX_GROUPS_PER_MESSAGE
                 && let Some((idle, others)) = group.hibernate_as_leader()
             {
-                preparing.push(leader::PreparingGroup { group, idle, others });
+                preparing.push(leader::PreparingGroup {
+                    group,
+                    idle,
+                    others,
+                });
             }
         }
         leader::send_heartbeats(&registry);
@@ -129,7 +141,13 @@ pub(super) fn election_delay(timing: &Timing, shard: ShardId, count: usize) -> D
 /// Wakes all groups that `leader` leads, because it has sent no heartbeats for `silence`. The groups then elect
 /// new leaders.
 fn wake_followers_of(registry: &GroupRegistry, leader: NodeId, silence: Duration) {
-    let shards = registry.env.hibernation.table.lock().followed.shards(leader);
+    let shards = registry
+        .env
+        .hibernation
+        .table
+        .lock()
+        .followed
+        .shards(leader);
     tracing::info!(%leader, groups = shards.len(), "a node sends no heartbeats: waking the groups that it leads");
     let timing = &registry.env.timing;
     let count = shards.len();
@@ -141,7 +159,14 @@ fn wake_followers_of(registry: &GroupRegistry, leader: NodeId, silence: Duration
 
 /// Wakes the groups of a leader that the failure detector suspects. Their elections are only spread out, not delayed.
 pub(super) fn wake_followers_of_failed(registry: &GroupRegistry, leader: NodeId) {
-    let follows = registry.env.hibernation.table.lock().followed.nodes().contains(&leader);
+    let follows = registry
+        .env
+        .hibernation
+        .table
+        .lock()
+        .followed
+        .nodes()
+        .contains(&leader);
     if follows {
         let timing = &registry.env.timing;
         wake_followers_of(registry, leader, timing.election_max + timing.election_min);
@@ -208,7 +233,9 @@ pub(super) fn answer(registry: &GroupRegistry, from: NodeId, body: &[u8]) -> Res
     let reply = match request {
         HibernationRequest::Hibernate(groups) => {
             let agreed = groups.iter().filter(|idle| {
-                let group = registry.group(idle.shard).filter(|_| idle.leader.node_id == from);
+                let group = registry
+                    .group(idle.shard)
+                    .filter(|_| idle.leader.node_id == from);
                 group.is_some_and(|group| group.hibernate_as_follower(idle))
             });
             HibernationReply::Hibernating(agreed.map(|idle| idle.shard).collect())

@@ -26,7 +26,10 @@ pub struct GroupScan {
 impl GroupScan {
     /// Like [`next`](Self::next), but includes replicas without data.
     pub(crate) fn next_in(&mut self, registry: &GroupRegistry) -> Vec<Arc<Group>> {
-        if self.last_full_scan.is_some_and(|last| last.elapsed() < FULL_SCAN_INTERVAL) {
+        if self
+            .last_full_scan
+            .is_some_and(|last| last.elapsed() < FULL_SCAN_INTERVAL)
+        {
             return registry.active_groups();
         }
         self.last_full_scan = Some(Instant::now());
@@ -38,7 +41,10 @@ impl GroupRegistry {
     /// Returns the active replicas. The result may include replicas that have just become inactive.
     pub fn active_groups(&self) -> Vec<Arc<Group>> {
         let shards = self.env.hibernation.table.lock().active();
-        shards.into_iter().filter_map(|shard| self.group(shard)).collect()
+        shards
+            .into_iter()
+            .filter_map(|shard| self.group(shard))
+            .collect()
     }
 
     /// Removes the replicas that are no longer active from the table.
@@ -47,7 +53,10 @@ impl GroupRegistry {
         for shard in shards {
             // Check under the lock. A task first makes a replica active, and then takes the lock to record this.
             let mut table = self.env.hibernation.table.lock();
-            if !self.group(shard).is_some_and(|group| group.is_active(&table)) {
+            if !self
+                .group(shard)
+                .is_some_and(|group| group.is_active(&table))
+            {
                 table.set_inactive(shard, STAYS_ACTIVE);
             }
         }

@@ -55,11 +55,15 @@ impl ShardsByNode {
     }
 
     pub fn shards(&self, node: NodeId) -> Vec<ShardId> {
-        self.0.get(&node).map_or(Vec::new(), |(shards, _)| shards.iter().copied().collect())
+        self.0
+            .get(&node)
+            .map_or(Vec::new(), |(shards, _)| shards.iter().copied().collect())
     }
 
     pub fn digest(&self, node: NodeId) -> ShardSetDigest {
-        self.0.get(&node).map_or_else(ShardSetDigest::default, |(_, digest)| *digest)
+        self.0
+            .get(&node)
+            .map_or_else(ShardSetDigest::default, |(_, digest)| *digest)
     }
 }
 
@@ -100,7 +104,11 @@ impl HibernationTable {
 
     /// Removes a replica from the active ones, unless it has changed within `min_age`.
     pub fn set_inactive(&mut self, shard: ShardId, min_age: Duration) {
-        if self.active.get(&shard).is_some_and(|changed| changed.elapsed() >= min_age) {
+        if self
+            .active
+            .get(&shard)
+            .is_some_and(|changed| changed.elapsed() >= min_age)
+        {
             self.active.remove(&shard);
         }
     }
@@ -160,18 +168,33 @@ mod tests {
         }
         assert_eq!(leader.led.nodes(), [two]);
         assert_eq!(leader.led.digest(two), follower.followed.digest(one));
-        assert_eq!(leader.compare(two, &follower.followed.shards(one)), HibernationDifferences::default());
+        assert_eq!(
+            leader.compare(two, &follower.followed.shards(one)),
+            HibernationDifferences::default()
+        );
 
         follower.remove(A);
         assert_ne!(leader.led.digest(two), follower.followed.digest(one));
         let differences = leader.compare(two, &follower.followed.shards(one));
-        assert_eq!(differences, HibernationDifferences { only_here: vec![A], only_there: vec![] });
+        assert_eq!(
+            differences,
+            HibernationDifferences {
+                only_here: vec![A],
+                only_there: vec![]
+            }
+        );
 
         leader.remove(A);
         leader.remove(B);
         assert_eq!(leader.led.nodes(), []);
         let differences = leader.compare(two, &follower.followed.shards(one));
-        assert_eq!(differences, HibernationDifferences { only_here: vec![], only_there: vec![B] });
+        assert_eq!(
+            differences,
+            HibernationDifferences {
+                only_here: vec![],
+                only_there: vec![B]
+            }
+        );
         assert_eq!(follower.followed.nodes(), [one]);
     }
 

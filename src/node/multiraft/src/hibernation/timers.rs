@@ -26,7 +26,9 @@ use crate::core::RaftCore;
 
 /// Whether a leader sends heartbeats if it has received no replies from a majority for `silence`.
 fn sends_heartbeats(silence: Duration, timeout: Duration, probe_interval: Duration) -> bool {
-    let Some(expired) = silence.checked_sub(timeout) else { return true };
+    let Some(expired) = silence.checked_sub(timeout) else {
+        return true;
+    };
     (expired.as_nanos() / probe_interval.as_nanos().max(1)) % 2 == 1
 }
 
@@ -57,7 +59,10 @@ impl Group {
         let timing = &self.env.timing;
         let silence = {
             let metrics = core.metrics.borrow_watched();
-            let acknowledged = metrics.last_quorum_acked.as_ref().map(|sent| sent.elapsed());
+            let acknowledged = metrics
+                .last_quorum_acked
+                .as_ref()
+                .map(|sent| sent.elapsed());
             metrics.state.is_leader().then_some(acknowledged)
         };
         let Some(acknowledged) = silence else {
@@ -66,8 +71,8 @@ impl Group {
         };
         let checked = self.activity.quorum_check_start.elapsed();
         let silence = acknowledged.map_or(checked, |acknowledged| acknowledged.min(checked));
-        let sends =
-            !self.gives_way() && sends_heartbeats(silence, timing.election_max, timing.quorum_loss_probe);
+        let sends = !self.gives_way()
+            && sends_heartbeats(silence, timing.election_max, timing.quorum_loss_probe);
         core.sends_heartbeats.store(sends, Ordering::Relaxed);
         if sends {
             core.send_heartbeat();

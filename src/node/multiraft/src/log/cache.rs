@@ -40,7 +40,12 @@ pub(crate) struct LogCache {
 
 impl LogCache {
     pub(crate) fn new(limit_bytes: u64) -> Self {
-        Self { entries: VecDeque::new(), bytes: 0, limit_bytes, flushed: 0 }
+        Self {
+            entries: VecDeque::new(),
+            bytes: 0,
+            limit_bytes,
+            flushed: 0,
+        }
     }
 
     pub(crate) fn first_index(&self) -> Option<u64> {
@@ -57,7 +62,11 @@ impl LogCache {
     /// Appends an entry. Its index must follow that of the last cached entry.
     pub(crate) fn push(&mut self, entry: LogEntry, end_position: u64, sequence: u64) {
         self.bytes += counted_bytes(&entry);
-        self.entries.push_back(CachedEntry { entry, end_position, sequence });
+        self.entries.push_back(CachedEntry {
+            entry,
+            end_position,
+            sequence,
+        });
     }
 
     /// Records that all appends up to `sequence` are on disk. If the cache is larger than its limit, evicts
@@ -70,14 +79,21 @@ impl LogCache {
     /// Evicts the oldest entries that are on disk, until the cache has at most `size_bytes`.
     pub(crate) fn shrink_to(&mut self, size_bytes: u64) {
         while self.bytes > size_bytes
-            && self.entries.front().is_some_and(|cached| cached.sequence <= self.flushed)
+            && self
+                .entries
+                .front()
+                .is_some_and(|cached| cached.sequence <= self.flushed)
         {
             self.pop_front();
         }
     }
 
     pub(crate) fn truncate_from(&mut self, index: u64) {
-        while self.entries.back().is_some_and(|cached| cached.entry.log_id.index >= index) {
+        while self
+            .entries
+            .back()
+            .is_some_and(|cached| cached.entry.log_id.index >= index)
+        {
             if let Some(cached) = self.entries.pop_back() {
                 self.bytes -= counted_bytes(&cached.entry);
             }
@@ -108,9 +124,15 @@ mod tests {
     use kvorum_types::NodeId;
 
     fn entry(index: u64) -> LogEntry {
-        let leader = LeaderId { term: 1, node_id: NodeId(1) };
+        let leader = LeaderId {
+            term: 1,
+            node_id: NodeId(1),
+        };
         let payload = EntryPayload::Normal(Payload(Bytes::from(vec![0; 68])));
-        LogEntry { log_id: LogId::new(leader, index), payload }
+        LogEntry {
+            log_id: LogId::new(leader, index),
+            payload,
+        }
     }
 
     #[test]
@@ -133,7 +155,10 @@ mod tests {
         assert_eq!(cache.first_index(), Some(8), "8 and later are not on disk");
         cache.flushed(14);
         assert_eq!(cache.first_index(), Some(12), "three of 100 bytes fit");
-        assert_eq!(cache.get(13).map(|(entry, end)| (entry.log_id.index, end)), Some((13, 1300)));
+        assert_eq!(
+            cache.get(13).map(|(entry, end)| (entry.log_id.index, end)),
+            Some((13, 1300))
+        );
         assert!(cache.get(11).is_none() && cache.get(15).is_none());
     }
 

@@ -52,7 +52,9 @@ impl BacklogBudget {
         let mut admitted: BTreeMap<ShardId, Backlog> = BTreeMap::new();
         for (shard, backlog) in backlogs {
             let smaller = admitted.get(&shard);
-            let added_entries = backlog.entries.saturating_sub(smaller.map_or(0, |smaller| smaller.entries));
+            let added_entries = backlog
+                .entries
+                .saturating_sub(smaller.map_or(0, |smaller| smaller.entries));
             let added_bytes = backlog.size_bytes - smaller.map_or(0, |smaller| smaller.size_bytes);
             if added_entries <= self.entries && added_bytes <= self.size_bytes {
                 self.entries -= added_entries;
@@ -96,13 +98,18 @@ impl CatchUpLogs {
     pub fn update(&mut self, registry: &GroupRegistry, groups: &[Arc<Group>]) {
         let env = &registry.env;
         let heartbeats = env.node_heartbeats.recent(env.timing.health_limit());
-        self.groups.retain(|shard, _| registry.group(*shard).is_some());
+        self.groups
+            .retain(|shard, _| registry.group(*shard).is_some());
         for group in groups {
             self.observe(group, &heartbeats);
         }
         let mut backlogs = Vec::new();
         for (shard, members) in &self.groups {
-            backlogs.extend(members.values().filter_map(|member| Some((*shard, member.backlog?))));
+            backlogs.extend(
+                members
+                    .values()
+                    .filter_map(|member| Some((*shard, member.backlog?))),
+            );
         }
         let admitted = self.budget(env).admit(backlogs);
         for group in groups {
@@ -113,7 +120,11 @@ impl CatchUpLogs {
     }
 
     fn budget(&self, env: &Env) -> BacklogBudget {
-        let free_bytes = env.disk_budget.left_bytes().unwrap_or(u64::MAX).saturating_add(self.kept_bytes);
+        let free_bytes = env
+            .disk_budget
+            .left_bytes()
+            .unwrap_or(u64::MAX)
+            .saturating_add(self.kept_bytes);
         BacklogBudget {
             entries: env.timing.log_caches_bytes / CACHE_BYTES_PER_ENTRY,
             size_bytes: env.timing.log_backlog_bytes.min(free_bytes / DISK_DIVISOR),
@@ -124,11 +135,17 @@ impl CatchUpLogs {
         let core = group.core();
         let metrics = core.metrics();
         let applied_index = group.applied_index();
-        let purged_index = core.log.bounds().map_or(applied_index, |(first, _)| first.saturating_sub(1));
+        let purged_index = core
+            .log
+            .bounds()
+            .map_or(applied_index, |(first, _)| first.saturating_sub(1));
         let membership = metrics.membership_config.membership();
         let members = self.groups.entry(group.id()).or_default();
         members.retain(|node, _| membership.get_node(node).is_some());
-        for (node, _) in membership.nodes().filter(|(node, _)| **node != group.node()) {
+        for (node, _) in membership
+            .nodes()
+            .filter(|(node, _)| **node != group.node())
+        {
             let member = members.entry(*node).or_insert_with(|| MemberPosition {
                 has_through: purged_index,
                 sampled_index: applied_index,
@@ -136,10 +153,16 @@ impl CatchUpLogs {
                 backlog: None,
             });
             member.backlog = None;
-            if let Some(matched) = metrics.replication.as_ref().and_then(|nodes| *nodes.get(node)?) {
+            if let Some(matched) = metrics
+                .replication
+                .as_ref()
+                .and_then(|nodes| *nodes.get(node)?)
+            {
                 member.has_through = matched.index;
             } else if group.env.transport.is_connected(*node)
-                && heartbeats.get(node).is_some_and(|heartbeat| heartbeat.is_up_to_date(group.id()))
+                && heartbeats
+                    .get(node)
+                    .is_some_and(|heartbeat| heartbeat.is_up_to_date(group.id()))
             {
                 member.record_up_to_date(
                     purged_index,
@@ -150,8 +173,14 @@ impl CatchUpLogs {
             }
             let after = member.has_through;
             let size_bytes = core.log.bytes_after(after);
-            if (purged_index..applied_index).contains(&after) && is_cheaper_than_copy(group, size_bytes) {
-                member.backlog = Some(Backlog { after, entries: applied_index - after, size_bytes });
+            if (purged_index..applied_index).contains(&after)
+                && is_cheaper_than_copy(group, size_bytes)
+            {
+                member.backlog = Some(Backlog {
+                    after,
+                    entries: applied_index - after,
+                    size_bytes,
+                });
             }
         }
     }
@@ -170,11 +199,24 @@ mod tests {
     #[test]
     fn the_largest_backlogs_are_given_up_first_and_those_of_one_group_count_once() {
         let backlog = |shard, entries| {
-            (ShardId(shard), Backlog { after: 100 - entries, entries, size_bytes: 10 * entries })
+            (
+                ShardId(shard),
+                Backlog {
+                    after: 100 - entries,
+                    entries,
+                    size_bytes: 10 * entries,
+                },
+            )
         };
         let admitted = |entries, size_bytes| {
             let all = vec![backlog(1, 50), backlog(1, 10), backlog(2, 20)];
-            Vec::from_iter(BacklogBudget { entries, size_bytes }.admit(all))
+            Vec::from_iter(
+                BacklogBudget {
+                    entries,
+                    size_bytes,
+                }
+                .admit(all),
+            )
         };
         assert_eq!(admitted(70, 700), [backlog(1, 50), backlog(2, 20)]);
         assert_eq!(admitted(69, 700), [backlog(1, 10), backlog(2, 20)]);

@@ -40,10 +40,14 @@ struct PurgeSchedule {
 impl PurgeSchedule {
     fn is_due(&mut self, used_bytes: u64, written_bytes: u64, limit_bytes: u64) -> bool {
         self.checks_to_skip = self.checks_to_skip.saturating_sub(1);
-        let may_repeat = self.checks_to_skip == 0 || written_bytes - self.written_bytes >= limit_bytes / 2;
+        let may_repeat =
+            self.checks_to_skip == 0 || written_bytes - self.written_bytes >= limit_bytes / 2;
         let is_due = used_bytes > limit_bytes && may_repeat;
         if is_due {
-            *self = Self { written_bytes, checks_to_skip: RETRY_CHECKS };
+            *self = Self {
+                written_bytes,
+                checks_to_skip: RETRY_CHECKS,
+            };
         }
         is_due
     }
@@ -65,16 +69,30 @@ pub(crate) async fn purge_logs(registry: Arc<GroupRegistry>) {
     let mut scan = GroupScan::default();
     let mut schedule = PurgeSchedule::default();
     let mut catch_up = CatchUpLogs::default();
-    while env.closing.run_until_cancelled(timer.tick()).await.is_some() {
+    while env
+        .closing
+        .run_until_cancelled(timer.tick())
+        .await
+        .is_some()
+    {
         // Compare the monotonic clock with the wall clock regularly. Otherwise, their normal drift could add
         // up, and look as if the machine had been suspended.
         env.awake_for();
         let segments = &env.writer.segments;
         let written_bytes = env.writer.status.bytes.load(Ordering::Relaxed);
-        let is_too_large = schedule.is_due(segments.used_bytes(), written_bytes, timing.log_keep_bytes);
-        let groups = if is_too_large { registry.groups() } else { scan.next_in(&registry) };
+        let is_too_large =
+            schedule.is_due(segments.used_bytes(), written_bytes, timing.log_keep_bytes);
+        let groups = if is_too_large {
+            registry.groups()
+        } else {
+            scan.next_in(&registry)
+        };
         catch_up.update(&registry, &groups);
-        let targets = if is_too_large { targets_by_size(&groups, env) } else { HashMap::new() };
+        let targets = if is_too_large {
+            targets_by_size(&groups, env)
+        } else {
+            HashMap::new()
+        };
         let mut due = Vec::new();
         for group in groups {
             let target = targets.get(&group.id()).copied();
@@ -93,7 +111,10 @@ pub(crate) async fn purge_logs(registry: Arc<GroupRegistry>) {
 /// Returns the index up to which each group must be purged, so that a third of `log_keep_bytes` is left. Omits the
 /// smallest logs, up to a sixteenth of this limit in total.
 fn targets_by_size(groups: &[Arc<Group>], env: &Env) -> HashMap<ShardId, u64> {
-    let mut logs: Vec<_> = groups.iter().map(|group| (group.core().log.size_bytes(), group)).collect();
+    let mut logs: Vec<_> = groups
+        .iter()
+        .map(|group| (group.core().log.size_bytes(), group))
+        .collect();
     logs.sort_unstable_by_key(|(size_bytes, group)| (*size_bytes, group.id()));
     let limit_bytes = env.timing.log_keep_bytes;
     let mut total_bytes = 0;
@@ -103,14 +124,23 @@ fn targets_by_size(groups: &[Arc<Group>], env: &Env) -> HashMap<ShardId, u64> {
     });
     let targets = large.filter_map(|(_, group)| {
         let point = |kept_bytes: u64| env.writer.segments.purge_point(group.id(), kept_bytes);
-        Some((group.id(), size_target(point, limit_bytes, last_unneeded(group, env))?))
+        Some((
+            group.id(),
+            size_target(point, limit_bytes, last_unneeded(group, env))?,
+        ))
     });
     targets.collect()
 }
 
 /// Keeps the entries after `unneeded`, up to the ceiling. `point` is the group's [`SegmentLog::purge_point`].
-fn size_target(point: impl Fn(u64) -> Option<u64>, limit_bytes: u64, unneeded: Option<u64>) -> Option<u64> {
-    point(limit_bytes / 3).min(unneeded).max(point(limit_bytes.saturating_mul(CEILING_FACTOR)))
+fn size_target(
+    point: impl Fn(u64) -> Option<u64>,
+    limit_bytes: u64,
+    unneeded: Option<u64>,
+) -> Option<u64> {
+    point(limit_bytes / 3)
+        .min(unneeded)
+        .max(point(limit_bytes.saturating_mul(CEILING_FACTOR)))
 }
 
 /// Runs `change` on a blocking thread. If it fails, the node shuts down.
@@ -118,7 +148,8 @@ pub(crate) async fn change_files(
     env: &Arc<Env>,
     change: impl FnOnce(&SegmentLog) -> Result<()> + Send + 'static,
 ) -> Result<()> {
-    let shrink = |env: &Env| change(&env.writer.segments).inspect_err(|error| env.writer.fail(error));
+    let shrink =
+        |env: &Env| change(&env.writer.segments).inspect_err(|error| env.writer.fail(error));
     env.run_blocking("shrinking the log", shrink).await
 }
 
@@ -144,7 +175,11 @@ pub(crate) async fn purge(env: &Arc<Env>, due: Vec<(Arc<Group>, u64)>) {
     reached("rows_synced");
     for (group, index) in registered {
         tracing::debug!(shard = %group.id(), index, "purging the log");
-        let purged = if synced.is_ok() { group.purge_log(index).await } else { synced.clone() };
+        let purged = if synced.is_ok() {
+            group.purge_log(index).await
+        } else {
+            synced.clone()
+        };
         purged.unwrap_or_else(|error| warn(&group, error));
         reached("log_purged");
     }
@@ -164,14 +199,25 @@ fn purge_index(
     if applied.saturating_sub(first) >= timing.log_keep_entries {
         target = target.max(Some(applied - timing.log_keep_entries / 2));
     }
-    let mark = marks.entry(group.id()).or_insert_with(|| AppliedMark { at: Instant::now(), applied });
+    let mark = marks.entry(group.id()).or_insert_with(|| AppliedMark {
+        at: Instant::now(),
+        applied,
+    });
     if mark.at.elapsed() >= timing.log_keep_age {
         target = target.max(Some(mark.applied));
-        *mark = AppliedMark { at: Instant::now(), applied };
+        *mark = AppliedMark {
+            at: Instant::now(),
+            applied,
+        };
     }
     let for_copies = group.env.snapshot_sender.copies.purge_limit(group);
-    let limit = for_copies.into_iter().chain(*group.catch_up_after.lock()).fold(applied, u64::min);
-    target.map(|index| index.min(limit)).filter(|index| *index >= first)
+    let limit = for_copies
+        .into_iter()
+        .chain(*group.catch_up_after.lock())
+        .fold(applied, u64::min);
+    target
+        .map(|index| index.min(limit))
+        .filter(|index| *index >= first)
 }
 
 /// Returns the last index in the log that neither this replica nor a connected follower needs.
@@ -179,10 +225,15 @@ pub(crate) fn last_unneeded(group: &Group, env: &Env) -> Option<u64> {
     let core = group.core();
     let (first, _) = core.log.bounds()?;
     let metrics = core.metrics();
-    let connected =
-        metrics.replication.iter().flatten().filter(|(node, _)| env.transport.is_connected(**node));
+    let connected = metrics
+        .replication
+        .iter()
+        .flatten()
+        .filter(|(node, _)| env.transport.is_connected(**node));
     // A follower that is further behind needs a snapshot anyway.
-    let replicated = connected.filter_map(|(_, id)| id.map(|id| id.index)).filter(|index| index + 1 >= first);
+    let replicated = connected
+        .filter_map(|(_, id)| id.map(|id| id.index))
+        .filter(|index| index + 1 >= first);
     let limits = replicated.chain(env.snapshot_sender.copies.purge_limit(group));
     Some(limits.fold(core.replica.applied().index(), u64::min)).filter(|index| *index >= first)
 }
@@ -194,8 +245,8 @@ mod tests {
     #[test]
     fn entries_that_a_follower_lacks_are_kept_up_to_the_ceiling() {
         let point = |kept_bytes: u64| 1000_u64.checked_sub(kept_bytes);
-        let targets =
-            [Some(1000), Some(700), Some(9), None].map(|unneeded| size_target(point, 144, unneeded));
+        let targets = [Some(1000), Some(700), Some(9), None]
+            .map(|unneeded| size_target(point, 144, unneeded));
         assert_eq!(targets, [952, 700, 424, 424].map(Some));
     }
 
@@ -203,8 +254,13 @@ mod tests {
     fn entries_that_cannot_be_purged_do_not_cause_a_purge_at_every_check() {
         let purges = |used_bytes: u64, bytes_per_check: u64| {
             let mut schedule = PurgeSchedule::default();
-            (0..20_u64).filter(|check| schedule.is_due(used_bytes, check * bytes_per_check, 144)).count()
+            (0..20_u64)
+                .filter(|check| schedule.is_due(used_bytes, check * bytes_per_check, 144))
+                .count()
         };
-        assert_eq!([purges(144, 50), purges(500, 50), purges(500, 0)], [0, 10, 2]);
+        assert_eq!(
+            [purges(144, 50), purges(500, 50), purges(500, 0)],
+            [0, 10, 2]
+        );
     }
 }

@@ -47,7 +47,9 @@ pub(crate) struct LogState {
 
 impl LogState {
     pub(crate) fn end(&self) -> u64 {
-        self.last.map_or(self.first, |last| last.index + 1).max(self.first)
+        self.last
+            .map_or(self.first, |last| last.index + 1)
+            .max(self.first)
     }
 }
 
@@ -77,9 +79,15 @@ impl Log {
         cache_bytes: u64,
     ) -> Result<Arc<Self>> {
         let applied = AppliedRecord::read(engine.view().as_ref(), group)?;
-        let LogSummary { vote, purged, first, last } = segments.summary(group);
-        let first_index =
-            first.map_or(purged.map_or(0, |purged| purged.index + 1), |first| first.log_id.index);
+        let LogSummary {
+            vote,
+            purged,
+            first,
+            last,
+        } = segments.summary(group);
+        let first_index = first.map_or(purged.map_or(0, |purged| purged.index + 1), |first| {
+            first.log_id.index
+        });
         let start_position = match first {
             Some(first) => {
                 let entry = segments.read(group, first.log_id.index)?;
@@ -128,7 +136,10 @@ impl Log {
             )));
         }
         let fits = last.is_some_and(|last| last.index >= applied.index)
-            && self.segments.entry(self.group, applied.index).is_none_or(|stored| stored.log_id == applied);
+            && self
+                .segments
+                .entry(self.group, applied.index)
+                .is_none_or(|stored| stored.log_id == applied);
         if fits {
             return Ok(());
         }
@@ -138,7 +149,13 @@ impl Log {
         self.engine.write(WriteBatch::new(), Durability::Synced)?;
         let group = self.group;
         self.segments.write(
-            &[LogChange::Truncate { group, from: 0 }, LogChange::Purge { group, upto: applied }],
+            &[
+                LogChange::Truncate { group, from: 0 },
+                LogChange::Purge {
+                    group,
+                    upto: applied,
+                },
+            ],
             true,
         )?;
         state.purged = Some(applied);
@@ -161,7 +178,9 @@ impl Log {
         if index >= state.end() {
             return 0;
         }
-        state.end_position.saturating_sub(position.unwrap_or(state.start_position))
+        state
+            .end_position
+            .saturating_sub(position.unwrap_or(state.start_position))
     }
 
     /// The indexes of the first and last retained entry, or `None` if the log is empty.
@@ -174,7 +193,9 @@ impl Log {
         if let Some((_, position)) = self.state.lock().cache.get(index) {
             return Some(position);
         }
-        self.segments.entry(self.group, index).map(|entry| entry.end_position)
+        self.segments
+            .entry(self.group, index)
+            .map(|entry| entry.end_position)
     }
 
     /// Returns the id of the entry at `index`, unless the log doesn't contain it.
@@ -185,7 +206,11 @@ impl Log {
         }
         let cached = state.cache.get(index).map(|(entry, _)| entry.log_id);
         drop(state);
-        cached.or_else(|| self.segments.entry(self.group, index).map(|entry| entry.log_id))
+        cached.or_else(|| {
+            self.segments
+                .entry(self.group, index)
+                .map(|entry| entry.log_id)
+        })
     }
 
     /// If the entries from `start` up to but excluding `end` are large, waits until the node has the memory to apply
@@ -195,25 +220,41 @@ impl Log {
             let state = self.state.lock();
             (state.start_position, end.min(state.end()))
         };
-        let from = start.checked_sub(1).and_then(|before| self.position(before)).unwrap_or(start_position);
+        let from = start
+            .checked_sub(1)
+            .and_then(|before| self.position(before))
+            .unwrap_or(start_position);
         let size_bytes = self.position(end.checked_sub(1)?)?.saturating_sub(from);
         if size_bytes < LARGE_ENTRIES_BYTES {
             return None;
         }
-        Some(self.large_applies.get()?.acquire(size_bytes.min(MAX_READ_BYTES)).await)
+        Some(
+            self.large_applies
+                .get()?
+                .acquire(size_bytes.min(MAX_READ_BYTES))
+                .await,
+        )
     }
 
     /// Returns an entry without the bytes of its [`Payload`]. A membership stays complete, because openraft uses it.
     fn placeholder(&self, index: u64) -> Result<LogEntry> {
         let empty = EntryPayload::Normal(Payload(Bytes::new()));
         // The positions usually show that the entry has a payload, so it need not be read.
-        if let Some(start) = index.checked_sub(1).and_then(|before| self.position(before))
+        if let Some(start) = index
+            .checked_sub(1)
+            .and_then(|before| self.position(before))
             && self.position(index) > Some(start + entry::HEAD_BYTES)
             && let Some(log_id) = self.id_at(index)
         {
-            return Ok(LogEntry { log_id, payload: empty });
+            return Ok(LogEntry {
+                log_id,
+                payload: empty,
+            });
         }
-        let mut entry = self.read(index, index + 1, READ_BYTES)?.pop().ok_or_else(|| self.hole(index))?;
+        let mut entry = self
+            .read(index, index + 1, READ_BYTES)?
+            .pop()
+            .ok_or_else(|| self.hole(index))?;
         if matches!(entry.payload, EntryPayload::Normal(_)) {
             entry.payload = empty;
         }
@@ -246,7 +287,11 @@ impl Log {
     pub(crate) fn flushed(&self, sequence: u64) {
         let cache = &mut self.state.lock().cache;
         cache.flushed(sequence);
-        cache.shrink_to(self.cache_budget.get().map_or(u64::MAX, LogCacheBudget::part_bytes));
+        cache.shrink_to(
+            self.cache_budget
+                .get()
+                .map_or(u64::MAX, LogCacheBudget::part_bytes),
+        );
     }
 
     /// Removes the entries up to and including `upto` from memory. The caller must then remove the entries
@@ -280,15 +325,37 @@ impl Log {
                     return Ok(Vec::new());
                 }
                 let cached_from = state.cache.first_index().unwrap_or(end).clamp(start, end);
-                let cached = |index| Ok(state.cache.get(index).ok_or_else(|| self.hole(index))?.0.clone());
-                (start, cached_from, state.changes, take_bytes((cached_from..end).map(cached), limit_bytes)?)
+                let cached = |index| {
+                    Ok(state
+                        .cache
+                        .get(index)
+                        .ok_or_else(|| self.hole(index))?
+                        .0
+                        .clone())
+                };
+                (
+                    start,
+                    cached_from,
+                    state.changes,
+                    take_bytes((cached_from..end).map(cached), limit_bytes)?,
+                )
             };
             if start == cached_from {
                 return Ok(tail);
             }
-            let stored =
-                |index| Ok(self.segments.read(self.group, index)?.ok_or_else(|| self.hole(index))?.entry);
-            match take_bytes((start..cached_from).map(stored).chain(tail.into_iter().map(Ok)), limit_bytes) {
+            let stored = |index| {
+                Ok(self
+                    .segments
+                    .read(self.group, index)?
+                    .ok_or_else(|| self.hole(index))?
+                    .entry)
+            };
+            match take_bytes(
+                (start..cached_from)
+                    .map(stored)
+                    .chain(tail.into_iter().map(Ok)),
+                limit_bytes,
+            ) {
                 // The log was purged or truncated during the read, so read again.
                 Err(_) if self.state.lock().changes != changes => {}
                 result => return result,
@@ -297,7 +364,10 @@ impl Log {
     }
 
     fn hole(&self, index: u64) -> Error {
-        Error::corrupt(format!("the log of group {} has a gap: entry {index} is missing", self.group))
+        Error::corrupt(format!(
+            "the log of group {} has a gap: entry {index} is missing",
+            self.group
+        ))
     }
 }
 
@@ -348,8 +418,14 @@ impl RaftLogReader<TypeConfig> for LogReader {
         Ok(self.0.state.lock().vote)
     }
 
-    async fn limited_get_log_entries(&mut self, start: u64, end: u64) -> Result<Vec<LogEntry>, io::Error> {
-        self.0.read(start, end, READ_BYTES).map_err(io::Error::other)
+    async fn limited_get_log_entries(
+        &mut self,
+        start: u64,
+        end: u64,
+    ) -> Result<Vec<LogEntry>, io::Error> {
+        self.0
+            .read(start, end, READ_BYTES)
+            .map_err(io::Error::other)
     }
 
     /// Returns placeholders: the entries with empty payloads, which can't be applied.
@@ -365,7 +441,11 @@ impl RaftLogReader<TypeConfig> for LogReader {
     {
         let log = &self.0;
         let (start, end) = bounds_of(&range);
-        let retained = log.bounds().map_or(0..0, |(first, last)| start.max(first)..end.min(last + 1));
-        futures::stream::iter(retained.map(|index| log.placeholder(index).map_err(io::Error::other)))
+        let retained = log
+            .bounds()
+            .map_or(0..0, |(first, last)| start.max(first)..end.min(last + 1));
+        futures::stream::iter(
+            retained.map(|index| log.placeholder(index).map_err(io::Error::other)),
+        )
     }
 }

@@ -45,7 +45,12 @@ impl LogStore {
         cache_bytes: u64,
     ) -> Result<Self> {
         let log = Log::open(engine, writer.segments.clone(), group, cache_bytes)?;
-        Ok(Self { log, writer, sequence: 0, last_index: watch::Sender::new(0) })
+        Ok(Self {
+            log,
+            writer,
+            sequence: 0,
+            last_index: watch::Sender::new(0),
+        })
     }
 
     /// Returns the log, so that its size and bounds can be read while openraft owns the store.
@@ -75,14 +80,22 @@ impl LogStore {
                 )));
             }
             let end_position = state.end_position + entry::counted_bytes(&entry);
-            changes.push(LogChange::Append { group: self.log.group, entry: entry.clone(), end_position });
+            changes.push(LogChange::Append {
+                group: self.log.group,
+                entry: entry.clone(),
+                end_position,
+            });
             state.end_position = end_position;
             state.last = Some(entry.log_id);
             state.cache.push(entry, end_position, self.sequence);
         }
         let last_index = state.end().saturating_sub(1);
         drop(state);
-        let done = WriteCompletion::Appended { log: self.log.clone(), sequence: self.sequence, callback };
+        let done = WriteCompletion::Appended {
+            log: self.log.clone(),
+            sequence: self.sequence,
+            callback,
+        };
         self.writer.push(changes, Some(done));
         self.last_index.send_replace(last_index);
         Ok(())
@@ -97,7 +110,11 @@ impl LogStore {
         if from >= end {
             return;
         }
-        let position = if from > first { self.log.position(from - 1) } else { None };
+        let position = if from > first {
+            self.log.position(from - 1)
+        } else {
+            None
+        };
         let mut state = self.log.state.lock();
         state.changes += 1;
         state.cache.truncate_from(from);
@@ -107,7 +124,10 @@ impl LogStore {
             state.first = 0;
         }
         drop(state);
-        self.writer.write_ordered(LogChange::Truncate { group: self.log.group, from });
+        self.writer.write_ordered(LogChange::Truncate {
+            group: self.log.group,
+            from,
+        });
     }
 }
 
@@ -116,7 +136,10 @@ impl RaftLogStorage<TypeConfig> for LogStore {
 
     async fn get_log_state(&mut self) -> Result<LogState<TypeConfig>, io::Error> {
         let state = self.log.state.lock();
-        Ok(LogState { last_purged_log_id: state.purged, last_log_id: state.last })
+        Ok(LogState {
+            last_purged_log_id: state.purged,
+            last_log_id: state.last,
+        })
     }
 
     async fn get_log_reader(&mut self) -> LogReader {
@@ -125,19 +148,30 @@ impl RaftLogStorage<TypeConfig> for LogStore {
 
     /// When this returns, the vote and all earlier appends and truncations are on disk.
     async fn save_vote(&mut self, vote: &Vote) -> Result<(), io::Error> {
-        let change = LogChange::Vote { group: self.log.group, vote: *vote };
-        self.writer.write_synced(vec![change]).await.map_err(io::Error::other)?;
+        let change = LogChange::Vote {
+            group: self.log.group,
+            vote: *vote,
+        };
+        self.writer
+            .write_synced(vec![change])
+            .await
+            .map_err(io::Error::other)?;
         self.log.state.lock().vote = Some(*vote);
         Ok(())
     }
 
     /// When this returns, the entries are readable. They are on disk when `callback` is called.
-    async fn append<I>(&mut self, entries: I, callback: IOFlushed<TypeConfig>) -> Result<(), io::Error>
+    async fn append<I>(
+        &mut self,
+        entries: I,
+        callback: IOFlushed<TypeConfig>,
+    ) -> Result<(), io::Error>
     where
         I: IntoIterator<Item = LogEntry> + OptionalSend,
         I::IntoIter: OptionalSend,
     {
-        self.append_entries(entries.into_iter(), callback).map_err(io::Error::other)
+        self.append_entries(entries.into_iter(), callback)
+            .map_err(io::Error::other)
     }
 
     async fn truncate_after(&mut self, last_log_id: Option<LogId>) -> Result<(), io::Error> {
@@ -149,7 +183,10 @@ impl RaftLogStorage<TypeConfig> for LogStore {
     /// `log::purge::purge`).
     async fn purge(&mut self, log_id: LogId) -> Result<(), io::Error> {
         if self.log.purge_to(log_id) {
-            self.writer.write_ordered(LogChange::Purge { group: self.log.group, upto: log_id });
+            self.writer.write_ordered(LogChange::Purge {
+                group: self.log.group,
+                upto: log_id,
+            });
         }
         Ok(())
     }

@@ -41,7 +41,11 @@ const RECORD_BYTES: u64 = 8 * 1024 * 1024;
 
 pub(crate) enum WriteCompletion {
     /// Marks entries as flushed in the group's cache, then notifies openraft.
-    Appended { log: Arc<Log>, sequence: u64, callback: IOFlushed<TypeConfig> },
+    Appended {
+        log: Arc<Log>,
+        sequence: u64,
+        callback: IOFlushed<TypeConfig>,
+    },
     /// Sends the result to the caller that waits for the write.
     Reply(oneshot::Sender<Result<()>>),
 }
@@ -71,7 +75,10 @@ impl LogWriterStatus {
     }
 
     fn count_record(&self, changes: &[LogChange], size_bytes: u64, sync: bool) {
-        let entries = changes.iter().filter(|change| matches!(change, LogChange::Append { .. })).count();
+        let entries = changes
+            .iter()
+            .filter(|change| matches!(change, LogChange::Append { .. }))
+            .count();
         self.records.fetch_add(1, Ordering::Relaxed);
         self.entries.fetch_add(entries as u64, Ordering::Relaxed);
         self.bytes.fetch_add(size_bytes, Ordering::Relaxed);
@@ -99,9 +106,19 @@ impl LogWriter {
     pub fn start(segments: Arc<SegmentLog>) -> Result<Arc<Self>> {
         let (queue, receiver) = thread::queue();
         let status = Arc::new(LogWriterStatus::default());
-        let thread = DedicatedThread::spawn("log-writer", run(receiver, segments.clone(), status.clone()))
-            .map_err(|error| Error::unavailable(format!("can't start the log writer thread: {error}")))?;
-        Ok(Arc::new(Self { segments, queue, status, thread: Mutex::new(thread) }))
+        let thread = DedicatedThread::spawn(
+            "log-writer",
+            run(receiver, segments.clone(), status.clone()),
+        )
+        .map_err(|error| {
+            Error::unavailable(format!("can't start the log writer thread: {error}"))
+        })?;
+        Ok(Arc::new(Self {
+            segments,
+            queue,
+            status,
+            thread: Mutex::new(thread),
+        }))
     }
 
     pub(crate) fn has_failed(&self) -> bool {
@@ -148,7 +165,8 @@ impl LogWriter {
     }
 
     pub(crate) fn push(&self, changes: Vec<LogChange>, done: Option<WriteCompletion>) {
-        if let Err(WriterMessage::Write(_, Some(done))) = self.queue.send(WriterMessage::Write(changes, done))
+        if let Err(WriterMessage::Write(_, Some(done))) =
+            self.queue.send(WriterMessage::Write(changes, done))
         {
             done.complete(&Err(stopped()));
         }
@@ -174,13 +192,19 @@ impl Drop for LogWriter {
 }
 
 fn stopped() -> Error {
-    Error::unavailable("the log writer has stopped: the node is shutting down or its disk has failed")
+    Error::unavailable(
+        "the log writer has stopped: the node is shutting down or its disk has failed",
+    )
 }
 
 impl WriteCompletion {
     fn complete(self, result: &Result<()>) {
         match self {
-            Self::Appended { log, sequence, callback } => {
+            Self::Appended {
+                log,
+                sequence,
+                callback,
+            } => {
                 if result.is_ok() {
                     log.flushed(sequence);
                 }
@@ -192,7 +216,11 @@ impl WriteCompletion {
     }
 }
 
-async fn run(mut queue: ThreadInbox<WriterMessage>, segments: Arc<SegmentLog>, status: Arc<LogWriterStatus>) {
+async fn run(
+    mut queue: ThreadInbox<WriterMessage>,
+    segments: Arc<SegmentLog>,
+    status: Arc<LogWriterStatus>,
+) {
     while let Some(first @ WriterMessage::Write(..)) = queue.recv().await {
         let mut changes = Vec::new();
         let mut completions = Vec::new();
@@ -203,14 +231,22 @@ async fn run(mut queue: ThreadInbox<WriterMessage>, segments: Arc<SegmentLog>, s
             size_bytes += more.iter().map(payload_bytes).sum::<u64>();
             changes.extend(more);
             completions.extend(done);
-            next = if size_bytes < RECORD_BYTES { queue.try_recv() } else { None };
+            next = if size_bytes < RECORD_BYTES {
+                queue.try_recv()
+            } else {
+                None
+            };
         }
         let sync = !completions.is_empty() && !bugs::on(Bug::AcknowledgeBeforeSync);
         let began = Instant::now();
-        let pending = segments.pending.begin_large(DiskOperation::LogWrite, size_bytes);
+        let pending = segments
+            .pending
+            .begin_large(DiskOperation::LogWrite, size_bytes);
         thread::simulator_delay(DelayCause::Log).await;
         // After a failure, the log rejects all further writes with the same error.
-        let result = segments.write(&changes, sync).map(|bytes| status.count_record(&changes, bytes, sync));
+        let result = segments
+            .write(&changes, sync)
+            .map(|bytes| status.count_record(&changes, bytes, sync));
         drop(pending);
         if sync {
             metrics::histogram!("kvorum_log_sync_duration_seconds").record(began.elapsed());

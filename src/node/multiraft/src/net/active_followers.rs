@@ -38,7 +38,10 @@ struct FollowerState {
 
 impl ActiveFollowers {
     pub fn new(voters: impl Fn() -> Vec<NodeId> + Send + Sync + 'static) -> Self {
-        Self { voters: Box::new(voters), state: Mutex::default() }
+        Self {
+            voters: Box::new(voters),
+            state: Mutex::default(),
+        }
     }
 
     /// Records an acknowledgement, and returns whether its follower is now spare. The follower stays active unless
@@ -46,9 +49,16 @@ impl ActiveFollowers {
     pub(super) fn acknowledge(&self, follower: NodeId, entry: LogId, may_wait: bool) -> bool {
         let voters = (self.voters)();
         let mut state = self.state.lock();
-        state.acknowledged.retain(|node, _| *node != follower && voters.contains(node));
-        let faster = state.acknowledged.values().filter(|other| **other >= entry).count();
-        let is_spare = may_wait && faster >= voters.len() / 2 && entry.index >= state.paused_until_index;
+        state
+            .acknowledged
+            .retain(|node, _| *node != follower && voters.contains(node));
+        let faster = state
+            .acknowledged
+            .values()
+            .filter(|other| **other >= entry)
+            .count();
+        let is_spare =
+            may_wait && faster >= voters.len() / 2 && entry.index >= state.paused_until_index;
         if !is_spare {
             state.acknowledged.insert(follower, entry);
         }
@@ -74,26 +84,43 @@ mod tests {
     }
 
     fn entry(term: u64, index: u64) -> LogId {
-        LogId::new(LeaderId { term, node_id: NodeId(1) }, index)
+        LogId::new(
+            LeaderId {
+                term,
+                node_id: NodeId(1),
+            },
+            index,
+        )
     }
 
     /// Returns the followers that become spare. Each acknowledgement consists of a follower and an index.
     fn spare(followers: &ActiveFollowers, acknowledgements: &[(u64, u64)]) -> Vec<u64> {
-        let is_spare =
-            |(node, index): &&(u64, u64)| followers.acknowledge(NodeId(*node), entry(1, *index), true);
-        acknowledgements.iter().filter(is_spare).map(|(node, _)| *node).collect()
+        let is_spare = |(node, index): &&(u64, u64)| {
+            followers.acknowledge(NodeId(*node), entry(1, *index), true)
+        };
+        acknowledgements
+            .iter()
+            .filter(is_spare)
+            .map(|(node, _)| *node)
+            .collect()
     }
 
     #[test]
     fn only_followers_behind_a_majority_become_spare() {
         assert_eq!(spare(&followers(3), &[(2, 7), (3, 7), (2, 8)]), [3]);
-        assert_eq!(spare(&followers(5), &[(5, 7), (4, 7), (3, 7), (2, 7)]), [3, 2]);
+        assert_eq!(
+            spare(&followers(5), &[(5, 7), (4, 7), (3, 7), (2, 7)]),
+            [3, 2]
+        );
         assert_eq!(spare(&followers(2), &[(2, 7), (2, 7)]), [0; 0]);
     }
 
     #[test]
     fn spare_followers_and_learners_are_not_part_of_the_majority() {
-        assert_eq!(spare(&followers(3), &[(2, 8), (3, 7), (3, 9), (2, 9), (3, 9)]), [3, 2]);
+        assert_eq!(
+            spare(&followers(3), &[(2, 8), (3, 7), (3, 9), (2, 9), (3, 9)]),
+            [3, 2]
+        );
         assert_eq!(spare(&followers(3), &[(9, 7), (2, 7), (9, 7)]), [9]);
     }
 
@@ -108,7 +135,10 @@ mod tests {
     fn all_followers_stay_active_after_a_late_entry() {
         let followers = followers(3);
         followers.pause(7);
-        assert_eq!(spare(&followers, &[(2, 22), (3, 22), (2, 23), (3, 23)]), [3]);
+        assert_eq!(
+            spare(&followers, &[(2, 22), (3, 22), (2, 23), (3, 23)]),
+            [3]
+        );
     }
 
     proptest! {

@@ -17,7 +17,9 @@ use std::time::Duration;
 use openraft::errors::RPCError;
 use openraft::raft::AppendError;
 
-use super::append_stream::{AppendRequest, AppendResult, decode_result, encode, entries_bytes, unreachable};
+use super::append_stream::{
+    AppendRequest, AppendResult, decode_result, encode, entries_bytes, unreachable,
+};
 use crate::disk_budget::SMALL_APPEND_BYTES;
 use crate::transport::PeerConnection;
 use crate::{LogId, TypeConfig, Vote};
@@ -65,8 +67,14 @@ impl LogProber<'_> {
 
     /// Each probe has its own stream, because a rejection ends it.
     async fn probe(&self, vote: Vote, prev_log_id: Option<LogId>) -> AppendResult {
-        let request = AppendRequest { vote, prev_log_id, entries: Vec::new(), leader_commit: None };
-        let opened = tokio::time::timeout(self.stall, self.connection.open_append(self.group.0)).await;
+        let request = AppendRequest {
+            vote,
+            prev_log_id,
+            entries: Vec::new(),
+            leader_commit: None,
+        };
+        let opened =
+            tokio::time::timeout(self.stall, self.connection.open_append(self.group.0)).await;
         let mut call = opened.map_err(unreachable)?.map_err(unreachable)?;
         let mut timer = call.stall_timer(self.stall);
         let exchange = async {
@@ -88,7 +96,10 @@ pub(super) struct SlowStart {
 }
 
 impl SlowStart {
-    pub fn split(&mut self, mut request: AppendRequest) -> impl Iterator<Item = AppendRequest> + use<> {
+    pub fn split(
+        &mut self,
+        mut request: AppendRequest,
+    ) -> impl Iterator<Item = AppendRequest> + use<> {
         let mut pieces = Vec::new();
         while let Some(count) = self.next_piece(&request) {
             let entries: Vec<_> = request.entries.drain(..count).collect();

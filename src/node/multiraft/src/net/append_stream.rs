@@ -34,7 +34,8 @@ const WINDOW_BYTES: usize = 8 * 1024 * 1024;
 /// How long to hold a commit-only request. This delays only follower reads that need the newly committed entry.
 const COMMIT_HOLD: Duration = Duration::from_millis(2);
 
-pub(crate) type AppendResult = Result<openraft::raft::AppendResult<TypeConfig>, RPCError<TypeConfig>>;
+pub(crate) type AppendResult =
+    Result<openraft::raft::AppendResult<TypeConfig>, RPCError<TypeConfig>>;
 pub(super) type AppendRequest = AppendEntriesRequest<TypeConfig>;
 
 struct InFlightRequest {
@@ -60,7 +61,10 @@ impl AppendWindow {
     /// follower is.
     fn oldest_entries(&self) -> Option<SentEntries> {
         let oldest = self.in_flight.front().filter(|_| self.matched)?;
-        Some(SentEntries { last: oldest.last?, mean_bytes: oldest.size_bytes.checked_div(oldest.entries)? })
+        Some(SentEntries {
+            last: oldest.last?,
+            mean_bytes: oldest.size_bytes.checked_div(oldest.entries)?,
+        })
     }
 
     fn is_idle(&self) -> bool {
@@ -76,7 +80,8 @@ impl AppendWindow {
     fn offer(&mut self, request: AppendRequest) -> Option<AppendRequest> {
         // Don't hold any request until the follower has accepted one: openraft may use these requests to find
         // the last matching entry.
-        let only_commits = self.matched && request.entries.is_empty() && request.prev_log_id.is_some();
+        let only_commits =
+            self.matched && request.entries.is_empty() && request.prev_log_id.is_some();
         if only_commits {
             self.held = Some(request);
             return None;
@@ -85,25 +90,44 @@ impl AppendWindow {
         Some(request)
     }
 
-    fn record_sent(&mut self, request: &AppendRequest, size_bytes: usize, permit: Option<BytePermit>) {
+    fn record_sent(
+        &mut self,
+        request: &AppendRequest,
+        size_bytes: usize,
+        permit: Option<BytePermit>,
+    ) {
         let last = last_log_id(request);
         let entries = request.entries.len();
-        self.in_flight.push_back(InFlightRequest { size_bytes, last, entries, _permit: permit });
+        self.in_flight.push_back(InFlightRequest {
+            size_bytes,
+            last,
+            entries,
+            _permit: permit,
+        });
         self.in_flight_bytes += size_bytes;
         let [last_index, commit_index] =
             [last, request.leader_commit.min(last)].map(|id| id.map_or(0, |id| id.index));
-        self.sent = SentPosition { last_index, commit_index };
+        self.sent = SentPosition {
+            last_index,
+            commit_index,
+        };
     }
 
     /// Records a successful response to the oldest request.
     fn record_acknowledged(&mut self) {
         self.matched = true;
-        self.in_flight_bytes -= self.in_flight.pop_front().map_or(0, |answered| answered.size_bytes);
+        self.in_flight_bytes -= self
+            .in_flight
+            .pop_front()
+            .map_or(0, |answered| answered.size_bytes);
     }
 }
 
 fn last_log_id(request: &AppendRequest) -> Option<LogId> {
-    request.entries.last().map_or(request.prev_log_id, |entry| Some(entry.log_id))
+    request
+        .entries
+        .last()
+        .map_or(request.prev_log_id, |entry| Some(entry.log_id))
 }
 
 pub(super) fn entries_bytes(request: &AppendRequest) -> u64 {
@@ -118,7 +142,10 @@ pub(super) fn encode(request: &AppendRequest) -> Bytes {
     body.into()
 }
 
-async fn with_permit(request: AppendRequest, semaphore: &ByteSemaphore) -> (AppendRequest, BytePermit) {
+async fn with_permit(
+    request: AppendRequest,
+    semaphore: &ByteSemaphore,
+) -> (AppendRequest, BytePermit) {
     let permit = semaphore.acquire(entries_bytes(&request)).await;
     (request, permit)
 }
@@ -246,11 +273,17 @@ mod tests {
     type LeaderId = openraft::type_config::alias::LeaderIdOf<TypeConfig>;
 
     fn log_id(index: u64) -> LogId {
-        LogId { leader_id: LeaderId::new(1, NodeId(1)), index }
+        LogId {
+            leader_id: LeaderId::new(1, NodeId(1)),
+            index,
+        }
     }
 
     fn request(prev: u64, entries: u64, commit: u64) -> AppendRequest {
-        let blank = |index| openraft::Entry { log_id: log_id(index), payload: openraft::EntryPayload::Blank };
+        let blank = |index| openraft::Entry {
+            log_id: log_id(index),
+            payload: openraft::EntryPayload::Blank,
+        };
         AppendRequest {
             vote: openraft::type_config::alias::VoteOf::<TypeConfig>::new(1, NodeId(1)),
             prev_log_id: Some(log_id(prev)),
@@ -278,11 +311,14 @@ mod tests {
 
     #[test]
     fn only_entries_after_a_match_can_make_a_follower_spare() {
-        let oldest =
-            [(matched(), 2), (AppendWindow::default(), 2), (matched(), 0)].map(|(mut window, entries)| {
+        let oldest = [(matched(), 2), (AppendWindow::default(), 2), (matched(), 0)].map(
+            |(mut window, entries)| {
                 window.record_sent(&request(1, entries, 1), 10, None);
-                window.oldest_entries().map(|entries| (entries.last.index, entries.mean_bytes))
-            });
+                window
+                    .oldest_entries()
+                    .map(|entries| (entries.last.index, entries.mean_bytes))
+            },
+        );
         assert_eq!(oldest, [Some((3, 5)), None, None]);
     }
 
@@ -309,8 +345,14 @@ mod tests {
         let mut window = matched();
         assert!(send(&mut window, request(1, 2, 1)));
         window.record_acknowledged();
-        assert!(!send(&mut window, request(3, 0, 2)), "openraft has not processed the response yet");
+        assert!(
+            !send(&mut window, request(3, 0, 2)),
+            "openraft has not processed the response yet"
+        );
         assert!(!send(&mut window, request(3, 0, 3)));
-        assert_eq!(window.held.and_then(|held| held.leader_commit), Some(log_id(3)));
+        assert_eq!(
+            window.held.and_then(|held| held.leader_commit),
+            Some(log_id(3))
+        );
     }
 }

@@ -41,7 +41,11 @@ pub struct DuplicateNode {
 
 impl DuplicateNode {
     pub fn new(original: &NodeRecord, copy_addr: &str) -> Self {
-        Self { node: original.id, original_addr: original.grpc_addr.clone(), copy_addr: shortened(copy_addr) }
+        Self {
+            node: original.id,
+            original_addr: original.grpc_addr.clone(),
+            copy_addr: shortened(copy_addr),
+        }
     }
 
     /// The error with which the copy stops.
@@ -78,7 +82,10 @@ pub struct IdentityConflicts {
 
 impl IdentityConflicts {
     pub(crate) fn new(predecessor: Option<ClusterId>) -> Self {
-        Self { predecessor, ..Self::default() }
+        Self {
+            predecessor,
+            ..Self::default()
+        }
     }
 
     /// Records that this node has created a cluster, because it had neither data nor addresses to join.
@@ -95,7 +102,11 @@ impl IdentityConflicts {
 
     /// Returns the last copy that was refused in the past minute.
     pub fn recent_duplicate(&self) -> Option<DuplicateNode> {
-        self.last_copy.lock().clone().filter(|(_, at)| at.elapsed() < COPY_REPORTED_FOR).map(|(copy, _)| copy)
+        self.last_copy
+            .lock()
+            .clone()
+            .filter(|(_, at)| at.elapsed() < COPY_REPORTED_FOR)
+            .map(|(copy, _)| copy)
     }
 
     pub(crate) fn record_own_refusal(&self, error: Error) {
@@ -108,13 +119,22 @@ impl IdentityConflicts {
     }
 
     pub(crate) fn record_foreign_caller(&self, cluster: ClusterId, node: NodeId, address: &str) {
-        let is_established = self.founded.get().is_none_or(|founded| founded.elapsed() > FOUNDING_PERIOD);
+        let is_established = self
+            .founded
+            .get()
+            .is_none_or(|founded| founded.elapsed() > FOUNDING_PERIOD);
         let expires = is_established.then(|| Instant::now() + CALLER_REPORTED_FOR);
         let mut callers = self.callers.lock();
         if let Some(known) = callers.get_mut(&(cluster, node)) {
             known.expires = known.expires.and(expires);
         } else if callers.len() < MAX_CALLERS && Some(cluster) != self.predecessor {
-            callers.insert((cluster, node), ForeignCaller { address: shortened(address), expires });
+            callers.insert(
+                (cluster, node),
+                ForeignCaller {
+                    address: shortened(address),
+                    expires,
+                },
+            );
         }
     }
 
@@ -122,12 +142,21 @@ impl IdentityConflicts {
     pub(crate) fn foreign_callers(&self) -> Option<ForeignCallers> {
         // Every request calls this, and there are hardly ever such callers.
         let mut callers = Some(self.callers.lock()).filter(|callers| !callers.is_empty())?;
-        callers.retain(|_, caller| caller.expires.is_none_or(|expires| Instant::now() < expires));
+        callers.retain(|_, caller| {
+            caller
+                .expires
+                .is_none_or(|expires| Instant::now() < expires)
+        });
         let mut clusters: BTreeMap<ClusterId, Vec<String>> = BTreeMap::new();
         for ((cluster, _), caller) in callers.iter() {
-            clusters.entry(*cluster).or_default().push(caller.address.clone());
+            clusters
+                .entry(*cluster)
+                .or_default()
+                .push(caller.address.clone());
         }
-        let largest = clusters.into_iter().max_by_key(|(_, addresses)| addresses.len());
+        let largest = clusters
+            .into_iter()
+            .max_by_key(|(_, addresses)| addresses.len());
         largest.map(|(cluster, addresses)| ForeignCallers { cluster, addresses })
     }
 }

@@ -28,7 +28,9 @@ impl FrameHandler for GroupRegistry {
         let answer = match (kind, self.env.check_quarantine()) {
             (FrameKind::NodeHeartbeat, _) => Ok(health::answer(&self)),
             (_, Err(quarantine)) => Err(quarantine.into()),
-            (FrameKind::VoteQuery, _) => vote_queries::answer(&self, &body).map_err(HandlerError::Malformed),
+            (FrameKind::VoteQuery, _) => {
+                vote_queries::answer(&self, &body).map_err(HandlerError::Malformed)
+            }
             (FrameKind::Hibernation, _) if self.is_complete() => {
                 hibernation::answer(&self, from, &body).map_err(HandlerError::Malformed)
             }
@@ -48,9 +50,13 @@ impl FrameHandler for GroupRegistry {
         let failure = Arc::new(Mutex::new(None));
         let input = (requests, Arc::clone(&group), Arc::clone(&failure));
         let decoded = futures::stream::unfold(input, |(mut requests, group, failure)| async {
-            let checked = request(&requests.recv().await?, "an append request").and_then(|request| {
-                group.check_append(&request).map(|()| request).map_err(HandlerError::Refused)
-            });
+            let checked =
+                request(&requests.recv().await?, "an append request").and_then(|request| {
+                    group
+                        .check_append(&request)
+                        .map(|()| request)
+                        .map_err(HandlerError::Refused)
+                });
             match checked {
                 Ok(request) => Some((request, (requests, group, failure))),
                 Err(error) => {
@@ -63,20 +69,31 @@ impl FrameHandler for GroupRegistry {
         let probed = Arc::new(OnceLock::new());
         let conflict = Arc::clone(&probed);
         // Only the first request can be a probe. The others follow entries that may not be stored yet.
-        let decoded = decoded.enumerate().map(move |(position, request)| match request.prev_log_id {
-            Some(id) if position == 0 && replica.has_other_entry(id) => {
-                beyond_log(request, *probed.get_or_init(|| id))
-            }
-            _ => request,
-        });
-        let answers = group.core().raft.stream_append(decoded).map(move |mut answer| {
-            match (&mut answer, conflict.get()) {
-                (Ok(Ok(_)), _) => group.receive_from_leader(),
-                (Ok(Err(AppendError::Conflict { log_id, .. })), Some(probed)) => *log_id = *probed,
-                _ => {}
-            }
-            answer.map(|result| Bytes::from(encode_response(result))).map_err(stopped)
-        });
+        let decoded =
+            decoded
+                .enumerate()
+                .map(move |(position, request)| match request.prev_log_id {
+                    Some(id) if position == 0 && replica.has_other_entry(id) => {
+                        beyond_log(request, *probed.get_or_init(|| id))
+                    }
+                    _ => request,
+                });
+        let answers = group
+            .core()
+            .raft
+            .stream_append(decoded)
+            .map(move |mut answer| {
+                match (&mut answer, conflict.get()) {
+                    (Ok(Ok(_)), _) => group.receive_from_leader(),
+                    (Ok(Err(AppendError::Conflict { log_id, .. })), Some(probed)) => {
+                        *log_id = *probed
+                    }
+                    _ => {}
+                }
+                answer
+                    .map(|result| Bytes::from(encode_response(result)))
+                    .map_err(stopped)
+            });
         let end = futures::stream::once(async move { failure.lock().take() })
             .filter_map(|error| futures::future::ready(error.map(Err)));
         answers.chain(end).boxed()
@@ -88,7 +105,15 @@ impl FrameHandler for GroupRegistry {
 /// openraft truncates the log at each conflict while a leader searches for the last common entry. If the search then
 /// reveals a fork, these entries were the only copies of acknowledged writes. Raft must still see a request, because
 /// the leader takes each answer as a sign that this replica follows it.
-fn beyond_log(request: AppendEntriesRequest<TypeConfig>, probed: LogId) -> AppendEntriesRequest<TypeConfig> {
+fn beyond_log(
+    request: AppendEntriesRequest<TypeConfig>,
+    probed: LogId,
+) -> AppendEntriesRequest<TypeConfig> {
     let prev_log_id = Some(LogId::new(probed.leader_id, u64::MAX / 2));
-    AppendEntriesRequest { vote: request.vote, prev_log_id, entries: Vec::new(), leader_commit: None }
+    AppendEntriesRequest {
+        vote: request.vote,
+        prev_log_id,
+        entries: Vec::new(),
+        leader_commit: None,
+    }
 }

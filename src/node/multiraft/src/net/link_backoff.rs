@@ -21,7 +21,9 @@ pub(super) struct LinkBackoff {
 
 impl LinkBackoff {
     pub fn range_bytes(self, usual_bytes: u64) -> u64 {
-        (usual_bytes >> self.level).max(MIN_RANGE_BYTES).min(usual_bytes)
+        (usual_bytes >> self.level)
+            .max(MIN_RANGE_BYTES)
+            .min(usual_bytes)
     }
 
     pub fn timeout(self, usual: Duration) -> Duration {
@@ -29,14 +31,20 @@ impl LinkBackoff {
     }
 
     pub fn record_interruption(&mut self) {
-        *self = Self { level: MAX_LEVEL.min(self.level + 1), quick_ranges: 0 };
+        *self = Self {
+            level: MAX_LEVEL.min(self.level + 1),
+            quick_ranges: 0,
+        };
     }
 
     /// A range is quick if one of twice the size would arrive within half the timeout.
     pub fn record_range(&mut self, took: Duration, usual_timeout: Duration) {
         self.quick_ranges += u32::from(took * 4 < self.timeout(usual_timeout));
         if self.quick_ranges == QUICK_RANGES {
-            *self = Self { level: self.level.saturating_sub(1), quick_ranges: 0 };
+            *self = Self {
+                level: self.level.saturating_sub(1),
+                quick_ranges: 0,
+            };
         }
     }
 }

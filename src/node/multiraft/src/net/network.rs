@@ -9,8 +9,8 @@ use openraft::base::{BoxFuture, BoxStream};
 use openraft::errors::{RPCError, ReplicationClosed, StreamingError, Timeout, Unreachable};
 use openraft::impls::EmptyNode;
 use openraft::network::{
-    Backoff, NetAppend, NetBackoff, NetSnapshot, NetStreamAppend, NetTransferLeader, NetVote, RPCOption,
-    stream_append_sequential,
+    Backoff, NetAppend, NetBackoff, NetSnapshot, NetStreamAppend, NetTransferLeader, NetVote,
+    RPCOption, stream_append_sequential,
 };
 use openraft::raft::{
     AppendEntriesRequest, AppendError, SnapshotResponse, StreamAppendResult, TransferLeaderRequest,
@@ -45,7 +45,13 @@ pub(crate) struct NetworkFactory {
 impl NetworkFactory {
     fn peer_network(&self, target: NodeId, heartbeat: bool) -> PeerNetwork {
         let link = self.transport.link(target);
-        PeerNetwork { local: self.clone(), link, target, heartbeat, last_conflict: None }
+        PeerNetwork {
+            local: self.clone(),
+            link,
+            target,
+            heartbeat,
+            last_conflict: None,
+        }
     }
 }
 
@@ -81,18 +87,41 @@ impl PeerNetwork {
         action: RPCTypes,
     ) -> Result<A, RPCError<TypeConfig>> {
         // On a busy link, the reply to a heartbeat can take longer than its interval. It still shows that the node is alive.
-        let timeout =
-            if self.heartbeat { self.local.transport.timing.election_min } else { option.soft_ttl() };
+        let timeout = if self.heartbeat {
+            self.local.transport.timing.election_min
+        } else {
+            option.soft_ttl()
+        };
         let body = Bytes::from(codec::encode_message(request));
-        match self.local.transport.call(self.target, kind, self.local.group.0, body, timeout).await {
+        match self
+            .local
+            .transport
+            .call(self.target, kind, self.local.group.0, body, timeout)
+            .await
+        {
             // The handshake for this very call may have shown that the node must not be elected.
-            Ok(_) if self.local.transport.identity.rollback_detector.damage.is_quarantined() => {
+            Ok(_)
+                if self
+                    .local
+                    .transport
+                    .identity
+                    .rollback_detector
+                    .damage
+                    .is_quarantined() =>
+            {
                 Err(unreachable("this node has damaged data"))
             }
-            Ok(answer) => codec::decode_message(&answer, "a response from another node").map_err(unreachable),
+            Ok(answer) => {
+                codec::decode_message(&answer, "a response from another node").map_err(unreachable)
+            }
             Err(CallError::Timeout { timeout, .. }) => {
                 let id = self.local.transport.identity.node.id;
-                Err(RPCError::Timeout(Timeout { action, id, target: self.target, timeout }))
+                Err(RPCError::Timeout(Timeout {
+                    action,
+                    id,
+                    target: self.target,
+                    timeout,
+                }))
             }
             Err(error) => Err(unreachable(error)),
         }
@@ -105,8 +134,14 @@ impl NetAppend<TypeConfig> for PeerNetwork {
         request: AppendEntriesRequest<TypeConfig>,
         option: RPCOption,
     ) -> AppendResult {
-        let response: StreamAppendResult<TypeConfig> =
-            self.call(FrameKind::Append, &request, &option, RPCTypes::AppendEntries).await?;
+        let response: StreamAppendResult<TypeConfig> = self
+            .call(
+                FrameKind::Append,
+                &request,
+                &option,
+                RPCTypes::AppendEntries,
+            )
+            .await?;
         Ok(response.map_err(Into::into))
     }
 }
@@ -124,7 +159,8 @@ impl NetStreamAppend<TypeConfig> for PeerNetwork {
             return stream_append_sequential(self, input, option);
         }
         Box::pin(async move {
-            let answers: BoxStream<'s, AppendResult> = Box::pin(self.connect_and_append(input, option));
+            let answers: BoxStream<'s, AppendResult> =
+                Box::pin(self.connect_and_append(input, option));
             Ok(answers)
         })
     }
@@ -175,7 +211,10 @@ impl PeerNetwork {
     /// If a follower has lost an acknowledged entry, openraft repeats the same request without a pause. It also sends
     /// no heartbeat while it gets responses, but only a heartbeat tells the follower about its loss.
     async fn delay_repeated_conflict(&mut self, answer: &AppendResult, delay: Duration) {
-        let Ok(Err(AppendError::Conflict { log_id: missing, .. })) = answer else {
+        let Ok(Err(AppendError::Conflict {
+            log_id: missing, ..
+        })) = answer
+        else {
             self.last_conflict = None;
             return;
         };
@@ -191,7 +230,8 @@ impl NetVote<TypeConfig> for PeerNetwork {
         request: VoteRequest<TypeConfig>,
         option: RPCOption,
     ) -> Result<VoteResponse<TypeConfig>, RPCError<TypeConfig>> {
-        self.call(FrameKind::Vote, &request, &option, RPCTypes::Vote).await
+        self.call(FrameKind::Vote, &request, &option, RPCTypes::Vote)
+            .await
     }
 
     async fn pre_vote(
@@ -199,7 +239,8 @@ impl NetVote<TypeConfig> for PeerNetwork {
         request: VoteRequest<TypeConfig>,
         option: RPCOption,
     ) -> Result<VoteResponse<TypeConfig>, RPCError<TypeConfig>> {
-        self.call(FrameKind::PreVote, &request, &option, RPCTypes::Vote).await
+        self.call(FrameKind::PreVote, &request, &option, RPCTypes::Vote)
+            .await
     }
 }
 
@@ -209,7 +250,13 @@ impl NetTransferLeader<TypeConfig> for PeerNetwork {
         request: TransferLeaderRequest<TypeConfig>,
         option: RPCOption,
     ) -> Result<TransferLeaderResponse<TypeConfig>, RPCError<TypeConfig>> {
-        self.call(FrameKind::TransferLeader, &request, &option, RPCTypes::TransferLeader).await
+        self.call(
+            FrameKind::TransferLeader,
+            &request,
+            &option,
+            RPCTypes::TransferLeader,
+        )
+        .await
     }
 }
 
@@ -240,6 +287,8 @@ impl NetBackoff<TypeConfig> for PeerNetwork {
         // The transport already waits before it reconnects to a node. This backoff only prevents a replica
         // from sending requests to an unreachable node in a busy loop.
         let mut backoff = kvorum_pacing::Backoff::from_millis(50, 400);
-        Some(Backoff::new(std::iter::repeat_with(move || backoff.next_delay())))
+        Some(Backoff::new(std::iter::repeat_with(move || {
+            backoff.next_delay()
+        })))
     }
 }

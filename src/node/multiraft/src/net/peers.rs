@@ -56,10 +56,15 @@ impl AddressBook {
     pub fn open(engine: SharedEngine, node_id: NodeId, known: &[NodeRecord]) -> Result<Self> {
         let StoredPeers(records) =
             keys::read_node_record(&*engine, ADDRESS_BOOK, "the address book")?.unwrap_or_default();
-        let records = records.into_iter().map(|record| (record.id, record)).collect();
+        let records = records
+            .into_iter()
+            .map(|record| (record.id, record))
+            .collect();
         let RemovedPeers(removed) =
-            keys::read_node_record(&*engine, REMOVED, "the list of removed nodes")?.unwrap_or_default();
-        let predecessor = keys::read_node_record(&*engine, PREDECESSOR, "the id of the previous cluster")?;
+            keys::read_node_record(&*engine, REMOVED, "the list of removed nodes")?
+                .unwrap_or_default();
+        let predecessor =
+            keys::read_node_record(&*engine, PREDECESSOR, "the id of the previous cluster")?;
         let records = RwLock::new(records);
         let removed = RwLock::new(removed);
         let book = Self {
@@ -72,7 +77,8 @@ impl AddressBook {
             identity_conflicts: IdentityConflicts::new(predecessor),
         };
         for record in known {
-            if record.id != node_id && book.get(record.id).is_none() && !book.is_removed(record.id) {
+            if record.id != node_id && book.get(record.id).is_none() && !book.is_removed(record.id)
+            {
                 book.learn(record)?;
             }
         }
@@ -113,7 +119,10 @@ impl AddressBook {
 
     /// Makes the next attempt to connect to a known peer use `address`.
     pub fn suggest(&self, node: NodeId, address: String) {
-        if self.get(node).is_some_and(|known| known.grpc_addr != address) {
+        if self
+            .get(node)
+            .is_some_and(|known| known.grpc_addr != address)
+        {
             self.suggestions.lock().insert(node, address);
         }
     }
@@ -137,7 +146,12 @@ impl AddressBook {
     ///
     /// Errors of the engine.
     pub fn set_own_address(&self, address: &str) -> Result<()> {
-        keys::write_node_record(&*self.engine, OWN_ADDRESS, &address.to_owned(), Durability::Synced)
+        keys::write_node_record(
+            &*self.engine,
+            OWN_ADDRESS,
+            &address.to_owned(),
+            Durability::Synced,
+        )
     }
 
     /// Deletes the addresses of all peers. Blocks until the change is synced.
@@ -164,8 +178,11 @@ impl AddressBook {
     ///
     /// Errors of the engine.
     pub fn forget(&self, nodes: &[NodeId]) -> Result<Vec<NodeId>> {
-        let new: Vec<NodeId> =
-            nodes.iter().copied().filter(|node| *node != self.node_id && !self.is_removed(*node)).collect();
+        let new: Vec<NodeId> = nodes
+            .iter()
+            .copied()
+            .filter(|node| *node != self.node_id && !self.is_removed(*node))
+            .collect();
         if new.is_empty() {
             return Ok(new);
         }
@@ -174,7 +191,11 @@ impl AddressBook {
         book.retain(|node, _| !new.contains(node));
         let all: BTreeSet<NodeId> = self.removed.read().iter().chain(&new).copied().collect();
         let mut batch = WriteBatch::new();
-        keys::put_node_record(&mut batch, ADDRESS_BOOK, &StoredPeers(book.values().cloned().collect()));
+        keys::put_node_record(
+            &mut batch,
+            ADDRESS_BOOK,
+            &StoredPeers(book.values().cloned().collect()),
+        );
         keys::put_node_record(&mut batch, REMOVED, &RemovedPeers(all.clone()));
         self.engine.write(batch, Durability::Synced)?;
         *self.removed.write() = all;
@@ -223,11 +244,20 @@ impl AddressBook {
         let moved = book.get(&record.id).is_none_or(|known| {
             (&known.grpc_addr, &known.http_addr) != (&record.grpc_addr, &record.http_addr)
         });
-        let durability = if moved { Durability::Synced } else { Durability::Buffered };
+        let durability = if moved {
+            Durability::Synced
+        } else {
+            Durability::Buffered
+        };
         // If a member takes over the address of another member, that member has moved, too. Only a new node at a
         // known address is a sign that a node was wiped.
-        if book.get(&record.id).is_some_and(|known| known.grpc_addr != record.grpc_addr) {
-            book.values_mut().filter(|other| other.grpc_addr == record.grpc_addr).for_each(forget_address);
+        if book
+            .get(&record.id)
+            .is_some_and(|known| known.grpc_addr != record.grpc_addr)
+        {
+            book.values_mut()
+                .filter(|other| other.grpc_addr == record.grpc_addr)
+                .for_each(forget_address);
         }
         book.insert(record.id, record.clone());
         self.store(book, durability)
@@ -270,7 +300,8 @@ mod tests {
     #[test]
     fn only_a_new_node_shares_the_address_of_another_one() {
         let peers = [peer(2, "b:1"), peer(3, "c:1")];
-        let book = AddressBook::open(Arc::new(MemoryEngine::new()), NodeId(1), &peers).expect("opens");
+        let book =
+            AddressBook::open(Arc::new(MemoryEngine::new()), NodeId(1), &peers).expect("opens");
         book.learn(&peer(3, "b:1")).expect("learns");
         book.learn(&peer(4, "b:1")).expect("learns");
         assert_eq!(book.all(), [peer(2, ""), peer(3, "b:1"), peer(4, "b:1")]);
@@ -278,15 +309,28 @@ mod tests {
 
     #[test]
     fn callers_from_another_cluster_must_outnumber_three_or_more_members() {
-        for (members, callers, is_detected) in
-            [(1, 0, false), (1, 1, true), (2, 1, true), (3, 3, false), (3, 4, true)]
-        {
+        for (members, callers, is_detected) in [
+            (1, 0, false),
+            (1, 1, true),
+            (2, 1, true),
+            (3, 3, false),
+            (3, 4, true),
+        ] {
             let peers: Vec<_> = (2..=members).map(|id| peer(id, "a:1")).collect();
-            let book = AddressBook::open(Arc::new(MemoryEngine::new()), NodeId(1), &peers).expect("opens");
+            let book =
+                AddressBook::open(Arc::new(MemoryEngine::new()), NodeId(1), &peers).expect("opens");
             for caller in (1..=callers).chain(1..=callers) {
-                book.identity_conflicts().record_foreign_caller(ClusterId(9), NodeId(caller), "b:1");
+                book.identity_conflicts().record_foreign_caller(
+                    ClusterId(9),
+                    NodeId(caller),
+                    "b:1",
+                );
             }
-            assert_eq!(book.foreign_cluster().is_some(), is_detected, "{members} members, {callers} callers");
+            assert_eq!(
+                book.foreign_cluster().is_some(),
+                is_detected,
+                "{members} members, {callers} callers"
+            );
         }
     }
 
@@ -309,19 +353,43 @@ mod tests {
         };
         assert_eq!(syncs(&first), 1, "a new store");
         assert_eq!(syncs(&first), 0, "known already");
-        assert_eq!(syncs(&NodeRecord { grpc_addr: "b:1".into(), ..first.clone() }), 1, "a new address");
-        let newer = NodeRecord { grpc_addr: "b:1".into(), version: "2".into(), ..first.clone() };
+        assert_eq!(
+            syncs(&NodeRecord {
+                grpc_addr: "b:1".into(),
+                ..first.clone()
+            }),
+            1,
+            "a new address"
+        );
+        let newer = NodeRecord {
+            grpc_addr: "b:1".into(),
+            version: "2".into(),
+            ..first.clone()
+        };
         assert_eq!(syncs(&newer), 0, "only another version");
-        let wiped = NodeRecord { store: StoreId(8), ..newer.clone() };
-        assert_eq!(book.learn(&wiped).expect_err("wiped").kind, ErrorKind::Denied);
+        let wiped = NodeRecord {
+            store: StoreId(8),
+            ..newer.clone()
+        };
+        assert_eq!(
+            book.learn(&wiped).expect_err("wiped").kind,
+            ErrorKind::Denied
+        );
         let again = AddressBook::open(engine.clone(), NodeId(1), &[]).expect("opens");
         assert_eq!(again.all(), std::slice::from_ref(&newer));
 
-        assert_eq!(again.forget(&[NodeId(1), NodeId(2)]).expect("forgets"), [NodeId(2)], "never itself");
+        assert_eq!(
+            again.forget(&[NodeId(1), NodeId(2)]).expect("forgets"),
+            [NodeId(2)],
+            "never itself"
+        );
         assert_eq!(again.forget(&[NodeId(2)]).expect("forgets"), []);
-        let again =
-            AddressBook::open(engine.clone(), NodeId(1), std::slice::from_ref(&newer)).expect("opens");
+        let again = AddressBook::open(engine.clone(), NodeId(1), std::slice::from_ref(&newer))
+            .expect("opens");
         assert_eq!(again.all(), []);
-        assert_eq!(again.learn(&newer).expect_err("removed").kind, ErrorKind::Denied);
+        assert_eq!(
+            again.learn(&newer).expect_err("removed").kind,
+            ErrorKind::Denied
+        );
     }
 }

@@ -83,26 +83,40 @@ impl SpareLimits {
 impl LogPositions {
     /// Records that a follower has acknowledged entries. If it is now spare, returns the limits of its next batch. Don't
     /// call this again until that batch has ended.
-    pub(super) fn next_batch(&self, follower: NodeId, acknowledged: SentEntries) -> Option<SpareLimits> {
+    pub(super) fn next_batch(
+        &self,
+        follower: NodeId,
+        acknowledged: SentEntries,
+    ) -> Option<SpareLimits> {
         let limits = SpareLimits::new(acknowledged.mean_bytes);
         let applied_index = self.applied.borrow().index;
         // With an index, readers need every other entry.
         let is_needed = *self.needed_index.borrow() >= applied_index.saturating_sub(1);
         let may_wait = !is_needed && limits.entries > 1;
-        self.followers.acknowledge(follower, acknowledged.last, may_wait).then_some(limits)
+        self.followers
+            .acknowledge(follower, acknowledged.last, may_wait)
+            .then_some(limits)
     }
 
     /// Waits until a spare follower must get its next request.
     pub(super) async fn end_of_batch(&self, limits: SpareLimits, sent: SentPosition) {
-        let Self { mut last_index, mut applied, mut needed_index, followers } = self.clone();
+        let Self {
+            mut last_index,
+            mut applied,
+            mut needed_index,
+            followers,
+        } = self.clone();
         let late_entry = async {
             for index in (sent.last_index + 1..).take(limits.entries) {
                 if last_index.wait_for(|last| *last >= index).await.is_err() {
                     return;
                 }
-                if timeout(limits.hedge_delay, applied.wait_for(|applied| applied.index >= index))
-                    .await
-                    .is_err()
+                if timeout(
+                    limits.hedge_delay,
+                    applied.wait_for(|applied| applied.index >= index),
+                )
+                .await
+                .is_err()
                 {
                     return followers.pause(index);
                 }
@@ -122,23 +136,40 @@ mod tests {
     use super::*;
     use kvorum_raft_log::entry::LeaderId;
 
-    const SENT: SentPosition = SentPosition { last_index: 10, commit_index: 9 };
+    const SENT: SentPosition = SentPosition {
+        last_index: 10,
+        commit_index: 9,
+    };
 
     /// Also returns the senders, which keep the channels open.
     fn positions(last: u64, applied: u64, needed: u64) -> (LogPositions, impl Sized) {
-        let applied = watch::channel(ApplyProgress { index: applied, ..ApplyProgress::default() });
+        let applied = watch::channel(ApplyProgress {
+            index: applied,
+            ..ApplyProgress::default()
+        });
         let last = watch::channel(last);
         let needed = watch::channel(needed);
         let followers = Arc::new(ActiveFollowers::new(|| [1, 2, 3].map(NodeId).to_vec()));
         (
-            LogPositions { last_index: last.1, applied: applied.1, needed_index: needed.1, followers },
+            LogPositions {
+                last_index: last.1,
+                applied: applied.1,
+                needed_index: needed.1,
+                followers,
+            },
             (last.0, applied.0, needed.0),
         )
     }
 
     /// Lets both followers acknowledge an entry. Returns whether the second one is then spare.
     fn is_second_spare(positions: &LogPositions, index: u64, mean_bytes: usize) -> bool {
-        let last = LogId::new(LeaderId { term: 1, node_id: NodeId(1) }, index);
+        let last = LogId::new(
+            LeaderId {
+                term: 1,
+                node_id: NodeId(1),
+            },
+            index,
+        );
         let [first, second] =
             [2, 3].map(|node| positions.next_batch(NodeId(node), SentEntries { last, mean_bytes }));
         assert!(first.is_none());
@@ -147,9 +178,13 @@ mod tests {
 
     #[test]
     fn a_follower_is_spare_before_the_commit_unless_entries_are_needed_or_too_large_for_a_batch() {
-        let is_spare =
-            |(needed, kib): (u64, usize)| is_second_spare(&positions(10, 9, needed).0, 10, kib * 1024);
-        assert_eq!([(7, 0), (7, 256), (7, 257), (8, 0)].map(is_spare), [true, true, false, false]);
+        let is_spare = |(needed, kib): (u64, usize)| {
+            is_second_spare(&positions(10, 9, needed).0, 10, kib * 1024)
+        };
+        assert_eq!(
+            [(7, 0), (7, 256), (7, 257), (8, 0)].map(is_spare),
+            [true, true, false, false]
+        );
     }
 
     #[tokio::test(start_paused = true)]
@@ -166,9 +201,18 @@ mod tests {
         ] {
             let (positions, _senders) = positions(last, applied, needed);
             let began = Instant::now();
-            positions.end_of_batch(SpareLimits::new(entry_kib * 1024), SENT).await;
-            let actual = (began.elapsed().as_millis(), !is_second_spare(&positions, last, 0));
-            assert_eq!(actual, (expected_ms, stays_active), "{last}, {applied}, {needed}, {entry_kib} KiB");
+            positions
+                .end_of_batch(SpareLimits::new(entry_kib * 1024), SENT)
+                .await;
+            let actual = (
+                began.elapsed().as_millis(),
+                !is_second_spare(&positions, last, 0),
+            );
+            assert_eq!(
+                actual,
+                (expected_ms, stays_active),
+                "{last}, {applied}, {needed}, {entry_kib} KiB"
+            );
         }
     }
 }

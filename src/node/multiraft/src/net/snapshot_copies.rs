@@ -66,9 +66,14 @@ impl ReplicaCopy {
         let timing = &group.env.timing;
         let mut state = self.state.lock();
         let to = state.progress.to;
-        let replicated = core.metrics().replication.and_then(|nodes| nodes.get(&to).copied().flatten());
+        let replicated = core
+            .metrics()
+            .replication
+            .and_then(|nodes| nodes.get(&to).copied().flatten());
         if state.advanced.is_some()
-            && let Some(index) = replicated.map(|id| id.index).filter(|index| *index > state.kept_after)
+            && let Some(index) = replicated
+                .map(|id| id.index)
+                .filter(|index| *index > state.kept_after)
         {
             state.kept_after = index;
             // A purge would keep a smaller backlog anyway.
@@ -106,8 +111,17 @@ impl ReplicaCopies {
             total_bytes: 0,
             remaining_ms: None,
         };
-        let state = Mutex::new(CopyState { progress, size_bytes: 0, advanced: None, kept_after });
-        let copy = Arc::new(ReplicaCopy { group, state, overtaken: CancellationToken::new() });
+        let state = Mutex::new(CopyState {
+            progress,
+            size_bytes: 0,
+            advanced: None,
+            kept_after,
+        });
+        let copy = Arc::new(ReplicaCopy {
+            group,
+            state,
+            overtaken: CancellationToken::new(),
+        });
         let mut copies = self.0.lock();
         copies.retain(is_needed);
         copies.push(Arc::clone(&copy));
@@ -117,14 +131,23 @@ impl ReplicaCopies {
     /// Returns the highest index up to which the log of a group may be purged, or `None` if there is no limit.
     pub fn purge_limit(&self, group: &Group) -> Option<u64> {
         let copies = self.0.lock();
-        let needed = copies.iter().filter(|copy| copy.group == group.id() && is_needed(copy));
+        let needed = copies
+            .iter()
+            .filter(|copy| copy.group == group.id() && is_needed(copy));
         needed.filter_map(|copy| copy.purge_limit(group)).min()
     }
 
     /// Gives up the copies of a group that keep more than `max_bytes` of its log.
     pub fn release_log(&self, group: &Group, max_bytes: u64) {
-        for copy in self.0.lock().iter().filter(|copy| copy.group == group.id() && is_needed(copy)) {
-            let kept_bytes = copy.purge_limit(group).map_or(0, |index| group.core().log.bytes_after(index));
+        for copy in self
+            .0
+            .lock()
+            .iter()
+            .filter(|copy| copy.group == group.id() && is_needed(copy))
+        {
+            let kept_bytes = copy
+                .purge_limit(group)
+                .map_or(0, |index| group.core().log.bytes_after(index));
             if kept_bytes > max_bytes {
                 tracing::warn!(
                     shard = %copy.group, kept_bytes,
@@ -138,13 +161,19 @@ impl ReplicaCopies {
     /// Returns the progress of a group's running transfers.
     pub fn progress(&self, group: ShardId) -> Vec<CopyProgress> {
         let copies = self.0.lock();
-        let running = copies.iter().filter(|copy| copy.group == group && Arc::strong_count(*copy) > 1);
+        let running = copies
+            .iter()
+            .filter(|copy| copy.group == group && Arc::strong_count(*copy) > 1);
         running.map(|copy| copy.state.lock().progress).collect()
     }
 }
 
 fn is_needed(copy: &Arc<ReplicaCopy>) -> bool {
     let is_running = Arc::strong_count(copy) > 1;
-    let is_catching_up = copy.state.lock().advanced.is_some_and(|at| at.elapsed() < KEEP_LOG_AFTER);
+    let is_catching_up = copy
+        .state
+        .lock()
+        .advanced
+        .is_some_and(|at| at.elapsed() < KEEP_LOG_AFTER);
     (is_running || is_catching_up) && !copy.overtaken.is_cancelled()
 }

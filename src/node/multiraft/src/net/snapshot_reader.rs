@@ -35,8 +35,12 @@ impl SnapshotReader {
         // A result can't be delivered if the transfer has been cancelled.
         thread::spawn_blocking_future(move || async move {
             let _permit = permit;
-            let snapshot = source.check_includes(to).and_then(|()| source.open(Some(under)));
-            let head = snapshot.as_ref().map(|snapshot| (snapshot.applied.clone(), snapshot.spans.clone()));
+            let snapshot = source
+                .check_includes(to)
+                .and_then(|()| source.open(Some(under)));
+            let head = snapshot
+                .as_ref()
+                .map(|snapshot| (snapshot.applied.clone(), snapshot.spans.clone()));
             let _ = announce.send(head.map_err(Error::clone));
             let Ok(snapshot) = snapshot else { return };
             while let Some(job) = waiting.recv().await {
@@ -48,13 +52,24 @@ impl SnapshotReader {
     }
 
     /// Reads one chunk; see [`SnapshotSpans::read`].
-    pub async fn read(&self, start: RowPosition, end: RowPosition, max_bytes: u64) -> Result<RowChunk> {
+    pub async fn read(
+        &self,
+        start: RowPosition,
+        end: RowPosition,
+        max_bytes: u64,
+    ) -> Result<RowChunk> {
         let max_bytes = max_bytes.min(tunable("snapshot_chunk_bytes", CHUNK_BYTES));
-        self.run(move |snapshot| snapshot.spans.read(&*snapshot.view, &start, &end, max_bytes)).await
+        self.run(move |snapshot| {
+            snapshot
+                .spans
+                .read(&*snapshot.view, &start, &end, max_bytes)
+        })
+        .await
     }
 
     pub async fn summarize(&self, bounds: RangeBounds) -> Result<RangeSummary> {
-        self.run(move |snapshot| RangeSummary::read(&snapshot.spans, &*snapshot.view, bounds)).await
+        self.run(move |snapshot| RangeSummary::read(&snapshot.spans, &*snapshot.view, bounds))
+            .await
     }
 
     async fn run<T: Send + 'static>(

@@ -47,7 +47,11 @@ pub(crate) struct IncomingCopy {
 
 impl IncomingCopy {
     pub fn new(applied_index: u64) -> Self {
-        Self { kept: KeptRanges::default(), called_at: Instant::now(), applied_index }
+        Self {
+            kept: KeptRanges::default(),
+            called_at: Instant::now(),
+            applied_index,
+        }
     }
 
     fn record_call(&mut self, applied_index: u64) {
@@ -63,7 +67,10 @@ impl IncomingCopy {
 
 /// Verifies the cluster and the destination node in the header.
 pub fn check(identity: &LocalIdentity, head: &v1::SnapshotHead) -> Result<(), Status> {
-    let cluster: ClusterId = head.cluster_id.parse().map_err(|error: Error| refusal(&error))?;
+    let cluster: ClusterId = head
+        .cluster_id
+        .parse()
+        .map_err(|error: Error| refusal(&error))?;
     if cluster != identity.cluster {
         let own = identity.cluster;
         return Err(Status::permission_denied(format!(
@@ -95,33 +102,59 @@ pub async fn receive(
     mut chunks: Streaming<v1::SnapshotChunk>,
     is_disk_full: bool,
 ) -> Result<v1::SnapshotReply, Status> {
-    let vote: Vote = codec::decode_message(&head.vote, "the vote of a snapshot").map_err(aborted)?;
-    let applied: AppliedRecord = codec::decode(&head.meta, "the header of a snapshot").map_err(aborted)?;
+    let vote: Vote =
+        codec::decode_message(&head.vote, "the vote of a snapshot").map_err(aborted)?;
+    let applied: AppliedRecord =
+        codec::decode(&head.meta, "the header of a snapshot").map_err(aborted)?;
     let request: SnapshotRequest =
         codec::decode_message(&head.request, "the request of a snapshot").map_err(aborted)?;
     let shard = group.id();
     check_group(shard, &applied).map_err(aborted)?;
-    if !matches!(request, SnapshotRequest::Range { .. }) && next_chunk(&group, &mut chunks).await?.is_some() {
-        return Err(Status::aborted("only a range of a snapshot can have several chunks"));
+    if !matches!(request, SnapshotRequest::Range { .. })
+        && next_chunk(&group, &mut chunks).await?.is_some()
+    {
+        return Err(Status::aborted(
+            "only a range of a snapshot can have several chunks",
+        ));
     }
     let Some(lock) = group.env.rows.receiving.try_lock(shard) else {
-        return Err(Status::resource_exhausted(format!("shard {shard} is already receiving a snapshot")));
+        return Err(Status::resource_exhausted(format!(
+            "shard {shard} is already receiving a snapshot"
+        )));
     };
-    group.incoming_copy.lock().record_call(group.applied_index());
-    let call = SnapshotCall { group, applied, lock };
+    group
+        .incoming_copy
+        .lock()
+        .record_call(group.applied_index());
+    let call = SnapshotCall {
+        group,
+        applied,
+        lock,
+    };
     let body = match request {
-        SnapshotRequest::Offer { start, remaining_bytes } => {
+        SnapshotRequest::Offer {
+            start,
+            remaining_bytes,
+        } => {
             let offer = move || call.offer(&start, remaining_bytes, is_disk_full);
-            codec::encode_message(&task::run_blocking("listing staged ranges", offer).await.map_err(aborted)?)
+            codec::encode_message(
+                &task::run_blocking("listing staged ranges", offer)
+                    .await
+                    .map_err(aborted)?,
+            )
         }
         SnapshotRequest::Compare(range) => {
-            let compared = task::run_blocking("comparing a range", move || call.compare(&range)).await;
+            let compared =
+                task::run_blocking("comparing a range", move || call.compare(&range)).await;
             codec::encode_message(&compared.unwrap_or_else(|error| {
                 tracing::warn!(%shard, %error, "can't compare a range of a snapshot; requesting all of its rows");
                 CompareReply::BlockHashes(Vec::new())
             }))
         }
-        SnapshotRequest::Range { remaining_bytes, reused } => {
+        SnapshotRequest::Range {
+            remaining_bytes,
+            reused,
+        } => {
             call.receive_range(chunks, remaining_bytes, reused).await?;
             Vec::new()
         }
@@ -135,9 +168,15 @@ async fn next_chunk(
     chunks: &mut Streaming<v1::SnapshotChunk>,
 ) -> Result<Option<v1::SnapshotChunk>, Status> {
     // A chunk can take long on a slow link. Pings detect a dead sender.
-    match group.closing.run_until_cancelled(tokio::time::timeout(MAX_TIMEOUT, chunks.message())).await {
+    match group
+        .closing
+        .run_until_cancelled(tokio::time::timeout(MAX_TIMEOUT, chunks.message()))
+        .await
+    {
         Some(Ok(chunk)) => chunk,
-        Some(Err(_)) => Err(Status::deadline_exceeded(format!("no chunk received for {MAX_TIMEOUT:?}"))),
+        Some(Err(_)) => Err(Status::deadline_exceeded(format!(
+            "no chunk received for {MAX_TIMEOUT:?}"
+        ))),
         None => Err(Status::unavailable("the replica is stopping")),
     }
 }
@@ -150,7 +189,12 @@ struct SnapshotCall {
 }
 
 impl SnapshotCall {
-    fn offer(self, start: &RowPosition, remaining_bytes: u64, is_disk_full: bool) -> Result<OfferReply> {
+    fn offer(
+        self,
+        start: &RowPosition,
+        remaining_bytes: u64,
+        is_disk_full: bool,
+    ) -> Result<OfferReply> {
         let engine = &**self.group.engine();
         let shard = self.group.id();
         let state = &self.applied.state;
@@ -158,13 +202,19 @@ impl SnapshotCall {
         check_free(engine, shard, state.stored_range(), state.closed)?;
         let staged = staged_ranges::of_group(engine, shard)?;
         if is_disk_full && staged.is_empty() {
-            return Err(Error::unavailable("the disk of this node is too full for a snapshot"));
+            return Err(Error::unavailable(
+                "the disk of this node is too full for a snapshot",
+            ));
         }
         let missing_bytes = self.group.env.disk_budget.excess_bytes(remaining_bytes);
         if missing_bytes == 0 {
             *self.group.crowded_at.lock() = None;
         }
-        let allowed = self.group.space_backoff.lock().check(missing_bytes, Instant::now());
+        let allowed = self
+            .group
+            .space_backoff
+            .lock()
+            .check(missing_bytes, Instant::now());
         allowed.or_else(|error| self.give_up(error))?;
         reached("snapshot_offered");
 
@@ -173,15 +223,27 @@ impl SnapshotCall {
         earlier.retain(|range| range.end <= *start);
         earlier.sort();
         let earlier_digest = list_digest(&earlier);
-        let base = if self.group.has_data() { RangeBase::Replica } else { RangeBase::Nothing };
+        let base = if self.group.has_data() {
+            RangeBase::Replica
+        } else {
+            RangeBase::Nothing
+        };
         Ok(match staged_ranges::next_after(&staged, start) {
-            None => OfferReply { earlier_digest, base, limit: RowPosition::end() },
-            Some(next) if next.start > *start => {
-                OfferReply { earlier_digest, base, limit: next.start.clone() }
-            }
-            Some(next) => {
-                OfferReply { earlier_digest, base: RangeBase::Staged(next.clone()), limit: next.end.clone() }
-            }
+            None => OfferReply {
+                earlier_digest,
+                base,
+                limit: RowPosition::end(),
+            },
+            Some(next) if next.start > *start => OfferReply {
+                earlier_digest,
+                base,
+                limit: next.start.clone(),
+            },
+            Some(next) => OfferReply {
+                earlier_digest,
+                base: RangeBase::Staged(next.clone()),
+                limit: next.end.clone(),
+            },
         })
     }
 
@@ -198,12 +260,25 @@ impl SnapshotCall {
         let staged = staged_ranges::view_at(engine, self.group.id(), &range.start)?;
         let base = staged.unwrap_or_else(|| engine.view());
         let max_bytes = MAX_BASE_FACTOR * range.size_bytes.clamp(1, MAX_RANGE_BYTES);
-        let bounds = RangeBounds { start: range.start.clone(), limit: range.end.clone(), max_bytes };
-        let summary = RangeSummary::read(&SnapshotSpans::new(&*base, &self.applied.state)?, &*base, bounds)?;
+        let bounds = RangeBounds {
+            start: range.start.clone(),
+            limit: range.end.clone(),
+            max_bytes,
+        };
+        let summary = RangeSummary::read(
+            &SnapshotSpans::new(&*base, &self.applied.state)?,
+            &*base,
+            bounds,
+        )?;
         // Only the store has an applied record. It is read from the same view, so it describes the compared rows.
         if summary.range == *range
             && let Some(replica) = AppliedRecord::read(&*base, self.group.id())?
-            && self.group.incoming_copy.lock().kept.try_add(&replica, &self.applied, range)
+            && self
+                .group
+                .incoming_copy
+                .lock()
+                .kept
+                .try_add(&replica, &self.applied, range)
         {
             reached("snapshot_rows_kept");
             return Ok(CompareReply::Kept);
@@ -220,7 +295,8 @@ impl SnapshotCall {
         let has_base = reused.is_some();
         let group = Arc::clone(&self.group);
         let (parts, waiting) = mpsc::channel(CHUNKS_WAITING);
-        let staging = thread::spawn_blocking_future(move || self.stage(waiting, remaining_bytes, reused));
+        let staging =
+            thread::spawn_blocking_future(move || self.stage(waiting, remaining_bytes, reused));
         while let Some(chunk) = next_chunk(&group, &mut chunks).await? {
             // If staging has failed, its error is returned below.
             if parts.send(chunk).await.is_err() {
@@ -234,7 +310,9 @@ impl SnapshotCall {
                 Err(Status::data_loss(error.message))
             }
             Ok(staged) => staged.map_err(aborted),
-            Err(error) => Err(Status::internal(format!("staging the snapshot was interrupted: {error}"))),
+            Err(error) => Err(Status::internal(format!(
+                "staging the snapshot was interrupted: {error}"
+            ))),
         }
     }
 
@@ -283,8 +361,13 @@ impl SnapshotCall {
     /// Takes disk space for rows, or refuses the snapshot. `missing_bytes` is the space that is missing if all remaining
     /// ranges differ. Most of them may be kept, so this number alone never makes a replica [crowded](Group::is_crowded).
     fn take_space(&self, size_bytes: usize, missing_bytes: u64) -> Result<()> {
-        let Err(error) = self.group.env.disk_budget.admit_chunk(size_bytes as u64) else { return Ok(()) };
-        self.group.space_backoff.lock().record_failure(Instant::now());
+        let Err(error) = self.group.env.disk_budget.admit_chunk(size_bytes as u64) else {
+            return Ok(());
+        };
+        self.group
+            .space_backoff
+            .lock()
+            .record_failure(Instant::now());
         let engine = &**self.group.engine();
         let state = self.group.state();
         let old_bytes = || {
@@ -312,7 +395,11 @@ impl SnapshotCall {
     /// Returns openraft's encoded response.
     async fn install(self, vote: Vote, digest: u128) -> Result<Vec<u8>, Status> {
         let kept = self.kept_before(&RowPosition::end());
-        let Self { group, applied, lock } = self;
+        let Self {
+            group,
+            applied,
+            lock,
+        } = self;
         group.check_snapshot(vote, &applied).map_err(aborted)?;
         let core = group.core();
         // The reply to an earlier call may have been lost. openraft then only checks the vote.
@@ -324,21 +411,39 @@ impl SnapshotCall {
                 ReceivedSnapshot::assemble(&*env.engine, applied, kept, digest)?
                     .reserve(&*env.engine, &env.rows.reserved_ranges)
             };
-            let received = group.env.run_blocking("checking a snapshot", assemble).await.map_err(aborted)?;
+            let received = group
+                .env
+                .run_blocking("checking a snapshot", assemble)
+                .await
+                .map_err(aborted)?;
             if keeps_rows {
                 // Entries that wait in Raft's queues would be applied after this check, and the installation would then fail.
-                let committed = core.raft.with_raft_state(|state| state.local_committed().copied()).await;
+                let committed = core
+                    .raft
+                    .with_raft_state(|state| state.local_committed().copied())
+                    .await;
                 if let Some(committed) = committed.map_err(not_running)? {
-                    group.wait_applied(committed.index, APPLY_TIMEOUT).await.map_err(aborted)?;
+                    group
+                        .wait_applied(committed.index, APPLY_TIMEOUT)
+                        .await
+                        .map_err(aborted)?;
                 }
             }
-            received.check_kept(&core.replica.applied()).map_err(aborted)?;
-            let space = group.env.disk_budget.hold(received.largest_staged_bytes.min(MAX_RANGE_BYTES));
+            received
+                .check_kept(&core.replica.applied())
+                .map_err(aborted)?;
+            let space = group
+                .env
+                .disk_budget
+                .hold(received.largest_staged_bytes.min(MAX_RANGE_BYTES));
             (received, Some(space.map_err(aborted)?))
         };
         received.lock = Some(lock);
         *group.space_backoff.lock() = SpaceBackoff::default();
-        let snapshot = Snapshot { meta: received.meta(), snapshot: SnapshotData::Received(received) };
+        let snapshot = Snapshot {
+            meta: received.meta(),
+            snapshot: SnapshotData::Received(received),
+        };
         let installed = core.raft.install_full_snapshot(vote, snapshot).await;
         let response = installed.map_err(not_running)?;
         group.incoming_copy.lock().kept = KeptRanges::default();
@@ -352,7 +457,13 @@ impl SnapshotCall {
 /// Discards the staged ranges of removed replicas and abandoned transfers, until the node shuts down.
 pub(crate) async fn discard_abandoned(registry: Arc<GroupRegistry>) {
     let mut timer = AlignedTimer::new(STAGED_CHECK_INTERVAL);
-    while registry.env.closing.run_until_cancelled(timer.tick()).await.is_some() {
+    while registry
+        .env
+        .closing
+        .run_until_cancelled(timer.tick())
+        .await
+        .is_some()
+    {
         if registry.is_complete()
             && let Err(error) = check_staged(&registry).await
         {
@@ -366,13 +477,16 @@ pub(crate) async fn check_staged(registry: &GroupRegistry) -> Result<()> {
     let list = |env: &Env| staged_ranges::by_group(&*env.engine);
     let staged = env.run_blocking("listing staged ranges", list).await?;
     for shard in staged.into_keys() {
-        if registry
-            .group(shard)
-            .is_none_or(|group| group.incoming_copy.lock().is_abandoned(group.applied_index()))
-            && let Some(_lock) = env.rows.receiving.try_lock(shard)
+        if registry.group(shard).is_none_or(|group| {
+            group
+                .incoming_copy
+                .lock()
+                .is_abandoned(group.applied_index())
+        }) && let Some(_lock) = env.rows.receiving.try_lock(shard)
         {
             let discard = move |env: &Env| staged_ranges::discard(&*env.engine, shard, |_| true);
-            env.run_blocking("discarding staged ranges", discard).await?;
+            env.run_blocking("discarding staged ranges", discard)
+                .await?;
         }
     }
     Ok(())

@@ -137,7 +137,10 @@ impl SnapshotSender {
         Self {
             transport,
             permits: Arc::new(Semaphore::new(SENDS_AT_A_TIME)),
-            throttle: Mutex::new(RateLimiter::new(timing.snapshot_bytes_per_s.max(1) as f64 / 1024.0, 1)),
+            throttle: Mutex::new(RateLimiter::new(
+                timing.snapshot_bytes_per_s.max(1) as f64 / 1024.0,
+                1,
+            )),
             stall: timing.snapshot_stall,
             copies: ReplicaCopies::default(),
             failures: Mutex::default(),
@@ -163,15 +166,23 @@ impl SnapshotSender {
         snapshot: GroupSnapshot,
     ) -> Result<SnapshotResponse<TypeConfig>> {
         let SnapshotData::Source(source) = snapshot.snapshot else {
-            return Err(Error::invalid("can't send a received snapshot: it has to be installed"));
+            return Err(Error::invalid(
+                "can't send a received snapshot: it has to be installed",
+            ));
         };
         if !self.transport.is_connected(to) {
             return Err(Error::unavailable(format!("node {to} is not connected")));
         }
-        let copy = self.copies.begin(group, to, snapshot.meta.last_log_id.map_or(0, |last| last.index));
+        let copy = self.copies.begin(
+            group,
+            to,
+            snapshot.meta.last_log_id.map_or(0, |last| last.index),
+        );
         let sending = Box::pin(self.transfer(to, group, vote, source, &copy));
         let Some(sent) = copy.overtaken.run_until_cancelled(sending).await else {
-            return Err(Error::unavailable("the log entries after the snapshot are no longer kept"));
+            return Err(Error::unavailable(
+                "the log entries after the snapshot are no longer kept",
+            ));
         };
         let reply = sent?;
         copy.state.lock().advanced = Some(Instant::now());
@@ -191,7 +202,8 @@ impl SnapshotSender {
         tracing::info!(shard = %group, %to, "sending a snapshot");
         let engine = Arc::clone(&source.engine);
         let identity = &self.transport.identity;
-        let (reader, applied, spans) = SnapshotReader::open(source, vote.leader_id, to, permit).await?;
+        let (reader, applied, spans) =
+            SnapshotReader::open(source, vote.leader_id, to, permit).await?;
         let head = v1::SnapshotHead {
             cluster_id: identity.cluster.to_string(),
             from_node: identity.node.id.0,
@@ -243,8 +255,12 @@ impl Transfer<'_> {
             let began = Instant::now();
             let (error, phase, limit) = match self.attempt().await {
                 Ok(reply) => return Ok(reply),
-                Err(TransferError::Failed(error) | TransferError::BaseChanged(error)) => return Err(error),
-                Err(TransferError::Interrupted(error)) if self.confirmed.is_empty() => return Err(error),
+                Err(TransferError::Failed(error) | TransferError::BaseChanged(error)) => {
+                    return Err(error);
+                }
+                Err(TransferError::Interrupted(error)) if self.confirmed.is_empty() => {
+                    return Err(error);
+                }
                 Err(TransferError::Interrupted(error)) => {
                     (error, CopyPhase::Interrupted, self.busy_time.max(stall))
                 }
@@ -257,7 +273,9 @@ impl Transfer<'_> {
             if self.interrupted.is_none() && phase == CopyPhase::Interrupted {
                 tracing::info!(shard = self.head.group, to = self.head.to_node, %error, "a snapshot was interrupted");
             }
-            if self.interrupted.get_or_insert_with(Instant::now).elapsed() >= limit.min(MAX_INTERRUPTION) {
+            if self.interrupted.get_or_insert_with(Instant::now).elapsed()
+                >= limit.min(MAX_INTERRUPTION)
+            {
                 return Err(error);
             }
             self.publish(phase);
@@ -266,13 +284,20 @@ impl Transfer<'_> {
     }
 
     fn with_link<T>(&self, act: impl FnOnce(&mut LinkBackoff) -> T) -> T {
-        act(self.sender.links.lock().entry(NodeId(self.head.to_node)).or_default())
+        act(self
+            .sender
+            .links
+            .lock()
+            .entry(NodeId(self.head.to_node))
+            .or_default())
     }
 
     async fn attempt(&mut self) -> TransferResult<Bytes> {
         let transport = &self.sender.transport;
         let ping_timeout = self.with_link(|link| link.timeout(transport.ping_timeout()));
-        let connected = transport.connect_dedicated(NodeId(self.head.to_node), ping_timeout).await;
+        let connected = transport
+            .connect_dedicated(NodeId(self.head.to_node), ping_timeout)
+            .await;
         let channel = connected.map_err(TransferError::Interrupted)?;
         if let Some(reader) = self.reader.clone() {
             self.send_ranges(&channel, &reader).await?;
@@ -280,8 +305,9 @@ impl Transfer<'_> {
         }
         self.publish(CopyPhase::Installing);
         // This call has no timeout, because its duration depends on the size. Pings detect a dead receiver.
-        let (_, chunks) =
-            self.open_stream(&SnapshotRequest::Install { digest: list_digest(&self.confirmed) });
+        let (_, chunks) = self.open_stream(&SnapshotRequest::Install {
+            digest: list_digest(&self.confirmed),
+        });
         call(channel, chunks).await
     }
 
@@ -291,7 +317,9 @@ impl Transfer<'_> {
     }
 
     fn remaining_bytes(&self) -> u64 {
-        self.spans.disk_bytes(&*self.engine, &self.position(), &RowPosition::end()) + self.range_bytes()
+        self.spans
+            .disk_bytes(&*self.engine, &self.position(), &RowPosition::end())
+            + self.range_bytes()
     }
 
     async fn ask<T: DeserializeOwned>(
@@ -302,21 +330,32 @@ impl Transfer<'_> {
     ) -> TransferResult<T> {
         let (_, chunks) = self.open_stream(&request);
         let reply = tokio::time::timeout(timeout, Box::pin(call(channel.clone(), chunks))).await;
-        Ok(codec::decode_message(&reply.map_err(|_| stalled(timeout))??, "a reply about a snapshot")?)
+        Ok(codec::decode_message(
+            &reply.map_err(|_| stalled(timeout))??,
+            "a reply about a snapshot",
+        )?)
     }
 
     async fn offer(&self, channel: &PeerChannel) -> TransferResult<OfferReply> {
-        let request =
-            SnapshotRequest::Offer { start: self.position(), remaining_bytes: self.remaining_bytes() };
+        let request = SnapshotRequest::Offer {
+            start: self.position(),
+            remaining_bytes: self.remaining_bytes(),
+        };
         let reply: OfferReply = self.ask(channel, request, self.sender.stall).await?;
         if reply.limit <= self.position() {
-            return Err(Error::corrupt("the receiver of a snapshot has asked for an empty range").into());
+            return Err(
+                Error::corrupt("the receiver of a snapshot has asked for an empty range").into(),
+            );
         }
         Ok(reply)
     }
 
     /// Returns when the receiver has all ranges.
-    async fn send_ranges(&mut self, channel: &PeerChannel, reader: &SnapshotReader) -> TransferResult<()> {
+    async fn send_ranges(
+        &mut self,
+        channel: &PeerChannel,
+        reader: &SnapshotReader,
+    ) -> TransferResult<()> {
         let mut offer = self.offer(channel).await?;
         if offer.earlier_digest != list_digest(&self.confirmed) {
             // The receiver has lost a range. Comparing finds it, and the others are not sent again.
@@ -338,7 +377,9 @@ impl Transfer<'_> {
                 self.with_link(LinkBackoff::record_interruption);
             }
             self.confirmed.push(range?);
-            self.with_link(|link| link.record_range(began.elapsed(), self.sender.transport.ping_timeout()));
+            self.with_link(|link| {
+                link.record_range(began.elapsed(), self.sender.transport.ping_timeout())
+            });
             self.busy_time += began.elapsed();
             self.interrupted = None;
         }
@@ -352,14 +393,22 @@ impl Transfer<'_> {
         reader: &SnapshotReader,
         offer: &OfferReply,
     ) -> TransferResult<SnapshotRange> {
-        let bounds =
-            RangeBounds { start: self.position(), limit: offer.limit.clone(), max_bytes: self.range_bytes() };
+        let bounds = RangeBounds {
+            start: self.position(),
+            limit: offer.limit.clone(),
+            max_bytes: self.range_bytes(),
+        };
         match &offer.base {
             RangeBase::Nothing => return self.send_range(channel, reader, bounds, None).await,
             RangeBase::Staged(staged) if staged.start == bounds.start => {
                 // The range keeps its bounds even if it has grown a little.
                 let max_bytes = 2 * staged.size_bytes.clamp(bounds.max_bytes, MAX_RANGE_BYTES);
-                let whole = reader.summarize(RangeBounds { max_bytes, ..bounds.clone() }).await?;
+                let whole = reader
+                    .summarize(RangeBounds {
+                        max_bytes,
+                        ..bounds.clone()
+                    })
+                    .await?;
                 if whole.range == *staged || bugs::on(Bug::StaleSnapshotRangeKept) {
                     reached("snapshot_range_kept");
                     return Ok(staged.clone());
@@ -370,7 +419,8 @@ impl Transfer<'_> {
             }
             RangeBase::Staged(_) | RangeBase::Replica => {}
         }
-        self.send_difference(channel, reader, reader.summarize(bounds).await?).await
+        self.send_difference(channel, reader, reader.summarize(bounds).await?)
+            .await
     }
 
     /// Sends the blocks of a range that the receiver's base lacks.
@@ -380,17 +430,35 @@ impl Transfer<'_> {
         reader: &SnapshotReader,
         summary: RangeSummary,
     ) -> TransferResult<SnapshotRange> {
-        let RangeSummary { range, block_hashes } = summary;
-        let reply = self.ask(channel, SnapshotRequest::Compare(range.clone()), MAX_TIMEOUT).await?;
+        let RangeSummary {
+            range,
+            block_hashes,
+        } = summary;
+        let reply = self
+            .ask(
+                channel,
+                SnapshotRequest::Compare(range.clone()),
+                MAX_TIMEOUT,
+            )
+            .await?;
         reached("snapshot_range_compared");
-        let CompareReply::BlockHashes(base_hashes) = reply else { return Ok(range) };
-        let bounds = RangeBounds { start: range.start, limit: range.end, max_bytes: u64::MAX };
+        let CompareReply::BlockHashes(base_hashes) = reply else {
+            return Ok(range);
+        };
+        let bounds = RangeBounds {
+            start: range.start,
+            limit: range.end,
+            max_bytes: u64::MAX,
+        };
         let shared = SharedBlocks {
             of_sender: BlockSet::shared(&block_hashes, &base_hashes),
             of_base: BlockSet::shared(&base_hashes, &block_hashes),
         };
         if !shared.of_base.is_empty() {
-            match self.send_range(channel, reader, bounds.clone(), Some(shared)).await {
+            match self
+                .send_range(channel, reader, bounds.clone(), Some(shared))
+                .await
+            {
                 Err(TransferError::BaseChanged(error)) => {
                     tracing::info!(shard = self.head.group, %error, "sending all rows of a range");
                 }
@@ -418,8 +486,10 @@ impl Transfer<'_> {
                 blocks: of_base,
             });
         }
-        let (queue, chunks) =
-            self.open_stream(&SnapshotRequest::Range { remaining_bytes: self.remaining_bytes(), reused });
+        let (queue, chunks) = self.open_stream(&SnapshotRequest::Range {
+            remaining_bytes: self.remaining_bytes(),
+            reused,
+        });
         let mut reply = Box::pin(call(channel.clone(), chunks));
         let range = tokio::select! {
             range = self.queue_rows(queue, reader, bounds, omitted) => range?,
@@ -429,7 +499,9 @@ impl Transfer<'_> {
             }
         };
         // On a slow link, many chunks can still be on their way.
-        tokio::time::timeout(MAX_TIMEOUT, reply).await.map_err(|_| stalled(MAX_TIMEOUT))??;
+        tokio::time::timeout(MAX_TIMEOUT, reply)
+            .await
+            .map_err(|_| stalled(MAX_TIMEOUT))??;
         reached("snapshot_range_sent");
         Ok(range)
     }
@@ -447,13 +519,18 @@ impl Transfer<'_> {
         bounds: RangeBounds,
         mut omitted: BlockCursor,
     ) -> TransferResult<SnapshotRange> {
-        let RangeBounds { start, limit, max_bytes } = bounds;
+        let RangeBounds {
+            start,
+            limit,
+            max_bytes,
+        } = bounds;
         let mut end = start.clone();
         let mut hasher = RangeHasher::default();
         let mut due = Instant::now();
         while end < limit && hasher.size_bytes < max_bytes {
-            let RowChunk { mut rows, next, .. } =
-                reader.read(end, limit.clone(), max_bytes - hasher.size_bytes).await?;
+            let RowChunk { mut rows, next, .. } = reader
+                .read(end, limit.clone(), max_bytes - hasher.size_bytes)
+                .await?;
             hasher.add(&rows);
             end = next;
             rows.retain(|row| !omitted.contains_next(row));
@@ -468,15 +545,24 @@ impl Transfer<'_> {
                 .lock()
                 .reserve(size_bytes.div_ceil(1024) as u32, Instant::now().into_std());
             due = Instant::now() + pause;
-            self.queue_chunk(&queue, v1::SnapshotChunk { rows, ..Default::default() }).await?;
+            self.queue_chunk(
+                &queue,
+                v1::SnapshotChunk {
+                    rows,
+                    ..Default::default()
+                },
+            )
+            .await?;
             metrics::counter!("kvorum_snapshot_sent_bytes_total").increment(size_bytes);
             kvorum_platform::count_work("snapshot_bytes", size_bytes);
             reached("snapshot_chunk_sent");
         }
         tokio::time::sleep_until(due).await;
         let range = hasher.finish(start, end);
-        let last =
-            v1::SnapshotChunk { range: Some(codec::encode_message(&range).into()), ..Default::default() };
+        let last = v1::SnapshotChunk {
+            range: Some(codec::encode_message(&range).into()),
+            ..Default::default()
+        };
         self.queue_chunk(&queue, last).await?;
         Ok(range)
     }
@@ -497,24 +583,43 @@ impl Transfer<'_> {
     }
 
     /// Returns the stream for a call, which begins with the header, and ends when its queue is dropped.
-    fn open_stream(&self, request: &SnapshotRequest) -> (mpsc::Sender<v1::SnapshotChunk>, ChunkStream) {
-        let head = v1::SnapshotHead { request: codec::encode_message(request).into(), ..self.head.clone() };
+    fn open_stream(
+        &self,
+        request: &SnapshotRequest,
+    ) -> (mpsc::Sender<v1::SnapshotChunk>, ChunkStream) {
+        let head = v1::SnapshotHead {
+            request: codec::encode_message(request).into(),
+            ..self.head.clone()
+        };
         let (queue, waiting) = mpsc::channel(CHUNKS_WAITING);
         queue
-            .try_send(v1::SnapshotChunk { head: Some(head), ..Default::default() })
+            .try_send(v1::SnapshotChunk {
+                head: Some(head),
+                ..Default::default()
+            })
             .expect("the queue is new");
         (queue, ReceiverStream::new(waiting))
     }
 
     fn publish(&self, phase: CopyPhase) {
         let position = self.position();
-        let copied_bytes = self.spans.disk_bytes(&*self.engine, &RowPosition::start(), &position);
-        let remaining_bytes = self.spans.disk_bytes(&*self.engine, &position, &RowPosition::end());
-        let remaining_ms =
-            (self.busy_time.as_millis() as u64).saturating_mul(remaining_bytes).checked_div(copied_bytes);
+        let copied_bytes = self
+            .spans
+            .disk_bytes(&*self.engine, &RowPosition::start(), &position);
+        let remaining_bytes = self
+            .spans
+            .disk_bytes(&*self.engine, &position, &RowPosition::end());
+        let remaining_ms = (self.busy_time.as_millis() as u64)
+            .saturating_mul(remaining_bytes)
+            .checked_div(copied_bytes);
         let mut state = self.copy.state.lock();
         // Rows can be much larger than their space on the disk.
-        state.size_bytes = self.confirmed.iter().map(|range| range.size_bytes).sum::<u64>() + remaining_bytes;
+        state.size_bytes = self
+            .confirmed
+            .iter()
+            .map(|range| range.size_bytes)
+            .sum::<u64>()
+            + remaining_bytes;
         state.progress.phase = phase;
         state.progress.copied_bytes = copied_bytes;
         state.progress.total_bytes = copied_bytes + remaining_bytes;
@@ -539,8 +644,10 @@ async fn call(channel: PeerChannel, chunks: ChunkStream) -> TransferResult<Bytes
         Ok(reply) => return Ok(reply.into_inner().body),
         Err(status) => status,
     };
-    let error =
-        Error::unavailable(format!("the receiver has not accepted the snapshot: {}", status.message()));
+    let error = Error::unavailable(format!(
+        "the receiver has not accepted the snapshot: {}",
+        status.message()
+    ));
     Err(match status.code() {
         Code::ResourceExhausted => TransferError::Busy(error),
         Code::DataLoss => TransferError::BaseChanged(error),
@@ -550,5 +657,7 @@ async fn call(channel: PeerChannel, chunks: ChunkStream) -> TransferResult<Bytes
 }
 
 fn stalled(timeout: Duration) -> TransferError {
-    TransferError::Interrupted(Error::unavailable(format!("the snapshot made no progress for {timeout:?}")))
+    TransferError::Interrupted(Error::unavailable(format!(
+        "the snapshot made no progress for {timeout:?}"
+    )))
 }

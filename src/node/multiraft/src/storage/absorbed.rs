@@ -54,7 +54,10 @@ impl AbsorbedReplicas {
     pub fn begin(&self, shards: &[ShardId]) {
         for shard in shards {
             self.fence(*shard).close();
-            self.waiting.lock().push(AbsorbedReplica { shard: *shard, is_complete: false });
+            self.waiting.lock().push(AbsorbedReplica {
+                shard: *shard,
+                is_complete: false,
+            });
         }
     }
 
@@ -64,7 +67,9 @@ impl AbsorbedReplicas {
             return;
         }
         let mut waiting = self.waiting.lock();
-        let completed = waiting.iter_mut().filter(|replica| shards.contains(&replica.shard));
+        let completed = waiting
+            .iter_mut()
+            .filter(|replica| shards.contains(&replica.shard));
         completed.for_each(|replica| replica.is_complete = true);
         self.added.notify_one();
     }
@@ -77,7 +82,12 @@ impl AbsorbedReplicas {
     /// Returns the first absorbed replica whose Raft core or log still exists. Waits if there is none.
     pub async fn first(&self) -> ShardId {
         loop {
-            if let Some(first) = self.waiting.lock().iter().find(|replica| replica.is_complete) {
+            if let Some(first) = self
+                .waiting
+                .lock()
+                .iter()
+                .find(|replica| replica.is_complete)
+            {
                 return first.shard;
             }
             self.added.notified().await;
@@ -86,7 +96,10 @@ impl AbsorbedReplicas {
 
     /// Whether the log of an absorbed replica may still exist.
     pub fn is_waiting(&self, shard: ShardId) -> bool {
-        self.waiting.lock().iter().any(|replica| replica.shard == shard)
+        self.waiting
+            .lock()
+            .iter()
+            .any(|replica| replica.shard == shard)
     }
 
     /// Call this after the replica has been stopped and its log has been deleted.
@@ -106,7 +119,10 @@ mod tests {
         assert!(fence.enter().is_some() && !absorbed.contains(ShardId(1)));
         absorbed.begin(&[ShardId(1)]);
         assert!(fence.enter().is_none() && absorbed.contains(ShardId(1)));
-        assert!(absorbed.fence(ShardId(1)).enter().is_none(), "also after a restart of the replica");
+        assert!(
+            absorbed.fence(ShardId(1)).enter().is_none(),
+            "also after a restart of the replica"
+        );
         assert!(absorbed.fence(ShardId(2)).enter().is_some());
     }
 }

@@ -27,7 +27,9 @@ use kvorum_raft_log::{LogChange, SegmentLog};
 use kvorum_rows::engine::{Durability, Engine, Family, WriteBatch};
 use kvorum_rows::mvcc::ReplicaSpans;
 use kvorum_shard::ShardState;
-use kvorum_types::{Direction, Error, KeyRange, NodeId, Result, ShardDescriptor, ShardId, Timestamp};
+use kvorum_types::{
+    Direction, Error, KeyRange, NodeId, Result, ShardDescriptor, ShardId, Timestamp,
+};
 
 /// Creates this node's replicas of new groups with one synced write. Every node must pass the same descriptor for
 /// a group. The descriptor's replicas become the members. This node must not have any rows in the group's key range
@@ -67,17 +69,30 @@ fn check_descriptor(descriptor: &ShardDescriptor) -> Result<()> {
 pub fn put_group(batch: &mut WriteBatch, state: ShardState) {
     // Use the lowest possible leader id, so that every real leader id is higher. The replica has not voted
     // yet, so no vote is stored.
-    let leader = LeaderId { term: 0, node_id: NodeId(0) };
+    let leader = LeaderId {
+        term: 0,
+        node_id: NodeId(0),
+    };
     let seed = LogId::new(leader, 1);
     let voters: BTreeSet<NodeId> = state.descriptor.replicas.iter().copied().collect();
     let group = state.descriptor.id;
     let applied = AppliedRecord {
         last_log_id: Some(seed),
-        membership: StoredMembership::new(Some(seed), Membership::new_with_defaults(vec![voters], [])),
+        membership: StoredMembership::new(
+            Some(seed),
+            Membership::new_with_defaults(vec![voters], []),
+        ),
         state: Arc::new(state),
         lineage: crate::Lineage::default(),
     };
-    records::put(batch, group, RecordKind::Replica, &ReplicaRecord { is_first_on_node: true });
+    records::put(
+        batch,
+        group,
+        RecordKind::Replica,
+        &ReplicaRecord {
+            is_first_on_node: true,
+        },
+    );
     applied.put(batch);
 }
 
@@ -102,7 +117,12 @@ pub fn create_empty_replica(
         return Ok(false);
     }
     let mut batch = WriteBatch::new();
-    records::put(&mut batch, group, RecordKind::Replica, &ReplicaRecord { is_first_on_node });
+    records::put(
+        &mut batch,
+        group,
+        RecordKind::Replica,
+        &ReplicaRecord { is_first_on_node },
+    );
     engine.write(batch, Durability::Synced)?;
     Ok(true)
 }
@@ -113,10 +133,14 @@ pub(crate) fn begin_removal(engine: &dyn Engine, group: ShardId, vote: Option<Vo
     let applied = AppliedRecord::read(engine.view().as_ref(), group)?;
     // If the installation of a snapshot was interrupted, there may be rows anywhere in the range that it
     // replaces.
-    let installing: Option<InstallingRecord> = records::read(engine, group, RecordKind::Installing)?;
-    let spans = installing
-        .map(|record| record.replaced)
-        .unwrap_or_else(|| applied.unwrap_or_else(|| AppliedRecord::empty(group)).state.spans());
+    let installing: Option<InstallingRecord> =
+        records::read(engine, group, RecordKind::Installing)?;
+    let spans = installing.map(|record| record.replaced).unwrap_or_else(|| {
+        applied
+            .unwrap_or_else(|| AppliedRecord::empty(group))
+            .state
+            .spans()
+    });
     let mut batch = WriteBatch::new();
     put_removal(&mut batch, group, RemovingRecord { spans, vote });
     engine.write(batch, Durability::Synced)
@@ -176,7 +200,9 @@ pub(crate) fn delete_removed(
 fn removed_replicas(engine: &dyn Engine) -> Result<Vec<(ShardId, RemovingRecord)>> {
     let mut removed = Vec::new();
     for group in groups_with(engine, RecordKind::Removing)? {
-        removed.extend(records::read(engine, group, RecordKind::Removing)?.map(|record| (group, record)));
+        removed.extend(
+            records::read(engine, group, RecordKind::Removing)?.map(|record| (group, record)),
+        );
     }
     Ok(removed)
 }
@@ -201,8 +227,9 @@ pub(crate) fn check_free(
     closed: Timestamp,
 ) -> Result<Vec<(ShardId, ReplicaSpans)>> {
     let refuse = |why: String| Err(Error::unavailable(format!("{why}: retry later")));
-    if let Some((other, _)) =
-        removed_replicas(engine)?.iter().find(|(_, record)| record.spans.range.intersect(range).is_some())
+    if let Some((other, _)) = removed_replicas(engine)?
+        .iter()
+        .find(|(_, record)| record.spans.range.intersect(range).is_some())
     {
         return refuse(format!(
             "this node is still deleting the data of an earlier replica of shard {other}"
@@ -210,8 +237,13 @@ pub(crate) fn check_free(
     }
     let view = engine.view();
     let mut absorbed = Vec::new();
-    for other in list_groups(engine)?.into_iter().filter(|other| *other != group) {
-        let Some(applied) = AppliedRecord::read(view.as_ref(), other)? else { continue };
+    for other in list_groups(engine)?
+        .into_iter()
+        .filter(|other| *other != group)
+    {
+        let Some(applied) = AppliedRecord::read(view.as_ref(), other)? else {
+            continue;
+        };
         if applied.state.stored_range().intersect(range).is_none() {
             continue;
         }
@@ -235,9 +267,15 @@ pub(crate) fn forget_removed(engine: &dyn Engine, log: &SegmentLog) -> Result<()
     let removed = removed_replicas(engine)?;
     let changes: Vec<LogChange> = removed
         .iter()
-        .flat_map(|(group, record)| forget(*group, newer_vote(record.vote, log.summary(*group).vote)))
+        .flat_map(|(group, record)| {
+            forget(*group, newer_vote(record.vote, log.summary(*group).vote))
+        })
         .collect();
-    if changes.is_empty() { Ok(()) } else { log.write(&changes, true).map(drop) }
+    if changes.is_empty() {
+        Ok(())
+    } else {
+        log.write(&changes, true).map(drop)
+    }
 }
 
 /// Returns the changes that delete the log of a removed replica, and store `vote`. The node may later receive
@@ -246,17 +284,29 @@ pub(crate) fn forget_removed(engine: &dyn Engine, log: &SegmentLog) -> Result<()
 pub(crate) fn forget(group: ShardId, vote: Option<Vote>) -> Vec<LogChange> {
     // A committed vote means that its candidate was elected. If the candidate was this node, the new replica
     // could consider itself the leader. So store the vote as uncommitted.
-    let vote = vote.map(|vote| LogChange::Vote { group, vote: Vote { committed: false, ..vote } });
-    std::iter::once(LogChange::Forget { group }).chain(vote).collect()
+    let vote = vote.map(|vote| LogChange::Vote {
+        group,
+        vote: Vote {
+            committed: false,
+            ..vote
+        },
+    });
+    std::iter::once(LogChange::Forget { group })
+        .chain(vote)
+        .collect()
 }
 
 /// Returns the vote with the higher leader id.
 pub(crate) fn newer_vote(a: Option<Vote>, b: Option<Vote>) -> Option<Vote> {
-    a.into_iter().chain(b).reduce(|a, b| if b.leader_id > a.leader_id { b } else { a })
+    a.into_iter()
+        .chain(b)
+        .reduce(|a, b| if b.leader_id > a.leader_id { b } else { a })
 }
 
 pub(super) fn exists(engine: &dyn Engine, group: ShardId) -> Result<bool> {
-    Ok(engine.get(Family::Group, &keys::record(group, RecordKind::Replica))?.is_some())
+    Ok(engine
+        .get(Family::Group, &keys::record(group, RecordKind::Replica))?
+        .is_some())
 }
 
 pub fn list_groups(engine: &dyn Engine) -> Result<Vec<ShardId>> {
@@ -270,7 +320,9 @@ pub(super) fn groups_with(engine: &dyn Engine, wanted: RecordKind) -> Result<Vec
     for row in view.scan(Family::Group, &KeyRange::all(), Direction::Forward) {
         let (key, _) = row?;
         match keys::parse_record(&key) {
-            Some((group, kind)) if group != NODE_GROUP && kind == wanted as u8 => groups.push(group),
+            Some((group, kind)) if group != NODE_GROUP && kind == wanted as u8 => {
+                groups.push(group)
+            }
             Some(_) => {}
             None => {
                 return Err(Error::corrupt(format!(

@@ -36,11 +36,17 @@ impl KeptRanges {
     }
 
     /// Forgets the ranges after `position`, and all ranges if they are no longer valid.
-    pub fn rewind(&mut self, replica: &AppliedRecord, snapshot: &AppliedRecord, position: &RowPosition) {
+    pub fn rewind(
+        &mut self,
+        replica: &AppliedRecord,
+        snapshot: &AppliedRecord,
+        position: &RowPosition,
+    ) {
         if !self.is_valid_for(replica, snapshot) {
             self.ranges.clear();
         }
-        self.ranges.truncate(self.ranges.partition_point(|range| range.end <= *position));
+        self.ranges
+            .truncate(self.ranges.partition_point(|range| range.end <= *position));
         self.replica_at = replica.last_log_id;
         self.snapshot_at = snapshot.last_log_id;
     }
@@ -69,16 +75,28 @@ impl KeptRanges {
     pub fn keys(&self, snapshot: &AppliedRecord) -> KeptKeys {
         let merged = |family| {
             KeyRange::merge(
-                self.ranges.iter().filter_map(|range| compared_keys(range, snapshot, family)).collect(),
+                self.ranges
+                    .iter()
+                    .filter_map(|range| compared_keys(range, snapshot, family))
+                    .collect(),
             )
         };
-        KeptKeys { current: merged(Family::Current), value: merged(Family::Value) }
+        KeptKeys {
+            current: merged(Family::Current),
+            value: merged(Family::Value),
+        }
     }
 }
 
 /// The bounds of a range can lie outside of the shard, but only the shard's rows are compared.
-fn compared_keys(range: &SnapshotRange, snapshot: &AppliedRecord, family: Family) -> Option<KeyRange> {
-    range.keys_within(family)?.intersect(&family_range(family, snapshot.state.stored_range()))
+fn compared_keys(
+    range: &SnapshotRange,
+    snapshot: &AppliedRecord,
+    family: Family,
+) -> Option<KeyRange> {
+    range
+        .keys_within(family)?
+        .intersect(&family_range(family, snapshot.state.stored_range()))
 }
 
 /// The rows that an installation doesn't delete, in ascending order.

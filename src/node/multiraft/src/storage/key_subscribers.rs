@@ -35,13 +35,18 @@ impl KeySubscribers {
     pub fn changes(&self, batch: &WriteBatch) -> Vec<(mpsc::Sender<KeyChange>, Vec<KeyChange>)> {
         let mut changes = Vec::new();
         self.0.lock().retain(|subscriber| {
-            let keys =
-                batch.puts(Family::Current).filter(|(key, _)| (subscriber.filter)(key)).map(|(key, row)| {
+            let keys = batch
+                .puts(Family::Current)
+                .filter(|(key, _)| (subscriber.filter)(key))
+                .map(|(key, row)| {
                     // If a row can't be decoded, report that its key was written, not that it was deleted.
                     // The subscriber gets the error when it reads the row.
                     let is_deleted = mvcc::is_tombstone(row).unwrap_or(false);
                     // A copy doesn't keep the whole log entry in memory while the change waits.
-                    KeyChange { key: Bytes::copy_from_slice(key), is_deleted }
+                    KeyChange {
+                        key: Bytes::copy_from_slice(key),
+                        is_deleted,
+                    }
                 });
             let keys: Vec<_> = keys.collect();
             if keys.len() > subscriber.sender.capacity() {
@@ -69,7 +74,8 @@ mod tests {
         let subscribers = KeySubscribers::default();
         let receiver = subscribers.add(|_| true);
         let mut batch = WriteBatch::default();
-        (0..1000).for_each(|_| batch.put(Family::Current, Bytes::from_static(b"key"), Bytes::new()));
+        (0..1000)
+            .for_each(|_| batch.put(Family::Current, Bytes::from_static(b"key"), Bytes::new()));
         for _ in 0..=MAX_QUEUED_CHANGES / 1000 {
             assert!(!receiver.is_closed());
             for (sender, keys) in subscribers.changes(&batch) {

@@ -28,20 +28,22 @@ pub struct NeededIndex {
 impl NeededIndex {
     /// Notes that a follower will wait until it has applied the entry at `index`.
     pub fn raise(&self, index: u64) {
-        self.index.send_if_modified(|needed| std::mem::replace(needed, index.max(*needed)) < index);
+        self.index
+            .send_if_modified(|needed| std::mem::replace(needed, index.max(*needed)) < index);
     }
 
     /// Notes that a follower has asked for the read index, which was `index`.
     pub fn note_reader(&self, index: u64) {
-        self.readers_until.fetch_max(index + READER_ENTRIES, Ordering::Relaxed);
+        self.readers_until
+            .fetch_max(index + READER_ENTRIES, Ordering::Relaxed);
     }
 
     /// Returns whether a follower with subscribers must now ask its leader for a read index. If so, records
     /// that it has asked.
     pub fn begin_announcement(&self, leader: NodeId, applied_index: u64) -> bool {
         let mut announced = self.announced.lock();
-        let is_due =
-            announced.is_none_or(|(told, at)| told != leader || applied_index >= at + READER_ENTRIES / 2);
+        let is_due = announced
+            .is_none_or(|(told, at)| told != leader || applied_index >= at + READER_ENTRIES / 2);
         if is_due {
             *announced = Some((leader, applied_index));
         }
@@ -49,11 +51,17 @@ impl NeededIndex {
     }
 
     /// Raises the index if subscribers or the cluster map can see the difference between two states.
-    pub(super) fn note_applied(&self, before: &AppliedRecord, after: &AppliedRecord, has_system_keys: bool) {
+    pub(super) fn note_applied(
+        &self,
+        before: &AppliedRecord,
+        after: &AppliedRecord,
+        has_system_keys: bool,
+    ) {
         let old = &before.state;
         let new = &after.state;
         // Nodes read system keys from their own replicas.
-        let has_readers = has_system_keys || after.index() <= self.readers_until.load(Ordering::Relaxed);
+        let has_readers =
+            has_system_keys || after.index() <= self.readers_until.load(Ordering::Relaxed);
         let is_visible = (old.changes != new.changes && has_readers)
             || old.counts.locks != new.counts.locks
             || old.descriptor != new.descriptor
@@ -81,7 +89,13 @@ mod tests {
     fn is_needed(needed: &NeededIndex, index: u64, changes: u64) -> bool {
         let before = AppliedRecord::empty(ShardId(1));
         let mut after = before.clone();
-        after.last_log_id = Some(LogId::new(LeaderId { term: 1, node_id: NodeId(1) }, index));
+        after.last_log_id = Some(LogId::new(
+            LeaderId {
+                term: 1,
+                node_id: NodeId(1),
+            },
+            index,
+        ));
         let state = Arc::make_mut(&mut after.state);
         (state.closed, state.changes.entries) = (Timestamp(index), changes);
         needed.note_applied(&before, &after, false);
@@ -94,7 +108,10 @@ mod tests {
         assert!(!is_needed(&needed, 2, 1));
         needed.note_reader(2);
         assert!(!is_needed(&needed, 3, 0));
-        assert_eq!([4, 258, 259].map(|index| is_needed(&needed, index, 1)), [true, true, false]);
+        assert_eq!(
+            [4, 258, 259].map(|index| is_needed(&needed, index, 1)),
+            [true, true, false]
+        );
     }
 
     #[test]

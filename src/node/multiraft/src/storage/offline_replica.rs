@@ -38,7 +38,9 @@ impl OfflineReplica {
         let Some(mut applied) = AppliedRecord::read(view, shard)?.filter(|_| !is_installing) else {
             return Ok(None);
         };
-        let Some(mut last) = applied.last_log_id else { return Ok(None) };
+        let Some(mut last) = applied.last_log_id else {
+            return Ok(None);
+        };
         let applied_index = last.index;
         let stored = applied.state.clone();
         let mut state = ShardState::clone(&stored);
@@ -55,18 +57,33 @@ impl OfflineReplica {
             let mut batch = WriteBatch::new();
             let result = applied.apply(&mut after, &rows, &mut batch, next.entry)?;
             has_diverged |= result.has_diverged;
-            let absorbed = result.absorbed.into_iter().map(|other| frozen_range(view, other, &after));
+            let absorbed = result
+                .absorbed
+                .into_iter()
+                .map(|other| frozen_range(view, other, &after));
             // If the neighbour has been unfrozen, neither this entry nor a later one was committed.
-            let Some(absorbed) = absorbed.collect::<Result<Option<Vec<_>>>>()? else { break };
+            let Some(absorbed) = absorbed.collect::<Result<Option<Vec<_>>>>()? else {
+                break;
+            };
             ranges.extend(absorbed);
             add_rows(&mut rows, batch)?;
             (state, last) = (after, id);
         }
         let is_unfrozen = stored.frozen.is_some() && stored.frozen != state.frozen;
-        let proof = if is_unfrozen { OwnershipProof::Unfrozen } else { OwnershipProof::Applied };
+        let proof = if is_unfrozen {
+            OwnershipProof::Unfrozen
+        } else {
+            OwnershipProof::Applied
+        };
         ranges.push((stored.stored_range().clone(), (stored.closed, proof)));
         let last_entry = (last.leader_id.term, last.leader_id.node_id, last.index);
-        let copy = |(range, owned)| RangeCopy { shard, range, owned, last_entry, has_diverged };
+        let copy = |(range, owned)| RangeCopy {
+            shard,
+            range,
+            owned,
+            last_entry,
+            has_diverged,
+        };
         let copies = ranges.into_iter().map(copy).collect();
         Ok(Some(Self {
             applied_index,
@@ -86,18 +103,31 @@ fn continues_after(log: &SegmentLog, shard: ShardId, applied: LogId) -> Result<b
             "the log of shard {shard} begins after entry {}, but its rows in the store end with entry {}",
             purged.index, applied.index
         ))),
-        _ => Ok(log.entry(shard, applied.index).is_none_or(|entry| entry.log_id == applied)),
+        _ => Ok(log
+            .entry(shard, applied.index)
+            .is_none_or(|entry| entry.log_id == applied)),
     }
 }
 
 /// Returns the range of `neighbour` if it is still frozen for the merge that results in the state `merged`.
-fn frozen_range(view: &dyn View, neighbour: ShardId, merged: &ShardState) -> Result<Option<OwnedRange>> {
-    let Some(AppliedRecord { state, .. }) = AppliedRecord::read(view, neighbour)? else { return Ok(None) };
+fn frozen_range(
+    view: &dyn View,
+    neighbour: ShardId,
+    merged: &ShardState,
+) -> Result<Option<OwnedRange>> {
+    let Some(AppliedRecord { state, .. }) = AppliedRecord::read(view, neighbour)? else {
+        return Ok(None);
+    };
     let frozen = state
         .frozen
         .as_ref()
         .filter(|frozen| frozen.into == merged.descriptor.id && frozen.at < merged.range_since);
-    Ok(frozen.map(|frozen| (frozen.range.clone(), (state.closed, OwnershipProof::Absorbed))))
+    Ok(frozen.map(|frozen| {
+        (
+            frozen.range.clone(),
+            (state.closed, OwnershipProof::Absorbed),
+        )
+    }))
 }
 
 fn add_rows(rows: &mut Overlay<'_>, batch: WriteBatch) -> Result<()> {
@@ -106,7 +136,9 @@ fn add_rows(rows: &mut Overlay<'_>, batch: WriteBatch) -> Result<()> {
             BatchEntry::Put(family, key, value) => rows.put(family, key, value),
             BatchEntry::Delete(family, key) => rows.delete(family, key),
             BatchEntry::DeleteRange(..) => {
-                return Err(Error::corrupt("a log entry deletes a range, which no command does"));
+                return Err(Error::corrupt(
+                    "a log entry deletes a range, which no command does",
+                ));
             }
         }
     }
@@ -137,7 +169,11 @@ mod tests {
     }
 
     /// Returns the copies of the first of the `stored` replicas, whose log ends with an unapplied `operation`.
-    fn copies(stored: &[ShardState], (term, ts): (u64, u64), operation: Operation) -> Vec<RangeCopy> {
+    fn copies(
+        stored: &[ShardState],
+        (term, ts): (u64, u64),
+        operation: Operation,
+    ) -> Vec<RangeCopy> {
         let engine = MemoryEngine::new();
         let mut batch = WriteBatch::new();
         let segments = MemorySegments::default();
@@ -149,14 +185,41 @@ mod tests {
         let log = SegmentLog::open(Arc::new(segments)).unwrap();
         let view = engine.view();
         let group = stored[0].descriptor.id;
-        let command =
-            ShardCommand::new(RequestId { seen_ts: Timestamp(1), unique: 1 }, Timestamp(ts), operation);
-        let evaluated =
-            Evaluator::default().evaluate(term, (&stored[0], &*view), &[command], &|_, run| run()).unwrap();
+        let command = ShardCommand::new(
+            RequestId {
+                seen_ts: Timestamp(1),
+                unique: 1,
+            },
+            Timestamp(ts),
+            operation,
+        );
+        let evaluated = Evaluator::default()
+            .evaluate(term, (&stored[0], &*view), &[command], &|_, run| run())
+            .unwrap();
         let payload = EntryPayload::Normal(Payload(evaluated.entry.unwrap().encode()));
-        let entry = LogEntry { log_id: LogId::new(LeaderId { term, node_id: NodeId(1) }, 2), payload };
-        log.write(&[LogChange::Append { group, entry, end_position: 1 }], true).unwrap();
-        OfflineReplica::read(&*view, &log, group).unwrap().unwrap().copies
+        let entry = LogEntry {
+            log_id: LogId::new(
+                LeaderId {
+                    term,
+                    node_id: NodeId(1),
+                },
+                2,
+            ),
+            payload,
+        };
+        log.write(
+            &[LogChange::Append {
+                group,
+                entry,
+                end_position: 1,
+            }],
+            true,
+        )
+        .unwrap();
+        OfflineReplica::read(&*view, &log, group)
+            .unwrap()
+            .unwrap()
+            .copies
     }
 
     #[test]
@@ -165,12 +228,20 @@ mod tests {
         let written = copies(
             &whole,
             (4, 100),
-            Operation::Put { key: "x".into(), value: "1".into(), expiry: Default::default() },
+            Operation::Put {
+                key: "x".into(),
+                value: "1".into(),
+                expiry: Default::default(),
+            },
         );
         let split = copies(
             &whole,
             (3, 200),
-            Operation::Split { at: "m".into(), child: ShardId(8), by_operator: true },
+            Operation::Split {
+                at: "m".into(),
+                child: ShardId(8),
+                by_operator: true,
+            },
         );
         assert_eq!(
             shard::newest_copies(&[written, split].concat())[1],
@@ -182,15 +253,33 @@ mod tests {
     fn a_merge_counts_only_while_the_neighbour_is_frozen_for_it() {
         let right = state(8, "m", "z");
         let frozen_at = |at| {
-            let frozen =
-                FrozenShard { into: ShardId(7), range: right.descriptor.range.clone(), at: Timestamp(at) };
-            ShardState { frozen: Some(frozen), closed: Timestamp(at), ..state(8, "m", "m") }
+            let frozen = FrozenShard {
+                into: ShardId(7),
+                range: right.descriptor.range.clone(),
+                at: Timestamp(at),
+            };
+            ShardState {
+                frozen: Some(frozen),
+                closed: Timestamp(at),
+                ..state(8, "m", "m")
+            }
         };
-        let absorb = Operation::Absorb { state: codec::encode_message(&frozen_at(50)).into() };
+        let absorb = Operation::Absorb {
+            state: codec::encode_message(&frozen_at(50)).into(),
+        };
         for (neighbour, ranges) in [(frozen_at(50), 2), (right.clone(), 1), (frozen_at(150), 1)] {
-            assert_eq!(copies(&[state(7, "a", "m"), neighbour], (3, 100), absorb.clone()).len(), ranges);
+            assert_eq!(
+                copies(&[state(7, "a", "m"), neighbour], (3, 100), absorb.clone()).len(),
+                ranges
+            );
         }
-        let unfrozen = copies(&[frozen_at(50)], (3, 120), Operation::Unfreeze { frozen_at: Timestamp(50) });
+        let unfrozen = copies(
+            &[frozen_at(50)],
+            (3, 120),
+            Operation::Unfreeze {
+                frozen_at: Timestamp(50),
+            },
+        );
         assert_eq!(unfrozen[0].owned, (Timestamp(50), OwnershipProof::Unfrozen));
     }
 }

@@ -19,7 +19,8 @@ use kvorum_types::{Epoch, Error, ErrorKind, KeyRange, NodeId, Result, ShardDescr
 pub use kvorum_raft_log::entry::Vote;
 
 /// A group's members, with the id of the entry that set them.
-pub type StoredMembership = openraft::StoredMembership<LeaderId, openraft::Membership<NodeId, EmptyNode>>;
+pub type StoredMembership =
+    openraft::StoredMembership<LeaderId, openraft::Membership<NodeId, EmptyNode>>;
 pub type SnapshotMeta = openraft::SnapshotMeta<LeaderId, openraft::Membership<NodeId, EmptyNode>>;
 
 /// The applied position and state of a replica. Written in the same batch as the rows of each entry.
@@ -49,7 +50,12 @@ impl AppliedRecord {
     /// The record of an empty replica. The key range is empty until a snapshot is installed.
     pub fn empty(group: ShardId) -> Self {
         let range = KeyRange::new("", Some("".into()));
-        let descriptor = ShardDescriptor { id: group, range, epoch: Epoch(0), replicas: Vec::new() };
+        let descriptor = ShardDescriptor {
+            id: group,
+            range,
+            epoch: Epoch(0),
+            replicas: Vec::new(),
+        };
         Self {
             last_log_id: None,
             membership: StoredMembership::default(),
@@ -64,7 +70,10 @@ impl AppliedRecord {
     }
 
     pub fn snapshot_meta(&self) -> SnapshotMeta {
-        SnapshotMeta { last_log_id: self.last_log_id, last_membership: self.membership.clone() }
+        SnapshotMeta {
+            last_log_id: self.last_log_id,
+            last_membership: self.membership.clone(),
+        }
     }
 
     /// Advances the position to `entry`, adds the entry's rows to `batch`, and updates `state`. The caller stores `state` in
@@ -102,7 +111,8 @@ impl AppliedRecord {
                 if is_joint {
                     kvorum_platform::reached("joint_voters_applied");
                 }
-                state.replicas_changing = is_joint || membership.non_write_voter_ids().next().is_some();
+                state.replicas_changing =
+                    is_joint || membership.non_write_voter_ids().next().is_some();
                 self.membership = StoredMembership::new(Some(entry.log_id), membership);
                 Ok(AppliedEntry::default())
             }
@@ -115,7 +125,8 @@ impl AppliedRecord {
 
     /// Reads the record of a group. Returns `None` if the group has not applied anything.
     pub fn read(view: &dyn View, group: ShardId) -> Result<Option<Self>> {
-        let Some(bytes) = view.get(Family::Group, &keys::record(group, RecordKind::Applied))? else {
+        let Some(bytes) = view.get(Family::Group, &keys::record(group, RecordKind::Applied))?
+        else {
             return Ok(None);
         };
         let record: Self = codec::decode(&bytes, "the applied record of a group")?;
@@ -173,13 +184,26 @@ pub(crate) fn read<T: codec::Stored>(
     kind: RecordKind,
 ) -> Result<Option<T>> {
     let stored = engine.get(Family::Group, &keys::record(group, kind))?;
-    stored.map(|bytes| codec::decode(&bytes, &format!("record {kind:?} of group {group}"))).transpose()
+    stored
+        .map(|bytes| codec::decode(&bytes, &format!("record {kind:?} of group {group}")))
+        .transpose()
 }
 
 pub(crate) fn has(view: &dyn View, group: ShardId, kind: RecordKind) -> Result<bool> {
-    Ok(view.get(Family::Group, &keys::record(group, kind))?.is_some())
+    Ok(view
+        .get(Family::Group, &keys::record(group, kind))?
+        .is_some())
 }
 
-pub(crate) fn put(batch: &mut WriteBatch, group: ShardId, kind: RecordKind, record: &impl codec::Stored) {
-    batch.put(Family::Group, keys::record(group, kind), codec::encode(record));
+pub(crate) fn put(
+    batch: &mut WriteBatch,
+    group: ShardId,
+    kind: RecordKind,
+    record: &impl codec::Stored,
+) {
+    batch.put(
+        Family::Group,
+        keys::record(group, kind),
+        codec::encode(record),
+    );
 }

@@ -13,16 +13,21 @@ pub(crate) async fn delete_removed_replicas(env: Arc<Env>) {
         let task = Arc::clone(&env);
         let delete = move || {
             let has_log = |shard| task.rows.absorbed.is_waiting(shard);
-            bootstrap::delete_removed(task.engine.as_ref(), &task.rows.write_lock, &has_log, &|| {
-                task.closing.is_cancelled()
-            })
+            bootstrap::delete_removed(
+                task.engine.as_ref(),
+                &task.rows.write_lock,
+                &has_log,
+                &|| task.closing.is_cancelled(),
+            )
         };
         match task::spawn_blocking(delete).await {
             // More replicas may have been removed in the meantime.
             Ok(Ok(deleted)) if deleted > 0 => continue,
             Ok(Ok(_)) => {}
             Ok(Err(error)) => env.writer.fail(&error),
-            Err(error) => tracing::debug!(%error, "the deletion of removed replicas was interrupted"),
+            Err(error) => {
+                tracing::debug!(%error, "the deletion of removed replicas was interrupted")
+            }
         }
         tokio::select! {
             () = env.replica_removed.notified() => {}

@@ -50,7 +50,8 @@ impl ReplicaData {
     pub(super) fn open(engine: SharedEngine, group: ShardId) -> Result<Arc<Self>> {
         let applied = AppliedRecord::read(engine.view().as_ref(), group)?;
         let applied = Arc::new(applied.unwrap_or_else(|| AppliedRecord::empty(group)));
-        let snapshot: Option<SnapshotRecord> = records::read(engine.as_ref(), group, RecordKind::Snapshot)?;
+        let snapshot: Option<SnapshotRecord> =
+            records::read(engine.as_ref(), group, RecordKind::Snapshot)?;
         let diverged: Option<()> = records::read(engine.as_ref(), group, RecordKind::Diverged)?;
         let (progress, _) = watch::channel(progress_of(&applied));
         Ok(Arc::new(Self {
@@ -104,7 +105,8 @@ impl ReplicaData {
         }
         let before = self.installs.load(Ordering::Acquire);
         let view = self.deleted_spans.view(&*self.engine, tier);
-        let is_complete = before.is_multiple_of(2) && self.installs.load(Ordering::Acquire) == before;
+        let is_complete =
+            before.is_multiple_of(2) && self.installs.load(Ordering::Acquire) == before;
         if is_complete && !self.is_closed.load(Ordering::Acquire) {
             return Ok(view);
         }
@@ -145,9 +147,17 @@ impl ReplicaData {
         if contains_keys(&state.descriptor.range) && contains_keys(&current.descriptor.range) {
             return Ok((state, view));
         }
-        let message =
-            format!("shard {} does not contain the requested keys: refresh the cluster map", self.group);
-        Err(Error::moved(message, Moved { shard: Some(current.descriptor.clone()), leader: None }))
+        let message = format!(
+            "shard {} does not contain the requested keys: refresh the cluster map",
+            self.group
+        );
+        Err(Error::moved(
+            message,
+            Moved {
+                shard: Some(current.descriptor.clone()),
+                leader: None,
+            },
+        ))
     }
 
     /// Marks this replica as diverged: it differs from the other replicas. [`view`](Self::view) then fails,
@@ -203,11 +213,20 @@ impl ReplicaData {
     }
 
     pub(super) fn snapshot(self: &Arc<Self>) -> GroupSnapshot {
-        let source = SnapshotSource { group: self.group, engine: self.engine.clone() };
-        Snapshot { meta: self.applied().snapshot_meta(), snapshot: SnapshotData::Source(source) }
+        let source = SnapshotSource {
+            group: self.group,
+            engine: self.engine.clone(),
+        };
+        Snapshot {
+            meta: self.applied().snapshot_meta(),
+            snapshot: SnapshotData::Source(source),
+        }
     }
 }
 
 fn progress_of(applied: &AppliedRecord) -> ApplyProgress {
-    ApplyProgress { index: applied.index(), closed: applied.state.closed }
+    ApplyProgress {
+        index: applied.index(),
+        closed: applied.state.closed,
+    }
 }

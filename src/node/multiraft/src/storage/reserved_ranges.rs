@@ -29,22 +29,38 @@ impl ReservedRanges {
         closed: Timestamp,
     ) -> Result<(ReservedRange, Vec<(ShardId, ReplicaSpans)>)> {
         let mut reserved = self.0.lock();
-        if let Some((other, _)) = reserved.iter().find(|(_, other)| other.intersect(range).is_some()) {
+        if let Some((other, _)) = reserved
+            .iter()
+            .find(|(_, other)| other.intersect(range).is_some())
+        {
             return Err(Error::unavailable(format!(
                 "this node is already installing a snapshot of shard {other} that contains some of these keys: retry later"
             )));
         }
         let absorbed = check_free(engine, shard, range, closed)?;
         reserved.push((shard, range.clone()));
-        reserved.extend(absorbed.iter().map(|(_, spans)| (shard, spans.range.clone())));
-        Ok((ReservedRange { all: Arc::clone(self), shard }, absorbed))
+        reserved.extend(
+            absorbed
+                .iter()
+                .map(|(_, spans)| (shard, spans.range.clone())),
+        );
+        Ok((
+            ReservedRange {
+                all: Arc::clone(self),
+                shard,
+            },
+            absorbed,
+        ))
     }
 
     /// Calls `remove` to remove a replica with the given range. If a snapshot is being installed in this
     /// range, returns `None` instead.
     pub fn unless_reserved<T>(&self, range: &KeyRange, remove: impl FnOnce() -> T) -> Option<T> {
         let reserved = self.0.lock();
-        reserved.iter().all(|(_, other)| other.intersect(range).is_none()).then(remove)
+        reserved
+            .iter()
+            .all(|(_, other)| other.intersect(range).is_none())
+            .then(remove)
     }
 }
 

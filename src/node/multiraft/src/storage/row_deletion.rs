@@ -42,8 +42,12 @@ fn is_mixed(family: Family) -> bool {
 
 /// Returns the ranges of a replica's rows in the families that are sorted by key.
 pub(crate) fn ranges_by_key(spans: &ReplicaSpans) -> Vec<(Family, KeyRange)> {
-    let families = Family::SHARD_DATA.into_iter().filter(|family| !is_mixed(*family));
-    families.map(|family| (family, mvcc::family_range(family, &spans.range))).collect()
+    let families = Family::SHARD_DATA
+        .into_iter()
+        .filter(|family| !is_mixed(*family));
+    families
+        .map(|family| (family, mvcc::family_range(family, &spans.range)))
+        .collect()
 }
 
 /// Deletes the parts of a replica's own histories in which no other replica on this node can have rows. `replaced` is
@@ -63,17 +67,29 @@ pub(crate) fn delete_unshared_histories(
     let others = spans_except(view.as_ref(), replaced)?;
     let mut batch = WriteBatch::new();
     for shard in spans.own_histories() {
-        let shared = others.iter().map(|other| other.last_in(shard)).max().unwrap_or_default();
+        let shared = others
+            .iter()
+            .map(|other| other.last_in(shard))
+            .max()
+            .unwrap_or_default();
         let range = shard_history::between(shard, shared, Timestamp::MAX);
         for family in shard_history::FAMILIES {
             if !range.is_empty()
-                && view.scan(family, &range, Direction::Forward).next().transpose()?.is_some()
+                && view
+                    .scan(family, &range, Direction::Forward)
+                    .next()
+                    .transpose()?
+                    .is_some()
             {
                 batch.delete_range(family, range.clone());
             }
         }
     }
-    if batch.is_empty() { Ok(()) } else { engine.write(batch, Durability::Buffered) }
+    if batch.is_empty() {
+        Ok(())
+    } else {
+        engine.write(batch, Durability::Buffered)
+    }
 }
 
 /// Returns the spans of the replicas on this node, and of the snapshots that they are installing.
@@ -81,12 +97,16 @@ fn spans_except(view: &dyn View, skipped: Option<ShardId>) -> Result<Vec<Replica
     let mut all_spans = Vec::new();
     for row in view.scan(Family::Group, &KeyRange::all(), Direction::Forward) {
         let (key, value) = row?;
-        match keys::parse_record(&key).filter(|(group, _)| *group != NODE_GROUP && Some(*group) != skipped) {
+        match keys::parse_record(&key)
+            .filter(|(group, _)| *group != NODE_GROUP && Some(*group) != skipped)
+        {
             Some((group, kind)) if kind == RecordKind::Applied as u8 => {
-                all_spans.extend(AppliedRecord::read(view, group)?.map(|applied| applied.state.spans()));
+                all_spans
+                    .extend(AppliedRecord::read(view, group)?.map(|applied| applied.state.spans()));
             }
             Some((_, kind)) if kind == RecordKind::Installing as u8 => {
-                let record: InstallingRecord = codec::decode(&value, "the record of a received snapshot")?;
+                let record: InstallingRecord =
+                    codec::decode(&value, "the record of a received snapshot")?;
                 all_spans.push(record.applied.state.spans());
             }
             _ => {}
@@ -103,9 +123,14 @@ pub(crate) fn delete_mixed_rows(
     is_cancelled: &dyn Fn() -> bool,
 ) -> Result<bool> {
     let view = engine.view();
-    for family in Family::SHARD_DATA.into_iter().filter(|family| is_mixed(*family)) {
+    for family in Family::SHARD_DATA
+        .into_iter()
+        .filter(|family| is_mixed(*family))
+    {
         for rows in spans.all_rows(view.as_ref(), family)? {
-            let mut scan = view.scan(family, &rows.range, Direction::Forward).peekable();
+            let mut scan = view
+                .scan(family, &rows.range, Direction::Forward)
+                .peekable();
             while scan.peek().is_some() {
                 if is_cancelled() {
                     return Ok(false);

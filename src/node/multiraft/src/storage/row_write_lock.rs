@@ -49,6 +49,9 @@ mod tests {
         let install = changes.installing.read().await;
         assert_eq!(changes.exclude(|| 1), None);
         drop(install);
-        assert_eq!(changes.exclude(|| changes.applying.try_read().is_none()), Some(true));
+        assert_eq!(
+            changes.exclude(|| changes.applying.try_read().is_none()),
+            Some(true)
+        );
     }
 }

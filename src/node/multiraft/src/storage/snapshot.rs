@@ -31,7 +31,9 @@ use super::staged_ranges::{self, RangeReceiver};
 use crate::keys::{self, RecordKind};
 use kvorum_platform::reached;
 use kvorum_raft_log::entry::LeaderId;
-use kvorum_rows::engine::{Durability, Engine, Family, GcPause, SharedEngine, StagedName, View, WriteBatch};
+use kvorum_rows::engine::{
+    Durability, Engine, Family, GcPause, SharedEngine, StagedName, View, WriteBatch,
+};
 use kvorum_rows::mvcc::ReplicaSpans;
 use kvorum_types::bugs::{self, Bug};
 use kvorum_types::{Direction, Error, NodeId, Result, ShardId};
@@ -39,7 +41,9 @@ use kvorum_types::{Direction, Error, NodeId, Result, ShardId};
 pub(crate) fn check_group(group: ShardId, received: &AppliedRecord) -> Result<()> {
     match received.state.descriptor.id {
         id if id == group => Ok(()),
-        id => Err(Error::corrupt(format!("group {group} received a snapshot of group {id}"))),
+        id => Err(Error::corrupt(format!(
+            "group {group} received a snapshot of group {id}"
+        ))),
     }
 }
 
@@ -78,7 +82,12 @@ impl SnapshotSource {
     /// `Unavailable` if the entry has not been applied yet.
     pub(crate) fn check_includes(&self, node: NodeId) -> Result<()> {
         let applied = AppliedRecord::read(self.engine.view().as_ref(), self.group)?;
-        if applied.is_some_and(|applied| applied.membership.nodes().any(|(member, _)| *member == node)) {
+        if applied.is_some_and(|applied| {
+            applied
+                .membership
+                .nodes()
+                .any(|(member, _)| *member == node)
+        }) {
             return Ok(());
         }
         Err(Error::unavailable(format!(
@@ -111,8 +120,9 @@ impl SnapshotSource {
                 self.group
             )));
         }
-        let applied = AppliedRecord::read(view.as_ref(), self.group)?
-            .ok_or_else(|| Error::unavailable(format!("group {} has nothing to send yet", self.group)))?;
+        let applied = AppliedRecord::read(view.as_ref(), self.group)?.ok_or_else(|| {
+            Error::unavailable(format!("group {} has nothing to send yet", self.group))
+        })?;
         if let (Some(under), Some(last)) = (under, applied.last_log_id)
             && last.leader_id > under
         {
@@ -123,18 +133,29 @@ impl SnapshotSource {
             )));
         }
         let spans = SnapshotSpans::new(view.as_ref(), &applied.state)?;
-        Ok(SnapshotView { view, applied, spans, _gc_pause: gc_pause })
+        Ok(SnapshotView {
+            view,
+            applied,
+            spans,
+            _gc_pause: gc_pause,
+        })
     }
 
     /// Copies the snapshot to a replica in the same process, in ranges of about `range_bytes`.
-    pub(crate) fn copy_to(&self, engine: &dyn Engine, range_bytes: u64) -> Result<ReceivedSnapshot> {
+    pub(crate) fn copy_to(
+        &self,
+        engine: &dyn Engine,
+        range_bytes: u64,
+    ) -> Result<ReceivedSnapshot> {
         let snapshot = self.open(None)?;
         let end = RowPosition::end();
         let mut ranges: Vec<SnapshotRange> = Vec::new();
         while RowPosition::after(&ranges) < end {
             let start = RowPosition::after(&ranges);
             let mut hasher = RangeHasher::default();
-            let chunk = snapshot.spans.read(&*snapshot.view, &start, &end, range_bytes)?;
+            let chunk = snapshot
+                .spans
+                .read(&*snapshot.view, &start, &end, range_bytes)?;
             hasher.add(&chunk.rows);
             let range = hasher.finish(start, chunk.next);
             let mut receiver = RangeReceiver::begin(engine, &snapshot.applied.state)?;
@@ -142,7 +163,12 @@ impl SnapshotSource {
             receiver.finish(range.clone())?;
             ranges.push(range);
         }
-        ReceivedSnapshot::assemble(engine, snapshot.applied, KeptRanges::default(), list_digest(&ranges))
+        ReceivedSnapshot::assemble(
+            engine,
+            snapshot.applied,
+            KeptRanges::default(),
+            list_digest(&ranges),
+        )
     }
 }
 
@@ -191,8 +217,12 @@ impl ReceivedSnapshot {
         let staged = staged_ranges::of_group(engine, group)?;
         let mut ranges: Vec<SnapshotRange> = staged.keys().chain(kept.ranges()).cloned().collect();
         ranges.sort();
-        let starts = ranges.iter().map(|range| range.start.clone()).chain([RowPosition::end()]);
-        let ends = std::iter::once(RowPosition::start()).chain(ranges.iter().map(|range| range.end.clone()));
+        let starts = ranges
+            .iter()
+            .map(|range| range.start.clone())
+            .chain([RowPosition::end()]);
+        let ends = std::iter::once(RowPosition::start())
+            .chain(ranges.iter().map(|range| range.end.clone()));
         let is_complete = starts.eq(ends) && list_digest(&ranges) == digest;
         if !is_complete && !bugs::on(Bug::MissingSnapshotRangeIgnored) {
             return Err(Error::unavailable(format!(
@@ -203,7 +233,10 @@ impl ReceivedSnapshot {
         }
         reached("snapshot_staged");
         Ok(Self {
-            largest_staged_bytes: staged.keys().map(|range| range.size_bytes).fold(0, u64::max),
+            largest_staged_bytes: staged
+                .keys()
+                .map(|range| range.size_bytes)
+                .fold(0, u64::max),
             staged: Some(staged.into_values().collect()),
             kept: Box::new(kept),
             ..Self::without_rows(applied)
@@ -232,9 +265,18 @@ impl ReceivedSnapshot {
     /// # Errors
     ///
     /// The errors of [`ReservedRanges::reserve`].
-    pub(crate) fn reserve(mut self, engine: &dyn Engine, ranges: &Arc<ReservedRanges>) -> Result<Self> {
+    pub(crate) fn reserve(
+        mut self,
+        engine: &dyn Engine,
+        ranges: &Arc<ReservedRanges>,
+    ) -> Result<Self> {
         let state = &self.applied.state;
-        let reserved = ranges.reserve(engine, state.descriptor.id, state.stored_range(), state.closed)?;
+        let reserved = ranges.reserve(
+            engine,
+            state.descriptor.id,
+            state.stored_range(),
+            state.closed,
+        )?;
         (self.reserved, self.absorbed) = (Some(reserved.0), reserved.1);
         Ok(self)
     }
@@ -281,12 +323,20 @@ fn clear_replica(engine: &dyn Engine, group: ShardId, record: &InstallingRecord)
     for (family, replaced) in row_deletion::ranges_by_key(&record.replaced) {
         for range in replaced.without(record.kept.of(family)) {
             // Even the deletion of an empty range would make compactions rewrite all new rows.
-            if engine.view().scan(family, &range, Direction::Forward).next().is_some() {
+            if engine
+                .view()
+                .scan(family, &range, Direction::Forward)
+                .next()
+                .is_some()
+            {
                 batch.delete_range(family, range);
             }
         }
     }
-    let cleared = InstallingRecord { is_cleared: true, ..record.clone() };
+    let cleared = InstallingRecord {
+        is_cleared: true,
+        ..record.clone()
+    };
     records::put(&mut batch, group, RecordKind::Installing, &cleared);
     engine.write(batch, Durability::Synced)?;
     reached("install_rows_deleted");
@@ -299,7 +349,8 @@ fn clear_replica(engine: &dyn Engine, group: ShardId, record: &InstallingRecord)
 /// Installs the snapshot named by a group's "installing" record, if there is one. It is safe to repeat this
 /// after a crash.
 pub(crate) fn finish_install(engine: &dyn Engine, group: ShardId) -> Result<()> {
-    let Some(record) = records::read::<InstallingRecord>(engine, group, RecordKind::Installing)? else {
+    let Some(record) = records::read::<InstallingRecord>(engine, group, RecordKind::Installing)?
+    else {
         return Ok(());
     };
     tracing::info!(%group, last_log_id = ?record.applied.last_log_id, "installing a snapshot");
@@ -310,12 +361,20 @@ pub(crate) fn finish_install(engine: &dyn Engine, group: ShardId) -> Result<()> 
     reached("install_rows_replaced");
     let mut batch = WriteBatch::new();
     record.applied.put(&mut batch);
-    records::put(&mut batch, group, RecordKind::Snapshot, &SnapshotRecord(record.applied.last_log_id));
+    records::put(
+        &mut batch,
+        group,
+        RecordKind::Snapshot,
+        &SnapshotRecord(record.applied.last_log_id),
+    );
     batch.delete(Family::Group, keys::record(group, RecordKind::Installing));
     batch.delete(Family::Group, keys::record(group, RecordKind::Diverged));
     engine.write(batch, Durability::Synced)?;
     reached("install_finished");
-    record.staged.iter().try_for_each(|name| engine.discard_staged(name))
+    record
+        .staged
+        .iter()
+        .try_for_each(|name| engine.discard_staged(name))
 }
 
 /// Completes the snapshot installations that a crash has interrupted. Must run before any group is opened.

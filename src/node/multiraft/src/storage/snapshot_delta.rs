@@ -52,16 +52,26 @@ pub(crate) struct RangeSummary {
 
 impl RangeSummary {
     pub fn read(spans: &SnapshotSpans, view: &dyn View, bounds: RangeBounds) -> Result<Self> {
-        let RangeBounds { start, limit, max_bytes } = bounds;
+        let RangeBounds {
+            start,
+            limit,
+            max_bytes,
+        } = bounds;
         let mut hasher = RangeHasher::default();
         let mut block_hashes = Vec::new();
         let mut open_block: Option<u64> = None;
         let mut end = start.clone();
         while end < limit && hasher.size_bytes < max_bytes {
-            let chunk = spans.read(view, &end, &limit, READ_BYTES.min(max_bytes - hasher.size_bytes))?;
+            let chunk = spans.read(
+                view,
+                &end,
+                &limit,
+                READ_BYTES.min(max_bytes - hasher.size_bytes),
+            )?;
             hasher.add(&chunk.rows);
             for row in &chunk.rows {
-                let key_hash = xxh3_64_with_seed(&row.key, open_block.unwrap_or(0) ^ u64::from(row.family));
+                let key_hash =
+                    xxh3_64_with_seed(&row.key, open_block.unwrap_or(0) ^ u64::from(row.family));
                 open_block = Some(xxh3_64_with_seed(&row.value, key_hash));
                 if ends_block(row) {
                     block_hashes.extend(open_block.take());
@@ -70,7 +80,10 @@ impl RangeSummary {
             end = chunk.next;
         }
         block_hashes.extend(open_block);
-        Ok(Self { range: hasher.finish(start, end), block_hashes })
+        Ok(Self {
+            range: hasher.finish(start, end),
+            block_hashes,
+        })
     }
 }
 
@@ -111,7 +124,9 @@ impl BlockCursor {
     }
 
     pub fn contains_next(&mut self, row: &SnapshotRow) -> bool {
-        let Some(bits) = self.blocks.0.get(self.block / 8) else { return false };
+        let Some(bits) = self.blocks.0.get(self.block / 8) else {
+            return false;
+        };
         let is_contained = bits & (1 << (self.block % 8)) != 0;
         self.block += usize::from(ends_block(row));
         is_contained
@@ -143,13 +158,22 @@ pub(crate) struct ReusedRows<'e> {
 impl<'e> ReusedRows<'e> {
     pub fn new(base: Box<dyn View + 'e>, spans: SnapshotSpans, reused: ReusedBlocks) -> Self {
         let ReusedBlocks { start, end, blocks } = reused;
-        Self { base, spans, cursor: BlockCursor::new(blocks), next: start, end, buffered: VecDeque::new() }
+        Self {
+            base,
+            spans,
+            cursor: BlockCursor::new(blocks),
+            next: start,
+            end,
+            buffered: VecDeque::new(),
+        }
     }
 
     /// Returns the next row, unless it sorts after `received`.
     pub fn next_before(&mut self, received: Option<&SnapshotRow>) -> Result<Option<SnapshotRow>> {
         while self.buffered.is_empty() && self.next < self.end && !self.cursor.has_ended() {
-            let mut chunk = self.spans.read(&*self.base, &self.next, &self.end, READ_BYTES)?;
+            let mut chunk = self
+                .spans
+                .read(&*self.base, &self.next, &self.end, READ_BYTES)?;
             chunk.rows.retain(|row| self.cursor.contains_next(row));
             self.buffered = chunk.rows.into();
             self.next = chunk.next;

@@ -37,11 +37,14 @@ const fn family_number(family: Family) -> Option<u32> {
 }
 
 pub(super) fn family_of(number: u32) -> Result<Family> {
-    Family::SHARD_DATA.into_iter().find(|family| family_number(*family) == Some(number)).ok_or_else(|| {
-        Error::corrupt(format!(
-            "a snapshot has rows of the unknown family {number}: is its sender a newer version?"
-        ))
-    })
+    Family::SHARD_DATA
+        .into_iter()
+        .find(|family| family_number(*family) == Some(number))
+        .ok_or_else(|| {
+            Error::corrupt(format!(
+                "a snapshot has rows of the unknown family {number}: is its sender a newer version?"
+            ))
+        })
 }
 
 /// A position among the rows of a snapshot, which are sorted by the number of their family, and then by key.
@@ -53,16 +56,24 @@ pub(crate) struct RowPosition {
 
 impl RowPosition {
     pub fn start() -> Self {
-        Self { family: 1, key: Bytes::new() }
+        Self {
+            family: 1,
+            key: Bytes::new(),
+        }
     }
 
     pub fn end() -> Self {
-        Self { family: u32::MAX, key: Bytes::new() }
+        Self {
+            family: u32::MAX,
+            key: Bytes::new(),
+        }
     }
 
     /// Returns the position at which the next range begins.
     pub fn after(ranges: &[SnapshotRange]) -> Self {
-        ranges.last().map_or_else(Self::start, |last| last.end.clone())
+        ranges
+            .last()
+            .map_or_else(Self::start, |last| last.end.clone())
     }
 }
 
@@ -80,8 +91,8 @@ pub(crate) struct SnapshotRange {
 impl SnapshotRange {
     /// Returns the keys of the range, if it lies within `family`.
     pub fn keys_within(&self, family: Family) -> Option<KeyRange> {
-        let is_within =
-            family_number(family) == Some(self.start.family) && self.start.family == self.end.family;
+        let is_within = family_number(family) == Some(self.start.family)
+            && self.start.family == self.end.family;
         is_within.then(|| KeyRange::new(self.start.key.clone(), Some(self.end.key.clone())))
     }
 }
@@ -111,7 +122,12 @@ impl RangeHasher {
     }
 
     pub fn finish(&self, start: RowPosition, end: RowPosition) -> SnapshotRange {
-        SnapshotRange { start, end, size_bytes: self.size_bytes, digest: self.hasher.digest128() }
+        SnapshotRange {
+            start,
+            end,
+            size_bytes: self.size_bytes,
+            digest: self.hasher.digest128(),
+        }
     }
 }
 
@@ -152,11 +168,20 @@ impl SnapshotSpans {
     /// Returns the parts between two positions, with the numbers of their families.
     fn between(&self, start: &RowPosition, end: &RowPosition) -> Vec<(u32, ShardRows)> {
         let parts = self.parts.iter().filter_map(|rows| {
-            let number =
-                family_number(rows.family).filter(|number| (start.family..=end.family).contains(number))?;
-            let bound = |position: &RowPosition| (position.family == number).then(|| position.key.clone());
-            let range = rows.range.intersect(&KeyRange::new(bound(start).unwrap_or_default(), bound(end)))?;
-            Some((number, ShardRows { range, ..rows.clone() }))
+            let number = family_number(rows.family)
+                .filter(|number| (start.family..=end.family).contains(number))?;
+            let bound =
+                |position: &RowPosition| (position.family == number).then(|| position.key.clone());
+            let range = rows
+                .range
+                .intersect(&KeyRange::new(bound(start).unwrap_or_default(), bound(end)))?;
+            Some((
+                number,
+                ShardRows {
+                    range,
+                    ..rows.clone()
+                },
+            ))
         });
         parts.collect()
     }
@@ -164,7 +189,13 @@ impl SnapshotSpans {
     /// Estimates the disk space of the rows between two positions.
     pub fn disk_bytes(&self, engine: &dyn Engine, start: &RowPosition, end: &RowPosition) -> u64 {
         let mut total_bytes = 0;
-        for (_, ShardRows { family, mut range, .. }) in self.between(start, end) {
+        for (
+            _,
+            ShardRows {
+                family, mut range, ..
+            },
+        ) in self.between(start, end)
+        {
             if shard_history::FAMILIES.contains(&family) && range.intersect(&self.later).is_some() {
                 range.end = Some(self.later.start.clone());
             }
@@ -183,20 +214,32 @@ impl SnapshotSpans {
         end: &RowPosition,
         max_bytes: u64,
     ) -> Result<RowChunk> {
-        let mut chunk = RowChunk { rows: Vec::new(), size_bytes: 0, next: end.clone() };
+        let mut chunk = RowChunk {
+            rows: Vec::new(),
+            size_bytes: 0,
+            next: end.clone(),
+        };
         let mut read_bytes = 0;
         'parts: for (family, part) in self.between(start, end) {
             for row in view.scan(part.family, &part.range, Direction::Forward) {
                 let (key, value) = row?;
                 let size_bytes = (key.len() + value.len()) as u64;
                 read_bytes += size_bytes;
-                if part.contains(&key) && !may_drop(part.family, &key, &value, self.watermark.of(part.family))
+                if part.contains(&key)
+                    && !may_drop(part.family, &key, &value, self.watermark.of(part.family))
                 {
                     chunk.size_bytes += size_bytes;
-                    chunk.rows.push(SnapshotRow { family, key: key.clone(), value });
+                    chunk.rows.push(SnapshotRow {
+                        family,
+                        key: key.clone(),
+                        value,
+                    });
                 }
                 if chunk.size_bytes >= max_bytes || read_bytes >= MAX_READ_BYTES {
-                    chunk.next = RowPosition { family, key: key.iter().copied().chain([0]).collect() };
+                    chunk.next = RowPosition {
+                        family,
+                        key: key.iter().copied().chain([0]).collect(),
+                    };
                     break 'parts;
                 }
             }

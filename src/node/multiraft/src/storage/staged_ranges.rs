@@ -46,14 +46,22 @@ pub(crate) fn by_group(engine: &dyn Engine) -> Result<BTreeMap<ShardId, StagedRa
 /// `Unavailable` if they belong to an interrupted installation. Errors of the engine.
 pub(crate) fn of_group(engine: &dyn Engine, group: ShardId) -> Result<StagedRanges> {
     if records::has(&*engine.view(), group, RecordKind::Installing)? {
-        return Err(Error::unavailable(format!("group {group} is still installing a snapshot: retry later")));
+        return Err(Error::unavailable(format!(
+            "group {group} is still installing a snapshot: retry later"
+        )));
     }
     Ok(by_group(engine)?.remove(&group).unwrap_or_default())
 }
 
 /// Returns the range with the first end after `position`.
-pub(crate) fn next_after<'s>(staged: &'s StagedRanges, position: &RowPosition) -> Option<&'s SnapshotRange> {
-    staged.keys().filter(|range| range.end > *position).min_by_key(|range| &range.end)
+pub(crate) fn next_after<'s>(
+    staged: &'s StagedRanges,
+    position: &RowPosition,
+) -> Option<&'s SnapshotRange> {
+    staged
+        .keys()
+        .filter(|range| range.end > *position)
+        .min_by_key(|range| &range.end)
 }
 
 /// Returns the staged rows at a position, if there are any.
@@ -106,10 +114,18 @@ pub(crate) struct RangeReceiver<'e> {
 impl<'e> RangeReceiver<'e> {
     /// `state` is the state of the shard in the snapshot.
     pub fn begin(engine: &'e dyn Engine, state: &ShardState) -> Result<Self> {
-        let expected = Family::SHARD_DATA.map(|family| ShardRows::new(family, state.stored_range())).into();
+        let expected = Family::SHARD_DATA
+            .map(|family| ShardRows::new(family, state.stored_range()))
+            .into();
         let group = state.descriptor.id;
         let staging = engine.stage()?;
-        Ok(Self { engine, group, expected, staging, hasher: RangeHasher::default() })
+        Ok(Self {
+            engine,
+            group,
+            expected,
+            staging,
+            hasher: RangeHasher::default(),
+        })
     }
 
     /// Stages rows.
@@ -121,7 +137,11 @@ impl<'e> RangeReceiver<'e> {
     pub fn rows(&mut self, rows: &[SnapshotRow]) -> Result<()> {
         for row in rows {
             let family = family_of(row.family)?;
-            if !self.expected.iter().any(|rows| rows.family == family && rows.contains(&row.key)) {
+            if !self
+                .expected
+                .iter()
+                .any(|rows| rows.family == family && rows.contains(&row.key))
+            {
                 return Err(Error::corrupt(format!(
                     "a snapshot of group {} has a row outside its range: {} in family {}",
                     self.group,
@@ -149,8 +169,11 @@ impl<'e> RangeReceiver<'e> {
                 found.digest, range.digest
             )));
         }
-        discard(self.engine, group, |earlier| range.start < earlier.end && earlier.end <= range.end)?;
-        self.staging.finish(&codec::encode(&RangeLabel { group, range }))?;
+        discard(self.engine, group, |earlier| {
+            range.start < earlier.end && earlier.end <= range.end
+        })?;
+        self.staging
+            .finish(&codec::encode(&RangeLabel { group, range }))?;
         reached("snapshot_range_staged");
         Ok(())
     }

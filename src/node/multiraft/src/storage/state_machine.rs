@@ -39,7 +39,8 @@ const CHUNK_BYTES: u64 = 4 * 1024 * 1024;
 /// A batch of this size is applied on a thread for blocking work.
 const BLOCKING_BYTES: u64 = 512 * 1024;
 
-pub type GroupSnapshot = openraft::Snapshot<LeaderId, openraft::Membership<NodeId, EmptyNode>, SnapshotData>;
+pub type GroupSnapshot =
+    openraft::Snapshot<LeaderId, openraft::Membership<NodeId, EmptyNode>, SnapshotData>;
 
 /// Returns the size of an entry, including the rows that it unpacks.
 fn applied_bytes(entry: &LogEntry) -> u64 {
@@ -132,7 +133,11 @@ impl ReplicaStateMachine {
 
     /// Applies entries in one batch, then completes their proposals. If a staged value is not in `tier`, fails without
     /// any effect, and leaves the entries in `chunk`.
-    fn apply_chunk(&self, chunk: &mut Vec<EntryResponder<TypeConfig>>, tier: ReadTier) -> Result<()> {
+    fn apply_chunk(
+        &self,
+        chunk: &mut Vec<EntryResponder<TypeConfig>>,
+        tier: ReadTier,
+    ) -> Result<()> {
         let current = self.replica.applied();
         let mut applied = AppliedRecord::clone(&current);
         let mut state = ShardState::clone(&current.state);
@@ -145,7 +150,11 @@ impl ReplicaStateMachine {
         for (entry, _) in chunk.iter() {
             self.check_follows(applied.last_log_id, entry.log_id)?;
             let result = applied.apply(&mut state, &*stored, &mut batch, entry.clone())?;
-            answers.push(if result.is_ignored { ApplyResponse::Ignored } else { ApplyResponse::Applied });
+            answers.push(if result.is_ignored {
+                ApplyResponse::Ignored
+            } else {
+                ApplyResponse::Applied
+            });
             has_diverged |= result.has_diverged;
             new_shards.extend(result.new_shards);
             absorbed.extend(result.absorbed);
@@ -162,13 +171,20 @@ impl ReplicaStateMachine {
         let new_shards = self.put_new_shards(&mut batch, new_shards)?;
         self.absorb(&mut batch, &absorbed)?;
         let has_system_keys = applied.state.descriptor.id == ShardId::SYSTEM
-            && batch.puts(Family::Current).any(|(key, _)| key.first() == Some(&keyspace::SYSTEM));
+            && batch
+                .puts(Family::Current)
+                .any(|(key, _)| key.first() == Some(&keyspace::SYSTEM));
         let changes = self.replica.subscribers.changes(&batch);
         // If the left neighbour has absorbed this replica, drop the entries: the replica will be stopped
         // soon, and a frozen shard refuses all commands anyway.
-        let Some(permission) = self.fence.enter() else { return Ok(()) };
+        let Some(permission) = self.fence.enter() else {
+            return Ok(());
+        };
         let applying = self.rows.write_lock.applying.read();
-        let announced = self.replica.deleted_spans.begin_write(&batch, &applied.state.descriptor.range);
+        let announced = self
+            .replica
+            .deleted_spans
+            .begin_write(&batch, &applied.state.descriptor.range);
         // No sync is needed: if a crash loses these rows, they are restored from the Raft log, which keeps
         // each entry until its rows are on disk.
         self.replica
@@ -179,9 +195,13 @@ impl ReplicaStateMachine {
         // Add the new shards before publishing the smaller range. Otherwise, garbage collection could see the
         // smaller range, but not the new shards, and delete data that they need.
         for new in new_shards {
-            self.rows.new_shards.send_modify(|waiting| waiting.push(new));
+            self.rows
+                .new_shards
+                .send_modify(|waiting| waiting.push(new));
         }
-        self.replica.needed_index.note_applied(&current, &applied, has_system_keys);
+        self.replica
+            .needed_index
+            .note_applied(&current, &applied, has_system_keys);
         self.replica.publish(applied);
         drop((announced, applying, permission, splitting));
         self.rows.absorbed.complete(&absorbed);
@@ -206,20 +226,32 @@ impl ReplicaStateMachine {
         size_bytes: u64,
     ) -> Result<()> {
         if size_bytes < BLOCKING_BYTES && self.replica.engine.has_capacity() {
-            match self.replica.write_timer.measure(|| self.apply_chunk(&mut chunk, ReadTier::Memory)) {
+            match self
+                .replica
+                .write_timer
+                .measure(|| self.apply_chunk(&mut chunk, ReadTier::Memory))
+            {
                 Err(error) if is_not_cached(&error) => {}
                 result => return result,
             }
         }
         let machine = self.clone();
-        let apply =
-            move || machine.replica.write_timer.measure(|| machine.apply_chunk(&mut chunk, ReadTier::Disk));
+        let apply = move || {
+            machine
+                .replica
+                .write_timer
+                .measure(|| machine.apply_chunk(&mut chunk, ReadTier::Disk))
+        };
         task::run_blocking("applying entries", apply).await
     }
 
     /// Creates this node's replicas of shards that were split off. A replica may already exist if the node
     /// was asked to create an empty one. This replica then receives its data in a snapshot.
-    fn put_new_shards(&self, batch: &mut WriteBatch, states: Vec<ShardState>) -> Result<Vec<NewShard>> {
+    fn put_new_shards(
+        &self,
+        batch: &mut WriteBatch,
+        states: Vec<ShardState>,
+    ) -> Result<Vec<NewShard>> {
         let mut created = Vec::new();
         for state in states {
             let id = state.descriptor.id;
@@ -230,7 +262,10 @@ impl ReplicaStateMachine {
                 if self.replica.has_diverged() {
                     records::put(batch, id, RecordKind::Diverged, &());
                 }
-                created.push(NewShard { id, parent: self.replica.group });
+                created.push(NewShard {
+                    id,
+                    parent: self.replica.group,
+                });
             }
         }
         Ok(created)
@@ -266,10 +301,12 @@ impl ReplicaStateMachine {
 
     fn check_follows(&self, last: Option<LogId>, next: LogId) -> Result<()> {
         match last {
-            Some(last) if next.index != last.index + 1 && self.without_gaps => Err(Error::corrupt(format!(
-                "group {} can't apply entry {next} after {last}: entries are missing",
-                self.replica.group
-            ))),
+            Some(last) if next.index != last.index + 1 && self.without_gaps => {
+                Err(Error::corrupt(format!(
+                    "group {} can't apply entry {next} after {last}: entries are missing",
+                    self.replica.group
+                )))
+            }
             _ => Ok(()),
         }
     }
@@ -280,8 +317,10 @@ impl ReplicaStateMachine {
             SnapshotData::Received(received) => received,
             SnapshotData::Source(source) => {
                 let engine = replica.engine.clone();
-                task::run_blocking("copying a snapshot", move || source.copy_to(&*engine, CHUNK_BYTES))
-                    .await?
+                task::run_blocking("copying a snapshot", move || {
+                    source.copy_to(&*engine, CHUNK_BYTES)
+                })
+                .await?
             }
         };
         received.check(self.replica.group, meta)?;
@@ -314,7 +353,9 @@ impl ReplicaStateMachine {
             rows.write_lock.wait_for_splits();
             // If the left neighbour has absorbed this replica, ignore the snapshot. The replica will be
             // stopped soon.
-            let Some(_permission) = fence.enter() else { return Ok(()) };
+            let Some(_permission) = fence.enter() else {
+                return Ok(());
+            };
             rows.absorbed.begin(&absorbed);
             replica.engine.write(batch, Durability::Synced)?;
             replica.installs.fetch_add(1, Ordering::AcqRel);
@@ -322,7 +363,9 @@ impl ReplicaStateMachine {
             if !absorbed.is_empty() {
                 reached("install_merges_shards");
             }
-            let _announced = replica.deleted_spans.begin_replacement(&record.applied.state.descriptor.range);
+            let _announced = replica
+                .deleted_spans
+                .begin_replacement(&record.applied.state.descriptor.range);
             delete_unshared_histories(
                 &*replica.engine,
                 &rows.write_lock,
@@ -356,7 +399,10 @@ impl RaftStateMachine<TypeConfig> for ReplicaStateMachine {
         S: Stream<Item = Result<EntryResponder<TypeConfig>, io::Error>> + Unpin + OptionalSend,
     {
         let mut entries = std::pin::pin!(match &self.log {
-            Some(log) => log.with_payloads(entries.try_collect().await?).left_stream().fuse(),
+            Some(log) => log
+                .with_payloads(entries.try_collect().await?)
+                .left_stream()
+                .fuse(),
             None => entries.right_stream().fuse(),
         });
         while let Some(first) = entries.next().await {
@@ -378,7 +424,9 @@ impl RaftStateMachine<TypeConfig> for ReplicaStateMachine {
                     Some(None) | None => break,
                 }
             }
-            self.apply_on_any_thread(chunk, bytes).await.map_err(io::Error::other)?;
+            self.apply_on_any_thread(chunk, bytes)
+                .await
+                .map_err(io::Error::other)?;
             if let Some(error) = failed {
                 return Err(error);
             }
@@ -401,7 +449,11 @@ impl RaftStateMachine<TypeConfig> for ReplicaStateMachine {
     /// Returns a handle to the live replica. The rows are read when the snapshot is sent, so they may be
     /// newer than the returned metadata.
     async fn get_current_snapshot(&mut self) -> Result<Option<GroupSnapshot>, io::Error> {
-        Ok(self.replica.has_snapshot.load(Ordering::Acquire).then(|| self.replica.snapshot()))
+        Ok(self
+            .replica
+            .has_snapshot
+            .load(Ordering::Acquire)
+            .then(|| self.replica.snapshot()))
     }
 }
 
@@ -419,7 +471,10 @@ impl RaftSnapshotBuilder<TypeConfig> for SnapshotBuilder {
         records::put(&mut batch, self.0.group, RecordKind::Snapshot, &record);
         // An absorbed replica must not write records any more.
         if let Some(_permission) = self.1.enter() {
-            self.0.engine.write(batch, Durability::Buffered).map_err(io::Error::other)?;
+            self.0
+                .engine
+                .write(batch, Durability::Buffered)
+                .map_err(io::Error::other)?;
         }
         self.0.has_snapshot.store(true, Ordering::Release);
         Ok(snapshot)

@@ -8,8 +8,8 @@ use bytes::Bytes;
 use parking_lot::{Condvar, Mutex};
 
 use kvorum_rows::engine::{
-    Durability, Engine, EngineStats, Family, GcState, MemoryEngine, ReadTier, StagedName, Staging, View,
-    WriteBatch,
+    Durability, Engine, EngineStats, Family, GcState, MemoryEngine, ReadTier, StagedName, Staging,
+    View, WriteBatch,
 };
 use kvorum_types::{Error, KeyRange, Result};
 
@@ -122,19 +122,30 @@ pub(super) fn acknowledged(trace: &[Event], kept: usize) -> usize {
 
 /// Returns the engine and the log after a crash. They contain the first `kept` events of the trace, except
 /// for the unsynced data in `lost`.
-pub(super) fn rebuild(trace: &[Event], kept: usize, lost: Lost) -> (MemoryEngine, Arc<MemorySegments>) {
+pub(super) fn rebuild(
+    trace: &[Event],
+    kept: usize,
+    lost: Lost,
+) -> (MemoryEngine, Arc<MemorySegments>) {
     let engine = MemoryEngine::new();
     let log = Arc::new(MemorySegments::default());
     let trace = &trace[..kept];
-    let after_last = |is_sync: fn(&Event) -> bool| trace.iter().rposition(is_sync).map_or(0, |last| last + 1);
-    let rows_synced =
-        after_last(|event| matches!(event, Event::Write(_, Durability::Synced) | Event::Ingest(..)));
+    let after_last =
+        |is_sync: fn(&Event) -> bool| trace.iter().rposition(is_sync).map_or(0, |last| last + 1);
+    let rows_synced = after_last(|event| {
+        matches!(
+            event,
+            Event::Write(_, Durability::Synced) | Event::Ingest(..)
+        )
+    });
     let log_synced = after_last(|event| matches!(event, Event::SyncLog | Event::CreateSegment(..)));
     for (position, event) in trace.iter().enumerate() {
         match event {
             Event::Write(..) if lost == Lost::UnsyncedRows && position >= rows_synced => {}
             Event::Append(..) if lost == Lost::UnsyncedLog && position >= log_synced => {}
-            Event::Write(batch, durability) => engine.write(batch.clone(), *durability).expect("writes"),
+            Event::Write(batch, durability) => {
+                engine.write(batch.clone(), *durability).expect("writes")
+            }
             Event::Staged(rows, label) => {
                 let mut staging = engine.stage().expect("stages");
                 for (family, key, value) in rows {
@@ -144,9 +155,14 @@ pub(super) fn rebuild(trace: &[Event], kept: usize, lost: Lost) -> (MemoryEngine
             }
             Event::Ingest(name) => engine.ingest(std::slice::from_ref(name)).expect("ingests"),
             Event::Discard(staged) => engine.discard_staged(staged).expect("discards"),
-            Event::CreateSegment(number, contents) => drop(log.create(*number, contents).expect("creates")),
+            Event::CreateSegment(number, contents) => {
+                drop(log.create(*number, contents).expect("creates"))
+            }
             Event::Append(number, bytes) => {
-                log.open(*number).expect("exists").append(bytes).expect("appends");
+                log.open(*number)
+                    .expect("exists")
+                    .append(bytes)
+                    .expect("appends");
             }
             Event::RemoveSegment(number) => log.remove(*number).expect("removes"),
             Event::SyncLog | Event::Acknowledged(_) => {}
@@ -165,7 +181,11 @@ struct CrashSegment {
 
 impl CrashSegments {
     fn wrap(&self, number: u64, inner: Arc<dyn SegmentFile>) -> Arc<dyn SegmentFile> {
-        Arc::new(CrashSegment { engine: self.0.clone(), number, inner })
+        Arc::new(CrashSegment {
+            engine: self.0.clone(),
+            number,
+            inner,
+        })
     }
 }
 
@@ -181,7 +201,10 @@ impl SegmentDirectory for CrashSegments {
     fn create(&self, number: u64, contents: &[u8]) -> Result<Arc<dyn SegmentFile>> {
         let mut trace = self.0.trace.lock();
         let inner = self.0.segments.create(number, contents)?;
-        trace.push(Event::CreateSegment(number, Bytes::copy_from_slice(contents)));
+        trace.push(Event::CreateSegment(
+            number,
+            Bytes::copy_from_slice(contents),
+        ));
         Ok(self.wrap(number, inner))
     }
 
@@ -235,7 +258,11 @@ impl Engine for CrashEngine {
     }
 
     fn stage(&self) -> Result<Box<dyn Staging>> {
-        Ok(Box::new(CrashStaging { engine: self.clone(), inner: self.inner.stage()?, rows: Vec::new() }))
+        Ok(Box::new(CrashStaging {
+            engine: self.clone(),
+            inner: self.inner.stage()?,
+            rows: Vec::new(),
+        }))
     }
 
     fn staged(&self) -> Result<Vec<(StagedName, Option<Bytes>)>> {
@@ -297,13 +324,20 @@ struct CrashStaging {
 impl Staging for CrashStaging {
     fn put(&mut self, family: Family, key: &[u8], value: &[u8]) -> Result<()> {
         self.inner.put(family, key, value)?;
-        self.rows.push((family, Bytes::copy_from_slice(key), Bytes::copy_from_slice(value)));
+        self.rows.push((
+            family,
+            Bytes::copy_from_slice(key),
+            Bytes::copy_from_slice(value),
+        ));
         Ok(())
     }
 
     fn finish(self: Box<Self>, label: &[u8]) -> Result<StagedName> {
         let name = self.inner.finish(label)?;
-        self.engine.trace.lock().push(Event::Staged(self.rows, Bytes::copy_from_slice(label)));
+        self.engine
+            .trace
+            .lock()
+            .push(Event::Staged(self.rows, Bytes::copy_from_slice(label)));
         Ok(name)
     }
 }

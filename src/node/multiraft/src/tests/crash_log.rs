@@ -16,8 +16,8 @@ use proptest::prelude::*;
 use super::crash_engine::{CrashEngine, Lost, acknowledged, rebuild};
 use super::{apply, descriptor, put_entry, rows, shared, writer_on};
 use crate::{
-    AppliedRecord, LeaderId, LogEntry, LogId, LogStore, ReplicaStateMachine, SegmentDirectory, TypeConfig,
-    Vote, create_groups, recover,
+    AppliedRecord, LeaderId, LogEntry, LogId, LogStore, ReplicaStateMachine, SegmentDirectory,
+    TypeConfig, Vote, create_groups, recover,
 };
 use kvorum_rows::engine::{Durability, Engine, Family, KeyValue, WriteBatch};
 use kvorum_types::{NodeId, ShardDescriptor};
@@ -83,11 +83,18 @@ struct Model {
 
 impl Model {
     fn new() -> Self {
-        Self { entries: BTreeMap::new(), purged: seed(), vote: None }
+        Self {
+            entries: BTreeMap::new(),
+            purged: seed(),
+            vote: None,
+        }
     }
 
     fn last(&self) -> LogId {
-        self.entries.values().next_back().map_or(self.purged, |entry| entry.log_id)
+        self.entries
+            .values()
+            .next_back()
+            .map_or(self.purged, |entry| entry.log_id)
     }
 
     /// Changes the expected log in the same way as `Log::repair` changes the real log when it is opened.
@@ -107,7 +114,13 @@ impl Model {
 
 /// The log id that a new group has recorded as applied. Its log is still empty, and begins at the next index.
 fn seed() -> LogId {
-    LogId { leader_id: LeaderId { term: 0, node_id: NodeId(0) }, index: 1 }
+    LogId {
+        leader_id: LeaderId {
+            term: 0,
+            node_id: NodeId(0),
+        },
+        index: 1,
+    }
 }
 
 fn descriptors() -> [ShardDescriptor; GROUPS] {
@@ -140,7 +153,9 @@ impl Node {
         let mut stores = Vec::new();
         let mut machines = Vec::new();
         for descriptor in descriptors() {
-            assert!(create_groups(shared.as_ref(), std::slice::from_ref(&descriptor)).expect("creates"));
+            assert!(
+                create_groups(shared.as_ref(), std::slice::from_ref(&descriptor)).expect("creates")
+            );
         }
         let created = engine.trace().len();
         for descriptor in descriptors() {
@@ -184,7 +199,12 @@ impl Node {
 
     async fn run(&mut self, step: &Step) {
         match *step {
-            Step::Append { group, entries, value_bytes, wait } => {
+            Step::Append {
+                group,
+                entries,
+                value_bytes,
+                wait,
+            } => {
                 let flushed = self.append(group, entries, value_bytes).await;
                 if wait {
                     let steps = self.models.len() - 1;
@@ -200,18 +220,36 @@ impl Node {
                 self.engine.acknowledge(self.models.len() - 1);
             }
             Step::Truncate { group, back } => {
-                let after = self.now(group).last().index.saturating_sub(back).max(self.applied_index(group));
+                let after = self
+                    .now(group)
+                    .last()
+                    .index
+                    .saturating_sub(back)
+                    .max(self.applied_index(group));
                 let model = self.now(group);
-                let last = model.entries.get(&after).map_or(model.purged, |entry| entry.log_id);
-                self.change(group, |model| model.entries.retain(|index, _| *index <= last.index));
+                let last = model
+                    .entries
+                    .get(&after)
+                    .map_or(model.purged, |entry| entry.log_id);
+                self.change(group, |model| {
+                    model.entries.retain(|index, _| *index <= last.index)
+                });
                 self.terms[group] += 1;
-                self.stores[group].truncate_after(Some(last)).await.expect("truncates");
+                self.stores[group]
+                    .truncate_after(Some(last))
+                    .await
+                    .expect("truncates");
             }
             Step::Purge { group, back } => {
                 let upto = self.applied_index(group).saturating_sub(back);
-                let Some(upto) = self.now(group).entries.get(&upto).map(|entry| entry.log_id) else { return };
+                let Some(upto) = self.now(group).entries.get(&upto).map(|entry| entry.log_id)
+                else {
+                    return;
+                };
                 self.change(group, |model| model.purge(upto));
-                self.engine.write(WriteBatch::new(), Durability::Synced).expect("syncs");
+                self.engine
+                    .write(WriteBatch::new(), Durability::Synced)
+                    .expect("syncs");
                 self.stores[group].purge(upto).await.expect("purges");
             }
             Step::Apply { group, entries } => self.apply(group, entries).await,
@@ -229,26 +267,48 @@ impl Node {
         let first = self.now(group).last().index + 1;
         let prefix = ["b", "n"][group];
         let entry = |index: u64| {
-            put_entry(term, index, &format!("{prefix}{}", index % 5), &format!("{index:value_bytes$}"))
+            put_entry(
+                term,
+                index,
+                &format!("{prefix}{}", index % 5),
+                &format!("{index:value_bytes$}"),
+            )
         };
         let entries: Vec<LogEntry> = (first..first + count).map(entry).collect();
         self.change(group, |model| {
-            model.entries.extend(entries.iter().map(|entry| (entry.log_id.index, entry.clone())));
+            model.entries.extend(
+                entries
+                    .iter()
+                    .map(|entry| (entry.log_id.index, entry.clone())),
+            );
         });
         let (sender, receiver) = TypeConfig::oneshot();
-        self.stores[group].append(entries.clone(), IOFlushed::signal(sender)).await.expect("appends");
+        self.stores[group]
+            .append(entries.clone(), IOFlushed::signal(sender))
+            .await
+            .expect("appends");
         let mut reader = self.stores[group].get_log_reader().await;
-        let read = reader.try_get_log_entries(first..first + count).await.expect("reads");
+        let read = reader
+            .try_get_log_entries(first..first + count)
+            .await
+            .expect("reads");
         assert_eq!(read, entries, "appended entries are readable immediately");
         receiver
     }
 
     async fn apply(&mut self, group: usize, count: u64) {
         let first = self.applied_index(group) + 1;
-        let end = self.now(group).last().index.min(first.saturating_add(count - 1));
+        let end = self
+            .now(group)
+            .last()
+            .index
+            .min(first.saturating_add(count - 1));
         let mut reader = self.stores[group].get_log_reader().await;
         for index in first..=end {
-            let entries = reader.try_get_log_entries(index..=index).await.expect("reads");
+            let entries = reader
+                .try_get_log_entries(index..=index)
+                .await
+                .expect("reads");
             assert_eq!(entries, [self.now(group).entries[&index].clone()]);
             apply(&mut self.machines[group], entries).await;
             self.note_applied(group);
@@ -268,7 +328,12 @@ impl Node {
         }
     }
 
-    async fn check(&self, engine: Arc<dyn Engine>, log: Arc<dyn SegmentDirectory>, required: usize) {
+    async fn check(
+        &self,
+        engine: Arc<dyn Engine>,
+        log: Arc<dyn SegmentDirectory>,
+        required: usize,
+    ) {
         let mut found = Vec::new();
         let mut applied = Vec::new();
         recover(engine.as_ref()).expect("recovers");
@@ -281,12 +346,22 @@ impl Node {
             let record = machine.replica().applied();
             let (known, known_rows) = &self.applied[group][&record.index()];
             assert_eq!(&record, known, "the applied record is recovered");
-            assert_eq!(&rows(engine.as_ref(), descriptor), known_rows, "the rows match the applied record");
+            assert_eq!(
+                &rows(engine.as_ref(), descriptor),
+                known_rows,
+                "the rows match the applied record"
+            );
             found.push(read_back(&mut store).await);
             applied.push(record.last_log_id.expect("something is applied"));
             let mut helper = StorageHelper::new(&mut store, &mut machine).with_id(NodeId(1));
-            helper.get_initial_state().await.expect("openraft starts from it");
-            assert_eq!(machine.applied_state().await.expect("reads").0, Some(applied[group]));
+            helper
+                .get_initial_state()
+                .await
+                .expect("openraft starts from it");
+            assert_eq!(
+                machine.applied_state().await.expect("reads").0,
+                Some(applied[group])
+            );
         }
         let matches = |models: &&[Model; GROUPS]| {
             (0..GROUPS).all(|group| {
@@ -302,7 +377,10 @@ impl Node {
             self.models.len() - 1
         );
         for group in 0..GROUPS {
-            assert!(found[group].purged.index <= applied[group].index, "only applied entries are purged");
+            assert!(
+                found[group].purged.index <= applied[group].index,
+                "only applied entries are purged"
+            );
         }
     }
 }
@@ -310,11 +388,17 @@ impl Node {
 async fn read_back(store: &mut LogStore) -> Model {
     let state = store.get_log_state().await.expect("reads");
     let mut reader = store.get_log_reader().await;
-    let entries = reader.try_get_log_entries(..).await.expect("reads without a gap");
+    let entries = reader
+        .try_get_log_entries(..)
+        .await
+        .expect("reads without a gap");
     let vote = reader.read_vote().await.expect("reads");
     let purged = state.last_purged_log_id.expect("new groups have one");
     let model = Model {
-        entries: entries.into_iter().map(|entry| (entry.log_id.index, entry)).collect(),
+        entries: entries
+            .into_iter()
+            .map(|entry| (entry.log_id.index, entry))
+            .collect(),
         purged,
         vote,
     };
@@ -343,14 +427,25 @@ proptest! {
 
 #[test]
 fn the_check_rejects_a_log_that_lost_an_acknowledged_entry() {
-    let runtime = tokio::runtime::Builder::new_current_thread().build().expect("a runtime");
+    let runtime = tokio::runtime::Builder::new_current_thread()
+        .build()
+        .expect("a runtime");
     let rejected = runtime.block_on(async {
         let mut node = Node::new();
-        node.run(&Step::Append { group: 0, entries: 2, value_bytes: 5, wait: true }).await;
+        node.run(&Step::Append {
+            group: 0,
+            entries: 2,
+            value_bytes: 5,
+            wait: true,
+        })
+        .await;
         let trace = node.engine.trace();
         // Keep only the initial records of the two groups, as if the acknowledged append had not been synced.
         let (engine, log) = rebuild(&trace, node.created, Lost::Nothing);
-        AssertUnwindSafe(node.check(shared(engine), log, 1)).catch_unwind().await.is_err()
+        AssertUnwindSafe(node.check(shared(engine), log, 1))
+            .catch_unwind()
+            .await
+            .is_err()
     });
     assert!(rejected);
 }

@@ -10,11 +10,13 @@ use super::{apply, descriptor, new_writer, put_entry, rows, shared};
 use crate::storage::kept_ranges::KeptRanges;
 use crate::storage::snapshot::{SnapshotSource, SnapshotView};
 use crate::storage::snapshot_delta::{RangeBounds, RangeSummary};
-use crate::storage::snapshot_ranges::{RangeHasher, RowChunk, RowPosition, SnapshotRange, list_digest};
+use crate::storage::snapshot_ranges::{
+    RangeHasher, RowChunk, RowPosition, SnapshotRange, list_digest,
+};
 use crate::storage::staged_ranges::{self, RangeReceiver};
 use crate::{
-    AppliedRecord, ReceivedSnapshot, ReplicaStateMachine, SnapshotData, create_empty_replica, create_groups,
-    list_groups, recover,
+    AppliedRecord, ReceivedSnapshot, ReplicaStateMachine, SnapshotData, create_empty_replica,
+    create_groups, list_groups, recover,
 };
 use kvorum_protocol::internal::v1::SnapshotRow;
 use kvorum_rocksdb::{RocksEngine, RocksOptions};
@@ -41,29 +43,54 @@ async fn replica(engine: &Arc<dyn Engine>, last: u64) -> ReplicaStateMachine {
 }
 
 fn entry(index: u64) -> crate::LogEntry {
-    put_entry(1, index, &format!("b{:03}", index * 7 % 50), &format!("value {index}"))
+    put_entry(
+        1,
+        index,
+        &format!("b{:03}", index * 7 % 50),
+        &format!("value {index}"),
+    )
 }
 
 async fn snapshot_of(machine: &mut ReplicaStateMachine) -> SnapshotSource {
-    let snapshot = machine.get_snapshot_builder().await.build_snapshot().await.expect("builds");
-    let SnapshotData::Source(source) = snapshot.snapshot else { panic!("a replica sends a source") };
+    let snapshot = machine
+        .get_snapshot_builder()
+        .await
+        .build_snapshot()
+        .await
+        .expect("builds");
+    let SnapshotData::Source(source) = snapshot.snapshot else {
+        panic!("a replica sends a source")
+    };
     source
 }
 
 fn chunks(snapshot: &SnapshotView<'_>) -> Vec<RowChunk> {
     let end = RowPosition::end();
-    let read =
-        |start: &RowPosition| snapshot.spans.read(&*snapshot.view, start, &end, u64::MAX).expect("reads");
+    let read = |start: &RowPosition| {
+        snapshot
+            .spans
+            .read(&*snapshot.view, start, &end, u64::MAX)
+            .expect("reads")
+    };
     std::iter::successors(Some(read(&RowPosition::start())), |last| {
         (last.next < end).then(|| read(&last.next))
     })
     .collect()
 }
 
-async fn install(machine: &mut ReplicaStateMachine, engine: &Arc<dyn Engine>, sent: &SnapshotSource) {
-    let received = sent.copy_to(engine.as_ref(), RANGE_BYTES).expect("receives");
+async fn install(
+    machine: &mut ReplicaStateMachine,
+    engine: &Arc<dyn Engine>,
+    sent: &SnapshotSource,
+) {
+    let received = sent
+        .copy_to(engine.as_ref(), RANGE_BYTES)
+        .expect("receives");
     let meta = received.meta();
-    machine.install_snapshot(&meta, SnapshotData::Received(received)).await.expect("installs");
+    machine
+        .install_snapshot(&meta, SnapshotData::Received(received))
+        .await
+        .expect("installs");
 }
 
 /// Receives a snapshot, and keeps the ranges in which the replica already equals it.
@@ -74,18 +101,30 @@ fn receive_difference(
 ) -> ReceivedSnapshot {
     let snapshot = sent.open(None).expect("opens");
     sent.copy_to(engine, 100).expect("receives");
-    let ranges: Vec<_> = staged_ranges::of_group(engine, ShardId(1)).expect("lists").into_keys().collect();
+    let ranges: Vec<_> = staged_ranges::of_group(engine, ShardId(1))
+        .expect("lists")
+        .into_keys()
+        .collect();
     let mut kept = KeptRanges::default();
     for range in &ranges {
-        let bounds =
-            RangeBounds { start: range.start.clone(), limit: range.end.clone(), max_bytes: u64::MAX };
-        if RangeSummary::read(&snapshot.spans, &*engine.view(), bounds).expect("reads").range == *range {
+        let bounds = RangeBounds {
+            start: range.start.clone(),
+            limit: range.end.clone(),
+            max_bytes: u64::MAX,
+        };
+        if RangeSummary::read(&snapshot.spans, &*engine.view(), bounds)
+            .expect("reads")
+            .range
+            == *range
+        {
             kept.try_add(replica, &snapshot.applied, range);
         }
     }
     assert!(!kept.ranges().is_empty());
-    staged_ranges::discard(engine, ShardId(1), |range| kept.ranges().contains(range)).expect("discards");
-    ReceivedSnapshot::assemble(engine, snapshot.applied, kept, list_digest(&ranges)).expect("is complete")
+    staged_ranges::discard(engine, ShardId(1), |range| kept.ranges().contains(range))
+        .expect("discards");
+    ReceivedSnapshot::assemble(engine, snapshot.applied, kept, list_digest(&ranges))
+        .expect("is complete")
 }
 
 #[tokio::test]
@@ -96,7 +135,10 @@ async fn rows_are_not_kept_if_the_replica_has_changed_since_the_comparison() {
     let received = receive_difference(&machine.replica().applied(), &*target, &sent);
     apply(&mut machine, vec![entry(56)]).await;
     let before = contents(&machine, &*target);
-    machine.install_snapshot(&received.meta(), SnapshotData::Received(received)).await.expect_err("outdated");
+    machine
+        .install_snapshot(&received.meta(), SnapshotData::Received(received))
+        .await
+        .expect_err("outdated");
     recover(&*target).expect("recovers");
     assert_eq!(contents(&machine, &*target), before);
 }
@@ -128,17 +170,26 @@ async fn crash_during_installation(keeps_rows: bool) {
     let target = shared(engine.clone());
     let mut machine = replica(&target, if keeps_rows { 55 } else { 20 }).await;
     let old = contents(&machine, target.as_ref());
-    target.write(WriteBatch::new(), Durability::Synced).expect("syncs");
+    target
+        .write(WriteBatch::new(), Durability::Synced)
+        .expect("syncs");
     let before = engine.trace().len();
     if keeps_rows {
         let received = receive_difference(&old.0, &*target, &sent);
-        machine.install_snapshot(&received.meta(), SnapshotData::Received(received)).await.expect("installs");
+        machine
+            .install_snapshot(&received.meta(), SnapshotData::Received(received))
+            .await
+            .expect("installs");
     } else {
         install(&mut machine, &target, &sent).await;
     }
     engine.acknowledge(1);
     let new = contents(&machine, target.as_ref());
-    assert_eq!(new, contents(&sender, source.as_ref()), "the replica equals its source");
+    assert_eq!(
+        new,
+        contents(&sender, source.as_ref()),
+        "the replica equals its source"
+    );
     assert_ne!(old.1, new.1);
     apply(&mut machine, vec![entry(61)]).await;
     let later = contents(&machine, target.as_ref());
@@ -151,15 +202,27 @@ async fn crash_during_installation(keeps_rows: bool) {
             recover(engine.as_ref()).expect("recovers");
             let mut machine = open(&engine);
             let found = contents(&machine, engine.as_ref());
-            let which = [&old, &new, &later].iter().position(|known| **known == found);
+            let which = [&old, &new, &later]
+                .iter()
+                .position(|known| **known == found);
             let which = which.unwrap_or_else(|| {
                 panic!("after {kept} events, the replica is neither old nor new: {found:?}")
             });
             seen[which] = true;
-            assert!(which == 0 || engine.staged().expect("lists").is_empty(), "staged rows remain");
-            assert!(which > 0 || acknowledged(&trace, kept) == 0, "an acknowledged installation was lost");
+            assert!(
+                which == 0 || engine.staged().expect("lists").is_empty(),
+                "staged rows remain"
+            );
+            assert!(
+                which > 0 || acknowledged(&trace, kept) == 0,
+                "an acknowledged installation was lost"
+            );
             let snapshot = machine.get_current_snapshot().await.expect("reads");
-            assert_eq!(snapshot.is_some(), which > 0, "an installed snapshot is the current one");
+            assert_eq!(
+                snapshot.is_some(),
+                which > 0,
+                "an installed snapshot is the current one"
+            );
         }
     }
     assert_eq!(seen, [true; 3], "the crashes covered every stage");
@@ -173,7 +236,10 @@ async fn a_replica_that_is_closed_during_an_installation_stays_closed() {
     let mut machine = replica(&target, 20).await;
     *engine.closed_by_install.lock() = Some(machine.replica());
     install(&mut machine, &target, &sent).await;
-    assert_eq!(machine.replica().view().err().map(|error| error.kind), Some(ErrorKind::Unavailable));
+    assert_eq!(
+        machine.replica().view().err().map(|error| error.kind),
+        Some(ErrorKind::Unavailable)
+    );
 }
 
 #[tokio::test]
@@ -182,16 +248,22 @@ async fn an_empty_replica_on_disk_installs_a_snapshot_durably() {
     let mut sender = replica(&source, 200).await;
     let sent = snapshot_of(&mut sender).await;
     let dir = tempfile::tempdir().expect("a directory");
-    let open_disk =
-        || shared(RocksEngine::open(&dir.path().join("db"), &RocksOptions::default()).expect("opens"));
+    let open_disk = || {
+        shared(RocksEngine::open(&dir.path().join("db"), &RocksOptions::default()).expect("opens"))
+    };
     let target = open_disk();
-    assert!(create_empty_replica(target.as_ref(), ShardId(1), &KeyRange::all(), true).expect("creates"));
+    assert!(
+        create_empty_replica(target.as_ref(), ShardId(1), &KeyRange::all(), true).expect("creates")
+    );
     assert!(!create_groups(target.as_ref(), &[descriptor(1, "a", "m")]).expect("is there already"));
     let mut machine = open(&target);
     assert_eq!(machine.replica().applied().last_log_id, None);
     for _ in 0..2 {
         install(&mut machine, &target, &sent).await;
-        assert_eq!(contents(&machine, target.as_ref()), contents(&sender, source.as_ref()));
+        assert_eq!(
+            contents(&machine, target.as_ref()),
+            contents(&sender, source.as_ref())
+        );
     }
     let replica = machine.replica();
     assert_eq!(
@@ -211,7 +283,10 @@ async fn an_empty_replica_on_disk_installs_a_snapshot_durably() {
     };
     recover(target.as_ref()).expect("recovers");
     assert_eq!(list_groups(target.as_ref()).expect("lists"), [ShardId(1)]);
-    assert_eq!(contents(&open(&target), target.as_ref()), contents(&sender, source.as_ref()));
+    assert_eq!(
+        contents(&open(&target), target.as_ref()),
+        contents(&sender, source.as_ref())
+    );
 }
 
 #[tokio::test]
@@ -229,11 +304,26 @@ async fn a_damaged_range_is_rejected() {
     };
     for (damaged, text) in [
         (rows[1..].to_vec(), "digest"),
-        (vec![SnapshotRow { key: "zzz".into(), ..rows[0].clone() }], "outside its range"),
-        (vec![SnapshotRow { family: 99, ..rows[0].clone() }], "99"),
+        (
+            vec![SnapshotRow {
+                key: "zzz".into(),
+                ..rows[0].clone()
+            }],
+            "outside its range",
+        ),
+        (
+            vec![SnapshotRow {
+                family: 99,
+                ..rows[0].clone()
+            }],
+            "99",
+        ),
     ] {
         let error = receive(&damaged).expect_err(text);
-        assert!(error.kind == ErrorKind::Corrupt && error.message.contains(text), "{error}");
+        assert!(
+            error.kind == ErrorKind::Corrupt && error.message.contains(text),
+            "{error}"
+        );
     }
     assert!(engine.staged().expect("lists").is_empty());
     receive(&rows).expect("the rows are intact");
@@ -256,12 +346,27 @@ async fn assemble_with_missing_ranges() {
     let engine = MemoryEngine::new();
     let applied = sent.open(None).expect("opens").applied;
     let received = sent.copy_to(&engine, RANGE_BYTES).expect("receives");
-    received.check(ShardId(2), &received.meta()).expect_err("another group");
-    received.check(ShardId(1), &AppliedRecord::empty(ShardId(1)).snapshot_meta()).expect_err("another entry");
+    received
+        .check(ShardId(2), &received.meta())
+        .expect_err("another group");
+    received
+        .check(
+            ShardId(1),
+            &AppliedRecord::empty(ShardId(1)).snapshot_meta(),
+        )
+        .expect_err("another entry");
     recover(&engine).expect("recovers");
-    let ranges: Vec<_> = staged_ranges::of_group(&engine, ShardId(1)).expect("lists").into_keys().collect();
+    let ranges: Vec<_> = staged_ranges::of_group(&engine, ShardId(1))
+        .expect("lists")
+        .into_keys()
+        .collect();
     let assemble = |ranges: &[SnapshotRange]| {
-        ReceivedSnapshot::assemble(&engine, applied.clone(), KeptRanges::default(), list_digest(ranges))
+        ReceivedSnapshot::assemble(
+            &engine,
+            applied.clone(),
+            KeptRanges::default(),
+            list_digest(ranges),
+        )
     };
     assemble(&ranges).expect("the ranges survive a restart");
     sent.copy_to(&engine, u64::MAX).expect("receives");
@@ -270,7 +375,8 @@ async fn assemble_with_missing_ranges() {
     for omitted in 0..ranges.len() {
         sent.copy_to(&engine, RANGE_BYTES).expect("receives");
         assemble(&ranges).expect("the smaller ranges have replaced the large one");
-        staged_ranges::discard(&engine, ShardId(1), |range| *range == ranges[omitted]).expect("discards");
+        staged_ranges::discard(&engine, ShardId(1), |range| *range == ranges[omitted])
+            .expect("discards");
         assemble(&ranges).expect_err("a range is missing");
         assemble(&[&ranges[..omitted], &ranges[omitted + 1..]].concat()).expect_err("a gap");
     }
@@ -280,7 +386,12 @@ async fn assemble_with_missing_ranges() {
 async fn a_snapshot_is_not_sent_under_an_older_leader_than_its_entries() {
     let mut machine = replica(&shared(MemoryEngine::new()), 5).await;
     let source = snapshot_of(&mut machine).await;
-    let error = |term| source.open(Some(super::log_id(term, 0).leader_id)).err().map(|error| error.kind);
+    let error = |term| {
+        source
+            .open(Some(super::log_id(term, 0).leader_id))
+            .err()
+            .map(|error| error.kind)
+    };
     assert_eq!(error(1), None);
     // A new leader takes over after the snapshot was requested, but before its rows are read.
     apply(&mut machine, vec![put_entry(2, 6, "b", "later")]).await;
@@ -301,7 +412,12 @@ async fn a_snapshot_makes_progress_while_it_skips_rows_of_other_shards() {
     engine.write(batch, Durability::Buffered).expect("writes");
     let sent = chunks(&source.open(None).expect("opens"));
     assert_eq!(sent.len(), 3, "40 MiB are skipped");
-    assert_eq!(sent.into_iter().flat_map(|chunk| chunk.rows).collect::<Vec<_>>(), whole);
+    assert_eq!(
+        sent.into_iter()
+            .flat_map(|chunk| chunk.rows)
+            .collect::<Vec<_>>(),
+        whole
+    );
 }
 
 struct DropAll;
@@ -329,5 +445,11 @@ async fn compaction_removes_no_rows_from_a_snapshot_in_transfer() {
     // Now that the transfer has ended, compaction deletes the rows. This proves that the transfer protected
     // them.
     engine.compact_all().expect("compacts");
-    assert!(engine.view().scan(Family::Current, &KeyRange::all(), Direction::Forward).next().is_none());
+    assert!(
+        engine
+            .view()
+            .scan(Family::Current, &KeyRange::all(), Direction::Forward)
+            .next()
+            .is_none()
+    );
 }

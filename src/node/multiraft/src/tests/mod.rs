@@ -17,21 +17,38 @@ use openraft::impls::EntryPayload;
 use openraft::storage::RaftStateMachine;
 
 use super::storage::state_machine::ReplicaStateMachine;
-use super::{LeaderId, LogEntry, LogId, LogWriter, MemorySegments, Payload, SegmentDirectory, SegmentLog};
+use super::{
+    LeaderId, LogEntry, LogId, LogWriter, MemorySegments, Payload, SegmentDirectory, SegmentLog,
+};
 use kvorum_rows::engine::{Engine, Family, KeyValue, WriteBatch};
 use kvorum_rows::mvcc::{self, ShardRows, Version};
 use kvorum_shard::{ShardEntry, StateChange, StateVersion};
 use kvorum_types::{Epoch, KeyRange, NodeId, RequestId, ShardDescriptor, ShardId, Timestamp};
 
 fn log_id(term: u64, index: u64) -> LogId {
-    LogId::new(LeaderId { term, node_id: NodeId(1) }, index)
+    LogId::new(
+        LeaderId {
+            term,
+            node_id: NodeId(1),
+        },
+        index,
+    )
 }
 
 /// Returns an entry that overwrites a key. It can follow any entry of this function with the previous index. The
 /// first entry of a new group has index 2.
 fn put_entry(term: u64, index: u64, key: &str, value: &str) -> LogEntry {
-    let closed = |index: u64| if index < 2 { Timestamp::ZERO } else { Timestamp::from_ms(index + 1) };
-    let id = RequestId { seen_ts: Timestamp::from_ms(index), unique: u128::from(index * 1000 + term) };
+    let closed = |index: u64| {
+        if index < 2 {
+            Timestamp::ZERO
+        } else {
+            Timestamp::from_ms(index + 1)
+        }
+    };
+    let id = RequestId {
+        seen_ts: Timestamp::from_ms(index),
+        unique: u128::from(index * 1000 + term),
+    };
     let key = Bytes::copy_from_slice(key.as_bytes());
     let value = Bytes::copy_from_slice(value.as_bytes());
     let mut rows = WriteBatch::new();
@@ -41,7 +58,10 @@ fn put_entry(term: u64, index: u64, key: &str, value: &str) -> LogEntry {
     mvcc::overwrite(
         &mut rows,
         &key,
-        &Version { number: index, ..Version::put(None, closed(index), id, Bytes::new()) },
+        &Version {
+            number: index,
+            ..Version::put(None, closed(index), id, Bytes::new())
+        },
     );
     let change = StateChange {
         base: StateVersion {
@@ -61,7 +81,10 @@ fn put_entry(term: u64, index: u64, key: &str, value: &str) -> LogEntry {
     let mut encoded = Vec::from(ShardEntry::Writes(Box::new(change), Default::default()).encode());
     rows.encode_into(&mut encoded);
     let payload = Payload(encoded.into());
-    LogEntry { log_id: log_id(term, index), payload: EntryPayload::Normal(payload) }
+    LogEntry {
+        log_id: log_id(term, index),
+        payload: EntryPayload::Normal(payload),
+    }
 }
 
 fn descriptor(group: u64, start: &'static str, end: &'static str) -> ShardDescriptor {
@@ -79,7 +102,10 @@ fn rows(engine: &dyn Engine, shard: &ShardDescriptor) -> Vec<(Family, Vec<KeyVal
         .into_iter()
         .map(|family| {
             let of_shard = ShardRows::new(family, &shard.range);
-            let rows = of_shard.scan(view.as_ref()).collect::<Result<_, _>>().expect("reads");
+            let rows = of_shard
+                .scan(view.as_ref())
+                .collect::<Result<_, _>>()
+                .expect("reads");
             (family, rows)
         })
         .collect()

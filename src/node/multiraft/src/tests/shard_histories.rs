@@ -17,7 +17,8 @@ use kvorum_rows::engine::{Durability, Engine, Family, MemoryEngine, RowIter, Vie
 use kvorum_shard::{self as shard, Evaluator, ShardCommand, ShardState};
 use kvorum_types::codec::{self, keyspace::user_key};
 use kvorum_types::{
-    Direction, Expiry, KeyRange, Operation, RequestId, Result, ShardDescriptor, ShardId, Timestamp, limits,
+    Direction, Expiry, KeyRange, Operation, RequestId, Result, ShardDescriptor, ShardId, Timestamp,
+    limits,
 };
 
 /// The replicas on one node. Shard `n` begins at the key `[n]`.
@@ -29,8 +30,15 @@ struct SplitStore {
 
 impl SplitStore {
     fn new() -> Self {
-        let first = ShardDescriptor { range: KeyRange::all(), ..super::descriptor(0, "", "") };
-        Self { engine: MemoryEngine::new(), shards: vec![ShardState::new(first)], now: Timestamp(10) }
+        let first = ShardDescriptor {
+            range: KeyRange::all(),
+            ..super::descriptor(0, "", "")
+        };
+        Self {
+            engine: MemoryEngine::new(),
+            shards: vec![ShardState::new(first)],
+            now: Timestamp(10),
+        }
     }
 
     /// Returns two shards. The history of the first one has rows of both.
@@ -45,14 +53,23 @@ impl SplitStore {
     }
 
     fn run(&mut self, number: u8, operation: Operation) {
-        let id = RequestId { seen_ts: self.now, unique: 0 };
+        let id = RequestId {
+            seen_ts: self.now,
+            unique: 0,
+        };
         self.now = self.now.plus(1);
         let commands = [ShardCommand::new(id, self.now, operation)];
         let state = &mut self.shards[usize::from(number)];
-        let evaluated =
-            Evaluator::default()
-                .evaluate(1, (&*state, &*self.engine.view()), &commands, &|_, execute| execute());
-        let entry = evaluated.expect("evaluates").entry.expect("the command has an effect");
+        let evaluated = Evaluator::default().evaluate(
+            1,
+            (&*state, &*self.engine.view()),
+            &commands,
+            &|_, execute| execute(),
+        );
+        let entry = evaluated
+            .expect("evaluates")
+            .entry
+            .expect("the command has an effect");
         let mut batch = WriteBatch::new();
         let new_shards = shard::apply(state, &*self.engine.view(), &mut batch, &entry.encode())
             .expect("applies")
@@ -62,13 +79,22 @@ impl SplitStore {
             put_group(&mut batch, new.clone());
             self.shards.push(new);
         }
-        self.engine.write(batch, Durability::Buffered).expect("writes");
+        self.engine
+            .write(batch, Durability::Buffered)
+            .expect("writes");
     }
 
     fn split_off(&mut self, number: u8) {
         let at = user_key(&[number]);
         let child = ShardId(number.into());
-        self.run(number - 1, Operation::Split { at, child, by_operator: true });
+        self.run(
+            number - 1,
+            Operation::Split {
+                at,
+                child,
+                by_operator: true,
+            },
+        );
     }
 
     /// Adds rows to all families of a shard history.
@@ -87,27 +113,46 @@ impl SplitStore {
 
     fn expire(&mut self, number: u8) {
         let now = self.now;
-        self.run(number, Operation::AdvanceSafePoint { safe_point: now, truncated: now, is_urgent: true });
+        self.run(
+            number,
+            Operation::AdvanceSafePoint {
+                safe_point: now,
+                truncated: now,
+                is_urgent: true,
+            },
+        );
     }
 
     /// Returns the size of a shard's rows in some families, by searching the whole store.
     fn size_bytes(&self, number: usize, families: &[Family]) -> usize {
         let all = rows(&self.engine, &self.shards[number].descriptor).into_iter();
-        let chosen = all.filter(|(family, _)| families.contains(family)).flat_map(|(_, rows)| rows);
+        let chosen = all
+            .filter(|(family, _)| families.contains(family))
+            .flat_map(|(_, rows)| rows);
         chosen.map(|(key, value)| key.len() + value.len()).sum()
     }
 
     /// Returns the numbers of bytes that a snapshot reads and sends.
     fn snapshot_bytes(&self, number: usize) -> (usize, usize) {
-        let view = MeasuredView { inner: self.engine.view(), read_bytes: Cell::new(0) };
+        let view = MeasuredView {
+            inner: self.engine.view(),
+            read_bytes: Cell::new(0),
+        };
         let spans = SnapshotSpans::new(&view, &self.shards[number]).expect("reads");
-        let chunk = spans.read(&view, &RowPosition::start(), &RowPosition::end(), u64::MAX).expect("reads");
+        let chunk = spans
+            .read(&view, &RowPosition::start(), &RowPosition::end(), u64::MAX)
+            .expect("reads");
         (view.read_bytes.get(), chunk.size_bytes as usize)
     }
 
     fn remove(&self, number: usize) {
         begin_removal(&self.engine, self.shards[number].descriptor.id, None).expect("marks");
-        assert_eq!(delete_removed(&self.engine, &RowWriteLock::default(), &|_| false, &|| false), Ok(1));
+        assert_eq!(
+            delete_removed(&self.engine, &RowWriteLock::default(), &|_| false, &|| {
+                false
+            }),
+            Ok(1)
+        );
     }
 }
 
@@ -119,15 +164,21 @@ struct MeasuredView<'v> {
 impl View for MeasuredView<'_> {
     fn get(&self, family: Family, key: &[u8]) -> Result<Option<Bytes>> {
         let value = self.inner.get(family, key)?;
-        self.read_bytes.set(self.read_bytes.get() + value.as_ref().map_or(0, Bytes::len));
+        self.read_bytes
+            .set(self.read_bytes.get() + value.as_ref().map_or(0, Bytes::len));
         Ok(value)
     }
 
     fn scan(&self, family: Family, range: &KeyRange, direction: Direction) -> RowIter<'_> {
-        Box::new(self.inner.scan(family, range, direction).inspect(move |row| {
-            let (key, value) = row.as_ref().expect("reads");
-            self.read_bytes.set(self.read_bytes.get() + key.len() + value.len());
-        }))
+        Box::new(
+            self.inner
+                .scan(family, range, direction)
+                .inspect(move |row| {
+                    let (key, value) = row.as_ref().expect("reads");
+                    self.read_bytes
+                        .set(self.read_bytes.get() + key.len() + value.len());
+                }),
+        )
     }
 }
 
@@ -139,14 +190,20 @@ fn the_snapshot_of_one_of_64_shards_reads_at_most_twice_its_size() {
     for number in [0, 31, 63] {
         let (read_bytes, sent_bytes) = store.snapshot_bytes(number);
         assert_eq!(sent_bytes, store.size_bytes(number, &Family::SHARD_DATA));
-        assert!(read_bytes <= 2 * sent_bytes, "{read_bytes} bytes were read to send {sent_bytes}");
+        assert!(
+            read_bytes <= 2 * sent_bytes,
+            "{read_bytes} bytes were read to send {sent_bytes}"
+        );
     }
 }
 
 #[test]
 fn a_snapshot_has_inherited_rows_until_they_expire_and_the_garbage_rows_of_all_its_values() {
     let mut store = SplitStore::with_shared_history();
-    assert_eq!(store.snapshot_bytes(1).1, store.size_bytes(1, &Family::SHARD_DATA));
+    assert_eq!(
+        store.snapshot_bytes(1).1,
+        store.size_bytes(1, &Family::SHARD_DATA)
+    );
     store.expire(1);
     assert!(store.shards[1].inherited.is_empty());
     assert_eq!(
@@ -160,12 +217,25 @@ fn snapshots_and_removals_divide_the_expiry_queue_by_key() {
     let mut store = SplitStore::new();
     for key in [0, 1] {
         let expiry = Expiry::After { ttl_ms: 5 };
-        store.run(0, Operation::Put { key: user_key(&[key]), value: Bytes::new(), expiry });
+        store.run(
+            0,
+            Operation::Put {
+                key: user_key(&[key]),
+                value: Bytes::new(),
+                expiry,
+            },
+        );
     }
     store.split_off(1);
-    assert_eq!(store.snapshot_bytes(1).1, store.size_bytes(1, &Family::SHARD_DATA));
+    assert_eq!(
+        store.snapshot_bytes(1).1,
+        store.size_bytes(1, &Family::SHARD_DATA)
+    );
     store.remove(0);
-    assert_eq!([0, 1].map(|number| store.size_bytes(number, &[Family::Expiry])), [0, 10]);
+    assert_eq!(
+        [0, 1].map(|number| store.size_bytes(number, &[Family::Expiry])),
+        [0, 10]
+    );
 }
 
 #[test]
@@ -178,7 +248,10 @@ fn a_removal_deletes_exactly_its_rows_from_a_shared_history() {
         let size_bytes = |number: usize| store.size_bytes(number, &Family::SHARD_DATA);
         let kept_bytes = size_bytes(1 - removed);
         store.remove(removed);
-        assert_eq!((size_bytes(removed), size_bytes(1 - removed)), (0, kept_bytes));
+        assert_eq!(
+            (size_bytes(removed), size_bytes(1 - removed)),
+            (0, kept_bytes)
+        );
     }
 }
 
@@ -187,7 +260,10 @@ fn a_removal_keeps_the_rows_of_a_snapshot_that_is_being_installed() {
     let store = SplitStore::with_shared_history();
     let heir = ShardId(1);
     let state = &store.shards[1];
-    let applied = AppliedRecord { state: Arc::new(state.clone()), ..AppliedRecord::empty(heir) };
+    let applied = AppliedRecord {
+        state: Arc::new(state.clone()),
+        ..AppliedRecord::empty(heir)
+    };
     let record = InstallingRecord {
         staged: Vec::new(),
         applied,
@@ -197,8 +273,15 @@ fn a_removal_keeps_the_rows_of_a_snapshot_that_is_being_installed() {
     };
     let mut batch = WriteBatch::new();
     batch.delete(Family::Group, keys::record(heir, RecordKind::Applied));
-    batch.put(Family::Group, keys::record(heir, RecordKind::Installing), codec::encode(&record));
-    store.engine.write(batch, Durability::Buffered).expect("writes");
+    batch.put(
+        Family::Group,
+        keys::record(heir, RecordKind::Installing),
+        codec::encode(&record),
+    );
+    store
+        .engine
+        .write(batch, Durability::Buffered)
+        .expect("writes");
     let kept_bytes = store.size_bytes(1, &Family::SHARD_DATA);
     store.remove(0);
     assert_eq!(store.size_bytes(1, &Family::SHARD_DATA), kept_bytes);
@@ -208,9 +291,17 @@ fn a_removal_keeps_the_rows_of_a_snapshot_that_is_being_installed() {
 fn an_unshared_history_is_deleted_as_a_whole() {
     let store = SplitStore::with_shared_history();
     let spans = store.shards[1].spans();
-    delete_unshared_histories(&store.engine, &RowWriteLock::default(), &spans, Some(ShardId(1)))
-        .expect("deletes");
+    delete_unshared_histories(
+        &store.engine,
+        &RowWriteLock::default(),
+        &spans,
+        Some(ShardId(1)),
+    )
+    .expect("deletes");
     for family in kvorum_rows::shard_history::FAMILIES {
-        assert_eq!(kvorum_rows::shard_history::stored(&*store.engine.view(), family), Ok(vec![ShardId(0)]));
+        assert_eq!(
+            kvorum_rows::shard_history::stored(&*store.engine.view(), family),
+            Ok(vec![ShardId(0)])
+        );
     }
 }

@@ -6,7 +6,9 @@ use openraft::StorageError;
 use openraft::testing::log::{StoreBuilder, Suite};
 
 use super::writer_on;
-use crate::{DiskSegments, LogStore, MemorySegments, ReplicaStateMachine, SegmentDirectory, TypeConfig};
+use crate::{
+    DiskSegments, LogStore, MemorySegments, ReplicaStateMachine, SegmentDirectory, TypeConfig,
+};
 use kvorum_rocksdb::{RocksEngine, RocksOptions};
 use kvorum_rows::engine::{MemoryEngine, SharedEngine};
 use kvorum_types::ShardId;
@@ -14,8 +16,9 @@ use kvorum_types::ShardId;
 fn open(engine: SharedEngine, log: Arc<dyn SegmentDirectory>) -> (LogStore, ReplicaStateMachine) {
     let writer = writer_on(log);
     let group = ShardId(7);
-    let machine =
-        ReplicaStateMachine::open(engine.clone(), writer.clone(), group).expect("opens").allow_gaps();
+    let machine = ReplicaStateMachine::open(engine.clone(), writer.clone(), group)
+        .expect("opens")
+        .allow_gaps();
     // Without a cache, entries are read from disk.
     let store = LogStore::open(engine, writer, group, 0).expect("opens");
     (store, machine)
@@ -28,7 +31,8 @@ impl StoreBuilder<TypeConfig, LogStore, ReplicaStateMachine, tempfile::TempDir> 
         &self,
     ) -> Result<(tempfile::TempDir, LogStore, ReplicaStateMachine), StorageError<TypeConfig>> {
         let dir = tempfile::tempdir().expect("a directory");
-        let engine = RocksEngine::open(&dir.path().join("db"), &RocksOptions::default()).expect("opens");
+        let engine =
+            RocksEngine::open(&dir.path().join("db"), &RocksOptions::default()).expect("opens");
         let log = DiskSegments::open(&dir.path().join("log")).expect("opens");
         let (store, machine) = open(Arc::new(engine), Arc::new(log));
         Ok((dir, store, machine))
@@ -39,7 +43,10 @@ struct InMemory;
 
 impl StoreBuilder<TypeConfig, LogStore, ReplicaStateMachine> for InMemory {
     async fn build(&self) -> Result<((), LogStore, ReplicaStateMachine), StorageError<TypeConfig>> {
-        let (store, machine) = open(Arc::new(MemoryEngine::new()), Arc::new(MemorySegments::default()));
+        let (store, machine) = open(
+            Arc::new(MemoryEngine::new()),
+            Arc::new(MemorySegments::default()),
+        );
         Ok(((), store, machine))
     }
 }

@@ -64,7 +64,9 @@ pub async fn accept(
 ) -> Result<FrameStream, Status> {
     let first = tokio::time::timeout(HELLO_TIMEOUT, frames.message())
         .await
-        .map_err(|_| Status::deadline_exceeded(format!("no Hello received within {HELLO_TIMEOUT:?}")))??;
+        .map_err(|_| {
+            Status::deadline_exceeded(format!("no Hello received within {HELLO_TIMEOUT:?}"))
+        })??;
     let hello = first.and_then(|frames| frames.hello).ok_or_else(|| {
         tracing::warn!("rejected a connection that did not begin with a Hello");
         Status::invalid_argument("the first message of a connection must be a Hello")
@@ -75,7 +77,11 @@ pub async fn accept(
     }
     let claimed = NodeId(hello.from_node);
     let process = hello.from_process;
-    if let Some(copy) = transport.find_original(&hello).await.map_err(|error| refusal(&error))? {
+    if let Some(copy) = transport
+        .find_original(&hello)
+        .await
+        .map_err(|error| refusal(&error))?
+    {
         return Err(Status::already_exists(copy.refusal().message));
     }
     let from = transport.check_hello(hello).await.map_err(|error| {
@@ -162,7 +168,9 @@ impl FrameReader {
     }
 
     fn receive(&mut self, frame: Frame, is_blocked: bool) -> Result<(), Error> {
-        let Some(frame) = self.pieces.assemble(frame)? else { return Ok(()) };
+        let Some(frame) = self.pieces.assemble(frame)? else {
+            return Ok(());
+        };
         match FrameKind::of(&frame)? {
             FrameKind::Receipt => {
                 self.send_queue.send_receipt(frame.group);
@@ -192,8 +200,11 @@ impl FrameReader {
 
     fn answer(&mut self, kind: FrameKind, frame: Frame) -> Result<(), Error> {
         let send_queue = self.send_queue.clone();
-        let class =
-            if kind == FrameKind::Call { CallId::decode(frame.group)?.class } else { PeerCallClass::Raft };
+        let class = if kind == FrameKind::Call {
+            CallId::decode(frame.group)?.class
+        } else {
+            PeerCallClass::Raft
+        };
         let runner = &self.calls[class as usize];
         let Some(permit) = runner.admit() else {
             let busy = Error::unavailable(format!(
@@ -202,14 +213,26 @@ impl FrameReader {
                 self.from
             ));
             // If the send queue is full, the error is not sent, and the caller times out.
-            send_queue.try_send(FramePriority::Urgent, reply(frame.call, FrameKind::Reply, Err(busy))).ok();
+            send_queue
+                .try_send(
+                    FramePriority::Urgent,
+                    reply(frame.call, FrameKind::Reply, Err(busy)),
+                )
+                .ok();
             return Ok(());
         };
         let request_bytes = frame.body.len();
         let answer = Arc::clone(&self.handler).answer(self.from, kind, frame.group, frame.body);
         let from = self.from;
         runner.run(request_bytes, async move {
-            respond(&send_queue, from, frame.call, FrameKind::Reply, answer.await).await;
+            respond(
+                &send_queue,
+                from,
+                frame.call,
+                FrameKind::Reply,
+                answer.await,
+            )
+            .await;
             drop(permit);
         });
         Ok(())
@@ -219,7 +242,9 @@ impl FrameReader {
         let (stream, requests) = mpsc::channel(APPEND_WINDOW);
         let call = frame.call;
         if self.appends.insert(call, stream).is_some() {
-            return Err(Error::invalid(format!("append stream {call} was opened twice")));
+            return Err(Error::invalid(format!(
+                "append stream {call} was opened twice"
+            )));
         }
         let mut replies = self.handler.append(frame.group, requests);
         let send_queue = self.send_queue.clone();
@@ -237,7 +262,9 @@ impl FrameReader {
     fn append(&mut self, frame: Frame) -> Result<(), Error> {
         // The stream may already have ended on this side, because of a conflict or a stopped group. Ignore
         // requests that the peer has sent before it noticed.
-        let Some(stream) = self.appends.get(&frame.call) else { return Ok(()) };
+        let Some(stream) = self.appends.get(&frame.call) else {
+            return Ok(());
+        };
         let sent = stream.try_send(frame.body);
         if let Err(TrySendError::Full(_)) = sent {
             return Err(Error::invalid(format!(
@@ -253,7 +280,13 @@ impl FrameReader {
 }
 
 /// Sends a handler's result to the peer. Returns `false` if the connection is closed.
-async fn respond(queue: &SendQueue, to: NodeId, call: u64, kind: FrameKind, result: HandlerResult) -> bool {
+async fn respond(
+    queue: &SendQueue,
+    to: NodeId,
+    call: u64,
+    kind: FrameKind,
+    result: HandlerResult,
+) -> bool {
     let result = match result {
         Ok(body) => Ok(body),
         Err(HandlerError::Refused(error)) => Err(error),
@@ -262,7 +295,10 @@ async fn respond(queue: &SendQueue, to: NodeId, call: u64, kind: FrameKind, resu
             return false;
         }
     };
-    queue.send(FramePriority::Urgent, reply(call, kind, result)).await.is_ok()
+    queue
+        .send(FramePriority::Urgent, reply(call, kind, result))
+        .await
+        .is_ok()
 }
 
 fn malformed(send_queue: &SendQueue, from: NodeId, error: &Error) {

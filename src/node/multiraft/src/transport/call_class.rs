@@ -50,7 +50,11 @@ impl CallId {
 
     pub(crate) fn decode(group: u64) -> Result<Self> {
         let class = PeerCallClass::ALL.get((group >> CLASS_SHIFT) as usize);
-        let class = *class.ok_or_else(|| Error::invalid(format!("{group} is not a valid kind of call")))?;
-        Ok(Self { class, number: group as u32 })
+        let class =
+            *class.ok_or_else(|| Error::invalid(format!("{group} is not a valid kind of call")))?;
+        Ok(Self {
+            class,
+            number: group as u32,
+        })
     }
 }

@@ -21,7 +21,9 @@ pub struct CallRunner {
 
 impl CallRunner {
     pub fn new(class: PeerCallClass) -> Self {
-        use PeerCallClass::{Raft, Reads, Timestamps, TransactionLists, Transactions, WaitingTransactions};
+        use PeerCallClass::{
+            Raft, Reads, Timestamps, TransactionLists, Transactions, WaitingTransactions,
+        };
         Self {
             permits: Arc::new(Semaphore::new(CALLS_AT_A_TIME)),
             shares_task: matches!(

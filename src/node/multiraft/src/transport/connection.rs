@@ -55,8 +55,17 @@ struct OpenCall {
 
 impl OpenCall {
     /// Queues a frame. Waits while the lane is full.
-    async fn send(&self, lane: FramePriority, kind: FrameKind, body: Bytes) -> Result<(), CallError> {
-        let sent = self.connection.send_queue.send(lane, frame(self.id, kind, self.group, body)).await;
+    async fn send(
+        &self,
+        lane: FramePriority,
+        kind: FrameKind,
+        body: Bytes,
+    ) -> Result<(), CallError> {
+        let sent = self
+            .connection
+            .send_queue
+            .send(lane, frame(self.id, kind, self.group, body))
+            .await;
         sent.map_err(|QueueClosed| self.connection.lost())
     }
 }
@@ -79,17 +88,33 @@ pub struct PeerConnection {
 
 impl PeerConnection {
     pub fn new(to: NodeId, send_queue: SendQueue) -> Self {
-        Self { to, send_queue, next_call: AtomicU64::new(1), slots: Mutex::new(Some(HashMap::new())) }
+        Self {
+            to,
+            send_queue,
+            next_call: AtomicU64::new(1),
+            slots: Mutex::new(Some(HashMap::new())),
+        }
     }
 
     fn lost(&self) -> CallError {
-        CallError::Unreachable { to: self.to, reason: "the connection was lost".to_string() }
+        CallError::Unreachable {
+            to: self.to,
+            reason: "the connection was lost".to_string(),
+        }
     }
 
     fn open(self: &Arc<Self>, group: u64, slot: ReplySlot) -> Result<OpenCall, CallError> {
         let id = self.next_call.fetch_add(1, Ordering::Relaxed);
-        self.slots.lock().as_mut().ok_or_else(|| self.lost())?.insert(id, slot);
-        Ok(OpenCall { connection: Arc::clone(self), id, group })
+        self.slots
+            .lock()
+            .as_mut()
+            .ok_or_else(|| self.lost())?
+            .insert(id, slot);
+        Ok(OpenCall {
+            connection: Arc::clone(self),
+            id,
+            group,
+        })
     }
 
     pub async fn call(
@@ -102,21 +127,36 @@ impl PeerConnection {
         let (slot, answer) = oneshot::channel();
         let call = self.open(group, ReplySlot::Once(slot))?;
         let exchange = async {
-            let lane =
-                if body.len() > MAX_URGENT_BYTES { FramePriority::Bulk } else { FramePriority::Urgent };
+            let lane = if body.len() > MAX_URGENT_BYTES {
+                FramePriority::Bulk
+            } else {
+                FramePriority::Urgent
+            };
             call.send(lane, kind, body).await?;
-            answer.await.map_err(|_| self.lost())?.map_err(|error| CallError::Refused { to: self.to, error })
+            answer
+                .await
+                .map_err(|_| self.lost())?
+                .map_err(|error| CallError::Refused { to: self.to, error })
         };
         let result = tokio::time::timeout(timeout, exchange).await;
-        result.unwrap_or(Err(CallError::Timeout { to: self.to, timeout }))
+        result.unwrap_or(Err(CallError::Timeout {
+            to: self.to,
+            timeout,
+        }))
     }
 
     pub async fn open_append(self: &Arc<Self>, group: u64) -> Result<AppendCall, CallError> {
         let (slot, replies) = mpsc::unbounded_channel();
         // Create `append` before sending the first frame. If this future is dropped, `append` then closes the
         // stream on the other node.
-        let append = AppendCall { call: self.open(group, ReplySlot::Many(slot))?, replies };
-        append.call.send(FramePriority::Bulk, FrameKind::AppendOpen, Bytes::new()).await?;
+        let append = AppendCall {
+            call: self.open(group, ReplySlot::Many(slot))?,
+            replies,
+        };
+        append
+            .call
+            .send(FramePriority::Bulk, FrameKind::AppendOpen, Bytes::new())
+            .await?;
         Ok(append)
     }
 
@@ -128,7 +168,9 @@ impl PeerConnection {
     pub fn receive(&self, reply: Frame) -> Result<(), Error> {
         let kind = FrameKind::of(&reply)?;
         let mut slots = self.slots.lock();
-        let Some(slots) = slots.as_mut() else { return Ok(()) };
+        let Some(slots) = slots.as_mut() else {
+            return Ok(());
+        };
         let call = reply.call;
         match (kind, slots.get(&call)) {
             (FrameKind::Receipt, _) => {
@@ -147,9 +189,9 @@ impl PeerConnection {
                 Ok(())
             }
             (FrameKind::AppendReply | FrameKind::Reply, None) => Ok(()),
-            (kind, _) => {
-                Err(Error::invalid(format!("a frame of kind {kind:?} is not a response to call {call}")))
-            }
+            (kind, _) => Err(Error::invalid(format!(
+                "a frame of kind {kind:?} is not a response to call {call}"
+            ))),
         }
     }
 
@@ -172,22 +214,42 @@ impl AppendCall {
 
     /// Sends the next request. Waits while the send queue is full.
     pub async fn send(&self, body: Bytes) -> Result<(), CallError> {
-        self.call.send(FramePriority::Bulk, FrameKind::AppendItem, body).await
+        self.call
+            .send(FramePriority::Bulk, FrameKind::AppendItem, body)
+            .await
     }
 
     /// Returns the response to the oldest unacknowledged request. Cancel safe.
     pub async fn recv(&mut self) -> Result<Bytes, CallError> {
-        let reply = self.replies.recv().await.ok_or_else(|| self.call.connection.lost())?;
-        reply.map_err(|error| CallError::Refused { to: self.call.connection.to, error })
+        let reply = self
+            .replies
+            .recv()
+            .await
+            .ok_or_else(|| self.call.connection.lost())?;
+        reply.map_err(|error| CallError::Refused {
+            to: self.call.connection.to,
+            error,
+        })
     }
 }
 
 impl Drop for AppendCall {
     fn drop(&mut self) {
-        let close = frame(self.call.id, FrameKind::AppendClose, self.call.group, Bytes::new());
+        let close = frame(
+            self.call.id,
+            FrameKind::AppendClose,
+            self.call.group,
+            Bytes::new(),
+        );
         // Use the same lane as for the requests, so that this frame can't overtake the one that opens the
         // stream.
-        if self.call.connection.send_queue.try_send(FramePriority::Bulk, close.clone()).is_ok() {
+        if self
+            .call
+            .connection
+            .send_queue
+            .try_send(FramePriority::Bulk, close.clone())
+            .is_ok()
+        {
             return;
         }
         let send_queue = self.call.connection.send_queue.clone();

@@ -44,18 +44,29 @@ impl FlowWindow {
     /// Returns the number of bytes that may be sent now: either 0, or at least [`RECEIPT_BYTES`].
     pub fn available_bytes(&mut self, now: Instant) -> u64 {
         let period = self.min_round_trip * 5 / 4 + QUEUE_DELAY;
-        self.receipts.drain(..self.receipts.partition_point(|(_, at)| now - *at > period));
-        let window_bytes =
-            MIN_WINDOW_BYTES + self.receipts.front().map_or(0, |(before, _)| self.delivered - before);
+        self.receipts
+            .drain(..self.receipts.partition_point(|(_, at)| now - *at > period));
+        let window_bytes = MIN_WINDOW_BYTES
+            + self
+                .receipts
+                .front()
+                .map_or(0, |(before, _)| self.delivered - before);
         let available_bytes = window_bytes.saturating_sub(self.sent - self.delivered);
         // With several messages in each window, the link doesn't fall idle before a receipt.
-        if available_bytes < RECEIPT_BYTES { 0 } else { available_bytes.min(window_bytes / 2) }
+        if available_bytes < RECEIPT_BYTES {
+            0
+        } else {
+            available_bytes.min(window_bytes / 2)
+        }
     }
 
     /// Counts sent bytes. Returns the position for which a receipt must be requested now.
     pub fn record_sent(&mut self, size_bytes: u64, now: Instant) -> Option<u64> {
         self.sent += size_bytes;
-        let requested = self.requests.back().map_or(self.delivered, |(position, _)| *position);
+        let requested = self
+            .requests
+            .back()
+            .map_or(self.delivered, |(position, _)| *position);
         (self.sent - requested >= RECEIPT_BYTES).then(|| {
             self.was_idle |= self.requests.is_empty();
             self.requests.push_back((self.sent, now));
@@ -64,12 +75,15 @@ impl FlowWindow {
     }
 
     pub fn record_receipt(&mut self, position: u64, now: Instant) {
-        let answered = self.requests.partition_point(|(requested, _)| *requested <= position);
+        let answered = self
+            .requests
+            .partition_point(|(requested, _)| *requested <= position);
         for (delivered, at) in self.requests.drain(..answered) {
             if std::mem::take(&mut self.was_idle) || now - at < self.min_round_trip {
                 self.min_round_trip = now - at;
             }
-            self.receipts.push_back((std::mem::replace(&mut self.delivered, delivered), now));
+            self.receipts
+                .push_back((std::mem::replace(&mut self.delivered, delivered), now));
         }
     }
 }
@@ -101,6 +115,8 @@ impl FrameReassembler {
             return Ok(None);
         }
         let whole = Frame::decode(std::mem::take(&mut self.0).freeze());
-        whole.map(Some).map_err(|error| Error::invalid(format!("the pieces don't form a frame: {error}")))
+        whole
+            .map(Some)
+            .map_err(|error| Error::invalid(format!("the pieces don't form a frame: {error}")))
     }
 }

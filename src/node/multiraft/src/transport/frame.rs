@@ -51,19 +51,31 @@ impl FrameKind {
     /// `Invalid` for an unknown kind.
     pub fn of(frame: &Frame) -> Result<Self, Error> {
         Self::try_from(frame.kind.cast_signed()).map_err(|_| {
-            Error::invalid(format!("unknown frame kind {}: this version supports kinds 1 to 15", frame.kind))
+            Error::invalid(format!(
+                "unknown frame kind {}: this version supports kinds 1 to 15",
+                frame.kind
+            ))
         })
     }
 }
 
 pub fn frame(call: u64, kind: FrameKind, group: u64, body: Bytes) -> Frame {
-    Frame { call, kind: kind as u32, group, body, error: None }
+    Frame {
+        call,
+        kind: kind as u32,
+        group,
+        body,
+        error: None,
+    }
 }
 
 pub fn reply(call: u64, kind: FrameKind, result: Result<Bytes, Error>) -> Frame {
     match result {
         Ok(body) => frame(call, kind, 0, body),
-        Err(error) => Frame { error: Some(error_to_proto(&error)), ..frame(call, kind, 0, Bytes::new()) },
+        Err(error) => Frame {
+            error: Some(error_to_proto(&error)),
+            ..frame(call, kind, 0, Bytes::new())
+        },
     }
 }
 
@@ -104,19 +116,46 @@ mod tests {
             assert_eq!(kind as u32, number);
             assert_eq!(FrameKind::of(&frame(1, kind, 0, Bytes::new())), Ok(kind));
         }
-        let unknown = Frame { kind: 99, ..Frame::default() };
-        assert!(FrameKind::of(&unknown).expect_err("unknown").message.contains("99"));
+        let unknown = Frame {
+            kind: 99,
+            ..Frame::default()
+        };
+        assert!(
+            FrameKind::of(&unknown)
+                .expect_err("unknown")
+                .message
+                .contains("99")
+        );
     }
 
     #[test]
     fn errors_keep_their_details() {
         for kind in ErrorKind::ALL {
-            let sent =
-                Error { overloaded: true, disk_full: true, retry_after_ms: 7, ..Error::new(kind, "why") };
-            assert_eq!(reply_result(reply(1, FrameKind::Reply, Err(sent.clone()))), Err(sent));
+            let sent = Error {
+                overloaded: true,
+                disk_full: true,
+                retry_after_ms: 7,
+                ..Error::new(kind, "why")
+            };
+            assert_eq!(
+                reply_result(reply(1, FrameKind::Reply, Err(sent.clone()))),
+                Err(sent)
+            );
         }
-        let leader = LeaderHint { node: NodeId(3), grpc_addr: "a:1".into() };
-        let sent = Error::moved("elsewhere", Moved { shard: None, leader: Some(leader) });
-        assert_eq!(reply_result(reply(1, FrameKind::Reply, Err(sent.clone()))), Err(sent));
+        let leader = LeaderHint {
+            node: NodeId(3),
+            grpc_addr: "a:1".into(),
+        };
+        let sent = Error::moved(
+            "elsewhere",
+            Moved {
+                shard: None,
+                leader: Some(leader),
+            },
+        );
+        assert_eq!(
+            reply_result(reply(1, FrameKind::Reply, Err(sent.clone()))),
+            Err(sent)
+        );
     }
 }

@@ -9,7 +9,8 @@ use super::super::health::RollbackDetector;
 use super::super::{AddressBook, StoredVersion};
 use kvorum_protocol::internal::v1::Hello;
 use kvorum_types::{
-    ClusterId, ClusterVersion, Error, ErrorKind, NodeId, NodeRecord, Result, StoreId, SupportedVersions,
+    ClusterId, ClusterVersion, Error, ErrorKind, NodeId, NodeRecord, Result, StoreId,
+    SupportedVersions,
 };
 
 #[derive(Clone)]
@@ -52,8 +53,11 @@ impl LocalIdentity {
     /// node's store id has changed: the node has then lost its data.
     pub fn check(&self, hello: &Hello, peers: &AddressBook) -> Result<NodeId> {
         let sender = format!("node {}", hello.from_node);
-        let theirs =
-            SupportedVersions::sent_by(&sender, hello.min_cluster_version, hello.max_cluster_version)?;
+        let theirs = SupportedVersions::sent_by(
+            &sender,
+            hello.min_cluster_version,
+            hello.max_cluster_version,
+        )?;
         let cluster: ClusterId = hello.cluster_id.parse()?;
         if cluster != self.cluster {
             peers.identity_conflicts().record_foreign_caller(
@@ -88,9 +92,16 @@ impl LocalIdentity {
                 "node {from} has connected to itself: check the configured addresses"
             )));
         }
-        let version = self.version.get().max(ClusterVersion(hello.cluster_version));
+        let version = self
+            .version
+            .get()
+            .max(ClusterVersion(hello.cluster_version));
         theirs.check(&sender, "the cluster", version)?;
-        self.version.supported().check(&format!("node {}", self.node.id), "the cluster", version)?;
+        self.version.supported().check(
+            &format!("node {}", self.node.id),
+            "the cluster",
+            version,
+        )?;
         // The log of a wiped node is unrelated to the old one. `learn` rejects such a node.
         if peers.get(from).is_some_and(|known| known.store == store) {
             self.rollback_detector.check(from, &hello.log_marks)?;

@@ -110,13 +110,19 @@ impl PeerLink {
     }
 
     pub(super) fn can_relay_to(&self, node: NodeId) -> bool {
-        self.without_direct_link.lock().as_ref().is_some_and(|nodes| !nodes.contains(&node))
+        self.without_direct_link
+            .lock()
+            .as_ref()
+            .is_some_and(|nodes| !nodes.contains(&node))
     }
 
     /// Returns the connection. While an attempt to connect is in progress, waits for up to `timeout`. If the
     /// last attempt has failed, returns an error immediately.
     pub async fn connection(&self, timeout: Duration) -> Result<Arc<PeerConnection>, CallError> {
-        let unreachable = |reason: String| CallError::Unreachable { to: self.to, reason };
+        let unreachable = |reason: String| CallError::Unreachable {
+            to: self.to,
+            reason,
+        };
         let mut state = self.state.subscribe();
         let settled = state.wait_for(|state| !matches!(state, LinkState::Connecting));
         match tokio::time::timeout(timeout, settled).await {

@@ -40,10 +40,16 @@ struct OpenConnection {
 
 impl LinkDriver {
     pub async fn run(self) {
-        self.transport.closing.run_until_cancelled(self.keep_connected()).await;
+        self.transport
+            .closing
+            .run_until_cancelled(self.keep_connected())
+            .await;
         let is_removed = self.transport.peers.is_removed(self.link.to);
-        let reason =
-            if is_removed { "the node was removed from the cluster" } else { "this node is shutting down" };
+        let reason = if is_removed {
+            "the node was removed from the cluster"
+        } else {
+            "this node is shutting down"
+        };
         self.publish(LinkState::Down(reason.into()));
     }
 
@@ -64,7 +70,9 @@ impl LinkDriver {
             };
             self.down(&error);
             // After the loss of a connection, find out at once whether the process is gone.
-            if self.link.replies_due() > began + 2 * timing.election_max && !self.link.lacks_replies() {
+            if self.link.replies_due() > began + 2 * timing.election_max
+                && !self.link.lacks_replies()
+            {
                 continue;
             }
             tokio::select! {
@@ -85,7 +93,10 @@ impl LinkDriver {
     /// Publishes why there is no connection. Repeated failures with the same reason are logged only once.
     fn down(&self, reason: &Error) {
         let to = self.link.to;
-        if self.transport.record_failure(Initiator::Local, to, &reason.message) {
+        if self
+            .transport
+            .record_failure(Initiator::Local, to, &reason.message)
+        {
             tracing::warn!(%to, error = %reason.message, "no connection to node");
         }
         self.publish(LinkState::Down(reason.message.as_str().into()));
@@ -114,15 +125,32 @@ impl LinkDriver {
     async fn connect_directly(&self) -> Result<OpenConnection> {
         let to = self.link.to;
         let suggested = self.transport.peers.take_suggestion(to);
-        let address = suggested.clone().unwrap_or_else(|| self.transport.address_of(to));
-        self.open(self.transport.connect_directly(to, &address), None, suggested.is_some()).await
+        let address = suggested
+            .clone()
+            .unwrap_or_else(|| self.transport.address_of(to));
+        self.open(
+            self.transport.connect_directly(to, &address),
+            None,
+            suggested.is_some(),
+        )
+        .await
     }
 
     async fn connect_through_relay(&self) -> Option<OpenConnection> {
         let to = self.link.to;
         let relay = self.transport.choose_relay(to)?;
-        let opened = self.open(self.transport.connect_through(relay, to), Some(relay), false).await;
-        opened.inspect_err(|error| tracing::debug!(%to, %relay, %error, "can't connect through a relay")).ok()
+        let opened = self
+            .open(
+                self.transport.connect_through(relay, to),
+                Some(relay),
+                false,
+            )
+            .await;
+        opened
+            .inspect_err(
+                |error| tracing::debug!(%to, %relay, %error, "can't connect through a relay"),
+            )
+            .ok()
     }
 
     async fn open(
@@ -133,7 +161,9 @@ impl LinkDriver {
     ) -> Result<OpenConnection> {
         let to = self.link.to;
         if self.transport.faults.is_blocked(to) {
-            return Err(Error::unavailable(format!("node {to} is blocked by an injected network fault")));
+            return Err(Error::unavailable(format!(
+                "node {to} is blocked by an injected network fault"
+            )));
         }
         let limit = self.transport.connect_timeout();
         let opening = async { self.shake_hands(channel.await?, relay, is_suggested).await };
@@ -153,12 +183,20 @@ impl LinkDriver {
             .max_encoding_message_size(MAX_MESSAGE_BYTES);
         let (send_queue, messages) = send_queue();
         // Only the side that has accepted a connection queues errors.
-        let requests = Arc::clone(&self.transport).outgoing(to, messages).map_while(Result::ok);
+        let requests = Arc::clone(&self.transport)
+            .outgoing(to, messages)
+            .map_while(Result::ok);
         let status_error = |status: tonic::Status| self.handle_refusal(&status);
-        let mut replies = client.channel(requests).await.map_err(status_error)?.into_inner();
+        let mut replies = client
+            .channel(requests)
+            .await
+            .map_err(status_error)?
+            .into_inner();
         let first = replies.message().await.map_err(status_error)?;
         let hello = first.and_then(|frames| frames.hello).ok_or_else(|| {
-            Error::invalid(format!("node {to} responded without a Hello: is it a kvorum node?"))
+            Error::invalid(format!(
+                "node {to} responded without a Hello: is it a kvorum node?"
+            ))
         })?;
         if is_suggested && let Some(copy) = self.transport.find_original(&hello).await? {
             return Err(copy.refusal());
@@ -166,7 +204,9 @@ impl LinkDriver {
         let process = hello.from_process;
         let from = self.transport.check_hello(hello).await?;
         if from != to {
-            return Err(Error::denied(format!("node {from} responded at the address of node {to}")));
+            return Err(Error::denied(format!(
+                "node {from} responded at the address of node {to}"
+            )));
         }
         Ok(OpenConnection {
             connection: Arc::new(PeerConnection::new(to, send_queue)),
@@ -180,11 +220,17 @@ impl LinkDriver {
     /// otherwise, the copy would take the place of the original during the original's next restart.
     fn handle_refusal(&self, status: &tonic::Status) -> Error {
         if status.code() == tonic::Code::OutOfRange {
-            self.transport.identity.rollback_detector.report_loss(status.message().to_owned());
+            self.transport
+                .identity
+                .rollback_detector
+                .report_loss(status.message().to_owned());
         }
         if status.code() == tonic::Code::AlreadyExists {
             self.transport.closing.cancel();
-            self.transport.peers.identity_conflicts().record_own_refusal(Error::denied(status.message()));
+            self.transport
+                .peers
+                .identity_conflicts()
+                .record_own_refusal(Error::denied(status.message()));
         }
         Error::unavailable(status.message())
     }
@@ -200,7 +246,10 @@ impl LinkDriver {
                 Some(relay) => tracing::warn!(%to, %relay, "connected to node through a relay"),
             }
             self.link.record_reply();
-            self.publish(LinkState::Up { connection: Arc::clone(&open.connection), relay });
+            self.publish(LinkState::Up {
+                connection: Arc::clone(&open.connection),
+                relay,
+            });
             let began = Instant::now();
             let next = tokio::select! {
                 error = self.dispatch_replies(&mut open) => Err(error),
@@ -237,7 +286,9 @@ impl LinkDriver {
             backoff.wait().await;
             match self.connect_directly().await {
                 Ok(open) => return open,
-                Err(error) => tracing::debug!(to = %self.link.to, %error, "still no direct connection"),
+                Err(error) => {
+                    tracing::debug!(to = %self.link.to, %error, "still no direct connection")
+                }
             }
         }
     }
@@ -247,18 +298,26 @@ impl LinkDriver {
         let to = self.link.to;
         loop {
             let mut message = match open.replies.message().await {
-                Ok(Some(_)) if !self.transport.is_current(to, open.process) => return superseded(to),
+                Ok(Some(_)) if !self.transport.is_current(to, open.process) => {
+                    return superseded(to);
+                }
                 Ok(Some(message)) => message,
                 Ok(None) => return Error::unavailable("the other node closed the connection"),
-                Err(status) => return Error::unavailable(format!("connection lost: {}", status.message())),
+                Err(status) => {
+                    return Error::unavailable(format!("connection lost: {}", status.message()));
+                }
             };
             if self.transport.faults.is_blocked(to) {
-                message.frames.retain(|frame| frame.kind == FrameKind::Receipt as u32);
+                message
+                    .frames
+                    .retain(|frame| frame.kind == FrameKind::Receipt as u32);
             } else {
                 self.link.record_reply();
             }
-            if let Err(error) =
-                message.frames.into_iter().try_for_each(|reply| open.connection.receive(reply))
+            if let Err(error) = message
+                .frames
+                .into_iter()
+                .try_for_each(|reply| open.connection.receive(reply))
             {
                 return error;
             }

@@ -118,12 +118,17 @@ impl Transport {
     ) -> Result<Bytes, CallError> {
         let started = tokio::time::Instant::now();
         let connection = self.link(to).connection(timeout).await?;
-        connection.call(kind, group, body, timeout.saturating_sub(started.elapsed())).await
+        connection
+            .call(kind, group, body, timeout.saturating_sub(started.elapsed()))
+            .await
     }
 
     /// Returns an empty string if the address is unknown.
     fn address_of(&self, node: NodeId) -> String {
-        self.peers.get(node).map(|record| record.grpc_addr).unwrap_or_default()
+        self.peers
+            .get(node)
+            .map(|record| record.grpc_addr)
+            .unwrap_or_default()
     }
 
     /// Returns the messages to send on a connection: the Hello, then the queued frames. Ends after an error, or when the
@@ -133,7 +138,10 @@ impl Transport {
         to: NodeId,
         messages: QueuedMessages,
     ) -> impl Stream<Item = Result<Frames, Status>> {
-        let hello = Frames { hello: Some(self.identity.hello(to)), frames: Vec::new() };
+        let hello = Frames {
+            hello: Some(self.identity.hello(to)),
+            frames: Vec::new(),
+        };
         let queued = futures::stream::unfold(Some((messages, self)), move |mut state| async move {
             let (messages, transport) = state.as_mut()?;
             let message = messages.next(|| transport.faults.is_blocked(to)).await?;
@@ -177,7 +185,9 @@ impl Transport {
         if last_failures.len() > 1000 && !last_failures.contains_key(&(initiator, node)) {
             return false;
         }
-        last_failures.insert((initiator, node), reason.to_string()).is_none_or(|before| before != reason)
+        last_failures
+            .insert((initiator, node), reason.to_string())
+            .is_none_or(|before| before != reason)
     }
 
     fn clear_failure(&self, initiator: Initiator, node: NodeId) {
@@ -190,7 +200,11 @@ impl Transport {
         let start = || {
             let link = Arc::new(PeerLink::new(to, &self.timing));
             kvorum_platform::task::spawn(
-                LinkDriver { link: Arc::clone(&link), transport: Arc::clone(self) }.run(),
+                LinkDriver {
+                    link: Arc::clone(&link),
+                    transport: Arc::clone(self),
+                }
+                .run(),
             );
             link
         };

@@ -39,10 +39,16 @@ impl Transport {
         if is_restart || self.is_current(from, hello.from_process) {
             return Ok(None);
         }
-        match tokio::time::timeout(PROBE_TIMEOUT, self.process_of(&known)).await.ok().flatten() {
+        match tokio::time::timeout(PROBE_TIMEOUT, self.process_of(&known))
+            .await
+            .ok()
+            .flatten()
+        {
             Some(process) if process != hello.from_process => {
                 let copy = DuplicateNode::new(&known, &hello.grpc_addr);
-                self.peers.identity_conflicts().record_duplicate(copy.clone());
+                self.peers
+                    .identity_conflicts()
+                    .record_duplicate(copy.clone());
                 Ok(Some(copy))
             }
             None if self.is_connected(from) => Err(Error::unavailable(format!(
@@ -61,7 +67,11 @@ impl Transport {
     /// Returns the process that runs as `node` at the node's address.
     async fn process_of(&self, node: &NodeRecord) -> Option<u64> {
         let channel = self.connect_directly(node.id, &node.grpc_addr).await.ok()?;
-        let reply = NodeClient::new(channel).probe(ProbeRequest::default()).await.ok()?.into_inner();
+        let reply = NodeClient::new(channel)
+            .probe(ProbeRequest::default())
+            .await
+            .ok()?
+            .into_inner();
         (reply.store_id == node.store.to_string()).then_some(reply.process_id)
     }
 }

@@ -34,7 +34,9 @@ pub struct RelayHeader(Option<MetadataValue<Ascii>>);
 impl Interceptor for RelayHeader {
     fn call(&mut self, mut request: Request<()>) -> Result<Request<()>, Status> {
         if let Some(destination) = &self.0 {
-            request.metadata_mut().insert(NODE_HEADER, destination.clone());
+            request
+                .metadata_mut()
+                .insert(NODE_HEADER, destination.clone());
         }
         Ok(request)
     }
@@ -52,28 +54,47 @@ impl Transport {
     }
 
     pub(super) async fn connect_directly(&self, to: NodeId, address: &str) -> Result<PeerChannel> {
-        Ok(InterceptedService::new(self.dial(to, address, self.ping_timeout()).await?, RelayHeader(None)))
+        Ok(InterceptedService::new(
+            self.dial(to, address, self.ping_timeout()).await?,
+            RelayHeader(None),
+        ))
     }
 
     pub(super) async fn connect_through(&self, relay: NodeId, to: NodeId) -> Result<PeerChannel> {
-        let channel = self.dial(relay, &self.address_of(relay), self.ping_timeout()).await?;
+        let channel = self
+            .dial(relay, &self.address_of(relay), self.ping_timeout())
+            .await?;
         Ok(InterceptedService::new(channel, self.relay_header(to)))
     }
 
     /// Opens a separate connection to a node for bulk data. On the shared connection, this data would delay
     /// other frames. It also delays the pings of its own connection.
-    pub async fn connect_dedicated(&self, to: NodeId, ping_timeout: Duration) -> Result<PeerChannel> {
+    pub async fn connect_dedicated(
+        &self,
+        to: NodeId,
+        ping_timeout: Duration,
+    ) -> Result<PeerChannel> {
         if self.faults.is_blocked(to) {
             return Err(Error::unavailable("blocked by an injected network fault"));
         }
         let next_hop = self.relay_to(to).unwrap_or(to);
-        let header = if next_hop == to { RelayHeader(None) } else { self.relay_header(to) };
-        let channel = self.dial(next_hop, &self.address_of(next_hop), ping_timeout).await?;
+        let header = if next_hop == to {
+            RelayHeader(None)
+        } else {
+            self.relay_header(to)
+        };
+        let channel = self
+            .dial(next_hop, &self.address_of(next_hop), ping_timeout)
+            .await?;
         Ok(InterceptedService::new(channel, header))
     }
 
     fn relay_header(&self, to: NodeId) -> RelayHeader {
-        RelayHeader(Some(format!("{}/{to}", self.identity.cluster).parse().expect("ids are ASCII")))
+        RelayHeader(Some(
+            format!("{}/{to}", self.identity.cluster)
+                .parse()
+                .expect("ids are ASCII"),
+        ))
     }
 
     async fn dial(&self, node: NodeId, address: &str, ping_timeout: Duration) -> Result<Channel> {
@@ -93,13 +114,19 @@ impl Transport {
             .initial_connection_window_size(STREAM_WINDOW_BYTES);
         let connected = self.connector.connect(&endpoint).await;
         connected.map_err(|error| {
-            Error::unavailable(format!("can't connect to node {node} at {address}: {error}"))
+            Error::unavailable(format!(
+                "can't connect to node {node} at {address}: {error}"
+            ))
         })
     }
 
     /// Returns the known nodes to which this node has no working direct connection.
     pub fn without_direct_link(&self) -> BTreeSet<NodeId> {
-        self.peers.ids().into_iter().filter(|node| !self.is_connected_directly(*node)).collect()
+        self.peers
+            .ids()
+            .into_iter()
+            .filter(|node| !self.is_connected_directly(*node))
+            .collect()
     }
 
     /// Chooses one of the nodes that have a working direct connection to `to`, and to which this node has one.
@@ -110,7 +137,9 @@ impl Transport {
         let mut relays = self.peers.ids();
         relays.retain(|relay| {
             *relay != to
-                && self.existing_link(*relay).is_some_and(|link| link.is_direct() && link.can_relay_to(to))
+                && self
+                    .existing_link(*relay)
+                    .is_some_and(|link| link.is_direct() && link.can_relay_to(to))
         });
         relays.choose(&mut rand::rng()).copied()
     }

@@ -98,7 +98,9 @@ impl StallTimer {
     pub async fn expired(&mut self) {
         loop {
             tokio::time::sleep_until(self.deadline).await;
-            let goal = *self.goal.get_or_insert_with(|| self.flow.queued_bytes.load(Ordering::Relaxed));
+            let goal = *self
+                .goal
+                .get_or_insert_with(|| self.flow.queued_bytes.load(Ordering::Relaxed));
             let before = std::mem::replace(&mut self.delivered, self.flow.window.lock().delivered);
             if before >= goal || before == self.delivered {
                 return;
@@ -115,8 +117,20 @@ pub fn send_queue() -> (SendQueue, QueuedMessages) {
     let bulk_capacity = ByteSemaphore::new(BULK_BYTES);
     let flow = Arc::<SharedFlow>::default();
     (
-        SendQueue { urgent, bulk, bulk_capacity, end, flow: flow.clone() },
-        QueuedMessages { urgent: urgent_out, bulk: bulk_out, end: end_out, flow, partial: None },
+        SendQueue {
+            urgent,
+            bulk,
+            bulk_capacity,
+            end,
+            flow: flow.clone(),
+        },
+        QueuedMessages {
+            urgent: urgent_out,
+            bulk: bulk_out,
+            end: end_out,
+            flow,
+            partial: None,
+        },
     )
 }
 
@@ -124,9 +138,14 @@ impl SendQueue {
     /// Queues a frame. Waits while the lane is full.
     pub async fn send(&self, lane: FramePriority, frame: Frame) -> Result<(), QueueClosed> {
         match lane {
-            FramePriority::Urgent => {
-                self.urgent.send(QueuedFrame { frame, _permit: None }).await.map_err(|_| QueueClosed)
-            }
+            FramePriority::Urgent => self
+                .urgent
+                .send(QueuedFrame {
+                    frame,
+                    _permit: None,
+                })
+                .await
+                .map_err(|_| QueueClosed),
             FramePriority::Bulk => {
                 // Closing the lane does not wake a caller that waits for the semaphore, so watch both.
                 let permit = tokio::select! {
@@ -134,8 +153,13 @@ impl SendQueue {
                     () = self.bulk.closed() => return Err(QueueClosed),
                 };
                 let slot = self.bulk.reserve().await.map_err(|_| QueueClosed)?;
-                self.flow.queued_bytes.fetch_add(frame.encoded_len() as u64, Ordering::Relaxed);
-                slot.send(QueuedFrame { frame, _permit: Some(permit) });
+                self.flow
+                    .queued_bytes
+                    .fetch_add(frame.encoded_len() as u64, Ordering::Relaxed);
+                slot.send(QueuedFrame {
+                    frame,
+                    _permit: Some(permit),
+                });
                 Ok(())
             }
         }
@@ -147,8 +171,14 @@ impl SendQueue {
             FramePriority::Urgent => (&self.urgent, 0),
             FramePriority::Bulk => (&self.bulk, frame.encoded_len() as u64),
         };
-        lane.try_send(QueuedFrame { frame, _permit: None }).map_err(|_| QueueClosed)?;
-        self.flow.queued_bytes.fetch_add(bulk_bytes, Ordering::Relaxed);
+        lane.try_send(QueuedFrame {
+            frame,
+            _permit: None,
+        })
+        .map_err(|_| QueueClosed)?;
+        self.flow
+            .queued_bytes
+            .fetch_add(bulk_bytes, Ordering::Relaxed);
         Ok(())
     }
 
@@ -159,13 +189,22 @@ impl SendQueue {
     }
 
     pub fn record_receipt(&self, position: u64) {
-        self.flow.window.lock().record_receipt(position, Instant::now());
+        self.flow
+            .window
+            .lock()
+            .record_receipt(position, Instant::now());
         self.flow.changed.notify_one();
     }
 
     pub fn stall_timer(&self, limit: Duration) -> StallTimer {
         let delivered = self.flow.window.lock().delivered;
-        StallTimer { flow: self.flow.clone(), limit, deadline: Instant::now() + limit, delivered, goal: None }
+        StallTimer {
+            flow: self.flow.clone(),
+            limit,
+            deadline: Instant::now() + limit,
+            delivered,
+            goal: None,
+        }
     }
 
     /// Closes the connection with an error that is sent to the peer. Only the first call has an effect.
@@ -207,7 +246,10 @@ impl QueuedMessages {
             }
             if !frames.is_empty() {
                 metrics::counter!("kvorum_peer_messages_total").increment(1);
-                return Some(Ok(Frames { hello: None, frames }));
+                return Some(Ok(Frames {
+                    hello: None,
+                    frames,
+                }));
             }
         }
     }
@@ -225,33 +267,65 @@ impl QueuedMessages {
         frames
     }
 
-    fn take_bulk(&mut self, mut first: Option<QueuedFrame>, is_blocked: bool, frames: &mut Vec<Frame>) {
+    fn take_bulk(
+        &mut self,
+        mut first: Option<QueuedFrame>,
+        is_blocked: bool,
+        frames: &mut Vec<Frame>,
+    ) {
         let now = Instant::now();
         let mut size_bytes = 0;
         let max_frames = frames.len() + MESSAGE_FRAMES;
-        let available_bytes = self.flow.window.lock().available_bytes(now).max(RECEIPT_BYTES) as usize;
+        let available_bytes = self
+            .flow
+            .window
+            .lock()
+            .available_bytes(now)
+            .max(RECEIPT_BYTES) as usize;
         while size_bytes < available_bytes.min(MESSAGE_BYTES) && frames.len() < max_frames {
-            if let Some(PartialFrame { rest, total_bytes, .. }) = &mut self.partial {
-                let piece = rest.split_to(rest.len().min(available_bytes.min(MESSAGE_BYTES) - size_bytes));
+            if let Some(PartialFrame {
+                rest, total_bytes, ..
+            }) = &mut self.partial
+            {
+                let piece = rest.split_to(
+                    rest.len()
+                        .min(available_bytes.min(MESSAGE_BYTES) - size_bytes),
+                );
                 size_bytes += piece.len();
-                frames.push(super::frame::frame(0, FrameKind::Piece, *total_bytes, piece));
+                frames.push(super::frame::frame(
+                    0,
+                    FrameKind::Piece,
+                    *total_bytes,
+                    piece,
+                ));
                 self.partial.take_if(|partial| partial.rest.is_empty());
                 continue;
             }
-            let Some(QueuedFrame { frame, _permit }) = first.take().or_else(|| self.bulk.try_recv().ok())
+            let Some(QueuedFrame { frame, _permit }) =
+                first.take().or_else(|| self.bulk.try_recv().ok())
             else {
                 break;
             };
             let total_bytes = frame.encoded_len();
             if total_bytes > available_bytes && !is_blocked {
                 let rest = frame.encode_to_vec().into();
-                self.partial = Some(PartialFrame { rest, total_bytes: total_bytes as u64, _permit });
+                self.partial = Some(PartialFrame {
+                    rest,
+                    total_bytes: total_bytes as u64,
+                    _permit,
+                });
             } else {
                 size_bytes += total_bytes;
                 frames.extend((!is_blocked).then_some(frame));
             }
         }
-        frames.extend(self.flow.window.lock().record_sent(size_bytes as u64, now).map(receipt));
+        frames.extend(
+            self.flow
+                .window
+                .lock()
+                .record_sent(size_bytes as u64, now)
+                .map(receipt),
+        );
     }
 }
 
@@ -267,7 +341,11 @@ mod tests {
     use crate::transport::flow::FrameReassembler;
 
     fn frame(call: u64, len: usize) -> Frame {
-        Frame { call, body: Bytes::from(vec![0; len]), ..Frame::default() }
+        Frame {
+            call,
+            body: Bytes::from(vec![0; len]),
+            ..Frame::default()
+        }
     }
 
     #[tokio::test(start_paused = true)]
@@ -275,16 +353,23 @@ mod tests {
         let (send_queue, mut messages) = send_queue();
         let large = [frame(1, 3 << 20), frame(2, 10), frame(3, 600 << 10)];
         for frame in &large {
-            send_queue.send(FramePriority::Bulk, frame.clone()).await.expect("queued");
+            send_queue
+                .send(FramePriority::Bulk, frame.clone())
+                .await
+                .expect("queued");
         }
         let mut pieces = FrameReassembler::default();
         let mut received = Vec::new();
         let mut rounds = Vec::new();
         while received.len() < large.len() {
-            send_queue.send(FramePriority::Urgent, frame(9, 10)).await.expect("queued");
+            send_queue
+                .send(FramePriority::Urgent, frame(9, 10))
+                .await
+                .expect("queued");
             let mut frames = Vec::new();
             // The paused clock advances only when no further message is ready.
-            while let Ok(message) = timeout(Duration::from_millis(1), messages.next(|| false)).await {
+            while let Ok(message) = timeout(Duration::from_millis(1), messages.next(|| false)).await
+            {
                 frames.extend(message.expect("open").expect("frames").frames);
             }
             assert_eq!(frames.remove(0).call, 9);
@@ -297,7 +382,11 @@ mod tests {
             }
         }
         assert!(received == large);
-        assert_eq!(rounds[..4], [32, 64, 128, 256], "the KiB that were sent without a receipt");
+        assert_eq!(
+            rounds[..4],
+            [32, 64, 128, 256],
+            "the KiB that were sent without a receipt"
+        );
         drop(send_queue);
         assert!(messages.next(|| false).await.is_none());
     }
@@ -322,7 +411,9 @@ mod tests {
     #[tokio::test]
     async fn the_frames_of_tasks_that_are_ready_share_a_message() {
         let (send_queue, mut messages) = send_queue();
-        send_queue.try_send(FramePriority::Urgent, frame(1, 1)).expect("queued");
+        send_queue
+            .try_send(FramePriority::Urgent, frame(1, 1))
+            .expect("queued");
         let other_task = send_queue.send(FramePriority::Urgent, frame(2, 1));
         let (message, queued) = tokio::join!(biased; messages.next(|| false), other_task);
         queued.expect("queued");
@@ -332,9 +423,16 @@ mod tests {
     #[tokio::test]
     async fn closing_the_connection_takes_precedence_over_frames() {
         let (send_queue, mut messages) = send_queue();
-        send_queue.send(FramePriority::Urgent, frame(1, 1)).await.expect("queued");
+        send_queue
+            .send(FramePriority::Urgent, frame(1, 1))
+            .await
+            .expect("queued");
         send_queue.end_with(Status::invalid_argument("malformed"));
-        let end = messages.next(|| false).await.expect("some").expect_err("the end");
+        let end = messages
+            .next(|| false)
+            .await
+            .expect("some")
+            .expect_err("the end");
         assert_eq!(end.message(), "malformed");
     }
 }

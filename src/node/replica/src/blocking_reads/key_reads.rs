@@ -107,21 +107,37 @@ impl KeyReads {
         match from_memory {
             Some(result) => result,
             None if key_count == 1 => self.get_cold(latest.cloned(), value_bytes, read).await,
-            None => self.limits.pages.run(move || read(&ReadViews::separate(ReadTier::Disk))).await,
+            None => {
+                self.limits
+                    .pages
+                    .run(move || read(&ReadViews::separate(ReadTier::Disk)))
+                    .await
+            }
         }
     }
 
     fn try_memory<T>(&self, read: impl FnOnce(&ReadViews<'_>) -> Result<T>) -> Option<Result<T>> {
         let misses = self.misses.load(Ordering::Relaxed);
-        if misses == MAX_MISSES && !self.skipped.fetch_add(1, Ordering::Relaxed).is_multiple_of(GETS_PER_TRY)
+        if misses == MAX_MISSES
+            && !self
+                .skipped
+                .fetch_add(1, Ordering::Relaxed)
+                .is_multiple_of(GETS_PER_TRY)
         {
             return None;
         }
         let result = read_cached(read);
-        let counter = if result.is_some() { &self.cache_hits } else { &self.cache_misses };
+        let counter = if result.is_some() {
+            &self.cache_hits
+        } else {
+            &self.cache_misses
+        };
         counter.increment(1);
-        let updated =
-            if result.is_some() { misses.saturating_sub(MISSES_PER_HIT) } else { MAX_MISSES.min(misses + 1) };
+        let updated = if result.is_some() {
+            misses.saturating_sub(MISSES_PER_HIT)
+        } else {
+            MAX_MISSES.min(misses + 1)
+        };
         // Gets on several cores would slow each other down if each of them wrote the counter.
         if updated != misses {
             self.misses.store(updated, Ordering::Relaxed);
@@ -138,12 +154,18 @@ impl KeyReads {
         read: impl Fn(&ReadViews<'_>) -> Result<T> + Send + 'static,
     ) -> Result<T> {
         let own_view = || ReadViews::separate(ReadTier::Disk);
-        let Ok(slot) = self.slots.clone().try_acquire_owned() else { return read(&own_view()) };
+        let Ok(slot) = self.slots.clone().try_acquire_owned() else {
+            return read(&own_view());
+        };
         let (reply, replied) = oneshot::channel();
         let cold_read: ColdRead = Box::new(move |views| {
             let result = read(views);
             let further = (result.as_ref().map_or(0, value_bytes) / SLOT_BYTES) as u32;
-            let kept = slot.semaphore().clone().try_acquire_many_owned(further).map(|slots| (result, slots));
+            let kept = slot
+                .semaphore()
+                .clone()
+                .try_acquire_many_owned(further)
+                .map(|slots| (result, slots));
             // Sending fails only if the caller has been cancelled.
             Box::new(move || drop(reply.send((kept, read, slot))))
         });
@@ -167,7 +189,9 @@ impl KeyReads {
         let mut gets = std::mem::take(&mut *self.queue.lock()).into_iter();
         let count = gets.len();
         let per_thread = MAX_GROUP_GETS.min(count.div_ceil(THREADS_PER_BURST));
-        let groups = (0..count).step_by(per_thread).map(|_| gets.by_ref().take(per_thread).collect());
+        let groups = (0..count)
+            .step_by(per_thread)
+            .map(|_| gets.by_ref().take(per_thread).collect());
         join_all(groups.map(|gets| self.run_group(gets))).await;
     }
 
@@ -180,7 +204,9 @@ impl KeyReads {
             Ok(replies)
         };
         // After an error, the callers see that their channels are closed.
-        let Ok(replies) = self.limits.cold_gets.run(read).await else { return };
+        let Ok(replies) = self.limits.cold_gets.run(read).await else {
+            return;
+        };
         for reply in replies {
             reply();
         }
@@ -206,7 +232,15 @@ mod tests {
             ReadTier::Memory => Err(not_cached()),
             ReadTier::Disk => Ok((size_bytes, thread::current().id())),
         };
-        reads.run(ReadKeys::Counted(1), |value: &(usize, ThreadId)| value.0, read).await.unwrap().1
+        reads
+            .run(
+                ReadKeys::Counted(1),
+                |value: &(usize, ThreadId)| value.0,
+                read,
+            )
+            .await
+            .unwrap()
+            .1
     }
 
     #[tokio::test]
@@ -241,14 +275,27 @@ mod tests {
     async fn cancelled_gets_keep_their_slots_until_they_end() {
         let reads = Arc::default();
         assert!((0..SLOTS).all(|_| cold_get(&reads, 0).now_or_never().is_none()));
-        assert_eq!(cold_get(&reads, 0).now_or_never(), Some(thread::current().id()));
-        assert_eq!(reads.slots.acquire_many(SLOTS as u32).await.unwrap().num_permits(), SLOTS);
+        assert_eq!(
+            cold_get(&reads, 0).now_or_never(),
+            Some(thread::current().id())
+        );
+        assert_eq!(
+            reads
+                .slots
+                .acquire_many(SLOTS as u32)
+                .await
+                .unwrap()
+                .num_permits(),
+            SLOTS
+        );
     }
 
     #[tokio::test]
     async fn a_caller_whose_runtime_stops_blocks_nobody() {
         let reads = Arc::default();
-        let other = tokio::runtime::Builder::new_current_thread().build().unwrap();
+        let other = tokio::runtime::Builder::new_current_thread()
+            .build()
+            .unwrap();
         {
             let _entered = other.enter();
             assert!(cold_get(&reads, 0).now_or_never().is_none());
@@ -270,7 +317,10 @@ mod tests {
 
     #[tokio::test]
     async fn a_rare_hit_causes_few_further_searches() {
-        let reads = KeyReads { misses: MAX_MISSES.into(), ..KeyReads::default() };
+        let reads = KeyReads {
+            misses: MAX_MISSES.into(),
+            ..KeyReads::default()
+        };
         let mut attempts = 0;
         assert_eq!(reads.try_memory(|_| Ok(())), Some(Ok(())));
         for _ in 0..MAX_MISSES {

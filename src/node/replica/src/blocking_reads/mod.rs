@@ -70,8 +70,11 @@ impl BlockingReads {
             // Wait in another task. The caller may belong to a stream that nobody reads, and would keep the permit.
             Err(_) => {
                 let permits = self.0.clone();
-                let waiting = task::spawn(async move { start(permits.acquire_owned().await).await });
-                AbortOnDropHandle::new(waiting).await.map_err(aborted_error)?
+                let waiting =
+                    task::spawn(async move { start(permits.acquire_owned().await).await });
+                AbortOnDropHandle::new(waiting)
+                    .await
+                    .map_err(aborted_error)?
             }
         };
         done.map_err(aborted_error)?

@@ -31,7 +31,10 @@ pub(crate) struct ReadViews<'r> {
 impl<'r> ReadViews<'r> {
     /// Each read creates its own view.
     pub fn separate(tier: ReadTier) -> Self {
-        Self { tier, shared: Vec::new() }
+        Self {
+            tier,
+            shared: Vec::new(),
+        }
     }
 
     /// Creates a view of each replica with several of the keys. The replicas must already be ready for all these reads.
@@ -42,12 +45,20 @@ impl<'r> ReadViews<'r> {
         let shared = by_replica.filter(|keys| keys.len() > 1).filter_map(|keys| {
             let replica: &'r ReplicaData = &keys[0].replica;
             // After an error, each read creates its own view. So a split fails only the reads of the keys that have moved.
-            let (state, view) =
-                replica.state_and_view(|range| keys.iter().all(|it| range.contains(&it.key))).ok()?;
+            let (state, view) = replica
+                .state_and_view(|range| keys.iter().all(|it| range.contains(&it.key)))
+                .ok()?;
             view.prefetch(keys.iter().map(|it| &it.key).collect());
-            Some(SharedView { replica, state, view })
+            Some(SharedView {
+                replica,
+                state,
+                view,
+            })
         });
-        Self { tier: ReadTier::Disk, shared: shared.collect() }
+        Self {
+            tier: ReadTier::Disk,
+            shared: shared.collect(),
+        }
     }
 
     /// Calls `read` with the result of [`ReplicaData::state_and_view_of`] for a key. If these views are
@@ -57,10 +68,16 @@ impl<'r> ReadViews<'r> {
         of: &ReplicaKey,
         read: impl FnOnce(&ShardState, &dyn View) -> Result<T>,
     ) -> Result<T> {
-        if let Some(shared) = self.shared.iter().find(|it| std::ptr::eq(it.replica, &*of.replica)) {
+        if let Some(shared) = self
+            .shared
+            .iter()
+            .find(|it| std::ptr::eq(it.replica, &*of.replica))
+        {
             return read(&shared.state, &*shared.view);
         }
-        let (state, view) = of.replica.state_and_view_of(self.tier, |range| range.contains(&of.key))?;
+        let (state, view) = of
+            .replica
+            .state_and_view_of(self.tier, |range| range.contains(&of.key))?;
         read(&state, &*view)
     }
 }

@@ -110,13 +110,22 @@ impl LockQueue {
     /// Wakes the commands of a transaction that was aborted in this shard. Must be called after the shard has
     /// applied the abort. The commands are then refused because of the abort, and don't delay the others.
     pub fn wake_aborted(&self, aborted: TxnId) {
-        self.0.lock().places.values_mut().filter(|place| place.id == aborted).for_each(Place::skip_queue);
+        self.0
+            .lock()
+            .places
+            .values_mut()
+            .filter(|place| place.id == aborted)
+            .for_each(Place::skip_queue);
     }
 
     /// Wakes all commands. Must be called after a split, because the new shard may contain the locks for
     /// which they wait.
     pub fn wake_all(&self) {
-        self.0.lock().places.values_mut().for_each(Place::skip_queue);
+        self.0
+            .lock()
+            .places
+            .values_mut()
+            .for_each(Place::skip_queue);
     }
 }
 
@@ -162,11 +171,17 @@ fn remove_from<K: Ord>(index: &mut BTreeMap<K, BTreeSet<Rank>>, key: &K, rank: R
 impl Queue {
     fn next_rank(&mut self, id: RequestId) -> Rank {
         self.arrivals += 1;
-        Rank { id, is_behind_holder: false, arrival: self.arrivals }
+        Rank {
+            id,
+            is_behind_holder: false,
+            arrival: self.arrivals,
+        }
     }
 
     fn place(&mut self, rank: Rank) -> &mut Place {
-        self.places.get_mut(&rank).expect("only its waiter removes a place")
+        self.places
+            .get_mut(&rank)
+            .expect("only its waiter removes a place")
     }
 
     fn insert(&mut self, rank: Rank, place: Place) {
@@ -182,13 +197,19 @@ impl Queue {
     /// Removes a place, and wakes the commands directly behind it.
     fn remove(&mut self, rank: Rank) -> Place {
         self.set_holder(rank, None);
-        let mut place = self.places.remove(&rank).expect("only its waiter removes a place");
+        let mut place = self
+            .places
+            .remove(&rank)
+            .expect("only its waiter removes a place");
         for key in place.access.keys() {
             remove_from(&mut self.by_key, &key, rank);
         }
         self.with_ranges.remove(&rank);
         place.wake.cancel();
-        place.followers.drain(..).for_each(|follower| follower.cancel());
+        place
+            .followers
+            .drain(..)
+            .for_each(|follower| follower.cancel());
         place
     }
 
@@ -207,19 +228,25 @@ impl Queue {
         let is_other = |other: &&Rank| self.places[*other].id != id;
         let from = |key: &Bytes| self.by_key.range((key.clone(), AccessKind::FIRST)..);
         let by_key = access.0.iter().flat_map(|own| {
-            let at_keys =
-                own.keys.iter().flat_map(|key| from(key).take_while(move |((other, _), _)| other == key));
-            let in_ranges = own
-                .ranges
+            let at_keys = own
+                .keys
                 .iter()
-                .flat_map(|range| from(&range.start).take_while(|((key, _), _)| range.contains(key)));
-            let conflicting =
-                at_keys.chain(in_ranges).filter(|((_, kind), _)| own.kind.conflicts_with(*kind));
+                .flat_map(|key| from(key).take_while(move |((other, _), _)| other == key));
+            let in_ranges = own.ranges.iter().flat_map(|range| {
+                from(&range.start).take_while(|((key, _), _)| range.contains(key))
+            });
+            let conflicting = at_keys
+                .chain(in_ranges)
+                .filter(|((_, kind), _)| own.kind.conflicts_with(*kind));
             conflicting.filter_map(|(_, ranks)| ranks.range(..rank).rfind(is_other))
         });
-        let conflicts =
-            |other: &&Rank| is_other(other) && access.conflicts_with_ranges_of(&self.places[*other].access);
-        by_key.chain(self.with_ranges.range(..rank).rfind(conflicts)).max().copied()
+        let conflicts = |other: &&Rank| {
+            is_other(other) && access.conflicts_with_ranges_of(&self.places[*other].access)
+        };
+        by_key
+            .chain(self.with_ranges.range(..rank).rfind(conflicts))
+            .max()
+            .copied()
     }
 }
 
@@ -227,7 +254,11 @@ impl LockWaiter<'_> {
     /// Returns a token that is cancelled when `holder` ends. The caller must then check that the lock still exists,
     /// because it may have been released before this call.
     pub fn wait_for_holder(&mut self, holder: TxnId) -> CancellationToken {
-        self.move_to(self.rank.max(Rank { id: holder, is_behind_holder: true, ..self.rank }));
+        self.move_to(self.rank.max(Rank {
+            id: holder,
+            is_behind_holder: true,
+            ..self.rank
+        }));
         let mut queue = self.queue.0.lock();
         queue.set_holder(self.rank, Some(holder));
         let place = queue.place(self.rank);
@@ -256,11 +287,21 @@ impl LockWaiter<'_> {
     /// Gives the command the rank of its own id again, so that it waits only for older commands.
     pub fn reset_rank(&mut self) {
         let id = self.queue.0.lock().place(self.rank).id;
-        self.move_to(Rank { id, is_behind_holder: false, ..self.rank });
+        self.move_to(Rank {
+            id,
+            is_behind_holder: false,
+            ..self.rank
+        });
     }
 
     pub fn has_followers(&self) -> bool {
-        self.queue.0.lock().place(self.rank).followers.iter().any(|follower| !follower.is_cancelled())
+        self.queue
+            .0
+            .lock()
+            .place(self.rank)
+            .followers
+            .iter()
+            .any(|follower| !follower.is_cancelled())
     }
 
     fn move_to(&mut self, rank: Rank) {

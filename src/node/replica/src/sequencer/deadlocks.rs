@@ -38,13 +38,26 @@ impl WaitForGraph {
     pub fn try_wait(&mut self, waiter: u128, holder: u128, now: Instant) -> bool {
         let age = now - *self.period_start.get_or_insert(now);
         if age >= PERIOD || self.current.len() >= MAX_WAITS {
-            let previous = if age < 2 * PERIOD { std::mem::take(&mut self.current) } else { HashMap::new() };
-            *self = Self { current: HashMap::new(), previous, period_start: Some(now) };
+            let previous = if age < 2 * PERIOD {
+                std::mem::take(&mut self.current)
+            } else {
+                HashMap::new()
+            };
+            *self = Self {
+                current: HashMap::new(),
+                previous,
+                period_start: Some(now),
+            };
         }
         self.current.remove(&waiter);
         self.previous.remove(&waiter);
         // The graph has no cycles, so this path ends.
-        let next = |txn: &u128| self.current.get(txn).or_else(|| self.previous.get(txn)).copied();
+        let next = |txn: &u128| {
+            self.current
+                .get(txn)
+                .or_else(|| self.previous.get(txn))
+                .copied()
+        };
         if std::iter::successors(Some(holder), next).any(|txn| txn == waiter) {
             return false;
         }

@@ -56,7 +56,13 @@ impl PipelineSlot {
         });
         let pipeline = pipeline.clone();
         let validity = Arc::default();
-        Self { pipeline, size_bytes, validity, is_valid: false, duration: None }
+        Self {
+            pipeline,
+            size_bytes,
+            validity,
+            is_valid: false,
+            duration: None,
+        }
     }
 }
 
@@ -111,20 +117,26 @@ pub fn quorum_error(group: &Group) -> Error {
 
 pub fn not_leader(group: &Group, leader: Option<NodeId>) -> Error {
     let message = match leader {
-        Some(node) => format!("shard {} is led by node {node}: send the request there", group.id()),
+        Some(node) => format!(
+            "shard {} is led by node {node}: send the request there",
+            group.id()
+        ),
         None => format!("the leader of shard {} is unknown: retry", group.id()),
     };
     group.moved(message, leader)
 }
 
 /// Returns the token if the replica considers itself the leader. `moved` creates the error of a follower.
-pub fn leader_token(group: &Group, moved: impl FnOnce(Option<NodeId>) -> Error) -> Result<LeaderToken> {
+pub fn leader_token(
+    group: &Group,
+    moved: impl FnOnce(Option<NodeId>) -> Error,
+) -> Result<LeaderToken> {
     match group.leadership() {
         Leadership::Leading(token) => Ok(token),
         Leadership::Following { leader } => Err(moved(leader)),
-        Leadership::Stopped { fault } => {
-            Err(Error::unavailable(format!("this replica has stopped ({fault}): retry on another node")))
-        }
+        Leadership::Stopped { fault } => Err(Error::unavailable(format!(
+            "this replica has stopped ({fault}): retry on another node"
+        ))),
     }
 }
 
@@ -192,7 +204,12 @@ impl InFlightBatch {
             {
                 return None;
             }
-            Some(self.group.ensure_leader().await.is_ok_and(|point| point.token == self.token))
+            Some(
+                self.group
+                    .ensure_leader()
+                    .await
+                    .is_ok_and(|point| point.token == self.token),
+            )
         };
         let is_confirmed = tokio::select! {
             is_confirmed = confirm => is_confirmed,
@@ -211,7 +228,10 @@ impl InFlightBatch {
             timestamps.confirm();
         }
         let has_moved_keys = |(_, result): &(_, CommandResult)| {
-            matches!(result, CommandResult::Outcome(Outcome::Split { .. } | Outcome::Frozen { .. }))
+            matches!(
+                result,
+                CommandResult::Outcome(Outcome::Split { .. } | Outcome::Frozen { .. })
+            )
         };
         if self.results.iter().any(has_moved_keys) {
             self.locks.wake_all();
@@ -272,10 +292,18 @@ mod tests {
             while multiraft.while_rows_are_unchanged(wait).is_none() {}
         });
         is_stalled.recv().expect("stalls");
-        let entry = ShardEntry::RaiseCeiling { ceiling: group.state().ceiling }.encode();
+        let entry = ShardEntry::RaiseCeiling {
+            ceiling: group.state().ceiling,
+        }
+        .encode();
         let proposer = group.clone();
-        let proposal = task::spawn(async move { proposer.propose_in_background(token, entry).await.await });
-        while group.read_index(token, None).await.and_then(|reply| reply.accept(None)).expect("leads")
+        let proposal =
+            task::spawn(async move { proposer.propose_in_background(token, entry).await.await });
+        while group
+            .read_index(token, None)
+            .await
+            .and_then(|reply| reply.accept(None))
+            .expect("leads")
             <= group.applied_index()
         {
             // Don't use the runtime's timers: the stall blocks one of its threads.

@@ -66,7 +66,11 @@ pub struct Submission<'a> {
 
 impl<'a> Submission<'a> {
     pub fn new(id: RequestId, operation: &'a Operation) -> Self {
-        Self { id, operation, may_wait_for_younger: false }
+        Self {
+            id,
+            operation,
+            may_wait_for_younger: false,
+        }
     }
 }
 
@@ -94,7 +98,14 @@ impl Sequencer {
         let locks = task.locks.clone();
         let pipeline = task.pipeline.subscribe();
         kvorum_platform::task::spawn(task.run(commands));
-        Self { queue, pipeline, row_allowance, validations: RangeValidator::new(group), barrier, locks }
+        Self {
+            queue,
+            pipeline,
+            row_allowance,
+            validations: RangeValidator::new(group),
+            barrier,
+            locks,
+        }
     }
 
     /// The time between proposing and applying the last entry.
@@ -112,11 +123,18 @@ impl Sequencer {
     pub async fn execute(&self, submission: Submission<'_>, deadline: Instant) -> Result<Outcome> {
         let _timer = WaitTimer::start(WaitCause::Replication);
         // Most commands need one attempt. The future of further attempts is large, so it is boxed.
-        let further =
-            match self.attempt(submission, initial_budget(submission.operation), None, deadline).await? {
-                CommandResult::Outcome(outcome) => return Ok(outcome),
-                result => Box::pin(self.attempt_again(submission, result, deadline)),
-            };
+        let further = match self
+            .attempt(
+                submission,
+                initial_budget(submission.operation),
+                None,
+                deadline,
+            )
+            .await?
+        {
+            CommandResult::Outcome(outcome) => return Ok(outcome),
+            result => Box::pin(self.attempt_again(submission, result, deadline)),
+        };
         further.await
     }
 
@@ -125,7 +143,11 @@ impl Sequencer {
     /// # Errors
     ///
     /// `Unavailable` if the results are not known by the deadline. Any of the commands may still take effect.
-    pub async fn execute_list(&self, commands: Vec<ShardCommand>, deadline: Instant) -> Result<ListResults> {
+    pub async fn execute_list(
+        &self,
+        commands: Vec<ShardCommand>,
+        deadline: Instant,
+    ) -> Result<ListResults> {
         assert!(
             commands.iter().all(|command| command.budget.is_small()),
             "a list reserves no memory for rows"
@@ -138,9 +160,9 @@ impl Sequencer {
         slot.send(Submitted::List(queued));
         match timeout_at(deadline, results).await {
             Ok(Ok(results)) => Ok(results),
-            Ok(Err(_)) | Err(_) => {
-                Err(Error::unavailable("the outcomes of a list were not known in time: send it again"))
-            }
+            Ok(Err(_)) | Err(_) => Err(Error::unavailable(
+                "the outcomes of a list were not known in time: send it again",
+            )),
         }
     }
 
@@ -157,24 +179,37 @@ impl Sequencer {
         loop {
             match result {
                 CommandResult::Outcome(outcome) => {
-                    validation_permit.into_iter().for_each(ValidationPermit::end);
+                    validation_permit
+                        .into_iter()
+                        .for_each(ValidationPermit::end);
                     return Ok(outcome);
                 }
                 CommandResult::Failed(error) => return Err(error),
                 CommandResult::Deferred => {}
                 CommandResult::NeedsLargerBudget => budget = budget.larger(),
                 CommandResult::NeedsRangeValidation => match &validation_permit {
-                    None => validation_permit = Some(self.validations.begin(id, operation, deadline).await?),
-                    Some(validation_permit) => self.validations.read_all(validation_permit, deadline).await?,
+                    None => {
+                        validation_permit =
+                            Some(self.validations.begin(id, operation, deadline).await?)
+                    }
+                    Some(validation_permit) => {
+                        self.validations
+                            .read_all(validation_permit, deadline)
+                            .await?
+                    }
                 },
             }
             let validation = validation_permit.as_ref().map(ValidationPermit::validation);
-            result = self.attempt(submission, budget, validation, deadline).await?;
+            result = self
+                .attempt(submission, budget, validation, deadline)
+                .await?;
         }
     }
 
     async fn wait_for_capacity(&self, deadline: Instant) -> Result<mpsc::Permit<'_, Submitted>> {
-        let slot = timeout_at(deadline, self.queue.reserve()).await.map_err(|_| not_proposed())?;
+        let slot = timeout_at(deadline, self.queue.reserve())
+            .await
+            .map_err(|_| not_proposed())?;
         slot.map_err(|_| Error::unavailable("the node is stopping: retry on another node"))
     }
 
@@ -186,7 +221,11 @@ impl Sequencer {
         validation: Option<Arc<RangeValidation>>,
         deadline: Instant,
     ) -> Result<CommandResult> {
-        let Submission { id, operation, may_wait_for_younger } = submission;
+        let Submission {
+            id,
+            operation,
+            may_wait_for_younger,
+        } = submission;
         let mut _outcome_memory = None;
         let mut rows = None;
         if !budget.is_small() {
@@ -194,11 +233,15 @@ impl Sequencer {
             if matches!(operation, Operation::CompareAndSwap { .. }) {
                 let call = CallMemory::current();
                 let size_bytes = budget.returned_bytes.min(limits::MAX_VALUE_BYTES);
-                _outcome_memory =
-                    Some(Box::pin(call.reserve_within(Purpose::Results, size_bytes, MEMORY_TIMEOUT)).await?);
+                _outcome_memory = Some(
+                    Box::pin(call.reserve_within(Purpose::Results, size_bytes, MEMORY_TIMEOUT))
+                        .await?,
+                );
             }
-            let permit =
-                Box::pin(timeout_at(deadline, self.row_allowance.acquire(budget.written_bytes as u64)));
+            let permit = Box::pin(timeout_at(
+                deadline,
+                self.row_allowance.acquire(budget.written_bytes as u64),
+            ));
             rows = Some(permit.await.map_err(|_| too_many_rows())?);
         }
         let slot = match self.queue.try_reserve() {

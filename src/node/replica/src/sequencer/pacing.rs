@@ -36,8 +36,11 @@ pub struct BatchPacing {
 
 impl BatchPacing {
     /// With a spacing of 2 ms, 16 clients formed two groups, and each put needed a third more CPU time.
-    const NEAR: Self =
-        Self { network_delay: Duration::ZERO, max_batches: 4, min_spacing: Duration::from_millis(10) };
+    const NEAR: Self = Self {
+        network_delay: Duration::ZERO,
+        max_batches: 4,
+        min_spacing: Duration::from_millis(10),
+    };
 
     /// `round_trip` is the network delay to a majority of the replicas, if it is known.
     pub fn new(round_trip: Option<Duration>) -> Self {
@@ -46,11 +49,13 @@ impl BatchPacing {
 
     /// Like [`new`](Self::new), for batches that need `count` round trips in a row.
     pub fn with_round_trips(round_trip: Option<Duration>, count: u32) -> Self {
-        round_trip.filter(|delay| *delay >= DISTANT_ROUND_TRIP).map_or(Self::NEAR, |round_trip| Self {
-            network_delay: round_trip * count,
-            max_batches: (2 * BATCHES_PER_ROUND_TRIP * count) as usize,
-            min_spacing: round_trip / BATCHES_PER_ROUND_TRIP,
-        })
+        round_trip
+            .filter(|delay| *delay >= DISTANT_ROUND_TRIP)
+            .map_or(Self::NEAR, |round_trip| Self {
+                network_delay: round_trip * count,
+                max_batches: (2 * BATCHES_PER_ROUND_TRIP * count) as usize,
+                min_spacing: round_trip / BATCHES_PER_ROUND_TRIP,
+            })
     }
 
     /// Returns the time at which a batch of `waiting` commands should begin, or `None` if a batch in flight must end first.
@@ -70,7 +75,11 @@ impl BatchPacing {
         }
         let work = pipeline.last_duration.saturating_sub(self.network_delay);
         let spacing = self.min_spacing.max(work / 2);
-        Some(previous.filter(|_| waiting < ENOUGH_COMMANDS).map_or(now, |began| began + spacing))
+        Some(
+            previous
+                .filter(|_| waiting < ENOUGH_COMMANDS)
+                .map_or(now, |began| began + spacing),
+        )
     }
 }
 
@@ -79,10 +88,19 @@ mod tests {
     use super::*;
 
     /// Returns how long commands wait, if the last batch took `duration_ms`.
-    fn wait_ms(round_trip_ms: u64, duration_ms: u64, batches: usize, waiting: usize) -> Option<u128> {
+    fn wait_ms(
+        round_trip_ms: u64,
+        duration_ms: u64,
+        batches: usize,
+        waiting: usize,
+    ) -> Option<u128> {
         let now = Instant::now();
         let last_duration = Duration::from_millis(duration_ms);
-        let pipeline = Pipeline { batches, last_duration, ..Pipeline::default() };
+        let pipeline = Pipeline {
+            batches,
+            last_duration,
+            ..Pipeline::default()
+        };
         let pacing = BatchPacing::new(Some(Duration::from_millis(round_trip_ms)));
         let start = pacing.start_time(&pipeline, waiting, (batches > 0).then_some(now), now);
         start.map(|start| (start - now).as_millis())
@@ -91,13 +109,26 @@ mod tests {
     #[test]
     fn commands_wait_for_work_but_not_for_the_network() {
         let in_flight = [0, 1, 4, 32];
-        assert_eq!(in_flight.map(|batches| wait_ms(0, 33, batches, 1)), [Some(0), Some(16), None, None]);
-        assert_eq!(in_flight.map(|batches| wait_ms(32, 33, batches, 1)), [Some(0), Some(2), Some(2), None]);
-        assert_eq!(wait_ms(32, 72, 1, 1), Some(20), "distant replicas can be busy too");
+        assert_eq!(
+            in_flight.map(|batches| wait_ms(0, 33, batches, 1)),
+            [Some(0), Some(16), None, None]
+        );
+        assert_eq!(
+            in_flight.map(|batches| wait_ms(32, 33, batches, 1)),
+            [Some(0), Some(2), Some(2), None]
+        );
+        assert_eq!(
+            wait_ms(32, 72, 1, 1),
+            Some(20),
+            "distant replicas can be busy too"
+        );
     }
 
     #[test]
     fn a_large_batch_waits_only_for_a_full_pipeline() {
-        assert_eq!([3, 4].map(|batches| wait_ms(0, 33, batches, ENOUGH_COMMANDS)), [Some(0), None]);
+        assert_eq!(
+            [3, 4].map(|batches| wait_ms(0, 33, batches, ENOUGH_COMMANDS)),
+            [Some(0), None]
+        );
     }
 }

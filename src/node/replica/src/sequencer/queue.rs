@@ -38,9 +38,19 @@ impl QueuedCommand {
     ) -> (Self, PendingResult) {
         let (result, receiver) = oneshot::channel();
         let claimed = Arc::<AtomicBool>::default();
-        let reply_to = ReplyTarget::Single { result, claimed: claimed.clone(), _rows: rows };
+        let reply_to = ReplyTarget::Single {
+            result,
+            claimed: claimed.clone(),
+            _rows: rows,
+        };
         let caller = CommandCaller { deadline, reply_to };
-        (Self { command: Box::new(command), caller }, PendingResult { receiver, claimed })
+        (
+            Self {
+                command: Box::new(command),
+                caller,
+            },
+            PendingResult { receiver, claimed },
+        )
     }
 
     /// Returns commands that share one reply. It is sent when each of them has a result, or was dropped.
@@ -49,11 +59,19 @@ impl QueuedCommand {
         deadline: Instant,
     ) -> (Vec<Self>, oneshot::Receiver<ListResults>) {
         let (sender, receiver) = oneshot::channel();
-        let list =
-            Arc::new(ListReply { results: Mutex::new(vec![None; commands.len()]), sender: Some(sender) });
+        let list = Arc::new(ListReply {
+            results: Mutex::new(vec![None; commands.len()]),
+            sender: Some(sender),
+        });
         let queued = commands.into_iter().enumerate().map(|(position, command)| {
-            let reply_to = ReplyTarget::List { list: list.clone(), position };
-            Self { command: Box::new(command), caller: CommandCaller { deadline, reply_to } }
+            let reply_to = ReplyTarget::List {
+                list: list.clone(),
+                position,
+            };
+            Self {
+                command: Box::new(command),
+                caller: CommandCaller { deadline, reply_to },
+            }
         });
         (queued.collect(), receiver)
     }
@@ -129,14 +147,19 @@ enum ReplyTarget {
         _rows: Option<OwnedSemaphorePermit>,
     },
     /// The caller of a list never reports that nothing was done, so it needs no flag.
-    List { list: Arc<ListReply>, position: usize },
+    List {
+        list: Arc<ListReply>,
+        position: usize,
+    },
 }
 
 impl CommandCaller {
     fn is_gone(&self, now: Instant) -> bool {
         let is_closed = match &self.reply_to {
             ReplyTarget::Single { result, .. } => result.is_closed(),
-            ReplyTarget::List { list, .. } => list.sender.as_ref().is_none_or(oneshot::Sender::is_closed),
+            ReplyTarget::List { list, .. } => {
+                list.sender.as_ref().is_none_or(oneshot::Sender::is_closed)
+            }
         };
         is_closed || self.deadline <= now
     }
@@ -205,7 +228,11 @@ impl WaitingCommands {
     }
 
     fn queue_of(&mut self, queued: &QueuedCommand) -> &mut VecDeque<QueuedCommand> {
-        if queued.command.budget.is_small() { &mut self.small } else { &mut self.large }
+        if queued.command.budget.is_small() {
+            &mut self.small
+        } else {
+            &mut self.large
+        }
     }
 
     fn push(&mut self, queued: QueuedCommand) {
@@ -236,7 +263,13 @@ impl WaitingCommands {
     }
 
     pub fn fail_all(&mut self, error: &Error) {
-        fail_all(self.small.drain(..).chain(self.large.drain(..)).map(|queued| queued.caller), error);
+        fail_all(
+            self.small
+                .drain(..)
+                .chain(self.large.drain(..))
+                .map(|queued| queued.caller),
+            error,
+        );
     }
 
     /// Removes the commands for the next batch.
@@ -257,7 +290,11 @@ impl WaitingCommands {
                     continue;
                 }
                 requests_bytes += command.operation.size_bytes();
-                budgets_bytes += if command.budget.is_small() { 0 } else { command.budget.written_bytes };
+                budgets_bytes += if command.budget.is_small() {
+                    0
+                } else {
+                    command.budget.written_bytes
+                };
                 commands.push(command);
                 callers.push(caller);
             }
@@ -279,17 +316,31 @@ mod tests {
         let mut waiting = WaitingCommands::default();
         let mut receivers = Vec::new();
         let now = Instant::now();
-        let budgets = std::iter::repeat_n(CommandBudget::LARGEST, 100).chain([CommandBudget::SMALL]);
+        let budgets =
+            std::iter::repeat_n(CommandBudget::LARGEST, 100).chain([CommandBudget::SMALL]);
         for (budget, unique) in budgets.zip(0..) {
-            let id = RequestId { seen_ts: Timestamp::ZERO, unique };
-            let command = ShardCommand::new(id, Timestamp::ZERO, Operation::Delete { key: "a".into() });
-            let (queued, receiver) =
-                QueuedCommand::new(ShardCommand { budget, ..command }, now + Duration::from_secs(1), None);
+            let id = RequestId {
+                seen_ts: Timestamp::ZERO,
+                unique,
+            };
+            let command =
+                ShardCommand::new(id, Timestamp::ZERO, Operation::Delete { key: "a".into() });
+            let (queued, receiver) = QueuedCommand::new(
+                ShardCommand { budget, ..command },
+                now + Duration::from_secs(1),
+                None,
+            );
             waiting.push(queued);
             receivers.push(receiver);
         }
         drop(receivers.remove(0));
         let (commands, _) = waiting.take_batch(now);
-        assert_eq!(commands.iter().map(|command| command.id.unique).collect::<Vec<_>>(), [100, 1]);
+        assert_eq!(
+            commands
+                .iter()
+                .map(|command| command.id.unique)
+                .collect::<Vec<_>>(),
+            [100, 1]
+        );
     }
 }

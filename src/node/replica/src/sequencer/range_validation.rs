@@ -70,7 +70,11 @@ impl Drop for ValidationPermit {
 
 impl RangeValidator {
     pub fn new(group: Arc<Group>) -> Self {
-        Self { group, slots: Arc::new(Semaphore::new(MAX_VALIDATIONS)), running: Mutex::default() }
+        Self {
+            group,
+            slots: Arc::new(Semaphore::new(MAX_VALIDATIONS)),
+            running: Mutex::default(),
+        }
     }
 
     /// Returns the validation of an earlier attempt, or waits until a new one may begin.
@@ -88,16 +92,29 @@ impl RangeValidator {
                     let _slot = self.slots.clone().acquire_owned().await.ok()?;
                     let validation = RangeValidation::new(ranges, id.seen_ts);
                     let user = Arc::default();
-                    let running =
-                        Arc::new(RunningValidation { id, ranges: ranges.to_vec(), validation, user, _slot });
+                    let running = Arc::new(RunningValidation {
+                        id,
+                        ranges: ranges.to_vec(),
+                        validation,
+                        user,
+                        _slot,
+                    });
                     self.running.lock().push(Arc::downgrade(&running));
                     running
                 }
             };
             let user = Arc::new(running.user.clone().lock_owned().await);
-            Some(ValidationPermit { running, user, has_ended: false })
+            Some(ValidationPermit {
+                running,
+                user,
+                has_ended: false,
+            })
         };
-        timeout_at(deadline, begin).await.ok().flatten().ok_or_else(unfinished)
+        timeout_at(deadline, begin)
+            .await
+            .ok()
+            .flatten()
+            .ok_or_else(unfinished)
     }
 
     fn find(&self, id: RequestId, ranges: &[KeyRange]) -> Option<Arc<RunningValidation>> {

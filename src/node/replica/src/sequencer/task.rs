@@ -9,11 +9,13 @@ use tokio::sync::{mpsc, watch};
 use tokio::time::{Instant, sleep_until};
 
 use super::in_flight::{
-    BatchValidity, EndedTxn, InFlightBatch, Pipeline, PipelineSlot, QUORUM_CHECK_INTERVAL, QuorumCheck,
-    leader_token, not_leader, quorum_error,
+    BatchValidity, EndedTxn, InFlightBatch, Pipeline, PipelineSlot, QUORUM_CHECK_INTERVAL,
+    QuorumCheck, leader_token, not_leader, quorum_error,
 };
 use super::pacing::BatchPacing;
-use super::queue::{BoxedCommand, CommandCaller, QueuedCommand, Submitted, WaitingCommands, claim, fail_all};
+use super::queue::{
+    BoxedCommand, CommandCaller, QueuedCommand, Submitted, WaitingCommands, claim, fail_all,
+};
 use crate::barrier::{ReadBarrier, ReadWriteSet};
 use crate::failpoint;
 use crate::lock_queue::LockQueue;
@@ -61,7 +63,11 @@ struct Evaluation {
 }
 
 impl SequencerTask {
-    pub fn new(group: Arc<Group>, timestamps: TimestampBatcher, round_trips: Arc<RoundTrips>) -> Self {
+    pub fn new(
+        group: Arc<Group>,
+        timestamps: TimestampBatcher,
+        round_trips: Arc<RoundTrips>,
+    ) -> Self {
         let (locks, barrier, evaluator, waiting, pipeline) = Default::default();
         let pacing = BatchPacing::new(None);
         Self {
@@ -110,12 +116,15 @@ impl SequencerTask {
                 continue;
             }
             let previous = self.previous.as_ref().map(|(_, began)| *began);
-            let start_at = self.pacing.start_time(&pipeline, self.waiting.len(), previous, now);
+            let start_at = self
+                .pacing
+                .start_time(&pipeline, self.waiting.len(), previous, now);
             let start_at = start_at.filter(|_| !self.waiting.is_empty());
             if start_at.is_some_and(|start_at| start_at <= now) {
                 return Some(());
             }
-            let wake_at = start_at.unwrap_or_else(|| *check_at.get_or_insert(now + QUORUM_CHECK_INTERVAL));
+            let wake_at =
+                start_at.unwrap_or_else(|| *check_at.get_or_insert(now + QUORUM_CHECK_INTERVAL));
             let is_idle = self.waiting.is_empty();
             check_at = check_at.filter(|_| !is_idle);
             // While nothing can begin, commands stay in the channel, so that each of them doesn't wake this task.
@@ -137,7 +146,8 @@ impl SequencerTask {
     fn forget_batches(&mut self, is_broken: bool) {
         if is_broken {
             self.evaluator.lock().reset();
-            self.pipeline.send_modify(|pipeline| pipeline.is_broken = false);
+            self.pipeline
+                .send_modify(|pipeline| pipeline.is_broken = false);
         }
         self.evaluator.lock().forget_applied(&self.group.state());
         self.previous = None;
@@ -160,7 +170,10 @@ impl SequencerTask {
         if commands.is_empty() {
             return;
         }
-        self.pacing = BatchPacing::new(self.round_trips.of_majority(&self.group.state().descriptor.replicas));
+        self.pacing = BatchPacing::new(
+            self.round_trips
+                .of_majority(&self.group.state().descriptor.replicas),
+        );
         let mut read_write_set = ReadWriteSet::default();
         for command in &commands {
             read_write_set.add(&command.operation);
@@ -169,7 +182,11 @@ impl SequencerTask {
         let newest_read = self.barrier.newest_read();
         let count = commands.len() as u64;
         let is_oracle_shard = self.group.id() == ShardId::SYSTEM;
-        let unconfirmed = if is_oracle_shard { self.timestamps.take_unconfirmed(token, count) } else { None };
+        let unconfirmed = if is_oracle_shard {
+            self.timestamps.take_unconfirmed(token, count)
+        } else {
+            None
+        };
         // If this leader has been replaced, reads can already have timestamps from its successor.
         let unconfirmed = unconfirmed.filter(|timestamps| timestamps.first() > newest_read);
         let first = match &unconfirmed {
@@ -191,28 +208,46 @@ impl SequencerTask {
             command.timestamp = first.plus(position);
             command.lead_ms = lead_ms;
         }
-        let Evaluation { commands, batch, payload } = match self.evaluate(token, commands, newest_read).await
-        {
+        let Evaluation {
+            commands,
+            batch,
+            payload,
+        } = match self.evaluate(token, commands, newest_read).await {
             Ok(evaluation) => evaluation,
             Err(error) => {
-                self.pipeline.send_modify(|pipeline| pipeline.is_broken = true);
+                self.pipeline
+                    .send_modify(|pipeline| pipeline.is_broken = true);
                 return fail_all(callers, &error);
             }
         };
         let ended_txns = ended_txns(&commands, &batch.results);
         let results = self.sort_results(commands, callers, batch.results);
-        let slot =
-            PipelineSlot::new(&self.pipeline, payload.as_deref().map_or(0, kvorum_shard::applied_bytes));
-        let previous = self.previous.replace((slot.validity.clone(), began)).map(|(validity, _)| validity);
+        let slot = PipelineSlot::new(
+            &self.pipeline,
+            payload.as_deref().map_or(0, kvorum_shard::applied_bytes),
+        );
+        let previous = self
+            .previous
+            .replace((slot.validity.clone(), began))
+            .map(|(validity, _)| validity);
         let group = self.group.clone();
         let locks = self.locks.clone();
-        let in_flight = InFlightBatch { group, token, slot, locks, results, ended_txns, unconfirmed };
+        let in_flight = InFlightBatch {
+            group,
+            token,
+            slot,
+            locks,
+            results,
+            ended_txns,
+            unconfirmed,
+        };
         if let Some(payload) = payload {
             kvorum_platform::reached("batch_evaluated");
             guard.mark_proposed();
             let proposal = self.group.propose(token, payload).await;
             kvorum_platform::reached("batch_proposed");
-            self.completions.run(in_flight.complete_write(proposal, guard));
+            self.completions
+                .run(in_flight.complete_write(proposal, guard));
         } else {
             self.completions.run(in_flight.complete_read(previous));
         }
@@ -228,8 +263,16 @@ impl SequencerTask {
         let is_cold = self.cold_batches > 0;
         let is_short = !is_cold
             && commands.iter().all(|command| command.budget.is_small())
-            && commands.iter().map(|command| command.operation.key_count()).sum::<usize>() <= MAX_INLINE_KEYS;
-        let tier = if is_short { ReadTier::Memory } else { ReadTier::Disk };
+            && commands
+                .iter()
+                .map(|command| command.operation.key_count())
+                .sum::<usize>()
+                <= MAX_INLINE_KEYS;
+        let tier = if is_short {
+            ReadTier::Memory
+        } else {
+            ReadTier::Disk
+        };
         let evaluator = self.evaluator.clone();
         let replica = self.group.replica();
         let evaluate = move || {
@@ -237,7 +280,10 @@ impl SequencerTask {
             let wrapper = |position: usize, execute: &mut dyn FnMut() -> Result<Outcome>| {
                 let command = &commands[position];
                 contain_panic(command, &mut || {
-                    assert!(command.timestamp > newest_read, "rule R1: nothing is written below a read");
+                    assert!(
+                        command.timestamp > newest_read,
+                        "rule R1: nothing is written below a read"
+                    );
                     execute()
                 })
             };
@@ -247,7 +293,9 @@ impl SequencerTask {
                     let small = commands.iter().filter(|command| command.budget.is_small());
                     view.prefetch(small.flat_map(|command| command.operation.keys()).collect());
                 }
-                evaluator.lock().evaluate(token.term(), (&state, &*view), &commands, &wrapper)
+                evaluator
+                    .lock()
+                    .evaluate(token.term(), (&state, &*view), &commands, &wrapper)
             })?;
             metrics::counter!("kvorum_command_rows_read_total").increment(batch.read_rows as u64);
             kvorum_platform::count_work("rows_read", batch.read_rows as u64);
@@ -255,12 +303,23 @@ impl SequencerTask {
                 kvorum_platform::count_work("rows_written", rows.batch().entries().len() as u64);
             }
             let payload = batch.entry.take().map(|entry| entry.encode());
-            Ok(Evaluation { commands, batch, payload })
+            Ok(Evaluation {
+                commands,
+                batch,
+                payload,
+            })
         };
-        let evaluation = if is_short { evaluate() } else { blocking(evaluate).await }?;
+        let evaluation = if is_short {
+            evaluate()
+        } else {
+            blocking(evaluate).await
+        }?;
         // The other replicas don't read, so they would never notice that the files of their leader are damaged.
-        if let Some(error) =
-            evaluation.batch.engine_error.as_ref().filter(|error| error.kind == ErrorKind::Corrupt)
+        if let Some(error) = evaluation
+            .batch
+            .engine_error
+            .as_ref()
+            .filter(|error| error.kind == ErrorKind::Corrupt)
             && self.group.state().descriptor.replicas.len() > 1
         {
             tracing::error!(shard = %self.group.id(), %error, "the data of this replica is damaged; it will be replaced");
@@ -286,10 +345,13 @@ impl SequencerTask {
                     held.push((caller, result))
                 }
                 CommandResult::Failed(ref error) if is_not_cached(error) => {
-                    self.cold_batches = MAX_COLD_BATCHES.min(self.cold_batches + COLD_BATCHES_PER_MISS);
+                    self.cold_batches =
+                        MAX_COLD_BATCHES.min(self.cold_batches + COLD_BATCHES_PER_MISS);
                     deferred.push(QueuedCommand { command, caller });
                 }
-                CommandResult::NeedsLargerBudget | CommandResult::Failed(_) => caller.reply(Ok(result)),
+                CommandResult::NeedsLargerBudget | CommandResult::Failed(_) => {
+                    caller.reply(Ok(result))
+                }
                 CommandResult::Deferred => deferred.push(QueuedCommand { command, caller }),
             }
         }
@@ -298,14 +360,22 @@ impl SequencerTask {
     }
 }
 
-async fn blocking<T: Send + 'static>(work: impl FnOnce() -> Result<T> + Send + 'static) -> Result<T> {
-    let aborted =
-        |error| Error::unavailable(format!("the evaluation was aborted ({error}). Nothing was done: retry"));
+async fn blocking<T: Send + 'static>(
+    work: impl FnOnce() -> Result<T> + Send + 'static,
+) -> Result<T> {
+    let aborted = |error| {
+        Error::unavailable(format!(
+            "the evaluation was aborted ({error}). Nothing was done: retry"
+        ))
+    };
     task::spawn_blocking(work).await.map_err(aborted)?
 }
 
 /// Executes a command, and turns a panic into an error. The evaluator then undoes the command's changes.
-fn contain_panic(command: &ShardCommand, execute: &mut dyn FnMut() -> Result<Outcome>) -> Result<Outcome> {
+fn contain_panic(
+    command: &ShardCommand,
+    execute: &mut dyn FnMut() -> Result<Outcome>,
+) -> Result<Outcome> {
     let run = || execute().inspect(|_| failpoint::after_evaluation(&command.operation));
     catch_unwind(AssertUnwindSafe(run)).unwrap_or_else(|_| {
         metrics::counter!("kvorum_command_panics_total").increment(1);
@@ -325,7 +395,10 @@ fn ended_txns(commands: &[BoxedCommand], results: &[CommandResult]) -> Vec<Ended
                 ended.extend(ended_by(command.id, txn_command));
             }
             (Operation::Cleanup(items), CommandResult::Outcome(Outcome::Cleanup(outcomes))) => {
-                let executed = items.iter().zip(outcomes).filter(|(_, outcome)| outcome.is_some());
+                let executed = items
+                    .iter()
+                    .zip(outcomes)
+                    .filter(|(_, outcome)| outcome.is_some());
                 ended.extend(executed.filter_map(|(item, _)| ended_by(item.txn, &item.command)));
             }
             _ => {}
@@ -336,6 +409,13 @@ fn ended_txns(commands: &[BoxedCommand], results: &[CommandResult]) -> Vec<Ended
 
 fn ended_by(txn: TxnId, command: &TxnCommand) -> Option<EndedTxn> {
     use TxnCommand::{Abort, ResolveLocks};
-    let is_aborted = matches!(command, Abort { .. } | ResolveLocks { decision: Decision::Aborted, .. });
+    let is_aborted = matches!(
+        command,
+        Abort { .. }
+            | ResolveLocks {
+                decision: Decision::Aborted,
+                ..
+            }
+    );
     command.ends_txn().then_some(EndedTxn { txn, is_aborted })
 }

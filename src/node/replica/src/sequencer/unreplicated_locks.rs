@@ -34,8 +34,8 @@ use tokio_util::sync::CancellationToken;
 use kvorum_types::codec::keyspace;
 use kvorum_types::counter;
 use kvorum_types::{
-    Condition, Decision, Expect, Expiry, KeyRange, Operation, Outcome, RequestId, TxnCommand, TxnOutcome,
-    TxnWrite, limits,
+    Condition, Decision, Expect, Expiry, KeyRange, Operation, Outcome, RequestId, TxnCommand,
+    TxnOutcome, TxnWrite, limits,
 };
 
 /// The maximum memory for the locks of a shard.
@@ -90,7 +90,11 @@ impl UnreplicatedLock {
     /// `others` must be sorted, and without overlaps.
     fn overlaps(&self, others: &[KeyRange]) -> bool {
         let own = &self.ranges[..];
-        let (few, many) = if own.len() < others.len() { (own, others) } else { (others, own) };
+        let (few, many) = if own.len() < others.len() {
+            (own, others)
+        } else {
+            (others, own)
+        };
         few.iter().any(|range| !range.overlapping(many).is_empty())
     }
 }
@@ -112,12 +116,19 @@ struct LockTable {
 
 impl LockTable {
     /// Adds or renews a lock, and returns its ticket.
-    fn enter(&mut self, owner: u128, ranges: &[KeyRange], waiter: WaiterKind) -> Result<u64, AcquireResult> {
+    fn enter(
+        &mut self,
+        owner: u128,
+        ranges: &[KeyRange],
+        waiter: WaiterKind,
+    ) -> Result<u64, AcquireResult> {
         if let Some(known) = self.find(owner, ranges) {
             known.expires = Instant::now() + TTL;
             return Ok(known.ticket);
         }
-        if let WaiterKind::LockingRead(LockOptions { round, has_queued, .. }) = waiter
+        if let WaiterKind::LockingRead(LockOptions {
+            round, has_queued, ..
+        }) = waiter
             && (has_queued
                 || self
                     .released
@@ -126,12 +137,15 @@ impl LockTable {
         {
             return Err(AcquireResult::Released);
         }
-        self.push(owner, ranges.to_vec(), LockState::Unconfirmed).ok_or(AcquireResult::TableFull)
+        self.push(owner, ranges.to_vec(), LockState::Unconfirmed)
+            .ok_or(AcquireResult::TableFull)
     }
 
     /// Returns the ticket of the new lock, or `None` if there is no room.
     fn push(&mut self, owner: u128, ranges: Vec<KeyRange>, state: LockState) -> Option<u64> {
-        let sizes = ranges.iter().map(|range| size_of::<KeyRange>() + range.size_bytes());
+        let sizes = ranges
+            .iter()
+            .map(|range| size_of::<KeyRange>() + range.size_bytes());
         let size_bytes = LOCK_OVERHEAD_BYTES + sizes.sum::<usize>();
         let used_bytes: usize = self.locks.iter().map(|lock| lock.size_bytes).sum();
         if used_bytes > 0 && used_bytes + size_bytes > MAX_BYTES {
@@ -156,18 +170,19 @@ impl LockTable {
 
     /// Returns the keys of those locks of the selected owners that overlap `ranges`.
     fn locked(&self, ranges: &[KeyRange], selects: impl Fn(u128) -> bool) -> Vec<KeyRange> {
-        let locks = self
-            .locks
-            .iter()
-            .filter(|lock| selects(lock.owner) && lock.state != LockState::Write && lock.overlaps(ranges));
+        let locks = self.locks.iter().filter(|lock| {
+            selects(lock.owner) && lock.state != LockState::Write && lock.overlaps(ranges)
+        });
         let mut locked: Vec<_> = locks.flat_map(|lock| &lock.ranges).collect();
         locked.dedup();
         KeyRange::merge(locked.into_iter().cloned().collect())
     }
 
     fn has_larger_lock(&self, owner: u128, ranges: &[KeyRange]) -> bool {
-        let mut granted =
-            self.locks.iter().filter(|lock| lock.owner == owner && lock.state == LockState::Granted);
+        let mut granted = self
+            .locks
+            .iter()
+            .filter(|lock| lock.owner == owner && lock.state == LockState::Granted);
         granted.any(|lock| {
             let is_covered = |range: &KeyRange| lock.ranges.iter().any(|own| own.covers(range));
             lock.ranges != ranges && ranges.iter().all(is_covered)
@@ -175,18 +190,24 @@ impl LockTable {
     }
 
     fn find(&mut self, owner: u128, ranges: &[KeyRange]) -> Option<&mut UnreplicatedLock> {
-        self.locks.iter_mut().find(|lock| lock.owner == owner && lock.ranges == ranges)
+        self.locks
+            .iter_mut()
+            .find(|lock| lock.owner == owner && lock.ranges == ranges)
     }
 
     /// Offers `value` to the next owner of `key`, in place of any earlier value. Returns whether `owner` may do so.
     fn hand_on(&mut self, owner: u128, key: &[KeyRange], value: Option<Bytes>) -> bool {
-        let Some(own) = self.find(owner, key).filter(|own| own.state == LockState::Granted) else {
+        let Some(own) = self
+            .find(owner, key)
+            .filter(|own| own.state == LockState::Granted)
+        else {
             return false;
         };
         own.state = LockState::HandedOn(value);
         std::mem::take(&mut own.changed).cancel();
         let ticket = own.ticket;
-        self.locks.retain(|lock| lock.ticket >= ticket || lock.ranges != key);
+        self.locks
+            .retain(|lock| lock.ticket >= ticket || lock.ranges != key);
         true
     }
 }
@@ -225,16 +246,25 @@ impl UnreplicatedLocks {
         let mut queue = self.queue.lock();
         let now = Instant::now();
         queue.locks.retain(|lock| lock.expires > now);
-        let forgotten = queue.released.partition_point(|(_, _, expires)| *expires <= now);
+        let forgotten = queue
+            .released
+            .partition_point(|(_, _, expires)| *expires <= now);
         queue.released.drain(..forgotten);
         let result = change(&mut queue);
-        self.is_used.store(!queue.locks.is_empty(), Ordering::Relaxed);
+        self.is_used
+            .store(!queue.locks.is_empty(), Ordering::Relaxed);
         result
     }
 
     /// Adds or renews a lock, and waits for the earlier locks on its keys.
-    pub async fn lock_ranges(&self, owner: u128, ranges: Vec<KeyRange>, deadline: Instant) -> AcquireResult {
-        self.acquire(owner, ranges, WaiterKind::Ranges, deadline).await
+    pub async fn lock_ranges(
+        &self,
+        owner: u128,
+        ranges: Vec<KeyRange>,
+        deadline: Instant,
+    ) -> AcquireResult {
+        self.acquire(owner, ranges, WaiterKind::Ranges, deadline)
+            .await
     }
 
     /// Like [`lock_ranges`](Self::lock_ranges), for a locking read.
@@ -245,7 +275,13 @@ impl UnreplicatedLocks {
         options: LockOptions,
         deadline: Instant,
     ) -> AcquireResult {
-        self.acquire(owner, vec![range], WaiterKind::LockingRead(options), deadline).await
+        self.acquire(
+            owner,
+            vec![range],
+            WaiterKind::LockingRead(options),
+            deadline,
+        )
+        .await
     }
 
     async fn acquire(
@@ -268,8 +304,10 @@ impl UnreplicatedLocks {
         if !matches!(result, AcquireResult::BlockedBy(_))
             && let Some(own) = self.queue.lock().find(owner, &ranges)
         {
-            (own.state, own.is_locking_read) =
-                (LockState::Granted, matches!(waiter, WaiterKind::LockingRead(_)));
+            (own.state, own.is_locking_read) = (
+                LockState::Granted,
+                matches!(waiter, WaiterKind::LockingRead(_)),
+            );
         }
         result
     }
@@ -335,7 +373,12 @@ impl UnreplicatedLocks {
         if part.can_lock || self.update(|queue| queue.locks.iter().any(forbids)) {
             return None;
         }
-        Some(WritePermit { locks: self, owner, place: None, handed_on: None })
+        Some(WritePermit {
+            locks: self,
+            owner,
+            place: None,
+            handed_on: None,
+        })
     }
 
     pub fn renew(&self, owner: u128) {
@@ -353,8 +396,12 @@ impl UnreplicatedLocks {
     /// Like [`release`](Self::release), and remembers that the owner has ended this round of locks.
     pub fn release_round(&self, owner: u128, round: u32) {
         self.update(|queue| {
-            queue.released.drain(..(queue.released.len() + 1).saturating_sub(MAX_RELEASED_ROUNDS));
-            queue.released.push_back((owner, round, Instant::now() + TTL));
+            queue
+                .released
+                .drain(..(queue.released.len() + 1).saturating_sub(MAX_RELEASED_ROUNDS));
+            queue
+                .released
+                .push_back((owner, round, Instant::now() + TTL));
             queue.locks.retain(|lock| lock.owner != owner);
         });
     }
@@ -369,14 +416,22 @@ impl UnreplicatedLocks {
     ) -> Option<WritePermit<'_>> {
         let owner = id.unique;
         let mut ranges = blocked_ranges(operation);
-        let mut permit = WritePermit { locks: self, owner, place: None, handed_on: None };
+        let mut permit = WritePermit {
+            locks: self,
+            owner,
+            place: None,
+            handed_on: None,
+        };
         let (ticket, is_owner) = self.update(|queue| {
             let own = queue.locked(&ranges, |other| other == owner);
             let others = queue.locked(&ranges, |other| other != owner);
-            ranges
-                .retain(|range| range.overlapping(&own).is_empty() && !range.overlapping(&others).is_empty());
-            let is_owner =
-                queue.locks.iter().any(|lock| lock.owner == owner && lock.state != LockState::Write);
+            ranges.retain(|range| {
+                range.overlapping(&own).is_empty() && !range.overlapping(&others).is_empty()
+            });
+            let is_owner = queue
+                .locks
+                .iter()
+                .any(|lock| lock.owner == owner && lock.state != LockState::Write);
             let found = (queue.next_ticket, is_owner);
             // With places in several queues, a write could become part of a deadlock.
             if ranges.len() == 1 {
@@ -393,13 +448,18 @@ impl UnreplicatedLocks {
             deadline = deadline.min(Instant::now() + HOLDER_TIMEOUT);
         }
         if !ranges.is_empty()
-            && self.wait(owner, ticket, &ranges, WaiterKind::Write, deadline).await != AcquireResult::Granted
+            && self
+                .wait(owner, ticket, &ranges, WaiterKind::Write, deadline)
+                .await
+                != AcquireResult::Granted
         {
             return None;
         }
         if let Some((key, value)) = predictable_write(operation) {
             let key = [KeyRange::single(key.clone())];
-            permit.handed_on = self.update(|queue| queue.hand_on(owner, &key, value)).then_some(key);
+            permit.handed_on = self
+                .update(|queue| queue.hand_on(owner, &key, value))
+                .then_some(key);
         }
         Some(permit)
     }
@@ -420,15 +480,20 @@ impl UnreplicatedLocks {
         };
         loop {
             let step = self.update(|queue| {
-                let Some(last) = queue.locks.iter().rfind(blocks) else { return Ok(AcquireResult::Granted) };
+                let Some(last) = queue.locks.iter().rfind(blocks) else {
+                    return Ok(AcquireResult::Granted);
+                };
                 match (&last.state, waiter) {
                     (
                         LockState::HandedOn(value),
-                        WaiterKind::LockingRead(LockOptions { takes_provisional: true, .. }),
+                        WaiterKind::LockingRead(LockOptions {
+                            takes_provisional: true,
+                            ..
+                        }),
                     ) => Ok(AcquireResult::Provisional(value.clone())),
-                    _ if deadline <= Instant::now() => {
-                        Ok(AcquireResult::BlockedBy(queue.locks.iter().find(blocks).unwrap_or(last).owner))
-                    }
+                    _ if deadline <= Instant::now() => Ok(AcquireResult::BlockedBy(
+                        queue.locks.iter().find(blocks).unwrap_or(last).owner,
+                    )),
                     _ => Err((last.changed.clone(), last.expires)),
                 }
             });
@@ -463,7 +528,10 @@ impl WritePermit<'_> {
             || matches!(outcome, Outcome::Txn(TxnOutcome::Decided { .. }))
             || matches!(
                 operation,
-                Operation::Txn(TxnCommand::ResolveLocks { decision: Decision::Committed { .. }, .. })
+                Operation::Txn(TxnCommand::ResolveLocks {
+                    decision: Decision::Committed { .. },
+                    ..
+                })
             )
         {
             self.handed_on = None;
@@ -475,7 +543,8 @@ impl WritePermit<'_> {
 impl Drop for WritePermit<'_> {
     fn drop(&mut self) {
         if let Some(place) = self.place {
-            self.locks.update(|queue| queue.locks.retain(|lock| lock.ticket != place));
+            self.locks
+                .update(|queue| queue.locks.retain(|lock| lock.ticket != place));
         }
         // The commits that build on this one will fail too. Without this, they would hand on wrong values forever.
         if let Some(key) = &self.handed_on {
@@ -499,9 +568,11 @@ fn blocked_ranges(operation: &Operation) -> Vec<KeyRange> {
             | TxnCommand::CommitPrimary { primary, part, .. },
         ) if ends_lease(primary, &part.writes) => Vec::new(),
         // A prepare also locks what it has read.
-        Operation::Txn(TxnCommand::Prepare { part, .. }) => {
-            part.named_keys().map(single).chain(part.all_ranges().cloned()).collect()
-        }
+        Operation::Txn(TxnCommand::Prepare { part, .. }) => part
+            .named_keys()
+            .map(single)
+            .chain(part.all_ranges().cloned())
+            .collect(),
         Operation::Batch { .. } => operation.keys().into_iter().map(single).collect(),
         _ => operation.written_keys().into_iter().map(single).collect(),
     })
@@ -512,23 +583,36 @@ fn ends_lease(primary: &[u8], writes: &[TxnWrite]) -> bool {
     let is_system = |key: &[u8]| key.first() == Some(&keyspace::SYSTEM);
     is_system(primary)
         && !writes.is_empty()
-        && writes.iter().all(|write| write.is_delete() || is_system(&write.key()[..]))
+        && writes
+            .iter()
+            .all(|write| write.is_delete() || is_system(&write.key()[..]))
 }
 
 /// If a commit depends only on the value of one key, returns this key and its new value, unless that is large
 /// or expires.
 fn predictable_write(operation: &Operation) -> Option<(&Bytes, Option<Bytes>)> {
-    let Operation::Txn(TxnCommand::Commit { part, .. }) = operation else { return None };
-    let [Condition { key, expect }] = &part.conditions[..] else { return None };
+    let Operation::Txn(TxnCommand::Commit { part, .. }) = operation else {
+        return None;
+    };
+    let [Condition { key, expect }] = &part.conditions[..] else {
+        return None;
+    };
     let value = match (part.writes.iter().find(|write| write.key() == key)?, expect) {
         _ if part.has_reads() => return None,
         (TxnWrite::Put { value, .. }, _) if value.len() <= limits::MAX_INLINE_VALUE_BYTES => {
             Some(value.clone())
         }
         (TxnWrite::Delete { .. }, _) => None,
-        (TxnWrite::Add { delta, expiry: Expiry::Never, .. }, Expect::PermanentValue(old)) => {
-            Some(counter::text(counter::sum(key, Some(&old[..]), *delta).ok()?))
-        }
+        (
+            TxnWrite::Add {
+                delta,
+                expiry: Expiry::Never,
+                ..
+            },
+            Expect::PermanentValue(old),
+        ) => Some(counter::text(
+            counter::sum(key, Some(&old[..]), *delta).ok()?,
+        )),
         _ => return None,
     };
     Some((key, value))

@@ -68,8 +68,13 @@ enum Command {
 }
 
 pub fn run(context: &CliContext, args: Args) -> Result<Exit, CliError> {
-    let lifetime =
-        args.lifetime.unwrap_or(if matches!(args.command, Command::Ca) { YEAR * CA_YEARS } else { YEAR });
+    let lifetime = args
+        .lifetime
+        .unwrap_or(if matches!(args.command, Command::Ca) {
+            YEAR * CA_YEARS
+        } else {
+            YEAR
+        });
     if lifetime.is_zero() || lifetime > YEAR * MAX_YEARS {
         let lifetime = humantime::format_duration(lifetime);
         return Err(Error::invalid(format!(
@@ -80,24 +85,35 @@ pub fn run(context: &CliContext, args: Args) -> Result<Exit, CliError> {
     let expires = SystemTime::now() + lifetime;
     let (name, issued) = match &args.command {
         Command::Ca => ("ca", Authority::create(expires)?),
-        Command::Node { name, .. } | Command::Client { name } if name == "ca" || name.contains('/') => {
-            return Err(
-                Error::invalid(format!("the files can't be named {name:?}: choose another name")).into()
-            );
+        Command::Node { name, .. } | Command::Client { name }
+            if name == "ca" || name.contains('/') =>
+        {
+            return Err(Error::invalid(format!(
+                "the files can't be named {name:?}: choose another name"
+            ))
+            .into());
         }
-        Command::Node { hosts, name } => {
-            (name.as_str(), Authority::open(&args.dir)?.issue(NODE_USER, hosts, expires)?)
-        }
+        Command::Node { hosts, name } => (
+            name.as_str(),
+            Authority::open(&args.dir)?.issue(NODE_USER, hosts, expires)?,
+        ),
         Command::Client { name } => {
             check_user_name(name)?;
-            (name.as_str(), Authority::open(&args.dir)?.issue(name, &[], expires)?)
+            (
+                name.as_str(),
+                Authority::open(&args.dir)?.issue(name, &[], expires)?,
+            )
         }
     };
-    let [certificate, key] =
-        issued.write(&args.dir, name, args.overwrite)?.map(|path| path.display().to_string());
+    let [certificate, key] = issued
+        .write(&args.dir, name, args.overwrite)?
+        .map(|path| path.display().to_string());
     let expires = humantime::format_rfc3339_seconds(expires).to_string();
     let text = format!("created {certificate} and {key}, valid until {expires}");
-    context.finish(text, json!({ "certificate": certificate, "key": key, "expires": expires }))
+    context.finish(
+        text,
+        json!({ "certificate": certificate, "key": key, "expires": expires }),
+    )
 }
 
 /// Creates a CA, a certificate for all nodes on this machine, and one for the user root.
@@ -106,7 +122,14 @@ pub fn create_for_local_cluster(dir: &Path) -> Result<()> {
     Authority::create(expires)?.write(dir, "ca", true)?;
     let authority = Authority::open(dir)?;
     authority
-        .issue(NODE_USER, &["127.0.0.1".into(), "localhost".into()], expires)?
+        .issue(
+            NODE_USER,
+            &["127.0.0.1".into(), "localhost".into()],
+            expires,
+        )?
         .write(dir, NODE_USER, true)?;
-    authority.issue(ROOT_USER, &[], expires)?.write(dir, ROOT_USER, true).map(drop)
+    authority
+        .issue(ROOT_USER, &[], expires)?
+        .write(dir, ROOT_USER, true)
+        .map(drop)
 }

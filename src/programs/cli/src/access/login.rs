@@ -31,8 +31,9 @@ pub struct Args {
 
 pub async fn run(context: &CliContext, args: Args) -> Result<Exit, CliError> {
     let tls = context.tls.files()?;
-    let tls =
-        tls.ok_or_else(|| Error::invalid("passwords are sent only over TLS: set --tls-ca or KVORUM_TLS_CA"))?;
+    let tls = tls.ok_or_else(|| {
+        Error::invalid("passwords are sent only over TLS: set --tls-ca or KVORUM_TLS_CA")
+    })?;
     let context = &context.without_credentials(Some(tls));
     let lifetime_s = u32::try_from(args.lifetime.as_secs().max(1)).unwrap_or(u32::MAX);
     let request = v1::LoginRequest {
@@ -42,9 +43,15 @@ pub async fn run(context: &CliContext, args: Args) -> Result<Exit, CliError> {
         renew_on_use: false,
     };
     let reply = admin::try_in_turn(&context.endpoints, async |address| {
-        let reply = super::connect(context, address).await?.login(request.clone()).await;
+        let reply = super::connect(context, address)
+            .await?
+            .login(request.clone())
+            .await;
         admin::read_reply(context, address, reply).await
     })
     .await?;
-    context.finish(&reply.token, json!({ "token": reply.token, "lifetime_s": reply.lifetime_s }))
+    context.finish(
+        &reply.token,
+        json!({ "token": reply.token, "lifetime_s": reply.lifetime_s }),
+    )
 }

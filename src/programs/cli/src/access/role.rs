@@ -87,25 +87,46 @@ impl TargetArgs {
             }
             (GrantScope::Keys | GrantScope::Tuple, Some(prefix)) => {
                 let prefix = crate::input::prefix(prefix.as_ref(), context.hex)?;
-                let scope = if prefix.is_tuple { GrantScope::Tuple.name().to_owned() } else { self.scope };
-                return Ok(v1::Grant { level, scope, target: prefix.bytes });
+                let scope = if prefix.is_tuple {
+                    GrantScope::Tuple.name().to_owned()
+                } else {
+                    self.scope
+                };
+                return Ok(v1::Grant {
+                    level,
+                    scope,
+                    target: prefix.bytes,
+                });
             }
-            (GrantScope::Range | GrantScope::WriteOnlyRange, Some(text)) => match tuple_range(&text)? {
-                Some(range) => Grant::range_target(&range).to_vec(),
-                None => text.into_bytes(),
-            },
+            (GrantScope::Range | GrantScope::WriteOnlyRange, Some(text)) => {
+                match tuple_range(&text)? {
+                    Some(range) => Grant::range_target(&range).to_vec(),
+                    None => text.into_bytes(),
+                }
+            }
             (_, target) => target.unwrap_or_default().into_bytes(),
         };
-        Ok(v1::Grant { level, scope: self.scope, target: target.into() })
+        Ok(v1::Grant {
+            level,
+            scope: self.scope,
+            target: target.into(),
+        })
     }
 }
 
 /// Parses `KEY`, `START..END`, `START..` or `..END`, if the keys are tuples.
 fn tuple_range(text: &str) -> Result<Option<KeyRange>> {
-    let bound = |text: &str| if text.is_empty() { Some(None) } else { tuple::parse(text).ok()?.map(Some) };
+    let bound = |text: &str| {
+        if text.is_empty() {
+            Some(None)
+        } else {
+            tuple::parse(text).ok()?.map(Some)
+        }
+    };
     // The strings in a tuple can contain dots, too.
-    let bounds =
-        text.match_indices("..").find_map(|(at, _)| Some((bound(&text[..at])?, bound(&text[at + 2..])?)));
+    let bounds = text
+        .match_indices("..")
+        .find_map(|(at, _)| Some((bound(&text[..at])?, bound(&text[at + 2..])?)));
     match bounds {
         Some((start, end)) => Ok(Some(KeyRange::new(start.unwrap_or_default(), end))),
         None => Ok(tuple::parse(text)?.map(KeyRange::single)),
@@ -120,7 +141,11 @@ pub fn parse_grant(context: &CliContext, text: &str) -> Result<v1::Grant> {
             "invalid grant {text:?}: expected LEVEL:SCOPE[:TARGET], such as write:keys:order/"
         )));
     };
-    TargetArgs { scope, target: parts.next() }.grant(context, level)
+    TargetArgs {
+        scope,
+        target: parts.next(),
+    }
+    .grant(context, level)
 }
 
 pub async fn run(context: &CliContext, command: Command) -> Result<Exit, CliError> {
@@ -128,13 +153,25 @@ pub async fn run(context: &CliContext, command: Command) -> Result<Exit, CliErro
         Command::List => return list(context).await,
         Command::Create { name } => (format!("created role {name}"), What::CreateRole(true), name),
         Command::Drop { name } => (format!("dropped role {name}"), What::DropRole(true), name),
-        Command::Grant { name, level, target } => {
+        Command::Grant {
+            name,
+            level,
+            target,
+        } => {
             let grant = target.grant(context, level)?;
-            (format!("granted to role {name}: {}", grant_text(context, &grant)), What::Grant(grant), name)
+            (
+                format!("granted to role {name}: {}", grant_text(context, &grant)),
+                What::Grant(grant),
+                name,
+            )
         }
         Command::Revoke { name, target } => {
             let grant = target.grant(context, String::new())?;
-            (format!("revoked from role {name}:{}", grant_text(context, &grant)), What::Revoke(grant), name)
+            (
+                format!("revoked from role {name}:{}", grant_text(context, &grant)),
+                What::Revoke(grant),
+                name,
+            )
         }
     };
     super::change(context, name, what, done).await
@@ -147,8 +184,14 @@ async fn list(context: &CliContext) -> Result<Exit, CliError> {
         if role.grants.is_empty() {
             table.add_row([role.name.as_str(), "-"]);
         }
-        table.add_rows(role.grants.iter().map(|grant| [role.name.clone(), grant_text(context, grant)]));
-        objects.push(json!({ "name": role.name, "grants": super::grants_json(context, &role.grants) }));
+        table.add_rows(
+            role.grants
+                .iter()
+                .map(|grant| [role.name.clone(), grant_text(context, grant)]),
+        );
+        objects.push(
+            json!({ "name": role.name, "grants": super::grants_json(context, &role.grants) }),
+        );
     }
     context.finish(table.trim_fmt(), json!({ "roles": objects }))
 }
@@ -162,7 +205,10 @@ mod tests {
         let low = tuple::pack("a..b");
         let high = tuple::pack(("c", 1));
         for (text, range) in [
-            (r#"("a..b")..("c", 1)"#, Some(KeyRange::new(low.clone(), Some(high.clone())))),
+            (
+                r#"("a..b")..("c", 1)"#,
+                Some(KeyRange::new(low.clone(), Some(high.clone()))),
+            ),
             (r#"("a..b").."#, Some(KeyRange::new(low.clone(), None))),
             (r#"..("c", 1)"#, Some(KeyRange::new("", Some(high)))),
             (r#"("a..b")"#, Some(KeyRange::single(low))),

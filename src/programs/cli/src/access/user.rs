@@ -109,7 +109,12 @@ impl PasswordArgs {
         let password = if self.no_password {
             return Ok(String::new());
         } else if self.password_stdin {
-            std::io::stdin().lines().next().transpose().map_err(unreadable)?.unwrap_or_default()
+            std::io::stdin()
+                .lines()
+                .next()
+                .transpose()
+                .map_err(unreadable)?
+                .unwrap_or_default()
         } else {
             let password = ask("New password: ")?;
             if ask("Repeat the password: ")? != password {
@@ -130,40 +135,89 @@ pub async fn run(context: &CliContext, command: Command) -> Result<Exit, CliErro
     let (done, what, name) = match command {
         Command::List => return list(context).await,
         Command::Whoami => return whoami(context).await,
-        Command::Create { name, role, grant, password } => {
-            let grants =
-                grant.iter().map(|text| super::role::parse_grant(context, text)).collect::<Result<_>>()?;
-            let user = v1::CreateUser { password: password.read()?, roles: role, grants };
-            let and_role = if grant.is_empty() { String::new() } else { format!(" and role {name}") };
-            (format!("created user {name}{and_role}"), What::CreateUser(user), name)
+        Command::Create {
+            name,
+            role,
+            grant,
+            password,
+        } => {
+            let grants = grant
+                .iter()
+                .map(|text| super::role::parse_grant(context, text))
+                .collect::<Result<_>>()?;
+            let user = v1::CreateUser {
+                password: password.read()?,
+                roles: role,
+                grants,
+            };
+            let and_role = if grant.is_empty() {
+                String::new()
+            } else {
+                format!(" and role {name}")
+            };
+            (
+                format!("created user {name}{and_role}"),
+                What::CreateUser(user),
+                name,
+            )
         }
         Command::Drop { name } => (format!("dropped user {name}"), What::DropUser(true), name),
-        Command::SetPassword { name, password } => {
-            (format!("changed the password of user {name}"), What::SetPassword(password.read()?), name)
-        }
-        Command::AddRole { name, role } => {
-            (format!("user {name} now has the role {role}"), What::AddRole(role), name)
-        }
-        Command::RemoveRole { name, role } => {
-            (format!("user {name} no longer has the role {role}"), What::RemoveRole(role), name)
-        }
-        Command::SetQuota { name, connections, requests_per_s, memory_mib } => {
-            let quota = v1::Quota { connections, requests_per_s, memory_mib };
-            (format!("changed the quota of user {name}"), What::SetQuota(quota), name)
+        Command::SetPassword { name, password } => (
+            format!("changed the password of user {name}"),
+            What::SetPassword(password.read()?),
+            name,
+        ),
+        Command::AddRole { name, role } => (
+            format!("user {name} now has the role {role}"),
+            What::AddRole(role),
+            name,
+        ),
+        Command::RemoveRole { name, role } => (
+            format!("user {name} no longer has the role {role}"),
+            What::RemoveRole(role),
+            name,
+        ),
+        Command::SetQuota {
+            name,
+            connections,
+            requests_per_s,
+            memory_mib,
+        } => {
+            let quota = v1::Quota {
+                connections,
+                requests_per_s,
+                memory_mib,
+            };
+            (
+                format!("changed the quota of user {name}"),
+                What::SetQuota(quota),
+                name,
+            )
         }
     };
     super::change(context, name, what, done).await
 }
 
 async fn list(context: &CliContext) -> Result<Exit, CliError> {
-    let mut table = output::table(&["USER", "ROLES", "PASSWORD", "CONNECTIONS", "REQUESTS/S", "MEMORY MIB"]);
+    let mut table = output::table(&[
+        "USER",
+        "ROLES",
+        "PASSWORD",
+        "CONNECTIONS",
+        "REQUESTS/S",
+        "MEMORY MIB",
+    ]);
     let mut objects = Vec::new();
     for user in super::list(context).await?.users {
         let quota = user.quota.unwrap_or_default();
         let limits = [quota.connections, quota.requests_per_s, quota.memory_mib]
             .map(|limit| limit.filter(|limit| *limit > 0));
         let password = if user.has_password { "yes" } else { "no" };
-        let cells = [user.name.clone(), output::dash(&user.roles.join(",")), password.into()];
+        let cells = [
+            user.name.clone(),
+            output::dash(&user.roles.join(",")),
+            password.into(),
+        ];
         table.add_row(cells.into_iter().chain(limits.map(output::or_dash)));
         let quota = json!({ "connections": limits[0], "requests_per_s": limits[1], "memory_mib": limits[2] });
         objects.push(json!({ "name": user.name, "roles": user.roles, "has_password": user.has_password, "quota": quota }));
@@ -173,16 +227,26 @@ async fn list(context: &CliContext) -> Result<Exit, CliError> {
 
 async fn whoami(context: &CliContext) -> Result<Exit, CliError> {
     let caller = admin::try_each(context, async |address| {
-        let reply = super::connect(context, address).await?.get_caller(v1::GetCallerRequest {}).await;
+        let reply = super::connect(context, address)
+            .await?
+            .get_caller(v1::GetCallerRequest {})
+            .await;
         admin::read_reply(context, address, reply).await
     })
     .await?;
     let text = if caller.user.is_empty() {
         "the cluster doesn't use TLS: everyone may do everything".into()
     } else {
-        let grants = caller.grants.iter().map(|grant| super::grant_text(context, grant));
-        grants.fold(caller.user.clone(), |text, grant| format!("{text}\n  {grant}"))
+        let grants = caller
+            .grants
+            .iter()
+            .map(|grant| super::grant_text(context, grant));
+        grants.fold(caller.user.clone(), |text, grant| {
+            format!("{text}\n  {grant}")
+        })
     };
-    context
-        .finish(text, json!({ "user": caller.user, "grants": super::grants_json(context, &caller.grants) }))
+    context.finish(
+        text,
+        json!({ "user": caller.user, "grants": super::grants_json(context, &caller.grants) }),
+    )
 }

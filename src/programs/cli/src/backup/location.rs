@@ -27,8 +27,9 @@ pub struct LocationArgs {
 
 impl LocationArgs {
     pub fn open(&self, create: bool) -> Result<BackupLocation> {
-        let read =
-            |path: &Path| std::fs::read_to_string(path).map_err(|error| file_error(path, "read", &error));
+        let read = |path: &Path| {
+            std::fs::read_to_string(path).map_err(|error| file_error(path, "read", &error))
+        };
         let text = self.key_file.as_deref().map(read).transpose()?;
         let key = text.as_deref().map(EncryptionKey::parse).transpose()?;
         BackupLocation::open(&self.location, key, create)

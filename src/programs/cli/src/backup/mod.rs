@@ -126,8 +126,15 @@ fn timestamp(text: &str) -> Result<Timestamp, String> {
 }
 
 fn timestamp_at(time: SystemTime) -> Timestamp {
-    let unix_ms = time.duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default().as_millis() as u64;
-    Timestamp::from_ms(unix_ms.saturating_sub(Timestamp::UNIX_OFFSET_MS).min(Timestamp::MAX.ms()))
+    let unix_ms = time
+        .duration_since(SystemTime::UNIX_EPOCH)
+        .unwrap_or_default()
+        .as_millis() as u64;
+    Timestamp::from_ms(
+        unix_ms
+            .saturating_sub(Timestamp::UNIX_OFFSET_MS)
+            .min(Timestamp::MAX.ms()),
+    )
 }
 
 pub async fn run(context: &CliContext, command: Command) -> Result<Exit, CliError> {
@@ -141,7 +148,11 @@ pub async fn run(context: &CliContext, command: Command) -> Result<Exit, CliErro
             allow_missing,
             allow_unfinished,
         } => {
-            let kind = if incremental { BackupKind::Incremental } else { BackupKind::Full };
+            let kind = if incremental {
+                BackupKind::Incremental
+            } else {
+                BackupKind::Full
+            };
             let options = BackupOptions {
                 kind,
                 at: None,
@@ -170,28 +181,54 @@ pub async fn run(context: &CliContext, command: Command) -> Result<Exit, CliErro
                     ts,
                     page: &|range| data.backup_page(range),
                 };
-                kvorum_backup_tool::create(source, &location.open(true)?, options, &progress_bars()).await?
+                kvorum_backup_tool::create(source, &location.open(true)?, options, &progress_bars())
+                    .await?
             };
             show::created(context, &created)?;
         }
-        Command::List(location) => {
-            show::list(context, &kvorum_backup_tool::list(&location.open(false)?).await?)?
-        }
+        Command::List(location) => show::list(
+            context,
+            &kvorum_backup_tool::list(&location.open(false)?).await?,
+        )?,
         Command::Verify(location) => return verify(context, &location.open(false)?).await,
-        Command::Restore { location, at, prefix, without_sagas, ranges } => {
-            let prefix =
-                prefix.map(|prefix| crate::input::prefix(prefix.as_ref(), context.hex)).transpose()?;
+        Command::Restore {
+            location,
+            at,
+            prefix,
+            without_sagas,
+            ranges,
+        } => {
+            let prefix = prefix
+                .map(|prefix| crate::input::prefix(prefix.as_ref(), context.hex))
+                .transpose()?;
             let location = location.open(false)?;
             let client = context.client().await?;
-            let options = RestoreOptions { at, prefix, without_sagas };
-            let report =
-                kvorum_backup_tool::restore(&client, &location, options, ranges.parallel, &progress_bars())
-                    .await?;
+            let options = RestoreOptions {
+                at,
+                prefix,
+                without_sagas,
+            };
+            let report = kvorum_backup_tool::restore(
+                &client,
+                &location,
+                options,
+                ranges.parallel,
+                &progress_bars(),
+            )
+            .await?;
             show::restored(context, &report)?;
         }
-        Command::AbandonRestore { prefix, yes } => return abandon_restore(context, prefix, yes).await,
-        Command::Prune { location, keep, dry_run } => {
-            let oldest = SystemTime::now().checked_sub(keep).map_or(Timestamp::ZERO, timestamp_at);
+        Command::AbandonRestore { prefix, yes } => {
+            return abandon_restore(context, prefix, yes).await;
+        }
+        Command::Prune {
+            location,
+            keep,
+            dry_run,
+        } => {
+            let oldest = SystemTime::now()
+                .checked_sub(keep)
+                .map_or(Timestamp::ZERO, timestamp_at);
             let ids = kvorum_backup_tool::prune(&location.open(false)?, oldest, dry_run).await?;
             show::pruned(context, &ids, dry_run)?;
         }
@@ -206,18 +243,25 @@ async fn abandon_restore(
     prefix: Option<String>,
     is_confirmed: bool,
 ) -> Result<Exit, CliError> {
-    let which =
-        prefix.as_ref().map_or("all keys, sagas, workflows, indexes and leases".to_owned(), |prefix| {
-            format!("all keys with the prefix {prefix}")
-        });
-    let prefix = prefix.map(|prefix| crate::input::prefix(prefix.as_ref(), context.hex)).transpose()?;
+    let which = prefix.as_ref().map_or(
+        "all keys, sagas, workflows, indexes and leases".to_owned(),
+        |prefix| format!("all keys with the prefix {prefix}"),
+    );
+    let prefix = prefix
+        .map(|prefix| crate::input::prefix(prefix.as_ref(), context.hex))
+        .transpose()?;
     let client = context.client().await?;
     let backup = kvorum_backup_tool::unfinished_restore(&client, prefix.as_ref()).await?;
     if !is_confirmed && !crate::confirm::deletion(&which)? {
         return Ok(Exit::Negative);
     }
-    let has_deleted = kvorum_backup_tool::abandon_restore(&client, prefix.as_ref(), &progress_bars()).await?;
-    let which = if has_deleted { &which } else { "nothing, because it had not begun to write" };
+    let has_deleted =
+        kvorum_backup_tool::abandon_restore(&client, prefix.as_ref(), &progress_bars()).await?;
+    let which = if has_deleted {
+        &which
+    } else {
+        "nothing, because it had not begun to write"
+    };
     let text = format!("abandoned the restore of backup {backup}, and deleted {which}");
     context.finish(text, json!({ "abandoned": backup }))
 }
@@ -229,23 +273,38 @@ async fn verify(context: &CliContext, location: &BackupLocation) -> Result<Exit,
     }
     let problems = kvorum_backup_tool::verify(location, &entries, &progress_bars()).await?;
     let text = if problems.is_empty() {
-        format!("all backups are complete and intact ({} checked)", entries.len())
+        format!(
+            "all backups are complete and intact ({} checked)",
+            entries.len()
+        )
     } else {
-        problems.iter().map(|problem| format!("{}: {}", problem.backup, problem.error)).join("\n")
+        problems
+            .iter()
+            .map(|problem| format!("{}: {}", problem.backup, problem.error))
+            .join("\n")
     };
-    let objects = problems.iter().map(|one| json!({ "backup": one.backup, "error": one.error.message }));
+    let objects = problems
+        .iter()
+        .map(|one| json!({ "backup": one.backup, "error": one.error.message }));
     let json = json!({ "backups": entries.len(), "problems": objects.collect_vec(), "gaps": show::gap_objects(&entries) });
     context.answer(problems.is_empty(), text + &show::gap_lines(&entries), json)
 }
 
 fn create_key(context: &CliContext, path: &Path) -> Result<(), CliError> {
     let write = || {
-        let mut file = std::fs::OpenOptions::new().write(true).create_new(true).mode(0o600).open(path)?;
+        let mut file = std::fs::OpenOptions::new()
+            .write(true)
+            .create_new(true)
+            .mode(0o600)
+            .open(path)?;
         writeln!(file, "{}", EncryptionKey::generate())?;
         file.sync_all()?;
         std::fs::File::open(path.canonicalize()?.parent().unwrap_or(path))?.sync_all()
     };
     write().map_err(|error| file_error(path, "create", &error))?;
-    let text = format!("created {}: keep a copy in a safe place, separate from the backups", path.display());
+    let text = format!(
+        "created {}: keep a copy in a safe place, separate from the backups",
+        path.display()
+    );
     context.print(text, json!({ "key_file": path.display().to_string() }))
 }

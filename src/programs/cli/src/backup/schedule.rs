@@ -70,7 +70,11 @@ pub async fn run(context: &CliContext, args: &Args) -> Result<(), CliError> {
     stop.run_until_cancelled(repeat).await.unwrap_or(Ok(()))
 }
 
-async fn back_up(context: &CliContext, location: &BackupLocation, args: &Args) -> Result<(), CliError> {
+async fn back_up(
+    context: &CliContext,
+    location: &BackupLocation,
+    args: &Args,
+) -> Result<(), CliError> {
     let client = context.client().await?;
     let options = ScheduleOptions {
         full_every: args.full_every,
@@ -81,12 +85,15 @@ async fn back_up(context: &CliContext, location: &BackupLocation, args: &Args) -
     // Backups have the cluster's time, which may differ from this machine's.
     let now = client.timestamp().await?;
     let backups =
-        kvorum_backup_tool::create_scheduled(&client, location, options, &show::progress_bars()).await?;
+        kvorum_backup_tool::create_scheduled(&client, location, options, &show::progress_bars())
+            .await?;
     for created in backups {
         show::created(context, &created)?;
     }
     if let Some(keep) = args.keep {
-        let oldest_ms = now.ms().saturating_sub(keep.as_millis().try_into().unwrap_or(u64::MAX));
+        let oldest_ms = now
+            .ms()
+            .saturating_sub(keep.as_millis().try_into().unwrap_or(u64::MAX));
         let ids = kvorum_backup_tool::prune(location, Timestamp::from_ms(oldest_ms), false).await?;
         if !ids.is_empty() {
             show::pruned(context, &ids, false)?;

@@ -25,20 +25,27 @@ pub fn progress_bars() -> impl Fn(&'static str, u64, Option<u64>) {
         let mut current = current.lock();
         current.take_if(|bar| bar.message() != phase || bar.position() > done_bytes);
         let bar = current.get_or_insert_with(|| {
-            let bar = progress::bar(total_bytes, Unit::Bytes).with_message(phase).with_position(done_bytes);
+            let bar = progress::bar(total_bytes, Unit::Bytes)
+                .with_message(phase)
+                .with_position(done_bytes);
             // The work before an interruption must not count for the rate.
             bar.tick();
             bar.reset_eta();
             bar
         });
         bar.set_position(done_bytes);
-        let Some(total_bytes) = total_bytes else { return };
+        let Some(total_bytes) = total_bytes else {
+            return;
+        };
         bar.set_length(total_bytes);
         let mut last_line = last_line.lock();
         if bar.is_hidden() && last_line.elapsed().min(bar.elapsed()) >= PROGRESS_LINE_INTERVAL {
             *last_line = Instant::now();
             let [done, total] = [done_bytes, total_bytes].map(output::mebibytes);
-            output::note(format!("{phase}: {done} of about {total}, {} left", HumanDuration(bar.eta())));
+            output::note(format!(
+                "{phase}: {done} of about {total}, {} left",
+                HumanDuration(bar.eta())
+            ));
         }
     }
 }
@@ -47,14 +54,19 @@ pub fn progress_bars() -> impl Fn(&'static str, u64, Option<u64>) {
 pub fn gap_lines(entries: &[BackupEntry]) -> String {
     let gaps = kvorum_backup_tool::gaps(entries).into_iter();
     gaps.map(|gap| {
-        format!("\ngap: the time between {} and {} can't be restored", time(gap.after), time(gap.before))
+        format!(
+            "\ngap: the time between {} and {} can't be restored",
+            time(gap.after),
+            time(gap.before)
+        )
     })
     .collect()
 }
 
 pub fn gap_objects(entries: &[BackupEntry]) -> Value {
     let gaps = kvorum_backup_tool::gaps(entries).into_iter();
-    gaps.map(|gap| json!({ "after_ts": gap.after.0, "before_ts": gap.before.0 })).collect()
+    gaps.map(|gap| json!({ "after_ts": gap.after.0, "before_ts": gap.before.0 }))
+        .collect()
 }
 
 fn time(ts: Timestamp) -> String {
@@ -63,16 +75,27 @@ fn time(ts: Timestamp) -> String {
 
 pub fn created(
     context: &CliContext,
-    CreatedBackup { manifest, was_resumed }: &CreatedBackup,
+    CreatedBackup {
+        manifest,
+        was_resumed,
+    }: &CreatedBackup,
 ) -> Result<(), CliError> {
     let id = manifest.id();
     let rows = manifest.rows();
     let size_bytes = manifest.size_bytes();
     let text = format!(
         "{} backup {id} at {}: {rows} {}{}, {}",
-        if *was_resumed { "finished the interrupted" } else { "created" },
+        if *was_resumed {
+            "finished the interrupted"
+        } else {
+            "created"
+        },
         time(manifest.ts),
-        if manifest.kind() == BackupKind::Full { "key" } else { "change" },
+        if manifest.kind() == BackupKind::Full {
+            "key"
+        } else {
+            "change"
+        },
         if rows == 1 { "" } else { "s" },
         output::mebibytes(size_bytes)
     );
@@ -93,11 +116,20 @@ pub fn list(context: &CliContext, entries: &[BackupEntry]) -> Result<(), CliErro
         };
         let manifest = entry.manifest().ok();
         let from = manifest.and_then(|manifest| manifest.previous_ts());
-        let (rows, size_bytes) = manifest.map(|manifest| (manifest.rows(), manifest.size_bytes())).unzip();
+        let (rows, size_bytes) = manifest
+            .map(|manifest| (manifest.rows(), manifest.size_bytes()))
+            .unzip();
         let first = or_dash(from.map(time));
         let size = or_dash(size_bytes.map(output::mebibytes));
         let described = error.map_or(state.to_owned(), |error| format!("{state}: {error}"));
-        table.add_row(cells![entry.id, first, time(entry.ts), or_dash(rows), size, described]);
+        table.add_row(cells![
+            entry.id,
+            first,
+            time(entry.ts),
+            or_dash(rows),
+            size,
+            described
+        ]);
         objects.push(json!({
             "id": entry.id, "kind": entry.kind.name(), "state": state, "error": error, "after_ts": from.map(|ts| ts.0),
             "ts": entry.ts.0, "time": time(entry.ts), "rows": rows, "size_bytes": size_bytes,
@@ -110,12 +142,19 @@ pub fn list(context: &CliContext, entries: &[BackupEntry]) -> Result<(), CliErro
 }
 
 pub fn restored(context: &CliContext, report: &RestoreReport) -> Result<(), CliError> {
-    let mut text = format!("restored the state at {} (timestamp {})", time(report.at), report.at);
+    let mut text = format!(
+        "restored the state at {} (timestamp {})",
+        time(report.at),
+        report.at
+    );
     if report.writes == 0 && !report.was_resumed {
         text += "\nthe backup contains no matching keys";
     }
     if !report.indexes.is_empty() {
-        text += &format!("\nthese indexes are being built: {}", report.indexes.join(", "));
+        text += &format!(
+            "\nthese indexes are being built: {}",
+            report.indexes.join(", ")
+        );
     }
     if report.may_lack_keys {
         text += "\nwarning: keys may be missing, because an import or the restore of a prefix was unfinished during the \
@@ -124,7 +163,11 @@ pub fn restored(context: &CliContext, report: &RestoreReport) -> Result<(), CliE
     for warning in &report.index_warnings {
         text += &format!("\n{warning}");
     }
-    let RestoreReport { collisions, advanced_ms, .. } = report;
+    let RestoreReport {
+        collisions,
+        advanced_ms,
+        ..
+    } = report;
     if !collisions.kept_users.is_empty() {
         text += &format!(
             "\nthese users already existed, and were not changed: {}",
@@ -132,22 +175,31 @@ pub fn restored(context: &CliContext, report: &RestoreReport) -> Result<(), CliE
         );
     }
     for (old, new) in &collisions.renamed_roles {
-        text +=
-            &format!("\nthe role {old} was restored as {new}, because it already existed with other grants");
+        text += &format!(
+            "\nthe role {old} was restored as {new}, because it already existed with other grants"
+        );
     }
     if *advanced_ms > 0 {
         let time = output::duration(*advanced_ms);
-        text += &format!("\nthe cluster's time was behind the backups, and was moved ahead by {time}");
+        text +=
+            &format!("\nthe cluster's time was behind the backups, and was moved ahead by {time}");
     }
-    let object = fields!(report => backups, writes, indexes, index_warnings, advanced_ms, may_lack_keys)
-        .and(fields!(collisions => kept_users, renamed_roles))
-        .and(json!({ "ts": report.at.0, "resumed": report.was_resumed }));
+    let object =
+        fields!(report => backups, writes, indexes, index_warnings, advanced_ms, may_lack_keys)
+            .and(fields!(collisions => kept_users, renamed_roles))
+            .and(json!({ "ts": report.at.0, "resumed": report.was_resumed }));
     context.print(text, object)
 }
 
 pub fn pruned(context: &CliContext, ids: &[String], dry_run: bool) -> Result<(), CliError> {
-    let lines: Vec<String> =
-        ids.iter().map(|id| format!("{} {id}", if dry_run { "would delete" } else { "deleted" })).collect();
-    let text = if ids.is_empty() { "all backups are still needed".to_owned() } else { lines.join("\n") };
+    let lines: Vec<String> = ids
+        .iter()
+        .map(|id| format!("{} {id}", if dry_run { "would delete" } else { "deleted" }))
+        .collect();
+    let text = if ids.is_empty() {
+        "all backups are still needed".to_owned()
+    } else {
+        lines.join("\n")
+    };
     context.print(text, json!({ "deleted": ids, "dry_run": dry_run }))
 }

@@ -73,18 +73,30 @@ impl ReplicaAgreement {
                 return Self::Differ;
             }
         }
-        let count_at =
-            |index: &u64| replicas.iter().filter(|(_, replica)| replica.applied_index == *index).count();
+        let count_at = |index: &u64| {
+            replicas
+                .iter()
+                .filter(|(_, replica)| replica.applied_index == *index)
+                .count()
+        };
         if replicas.len() < *wanted || first_at.keys().all(|index| 2 * count_at(index) <= *wanted) {
             return Self::Incomplete;
         }
-        if first_at.len() <= 1 { Self::Equal } else { Self::Behind }
+        if first_at.len() <= 1 {
+            Self::Equal
+        } else {
+            Self::Behind
+        }
     }
 }
 
 pub async fn run(context: &CliContext, args: Args) -> Result<Exit, CliError> {
     let deadline = Instant::now() + args.wait.unwrap_or(RETRY_TIME);
-    let accepted = if args.wait.is_some() { ReplicaAgreement::Equal } else { ReplicaAgreement::Behind };
+    let accepted = if args.wait.is_some() {
+        ReplicaAgreement::Equal
+    } else {
+        ReplicaAgreement::Behind
+    };
     let is_final = |shard: &ShardReplicas| {
         let verdict = ReplicaAgreement::of(shard);
         verdict <= accepted || verdict == ReplicaAgreement::Differ
@@ -94,15 +106,27 @@ pub async fn run(context: &CliContext, args: Args) -> Result<Exit, CliError> {
         shards.retain(|_, shard| is_final(shard));
         let map = admin::get_map(context).await?;
         let compared = compare_remaining(context, &map, &mut shards, deadline).await;
-        let is_done = if compared.is_ok() { shards.values().all(is_final) } else { args.wait.is_none() };
+        let is_done = if compared.is_ok() {
+            shards.values().all(is_final)
+        } else {
+            args.wait.is_none()
+        };
         if is_done || Instant::now() >= deadline {
             break compared?;
         }
         tokio::time::sleep(Duration::from_millis(200)).await;
     }
-    let worst = shards.values().map(ReplicaAgreement::of).max().unwrap_or(ReplicaAgreement::Incomplete);
+    let worst = shards
+        .values()
+        .map(ReplicaAgreement::of)
+        .max()
+        .unwrap_or(ReplicaAgreement::Incomplete);
     print(context, &shards, worst == ReplicaAgreement::Equal)?;
-    Ok(if worst <= accepted { Exit::Success } else { Exit::Negative })
+    Ok(if worst <= accepted {
+        Exit::Success
+    } else {
+        Exit::Negative
+    })
 }
 
 /// Reads the shards that have no final result yet, one at a time. All replicas of a shard thus begin together, and are
@@ -118,28 +142,50 @@ async fn compare_remaining(
 ) -> Result<()> {
     // Without a leader of the system shard, the settings are unknown. The voters of each shard still count.
     let placement = super::placement::get_once(context).await.ok();
-    let configured =
-        placement.and_then(|placement| super::status::wanted_replicas(map, &placement)).unwrap_or(1);
-    let known = map.shards.iter().filter_map(|placement| placement.shard.as_ref());
-    let mut remaining: BTreeMap<u64, (usize, Vec<&Node>)> =
-        known.map(|shard| (shard.id, (shard.replicas.len(), Vec::new()))).collect();
+    let configured = placement
+        .and_then(|placement| super::status::wanted_replicas(map, &placement))
+        .unwrap_or(1);
+    let known = map
+        .shards
+        .iter()
+        .filter_map(|placement| placement.shard.as_ref());
+    let mut remaining: BTreeMap<u64, (usize, Vec<&Node>)> = known
+        .map(|shard| (shard.id, (shard.replicas.len(), Vec::new())))
+        .collect();
     let mut min_timeout = MIN_READ_TIMEOUT.max(context.deadline);
     // Ask the nodes, because the map may lack new shards and replicas.
-    for (node, status) in map.nodes.iter().zip(admin::status_of_all(context, map).await) {
+    for (node, status) in map
+        .nodes
+        .iter()
+        .zip(admin::status_of_all(context, map).await)
+    {
         let status = status?;
         min_timeout = min_timeout.max(admin::time_for_all_data(&status));
-        for shard in status.replicas.into_iter().filter_map(|replica| replica.shard) {
-            remaining.entry(shard.id).or_insert((shard.replicas.len(), Vec::new())).1.push(node);
+        for shard in status
+            .replicas
+            .into_iter()
+            .filter_map(|replica| replica.shard)
+        {
+            remaining
+                .entry(shard.id)
+                .or_insert((shard.replicas.len(), Vec::new()))
+                .1
+                .push(node);
         }
     }
     remaining.retain(|shard, _| !shards.contains_key(shard));
     let bar = progress::bar(Some(remaining.len() as u64), Unit::Shards);
     for (shard, (voters, nodes)) in remaining {
         let timeout = min_timeout.max(deadline.saturating_duration_since(Instant::now()));
-        let replicas = nodes.into_iter().map(|node| read_replica(context, map, node, shard, timeout));
+        let replicas = nodes
+            .into_iter()
+            .map(|node| read_replica(context, map, node, shard, timeout));
         shards.insert(
             shard,
-            ShardReplicas { replicas: try_join_all(replicas).await?, wanted: configured.max(voters) },
+            ShardReplicas {
+                replicas: try_join_all(replicas).await?,
+                wanted: configured.max(voters),
+            },
         );
         bar.inc(1);
     }
@@ -156,7 +202,11 @@ async fn read_replica(
 ) -> Result<(u64, ReplicaChecksum)> {
     let mut client = admin::connect_to(context, map, node, timeout).await?;
     let began = Instant::now();
-    let reply = admin::message(client.checksum(ChecksumRequest { shard: Some(shard) }).await);
+    let reply = admin::message(
+        client
+            .checksum(ChecksumRequest { shard: Some(shard) })
+            .await,
+    );
     if reply.is_err() && began.elapsed() >= timeout {
         return Err(Error::unavailable(format!(
             "node {} has not read shard {shard} within {} s, so the comparison is incomplete: allow more time with --wait",
@@ -164,22 +214,47 @@ async fn read_replica(
             timeout.as_secs()
         )));
     }
-    let missing =
-        || Error::unavailable(format!("node {} has sent no checksum for shard {shard}: retry", node.id));
+    let missing = || {
+        Error::unavailable(format!(
+            "node {} has sent no checksum for shard {shard}: retry",
+            node.id
+        ))
+    };
     Ok((node.id, reply?.replicas.pop().ok_or_else(missing)?))
 }
 
 fn print(context: &CliContext, shards: &ShardChecksums, are_equal: bool) -> Result<(), CliError> {
-    let mut table =
-        output::table(&["SHARD", "NODE", "APPLIED", "ROWS", "ROWS CHECKSUM", "RUNNING", "REPLICAS"]);
+    let mut table = output::table(&[
+        "SHARD",
+        "NODE",
+        "APPLIED",
+        "ROWS",
+        "ROWS CHECKSUM",
+        "RUNNING",
+        "REPLICAS",
+    ]);
     let mut list = Vec::new();
     for (shard, found @ ShardReplicas { replicas, wanted }) in shards {
         let verdict = ReplicaAgreement::of(found).name();
         let mut objects = Vec::new();
         for (node, replica) in replicas {
-            let ReplicaChecksum { applied_index, rows, rows_checksum, running, .. } = replica;
+            let ReplicaChecksum {
+                applied_index,
+                rows,
+                rows_checksum,
+                running,
+                ..
+            } = replica;
             let [checksum, running] = [rows_checksum, running].map(|sum| format!("{sum:016x}"));
-            table.add_row(cells![shard, node, applied_index, rows, checksum, running, verdict]);
+            table.add_row(cells![
+                shard,
+                node,
+                applied_index,
+                rows,
+                checksum,
+                running,
+                verdict
+            ]);
             let object = json!({ "node": node, "rows_checksum": checksum, "running": running });
             objects.push(object.and(fields!(replica => applied_index, rows)));
         }
@@ -196,19 +271,47 @@ mod tests {
     use super::*;
 
     fn replica(node: u64, applied_index: u64, rows_checksum: u64) -> (u64, ReplicaChecksum) {
-        (node, ReplicaChecksum { applied_index, rows_checksum, ..ReplicaChecksum::default() })
+        (
+            node,
+            ReplicaChecksum {
+                applied_index,
+                rows_checksum,
+                ..ReplicaChecksum::default()
+            },
+        )
     }
 
     #[test]
     fn only_replicas_at_the_same_index_are_compared() {
         for (replicas, expected) in [
-            (vec![replica(1, 5, 9), replica(2, 5, 9), replica(3, 5, 9)], ReplicaAgreement::Equal),
-            (vec![replica(1, 5, 9), replica(2, 4, 8), replica(3, 5, 9)], ReplicaAgreement::Behind),
-            (vec![replica(1, 5, 9), replica(2, 4, 8), replica(3, 3, 7)], ReplicaAgreement::Incomplete),
-            (vec![replica(1, 5, 9), replica(2, 5, 9)], ReplicaAgreement::Incomplete),
-            (vec![replica(1, 4, 7), replica(2, 5, 9), replica(3, 4, 8)], ReplicaAgreement::Differ),
+            (
+                vec![replica(1, 5, 9), replica(2, 5, 9), replica(3, 5, 9)],
+                ReplicaAgreement::Equal,
+            ),
+            (
+                vec![replica(1, 5, 9), replica(2, 4, 8), replica(3, 5, 9)],
+                ReplicaAgreement::Behind,
+            ),
+            (
+                vec![replica(1, 5, 9), replica(2, 4, 8), replica(3, 3, 7)],
+                ReplicaAgreement::Incomplete,
+            ),
+            (
+                vec![replica(1, 5, 9), replica(2, 5, 9)],
+                ReplicaAgreement::Incomplete,
+            ),
+            (
+                vec![replica(1, 4, 7), replica(2, 5, 9), replica(3, 4, 8)],
+                ReplicaAgreement::Differ,
+            ),
         ] {
-            assert_eq!(ReplicaAgreement::of(&ShardReplicas { replicas, wanted: 3 }), expected);
+            assert_eq!(
+                ReplicaAgreement::of(&ShardReplicas {
+                    replicas,
+                    wanted: 3
+                }),
+                expected
+            );
         }
     }
 }

@@ -37,10 +37,14 @@ pub struct Args {
 
 pub async fn run(context: &CliContext, args: Args) -> Result<Exit, CliError> {
     let map = admin::get_map(context).await?;
-    let nodes: Vec<&Node> =
-        map.nodes.iter().filter(|node| args.node.is_none_or(|id| id == node.id)).collect();
+    let nodes: Vec<&Node> = map
+        .nodes
+        .iter()
+        .filter(|node| args.node.is_none_or(|id| id == node.id))
+        .collect();
     if let Some(id) = args.node.filter(|_| nodes.is_empty()) {
-        let message = format!("the cluster has no node {id}. Nothing was done: see `kvorum cluster nodes`");
+        let message =
+            format!("the cluster has no node {id}. Nothing was done: see `kvorum cluster nodes`");
         return Err(Error::invalid(message).into());
     }
     let mut results = Vec::new();
@@ -49,7 +53,9 @@ pub async fn run(context: &CliContext, args: Args) -> Result<Exit, CliError> {
         results.push((node.id, compact_node(context, &map, node, title).await));
     }
     report(context, &results)?;
-    results.into_iter().try_for_each(|(_, result)| result.map(drop))?;
+    results
+        .into_iter()
+        .try_for_each(|(_, result)| result.map(drop))?;
     Ok(Exit::Success)
 }
 
@@ -60,19 +66,32 @@ async fn compact_node(
     node: &Node,
     title: String,
 ) -> Result<CompactReply> {
-    let shards = map.shards.iter().filter_map(|placement| placement.shard.as_ref());
-    let shards: Vec<_> = shards.filter(|shard| shard.replicas.contains(&node.id)).collect();
+    let shards = map
+        .shards
+        .iter()
+        .filter_map(|placement| placement.shard.as_ref());
+    let shards: Vec<_> = shards
+        .filter(|shard| shard.replicas.contains(&node.id))
+        .collect();
     let bar = progress::bar(Some(shards.len() as u64), Unit::Shards);
     bar.set_message(title);
     // This fails quickly if the node hangs, or if another node has its address.
     let status = admin::checked_status(context, map, node).await?;
-    let timeout = MIN_STEP_TIMEOUT.max(context.deadline).max(admin::time_for_all_data(&status));
+    let timeout = MIN_STEP_TIMEOUT
+        .max(context.deadline)
+        .max(admin::time_for_all_data(&status));
     let mut client = admin::connect_to(context, map, node, timeout).await?;
     let reply = client.compact(CompactRequest { shard: None }).await;
     let mut sizes = admin::read_reply(context, &node.grpc_addr, reply).await?;
     for shard in shards {
-        let reply = client.compact(CompactRequest { shard: Some(shard.id) }).await;
-        sizes.after_bytes = admin::read_reply(context, &node.grpc_addr, reply).await?.after_bytes;
+        let reply = client
+            .compact(CompactRequest {
+                shard: Some(shard.id),
+            })
+            .await;
+        sizes.after_bytes = admin::read_reply(context, &node.grpc_addr, reply)
+            .await?
+            .after_bytes;
         bar.inc(1);
     }
     Ok(sizes)
@@ -88,8 +107,14 @@ fn report(context: &CliContext, results: &[(u64, Result<CompactReply>)]) -> Resu
         nodes.push(
             json!({"node": node, "before_bytes": before_bytes, "after_bytes": after_bytes, "error": error}),
         );
-        let [before, after] = [before_bytes, after_bytes].map(|bytes| or_dash(bytes.map(output::mebibytes)));
-        table.add_row(cells![node, before, after, error.as_deref().unwrap_or("ok")]);
+        let [before, after] =
+            [before_bytes, after_bytes].map(|bytes| or_dash(bytes.map(output::mebibytes)));
+        table.add_row(cells![
+            node,
+            before,
+            after,
+            error.as_deref().unwrap_or("ok")
+        ]);
     }
     let text = format!("{table}\n\nDeleted data keeps its space until its retention has passed.");
     context.print(text, json!({ "nodes": nodes }))

@@ -7,23 +7,37 @@ use crate::output;
 use kvorum_protocol::v1::{GetPlacementReply, ShardCopy};
 
 pub fn of_shard(placement: &GetPlacementReply, shard: u64) -> Vec<&ShardCopy> {
-    placement.copies.iter().filter(|copy| copy.shard == shard).collect()
+    placement
+        .copies
+        .iter()
+        .filter(|copy| copy.shard == shard)
+        .collect()
 }
 
 pub fn text(copy: &ShardCopy) -> String {
     let mut text = format!("copy to node {}: {}", copy.to_node, copy.phase);
-    if let Some(percent) = copy.copied_bytes.saturating_mul(100).checked_div(copy.total_bytes) {
+    if let Some(percent) = copy
+        .copied_bytes
+        .saturating_mul(100)
+        .checked_div(copy.total_bytes)
+    {
         text += &format!(", {percent} % of {}", output::mebibytes(copy.total_bytes));
     }
     if let Some(ms) = copy.remaining_ms {
-        text += &format!(", {} left", output::duration(ms.div_ceil(1000).saturating_mul(1000)));
+        text += &format!(
+            ", {} left",
+            output::duration(ms.div_ceil(1000).saturating_mul(1000))
+        );
     }
     text
 }
 
 /// Returns an indented line for each copy. Each line begins with a line break.
 pub fn lines<'c>(copies: impl IntoIterator<Item = &'c ShardCopy>) -> String {
-    copies.into_iter().map(|copy| format!("\n  shard {}: {}", copy.shard, text(copy))).join("")
+    copies
+        .into_iter()
+        .map(|copy| format!("\n  shard {}: {}", copy.shard, text(copy)))
+        .join("")
 }
 
 pub fn to_json(copy: &ShardCopy) -> Value {
@@ -39,10 +53,21 @@ mod tests {
 
     #[test]
     fn only_known_figures_are_shown() {
-        let copy = ShardCopy { to_node: 4, phase: "sending".into(), ..ShardCopy::default() };
+        let copy = ShardCopy {
+            to_node: 4,
+            phase: "sending".into(),
+            ..ShardCopy::default()
+        };
         assert_eq!(text(&copy), "copy to node 4: sending");
-        let copy =
-            ShardCopy { copied_bytes: 1 << 30, total_bytes: 4 << 30, remaining_ms: Some(61_200), ..copy };
-        assert_eq!(text(&copy), "copy to node 4: sending, 25 % of 4096 MiB, 1m 2s left");
+        let copy = ShardCopy {
+            copied_bytes: 1 << 30,
+            total_bytes: 4 << 30,
+            remaining_ms: Some(61_200),
+            ..copy
+        };
+        assert_eq!(
+            text(&copy),
+            "copy to node 4: sending, 25 % of 4096 MiB, 1m 2s left"
+        );
     }
 }

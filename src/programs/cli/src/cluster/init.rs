@@ -61,13 +61,24 @@ pub struct Args {
 /// regular intervals.
 pub fn sample_keys(file: PathBuf) -> Result<Vec<Bytes>> {
     let format = Some(FileFormat::Lines);
-    let source =
-        SourceArgs { file, format, key: None, key_type: None, prefix: OsString::new(), delimiter: None };
+    let source = SourceArgs {
+        file,
+        format,
+        key: None,
+        key_type: None,
+        prefix: OsString::new(),
+        delimiter: None,
+    };
     let mut keys: Vec<Bytes> = Vec::new();
     let mut keep_every = 1;
     for (at, next) in RecordReader::open(&source, false)?.enumerate() {
         let record = next?.map_err(|bad| {
-            Error::invalid(format!("line {} of {}: {}", bad.line, source.file.display(), bad.reason))
+            Error::invalid(format!(
+                "line {} of {}: {}",
+                bad.line,
+                source.file.display(),
+                bad.reason
+            ))
         })?;
         if at % keep_every == 0 {
             keys.push(record.key);
@@ -81,17 +92,34 @@ pub fn sample_keys(file: PathBuf) -> Result<Vec<Bytes>> {
 }
 
 pub async fn run(context: &CliContext, args: Args) -> Result<Exit, CliError> {
-    print_created(context, init(context, request(context, args)?, context.deadline).await?)
+    print_created(
+        context,
+        init(context, request(context, args)?, context.deadline).await?,
+    )
 }
 
 pub fn request(context: &CliContext, args: Args) -> Result<InitRequest> {
-    let nodes = if args.nodes.is_empty() { context.endpoints.clone() } else { args.nodes };
-    nodes.iter().try_for_each(|node| check_address(node, "--nodes"))?;
+    let nodes = if args.nodes.is_empty() {
+        context.endpoints.clone()
+    } else {
+        args.nodes
+    };
+    nodes
+        .iter()
+        .try_for_each(|node| check_address(node, "--nodes"))?;
     Ok(InitRequest {
         nodes,
-        split_keys: args.split_key.iter().map(|key| input::key(key, context.hex)).collect::<Result<_>>()?,
+        split_keys: args
+            .split_key
+            .iter()
+            .map(|key| input::key(key, context.hex))
+            .collect::<Result<_>>()?,
         shards: args.shards.unwrap_or(0),
-        sample_keys: args.sample_keys.map(sample_keys).transpose()?.unwrap_or_default(),
+        sample_keys: args
+            .sample_keys
+            .map(sample_keys)
+            .transpose()?
+            .unwrap_or_default(),
         replicas: args.replicas.unwrap_or(0),
         max_moves: args.max_moves,
     })
@@ -100,18 +128,35 @@ pub fn request(context: &CliContext, args: Args) -> Result<InitRequest> {
 pub fn print_created(context: &CliContext, reply: InitReply) -> Result<Exit, CliError> {
     let cluster_id = reply.cluster_id;
     let shards = reply.shards.len();
-    let mut text = format!("created cluster {cluster_id}: {} nodes, {shards} shards", reply.nodes.len());
+    let mut text = format!(
+        "created cluster {cluster_id}: {} nodes, {shards} shards",
+        reply.nodes.len()
+    );
     let mut nodes = Vec::new();
     for node in reply.nodes {
         text += &format!("\n  node {}: {}", node.id, node.grpc_addr);
         nodes.push(json!({ "id": node.id, "grpc": node.grpc_addr, "http": node.http_addr }));
     }
-    context.finish(text, json!({ "cluster_id": cluster_id, "nodes": nodes, "shards": shards }))
+    context.finish(
+        text,
+        json!({ "cluster_id": cluster_id, "nodes": nodes, "shards": shards }),
+    )
 }
 
-pub async fn init(context: &CliContext, request: InitRequest, deadline: Duration) -> Result<InitReply> {
+pub async fn init(
+    context: &CliContext,
+    request: InitRequest,
+    deadline: Duration,
+) -> Result<InitReply> {
     let Some(first) = request.nodes.first().cloned() else {
-        return Err(Error::invalid("a cluster needs at least one node: give --nodes"));
+        return Err(Error::invalid(
+            "a cluster needs at least one node: give --nodes",
+        ));
     };
-    admin::message(admin::connect(context, &first, deadline).await?.init(request).await)
+    admin::message(
+        admin::connect(context, &first, deadline)
+            .await?
+            .init(request)
+            .await,
+    )
 }

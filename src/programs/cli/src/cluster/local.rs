@@ -105,7 +105,10 @@ impl ClusterFile {
 
 pub async fn run(context: &CliContext, args: Args) -> Result<Exit, CliError> {
     std::fs::create_dir_all(&args.dir).map_err(|error| file_error(&args.dir, "create", &error))?;
-    let dir = args.dir.canonicalize().map_err(|error| file_error(&args.dir, "open", &error))?;
+    let dir = args
+        .dir
+        .canonicalize()
+        .map_err(|error| file_error(&args.dir, "open", &error))?;
     let _lock = lock(&dir)?;
     let path = dir.join("cluster.json");
     let existing = ClusterFile::read(&path)?;
@@ -114,17 +117,25 @@ pub async fn run(context: &CliContext, args: Args) -> Result<Exit, CliError> {
         cert::create_for_local_cluster(&dir.join(CERTIFICATES))?;
     }
     let certificates = certificates_in(&dir);
-    let context =
-        &context.without_credentials(certificates.as_ref().map(|dir| TlsFiles::in_directory(dir, ROOT_USER)));
+    let context = &context.without_credentials(
+        certificates
+            .as_ref()
+            .map(|dir| TlsFiles::in_directory(dir, ROOT_USER)),
+    );
     let mut ports = Ports::default();
     let entries = configure_nodes(&dir, &args, existing.as_ref(), &mut ports)?;
     let join: Vec<String> = entries.iter().map(|entry| entry.grpc.clone()).collect();
-    let nodes = entries.into_iter().map(|entry| NodeProcess::new(entry, &join, certificates.as_deref()));
+    let nodes = entries
+        .into_iter()
+        .map(|entry| NodeProcess::new(entry, &join, certificates.as_deref()));
     let mut nodes = nodes.collect::<Result<Vec<_>>>()?;
     let supervise = async {
         nodes.iter_mut().try_for_each(NodeProcess::spawn)?;
-        let ready = stop.run_until_cancelled(bootstrap(context, &args, &mut nodes)).await;
-        let cluster = ready.ok_or_else(|| Error::unavailable("stopped before the cluster was ready"))??;
+        let ready = stop
+            .run_until_cancelled(bootstrap(context, &args, &mut nodes))
+            .await;
+        let cluster =
+            ready.ok_or_else(|| Error::unavailable("stopped before the cluster was ready"))??;
         cluster.write(&path)?;
         announce(context, &cluster, &path)?;
         let cluster = &Mutex::new(cluster);
@@ -136,7 +147,9 @@ pub async fn run(context: &CliContext, args: Args) -> Result<Exit, CliError> {
                 cluster.write(path)
             })
         });
-        stop.run_until_cancelled(try_join_all(running)).await.transpose()?;
+        stop.run_until_cancelled(try_join_all(running))
+            .await
+            .transpose()?;
         Ok(Exit::Success)
     };
     let result = supervise.await;
@@ -150,9 +163,10 @@ fn lock(dir: &Path) -> Result<File> {
     let file = File::create(&path).map_err(|error| file_error(&path, "create", &error))?;
     match file.try_lock() {
         Ok(()) => Ok(file),
-        Err(std::fs::TryLockError::WouldBlock) => {
-            Err(Error::denied(format!("another `kvorum cluster local` is running in {}", dir.display())))
-        }
+        Err(std::fs::TryLockError::WouldBlock) => Err(Error::denied(format!(
+            "another `kvorum cluster local` is running in {}",
+            dir.display()
+        ))),
         Err(std::fs::TryLockError::Error(error)) => Err(file_error(&path, "lock", &error)),
     }
 }
@@ -171,19 +185,27 @@ fn configure_nodes(
     ports: &mut Ports,
 ) -> Result<Vec<NodeEntry>> {
     let mut choose = |preferred: Option<&str>| {
-        ports.reserve_preferring(preferred).map_err(|error| Error::unavailable(error.to_string()))
+        ports
+            .reserve_preferring(preferred)
+            .map_err(|error| Error::unavailable(error.to_string()))
     };
     let mut nodes = Vec::new();
     for index in 0..existing.map_or(args.nodes as usize, |cluster| cluster.nodes.len()) {
         let old = existing.map(|cluster| &cluster.nodes[index]);
-        let (etcd, temporal) = old.map_or((None, None), |old| (old.etcd.as_deref(), old.temporal.as_deref()));
+        let (etcd, temporal) = old.map_or((None, None), |old| {
+            (old.etcd.as_deref(), old.temporal.as_deref())
+        });
         nodes.push(NodeEntry {
             id: old.map_or(0, |old| old.id),
             pid: 0,
             grpc: choose(old.map(|old| old.grpc.as_str()))?,
             http: choose(old.map(|old| old.http.as_str()))?,
             etcd: if args.etcd { Some(choose(etcd)?) } else { None },
-            temporal: if args.temporal { Some(choose(temporal)?) } else { None },
+            temporal: if args.temporal {
+                Some(choose(temporal)?)
+            } else {
+                None
+            },
             data: dir.join(format!("node-{}", index + 1)),
             log: dir.join(format!("node-{}.log", index + 1)),
         });
@@ -192,21 +214,50 @@ fn configure_nodes(
 }
 
 /// Waits until all nodes reply, bootstraps the cluster if it is new, and waits until it is ready.
-async fn bootstrap(context: &CliContext, args: &Args, nodes: &mut [NodeProcess]) -> Result<ClusterFile> {
+async fn bootstrap(
+    context: &CliContext,
+    args: &Args,
+    nodes: &mut [NodeProcess],
+) -> Result<ClusterFile> {
     let deadline = Instant::now() + START_TIMEOUT;
     let mut is_new = true;
     for node in &mut *nodes {
-        is_new &= node.wait_for(context, deadline, |_| true).await?.cluster_id.is_empty();
+        is_new &= node
+            .wait_for(context, deadline, |_| true)
+            .await?
+            .cluster_id
+            .is_empty();
     }
     if is_new {
-        let sample_keys = args.sample_keys.clone().map(init::sample_keys).transpose()?.unwrap_or_default();
+        let sample_keys = args
+            .sample_keys
+            .clone()
+            .map(init::sample_keys)
+            .transpose()?
+            .unwrap_or_default();
         let nodes = nodes.iter().map(|node| node.entry.grpc.clone()).collect();
-        let request = InitRequest { nodes, shards: args.shards, sample_keys, ..InitRequest::default() };
-        init::init(context, request, context.deadline.max(Duration::from_secs(60))).await?;
+        let request = InitRequest {
+            nodes,
+            shards: args.shards,
+            sample_keys,
+            ..InitRequest::default()
+        };
+        init::init(
+            context,
+            request,
+            context.deadline.max(Duration::from_secs(60)),
+        )
+        .await?;
     }
     let mut cluster = ClusterFile::default();
     for node in nodes {
-        let status = node.wait_for(context, deadline, kvorum_protocol::v1::GetStatusReply::is_ready).await?;
+        let status = node
+            .wait_for(
+                context,
+                deadline,
+                kvorum_protocol::v1::GetStatusReply::is_ready,
+            )
+            .await?;
         node.entry.id = status.node.map_or(0, |node| node.id);
         cluster.cluster_id = status.cluster_id;
         cluster.nodes.push(node.entry.clone());
@@ -217,22 +268,46 @@ async fn bootstrap(context: &CliContext, args: &Args, nodes: &mut [NodeProcess])
 fn announce(context: &CliContext, cluster: &ClusterFile, path: &Path) -> Result<(), CliError> {
     let certificates = path.parent().and_then(certificates_in);
     let has_console = cfg!(feature = "console");
-    let scheme = if certificates.is_some() { "https" } else { "http" };
-    let mut table =
-        output::table(&["NODE", "PID", "GRPC", if has_console { "CONSOLE" } else { "HTTP" }, "LOG"]);
+    let scheme = if certificates.is_some() {
+        "https"
+    } else {
+        "http"
+    };
+    let mut table = output::table(&[
+        "NODE",
+        "PID",
+        "GRPC",
+        if has_console { "CONSOLE" } else { "HTTP" },
+        "LOG",
+    ]);
     for node in &cluster.nodes {
-        let http = if has_console { format!("{scheme}://{}/", node.http) } else { node.http.clone() };
-        table.add_row(cells![node.id, node.pid, node.grpc, http, node.log.display()]);
+        let http = if has_console {
+            format!("{scheme}://{}/", node.http)
+        } else {
+            node.http.clone()
+        };
+        table.add_row(cells![
+            node.id,
+            node.pid,
+            node.grpc,
+            http,
+            node.log.display()
+        ]);
     }
     let endpoints = cluster.nodes.iter().map(|node| &node.grpc).join(",");
     let mut variables = vec![format!("KVORUM_ENDPOINTS={endpoints}")];
     if let Some(dir) = certificates {
         let files = [("CA", "ca.crt"), ("CERT", "root.crt"), ("KEY", "root.key")];
-        variables.extend(files.map(|(name, file)| format!("KVORUM_TLS_{name}={}", dir.join(file).display())));
+        variables.extend(
+            files.map(|(name, file)| format!("KVORUM_TLS_{name}={}", dir.join(file).display())),
+        );
     }
     let etcd = cluster.nodes.iter().flat_map(|node| &node.etcd).join(",");
     variables.extend((!etcd.is_empty()).then(|| format!("ETCDCTL_ENDPOINTS={etcd}")));
-    let temporal = cluster.nodes.iter().find_map(|node| node.temporal.as_deref());
+    let temporal = cluster
+        .nodes
+        .iter()
+        .find_map(|node| node.temporal.as_deref());
     variables.extend(temporal.map(|address| format!("TEMPORAL_ADDRESS={address}")));
     let text = format!(
         "cluster {} is ready; its nodes are also listed in {}\n\n{table}\n\nIn another terminal, run:\n  \
@@ -241,7 +316,10 @@ fn announce(context: &CliContext, cluster: &ClusterFile, path: &Path) -> Result<
         path.display(),
         variables.join("\n  export ")
     );
-    context.print(text, json!({ "event": "ready", "cluster": cluster, "endpoints": endpoints }))
+    context.print(
+        text,
+        json!({ "event": "ready", "cluster": cluster, "endpoints": endpoints }),
+    )
 }
 
 #[cfg(test)]
@@ -263,7 +341,10 @@ mod tests {
             data: "d".into(),
             log: "l".into(),
         };
-        let file = ClusterFile { cluster_id: "c".to_owned(), nodes: vec![node] };
+        let file = ClusterFile {
+            cluster_id: "c".to_owned(),
+            nodes: vec![node],
+        };
         file.write(&path).expect("written");
         assert_eq!(ClusterFile::read(&path).expect("read"), Some(file));
         std::fs::write(&path, "{").expect("written");

@@ -15,8 +15,8 @@ use crate::output::{self, OutputFormat, cells, or_dash, print_line};
 use kvorum_protocol::v1::change_placement_request::What;
 use kvorum_protocol::v1::cluster_client::ClusterClient;
 use kvorum_protocol::v1::{
-    ChangePlacementRequest, GetPlacementReply, GetPlacementRequest, NodeState, PlacedNode, PlacementSettings,
-    PlacementStep, SetNodeState,
+    ChangePlacementRequest, GetPlacementReply, GetPlacementRequest, NodeState, PlacedNode,
+    PlacementSettings, PlacementStep, SetNodeState,
 };
 use kvorum_routing::AuthenticatedChannel;
 use kvorum_types::{Error, ErrorKind, Result, Timestamp};
@@ -105,7 +105,9 @@ pub async fn events(context: &CliContext) -> Result<Exit, CliError> {
         let time = SystemTime::UNIX_EPOCH + Duration::from_millis(Timestamp(event.ts).unix_ms());
         let time = humantime::format_rfc3339_seconds(time).to_string();
         match context.output {
-            OutputFormat::Text => _ = table.add_row(cells![time, step.shard, step.action, step.reason]),
+            OutputFormat::Text => {
+                _ = table.add_row(cells![time, step.shard, step.action, step.reason])
+            }
             OutputFormat::Json => print_line(step_json(&step).with("time", time))?,
         }
     }
@@ -125,7 +127,13 @@ pub async fn drain(context: &CliContext, args: LeaveArgs) -> Result<Exit, CliErr
         return Ok(Exit::Success);
     }
     // A node that doesn't reply may still lead shards, so it doesn't count as drained.
-    let left = |node: &PlacedNode| if node.down_ms.is_some() { node.leaders.max(1) } else { node.leaders };
+    let left = |node: &PlacedNode| {
+        if node.down_ms.is_some() {
+            node.leaders.max(1)
+        } else {
+            node.leaders
+        }
+    };
     wait(context, node, NodeState::Draining, left).await?;
     if let Some(obstacle) = stop_obstacle(context, node).await? {
         return refuse_stop(context, node, &obstacle, "The node stays drained");
@@ -149,12 +157,25 @@ async fn stop_obstacle(context: &CliContext, id: u64) -> Result<Option<String>> 
 }
 
 pub(crate) fn find_node(placement: &GetPlacementReply, id: u64) -> Option<&PlacedNode> {
-    placement.nodes.iter().find(|placed| placed.node.as_ref().is_some_and(|node| node.id == id))
+    placement
+        .nodes
+        .iter()
+        .find(|placed| placed.node.as_ref().is_some_and(|node| node.id == id))
 }
 
-fn refuse_stop(context: &CliContext, node: u64, obstacle: &str, effect: &str) -> Result<Exit, CliError> {
-    let text = format!("don't stop node {node} now: {obstacle}. {effect}; repeat the command later");
-    context.answer(false, text, json!({ "node": node, "state": "needed", "stop_obstacle": obstacle }))
+fn refuse_stop(
+    context: &CliContext,
+    node: u64,
+    obstacle: &str,
+    effect: &str,
+) -> Result<Exit, CliError> {
+    let text =
+        format!("don't stop node {node} now: {obstacle}. {effect}; repeat the command later");
+    context.answer(
+        false,
+        text,
+        json!({ "node": node, "state": "needed", "stop_obstacle": obstacle }),
+    )
 }
 
 pub async fn decommission(context: &CliContext, args: LeaveArgs) -> Result<Exit, CliError> {
@@ -163,7 +184,10 @@ pub async fn decommission(context: &CliContext, args: LeaveArgs) -> Result<Exit,
     if args.node.dry_run || args.no_wait {
         return Ok(Exit::Success);
     }
-    wait(context, node, NodeState::Decommissioning, |node| node.replicas.max(1)).await?;
+    wait(context, node, NodeState::Decommissioning, |node| {
+        node.replicas.max(1)
+    })
+    .await?;
     let done = format!(
         "node {node} was removed from the cluster: its /readyz shows whether its data can be deleted"
     );
@@ -173,7 +197,9 @@ pub async fn decommission(context: &CliContext, args: LeaveArgs) -> Result<Exit,
 pub async fn settings(context: &CliContext, args: SettingsArgs) -> Result<Exit, CliError> {
     let wanted = PlacementSettings {
         replicas: args.replicas,
-        grace_ms: args.grace.map(|grace| u64::try_from(grace.as_millis()).unwrap_or(u64::MAX)),
+        grace_ms: args
+            .grace
+            .map(|grace| u64::try_from(grace.as_millis()).unwrap_or(u64::MAX)),
         max_moves: args.max_moves,
         max_shard_bytes: args.max_shard_size.map(|mib| mib.saturating_mul(1 << 20)),
     };
@@ -185,8 +211,15 @@ pub async fn settings(context: &CliContext, args: SettingsArgs) -> Result<Exit, 
     print_steps(context, &next, args.dry_run)
 }
 
-pub async fn set_state(context: &CliContext, args: &NodeArgs, state: NodeState) -> Result<Exit, CliError> {
-    let wanted = SetNodeState { node: args.node, state: state.into() };
+pub async fn set_state(
+    context: &CliContext,
+    args: &NodeArgs,
+    state: NodeState,
+) -> Result<Exit, CliError> {
+    let wanted = SetNodeState {
+        node: args.node,
+        state: state.into(),
+    };
     let next = change(context, What::NodeState(wanted), args.dry_run).await?;
     print_steps(context, &next, args.dry_run)
 }
@@ -209,10 +242,13 @@ async fn wait(
     loop {
         match get_once(context).await {
             Ok(placement) => {
-                let Some(node) = find_node(&placement, id) else { break };
+                let Some(node) = find_node(&placement, id) else {
+                    break;
+                };
                 if node.state() != state {
                     let now = state_name(node);
-                    let message = format!("node {id} is {now} now: another command has changed its state");
+                    let message =
+                        format!("node {id} is {now} now: another command has changed its state");
                     return Err(Error::new(ErrorKind::Conflict, message));
                 }
                 let count = left(node);
@@ -269,22 +305,40 @@ async fn reach_driver(
 }
 
 /// Sends a change to the placement driver. Returns its next steps.
-pub(crate) async fn change(context: &CliContext, what: What, dry_run: bool) -> Result<Vec<PlacementStep>> {
+pub(crate) async fn change(
+    context: &CliContext,
+    what: What,
+    dry_run: bool,
+) -> Result<Vec<PlacementStep>> {
     // A change such as a split must not be sent twice, so use a read to wait for the end of an election.
     let (mut node, _) = reach_driver(context, context.deadline).await?;
-    let reply = node.change_placement(ChangePlacementRequest { what: Some(what), dry_run }).await;
+    let reply = node
+        .change_placement(ChangePlacementRequest {
+            what: Some(what),
+            dry_run,
+        })
+        .await;
     Ok(admin::message(reply)?.next)
 }
 
-pub fn print_steps(context: &CliContext, next: &[PlacementStep], dry_run: bool) -> Result<Exit, CliError> {
+pub fn print_steps(
+    context: &CliContext,
+    next: &[PlacementStep],
+    dry_run: bool,
+) -> Result<Exit, CliError> {
     let title = match (dry_run, next.is_empty()) {
         (true, true) => "nothing would change",
         (true, false) => "the next steps would be:",
         (false, true) => "accepted: nothing is moved now",
         (false, false) => "the next steps are:",
     };
-    let text = next.iter().fold(title.to_owned(), |text, step| format!("{text}\n{}", step_text(step)));
-    context.finish(text, json!({ "dry_run": dry_run, "next": next.iter().map(step_json).collect::<Value>() }))
+    let text = next.iter().fold(title.to_owned(), |text, step| {
+        format!("{text}\n{}", step_text(step))
+    });
+    context.finish(
+        text,
+        json!({ "dry_run": dry_run, "next": next.iter().map(step_json).collect::<Value>() }),
+    )
 }
 
 pub(crate) fn step_text(step: &PlacementStep) -> String {
@@ -320,19 +374,28 @@ fn nodes_text(placement: &GetPlacementReply) -> String {
             output::mebibytes(placed.store_bytes),
             or_dash(placed.capacity_bytes.map(output::mebibytes)),
             or_dash(placed.down_ms.map(|ms| output::duration(ms - ms % 1000))),
-            if placed.stop_obstacle.is_empty() { "yes" } else { "no" }
+            if placed.stop_obstacle.is_empty() {
+                "yes"
+            } else {
+                "no"
+            }
         ]);
     }
     let mut text = format!("{table}{}", upgrade_text(placement));
     if !placement.moving.is_empty() {
-        text +=
-            &format!("\n\nmoving now: replicas or leaders of shards {}", placement.moving.iter().join(", "));
+        text += &format!(
+            "\n\nmoving now: replicas or leaders of shards {}",
+            placement.moving.iter().join(", ")
+        );
     }
     if !placement.copies.is_empty() {
         text += &format!("\n\ncopies:{}", copies::lines(&placement.copies));
     }
     if !placement.next.is_empty() {
-        text += &format!("\n\nnext steps:\n{}", placement.next.iter().map(step_text).join("\n"));
+        text += &format!(
+            "\n\nnext steps:\n{}",
+            placement.next.iter().map(step_text).join("\n")
+        );
     }
     text
 }
@@ -345,8 +408,13 @@ fn upgrade_text(placement: &GetPlacementReply) -> String {
     let Some(newest) = versions.max().flatten().filter(|newest| *newest > current) else {
         return String::new();
     };
-    let behind = placement.nodes.iter().filter(|placed| placed.max_cluster_version != Some(newest));
-    let behind = behind.filter_map(|placed| Some(placed.node.as_ref()?.id)).join(", ");
+    let behind = placement
+        .nodes
+        .iter()
+        .filter(|placed| placed.max_cluster_version != Some(newest));
+    let behind = behind
+        .filter_map(|placed| Some(placed.node.as_ref()?.id))
+        .join(", ");
     let condition = if behind.is_empty() {
         "in a moment".to_owned()
     } else {
@@ -379,5 +447,8 @@ fn print_settings(context: &CliContext, settings: &PlacementSettings) -> Result<
         settings.max_moves(),
         settings.max_shard_bytes() >> 20
     );
-    context.finish(text, fields!(settings => replicas, grace_ms, max_moves, max_shard_bytes))
+    context.finish(
+        text,
+        fields!(settings => replicas, grace_ms, max_moves, max_shard_bytes),
+    )
 }

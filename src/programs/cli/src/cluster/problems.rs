@@ -18,10 +18,18 @@ pub fn own(problem: Problem) -> ReportedProblem {
 
 /// Returns each problem of the nodes once, with the warnings last.
 pub fn of_nodes(nodes: &[Node], statuses: &[Result<GetStatusReply>]) -> Vec<ReportedProblem> {
-    let down = nodes.iter().zip(statuses).filter_map(|(node, status)| status.is_err().then_some(node.id));
+    let down = nodes
+        .iter()
+        .zip(statuses)
+        .filter_map(|(node, status)| status.is_err().then_some(node.id));
     let mut found: Vec<_> = down.map(|id| own(node_down(NodeId(id)))).collect();
     for (node, status) in nodes.iter().zip(statuses) {
-        if let Err(Error { kind: ErrorKind::Conflict, message, .. }) = status {
+        if let Err(Error {
+            kind: ErrorKind::Conflict,
+            message,
+            ..
+        }) = status
+        {
             let fix = format!("run `kvorum --endpoints {} doctor`", node.grpc_addr);
             found.push(own(Problem::new(ProblemKind::ForeignCluster, message, fix)));
         }
@@ -37,13 +45,21 @@ pub fn of_nodes(nodes: &[Node], statuses: &[Result<GetStatusReply>]) -> Vec<Repo
 }
 
 fn headline((problem, reporters): &ReportedProblem) -> String {
-    let ids: Vec<String> = reporters.iter().filter(|id| **id != 0).map(u64::to_string).collect();
+    let ids: Vec<String> = reporters
+        .iter()
+        .filter(|id| **id != 0)
+        .map(u64::to_string)
+        .collect();
     let source = match &ids[..] {
         [] => String::new(),
         [id] => format!(", reported by node {id}"),
         _ => format!(", reported by nodes {}", ids.join(", ")),
     };
-    let level = if problem.is_warning { "warning" } else { "error" };
+    let level = if problem.is_warning {
+        "warning"
+    } else {
+        "error"
+    };
     format!("{level} ({}{source}): {}", problem.kind, problem.message)
 }
 
@@ -52,12 +68,20 @@ pub fn summary(problems: &[ReportedProblem]) -> String {
     if problems.is_empty() {
         return String::new();
     }
-    format!("\n\n{}\n`kvorum doctor` shows what to do", problems.iter().map(headline).join("\n"))
+    format!(
+        "\n\n{}\n`kvorum doctor` shows what to do",
+        problems.iter().map(headline).join("\n")
+    )
 }
 
 /// Describes a problem with its fix and its runbook.
 pub fn details(reported: &ReportedProblem) -> String {
-    let runbook =
-        ProblemKind::from_name(&reported.0.kind).map(|kind| format!("\n  runbook: {}", kind.runbook_url()));
-    format!("{}\n  fix: {}{}", headline(reported), reported.0.fix, runbook.unwrap_or_default())
+    let runbook = ProblemKind::from_name(&reported.0.kind)
+        .map(|kind| format!("\n  runbook: {}", kind.runbook_url()));
+    format!(
+        "{}\n  fix: {}{}",
+        headline(reported),
+        reported.0.fix,
+        runbook.unwrap_or_default()
+    )
 }

@@ -27,7 +27,11 @@ pub struct Args {
 pub async fn run(context: &CliContext, args: Args) -> Result<Exit, CliError> {
     let client = context.client().await?;
     if let Some(owner) = args.release {
-        let existed = client.connection().protection(owner.clone()).release(Timestamp::MAX).await?;
+        let existed = client
+            .connection()
+            .protection(owner.clone())
+            .release(Timestamp::MAX)
+            .await?;
         return context.finish_drop(&format!("protection {owner}"), existed);
     }
     let time = |ts| output::time(Timestamp(ts).unix_ms());

@@ -48,7 +48,9 @@ pub struct Args {
 }
 
 pub fn run(context: &CliContext, args: &Args) -> Result<Exit, CliError> {
-    args.into.as_deref().map_or(Ok(()), SurvivingData::check_target)?;
+    args.into
+        .as_deref()
+        .map_or(Ok(()), SurvivingData::check_target)?;
     let data = read(context, &args.data)?;
     let shown = output::try_print_line(context.format(plan_text(&data), plan_json(&data)));
     let Some(target) = args.into.as_ref().filter(|_| !args.dry_run) else {
@@ -59,10 +61,12 @@ pub fn run(context: &CliContext, args: &Args) -> Result<Exit, CliError> {
     if !args.allow_missing {
         check_complete(&data)?;
     }
-    let refusal =
-        "a recovery can lose writes. Nothing was done. To recover without a confirmation, add --yes";
+    let refusal = "a recovery can lose writes. Nothing was done. To recover without a confirmation, add --yes";
     if !args.yes
-        && !confirm::ask("Are the other nodes gone for good, and do you accept these losses?", refusal)?
+        && !confirm::ask(
+            "Are the other nodes gone for good, and do you accept these losses?",
+            refusal,
+        )?
     {
         return Ok(Exit::Negative);
     }
@@ -82,7 +86,10 @@ pub fn read(context: &CliContext, directories: &[PathBuf]) -> Result<SurvivingDa
     let spinner = progress::spinner("reading the Raft logs and all rows".to_owned());
     spinner.enable_steady_tick(Duration::from_millis(100));
     let data = SurvivingData::read(directories)?;
-    match context.cluster_id.filter(|expected| *expected != data.cluster) {
+    match context
+        .cluster_id
+        .filter(|expected| *expected != data.cluster)
+    {
         Some(expected) => Err(Error::denied(format!(
             "the data belongs to cluster {}, but --cluster-id is {expected}. Nothing was done",
             data.cluster
@@ -99,9 +106,13 @@ pub fn check_complete(data: &SurvivingData) -> Result<(), Error> {
             unreadable(range)
         )));
     }
-    let mut missing =
-        data.ranges.iter().filter(|(_, source)| source.as_ref().is_none_or(|source| source.has_diverged));
-    let Some((first, _)) = missing.next() else { return Ok(()) };
+    let mut missing = data
+        .ranges
+        .iter()
+        .filter(|(_, source)| source.as_ref().is_none_or(|source| source.has_diverged));
+    let Some((first, _)) = missing.next() else {
+        return Ok(());
+    };
     let [start, end] = bounds(first);
     Err(Error::invalid(format!(
         "{} of {} key ranges have no intact replica in these directories; the first is from {start} to {end}. Nothing \
@@ -119,7 +130,10 @@ fn unreadable(range: &KeyRange) -> String {
 /// Says what may be missing because of damaged files.
 pub fn warnings(data: &SurvivingData) -> Vec<String> {
     let sources = data.ranges.iter().filter_map(|(_, source)| source.as_ref());
-    let intact_ts = sources.map(|source| source.last_write_ts).min().unwrap_or_default();
+    let intact_ts = sources
+        .map(|source| source.last_write_ts)
+        .min()
+        .unwrap_or_default();
     let directories = data.damaged_directories().map(|(path, damage)| {
         format!(
             "{}: {damage}. Writes after {} may be missing",
@@ -127,26 +141,48 @@ pub fn warnings(data: &SurvivingData) -> Vec<String> {
             output::time(intact_ts.unix_ms())
         )
     });
-    directories.chain(data.unreadable.iter().map(unreadable)).collect()
+    directories
+        .chain(data.unreadable.iter().map(unreadable))
+        .collect()
 }
 
 fn bounds(range: &KeyRange) -> [String; 2] {
     [
         output::shard_bound(&range.start),
-        range.end.as_deref().map_or_else(|| "(end)".to_owned(), output::shard_bound),
+        range
+            .end
+            .as_deref()
+            .map_or_else(|| "(end)".to_owned(), output::shard_bound),
     ]
 }
 
 fn plan_text(data: &SurvivingData) -> String {
-    let mut table =
-        output::table(&["START", "END", "SHARD", "FROM NODE", "REPLICAS", "LAST WRITE", "MAY BE LOST"]);
+    let mut table = output::table(&[
+        "START",
+        "END",
+        "SHARD",
+        "FROM NODE",
+        "REPLICAS",
+        "LAST WRITE",
+        "MAY BE LOST",
+    ]);
     for (range, source) in &data.ranges {
         let lost = || ["-", "-", "0", "-", "all keys"].map(str::to_owned);
-        table.add_row(bounds(range).into_iter().chain(source.as_ref().map_or_else(lost, source_cells)));
+        table.add_row(
+            bounds(range)
+                .into_iter()
+                .chain(source.as_ref().map_or_else(lost, source_cells)),
+        );
     }
-    let SurvivingData { cluster, committed_txns, rolled_back_txns, .. } = data;
-    let warnings =
-        warnings(data).iter().fold(String::new(), |text, warning| text + "warning: " + warning + "\n");
+    let SurvivingData {
+        cluster,
+        committed_txns,
+        rolled_back_txns,
+        ..
+    } = data;
+    let warnings = warnings(data).iter().fold(String::new(), |text, warning| {
+        text + "warning: " + warning + "\n"
+    });
     format!(
         "cluster {cluster}\n\n{table}\n\n{warnings}Open transactions: {committed_txns} to complete, {rolled_back_txns} to roll back.\n{CONSEQUENCES}"
     )
@@ -157,9 +193,19 @@ fn source_cells(source: &RangeSource) -> [String; 5] {
         Timestamp::ZERO => "none".to_owned(),
         ts => output::time(ts.unix_ms()),
     };
-    let loss = if source.has_diverged { "any key: the replica is damaged" } else { "later writes" };
+    let loss = if source.has_diverged {
+        "any key: the replica is damaged"
+    } else {
+        "later writes"
+    };
     let replicas = format!("{} of {}", source.surviving_replicas, source.replicas);
-    [source.shard.to_string(), source.node.to_string(), replicas, last_write, loss.to_owned()]
+    [
+        source.shard.to_string(),
+        source.node.to_string(),
+        replicas,
+        last_write,
+        loss.to_owned(),
+    ]
 }
 
 fn plan_json(data: &SurvivingData) -> Value {

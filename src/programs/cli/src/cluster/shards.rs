@@ -108,14 +108,27 @@ pub async fn list(context: &CliContext) -> Result<Exit, CliError> {
     let placement = get(context).await?;
     let is_changing = |shard: &PlacedShard| placement.moving.contains(&shard.id);
     if context.output == OutputFormat::Json {
-        placement.shards.iter().try_for_each(|shard| print_line(shard_json(shard, &placement)))?;
+        placement
+            .shards
+            .iter()
+            .try_for_each(|shard| print_line(shard_json(shard, &placement)))?;
         return Ok(Exit::Success);
     }
-    let mut table =
-        output::table(&["SHARD", "FROM", "TO", "LEADER", "REPLICAS", "SIZE", "REQUESTS/S", "STATE"]);
+    let mut table = output::table(&[
+        "SHARD",
+        "FROM",
+        "TO",
+        "LEADER",
+        "REPLICAS",
+        "SIZE",
+        "REQUESTS/S",
+        "STATE",
+    ]);
     for shard in &placement.shards {
         let voters = shard.voters.iter().map(u64::to_string);
-        let replicas = voters.chain(shard.learners.iter().map(|node| format!("+{node}"))).join(",");
+        let replicas = voters
+            .chain(shard.learners.iter().map(|node| format!("+{node}")))
+            .join(",");
         let running = copies::of_shard(&placement, shard.id);
         let state = match shard {
             _ if !running.is_empty() => running.iter().copied().map(copies::text).join("; "),
@@ -126,10 +139,13 @@ pub async fn list(context: &CliContext) -> Result<Exit, CliError> {
             }
             _ => "ok".to_owned(),
         };
-        let [from, to, leader] = output::shard_cells(&shard.start, shard.end.as_deref(), shard.leader);
+        let [from, to, leader] =
+            output::shard_cells(&shard.start, shard.end.as_deref(), shard.leader);
         let size = output::mebibytes(shard.size_bytes);
         let rate = or_dash(shard.requests_per_s);
-        table.add_row(cells![shard.id, from, to, leader, replicas, size, rate, state]);
+        table.add_row(cells![
+            shard.id, from, to, leader, replicas, size, rate, state
+        ]);
     }
     print_line(table)?;
     Ok(Exit::Success)
@@ -137,8 +153,10 @@ pub async fn list(context: &CliContext) -> Result<Exit, CliError> {
 
 fn shard_json(shard: &PlacedShard, placement: &GetPlacementReply) -> Value {
     let is_changing = placement.moving.contains(&shard.id);
-    let running: Vec<Value> =
-        copies::of_shard(placement, shard.id).into_iter().map(copies::to_json).collect();
+    let running: Vec<Value> = copies::of_shard(placement, shard.id)
+        .into_iter()
+        .map(copies::to_json)
+        .collect();
     json!({
         "id": shard.id, "start_hex": hex::encode(&shard.start), "end_hex": shard.end.as_deref().map(hex::encode),
         "leader": (shard.leader != 0).then_some(shard.leader), "replicas": shard.voters, "learners": shard.learners,
@@ -148,36 +166,65 @@ fn shard_json(shard: &PlacedShard, placement: &GetPlacementReply) -> Value {
 }
 
 pub async fn move_replica(context: &CliContext, args: MoveArgs) -> Result<Exit, CliError> {
-    let MoveArgs { shard, from, to, options } = args;
-    let has_moved =
-        |_: &PlacedShard, now: &[PlacedShard]| now[0].voters.contains(&to) && !now[0].voters.contains(&from);
-    change_shard(context, shard, What::MoveReplica(MoveReplica { shard, from, to }), &options, has_moved)
-        .await
+    let MoveArgs {
+        shard,
+        from,
+        to,
+        options,
+    } = args;
+    let has_moved = |_: &PlacedShard, now: &[PlacedShard]| {
+        now[0].voters.contains(&to) && !now[0].voters.contains(&from)
+    };
+    change_shard(
+        context,
+        shard,
+        What::MoveReplica(MoveReplica { shard, from, to }),
+        &options,
+        has_moved,
+    )
+    .await
 }
 
 pub async fn split(context: &CliContext, args: SplitArgs) -> Result<Exit, CliError> {
-    let at = args.key.map(|key| input::key(&key, context.hex)).transpose()?;
+    let at = args
+        .key
+        .map(|key| input::key(&key, context.hex))
+        .transpose()?;
     let is_split = |before: &PlacedShard, now: &[PlacedShard]| match now {
-        [old, new, ..] => ends_before(old, before) && old.end.as_ref() == Some(&new.start) && new.leader != 0,
+        [old, new, ..] => {
+            ends_before(old, before) && old.end.as_ref() == Some(&new.start) && new.leader != 0
+        }
         _ => false,
     };
-    let what = What::SplitShard(SplitShard { shard: args.shard, at });
+    let what = What::SplitShard(SplitShard {
+        shard: args.shard,
+        at,
+    });
     change_shard(context, args.shard, what, &args.options, is_split).await
 }
 
 pub async fn merge(context: &CliContext, args: MergeArgs) -> Result<Exit, CliError> {
     let what = What::MergeShard(MergeShard { shard: args.shard });
-    change_shard(context, args.shard, what, &args.options, |before, now| ends_before(before, &now[0])).await
+    change_shard(context, args.shard, what, &args.options, |before, now| {
+        ends_before(before, &now[0])
+    })
+    .await
 }
 
 /// Returns whether the range of `a` ends at a lower key than the range of `b`.
 fn ends_before(a: &PlacedShard, b: &PlacedShard) -> bool {
-    a.end.as_ref().is_some_and(|a| b.end.as_ref().is_none_or(|b| a < b))
+    a.end
+        .as_ref()
+        .is_some_and(|a| b.end.as_ref().is_none_or(|b| a < b))
 }
 
 /// Returns the shard `id`, followed by all shards with higher keys.
 fn shards_from(placement: &GetPlacementReply, id: u64) -> Option<&[PlacedShard]> {
-    placement.shards.iter().position(|shard| shard.id == id).map(|at| &placement.shards[at..])
+    placement
+        .shards
+        .iter()
+        .position(|shard| shard.id == id)
+        .map(|at| &placement.shards[at..])
 }
 
 /// Starts a change of the shard `id`, and waits until it is complete. `is_complete` receives the shard before the
@@ -192,10 +239,14 @@ async fn change_shard(
     let before = get(context).await?;
     let next = change(context, what, options.dry_run).await?;
     let waits = !options.dry_run && !options.no_wait;
-    let (Some([before, ..]), Some(step), true) = (shards_from(&before, id), next.first(), waits) else {
+    let (Some([before, ..]), Some(step), true) = (shards_from(&before, id), next.first(), waits)
+    else {
         return print_steps(context, &next, options.dry_run);
     };
-    wait(context, step, |now| shards_from(now, id).is_some_and(|now| is_complete(before, now))).await?;
+    wait(context, step, |now| {
+        shards_from(now, id).is_some_and(|now| is_complete(before, now))
+    })
+    .await?;
     let text = format!("done: shard {}: {}", step.shard, step.action);
     context.finish(text, json!({ "done": [step_json(step)] }))
 }
@@ -220,7 +271,10 @@ async fn wait(
     while last_seen.elapsed() < STUCK_TIMEOUT {
         // After an error, try again, because the leader of the system shard may be changing.
         if let Ok(placement) = get(context).await {
-            spinner.set_message(format!("{what}{}", copies::lines(copies::of_shard(&placement, step.shard))));
+            spinner.set_message(format!(
+                "{what}{}",
+                copies::lines(copies::of_shard(&placement, step.shard))
+            ));
             let is_moving = placement.moving.contains(&step.shard);
             was_complete |= is_complete(&placement);
             if was_complete && !is_moving {
@@ -252,7 +306,11 @@ async fn wait(
 }
 
 fn failure(what: &str, shard: &PlacedShard) -> Error {
-    let why = if shard.last_error.is_empty() { "the change was interrupted" } else { &shard.last_error };
+    let why = if shard.last_error.is_empty() {
+        "the change was interrupted"
+    } else {
+        &shard.last_error
+    };
     Error::unavailable(format!(
         "{what}: not completed ({why}). No data is lost. Check `kvorum cluster shards`, and repeat the command if \
          necessary"
@@ -281,9 +339,13 @@ pub async fn rebalance(context: &CliContext, args: RebalanceArgs) -> Result<Exit
         match poll.await {
             Ok((placement, more)) => {
                 check_steps(&placement, &steps)?;
-                let is_busy =
-                    !placement.moving.is_empty() || placement.shards.iter().any(|shard| shard.paused);
-                idle_polls = if more.is_empty() && !is_busy { idle_polls + 1 } else { 0 };
+                let is_busy = !placement.moving.is_empty()
+                    || placement.shards.iter().any(|shard| shard.paused);
+                idle_polls = if more.is_empty() && !is_busy {
+                    idle_polls + 1
+                } else {
+                    0
+                };
                 if idle_polls == IDLE_POLLS {
                     break placement;
                 }

@@ -57,7 +57,9 @@ impl NodeProcess {
     /// directory with the certificates, if the node uses TLS.
     pub fn new(entry: NodeEntry, join: &[String], certificates: Option<&Path>) -> Result<Self> {
         let program = std::env::current_exe().map_err(|error| {
-            Error::unavailable(format!("can't find the path of the running program: {error}"))
+            Error::unavailable(format!(
+                "can't find the path of the running program: {error}"
+            ))
         })?;
         let options = NodeOptions {
             data: entry.data.clone(),
@@ -72,18 +74,34 @@ impl NodeProcess {
         // Start the node in its own process group. Ctrl-C in a terminal then signals only the supervisor,
         // which stops the nodes.
         command.args(options.args()).process_group(0);
-        for name in ["ADVERTISE", "ZONE", "CONFIG", "OUTPUT", "ETCD", "TEMPORAL", "PROBES", "AUDIT_LOG"] {
+        for name in [
+            "ADVERTISE",
+            "ZONE",
+            "CONFIG",
+            "OUTPUT",
+            "ETCD",
+            "TEMPORAL",
+            "PROBES",
+            "AUDIT_LOG",
+        ] {
             command.env_remove(format!("KVORUM_{name}"));
         }
-        for (name, file) in
-            [("KVORUM_TLS_CA", "ca.crt"), ("KVORUM_TLS_CERT", "node.crt"), ("KVORUM_TLS_KEY", "node.key")]
-        {
+        for (name, file) in [
+            ("KVORUM_TLS_CA", "ca.crt"),
+            ("KVORUM_TLS_CERT", "node.crt"),
+            ("KVORUM_TLS_KEY", "node.key"),
+        ] {
             match certificates {
                 Some(directory) => command.env(name, directory.join(file)),
                 None => command.env_remove(name),
             };
         }
-        Ok(Self { entry, command, process: None, since: Instant::now() })
+        Ok(Self {
+            entry,
+            command,
+            process: None,
+            since: Instant::now(),
+        })
     }
 
     pub fn spawn(&mut self) -> Result<()> {
@@ -125,7 +143,9 @@ impl NodeProcess {
 
     /// Waits until the process has exited, and returns its status. Resets `backoff` after a long run.
     async fn exited(&mut self, backoff: &mut Backoff) -> String {
-        let Some(process) = &mut self.process else { return pending().await };
+        let Some(process) = &mut self.process else {
+            return pending().await;
+        };
         let status = process.wait().await;
         if self.since.elapsed() >= RESET_BACKOFF_AFTER {
             backoff.reset();
@@ -160,13 +180,18 @@ impl NodeProcess {
             }
         };
         let lines = log_tail(log, TAIL_LINES);
-        let message = format!("the node at {grpc} {problem}; last lines of {}:\n{lines}", log.display());
+        let message = format!(
+            "the node at {grpc} {problem}; last lines of {}:\n{lines}",
+            log.display()
+        );
         Err(Error::unavailable(message))
     }
 
     /// Stops the node with SIGTERM, and kills it if it has not exited after [`STOP_TIMEOUT`].
     pub async fn stop(&mut self) {
-        let Some(process) = &mut self.process else { return };
+        let Some(process) = &mut self.process else {
+            return;
+        };
         // An error means that the process has already exited.
         let _ = process.signal(Signal::TERM);
         let stopped = process.wait_or_kill(STOP_TIMEOUT).await;
@@ -184,11 +209,20 @@ mod tests {
 
     #[test]
     fn nodes_do_not_inherit_ports_or_files() {
-        let entry = r#"{"id": 0, "pid": 0, "grpc": "a:1", "http": "a:2", "data": "data", "log": "log"}"#;
+        let entry =
+            r#"{"id": 0, "pid": 0, "grpc": "a:1", "http": "a:2", "data": "data", "log": "log"}"#;
         let node = NodeProcess::new(serde_json::from_str(entry).unwrap(), &[], None).unwrap();
-        for removed in ["KVORUM_ETCD", "KVORUM_TEMPORAL", "KVORUM_PROBES", "KVORUM_AUDIT_LOG"] {
+        for removed in [
+            "KVORUM_ETCD",
+            "KVORUM_TEMPORAL",
+            "KVORUM_PROBES",
+            "KVORUM_AUDIT_LOG",
+        ] {
             let mut variables = node.command.get_envs();
-            assert!(variables.any(|(name, value)| name == removed && value.is_none()), "{removed}");
+            assert!(
+                variables.any(|(name, value)| name == removed && value.is_none()),
+                "{removed}"
+            );
         }
     }
 }

@@ -35,6 +35,13 @@ pub struct Args {
 pub async fn run(context: &CliContext, args: Args) -> Result<Exit, CliError> {
     let key = input::key(&args.key, context.hex)?;
     let expiry = args.ttl.map_or(Expiry::Never, Expiry::from);
-    let added = context.client().await?.add_with_expiry(key, args.delta, expiry).await?;
-    context.finish(added.value, json!({ "value": added.value, "commit_ts": added.commit_ts.0 }))
+    let added = context
+        .client()
+        .await?
+        .add_with_expiry(key, args.delta, expiry)
+        .await?;
+    context.finish(
+        added.value,
+        json!({ "value": added.value, "commit_ts": added.commit_ts.0 }),
+    )
 }

@@ -27,7 +27,11 @@ pub struct Args {
     /// The key.
     key: OsString,
     /// The new value; `-` reads standard input, `@FILE` reads a file, `@@TEXT` is the literal `@TEXT`.
-    #[arg(required_unless_present = "delete", conflicts_with = "delete", allow_hyphen_values = true)]
+    #[arg(
+        required_unless_present = "delete",
+        conflicts_with = "delete",
+        allow_hyphen_values = true
+    )]
     new: Option<OsString>,
     /// Delete the key instead of writing a value.
     #[arg(long)]
@@ -63,9 +67,17 @@ struct ExpectArgs {
 impl ExpectArgs {
     fn expect(&self, hex: bool) -> Result<Expect> {
         Ok(match self {
-            Self { value: Some(value), .. } => Expect::Value(input::value(value, hex)?),
-            Self { version: Some(version), .. } => Expect::Version(*version),
-            Self { commit_ts: Some(at), .. } => Expect::CommitTs(*at),
+            Self {
+                value: Some(value), ..
+            } => Expect::Value(input::value(value, hex)?),
+            Self {
+                version: Some(version),
+                ..
+            } => Expect::Version(*version),
+            Self {
+                commit_ts: Some(at),
+                ..
+            } => Expect::CommitTs(*at),
             Self { absent: true, .. } => Expect::Absent,
             _ => Expect::Present,
         })
@@ -75,28 +87,52 @@ impl ExpectArgs {
 pub async fn run(context: &CliContext, args: Args) -> Result<Exit, CliError> {
     let key = input::key(&args.key, context.hex)?;
     let expect = args.expect.expect(context.hex)?;
-    let new = args.new.as_deref().map(|new| input::value(new, context.hex)).transpose()?;
+    let new = args
+        .new
+        .as_deref()
+        .map(|new| input::value(new, context.hex))
+        .transpose()?;
     let client = context.client().await?;
     let result = match (new, args.ttl) {
-        (Some(new), Some(ttl)) => client.compare_and_swap_with_expiry(key, expect, new, ttl).await?,
+        (Some(new), Some(ttl)) => {
+            client
+                .compare_and_swap_with_expiry(key, expect, new, ttl)
+                .await?
+        }
         (new, _) => client.compare_and_swap(key, expect, new).await?,
     };
     let (text, json) = describe(&result, context.hex);
-    context.answer(result.swapped(), text, json.with("swapped", result.swapped()))
+    context.answer(
+        result.swapped(),
+        text,
+        json.with("swapped", result.swapped()),
+    )
 }
 
 fn describe(result: &CasResult, hex: bool) -> (String, Value) {
     match result {
         CasResult::Written(written) => super::put::describe(written),
-        CasResult::Deleted { commit_ts } => {
-            (format!("ok: deleted, committed at {commit_ts}"), json!({ "commit_ts": commit_ts.0 }))
-        }
+        CasResult::Deleted { commit_ts } => (
+            format!("ok: deleted, committed at {commit_ts}"),
+            json!({ "commit_ts": commit_ts.0 }),
+        ),
         CasResult::Mismatch { commit_ts, current } => {
-            let state = current.as_ref().map_or("does not exist".to_owned(), |found| {
-                format!("has version {} and value {}", found.version, output::line_bytes(&found.value, hex))
-            });
-            let found = current.as_ref().map(|record| objects::record(record, false, hex));
-            (format!("not written: the key {state}"), json!({ "commit_ts": commit_ts.0, "current": found }))
+            let state = current
+                .as_ref()
+                .map_or("does not exist".to_owned(), |found| {
+                    format!(
+                        "has version {} and value {}",
+                        found.version,
+                        output::line_bytes(&found.value, hex)
+                    )
+                });
+            let found = current
+                .as_ref()
+                .map(|record| objects::record(record, false, hex));
+            (
+                format!("not written: the key {state}"),
+                json!({ "commit_ts": commit_ts.0, "current": found }),
+            )
         }
     }
 }

@@ -46,9 +46,17 @@ pub async fn run(context: &CliContext, args: Args) -> Result<Exit, CliError> {
     if let Some(key) = &args.key {
         let key = input::key(key, context.hex)?;
         let deleted = context.client().await?.delete(key).await?;
-        let result = if deleted.existed { "ok: deleted, committed" } else { "key not found" };
+        let result = if deleted.existed {
+            "ok: deleted, committed"
+        } else {
+            "key not found"
+        };
         let text = format!("{result} at {}", deleted.commit_ts);
-        return context.answer(deleted.existed, text, fields!(deleted => existed, commit_ts));
+        return context.answer(
+            deleted.existed,
+            text,
+            fields!(deleted => existed, commit_ts),
+        );
     }
     let range = input::prefix_range(&args.prefix.unwrap_or_default(), context.hex)?;
     if range.start.is_empty() && !args.all {
@@ -76,7 +84,10 @@ async fn delete_prefix(
     if let Some(total) = total.filter(|total| *total > 0 && !skip_confirmation) {
         let which = match range.start[..] {
             [] => format!("all {total} keys in the store"),
-            _ => format!("all {total} keys with the prefix {}", output::key(&range.start, context.hex)),
+            _ => format!(
+                "all {total} keys with the prefix {}",
+                output::key(&range.start, context.hex)
+            ),
         };
         if !confirm::deletion(&which)? {
             output::note("nothing was deleted");
@@ -84,8 +95,13 @@ async fn delete_prefix(
         }
     }
     let bar = progress::bar(total, progress::Unit::Keys);
-    let kvorum_client::Written { value: deleted, commit_ts, .. } =
-        client.delete_range(range, |deleted| bar.set_position(deleted)).await?;
+    let kvorum_client::Written {
+        value: deleted,
+        commit_ts,
+        ..
+    } = client
+        .delete_range(range, |deleted| bar.set_position(deleted))
+        .await?;
     bar.finish_and_clear();
     context.answer(
         deleted > 0,

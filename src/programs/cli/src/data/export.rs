@@ -66,8 +66,12 @@ pub async fn run(context: &CliContext, args: Args) -> Result<Exit, CliError> {
     let mut expiring_keys = 0_u64;
     while let Some(Row { key, record }) = rows.next().await.transpose()? {
         match args.format {
-            ExportFormat::Ndjson => writeln!(out, "{}", exported_row(&key, &record.value, context.hex))?,
-            ExportFormat::Lines => write_line(&mut out, &key, &record.value, context.hex, is_first)?,
+            ExportFormat::Ndjson => {
+                writeln!(out, "{}", exported_row(&key, &record.value, context.hex))?
+            }
+            ExportFormat::Lines => {
+                write_line(&mut out, &key, &record.value, context.hex, is_first)?
+            }
         }
         is_first = false;
         expiring_keys += u64::from(!record.is_permanent());
@@ -85,7 +89,9 @@ pub async fn run(context: &CliContext, args: Args) -> Result<Exit, CliError> {
 }
 
 pub fn exported_row(key: &[u8], value: &[u8], hex: bool) -> Value {
-    json!({}).with_bytes("key", key, hex).with_bytes("value", value, hex)
+    json!({})
+        .with_bytes("key", key, hex)
+        .with_bytes("value", value, hex)
 }
 
 /// Writes a value unchanged, even if `hex` is set. `is_first` is true for the first line of the file.

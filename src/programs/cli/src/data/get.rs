@@ -61,7 +61,11 @@ pub async fn run(context: &CliContext, args: Args) -> Result<Exit, CliError> {
         (_, Some(record)) if context.hex => print_line(hex::encode(&record.value))?,
         (_, Some(record)) => print_raw(&record.value)?,
     }
-    Ok(if got.record.is_some() { Exit::Success } else { Exit::Negative })
+    Ok(if got.record.is_some() {
+        Exit::Success
+    } else {
+        Exit::Negative
+    })
 }
 
 /// Prints how the read was served, on standard error.
@@ -70,7 +74,11 @@ fn explain(got: &ReadResult) {
         output::note(step);
     }
     if let Some(served) = &got.read_info {
-        let how = if served.asked_leader { ", after fetching the read index from the leader" } else { "" };
+        let how = if served.asked_leader {
+            ", after fetching the read index from the leader"
+        } else {
+            ""
+        };
         let age = match served.staleness_ms {
             0 => String::new(),
             age_ms => format!(", at most {age_ms} ms old"),
@@ -84,9 +92,13 @@ fn explain(got: &ReadResult) {
 
 fn explain_json(got: &ReadResult) -> Value {
     let object = fields!(got => route);
-    let Some(served) = &got.read_info else { return object };
+    let Some(served) = &got.read_info else {
+        return object;
+    };
     let names = json!({ "role": served.role.name(), "level": served.level.name() });
-    object.and(names).and(fields!(served => node, at_ts, staleness_ms, asked_leader))
+    object
+        .and(names)
+        .and(fields!(served => node, at_ts, staleness_ms, asked_leader))
 }
 
 fn print_raw(value: &[u8]) -> std::io::Result<()> {

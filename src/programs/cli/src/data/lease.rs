@@ -63,11 +63,14 @@ pub async fn run(context: &CliContext, command: Command) -> Result<Exit, CliErro
         }
         Command::KeepAlive { id, once } => match client.connection().keep_lease_alive(id).await? {
             None => return Ok(not_found(id)),
-            Some(lease) if once => {
-                (format!("lease {id} expires in {}", duration(lease.ttl_ms)), as_json(&lease))
-            }
+            Some(lease) if once => (
+                format!("lease {id} expires in {}", duration(lease.ttl_ms)),
+                as_json(&lease),
+            ),
             Some(_) => match client.connection().hold_lease(id).await {
-                error if error.kind == kvorum_types::ErrorKind::Invalid => return Ok(not_found(id)),
+                error if error.kind == kvorum_types::ErrorKind::Invalid => {
+                    return Ok(not_found(id));
+                }
                 error => return Err(error.into()),
             },
         },
@@ -77,11 +80,17 @@ pub async fn run(context: &CliContext, command: Command) -> Result<Exit, CliErro
         },
         Command::List => {
             let leases = client.connection().leases().await?;
-            (table(&leases), json!({ "leases": leases.iter().map(as_json).collect::<Vec<_>>() }))
+            (
+                table(&leases),
+                json!({ "leases": leases.iter().map(as_json).collect::<Vec<_>>() }),
+            )
         }
         Command::Revoke { id } => match client.connection().revoke_lease(id).await? {
             None => return Ok(not_found(id)),
-            Some(at) => (format!("revoked lease {id} at {at}"), json!({ "id": id, "commit_ts": at.0 })),
+            Some(at) => (
+                format!("revoked lease {id} at {at}"),
+                json!({ "id": id, "commit_ts": at.0 }),
+            ),
         },
     };
     context.finish(text, json)
@@ -103,9 +112,25 @@ fn table(leases: &[Lease]) -> String {
 
 fn show(context: &CliContext, lease: &Lease) -> (String, Value) {
     let mut text = table(std::slice::from_ref(lease)) + "\n\nkeys:";
-    text.extend(lease.keys.iter().map(|key| format!("\n  {}", output::key(key, context.hex))));
-    let keys: Value = lease.keys.iter().map(|key| objects::key(key, context.hex)).collect();
-    (if lease.keys.is_empty() { text + " none" } else { text }, as_json(lease).with("keys", keys))
+    text.extend(
+        lease
+            .keys
+            .iter()
+            .map(|key| format!("\n  {}", output::key(key, context.hex))),
+    );
+    let keys: Value = lease
+        .keys
+        .iter()
+        .map(|key| objects::key(key, context.hex))
+        .collect();
+    (
+        if lease.keys.is_empty() {
+            text + " none"
+        } else {
+            text
+        },
+        as_json(lease).with("keys", keys),
+    )
 }
 
 fn as_json(lease: &Lease) -> Value {

@@ -54,6 +54,9 @@ pub async fn run(context: &CliContext, args: Args) -> Result<Exit, CliError> {
 }
 
 pub fn describe(put: &PutResult) -> (String, Value) {
-    let text = format!("ok: version {}, committed at {}", put.version, put.commit_ts);
+    let text = format!(
+        "ok: version {}, committed at {}",
+        put.version, put.commit_ts
+    );
     (text, fields!(put => commit_ts, create_ts, version))
 }

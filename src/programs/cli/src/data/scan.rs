@@ -58,8 +58,10 @@ pub struct Args {
 
 impl Args {
     fn options(&self, hex: bool) -> Result<ScanOptions> {
-        let mut options =
-            input::selection([&self.prefix, &self.start, &self.end].map(Option::as_deref), hex)?;
+        let mut options = input::selection(
+            [&self.prefix, &self.start, &self.end].map(Option::as_deref),
+            hex,
+        )?;
         options.reverse = self.reverse;
         options.keys_only = self.keys_only;
         options.limit_rows = self.limit;
@@ -80,7 +82,9 @@ pub async fn run(context: &CliContext, args: Args) -> Result<Exit, CliError> {
     let to_terminal = std::io::stdout().is_terminal();
     while let Some(Row { key, record }) = rows.next().await.transpose()? {
         match context.output {
-            OutputFormat::Text => writeln!(out, "{}", output::row_line(&key, &record, keys_only, hex))?,
+            OutputFormat::Text => {
+                writeln!(out, "{}", output::row_line(&key, &record, keys_only, hex))?
+            }
             OutputFormat::Json => writeln!(out, "{}", objects::row(&key, &record, keys_only, hex))?,
         }
         if to_terminal {

@@ -54,25 +54,40 @@ struct ReplicaDiff {
 
 pub async fn run(context: &CliContext, args: Args) -> Result<Exit, CliError> {
     let hex = context.hex;
-    let (expected, bad_lines) = tokio::task::spawn_blocking(move || read_expected(&args.source, hex))
-        .await
-        .map_err(|error| Error::unavailable(format!("the reading thread failed: {error}")))??;
+    let (expected, bad_lines) =
+        tokio::task::spawn_blocking(move || read_expected(&args.source, hex))
+            .await
+            .map_err(|error| Error::unavailable(format!("the reading thread failed: {error}")))??;
     let map = admin::get_map(context).await?;
     let mut table = output::table(&["SHARD", "NODE", "RECORDS", "PRESENT", "WRONG", "MISSING"]);
     let mut list = Vec::new();
     let mut bad = 0;
     for placement in &map.shards {
-        let Some(shard) = placement.shard.as_ref().filter(|shard| holds_user_keys(shard)) else { continue };
+        let Some(shard) = placement
+            .shard
+            .as_ref()
+            .filter(|shard| holds_user_keys(shard))
+        else {
+            continue;
+        };
         let range = KeyRange::new(shard.start.clone(), shard.end.clone());
-        let expected_count =
-            expected.keys().filter(|key| range.contains(&keyspace::user_key(key))).count() as u64;
+        let expected_count = expected
+            .keys()
+            .filter(|key| range.contains(&keyspace::user_key(key)))
+            .count() as u64;
         for node in &shard.replicas {
             let diff = compare(context, &map, *node, shard.id, &expected).await?;
             let missing = expected_count.saturating_sub(diff.present + diff.wrong);
             bad += diff.wrong + missing;
-            table.add_row(cells![shard.id, node, expected_count, diff.present, diff.wrong, missing]);
-            let object =
-                json!({ "shard": shard.id, "node": node, "records": expected_count, "missing": missing });
+            table.add_row(cells![
+                shard.id,
+                node,
+                expected_count,
+                diff.present,
+                diff.wrong,
+                missing
+            ]);
+            let object = json!({ "shard": shard.id, "node": node, "records": expected_count, "missing": missing });
             list.push(object.and(fields!(diff => present, wrong, examples)));
         }
     }
@@ -103,7 +118,10 @@ fn read_expected(source: &SourceArgs, hex: bool) -> Result<(ExpectedRecords, u64
 }
 
 fn holds_user_keys(shard: &kvorum_protocol::v1::Shard) -> bool {
-    shard.end.as_deref().is_none_or(|end| end > &[keyspace::USER][..])
+    shard
+        .end
+        .as_deref()
+        .is_none_or(|end| end > &[keyspace::USER][..])
 }
 
 async fn compare(
@@ -118,11 +136,20 @@ async fn compare(
             "shard {shard} has a replica on node {node}, which is missing from the cluster map"
         )));
     };
-    let mut client =
-        admin::connect_to(context, map, record, context.deadline.max(Duration::from_secs(300))).await?;
+    let mut client = admin::connect_to(
+        context,
+        map,
+        record,
+        context.deadline.max(Duration::from_secs(300)),
+    )
+    .await?;
     let mut rows = admin::message(client.replica_scan(ReplicaScanRequest { shard }).await)?;
     let mut diff = ReplicaDiff::default();
-    while let Some(reply) = rows.message().await.map_err(|status| convert::error_from_status(&status))? {
+    while let Some(reply) = rows
+        .message()
+        .await
+        .map_err(|status| convert::error_from_status(&status))?
+    {
         for row in &reply.rows {
             compare_row(&mut diff, row, expected);
         }
@@ -131,14 +158,21 @@ async fn compare(
 }
 
 fn compare_row(diff: &mut ReplicaDiff, row: &Row, expected: &ExpectedRecords) {
-    let Some(checksum) = expected.get(&row.key) else { return };
-    let value = row.record.as_ref().map(|record| record.value.as_ref()).unwrap_or_default();
+    let Some(checksum) = expected.get(&row.key) else {
+        return;
+    };
+    let value = row
+        .record
+        .as_ref()
+        .map(|record| record.value.as_ref())
+        .unwrap_or_default();
     if xxh3_128(value) == *checksum {
         diff.present += 1;
     } else {
         diff.wrong += 1;
         if diff.examples.len() < MAX_EXAMPLES {
-            diff.examples.push(format!("different value: {}", output::key(&row.key, false)));
+            diff.examples
+                .push(format!("different value: {}", output::key(&row.key, false)));
         }
     }
 }

@@ -10,7 +10,8 @@ use crate::cluster::{placement, problems, status};
 use crate::context::CliContext;
 use kvorum_client::Client;
 use kvorum_client::checks::{
-    self, ApplicationFacts, ClusterFacts, ConsumerFacts, FoundProblem, IndexFacts, Lag, MAX_PAUSED_SAGAS,
+    self, ApplicationFacts, ClusterFacts, ConsumerFacts, FoundProblem, IndexFacts, Lag,
+    MAX_PAUSED_SAGAS,
 };
 use kvorum_health::{Problem, ProblemKind};
 use kvorum_protocol::v1::{GetMapReply, GetStatusReply, Node, NodeProblem, SagaFilter};
@@ -38,11 +39,20 @@ pub async fn examine(context: &CliContext, with_files: bool) -> Result<Diagnosis
         // The other problems explain the error.
         Err(_) => None,
     };
-    let overloaded = statuses.iter().flatten().filter(|status| status.rejects_requests);
+    let overloaded = statuses
+        .iter()
+        .flatten()
+        .filter(|status| status.rejects_requests);
     let facts = ClusterFacts {
         placement: placement.as_ref(),
-        backup_age_ms: statuses.iter().flatten().filter_map(|status| status.backup_age_ms).min(),
-        overloaded_nodes: overloaded.filter_map(|status| Some(status.node.as_ref()?.id)).collect(),
+        backup_age_ms: statuses
+            .iter()
+            .flatten()
+            .filter_map(|status| status.backup_age_ms)
+            .min(),
+        overloaded_nodes: overloaded
+            .filter_map(|status| Some(status.node.as_ref()?.id))
+            .collect(),
     };
     problems.extend(checks::of_cluster(&facts).into_iter().map(reported));
     let mut checked = format!("nodes: {}, shards: {}", map.nodes.len(), map.shards.len());
@@ -55,13 +65,19 @@ pub async fn examine(context: &CliContext, with_files: bool) -> Result<Diagnosis
         }
         problems.extend(report.problem);
     }
-    let mut diagnosis = Diagnosis { checked, problems, files: Vec::new() };
+    let mut diagnosis = Diagnosis {
+        checked,
+        problems,
+        files: Vec::new(),
+    };
     if has_all_leaders && placement.is_some() {
         examine_applications(context, &mut diagnosis).await;
     } else {
         diagnosis.checked += &format!(", {APPLICATIONS} not checked");
     }
-    diagnosis.problems.sort_by_key(|(problem, _)| problem.is_warning);
+    diagnosis
+        .problems
+        .sort_by_key(|(problem, _)| problem.is_warning);
     if with_files {
         let nodes = map.nodes.iter().zip(&statuses);
         let files = nodes.map(|(node, status)| archive::files_of_node(context, &map, node, status));
@@ -75,8 +91,10 @@ async fn without_map(
     context: &CliContext,
     error: Error,
 ) -> Result<(GetMapReply, Vec<Result<GetStatusReply>>)> {
-    let replies =
-        context.endpoints.iter().map(|endpoint| admin::status_of(context, endpoint, context.deadline));
+    let replies = context
+        .endpoints
+        .iter()
+        .map(|endpoint| admin::status_of(context, endpoint, context.deadline));
     let statuses: Vec<GetStatusReply> = join_all(replies).await.into_iter().flatten().collect();
     if statuses.is_empty() && error.kind == ErrorKind::Unavailable {
         return Err(Error::unavailable(format!(
@@ -87,14 +105,26 @@ async fn without_map(
     if statuses.iter().all(|status| status.problems.is_empty()) {
         return Err(error);
     }
-    let nodes: Vec<Node> = statuses.iter().map(|status| status.node.clone().unwrap_or_default()).collect();
-    Ok((GetMapReply { nodes, ..GetMapReply::default() }, statuses.into_iter().map(Ok).collect()))
+    let nodes: Vec<Node> = statuses
+        .iter()
+        .map(|status| status.node.clone().unwrap_or_default())
+        .collect();
+    Ok((
+        GetMapReply {
+            nodes,
+            ..GetMapReply::default()
+        },
+        statuses.into_iter().map(Ok).collect(),
+    ))
 }
 
 /// No node reports a shard whose replicas are all down.
 fn of_shards(map: &GetMapReply) -> Option<ReportedProblem> {
-    let mut unled =
-        map.shards.iter().filter(|placed| placed.leader == 0).filter_map(|placed| placed.shard.as_ref());
+    let mut unled = map
+        .shards
+        .iter()
+        .filter(|placed| placed.leader == 0)
+        .filter_map(|placed| placed.shard.as_ref());
     let first = unled.next()?;
     let message = format!(
         "{} of {} shards are unavailable, such as shard {} on nodes {:?}",
@@ -103,49 +133,82 @@ fn of_shards(map: &GetMapReply) -> Option<ReportedProblem> {
         first.id,
         first.replicas
     );
-    let fix =
-        "start a majority of these nodes (`systemctl start kvorum`), or else run `kvorum cluster recover`";
-    Some(problems::own(Problem::new(ProblemKind::NoQuorum, message, fix)))
+    let fix = "start a majority of these nodes (`systemctl start kvorum`), or else run `kvorum cluster recover`";
+    Some(problems::own(Problem::new(
+        ProblemKind::NoQuorum,
+        message,
+        fix,
+    )))
 }
 
 /// Checks each kind separately, because the user may be allowed to read only some of them.
 async fn examine_applications(context: &CliContext, diagnosis: &mut Diagnosis) {
-    let Some(client) = diagnosis.note_failure(APPLICATIONS, context.client().await) else { return };
-    let (consumers, indexes, paused_sagas) =
-        tokio::join!(consumer_facts(&client), index_facts(&client), count_paused_sagas(&client));
+    let Some(client) = diagnosis.note_failure(APPLICATIONS, context.client().await) else {
+        return;
+    };
+    let (consumers, indexes, paused_sagas) = tokio::join!(
+        consumer_facts(&client),
+        index_facts(&client),
+        count_paused_sagas(&client)
+    );
     let facts = ApplicationFacts {
-        consumers: diagnosis.note_failure("consumers", consumers).unwrap_or_default(),
-        indexes: diagnosis.note_failure("indexes", indexes).unwrap_or_default(),
+        consumers: diagnosis
+            .note_failure("consumers", consumers)
+            .unwrap_or_default(),
+        indexes: diagnosis
+            .note_failure("indexes", indexes)
+            .unwrap_or_default(),
         paused_sagas: diagnosis.note_failure("sagas", paused_sagas).or(Some(0)),
     };
-    diagnosis.problems.extend(checks::of_applications(&facts).into_iter().map(reported));
+    diagnosis
+        .problems
+        .extend(checks::of_applications(&facts).into_iter().map(reported));
 }
 
 async fn consumer_facts(client: &Client) -> Result<Vec<ConsumerFacts>> {
     let mut facts = Vec::new();
     for consumer in client.consumers().list().all().await? {
         let lag = lag_of(consumer.lag_ms, consumer.lag_entries, consumer.truncated);
-        facts.push(ConsumerFacts { name: consumer.name, lag, sink: consumer.sink });
+        facts.push(ConsumerFacts {
+            name: consumer.name,
+            lag,
+            sink: consumer.sink,
+        });
     }
     Ok(facts)
 }
 
 async fn index_facts(client: &Client) -> Result<Vec<IndexFacts>> {
     let mut facts = Vec::new();
-    for index in client.connection().indexes().await?.into_iter().filter(|index| !index.dropped) {
+    for index in client
+        .connection()
+        .indexes()
+        .await?
+        .into_iter()
+        .filter(|index| !index.dropped)
+    {
         for version in index.active.iter().chain(&index.building) {
-            let mut progress = client.connection().index_progress(index.id, version.number).await?;
+            let mut progress = client
+                .connection()
+                .index_progress(index.id, version.number)
+                .await?;
             progress.version = version.number;
             let lag = lag_of(progress.lag_ms, progress.lag_entries, false);
-            facts.push(IndexFacts { name: index.name.clone(), lag, progress });
+            facts.push(IndexFacts {
+                name: index.name.clone(),
+                lag,
+                progress,
+            });
         }
     }
     Ok(facts)
 }
 
 async fn count_paused_sagas(client: &Client) -> Result<usize> {
-    let mut paused =
-        client.connection().sagas(SagaFilter { status: "paused".into(), ..SagaFilter::default() });
+    let mut paused = client.connection().sagas(SagaFilter {
+        status: "paused".into(),
+        ..SagaFilter::default()
+    });
     let mut count = 0;
     while count <= MAX_PAUSED_SAGAS && paused.next().await?.is_some() {
         count += 1;
@@ -154,13 +217,34 @@ async fn count_paused_sagas(client: &Client) -> Result<usize> {
 }
 
 fn lag_of(lag_ms: Option<u64>, changes: Option<u64>, is_truncated: bool) -> Lag {
-    Lag { lag_ms: lag_ms.unwrap_or(0), has_changes: changes.is_some_and(|changes| changes > 0), is_truncated }
+    Lag {
+        lag_ms: lag_ms.unwrap_or(0),
+        has_changes: changes.is_some_and(|changes| changes > 0),
+        is_truncated,
+    }
 }
 
 /// Omits the cause, because an archive must contain no keys and no values.
-fn reported(FoundProblem { kind, is_critical, message, command, .. }: FoundProblem) -> ReportedProblem {
+fn reported(
+    FoundProblem {
+        kind,
+        is_critical,
+        message,
+        command,
+        ..
+    }: FoundProblem,
+) -> ReportedProblem {
     let fix = format!("run `kvorum {command}`");
-    (NodeProblem { kind: kind.to_owned(), is_warning: !is_critical, shard: None, message, fix }, Vec::new())
+    (
+        NodeProblem {
+            kind: kind.to_owned(),
+            is_warning: !is_critical,
+            shard: None,
+            message,
+            fix,
+        },
+        Vec::new(),
+    )
 }
 
 pub struct Diagnosis {
@@ -186,7 +270,8 @@ impl Diagnosis {
             is_warning: true,
             shard: None,
             message: format!("the {what} could not be checked: {kind}"),
-            fix: "fix any other problems, and repeat this command with a longer --deadline".to_owned(),
+            fix: "fix any other problems, and repeat this command with a longer --deadline"
+                .to_owned(),
         };
         self.problems.push((problem, Vec::new()));
         None
@@ -199,7 +284,11 @@ mod tests {
 
     #[test]
     fn a_check_that_fails_is_a_problem_unless_it_is_denied() {
-        let mut diagnosis = Diagnosis { checked: String::new(), problems: Vec::new(), files: Vec::new() };
+        let mut diagnosis = Diagnosis {
+            checked: String::new(),
+            problems: Vec::new(),
+            files: Vec::new(),
+        };
         diagnosis.note_failure::<()>("sagas", Err(Error::denied("no grant")));
         assert!(diagnosis.checked.contains("sagas not checked"));
         assert!(diagnosis.problems.is_empty());

@@ -41,12 +41,18 @@ pub struct Args {
 }
 
 pub async fn run(context: &CliContext, args: Args) -> Result<Exit, CliError> {
-    let Diagnosis { checked, problems, mut files } = match &args.data {
+    let Diagnosis {
+        checked,
+        problems,
+        mut files,
+    } = match &args.data {
         Some(directory) => examine_directory(directory)?,
         None => cluster::examine(context, args.archive.is_some()).await?,
     };
-    let to_json = |(problem, nodes): &ReportedProblem| problem_json(problem).with("nodes", &nodes[..]);
-    let report = json!({ "checked": checked, "problems": problems.iter().map(to_json).collect::<Value>() });
+    let to_json =
+        |(problem, nodes): &ReportedProblem| problem_json(problem).with("nodes", &nodes[..]);
+    let report =
+        json!({ "checked": checked, "problems": problems.iter().map(to_json).collect::<Value>() });
     let mut paragraphs: Vec<String> = problems.iter().map(problems::details).collect();
     paragraphs.push(match problems.len() {
         0 => format!("found no problems ({checked})"),
@@ -64,10 +70,19 @@ pub async fn run(context: &CliContext, args: Args) -> Result<Exit, CliError> {
 fn examine_directory(directory: &Path) -> Result<Diagnosis> {
     let spinner = crate::progress::spinner("verifying all rows and the Raft log".to_owned());
     spinner.enable_steady_tick(std::time::Duration::from_millis(200));
-    let DirectoryReport { problems, summary, .. } = check_directory(directory)?;
+    let DirectoryReport {
+        problems, summary, ..
+    } = check_directory(directory)?;
     Ok(Diagnosis {
-        checked: format!("replicas: {}, stored rows: {}", summary.replicas.len(), summary.verified_rows),
+        checked: format!(
+            "replicas: {}, stored rows: {}",
+            summary.replicas.len(),
+            summary.verified_rows
+        ),
         problems: problems.into_iter().map(problems::own).collect(),
-        files: vec![("directory.json".to_owned(), format!("{:#}\n", json!(summary)))],
+        files: vec![(
+            "directory.json".to_owned(),
+            format!("{:#}\n", json!(summary)),
+        )],
     })
 }

@@ -32,8 +32,14 @@ pub async fn probe_shards(client: &Client, map: &GetMapReply) -> ProbeReport {
     let probes: Vec<ShardProbe> = map.shards.iter().filter_map(ShardProbe::of).collect();
     let progress = crate::progress::spinner(format!("writing to {} shards", probes.len()));
     let run = async |probe: ShardProbe| (probe.run(client).await, probe);
-    let mut results = futures::stream::iter(probes).map(run).buffer_unordered(CONCURRENT_PROBES);
-    let mut report = ProbeReport { working_shards: 0, was_denied: false, problem: None };
+    let mut results = futures::stream::iter(probes)
+        .map(run)
+        .buffer_unordered(CONCURRENT_PROBES);
+    let mut report = ProbeReport {
+        working_shards: 0,
+        was_denied: false,
+        problem: None,
+    };
     while let Some((result, probe)) = results.next().await {
         progress.tick();
         match result {
@@ -53,22 +59,35 @@ impl ShardProbe {
     /// Returns `None` if the shard has no room for a new user key.
     fn of(placement: &Placement) -> Option<Self> {
         let shard = convert::descriptor_from_proto(placement.shard.clone()?).ok()?;
-        let range = convert::user_range_of(&shard.range.intersect(&keyspace::user_range(&KeyRange::all()))?);
+        let range = convert::user_range_of(
+            &shard
+                .range
+                .intersect(&keyspace::user_range(&KeyRange::all()))?,
+        );
         let suffix = format!("\0kvorum-doctor-{:032x}", rand::random::<u128>());
         let key = Bytes::from([&range.start[..], suffix.as_bytes()].concat());
         let fits = range.contains(&key) && key.len() <= limits::MAX_KEY_BYTES;
-        fits.then_some(Self { shard: shard.id, leader: placement.leader, key })
+        fits.then_some(Self {
+            shard: shard.id,
+            leader: placement.leader,
+            key,
+        })
     }
 
     /// The write deletes a key if it doesn't exist. Its outcome is stored by a majority like that of any other write, but
     /// no key changes, and subscribers see nothing.
     async fn run(&self, client: &Client) -> Result<()> {
-        client.compare_and_swap(&self.key, Expect::Absent, None).await?;
+        client
+            .compare_and_swap(&self.key, Expect::Absent, None)
+            .await?;
         client.get(&self.key).await.map(drop)
     }
 
     fn problem(&self, error: &Error) -> ReportedProblem {
-        let message = format!("a test write and read in shard {} have failed ({})", self.shard, error.kind);
+        let message = format!(
+            "a test write and read in shard {} have failed ({})",
+            self.shard, error.kind
+        );
         let fix = format!(
             "check the disk and the log of its leader, node {}. Stopping that node lets the others take over",
             self.leader

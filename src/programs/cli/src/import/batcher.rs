@@ -58,8 +58,13 @@ impl Batcher {
     /// Removes and returns the next batch to write. Call [`written`](Self::written) when it has been written.
     pub(super) fn next(&mut self) -> Option<(Shard, Vec<InputRecord>)> {
         if self.complete.is_empty() {
-            let is_idle = |records: &ShardRecords| records.in_flight == 0 && !records.collected.is_empty();
-            let shard = self.shards.iter().find(|(_, records)| is_idle(records)).map(|(shard, _)| *shard)?;
+            let is_idle =
+                |records: &ShardRecords| records.in_flight == 0 && !records.collected.is_empty();
+            let shard = self
+                .shards
+                .iter()
+                .find(|(_, records)| is_idle(records))
+                .map(|(shard, _)| *shard)?;
             self.complete_batches(shard);
         }
         let (shard, batch) = self.complete.pop_front()?;
@@ -75,7 +80,9 @@ impl Batcher {
 
     /// Sorts the collected records of a shard and divides them into batches.
     fn complete_batches(&mut self, shard: Shard) {
-        let Some(records) = self.shards.get_mut(&shard) else { return };
+        let Some(records) = self.shards.get_mut(&shard) else {
+            return;
+        };
         records.collected_bytes = 0;
         let mut run = std::mem::take(&mut records.collected);
         run.sort_unstable_by(|a, b| a.key.cmp(&b.key));
@@ -105,11 +112,17 @@ mod tests {
     fn record(line: usize, value_bytes: usize) -> InputRecord {
         // The keys are in the reverse order of the lines.
         let key = format!("{:09}", 1_000_000 - line).into();
-        InputRecord { line: line as u64, key, value: vec![0; value_bytes].into() }
+        InputRecord {
+            line: line as u64,
+            key,
+            value: vec![0; value_bytes].into(),
+        }
     }
 
     fn next(batcher: &mut Batcher) -> Option<(Shard, u64, usize)> {
-        batcher.next().map(|(shard, records)| (shard, records[0].line, records.len()))
+        batcher
+            .next()
+            .map(|(shard, records)| (shard, records[0].line, records.len()))
     }
 
     #[test]
@@ -120,7 +133,11 @@ mod tests {
         for line in 2..=RUN_RECORDS {
             batcher.add(A, record(line, 10));
         }
-        assert_eq!(next(&mut batcher), None, "the first batch is still being written");
+        assert_eq!(
+            next(&mut batcher),
+            None,
+            "the first batch is still being written"
+        );
         batcher.add(B, record(9_000, 10));
         assert_eq!(next(&mut batcher), Some((B, 9_000, 1)));
         for line in RUN_RECORDS + 1..=RUN_RECORDS + 3 {
@@ -130,7 +147,10 @@ mod tests {
         // lines, so the first batch starts with line `RUN_RECORDS + 1`.
         for batch in 0..RUN_RECORDS / MAX_BATCH_RECORDS {
             let first = RUN_RECORDS + 1 - batch * MAX_BATCH_RECORDS;
-            assert_eq!(next(&mut batcher), Some((A, first as u64, MAX_BATCH_RECORDS)));
+            assert_eq!(
+                next(&mut batcher),
+                Some((A, first as u64, MAX_BATCH_RECORDS))
+            );
         }
         assert_eq!(next(&mut batcher), None);
         (0..=RUN_RECORDS / MAX_BATCH_RECORDS).for_each(|_| batcher.written(A));
@@ -144,7 +164,9 @@ mod tests {
         for line in 1..=5 {
             batcher.add(A, record(line, MAX_BATCH_BYTES / 2));
         }
-        let sizes: Vec<usize> = std::iter::from_fn(|| batcher.next()).map(|(_, batch)| batch.len()).collect();
+        let sizes: Vec<usize> = std::iter::from_fn(|| batcher.next())
+            .map(|(_, batch)| batch.len())
+            .collect();
         assert_eq!(sizes, [2, 2, 1]);
     }
 }

@@ -149,18 +149,28 @@ pub async fn run(context: &CliContext, args: Args) -> Result<Exit, CliError> {
     import.progress.finish_and_clear();
     if result.is_ok() {
         // All records that were read have been written. Check whether the reading thread has failed.
-        let failed = |error| Err(Error::unavailable(format!("the reading thread failed: {error}")));
+        let failed = |error| {
+            Err(Error::unavailable(format!(
+                "the reading thread failed: {error}"
+            )))
+        };
         result = reader.await.unwrap_or_else(failed).map_err(CliError::from);
     }
     report(context, &import.stats, started.elapsed(), result.is_ok())?;
     result?;
     let all_good = import.stats.bad_lines == 0;
-    Ok(if all_good { Exit::Success } else { Exit::Negative })
+    Ok(if all_good {
+        Exit::Success
+    } else {
+        Exit::Negative
+    })
 }
 
 /// Reads records on a separate thread, and sends them in chunks. An incomplete chunk is sent before the
 /// thread waits for more input.
-fn read_on_thread(mut records: RecordReader) -> (mpsc::Receiver<Vec<ParsedRecord>>, JoinHandle<Result<()>>) {
+fn read_on_thread(
+    mut records: RecordReader,
+) -> (mpsc::Receiver<Vec<ParsedRecord>>, JoinHandle<Result<()>>) {
     let (sender, receiver) = mpsc::channel(READ_AHEAD);
     let reader = tokio::task::spawn_blocking(move || {
         let mut chunk = Vec::new();
@@ -231,7 +241,10 @@ impl Import {
     /// Writes all records up to the first error. After an invalid line, still writes all records before this
     /// line. After a failed write, starts no more writes, but waits for those that have been sent, so that
     /// the statistics include them.
-    async fn write_all(&mut self, mut chunks: mpsc::Receiver<Vec<ParsedRecord>>) -> Result<(), CliError> {
+    async fn write_all(
+        &mut self,
+        mut chunks: mpsc::Receiver<Vec<ParsedRecord>>,
+    ) -> Result<(), CliError> {
         let mut is_open = true;
         let mut can_write = true;
         let mut result = Ok(());
@@ -276,7 +289,8 @@ impl Import {
 
     fn add_to_batch(&mut self, record: Option<InputRecord>) {
         if let Some(record) = record {
-            self.batcher.add(self.client.connection().cached_shard(&record.key), record);
+            self.batcher
+                .add(self.client.connection().cached_shard(&record.key), record);
         }
     }
 
@@ -284,13 +298,15 @@ impl Import {
         while self.writes.len() < self.max_requests
             && let Some((shard, records)) = self.batcher.next()
         {
-            self.writes.spawn(write_batch(self.client.clone(), shard, records));
+            self.writes
+                .spawn(write_batch(self.client.clone(), shard, records));
         }
     }
 
     /// Handles the result of a request. The next records with the same keys can then be written.
     fn complete(&mut self, joined: Result<BatchWriteResult, JoinError>) -> Result<(), CliError> {
-        let batch = joined.map_err(|error| Error::unavailable(format!("a writing task failed: {error}")))?;
+        let batch = joined
+            .map_err(|error| Error::unavailable(format!("a writing task failed: {error}")))?;
         self.batcher.written(batch.shard);
         for (record, version) in batch.written {
             self.stats.bytes += record.size_bytes() as u64;
@@ -300,8 +316,11 @@ impl Import {
             self.add_to_batch(next);
         }
         self.progress.set_position(self.stats.bytes);
-        self.progress.set_message(format!("{} records", self.stats.acknowledged));
-        let Some((lines, error)) = batch.failed else { return Ok(()) };
+        self.progress
+            .set_message(format!("{} records", self.stats.acknowledged));
+        let Some((lines, error)) = batch.failed else {
+            return Ok(());
+        };
         let message = format!(
             "{lines} of {}: {}. The import has stopped, and other records may be missing as well: import the \
              whole file again",
@@ -332,10 +351,19 @@ impl Import {
 
 /// Writes records of one shard with a single request. If the request is rejected as invalid, writes the
 /// records one by one up to the first invalid record, so that the error names its line.
-async fn write_batch(client: Client, shard: Option<ShardId>, records: Vec<InputRecord>) -> BatchWriteResult {
-    let mut result = BatchWriteResult { shard, written: Vec::with_capacity(records.len()), failed: None };
+async fn write_batch(
+    client: Client,
+    shard: Option<ShardId>,
+    records: Vec<InputRecord>,
+) -> BatchWriteResult {
+    let mut result = BatchWriteResult {
+        shard,
+        written: Vec::with_capacity(records.len()),
+        failed: None,
+    };
     if records.len() > 1 {
-        let add = |batch: Batch, record: &InputRecord| batch.then_put(&record.key, record.value.clone());
+        let add =
+            |batch: Batch, record: &InputRecord| batch.then_put(&record.key, record.value.clone());
         match client.batch(records.iter().fold(Batch::new(), add)).await {
             Ok(outcome) => {
                 let versions = outcome.results.iter().map(|result| match result {
@@ -374,7 +402,9 @@ fn progress_bar(source: &SourceArgs) -> ProgressBar {
     // The total size is known only for JSON objects, which are stored unchanged. CSV rows are converted to
     // JSON, and exported rows are decoded.
     let is_exact = source.format() == FileFormat::Ndjson && source.key.is_some();
-    let metadata = std::fs::metadata(&source.file).ok().filter(|meta| meta.is_file() && is_exact);
+    let metadata = std::fs::metadata(&source.file)
+        .ok()
+        .filter(|meta| meta.is_file() && is_exact);
     progress::bar(metadata.map(|meta| meta.len()), progress::Unit::Bytes)
 }
 
@@ -385,7 +415,12 @@ fn report(
     complete: bool,
 ) -> Result<(), CliError> {
     let seconds = elapsed.as_secs_f64();
-    let ImportStats { acknowledged, replaced, bytes, bad_lines } = *stats;
+    let ImportStats {
+        acknowledged,
+        replaced,
+        bytes,
+        bad_lines,
+    } = *stats;
     let rate = acknowledged as f64 / seconds.max(1e-9);
     let text = format!(
         "import {}: {acknowledged} records written, of which {replaced} replaced an existing value; \

@@ -22,7 +22,12 @@ pub struct TemporalSourceArgs {
     #[cfg_attr(feature = "etcd", arg(conflicts_with = "etcd_source"))]
     pub from_temporal: Option<String>,
     /// Import only these namespaces.
-    #[arg(long, value_name = "NAME,...", value_delimiter = ',', requires = "from_temporal")]
+    #[arg(
+        long,
+        value_name = "NAME,...",
+        value_delimiter = ',',
+        requires = "from_temporal"
+    )]
     namespace: Vec<String>,
     /// Only list what can't be moved, and write nothing.
     #[arg(long, requires = "from_temporal")]
@@ -52,7 +57,9 @@ impl TemporalSourceArgs {
         )?;
         let api_key = variable(API_KEY);
         if api_key.is_some() && tls.is_none() {
-            return Err(Error::invalid(format!("{API_KEY} is only sent over TLS: set --temporal-ca")));
+            return Err(Error::invalid(format!(
+                "{API_KEY} is only sent over TLS: set --temporal-ca"
+            )));
         }
         TemporalSource::connect(address, tls, api_key, retry_timeout).await
     }
@@ -65,10 +72,14 @@ pub async fn run(
 ) -> Result<Exit, CliError> {
     const UNWRITTEN: &str = "Nothing was written";
     const HELD: &str = "The copies are held, and don't run: repeat the command to continue";
-    const PARTLY_RELEASED: &str = "Some copies are running already: repeat the command to release the others";
+    const PARTLY_RELEASED: &str =
+        "Some copies are running already: repeat the command to release the others";
     let and = |state: &'static str| {
         move |error: Error| {
-            Error::new(error.kind, format!("{}. {state}", error.message.trim_end_matches('.')))
+            Error::new(
+                error.kind,
+                format!("{}. {state}", error.message.trim_end_matches('.')),
+            )
         }
     };
     let source = args.connect(retry_timeout).await.map_err(and(UNWRITTEN))?;
@@ -78,17 +89,27 @@ pub async fn run(
         bar.set_length(total.unwrap_or(done) as u64);
         bar.set_position(done as u64);
     };
-    let checked =
-        TemporalImport::check(source, context.client().await?, args.namespace, retry_timeout, &show).await;
+    let checked = TemporalImport::check(
+        source,
+        context.client().await?,
+        args.namespace,
+        retry_timeout,
+        &show,
+    )
+    .await;
     let mut import = checked.map_err(and(UNWRITTEN))?;
-    let is_movable = |import: &TemporalImport<'_>| import.report().iter().all(|it| it.obstacles.is_empty());
+    let is_movable =
+        |import: &TemporalImport<'_>| import.report().iter().all(|it| it.obstacles.is_empty());
     let mut state = ("checked", UNWRITTEN);
     if !args.check && (args.skip_unmovable || is_movable(&import)) {
         import.copy().await.map_err(and(HELD))?;
         state = ("held", HELD);
         if args.skip_unmovable || is_movable(&import) {
             import.release().await.map_err(and(PARTLY_RELEASED))?;
-            state = ("finished", "The import has finished. Connect the workers and clients to kvorum");
+            state = (
+                "finished",
+                "The import has finished. Connect the workers and clients to kvorum",
+            );
         }
     }
     bar.finish_and_clear();
@@ -99,21 +120,39 @@ pub async fn run(
     } else {
         " Remove the obstacles, or use --skip-unmovable."
     };
-    let text = format!("{}{}.{advice}", report.iter().map(describe).collect::<String>(), state.1);
-    context.answer(is_complete, text, json!({ "state": state.0, "namespaces": report }))
+    let text = format!(
+        "{}{}.{advice}",
+        report.iter().map(describe).collect::<String>(),
+        state.1
+    );
+    context.answer(
+        is_complete,
+        text,
+        json!({ "state": state.0, "namespaces": report }),
+    )
 }
 
 fn describe(report: &ImportedNamespace) -> String {
     let name = report.namespace.escape_debug();
-    let mut text = match (report.open_runs, report.closed_runs, report.schedules, report.worker_deployments) {
+    let mut text = match (
+        report.open_runs,
+        report.closed_runs,
+        report.schedules,
+        report.worker_deployments,
+    ) {
         (Some(open), Some(closed), Some(schedules), Some(deployments)) => {
             format!(
                 "{name}: {open} open runs, {closed} closed runs, {schedules} schedules, {deployments} worker deployments\n"
             )
         }
-        _ => format!("{name}: copied by an earlier command; later changes in Temporal are not copied\n"),
+        _ => format!(
+            "{name}: copied by an earlier command; later changes in Temporal are not copied\n"
+        ),
     };
-    for (label, findings) in [("warning", &report.warnings), ("not movable", &report.obstacles)] {
+    for (label, findings) in [
+        ("warning", &report.warnings),
+        ("not movable", &report.obstacles),
+    ] {
         for finding in findings {
             let reason = finding.reason.replace(char::is_control, " ");
             text += &format!("  {label}: {} {:?}: {reason}\n", finding.kind, finding.id);

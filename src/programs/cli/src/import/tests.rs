@@ -66,15 +66,22 @@ const TEXT: &str = "[ab,;\"\\\\ \t\u{1}é]{1,2}";
 
 /// Random bytes. Zero bytes, line breaks, quotes and the letter `a` are especially frequent.
 fn any_bytes(length: std::ops::Range<usize>) -> impl Strategy<Value = Vec<u8>> {
-    let byte = prop_oneof![Just(0_u8), Just(b'\n'), Just(b'\r'), Just(b'a'), Just(b'"'), any::<u8>()];
+    let byte = prop_oneof![
+        Just(0_u8),
+        Just(b'\n'),
+        Just(b'\r'),
+        Just(b'a'),
+        Just(b'"'),
+        any::<u8>()
+    ];
     prop::collection::vec(byte, length)
 }
 
 /// Generates a key as JSON text, together with the key that the import must store for it.
 fn json_key() -> impl Strategy<Value = (String, String)> {
     let text = TEXT.prop_map(|text| (Value::from(text.clone()).to_string(), text));
-    let number =
-        "(-?[1-9]|8949020000123456789)[0-3](\\.[05]0?)?(e[1-2])?".prop_map(|digits| (digits.clone(), digits));
+    let number = "(-?[1-9]|8949020000123456789)[0-3](\\.[05]0?)?(e[1-2])?"
+        .prop_map(|digits| (digits.clone(), digits));
     prop_oneof![text, number]
 }
 
@@ -85,8 +92,16 @@ fn exported_file() -> impl Strategy<Value = File> {
         for (key, value, hex) in &rows {
             writeln!(text, "{}", exported_row(key, value, *hex)).expect("written to memory");
         }
-        let rows = rows.into_iter().map(|(key, value, _)| (key.into(), value.into())).collect();
-        File { text, format: FileFormat::Ndjson, key: None, rows }
+        let rows = rows
+            .into_iter()
+            .map(|(key, value, _)| (key.into(), value.into()))
+            .collect();
+        File {
+            text,
+            format: FileFormat::Ndjson,
+            key: None,
+            rows,
+        }
     })
 }
 
@@ -94,30 +109,54 @@ fn exported_file() -> impl Strategy<Value = File> {
 fn json_file() -> impl Strategy<Value = File> {
     let row = (json_key(), "[1-9][0-9]{0,30}(\\.[0-9]{1,30})?", TEXT);
     let rows = prop::collection::vec(row, 0..12);
-    (rows, any::<bool>(), any::<bool>(), any::<bool>()).prop_map(|(rows, is_array, is_windows, has_mark)| {
-        let object = |((key, _), number, text): &((String, String), String, String)| {
-            format!("{{\"n\":{number},\"id\":{key},\"text\":{}}}", Value::from(text.as_str()))
-        };
-        let end = if is_windows { "\r\n" } else { "\n" };
-        let objects: Vec<String> = rows.iter().map(object).collect();
-        let text = if is_array {
-            format!("[{end}{}]{end}", objects.join(&format!(" ,{end} ")))
-        } else {
-            objects.iter().map(|object| format!("{object}{end}")).collect()
-        };
-        let mark = if has_mark { "\u{feff}" } else { "" };
-        let rows =
-            rows.into_iter().zip(objects).map(|(((_, key), ..), value)| (key.into(), value.into())).collect();
-        File { text: format!("{mark}{text}").into(), format: FileFormat::Ndjson, key: Some("id"), rows }
-    })
+    (rows, any::<bool>(), any::<bool>(), any::<bool>()).prop_map(
+        |(rows, is_array, is_windows, has_mark)| {
+            let object = |((key, _), number, text): &((String, String), String, String)| {
+                format!(
+                    "{{\"n\":{number},\"id\":{key},\"text\":{}}}",
+                    Value::from(text.as_str())
+                )
+            };
+            let end = if is_windows { "\r\n" } else { "\n" };
+            let objects: Vec<String> = rows.iter().map(object).collect();
+            let text = if is_array {
+                format!("[{end}{}]{end}", objects.join(&format!(" ,{end} ")))
+            } else {
+                objects
+                    .iter()
+                    .map(|object| format!("{object}{end}"))
+                    .collect()
+            };
+            let mark = if has_mark { "\u{feff}" } else { "" };
+            let rows = rows
+                .into_iter()
+                .zip(objects)
+                .map(|(((_, key), ..), value)| (key.into(), value.into()))
+                .collect();
+            File {
+                text: format!("{mark}{text}").into(),
+                format: FileFormat::Ndjson,
+                key: Some("id"),
+                rows,
+            }
+        },
+    )
 }
 
 fn csv_file() -> impl Strategy<Value = File> {
     let rows = prop::collection::vec((TEXT, "[a,\"\r\n]{0,4}"), 0..12);
     (rows, any::<bool>()).prop_map(|(rows, is_windows)| {
-        let terminator = if is_windows { csv::Terminator::CRLF } else { csv::Terminator::Any(b'\n') };
-        let mut writer = csv::WriterBuilder::new().terminator(terminator).from_writer(Vec::new());
-        writer.write_record(["note", "id"]).expect("written to memory");
+        let terminator = if is_windows {
+            csv::Terminator::CRLF
+        } else {
+            csv::Terminator::Any(b'\n')
+        };
+        let mut writer = csv::WriterBuilder::new()
+            .terminator(terminator)
+            .from_writer(Vec::new());
+        writer
+            .write_record(["note", "id"])
+            .expect("written to memory");
         for (id, note) in &rows {
             writer.write_record([note, id]).expect("written to memory");
         }
@@ -126,17 +165,34 @@ fn csv_file() -> impl Strategy<Value = File> {
             (id.into(), value.into())
         };
         let text = writer.into_inner().expect("written to memory");
-        File { text, format: FileFormat::Csv, key: Some("id"), rows: rows.into_iter().map(object).collect() }
+        File {
+            text,
+            format: FileFormat::Csv,
+            key: Some("id"),
+            rows: rows.into_iter().map(object).collect(),
+        }
     })
 }
 
 fn lines_file() -> impl Strategy<Value = File> {
-    let line = any_bytes(1..3)
-        .prop_filter("lines that can be restored", |line| crate::records::check_line(line, true).is_ok());
+    let line = any_bytes(1..3).prop_filter("lines that can be restored", |line| {
+        crate::records::check_line(line, true).is_ok()
+    });
     prop::collection::vec(line, 0..12).prop_map(|lines| {
-        let text = lines.iter().flat_map(|line| [line, &b"\n"[..]].concat()).collect();
-        let rows = lines.into_iter().map(|line| (line.clone().into(), line.into())).collect();
-        File { text, format: FileFormat::Lines, key: None, rows }
+        let text = lines
+            .iter()
+            .flat_map(|line| [line, &b"\n"[..]].concat())
+            .collect();
+        let rows = lines
+            .into_iter()
+            .map(|line| (line.clone().into(), line.into()))
+            .collect();
+        File {
+            text,
+            format: FileFormat::Lines,
+            key: None,
+            rows,
+        }
     })
 }
 
@@ -148,7 +204,10 @@ fn any_file() -> impl Strategy<Value = File> {
 /// writes in an order determined by `choices`.
 fn write_in_any_order(records: RecordReader, choices: &[prop::sample::Index]) -> Rows {
     let mut window = InFlightWindow::new(4, 20_000);
-    let mut records = records.map(|next| next.expect("readable").unwrap_or_else(|bad| panic!("{bad:?}")));
+    let mut records = records.map(|next| {
+        next.expect("readable")
+            .unwrap_or_else(|bad| panic!("{bad:?}"))
+    });
     let mut writing = Vec::new();
     let mut rows = Rows::new();
     for choice in choices.iter().cycle() {
@@ -172,7 +231,12 @@ fn exported(rows: &Rows, hex: bool) -> File {
     for (key, value) in rows {
         writeln!(text, "{}", exported_row(key, value, hex)).expect("written to memory");
     }
-    File { text, format: FileFormat::Ndjson, key: None, rows: rows.clone() }
+    File {
+        text,
+        format: FileFormat::Ndjson,
+        key: None,
+        rows: rows.clone(),
+    }
 }
 
 proptest! {
@@ -194,11 +258,17 @@ proptest! {
 #[test]
 fn the_largest_rows_are_exported_and_imported_again() {
     for byte in [0, b'a', b'"', 0xff] {
-        let row = (Bytes::from(vec![byte; MAX_KEY_BYTES]), Bytes::from(vec![byte; MAX_VALUE_BYTES]));
+        let row = (
+            Bytes::from(vec![byte; MAX_KEY_BYTES]),
+            Bytes::from(vec![byte; MAX_VALUE_BYTES]),
+        );
         let rows = Rows::from([row]);
         let read: Rows = exported(&rows, false)
             .records("")
-            .map(|next| next.expect("readable").unwrap_or_else(|bad| panic!("{bad:?}")))
+            .map(|next| {
+                next.expect("readable")
+                    .unwrap_or_else(|bad| panic!("{bad:?}"))
+            })
             .map(|record| (record.key, record.value))
             .collect();
         assert!(read == rows, "rows of bytes {byte:#x} are different");
@@ -214,7 +284,10 @@ fn lines_that_import_would_change_are_not_exported() {
     for value in ["", "a\nb", "a\r", "\u{feff}a"] {
         assert!(export(value.as_bytes(), true).is_err(), "{value:?}");
     }
-    assert_eq!(export(b"\xef\xbb\xbfa\rb", false).expect("not the first line"), b"\xef\xbb\xbfa\rb\n");
+    assert_eq!(
+        export(b"\xef\xbb\xbfa\rb", false).expect("not the first line"),
+        b"\xef\xbb\xbfa\rb\n"
+    );
 }
 
 async fn import(client: &Client, file: &File, prefix: &str) -> (ImportStats, Result<(), CliError>) {
@@ -226,15 +299,24 @@ async fn import(client: &Client, file: &File, prefix: &str) -> (ImportStats, Res
 }
 
 async fn stored(client: &Client, prefix: &str) -> Rows {
-    let rows = client.scan(ScanOptions::prefix(prefix)).collect_rows().await.expect("scanned");
-    rows.into_iter().map(|row| (row.key, row.record.value)).collect()
+    let rows = client
+        .scan(ScanOptions::prefix(prefix))
+        .collect_rows()
+        .await
+        .expect("scanned");
+    rows.into_iter()
+        .map(|row| (row.key, row.record.value))
+        .collect()
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn files_are_imported_into_real_stores() {
-    let count =
-        std::env::var("KVORUM_IMPORT_FILES").map_or(20, |count| count.parse().expect("a number of files"));
-    let stores = [TestStore::open().await.expect("opened"), TestStore::open().await.expect("opened")];
+    let count = std::env::var("KVORUM_IMPORT_FILES")
+        .map_or(20, |count| count.parse().expect("a number of files"));
+    let stores = [
+        TestStore::open().await.expect("opened"),
+        TestStore::open().await.expect("opened"),
+    ];
     let [first, second] = stores.each_ref().map(TestStore::client);
     let mut runner = TestRunner::deterministic();
     for n in 0..count {
@@ -248,7 +330,10 @@ async fn files_are_imported_into_real_stores() {
             .map(|(key, value)| ([prefix.as_bytes(), key].concat().into(), value.clone()))
             .collect();
         assert_eq!(rows, expected, "{file:?}");
-        import(&second, &exported(&rows, n % 2 == 0), "").await.1.expect("imported again");
+        import(&second, &exported(&rows, n % 2 == 0), "")
+            .await
+            .1
+            .expect("imported again");
         assert_eq!(stored(&second, &prefix).await, rows, "{file:?}");
     }
     for store in stores {
@@ -257,8 +342,16 @@ async fn files_are_imported_into_real_stores() {
 }
 
 fn numbered(count: usize) -> File {
-    let text = (0..count).map(|n| format!("{{\"id\":{},\"n\":{n}}}\n", n % 3)).collect::<String>().into();
-    File { text, format: FileFormat::Ndjson, key: Some("id"), rows: Rows::new() }
+    let text = (0..count)
+        .map(|n| format!("{{\"id\":{},\"n\":{n}}}\n", n % 3))
+        .collect::<String>()
+        .into();
+    File {
+        text,
+        format: FileFormat::Ndjson,
+        key: Some("id"),
+        rows: Rows::new(),
+    }
 }
 
 /// Some attempts to write records are delayed until the import has ended. They must not take effect, because
@@ -269,15 +362,20 @@ async fn a_delayed_attempt_does_not_overwrite_a_later_record() {
     // This short deadline must not apply to the import, which has its own: `retry_timeout`. If it ended a call
     // early, the records of this call would have to be written again with a new request ID. A delayed attempt
     // of the first call could then overwrite later records.
-    let client = store.client().await.with_deadline(Duration::from_millis(20));
+    let client = store
+        .client()
+        .await
+        .with_deadline(Duration::from_millis(20));
     let file = numbered(60);
     let (counts, result) = import(&client, &file, "").await;
     result.expect("imported");
     assert_eq!((counts.acknowledged, counts.replaced), (60, 57));
     store.deliver_delayed_attempts();
     for key in 0..3 {
-        let expected: Vec<String> =
-            (key..60).step_by(3).map(|n| format!("{{\"id\":{key},\"n\":{n}}}")).collect();
+        let expected: Vec<String> = (key..60)
+            .step_by(3)
+            .map(|n| format!("{{\"id\":{key},\"n\":{n}}}"))
+            .collect();
         assert_eq!(store.history(&key.to_string()), expected);
     }
 }
@@ -288,8 +386,13 @@ async fn only_records_before_an_invalid_line_are_written() {
     let mut file = numbered(30);
     file.text.extend_from_slice(b"{\"no\":1}\n{\"id\":9}\n");
     let (counts, result) = import(&store.client().await, &file, "").await;
-    let Err(CliError::Error(error)) = result else { panic!("accepted: {result:?}") };
-    assert!(error.message.starts_with("line 31 of standard input"), "{error}");
+    let Err(CliError::Error(error)) = result else {
+        panic!("accepted: {result:?}")
+    };
+    assert!(
+        error.message.starts_with("line 31 of standard input"),
+        "{error}"
+    );
     assert_eq!((counts.acknowledged, store.history("9").len()), (30, 0));
 }
 
@@ -298,9 +401,16 @@ async fn a_rejected_record_stops_the_import() {
     let store = fake::Store::default();
     store.reject("{\"id\":1,\"n\":4}");
     let (counts, result) = import(&store.client().await, &numbered(300), "").await;
-    let Err(CliError::Error(error)) = result else { panic!("accepted: {result:?}") };
-    assert!(error.message.starts_with("line 5 of standard input"), "{error}");
+    let Err(CliError::Error(error)) = result else {
+        panic!("accepted: {result:?}")
+    };
+    assert!(
+        error.message.starts_with("line 5 of standard input"),
+        "{error}"
+    );
     assert_eq!(store.history("1"), ["{\"id\":1,\"n\":1}"]);
-    let written: usize = (0..3).map(|key| store.history(&key.to_string()).len()).sum();
+    let written: usize = (0..3)
+        .map(|key| store.history(&key.to_string()).len())
+        .sum();
     assert_eq!(counts.acknowledged, written as u64);
 }

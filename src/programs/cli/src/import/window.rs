@@ -30,7 +30,12 @@ impl InFlightWindow {
     /// Creates an empty window with limits on the number of concurrent writes and on the total memory of its
     /// records.
     pub(super) fn new(max_writes: usize, max_bytes: usize) -> Self {
-        Self { max_writes, max_bytes, waiting: HashMap::new(), bytes: 0 }
+        Self {
+            max_writes,
+            max_bytes,
+            waiting: HashMap::new(),
+            bytes: 0,
+        }
     }
 
     /// Whether another record can be added. Its size is not known yet, so the window may exceed the memory
@@ -58,7 +63,9 @@ impl InFlightWindow {
     /// written now.
     pub(super) fn complete(&mut self, record: &InputRecord) -> Option<InputRecord> {
         self.bytes = self.bytes.saturating_sub(cost(record));
-        let Entry::Occupied(mut waiting) = self.waiting.entry(record.key.clone()) else { return None };
+        let Entry::Occupied(mut waiting) = self.waiting.entry(record.key.clone()) else {
+            return None;
+        };
         let next = waiting.get_mut().pop_front();
         if next.is_none() {
             waiting.remove();
@@ -80,7 +87,11 @@ mod tests {
     use super::*;
 
     fn record(line: usize, key: u8) -> InputRecord {
-        InputRecord { line: line as u64, key: vec![key].into(), value: Bytes::from(vec![0; 100]) }
+        InputRecord {
+            line: line as u64,
+            key: vec![key].into(),
+            value: Bytes::from(vec![0; 100]),
+        }
     }
 
     proptest! {
@@ -122,7 +133,9 @@ mod tests {
     fn a_frequent_key_does_not_block_other_keys() {
         let mut window = InFlightWindow::new(2, usize::MAX);
         assert!(window.add(record(1, 0)).is_some());
-        assert!((2..1_000).all(|line| window.add(record(line, 0)).is_none() && window.has_capacity()));
+        assert!(
+            (2..1_000).all(|line| window.add(record(line, 0)).is_none() && window.has_capacity())
+        );
         assert!(window.add(record(1_000, 1)).is_some() && !window.has_capacity());
     }
 }

@@ -41,10 +41,17 @@ pub async fn run(context: &CliContext, Args { name, values }: Args) -> Result<Ex
         (OutputFormat::Json, Some(row)) => {
             print_line(objects::row(&row.key, &row.record, false, context.hex))?
         }
-        (OutputFormat::Text, None) => {
-            output::note(format!("no row has {} in index {name}", values.iter().join(", ")))
+        (OutputFormat::Text, None) => output::note(format!(
+            "no row has {} in index {name}",
+            values.iter().join(", ")
+        )),
+        (OutputFormat::Text, Some(row)) => {
+            print_line(row_line(&row.key, &row.record, false, context.hex))?
         }
-        (OutputFormat::Text, Some(row)) => print_line(row_line(&row.key, &row.record, false, context.hex))?,
     }
-    Ok(if found.is_some() { Exit::Success } else { Exit::Negative })
+    Ok(if found.is_some() {
+        Exit::Success
+    } else {
+        Exit::Negative
+    })
 }

@@ -192,7 +192,10 @@ impl DefinitionArgs {
     fn apply_to(self, old: IndexSpec, hex: bool) -> Result<IndexSpec> {
         let prefix = match &self.prefix {
             Some(argument) => input::prefix(argument, hex)?,
-            None => KeyPrefix { bytes: old.prefix, is_tuple: old.prefix_is_tuple },
+            None => KeyPrefix {
+                bytes: old.prefix,
+                is_tuple: old.prefix_is_tuple,
+            },
         };
         Ok(IndexSpec {
             prefix: prefix.bytes,
@@ -200,7 +203,11 @@ impl DefinitionArgs {
             on: if self.on.is_empty() { old.on } else { self.on },
             filter: self.filter.unwrap_or(old.filter),
             measure: self.measure.unwrap_or(old.measure),
-            covering: if self.covering.is_empty() { old.covering } else { self.covering },
+            covering: if self.covering.is_empty() {
+                old.covering
+            } else {
+                self.covering
+            },
             stemming: self.stemming.unwrap_or(old.stemming),
             missing: self.missing.unwrap_or(old.missing),
             on_error: self.on_error.unwrap_or(old.on_error),
@@ -212,10 +219,20 @@ impl DefinitionArgs {
 pub async fn run(context: &CliContext, command: Command) -> Result<Exit, CliError> {
     let client = context.client().await?;
     match command {
-        Command::Create { name, kind, definition, if_changed, wait } => {
+        Command::Create {
+            name,
+            kind,
+            definition,
+            if_changed,
+            wait,
+        } => {
             let kind = kind.to_possible_value();
             let kind = kind.as_ref().map_or("", |kind| kind.get_name());
-            let spec = IndexSpec { name: name.clone(), kind: kind.to_owned(), ..IndexSpec::default() };
+            let spec = IndexSpec {
+                name: name.clone(),
+                kind: kind.to_owned(),
+                ..IndexSpec::default()
+            };
             let spec = definition.apply_to(spec, context.hex)?;
             let (record, is_built) = match (if_changed, wait) {
                 (true, _) => ensure(&client, &spec, wait).await?,
@@ -225,7 +242,11 @@ pub async fn run(context: &CliContext, command: Command) -> Result<Exit, CliErro
                 }
                 (false, false) => (client.connection().create_index(spec).await?, false),
             };
-            let state = if is_built { "is ready" } else { "is being built" };
+            let state = if is_built {
+                "is ready"
+            } else {
+                "is being built"
+            };
             context.print(format!("index {name} {state}"), show::record(&record))?;
         }
         Command::List => {
@@ -245,11 +266,17 @@ pub async fn run(context: &CliContext, command: Command) -> Result<Exit, CliErro
         Command::Swap(NameArgs { name }) => {
             let record = client.connection().swap_index(&name).await?;
             let number = record.active.as_ref().map_or(0, |active| active.number);
-            context.print(format!("index {name} now uses version {number}"), show::record(&record))?;
+            context.print(
+                format!("index {name} now uses version {number}"),
+                show::record(&record),
+            )?;
         }
         Command::Cancel(NameArgs { name }) => {
             let record = client.connection().cancel_index_build(&name).await?;
-            context.print(format!("cancelled the rebuild of index {name}"), show::record(&record))?;
+            context.print(
+                format!("cancelled the rebuild of index {name}"),
+                show::record(&record),
+            )?;
         }
         Command::Resume { name, skip_row } => {
             let progress = client.connection().resume_index(&name, skip_row).await?;
@@ -266,26 +293,58 @@ pub async fn run(context: &CliContext, command: Command) -> Result<Exit, CliErro
     Ok(Exit::Success)
 }
 
-async fn drop(context: &CliContext, client: &Client, name: &str, wait: bool) -> Result<Exit, CliError> {
-    let id = client.connection().find_index(name).await?.map(|record| record.id);
+async fn drop(
+    context: &CliContext,
+    client: &Client,
+    name: &str,
+    wait: bool,
+) -> Result<Exit, CliError> {
+    let id = client
+        .connection()
+        .find_index(name)
+        .await?
+        .map(|record| record.id);
     if !client.connection().drop_index(name).await? {
         return context.finish_drop(&format!("index {name}"), false);
     }
-    while wait && client.connection().find_index(name).await?.is_some_and(|record| Some(record.id) == id) {
+    while wait
+        && client
+            .connection()
+            .find_index(name)
+            .await?
+            .is_some_and(|record| Some(record.id) == id)
+    {
         sleep(POLL_INTERVAL).await;
     }
-    let suffix = if wait { "" } else { "; its data is being deleted" };
-    context.finish(format!("dropped index {name}{suffix}"), json!({ "existed": true }))
+    let suffix = if wait {
+        ""
+    } else {
+        "; its data is being deleted"
+    };
+    context.finish(
+        format!("dropped index {name}{suffix}"),
+        json!({ "existed": true }),
+    )
 }
 
 async fn rebuild(context: &CliContext, client: &Client, args: RebuildArgs) -> Result<(), CliError> {
-    let RebuildArgs { name, definition, hold, wait } = args;
+    let RebuildArgs {
+        name,
+        definition,
+        hold,
+        wait,
+    } = args;
     let spec = if definition == DefinitionArgs::default() {
         None
     } else {
-        let active = client.connection().find_index(&name).await?.and_then(|record| record.active?.spec);
-        let active = active
-            .ok_or_else(|| Error::invalid(format!("index {name} does not exist or is not built yet")))?;
+        let active = client
+            .connection()
+            .find_index(&name)
+            .await?
+            .and_then(|record| record.active?.spec);
+        let active = active.ok_or_else(|| {
+            Error::invalid(format!("index {name} does not exist or is not built yet"))
+        })?;
         Some(definition.apply_to(active, context.hex)?)
     };
     let mut record = client.connection().rebuild_index(&name, spec, hold).await?;
@@ -294,12 +353,19 @@ async fn rebuild(context: &CliContext, client: &Client, args: RebuildArgs) -> Re
         record = wait_until_built(client, &name, number).await?;
     }
     let state = if wait { "is ready" } else { "is being built" };
-    context.print(format!("version {number} of index {name} {state}"), show::record(&record))
+    context.print(
+        format!("version {number} of index {name} {state}"),
+        show::record(&record),
+    )
 }
 
 /// Returns the number of the newest version.
 fn newest(record: &IndexRecord) -> u32 {
-    record.building.as_ref().or(record.active.as_ref()).map_or(1, |version| version.number)
+    record
+        .building
+        .as_ref()
+        .or(record.active.as_ref())
+        .map_or(1, |version| version.number)
 }
 
 /// Creates an index, or rebuilds it if its definition has changed. If `wait` is true, waits until it is
@@ -311,7 +377,11 @@ async fn ensure(client: &Client, spec: &IndexSpec, wait: bool) -> Result<(IndexR
     loop {
         match client.connection().ensure_index_step(spec).await {
             Ok(EnsureStatus::Ready(record)) => return Ok((*record, true)),
-            Ok(EnsureStatus::Pending { record: Some(record), is_building: true, .. }) if !wait => {
+            Ok(EnsureStatus::Pending {
+                record: Some(record),
+                is_building: true,
+                ..
+            }) if !wait => {
                 return Ok((*record, false));
             }
             Ok(EnsureStatus::Pending { status, .. }) => {
@@ -335,8 +405,15 @@ async fn wait_until_built(client: &Client, name: &str, number: u32) -> Result<In
     bar.enable_steady_tick(POLL_INTERVAL);
     loop {
         let (record, progress) = match client.connection().index(name).await {
-            Ok(Some(IndexStatus { record: Some(record), progress })) => (record, progress),
-            Ok(_) => return Err(Error::invalid(format!("index {name} was dropped in the meantime"))),
+            Ok(Some(IndexStatus {
+                record: Some(record),
+                progress,
+            })) => (record, progress),
+            Ok(_) => {
+                return Err(Error::invalid(format!(
+                    "index {name} was dropped in the meantime"
+                )));
+            }
             // The build continues in the cluster even if its progress can't be read at the moment.
             Err(error) if error.kind == ErrorKind::Unavailable => {
                 bar.set_message(error.message);
@@ -347,7 +424,12 @@ async fn wait_until_built(client: &Client, name: &str, number: u32) -> Result<In
         };
         let building = match &record.building {
             Some(building) if !record.is_built => building.number,
-            _ if record.is_built || record.active.as_ref().is_some_and(|active| active.number >= number) => {
+            _ if record.is_built
+                || record
+                    .active
+                    .as_ref()
+                    .is_some_and(|active| active.number >= number) =>
+            {
                 return Ok(record);
             }
             _ => {
@@ -373,8 +455,12 @@ async fn dead_letters(context: &CliContext, client: &Client, name: &str) -> Resu
         for letter in letters {
             let key = output::key(&letter.key, context.hex);
             match context.output {
-                OutputFormat::Text => writeln!(out, "{}\t{key}\t{}", letter.commit_ts, letter.reason)?,
-                OutputFormat::Json => writeln!(out, "{}", show::dead_letter_json(&letter, context.hex))?,
+                OutputFormat::Text => {
+                    writeln!(out, "{}\t{key}\t{}", letter.commit_ts, letter.reason)?
+                }
+                OutputFormat::Json => {
+                    writeln!(out, "{}", show::dead_letter_json(&letter, context.hex))?
+                }
             }
         }
         next_from = next;

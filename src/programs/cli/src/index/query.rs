@@ -97,19 +97,34 @@ pub struct Args {
 }
 
 /// The parts of a result, in the order in which they are printed.
-const PARTS: [&str; 9] =
-    ["score", "fields", "measure", "covering", "highlights", "count", "sum", "min", "max"];
+const PARTS: [&str; 9] = [
+    "score",
+    "fields",
+    "measure",
+    "covering",
+    "highlights",
+    "count",
+    "sum",
+    "min",
+    "max",
+];
 /// The maximum number of results that one request returns.
 const PAGE_LIMIT: u32 = 1_000;
 
 pub async fn run(context: &CliContext, args: Args) -> Result<Exit, CliError> {
     let client = args.reads.client(context).await?;
     let max_staleness_ms = match args.reads.read_at(None)? {
-        ReadAt::Bounded { max_staleness_ms } => Some(u32::try_from(max_staleness_ms).unwrap_or(u32::MAX)),
+        ReadAt::Bounded { max_staleness_ms } => {
+            Some(u32::try_from(max_staleness_ms).unwrap_or(u32::MAX))
+        }
         ReadAt::Latest | ReadAt::Snapshot(_) => None,
     };
-    let page_token = hex::decode(args.page_token.as_deref().unwrap_or_default())
-        .map_err(|error| Error::invalid(format!("invalid --page-token: it is not hexadecimal: {error}")))?;
+    let page_token =
+        hex::decode(args.page_token.as_deref().unwrap_or_default()).map_err(|error| {
+            Error::invalid(format!(
+                "invalid --page-token: it is not hexadecimal: {error}"
+            ))
+        })?;
     let request = kvorum_protocol::v1::IndexQuery {
         search: args.search.clone().unwrap_or_default(),
         filter: args.filter.clone(),
@@ -125,16 +140,31 @@ pub async fn run(context: &CliContext, args: Args) -> Result<Exit, CliError> {
         max_staleness_ms,
         ..Default::default()
     };
-    let query = client.query(&args.name).with_message(request).at_least(args.at_least.unwrap_or_default());
-    let freshness = if args.stale || args.at_least.is_some() { Freshness::Stale } else { Freshness::Latest };
+    let query = client
+        .query(&args.name)
+        .with_message(request)
+        .at_least(args.at_least.unwrap_or_default());
+    let freshness = if args.stale || args.at_least.is_some() {
+        Freshness::Stale
+    } else {
+        Freshness::Latest
+    };
     print_pages(context, &args, query.freshness(freshness)).await
 }
 
-async fn print_pages(context: &CliContext, args: &Args, mut query: IndexQuery) -> Result<Exit, CliError> {
+async fn print_pages(
+    context: &CliContext,
+    args: &Args,
+    mut query: IndexQuery,
+) -> Result<Exit, CliError> {
     let mut out = output::stdout();
     let mut remaining = args.limit;
     loop {
-        let page = query.clone().limit(remaining.min(PAGE_LIMIT)).page().await?;
+        let page = query
+            .clone()
+            .limit(remaining.min(PAGE_LIMIT))
+            .page()
+            .await?;
         if args.explain && remaining == args.limit {
             for line in &page.explain {
                 match context.output {
@@ -152,7 +182,11 @@ async fn print_pages(context: &CliContext, args: &Args, mut query: IndexQuery) -
             Some(next) => query = query.page_token(next).at_least(Timestamp::ZERO),
             None => {
                 print_summary(context, &args.name, &page, args.explain)?;
-                return Ok(if page.halted.is_some() { Exit::Negative } else { Exit::Success });
+                return Ok(if page.halted.is_some() {
+                    Exit::Negative
+                } else {
+                    Exit::Success
+                });
             }
         }
     }
@@ -162,12 +196,21 @@ fn print(out: &mut impl Write, context: &CliContext, item: &QueryItem) -> Result
     match context.output {
         OutputFormat::Text => {
             let key = item.key.as_ref().map(|key| output::key(key, context.hex));
-            let parts = PARTS.iter().flat_map(|name| part_texts(name, item.json.get(*name))).join("\t");
-            let value = item.value.as_ref().map(|value| output::line_bytes(value, context.hex));
+            let parts = PARTS
+                .iter()
+                .flat_map(|name| part_texts(name, item.json.get(*name)))
+                .join("\t");
+            let value = item
+                .value
+                .as_ref()
+                .map(|value| output::line_bytes(value, context.hex));
             writeln!(out, "{}", chain!(key, [parts], value).join("\t"))?;
         }
         OutputFormat::Json => {
-            let row = item.key.as_ref().map_or(json!({}), |key| objects::key(key, context.hex));
+            let row = item
+                .key
+                .as_ref()
+                .map_or(json!({}), |key| objects::key(key, context.hex));
             let row = row.with_some_bytes("value", &item.value, context.hex);
             writeln!(out, "{}", objects::with_exact(row, item.json.clone()))?;
         }
@@ -180,25 +223,37 @@ fn print(out: &mut impl Write, context: &CliContext, item: &QueryItem) -> Result
 fn part_texts(name: &str, part: Option<&JsonValue>) -> Vec<String> {
     match part {
         None => Vec::new(),
-        Some(JsonValue::Object(fields)) => {
-            fields.iter().map(|(name, value)| format!("{name}={value}")).collect()
-        }
+        Some(JsonValue::Object(fields)) => fields
+            .iter()
+            .map(|(name, value)| format!("{name}={value}"))
+            .collect(),
         Some(value) => vec![format!("{name}={value}")],
     }
 }
 
 /// Prints warnings, the watermark and the token of the next page.
-fn print_summary(context: &CliContext, name: &str, page: &QueryPage, explain: bool) -> Result<(), CliError> {
+fn print_summary(
+    context: &CliContext,
+    name: &str,
+    page: &QueryPage,
+    explain: bool,
+) -> Result<(), CliError> {
     let next = page.next.as_ref().map(hex::encode);
-    let first = page.first_dead_letter.clone().map(|row| kvorum_protocol::v1::DeadLetter {
-        key: row.key,
-        commit_ts: row.commit_ts.0,
-        reason: row.reason,
-    });
+    let first = page
+        .first_dead_letter
+        .clone()
+        .map(|row| kvorum_protocol::v1::DeadLetter {
+            key: row.key,
+            commit_ts: row.commit_ts.0,
+            reason: row.reason,
+        });
     match context.output {
         OutputFormat::Text => {
             if let Some(halted) = &page.halted {
-                output::note(format!("warning: results as of {}: index {name}: {halted}", page.watermark));
+                output::note(format!(
+                    "warning: results as of {}: index {name}: {halted}",
+                    page.watermark
+                ));
             }
             if page.dead_letters > 0 {
                 output::note(format!(
@@ -220,9 +275,15 @@ fn print_summary(context: &CliContext, name: &str, page: &QueryPage, explain: bo
             }
         }
         OutputFormat::Json => {
-            let first = first.as_ref().map(|letter| dead_letter_json(letter, context.hex));
-            let end = fields!(page => watermark, read_ts, version, halted, dead_letters, total_hits);
-            output::print_line(end.with("first_dead_letter", first).with("page_token", next))?;
+            let first = first
+                .as_ref()
+                .map(|letter| dead_letter_json(letter, context.hex));
+            let end =
+                fields!(page => watermark, read_ts, version, halted, dead_letters, total_hits);
+            output::print_line(
+                end.with("first_dead_letter", first)
+                    .with("page_token", next),
+            )?;
         }
     }
     Ok(())

@@ -5,11 +5,17 @@ use serde_json::{Value, json};
 
 use crate::objects::{ObjectExt, fields};
 use crate::output::{self, cells, or_dash};
-use kvorum_protocol::v1::{DeadLetter, IndexProgress, IndexRecord, IndexSpec, IndexStatus, IndexVersion};
+use kvorum_protocol::v1::{
+    DeadLetter, IndexProgress, IndexRecord, IndexSpec, IndexStatus, IndexVersion,
+};
 
 pub(super) fn record(record: &IndexRecord) -> Value {
     let version = |version: &IndexVersion| {
-        version.spec.as_ref().map_or(json!({}), spec).with("version", version.number)
+        version
+            .spec
+            .as_ref()
+            .map_or(json!({}), spec)
+            .with("version", version.number)
     };
     fields!(record => name, id, created_ts, swap_when_built, is_built, deleting_versions, dropped, restart_reason)
         .with("active", record.active.as_ref().map(version))
@@ -25,7 +31,10 @@ fn spec(spec: &IndexSpec) -> Value {
 }
 
 pub(super) fn progress(progress: &IndexProgress) -> Value {
-    let first = progress.first_dead_letter.as_ref().map(|letter| dead_letter_json(letter, false));
+    let first = progress
+        .first_dead_letter
+        .as_ref()
+        .map(|letter| dead_letter_json(letter, false));
     let object = fields!(progress => version, watermark, scanned_rows, changed_rows, dead_letters)
         .and(fields!(progress => lag_ms, lag_entries, failing, shards))
         .with("state", state(progress))
@@ -33,16 +42,17 @@ pub(super) fn progress(progress: &IndexProgress) -> Value {
     if progress.state != "halted" {
         return object;
     }
-    object.and(fields!(progress => halted_ts, halted_reason)).with_key(
-        "halted_key",
-        &progress.halted_key,
-        false,
-    )
+    object
+        .and(fields!(progress => halted_ts, halted_reason))
+        .with_key("halted_key", &progress.halted_key, false)
 }
 
 pub(super) fn status_json(status: &IndexStatus) -> Value {
     let object = status.record.as_ref().map(record).unwrap_or_default();
-    object.with("progress", status.progress.iter().map(progress).collect_vec())
+    object.with(
+        "progress",
+        status.progress.iter().map(progress).collect_vec(),
+    )
 }
 
 pub(super) fn dead_letter_json(letter: &DeadLetter, hex: bool) -> Value {
@@ -52,10 +62,18 @@ pub(super) fn dead_letter_json(letter: &DeadLetter, hex: bool) -> Value {
 /// Returns a warning about the rows that are missing from an index because they can't be indexed. The warning
 /// contains their number, the first of these rows, and what to do.
 pub(crate) fn dead_letters_text(name: &str, count: u64, first: Option<&DeadLetter>) -> String {
-    let rows = if count == 1 { "1 row is".to_owned() } else { format!("{count} rows are") };
+    let rows = if count == 1 {
+        "1 row is".to_owned()
+    } else {
+        format!("{count} rows are")
+    };
     let first = first.map_or(String::new(), |first| {
         let which = if count == 1 { "" } else { "the first is " };
-        format!(": {which}{}: {}", kvorum_types::quoted_key(&first.key), first.reason)
+        format!(
+            ": {which}{}: {}",
+            kvorum_types::quoted_key(&first.key),
+            first.reason
+        )
     });
     format!(
         "{rows} missing from index {name}{first}. To list and correct them, run `kvorum index dead-letters \
@@ -87,7 +105,10 @@ pub(super) fn line(name: &str, progress: &IndexProgress) -> String {
     }
     if progress.dead_letters > 0 {
         let first = progress.first_dead_letter.as_ref();
-        line.push_str(&format!("\n  {}", dead_letters_text(name, progress.dead_letters, first)));
+        line.push_str(&format!(
+            "\n  {}",
+            dead_letters_text(name, progress.dead_letters, first)
+        ));
     }
     if progress.state == "halted" && progress.halted_key.is_empty() {
         line.push_str(&format!("\n  {}", progress.halted_reason));
@@ -115,17 +136,44 @@ pub(super) fn line(name: &str, progress: &IndexProgress) -> String {
 }
 
 pub(super) fn status(status: &IndexStatus) -> String {
-    let Some(record) = &status.record else { return String::new() };
-    let mut lines = vec![format!("index {}, created at {}", record.name, record.created_ts)];
-    let new_state = if record.is_built { "ready, waiting for `index swap`" } else { "building" };
+    let Some(record) = &status.record else {
+        return String::new();
+    };
+    let mut lines = vec![format!(
+        "index {}, created at {}",
+        record.name, record.created_ts
+    )];
+    let new_state = if record.is_built {
+        "ready, waiting for `index swap`"
+    } else {
+        "building"
+    };
     for (state, version) in [("active", &record.active), (new_state, &record.building)] {
-        let Some(IndexVersion { number, spec: Some(spec) }) = version else { continue };
+        let Some(IndexVersion {
+            number,
+            spec: Some(spec),
+        }) = version
+        else {
+            continue;
+        };
         lines.push(format!("version {number} ({state}): {}", definition(spec)));
     }
-    lines.extend(status.progress.iter().map(|progress| line(&record.name, progress)));
-    for progress in status.progress.iter().filter(|progress| progress.shards.len() > 1) {
+    lines.extend(
+        status
+            .progress
+            .iter()
+            .map(|progress| line(&record.name, progress)),
+    );
+    for progress in status
+        .progress
+        .iter()
+        .filter(|progress| progress.shards.len() > 1)
+    {
         let shards = progress.shards.iter().join(", ");
-        lines.push(format!("version {} is stored in shards {shards}", progress.version));
+        lines.push(format!(
+            "version {} is stored in shards {shards}",
+            progress.version
+        ));
     }
     if !record.restart_reason.is_empty() {
         lines.push(format!("rebuilt automatically: {}", record.restart_reason));
@@ -139,7 +187,10 @@ pub(super) fn status(status: &IndexStatus) -> String {
 fn definition(spec: &IndexSpec) -> String {
     let mut text = format!("{} on {}", spec.kind, spec.on.join(", "));
     if !spec.prefix.is_empty() {
-        text.push_str(&format!(", prefix {}", kvorum_types::quoted_key(&spec.prefix)));
+        text.push_str(&format!(
+            ", prefix {}",
+            kvorum_types::quoted_key(&spec.prefix)
+        ));
     }
     if !spec.filter.is_empty() {
         text.push_str(&format!(", where {}", spec.filter));
@@ -163,13 +214,26 @@ pub(super) fn table(indexes: &[IndexRecord]) -> String {
         let state = match record {
             IndexRecord { dropped: true, .. } => "dropped",
             IndexRecord { active: None, .. } => "building",
-            IndexRecord { building: Some(_), is_built: true, .. } => "held",
-            IndexRecord { building: Some(_), .. } => "rebuilding",
+            IndexRecord {
+                building: Some(_),
+                is_built: true,
+                ..
+            } => "held",
+            IndexRecord {
+                building: Some(_), ..
+            } => "rebuilding",
             _ => "ready",
         };
-        let definition =
-            version.and_then(|version| version.spec.as_ref()).map(definition).unwrap_or_default();
-        table.add_row(cells![record.name, or_dash(version.map(|version| version.number)), state, definition]);
+        let definition = version
+            .and_then(|version| version.spec.as_ref())
+            .map(definition)
+            .unwrap_or_default();
+        table.add_row(cells![
+            record.name,
+            or_dash(version.map(|version| version.number)),
+            state,
+            definition
+        ]);
     }
     table.to_string()
 }

@@ -19,7 +19,11 @@ use kvorum_types::Result;
 /// The maximum number of differences that are listed.
 const MAX_LISTED: usize = 20;
 
-pub(super) async fn run(context: &CliContext, client: &Client, name: &str) -> Result<Exit, CliError> {
+pub(super) async fn run(
+    context: &CliContext,
+    client: &Client,
+    name: &str,
+) -> Result<Exit, CliError> {
     let mut stored = client.connection().dump_index(name).await?;
     let spec = convert::index_spec_from_proto(stored.spec.clone())?;
     // Omit rows that can't be indexed, because the stored index omits them too. With the policy `halt`, an
@@ -34,10 +38,17 @@ pub(super) async fn run(context: &CliContext, client: &Client, name: &str) -> Re
     let listed = &differences[..count.min(MAX_LISTED)];
     let text = match count {
         0 => format!("index {name} is correct: all {rows} entries match the rows at {watermark}"),
-        _ => format!("index {name} is wrong: at {watermark}, {count} entries differ\n{}", listed.join("\n")),
+        _ => format!(
+            "index {name} is wrong: at {watermark}, {count} entries differ\n{}",
+            listed.join("\n")
+        ),
     };
     let json = json!({ "rows": rows, "differences": count, "first": listed });
-    context.answer(differences.is_empty(), text, json.and(fields!(stored => watermark, version)))
+    context.answer(
+        differences.is_empty(),
+        text,
+        json.and(fields!(stored => watermark, version)),
+    )
 }
 
 /// Computes the entries of the index from the rows at the index's watermark.
@@ -46,10 +57,18 @@ async fn compute(
     definition: &IndexDefinition,
     stored: &IndexDump,
 ) -> Result<BTreeMap<Bytes, Bytes>> {
-    let scan = ScanOptions::within(definition.spec().keys()).at(stored.watermark).with_expired();
+    let scan = ScanOptions::within(definition.spec().keys())
+        .at(stored.watermark)
+        .with_expired();
     let rows = client.scan(scan).collect_rows().await?;
-    let computed = from_scan(definition, rows.iter().map(|row| (&row.key[..], &row.record.value[..])))?;
-    Ok(computed.into_iter().map(|(key, value)| (key.slice(1..), value)).collect())
+    let computed = from_scan(
+        definition,
+        rows.iter().map(|row| (&row.key[..], &row.record.value[..])),
+    )?;
+    Ok(computed
+        .into_iter()
+        .map(|(key, value)| (key.slice(1..), value))
+        .collect())
 }
 
 fn differences(stored: &BTreeMap<Bytes, Bytes>, computed: &BTreeMap<Bytes, Bytes>) -> Vec<String> {

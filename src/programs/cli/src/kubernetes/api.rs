@@ -25,7 +25,11 @@ impl KubernetesApi {
         let (host, port) = variable("KUBERNETES_SERVICE_HOST").zip(variable("KUBERNETES_SERVICE_PORT")).ok_or_else(|| {
             Error::invalid("KUBERNETES_SERVICE_HOST or KUBERNETES_SERVICE_PORT is not set: run this command in a pod")
         })?;
-        let host = if host.contains(':') { format!("[{host}]") } else { host };
+        let host = if host.contains(':') {
+            format!("[{host}]")
+        } else {
+            host
+        };
         let client = Client::builder()
             .tls_backend_preconfigured(
                 TlsFiles::new(Path::new(SERVICE_ACCOUNT).join("ca.crt")).client_config()?,
@@ -44,25 +48,39 @@ impl KubernetesApi {
 
     /// Returns an object. The error is `Denied` if it doesn't exist or may not be read, and `Unavailable` if a retry may help.
     pub async fn get(&self, path: &str) -> Result<Value> {
-        self.send(self.client.get(format!("{}{path}", self.origin)), path).await
+        self.send(self.client.get(format!("{}{path}", self.origin)), path)
+            .await
     }
 
     /// Applies a JSON merge patch, and returns the new object.
     pub async fn patch(&self, path: &str, patch: &Value) -> Result<Value> {
         let request = self.client.patch(format!("{}{path}", self.origin));
-        self.send(request.header(CONTENT_TYPE, "application/merge-patch+json").body(patch.to_string()), path)
-            .await
+        self.send(
+            request
+                .header(CONTENT_TYPE, "application/merge-patch+json")
+                .body(patch.to_string()),
+            path,
+        )
+        .await
     }
 
     async fn send(&self, request: RequestBuilder, path: &str) -> Result<Value> {
         let failed = |error: reqwest::Error| {
             let cause = error_chain::causes(&error).last().unwrap_or(&error);
-            Error::unavailable(format!("can't reach Kubernetes' API server at {}: {cause}", self.origin))
+            Error::unavailable(format!(
+                "can't reach Kubernetes' API server at {}: {cause}",
+                self.origin
+            ))
         };
         // The kubelet replaces the token before it expires.
-        let response = request.bearer_auth(read_account_file("token")?).send().await.map_err(failed)?;
+        let response = request
+            .bearer_auth(read_account_file("token")?)
+            .send()
+            .await
+            .map_err(failed)?;
         let status = response.status();
-        let reason = match serde_json::from_slice::<Value>(&response.bytes().await.map_err(failed)?) {
+        let reason = match serde_json::from_slice::<Value>(&response.bytes().await.map_err(failed)?)
+        {
             Ok(object) if status.is_success() => return Ok(object),
             Ok(object) => object["message"].as_str().unwrap_or_default().to_owned(),
             Err(error) => format!("the reply is not JSON ({error})"),

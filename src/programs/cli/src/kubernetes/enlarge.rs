@@ -18,7 +18,10 @@ pub struct Args {
 
 pub async fn run(context: &CliContext, api: &KubernetesApi, args: Args) -> Result<Exit, CliError> {
     let Args { claim, size } = args;
-    let path = format!("/api/v1/namespaces/{}/persistentvolumeclaims/{claim}", api.namespace);
+    let path = format!(
+        "/api/v1/namespaces/{}/persistentvolumeclaims/{claim}",
+        api.namespace
+    );
     let patch = json!({ "spec": { "resources": { "requests": { "storage": size } } } });
     let patched = api.patch(&path, &patch).await;
     let text = match &patched {

@@ -55,20 +55,34 @@ async fn attempt(
     config_map: &str,
     request: &InitRequest,
 ) -> Result<Exit, CliError> {
-    let path = format!("/api/v1/namespaces/{}/configmaps/{config_map}", api.namespace);
+    let path = format!(
+        "/api/v1/namespaces/{}/configmaps/{config_map}",
+        api.namespace
+    );
     let mut record = api.get(&path).await?;
     // Choose the founder only when all nodes run. Until then, volumes can be replaced without consequences.
     let is_new = record["data"]["founder"].is_null();
-    let addresses = request.nodes.iter().take(if is_new { usize::MAX } else { 1 });
+    let addresses = request
+        .nodes
+        .iter()
+        .take(if is_new { usize::MAX } else { 1 });
     let nodes = try_join_all(addresses.map(|address| probe(context, address))).await?;
-    let first =
-        nodes.first().ok_or_else(|| Error::invalid("a cluster needs at least one node: give --nodes"))?;
+    let first = nodes
+        .first()
+        .ok_or_else(|| Error::invalid("a cluster needs at least one node: give --nodes"))?;
     if is_new {
-        record =
-            api.patch(&path, &json!({ "immutable": true, "data": { "founder": first.store_id } })).await?;
+        record = api
+            .patch(
+                &path,
+                &json!({ "immutable": true, "data": { "founder": first.store_id } }),
+            )
+            .await?;
     }
     if !first.cluster_id.is_empty() {
-        let text = format!("cluster {} already exists: nothing was done", first.cluster_id);
+        let text = format!(
+            "cluster {} already exists: nothing was done",
+            first.cluster_id
+        );
         return context.finish(text, json!({ "cluster_id": first.cluster_id }));
     }
     if record["data"]["founder"].as_str() != Some(first.store_id.as_str()) {
@@ -78,12 +92,17 @@ async fn attempt(
         );
         return context.finish(text, json!({ "cluster_id": null }));
     }
-    init::print_created(context, init::init(context, request.clone(), context.deadline).await?)
+    init::print_created(
+        context,
+        init::init(context, request.clone(), context.deadline).await?,
+    )
 }
 
 /// Returns the identity of a node, even if it doesn't belong to a cluster.
 pub async fn probe(context: &CliContext, address: &str) -> Result<ProbeReply> {
     let channel = context.dialer()?.connect(address, context.deadline).await?;
-    let reply = NodeClient::new(channel).probe(ProbeRequest::default()).await;
+    let reply = NodeClient::new(channel)
+        .probe(ProbeRequest::default())
+        .await;
     admin::read_reply(context, address, reply).await
 }

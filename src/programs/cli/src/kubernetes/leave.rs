@@ -41,14 +41,22 @@ pub struct Args {
 }
 
 pub async fn run(context: &CliContext, api: &KubernetesApi, args: Args) -> Result<Exit, CliError> {
-    let parts =
-        args.pod.rsplit_once('-').and_then(|(set, ordinal)| Some((set, ordinal.parse::<u64>().ok()?)));
+    let parts = args
+        .pod
+        .rsplit_once('-')
+        .and_then(|(set, ordinal)| Some((set, ordinal.parse::<u64>().ok()?)));
     let (set, ordinal) = parts.ok_or_else(|| {
-        Error::invalid(format!("--pod is {:?}, but must end with an ordinal, as in kvorum-3", args.pod))
+        Error::invalid(format!(
+            "--pod is {:?}, but must end with an ordinal, as in kvorum-3",
+            args.pod
+        ))
     })?;
     let is_removed = leave(context, api, set, ordinal, &args).await?;
-    let text =
-        if is_removed { "the node is not a member of the cluster" } else { "the node remains a member" };
+    let text = if is_removed {
+        "the node is not a member of the cluster"
+    } else {
+        "the node remains a member"
+    };
     context.finish(text, json!({ "removed": is_removed }))
 }
 
@@ -61,8 +69,11 @@ async fn leave(
     args: &Args,
 ) -> Result<bool> {
     let began = Instant::now();
-    let may_retry = |error: &Error| error.kind == ErrorKind::Unavailable && began.elapsed() < API_TIMEOUT;
-    let mut pods = Backoff::BACKGROUND.retry(|| wanted_pods(api, set), may_retry).await?;
+    let may_retry =
+        |error: &Error| error.kind == ErrorKind::Unavailable && began.elapsed() < API_TIMEOUT;
+    let mut pods = Backoff::BACKGROUND
+        .retry(|| wanted_pods(api, set), may_retry)
+        .await?;
     if ordinal < pods {
         return Ok(false);
     }
@@ -94,8 +105,12 @@ async fn leave(
 }
 
 async fn wanted_pods(api: &KubernetesApi, set: &str) -> Result<u64> {
-    let scale =
-        api.get(&format!("/apis/apps/v1/namespaces/{}/statefulsets/{set}/scale", api.namespace)).await?;
+    let scale = api
+        .get(&format!(
+            "/apis/apps/v1/namespaces/{}/statefulsets/{set}/scale",
+            api.namespace
+        ))
+        .await?;
     // The API server omits the number 0.
     Ok(scale["spec"]["replicas"].as_u64().unwrap_or(0))
 }
@@ -113,12 +128,25 @@ async fn step(
         return Ok((Instant::now() >= join_deadline).then_some(true));
     }
     let cluster = placement::get(context).await?;
-    let Some(node) = placement::find_node(&cluster, id) else { return Ok(Some(true)) };
+    let Some(node) = placement::find_node(&cluster, id) else {
+        return Ok(Some(true));
+    };
     let set_state = |state: NodeState| {
-        placement::change(context, What::NodeState(SetNodeState { node: id, state: state.into() }), false)
+        placement::change(
+            context,
+            What::NodeState(SetNodeState {
+                node: id,
+                state: state.into(),
+            }),
+            false,
+        )
     };
     // The StatefulSet may have been scaled up again, or the remaining pods may be too few for the replicas of a shard.
-    let replicas = cluster.settings.as_ref().and_then(|settings| settings.replicas).unwrap_or(0);
+    let replicas = cluster
+        .settings
+        .as_ref()
+        .and_then(|settings| settings.replicas)
+        .unwrap_or(0);
     if ordinal < pods || pods < u64::from(replicas) {
         if node.state() == NodeState::Decommissioning {
             set_state(NodeState::Active).await?;

@@ -14,7 +14,11 @@ pub struct Args {
     /// The name of the Kubernetes node.
     node: String,
     /// The label that contains the zone. If the node lacks it, the zone is empty.
-    #[arg(long, value_name = "NAME", default_value = "topology.kubernetes.io/zone")]
+    #[arg(
+        long,
+        value_name = "NAME",
+        default_value = "topology.kubernetes.io/zone"
+    )]
     label: String,
     /// The configuration file to create or replace.
     #[arg(long, value_name = "FILE.toml")]

@@ -24,8 +24,12 @@ struct LogQueue {
     slow_until: Option<Instant>,
 }
 
-static QUEUE: Mutex<LogQueue> =
-    Mutex::new(LogQueue { events: VecDeque::new(), queued_bytes: 0, dropped_events: 0, slow_until: None });
+static QUEUE: Mutex<LogQueue> = Mutex::new(LogQueue {
+    events: VecDeque::new(),
+    queued_bytes: 0,
+    dropped_events: 0,
+    slow_until: None,
+});
 static EVENT_ADDED: Condvar = Condvar::new();
 static QUEUE_EMPTIED: Condvar = Condvar::new();
 
@@ -33,12 +37,19 @@ static QUEUE_EMPTIED: Condvar = Condvar::new();
 pub struct BackgroundWriter;
 
 pub fn start() -> io::Result<()> {
-    std::thread::Builder::new().name("stderr-writer".to_owned()).spawn(write_events).map(drop)
+    std::thread::Builder::new()
+        .name("stderr-writer".to_owned())
+        .spawn(write_events)
+        .map(drop)
 }
 
 /// Waits for up to a second until all events have been written.
 pub fn flush() {
-    QUEUE_EMPTIED.wait_while_for(&mut QUEUE.lock(), |queue| queue.queued_bytes > 0, FLUSH_TIMEOUT);
+    QUEUE_EMPTIED.wait_while_for(
+        &mut QUEUE.lock(),
+        |queue| queue.queued_bytes > 0,
+        FLUSH_TIMEOUT,
+    );
 }
 
 fn write_events() {
@@ -53,7 +64,10 @@ fn write_events() {
         match std::mem::take(&mut queue.dropped_events) {
             0 => EVENT_ADDED.wait(&mut queue),
             count => MutexGuard::unlocked(&mut queue, || {
-                tracing::warn!(count, "log events were dropped, because standard error was too slow");
+                tracing::warn!(
+                    count,
+                    "log events were dropped, because standard error was too slow"
+                );
             }),
         }
     }
@@ -70,7 +84,9 @@ impl Write for BackgroundWriter {
         queue.events.push_back(event.to_vec());
         EVENT_ADDED.notify_one();
         if queue.slow_until.is_none_or(|until| until <= Instant::now())
-            && QUEUE_EMPTIED.wait_while_for(&mut queue, |queue| queue.queued_bytes > 0, MAX_DELAY).timed_out()
+            && QUEUE_EMPTIED
+                .wait_while_for(&mut queue, |queue| queue.queued_bytes > 0, MAX_DELAY)
+                .timed_out()
         {
             queue.slow_until = Some(Instant::now() + SLOW_PERIOD);
         }

@@ -33,7 +33,9 @@ pub fn init(format: LogFormat, traces: Option<&TraceExporter>, is_node: bool) {
     } else {
         BoxMakeWriter::new(std::io::stderr)
     };
-    let log = tracing_subscriber::fmt::layer().with_writer(writer).with_ansi(std::io::stderr().is_terminal());
+    let log = tracing_subscriber::fmt::layer()
+        .with_writer(writer)
+        .with_ansi(std::io::stderr().is_terminal());
     let log = match format {
         LogFormat::Text => log.boxed(),
         LogFormat::Json => log.json().flatten_event(true).boxed(),
@@ -41,9 +43,13 @@ pub fn init(format: LogFormat, traces: Option<&TraceExporter>, is_node: bool) {
     let log = log.and_then(RecentLog);
     // `try_init` fails only if the process already has a logger. That logger remains in use.
     let _ = match traces {
-        None => tracing_subscriber::registry().with(log).with(filter).try_init(),
-        Some(traces) => {
-            tracing_subscriber::registry().with(log.with_filter(filter)).with(traces.layer()).try_init()
-        }
+        None => tracing_subscriber::registry()
+            .with(log)
+            .with(filter)
+            .try_init(),
+        Some(traces) => tracing_subscriber::registry()
+            .with(log.with_filter(filter))
+            .with(traces.layer())
+            .try_init(),
     };
 }

@@ -47,7 +47,10 @@ impl<S: Subscriber> Layer<S> for RecentLog {
         if level > Level::INFO || !target.starts_with("kvorum_") {
             return;
         }
-        let mut line = format!("{} {level} {target}:", humantime::format_rfc3339_millis(SystemTime::now()));
+        let mut line = format!(
+            "{} {level} {target}:",
+            humantime::format_rfc3339_millis(SystemTime::now())
+        );
         event.record(&mut |field: &Field, value: &dyn Debug| {
             // Writing to a String can't fail.
             let _ = match field.name() {
@@ -78,11 +81,18 @@ mod tests {
     fn only_the_newest_events_and_the_listed_fields_are_kept() {
         tracing::subscriber::with_default(tracing_subscriber::registry().with(RecentLog), || {
             for shard in 0..=MAX_EVENTS {
-                tracing::warn!(shard, error = "the key user/ada is locked", "a write failed");
+                tracing::warn!(
+                    shard,
+                    error = "the key user/ada is locked",
+                    "a write failed"
+                );
             }
         });
         let text = text();
         assert_eq!(text.lines().count(), MAX_EVENTS);
-        assert!(text.ends_with("a write failed shard=1000 error=(omitted)\n") && !text.contains("user/ada"));
+        assert!(
+            text.ends_with("a write failed shard=1000 error=(omitted)\n")
+                && !text.contains("user/ada")
+        );
     }
 }

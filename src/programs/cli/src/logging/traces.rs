@@ -34,12 +34,16 @@ impl TraceExporter {
                 &"give the gRPC address of a collector without TLS, such as http://127.0.0.1:4317",
             ));
         }
-        let exporter =
-            SpanExporter::builder().with_tonic().with_endpoint(url).with_timeout(EXPORT_TIMEOUT).build();
-        let resource =
-            Resource::builder().with_service_name(if is_node { "kvorum" } else { "kvorum-cli" }).build();
-        let provider =
-            SdkTracerProvider::builder().with_batch_exporter(exporter.map_err(|error| unusable(&error))?);
+        let exporter = SpanExporter::builder()
+            .with_tonic()
+            .with_endpoint(url)
+            .with_timeout(EXPORT_TIMEOUT)
+            .build();
+        let resource = Resource::builder()
+            .with_service_name(if is_node { "kvorum" } else { "kvorum-cli" })
+            .build();
+        let provider = SdkTracerProvider::builder()
+            .with_batch_exporter(exporter.map_err(|error| unusable(&error))?);
         set_trace_propagator(W3cPropagator);
         Ok(Self(provider.with_resource(resource).build()))
     }
@@ -75,8 +79,8 @@ impl TracePropagator for W3cPropagator {
 
     fn set_parent(&self, span: &Span, trace_parent: &str) {
         let headers = HashMap::from([(TRACE_PARENT.to_owned(), trace_parent.to_owned())]);
-        let parent =
-            TraceContextPropagator::new().extract_with_context(&opentelemetry::Context::new(), &headers);
+        let parent = TraceContextPropagator::new()
+            .extract_with_context(&opentelemetry::Context::new(), &headers);
         if let Err(error) = span.set_parent(parent) {
             tracing::debug!(%error, "can't continue a trace");
         }

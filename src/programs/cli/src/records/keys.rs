@@ -56,7 +56,11 @@ impl RecordKeys {
                  string, integer, double, uuid or bytes",
             ));
         }
-        Ok(Self { prefix: input::bound(&args.prefix, hex)?, is_tuple, key_type: args.key_type })
+        Ok(Self {
+            prefix: input::bound(&args.prefix, hex)?,
+            is_tuple,
+            key_type: args.key_type,
+        })
     }
 
     pub fn key(&self, id: RecordId<'_>) -> Result<Vec<u8>, String> {
@@ -71,9 +75,9 @@ impl RecordKeys {
             (Some(key_type), _) => element(bytes, key_type),
             (None, RecordId::Text(_)) => element(bytes, KeyElementType::String),
             (None, RecordId::Number(_)) => element(bytes, KeyElementType::Integer),
-            (None, RecordId::Exported(_)) => {
-                tuple::decode(bytes).map(|_| Bytes::copy_from_slice(bytes)).map_err(|_| "a tuple")
-            }
+            (None, RecordId::Exported(_)) => tuple::decode(bytes)
+                .map(|_| Bytes::copy_from_slice(bytes))
+                .map_err(|_| "a tuple"),
         };
         let elements = elements.map_err(|expected| {
             format!(
@@ -91,7 +95,9 @@ fn element(id: &[u8], key_type: KeyElementType) -> Result<Bytes, &'static str> {
     Ok(tuple::encode(&[match key_type {
         KeyElementType::Bytes => Element::Bytes(id.to_vec()),
         KeyElementType::String => Element::String(text?.to_owned()),
-        KeyElementType::Integer => Element::Int(text?.parse().map_err(|_| "a signed 128-bit integer")?),
+        KeyElementType::Integer => {
+            Element::Int(text?.parse().map_err(|_| "a signed 128-bit integer")?)
+        }
         KeyElementType::Double => Element::Double(text?.parse().map_err(|_| "a number")?),
         KeyElementType::Uuid => Element::Uuid(text?.parse().map_err(|_| "a UUID")?),
     }]))

@@ -76,7 +76,10 @@ impl SourceArgs {
     }
 
     fn extension(&self) -> String {
-        self.file.extension().map(|extension| extension.to_string_lossy().to_lowercase()).unwrap_or_default()
+        self.file
+            .extension()
+            .map(|extension| extension.to_string_lossy().to_lowercase())
+            .unwrap_or_default()
     }
 }
 
@@ -137,7 +140,8 @@ impl RecordReader {
     /// `Invalid` if the file can't be opened, if `--key` is missing or unknown, or if the header of a CSV
     /// file is invalid.
     pub fn open(args: &SourceArgs, hex: bool) -> Result<Self> {
-        let file = crate::input::open(&args.file).map_err(|error| file_error(&args.file, "open", &error))?;
+        let file = crate::input::open(&args.file)
+            .map_err(|error| file_error(&args.file, "open", &error))?;
         Self::new(file, args, hex)
     }
 
@@ -150,7 +154,9 @@ impl RecordReader {
             ));
         }
         if format != FileFormat::Csv && args.delimiter.is_some() {
-            return Err(Error::invalid("--delimiter can only be used with CSV files: add --format csv"));
+            return Err(Error::invalid(
+                "--delimiter can only be used with CSV files: add --format csv",
+            ));
         }
         let keys = RecordKeys::new(args, hex)?;
         let read_error = |error| file_error(&args.file, "read", &error);
@@ -169,7 +175,12 @@ impl RecordReader {
             FileFormat::Ndjson => RecordLayout::Objects,
             FileFormat::Csv => open_csv(&mut input, args)?,
         };
-        Ok(Self { input, layout, args: args.clone(), keys })
+        Ok(Self {
+            input,
+            layout,
+            args: args.clone(),
+            keys,
+        })
     }
 
     /// Returns whether the next line can be read without waiting for input.
@@ -179,18 +190,25 @@ impl RecordReader {
 
     fn read(&mut self) -> io::Result<Option<ParsedRecord>> {
         match &mut self.layout {
-            RecordLayout::Csv { header, key_column, delimiter } => {
+            RecordLayout::Csv {
+                header,
+                key_column,
+                delimiter,
+            } => {
                 let (line, fields) = match csv::read_row(&mut self.input, *delimiter)? {
                     None => return Ok(None),
                     Some(Err(bad)) => return Ok(Some(Err(bad))),
                     Some(Ok(row)) => row,
                 };
-                let record = row_object(header, *key_column, fields)
-                    .and_then(|(key, value)| self.record(line, RecordId::Text(key.as_bytes()), value));
+                let record = row_object(header, *key_column, fields).and_then(|(key, value)| {
+                    self.record(line, RecordId::Text(key.as_bytes()), value)
+                });
                 Ok(Some(record.map_err(|reason| BadLine { line, reason })))
             }
             RecordLayout::Array(elements) => {
-                let Some(element) = elements.next(&mut self.input)? else { return Ok(None) };
+                let Some(element) = elements.next(&mut self.input)? else {
+                    return Ok(None);
+                };
                 let line = element.line;
                 let record = element.text.and_then(|text| {
                     let object = json::check_object(&text)?;
@@ -204,7 +222,9 @@ impl RecordReader {
 
     fn read_line(&mut self) -> io::Result<Option<ParsedRecord>> {
         loop {
-            let Some(next) = self.input.next_line()? else { return Ok(None) };
+            let Some(next) = self.input.next_line()? else {
+                return Ok(None);
+            };
             let line = self.input.line;
             let record = match next {
                 Err(reason) => Err(reason),
@@ -213,7 +233,9 @@ impl RecordReader {
                     let text = bytes.slice_ref(trim_line_break(&bytes));
                     match self.layout {
                         _ if text.is_empty() => continue,
-                        RecordLayout::Lines => self.record(line, RecordId::Text(&text), text.clone()),
+                        RecordLayout::Lines => {
+                            self.record(line, RecordId::Text(&text), text.clone())
+                        }
                         _ if text.trim_ascii().is_empty() => continue,
                         _ => json::check_object(&text)
                             .and_then(|object| self.object_record(line, object, text.clone())),
@@ -229,8 +251,12 @@ impl RecordReader {
     fn object_record(&self, line: u64, object: &str, value: Bytes) -> Result<InputRecord, String> {
         match &self.args.key {
             Some(field) => match json::key(object, field)? {
-                json::KeyField::String(text) => self.record(line, RecordId::Text(text.as_bytes()), value),
-                json::KeyField::Number(text) => self.record(line, RecordId::Number(text.as_bytes()), value),
+                json::KeyField::String(text) => {
+                    self.record(line, RecordId::Text(text.as_bytes()), value)
+                }
+                json::KeyField::Number(text) => {
+                    self.record(line, RecordId::Number(text.as_bytes()), value)
+                }
             },
             None => {
                 let (key, value) = json::exported_row(object)?;
@@ -239,11 +265,19 @@ impl RecordReader {
         }
     }
 
-    fn record(&self, line: u64, id: RecordId<'_>, value: impl Into<Bytes>) -> Result<InputRecord, String> {
+    fn record(
+        &self,
+        line: u64,
+        id: RecordId<'_>,
+        value: impl Into<Bytes>,
+    ) -> Result<InputRecord, String> {
         let value = value.into();
         let key = self.keys.key(id)?;
         if key.len() > MAX_KEY_BYTES {
-            return Err(format!("the key has {} bytes, more than the limit of {MAX_KEY_BYTES}", key.len()));
+            return Err(format!(
+                "the key has {} bytes, more than the limit of {MAX_KEY_BYTES}",
+                key.len()
+            ));
         }
         if value.len() > MAX_VALUE_BYTES {
             return Err(format!(
@@ -251,7 +285,11 @@ impl RecordReader {
                 value.len()
             ));
         }
-        Ok(InputRecord { line, key: key.into(), value })
+        Ok(InputRecord {
+            line,
+            key: key.into(),
+            value,
+        })
     }
 }
 
@@ -259,7 +297,9 @@ impl Iterator for RecordReader {
     type Item = Result<ParsedRecord>;
 
     fn next(&mut self) -> Option<Self::Item> {
-        self.read().map_err(|error| file_error(&self.args.file, "read", &error)).transpose()
+        self.read()
+            .map_err(|error| file_error(&self.args.file, "read", &error))
+            .transpose()
     }
 }
 
@@ -270,8 +310,12 @@ pub fn check_line(value: &[u8], is_first: bool) -> Result<(), &'static str> {
     match value {
         [] => Err("is empty"),
         _ if value.contains(&b'\n') => Err("contains a line break"),
-        [.., b'\r'] => Err("ends with a carriage return, which would become part of the line break"),
-        _ if is_first && marks.any(|mark| value.starts_with(mark)) => Err("starts with a byte order mark"),
+        [.., b'\r'] => {
+            Err("ends with a carriage return, which would become part of the line break")
+        }
+        _ if is_first && marks.any(|mark| value.starts_with(mark)) => {
+            Err("starts with a byte order mark")
+        }
         _ => Ok(()),
     }
 }
@@ -279,12 +323,23 @@ pub fn check_line(value: &[u8], is_first: bool) -> Result<(), &'static str> {
 /// Reads the header of a CSV file and finds the key column.
 fn open_csv(input: &mut LineReader, args: &SourceArgs) -> Result<RecordLayout> {
     let file = args.name();
-    let delimiter = args.delimiter.unwrap_or(if args.extension() == "tsv" { b'\t' } else { b',' });
-    let header = csv::read_row(input, delimiter).map_err(|error| file_error(&args.file, "read", &error))?;
-    let empty = || Error::invalid(format!("{file} is empty: a CSV file must start with a header"));
-    let (_, header) = header.ok_or_else(empty)?.map_err(|BadLine { line, reason }| {
-        Error::invalid(format!("invalid header on line {line} of {file}: {reason}"))
-    })?;
+    let delimiter = args.delimiter.unwrap_or(if args.extension() == "tsv" {
+        b'\t'
+    } else {
+        b','
+    });
+    let header =
+        csv::read_row(input, delimiter).map_err(|error| file_error(&args.file, "read", &error))?;
+    let empty = || {
+        Error::invalid(format!(
+            "{file} is empty: a CSV file must start with a header"
+        ))
+    };
+    let (_, header) = header
+        .ok_or_else(empty)?
+        .map_err(|BadLine { line, reason }| {
+            Error::invalid(format!("invalid header on line {line} of {file}: {reason}"))
+        })?;
     for (column, name) in header.iter().enumerate() {
         if let Some(earlier) = header[..column].iter().position(|other| other == name) {
             return Err(Error::invalid(format!(
@@ -313,13 +368,25 @@ fn open_csv(input: &mut LineReader, args: &SourceArgs) -> Result<RecordLayout> {
             "unknown column {key:?}. The columns of {file} are: {names}{hint}"
         )));
     };
-    Ok(RecordLayout::Csv { header, key_column, delimiter })
+    Ok(RecordLayout::Csv {
+        header,
+        key_column,
+        delimiter,
+    })
 }
 
 /// Returns the key of a CSV row, and the row as a JSON object.
-fn row_object(header: &[String], key_column: usize, fields: Vec<String>) -> Result<(String, String), String> {
+fn row_object(
+    header: &[String],
+    key_column: usize,
+    fields: Vec<String>,
+) -> Result<(String, String), String> {
     if fields.len() != header.len() {
-        return Err(format!("the row has {} fields, but the header has {}", fields.len(), header.len()));
+        return Err(format!(
+            "the row has {} fields, but the header has {}",
+            fields.len(),
+            header.len()
+        ));
     }
     let key = fields[key_column].clone();
     if key.is_empty() {
@@ -329,8 +396,11 @@ fn row_object(header: &[String], key_column: usize, fields: Vec<String>) -> Resu
             header[key_column]
         ));
     }
-    let object: serde_json::Map<String, Value> =
-        header.iter().cloned().zip(fields.into_iter().map(Value::from)).collect();
+    let object: serde_json::Map<String, Value> = header
+        .iter()
+        .cloned()
+        .zip(fields.into_iter().map(Value::from))
+        .collect();
     Ok((key, Value::from(object).to_string()))
 }
 

@@ -109,7 +109,11 @@ pub enum Command {
         step: String,
         /// The step took effect, or you have completed its work manually. While the saga is being
         /// compensated, this means the step's compensation.
-        #[arg(long, conflicts_with = "not_done", required_unless_present = "not_done")]
+        #[arg(
+            long,
+            conflicts_with = "not_done",
+            required_unless_present = "not_done"
+        )]
         done: bool,
         /// The step did not take effect, so the saga is compensated. Accepted only if the outcome of the step
         /// is unknown; otherwise, use `saga retry`.
@@ -220,11 +224,25 @@ pub async fn run(context: &CliContext, command: Command) -> Result<Exit, CliErro
         Command::Start(args) => start_saga(context, &client, args).await,
         Command::List(list_args) => list(context, &client, list_args).await,
         Command::Show(IdArgs { id }) => print_saga(context, &client.connection().saga(&id).await?),
-        Command::Wait(IdArgs { id }) => print_ended(context, &client.connection().wait_for_saga(&id).await?),
+        Command::Wait(IdArgs { id }) => {
+            print_ended(context, &client.connection().wait_for_saga(&id).await?)
+        }
         Command::History(IdArgs { id }) => history(context, &client, &id).await,
-        Command::Signal { id, name, payload: argument } => {
-            client.sagas().signal(&id, &name, input::value(&argument, context.hex)?).await?;
-            print_update(context, &id, true, &format!("sent signal {name} to saga {id}"))
+        Command::Signal {
+            id,
+            name,
+            payload: argument,
+        } => {
+            client
+                .sagas()
+                .signal(&id, &name, input::value(&argument, context.hex)?)
+                .await?;
+            print_update(
+                context,
+                &id,
+                true,
+                &format!("sent signal {name} to saga {id}"),
+            )
         }
         Command::Cancel(args) => {
             let changed = client.sagas().cancel(&args.id, &args.reason).await?;
@@ -244,11 +262,21 @@ pub async fn run(context: &CliContext, command: Command) -> Result<Exit, CliErro
                 next = after;
             }
             let status = last.map(|entry| entry.detail).unwrap_or_default();
-            print_update(context, &args.id, changed, &format!("saga {} is {status}", args.id))
+            print_update(
+                context,
+                &args.id,
+                changed,
+                &format!("saga {} is {status}", args.id),
+            )
         }
         Command::Pause(args) => {
             let changed = client.sagas().pause(&args.id, &args.reason).await?;
-            print_update(context, &args.id, changed, &format!("saga {} is paused", args.id))
+            print_update(
+                context,
+                &args.id,
+                changed,
+                &format!("saga {} is paused", args.id),
+            )
         }
         Command::Resume(IdArgs { id }) => {
             let changed = client.sagas().resume(&id).await?;
@@ -259,14 +287,28 @@ pub async fn run(context: &CliContext, command: Command) -> Result<Exit, CliErro
             print_update(context, &id, true, &format!("saga {id} is being retried"))
         }
         Command::Resolve { id, step, done, .. } => {
-            let resolution = if done { StepResolution::Done } else { StepResolution::NotDone };
+            let resolution = if done {
+                StepResolution::Done
+            } else {
+                StepResolution::NotDone
+            };
             client.sagas().resolve(&id, &step, resolution).await?;
             let outcome = if done { "done" } else { "not done" };
-            print_update(context, &id, true, &format!("step {step} of saga {id} is resolved as {outcome}"))
+            print_update(
+                context,
+                &id,
+                true,
+                &format!("step {step} of saga {id} is resolved as {outcome}"),
+            )
         }
         Command::Reset { id, step } => {
             client.sagas().reset(&id, &step).await?;
-            print_update(context, &id, true, &format!("saga {id} is being reset to step {step}"))
+            print_update(
+                context,
+                &id,
+                true,
+                &format!("saga {id} is being reset to step {step}"),
+            )
         }
         Command::Schedule(command) => schedule::run(context, &client, command).await,
         Command::Queue(command) => queue(context, &client, command).await,
@@ -275,16 +317,30 @@ pub async fn run(context: &CliContext, command: Command) -> Result<Exit, CliErro
 
 /// Prints the state of a saga after a command. `changed` is false if the command had no effect, because the
 /// saga was already in this state.
-fn print_update(context: &CliContext, id: &str, changed: bool, state: &str) -> Result<Exit, CliError> {
+fn print_update(
+    context: &CliContext,
+    id: &str,
+    changed: bool,
+    state: &str,
+) -> Result<Exit, CliError> {
     let prefix = if changed { "" } else { "no change: " };
-    context.finish(format!("{prefix}{state}"), json!({ "id": id, "changed": changed }))
+    context.finish(
+        format!("{prefix}{state}"),
+        json!({ "id": id, "changed": changed }),
+    )
 }
 
-async fn define(context: &CliContext, file: &std::path::Path, check_only: bool) -> Result<Exit, CliError> {
-    let text = input::open(file)
-        .and_then(|opened| std::io::read_to_string(opened.take(MAX_SAGA_DEFINITION_BYTES as u64 + 1)));
-    let definition =
-        kvorum_input_formats::yaml::parse(&text.map_err(|error| file_error(file, "read", &error))?)?;
+async fn define(
+    context: &CliContext,
+    file: &std::path::Path,
+    check_only: bool,
+) -> Result<Exit, CliError> {
+    let text = input::open(file).and_then(|opened| {
+        std::io::read_to_string(opened.take(MAX_SAGA_DEFINITION_BYTES as u64 + 1))
+    });
+    let definition = kvorum_input_formats::yaml::parse(
+        &text.map_err(|error| file_error(file, "read", &error))?,
+    )?;
     if !check_only {
         context.client().await?.sagas().define(&definition).await?;
     }
@@ -293,15 +349,25 @@ async fn define(context: &CliContext, file: &std::path::Path, check_only: bool) 
             let result = if check_only { "is valid" } else { "is stored" };
             let name = definition.name();
             let version = definition.version();
-            format!("definition {name} version {version} {result}\n{}", show::outline(&definition))
+            format!(
+                "definition {name} version {version} {result}\n{}",
+                show::outline(&definition)
+            )
         }
         OutputFormat::Json => definition.to_json(),
     })?;
     Ok(Exit::Success)
 }
 
-async fn definitions(context: &CliContext, client: &Client, name: Option<String>) -> Result<Exit, CliError> {
-    let found = client.connection().saga_definitions(name.as_deref().unwrap_or_default()).await?;
+async fn definitions(
+    context: &CliContext,
+    client: &Client,
+    name: Option<String>,
+) -> Result<Exit, CliError> {
+    let found = client
+        .connection()
+        .saga_definitions(name.as_deref().unwrap_or_default())
+        .await?;
     match (context.output, &name) {
         (OutputFormat::Json, _) => {
             let all: Vec<_> = found.iter().map(show::definition_json).collect();
@@ -310,30 +376,64 @@ async fn definitions(context: &CliContext, client: &Client, name: Option<String>
         (OutputFormat::Text, Some(_)) => {
             for one in &found {
                 let definition = kvorum_definitions::saga::Definition::from_json(&one.json)?;
-                print_line(format!("{} version {}\n{}", one.name, one.version, show::outline(&definition)))?;
+                print_line(format!(
+                    "{} version {}\n{}",
+                    one.name,
+                    one.version,
+                    show::outline(&definition)
+                ))?;
             }
         }
         (OutputFormat::Text, None) => print_line(show::definitions_table(&found))?,
     }
-    Ok(if found.is_empty() && name.is_some() { Exit::Negative } else { Exit::Success })
+    Ok(if found.is_empty() && name.is_some() {
+        Exit::Negative
+    } else {
+        Exit::Success
+    })
 }
 
-async fn start_saga(context: &CliContext, client: &Client, args: SagaStartArgs) -> Result<Exit, CliError> {
-    let SagaStartArgs { name, id, input, attributes, version, priority, wait } = args;
+async fn start_saga(
+    context: &CliContext,
+    client: &Client,
+    args: SagaStartArgs,
+) -> Result<Exit, CliError> {
+    let SagaStartArgs {
+        name,
+        id,
+        input,
+        attributes,
+        version,
+        priority,
+        wait,
+    } = args;
     let id = id.unwrap_or_else(|| format!("{name}-{:016x}", rand::random::<u64>()));
     let input = input::value(&input, context.hex)?;
     let attributes = attributes.into_iter().collect();
-    let start = SagaStart { id: id.clone(), name, version, input, attributes, priority };
+    let start = SagaStart {
+        id: id.clone(),
+        name,
+        version,
+        input,
+        attributes,
+        priority,
+    };
     let started = client.connection().start_saga(start).await?;
     if wait {
         return print_ended(context, &client.connection().wait_for_saga(&id).await?);
     }
     let text = if started.already_started {
-        format!("no change: saga {id} was already started (version {})", started.version)
+        format!(
+            "no change: saga {id} was already started (version {})",
+            started.version
+        )
     } else {
         format!("started saga {id} (version {})", started.version)
     };
-    context.finish(text, fields!(started => version, already_started).with("id", id))
+    context.finish(
+        text,
+        fields!(started => version, already_started).with("id", id),
+    )
 }
 
 fn print_saga(context: &CliContext, saga: &SagaView) -> Result<Exit, CliError> {
@@ -353,7 +453,11 @@ fn print_ended(context: &CliContext, saga: &SagaView) -> Result<Exit, CliError> 
         ))
         .into());
     }
-    Ok(if saga.status == "completed" { Exit::Success } else { Exit::Negative })
+    Ok(if saga.status == "completed" {
+        Exit::Success
+    } else {
+        Exit::Negative
+    })
 }
 
 async fn history(context: &CliContext, client: &Client, id: &str) -> Result<Exit, CliError> {
@@ -413,7 +517,11 @@ async fn list(context: &CliContext, client: &Client, args: ListArgs) -> Result<E
     Ok(Exit::Success)
 }
 
-async fn queue(context: &CliContext, client: &Client, command: QueueCommand) -> Result<Exit, CliError> {
+async fn queue(
+    context: &CliContext,
+    client: &Client,
+    command: QueueCommand,
+) -> Result<Exit, CliError> {
     match command {
         QueueCommand::Set { name, rate } => {
             client.connection().set_saga_queue(&name, rate).await?;

@@ -57,7 +57,12 @@ pub struct PutArgs {
     #[arg(long, value_name = "EXPRESSION")]
     cron: String,
     /// The IANA time zone of the cron expression, such as Europe/Berlin. [default: UTC]
-    #[arg(long, value_name = "ZONE", default_value = "", hide_default_value = true)]
+    #[arg(
+        long,
+        value_name = "ZONE",
+        default_value = "",
+        hide_default_value = true
+    )]
     time_zone: String,
     /// What to do if the previous run has not ended: skip the new run, wait for the previous run (at most one
     /// run waits), allow both to run, or cancel the previous run.
@@ -78,7 +83,11 @@ pub struct PutArgs {
     paused: bool,
 }
 
-pub async fn run(context: &CliContext, client: &Client, command: Command) -> Result<Exit, CliError> {
+pub async fn run(
+    context: &CliContext,
+    client: &Client,
+    command: Command,
+) -> Result<Exit, CliError> {
     match command {
         Command::Put(args) => {
             let schedule = SagaSchedule {
@@ -97,18 +106,26 @@ pub async fn run(context: &CliContext, client: &Client, command: Command) -> Res
                 ..SagaSchedule::default()
             };
             let put = client.connection().put_saga_schedule(schedule).await?;
-            context.finish(format!("schedule {}: next run {}", put.name, next(&put)), as_json(&put))
+            context.finish(
+                format!("schedule {}: next run {}", put.name, next(&put)),
+                as_json(&put),
+            )
         }
         Command::List => {
             let schedules = client.connection().saga_schedules().await?;
             let json = json!({ "schedules": schedules.iter().map(as_json).collect::<Vec<_>>() });
             context.finish(table(&schedules), json)
         }
-        Command::Drop { name } => context
-            .finish_drop(&format!("schedule {name}"), client.connection().drop_saga_schedule(&name).await?),
+        Command::Drop { name } => context.finish_drop(
+            &format!("schedule {name}"),
+            client.connection().drop_saga_schedule(&name).await?,
+        ),
         Command::Trigger { name } => {
             client.sagas().trigger_schedule(&name).await?;
-            context.finish(format!("started a run of schedule {name}"), json!({ "name": name }))
+            context.finish(
+                format!("started a run of schedule {name}"),
+                json!({ "name": name }),
+            )
         }
     }
 }
@@ -121,12 +138,31 @@ fn next(schedule: &SagaSchedule) -> String {
 }
 
 fn table(schedules: &[SagaSchedule]) -> String {
-    let mut table = output::table(&["SCHEDULE", "CRON", "ZONE", "SAGA", "NEXT", "RUNS", "SKIPPED", "LAST"]);
+    let mut table = output::table(&[
+        "SCHEDULE", "CRON", "ZONE", "SAGA", "NEXT", "RUNS", "SKIPPED", "LAST",
+    ]);
     for one in schedules {
-        let zone = if one.time_zone.is_empty() { "UTC" } else { one.time_zone.as_str() };
+        let zone = if one.time_zone.is_empty() {
+            "UTC"
+        } else {
+            one.time_zone.as_str()
+        };
         let saga = one.start.as_ref().map_or("", |start| &start.name);
-        let next = if one.paused { "PAUSED".to_owned() } else { next(one) };
-        table.add_row(cells![one.name, one.cron, zone, saga, next, one.runs, one.skipped, one.last_id]);
+        let next = if one.paused {
+            "PAUSED".to_owned()
+        } else {
+            next(one)
+        };
+        table.add_row(cells![
+            one.name,
+            one.cron,
+            zone,
+            saga,
+            next,
+            one.runs,
+            one.skipped,
+            one.last_id
+        ]);
     }
     table.to_string()
 }

@@ -9,13 +9,21 @@ use kvorum_definitions::saga::{Definition, StepDefinition, StepKind};
 use kvorum_protocol::v1::{SagaDefinition, SagaHistoryEntry, SagaStepView, SagaTaskView, SagaView};
 
 /// The header for the lines of [`list_line`].
-pub const LIST_HEADER: &str =
-    "STATUS        STARTED                   SAGA                      ID                        AT";
+pub const LIST_HEADER: &str = "STATUS        STARTED                   SAGA                      ID                        AT";
 
 pub fn list_line(saga: &SagaView) -> String {
     let name = format!("{} v{}", saga.name, saga.version);
-    let at = if saga.active_steps.is_empty() { saga.reason.clone() } else { saga.active_steps.join(", ") };
-    format!("{:<13} {:<25} {name:<25} {:<25} {at}", saga.status, time(saga.created_unix_ms), saga.id)
+    let at = if saga.active_steps.is_empty() {
+        saga.reason.clone()
+    } else {
+        saga.active_steps.join(", ")
+    };
+    format!(
+        "{:<13} {:<25} {name:<25} {:<25} {at}",
+        saga.status,
+        time(saga.created_unix_ms),
+        saga.id
+    )
 }
 
 /// Formats a saga with its steps. Lines on the left connect parallel steps:
@@ -27,7 +35,10 @@ pub fn list_line(saga: &SagaView) -> String {
 ///   · payment    idle
 /// ```
 pub fn diagram(saga: &SagaView) -> String {
-    let mut lines = vec![format!("{}  {} v{}  {}", saga.id, saga.name, saga.version, saga.status)];
+    let mut lines = vec![format!(
+        "{}  {} v{}  {}",
+        saga.id, saga.name, saga.version, saga.status
+    )];
     if !saga.reason.is_empty() {
         lines.push(format!("  {}", saga.reason));
     }
@@ -37,7 +48,10 @@ pub fn diagram(saga: &SagaView) -> String {
     };
     lines.push(format!("  started {}{ended}", time(saga.created_unix_ms)));
     if !saga.attributes.is_empty() {
-        let attributes = saga.attributes.iter().map(|(name, value)| format!("{name}={value}"));
+        let attributes = saga
+            .attributes
+            .iter()
+            .map(|(name, value)| format!("{name}={value}"));
         lines.push(format!("  {}", attributes.sorted().join("  ")));
     }
     if !saga.parent.is_empty() {
@@ -46,10 +60,20 @@ pub fn diagram(saga: &SagaView) -> String {
     if !saga.signals.is_empty() {
         lines.push(format!("  pending signals: {}", saga.signals.join(", ")));
     }
-    let width = saga.steps.iter().map(|step| step.name.chars().count()).max().unwrap_or_default();
+    let width = saga
+        .steps
+        .iter()
+        .map(|step| step.name.chars().count())
+        .max()
+        .unwrap_or_default();
     for (number, step) in saga.steps.iter().enumerate() {
-        let same = |other: Option<&SagaStepView>| other.is_some_and(|other| other.stage == step.stage);
-        let before = same(number.checked_sub(1).and_then(|before| saga.steps.get(before)));
+        let same =
+            |other: Option<&SagaStepView>| other.is_some_and(|other| other.stage == step.stage);
+        let before = same(
+            number
+                .checked_sub(1)
+                .and_then(|before| saga.steps.get(before)),
+        );
         let after = same(saga.steps.get(number + 1));
         let line = match (before, after) {
             (false, false) => ' ',
@@ -57,15 +81,24 @@ pub fn diagram(saga: &SagaView) -> String {
             (true, true) => '│',
             (true, false) => '└',
         };
-        lines.push(format!("{line} {}", step_line(step, width, saga.now_unix_ms)));
+        lines.push(format!(
+            "{line} {}",
+            step_line(step, width, saga.now_unix_ms)
+        ));
     }
     lines.join("\n")
 }
 
 fn step_line(step: &SagaStepView, width: usize, now_ms: u64) -> String {
     let action = step.action.clone().unwrap_or_default();
-    let undone = step.compensation.as_ref().filter(|task| task.status != "idle");
-    let mark = match (undone.map(|task| task.status.as_str()), action.status.as_str()) {
+    let undone = step
+        .compensation
+        .as_ref()
+        .filter(|task| task.status != "idle");
+    let mark = match (
+        undone.map(|task| task.status.as_str()),
+        action.status.as_str(),
+    ) {
         (Some("done"), _) => '↶',
         (Some("failed"), _) | (None, "failed") => '✗',
         (Some(_), _) | (None, "running" | "ready" | "backoff") => '▸',
@@ -74,8 +107,11 @@ fn step_line(step: &SagaStepView, width: usize, now_ms: u64) -> String {
     };
     let pivot = if step.is_pivot { " (pivot)" } else { "" };
     let name = format!("{}{pivot}", step.name);
-    let mut line =
-        format!("{mark} {name:<width$}  {}", task_text(&action, &step.step_type, now_ms), width = width + 8);
+    let mut line = format!(
+        "{mark} {name:<width$}  {}",
+        task_text(&action, &step.step_type, now_ms),
+        width = width + 8
+    );
     if let Some(task) = undone {
         line += &format!(" · undo {}", task_text(task, "activity", now_ms));
     }
@@ -98,7 +134,10 @@ fn task_text(task: &SagaTaskView, work: &str, now_ms: u64) -> String {
         parts.push(format!("by {}", task.worker));
     }
     if task.due_unix_ms > 0 && (task.status != "running" || !is_call) {
-        parts.push(format!("in {}", output::duration(task.due_unix_ms.saturating_sub(now_ms) / 100 * 100)));
+        parts.push(format!(
+            "in {}",
+            output::duration(task.due_unix_ms.saturating_sub(now_ms) / 100 * 100)
+        ));
     }
     if task.status != "done"
         && let Some(failure) = &task.failure
@@ -112,8 +151,10 @@ fn task_text(task: &SagaTaskView, work: &str, now_ms: u64) -> String {
 }
 
 fn task_json(task: &SagaTaskView) -> Value {
-    let failure =
-        task.failure.as_ref().map(|failure| fields!(failure => message, kind, is_final, did_nothing));
+    let failure = task
+        .failure
+        .as_ref()
+        .map(|failure| fields!(failure => message, kind, is_final, did_nothing));
     fields!(task => status, attempts, worker, due_unix_ms, started_unix_ms, outcome_unknown)
         .with("failure", failure)
 }
@@ -129,7 +170,10 @@ pub fn saga_json(saga: &SagaView, hex: bool) -> Value {
     fields!(saga => id, name, version, priority, attributes, parent, created_unix_ms)
         .and(fields!(saga => status, reason, active_steps, signals, closed_unix_ms))
         .with_some_bytes("input", &saga.input, hex)
-        .with_some("steps", (!saga.steps.is_empty()).then(|| steps.collect::<Value>()))
+        .with_some(
+            "steps",
+            (!saga.steps.is_empty()).then(|| steps.collect::<Value>()),
+        )
 }
 
 pub fn record_line(record: &SagaHistoryEntry) -> String {
@@ -162,7 +206,11 @@ pub fn definition_json(definition: &SagaDefinition) -> Value {
 pub fn definitions_table(definitions: &[SagaDefinition]) -> String {
     let mut table = output::table(&["SAGA", "VERSION", "CREATED_TS"]);
     for one in definitions {
-        table.add_row([one.name.clone(), one.version.to_string(), one.created_ts.to_string()]);
+        table.add_row([
+            one.name.clone(),
+            one.version.to_string(),
+            one.created_ts.to_string(),
+        ]);
     }
     table.to_string()
 }
@@ -181,8 +229,16 @@ pub fn outline(definition: &Definition) -> String {
             StepKind::Child { saga, .. } => format!("child saga {saga}"),
         };
         let pivot = if step.is_pivot { ", the pivot" } else { "" };
-        let undone = step.compensation.as_ref().map(|call| format!(", compensated by {}", call.handler));
-        format!("  {} {}: {work}{pivot}{}", step.stage + 1, step.name, undone.unwrap_or_default())
+        let undone = step
+            .compensation
+            .as_ref()
+            .map(|call| format!(", compensated by {}", call.handler));
+        format!(
+            "  {} {}: {work}{pivot}{}",
+            step.stage + 1,
+            step.name,
+            undone.unwrap_or_default()
+        )
     };
     definition.steps().iter().map(line).join("\n")
 }

@@ -29,13 +29,20 @@ pub fn restart_with_settings(memory_mib: Option<u64>) {
     let cores = std::thread::available_parallelism().map_or(1, usize::from);
     let is_ample = memory_mib >= Some(AMPLE_MEMORY_MIB);
     let (decay_ms, mmap_threshold_bytes, trim_threshold_bytes) = if is_ample {
-        (AMPLE_DECAY_MS, AMPLE_MMAP_THRESHOLD_BYTES, AMPLE_TRIM_THRESHOLD_BYTES / cores)
+        (
+            AMPLE_DECAY_MS,
+            AMPLE_MMAP_THRESHOLD_BYTES,
+            AMPLE_TRIM_THRESHOLD_BYTES / cores,
+        )
     } else {
         (DECAY_MS, MMAP_THRESHOLD_BYTES, TRIM_THRESHOLD_BYTES)
     };
     let huge_pages = if is_ample { ",thp:always" } else { "" };
     let mut settings = vec![
-        ("_RJEM_MALLOC_CONF", format!("dirty_decay_ms:{decay_ms},narenas:{cores}{huge_pages}")),
+        (
+            "_RJEM_MALLOC_CONF",
+            format!("dirty_decay_ms:{decay_ms},narenas:{cores}{huge_pages}"),
+        ),
         ("MALLOC_MMAP_THRESHOLD_", mmap_threshold_bytes.to_string()),
         ("MALLOC_TRIM_THRESHOLD_", trim_threshold_bytes.to_string()),
         ("MALLOC_ARENA_MAX", cores.to_string()),
@@ -60,5 +67,9 @@ pub fn restart(variables: &[(&str, String)]) -> std::io::Error {
         Err(error) => return error,
     };
     let mut arguments = std::env::args_os();
-    command.arg0(arguments.next().unwrap_or_default()).args(arguments).envs(variables.iter().cloned()).exec()
+    command
+        .arg0(arguments.next().unwrap_or_default())
+        .args(arguments)
+        .envs(variables.iter().cloned())
+        .exec()
 }

@@ -17,10 +17,13 @@ use kvorum_types::{Error, Result};
 /// How often the metrics recorder merges the samples of its histograms, which would otherwise use more and
 /// more memory.
 const METRICS_UPKEEP_INTERVAL: Duration = Duration::from_secs(5);
-const DURATION_BUCKETS_S: [f64; 15] =
-    [0.00025, 0.0005, 0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0];
+const DURATION_BUCKETS_S: [f64; 15] = [
+    0.00025, 0.0005, 0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0,
+];
 /// Tasks of workflows can wait much longer than requests.
-const WAIT_BUCKETS_S: [f64; 11] = [0.005, 0.025, 0.1, 0.25, 1.0, 5.0, 15.0, 60.0, 300.0, 900.0, 3_600.0];
+const WAIT_BUCKETS_S: [f64; 11] = [
+    0.005, 0.025, 0.1, 0.25, 1.0, 5.0, 15.0, 60.0, 300.0, 900.0, 3_600.0,
+];
 
 /// The HTTP listeners. They start before the node, so that health checks already work while the node is starting.
 pub struct HttpListeners {
@@ -40,8 +43,12 @@ impl HttpListeners {
         let metrics = install_metrics()?;
         let node = Arc::new(OnceLock::new());
         let mut tasks = JoinSet::new();
-        let port =
-            |tls, only_probes| HttpPort { node: node.clone(), tls, metrics: metrics.clone(), only_probes };
+        let port = |tls, only_probes| HttpPort {
+            node: node.clone(),
+            tls,
+            metrics: metrics.clone(),
+            only_probes,
+        };
         if let Some(address) = http {
             let (listener, bound) = bind(address, "--http").await?;
             check_exposure(config, "--http", bound)?;
@@ -56,7 +63,11 @@ impl HttpListeners {
             let (listener, _) = bind(address, "--probes").await?;
             tasks.spawn(port(None, true).serve(listener, stop.clone()));
         }
-        Ok(Self { metrics, node, tasks })
+        Ok(Self {
+            metrics,
+            node,
+            tasks,
+        })
     }
 
     pub fn set_node(&self, node: &Node) {
@@ -80,16 +91,29 @@ impl HttpListeners {
 
 /// Returns an acceptor that refuses the same certificates as the node's gRPC port.
 fn acceptor(config: &NodeConfig) -> Result<Option<Acceptor>> {
-    let Some(files) = &config.tls else { return Ok(None) };
-    let listening =
-        std::net::ToSocketAddrs::to_socket_addrs(&config.listen).ok().and_then(|mut all| all.next());
-    let listening = listening.filter(|addr| !addr.ip().is_unspecified()).map(|addr| addr.to_string());
-    let names = node_names(config, files, config.advertise.as_deref().or(listening.as_deref()))?;
+    let Some(files) = &config.tls else {
+        return Ok(None);
+    };
+    let listening = std::net::ToSocketAddrs::to_socket_addrs(&config.listen)
+        .ok()
+        .and_then(|mut all| all.next());
+    let listening = listening
+        .filter(|addr| !addr.ip().is_unspecified())
+        .map(|addr| addr.to_string());
+    let names = node_names(
+        config,
+        files,
+        config.advertise.as_deref().or(listening.as_deref()),
+    )?;
     Acceptor::new(files.clone(), names).map(Some)
 }
 
 async fn reload_certificates(acceptor: Acceptor, stop: CancellationToken) {
-    while stop.run_until_cancelled(tokio::time::sleep(Duration::from_secs(1))).await.is_some() {
+    while stop
+        .run_until_cancelled(tokio::time::sleep(Duration::from_secs(1)))
+        .await
+        .is_some()
+    {
         // The node reports the same error for its gRPC port.
         if let Err(error) = acceptor.reload() {
             tracing::debug!(%error, "can't reload the certificates of the HTTP port");
@@ -112,11 +136,14 @@ fn install_metrics() -> Result<PrometheusHandle> {
     let builder = PrometheusBuilder::new()
         .set_buckets_for_metric(Matcher::Suffix("_seconds".into()), &DURATION_BUCKETS_S)
         .and_then(|builder| {
-            builder.set_buckets_for_metric(Matcher::Prefix("kvorum_workflow_".into()), &WAIT_BUCKETS_S)
+            builder
+                .set_buckets_for_metric(Matcher::Prefix("kvorum_workflow_".into()), &WAIT_BUCKETS_S)
         });
     let handle = builder
         .and_then(PrometheusBuilder::install_recorder)
-        .map_err(|error| Error::unavailable(format!("can't install the metrics recorder: {error}")))?;
+        .map_err(|error| {
+            Error::unavailable(format!("can't install the metrics recorder: {error}"))
+        })?;
     let upkeep = handle.clone();
     tokio::spawn(async move {
         let mut interval = tokio::time::interval(METRICS_UPKEEP_INTERVAL);

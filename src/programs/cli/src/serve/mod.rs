@@ -80,7 +80,12 @@ pub struct Args {
     #[arg(long, env = "KVORUM_ETCD_PREFIX", value_name = "PREFIX")]
     etcd_prefix: Option<String>,
     /// Let web pages from these origins use etcd's API, or * for all. [default: none]
-    #[arg(long, env = "KVORUM_ETCD_CORS", value_name = "ORIGIN,...", value_delimiter = ',')]
+    #[arg(
+        long,
+        env = "KVORUM_ETCD_CORS",
+        value_name = "ORIGIN,...",
+        value_delimiter = ','
+    )]
     etcd_cors: Option<Vec<String>>,
     /// Raise etcd's alarm NOSPACE when this node's store is larger than this, in MiB. [default: no limit]
     #[arg(long, env = "KVORUM_ETCD_QUOTA_MIB", value_name = "MIB")]
@@ -95,7 +100,12 @@ pub struct Args {
     /// The gRPC addresses of the cluster's nodes. A new node joins this cluster. If the cluster does not exist
     /// yet, the node waits for `kvorum cluster init`. Without this option, a new node bootstraps a single-node
     /// cluster.
-    #[arg(long, env = "KVORUM_JOIN", value_name = "HOST:PORT,...", value_delimiter = ',')]
+    #[arg(
+        long,
+        env = "KVORUM_JOIN",
+        value_name = "HOST:PORT,...",
+        value_delimiter = ','
+    )]
     join: Option<Vec<String>>,
     /// If the node starts after or during its removal from the cluster, and has handed over all its replicas, delete its
     /// data, and join as a new node.
@@ -153,7 +163,12 @@ pub struct Args {
     insecure: bool,
     /// The common names in the certificates of the other nodes. These certificates may do everything. The name
     /// `node` and the name in this node's own certificate are always included.
-    #[arg(long, env = "KVORUM_NODE_NAMES", value_name = "NAME,...", value_delimiter = ',')]
+    #[arg(
+        long,
+        env = "KVORUM_NODE_NAMES",
+        value_name = "NAME,...",
+        value_delimiter = ','
+    )]
     node_names: Option<Vec<String>>,
     /// The audit log of a node with TLS. [default: audit.log in the data directory]
     #[arg(long, env = "KVORUM_AUDIT_LOG", value_name = "FILE")]
@@ -204,28 +219,45 @@ struct ServeSettings {
 
 impl ServeSettings {
     fn new(args: Args, tls: TlsArgs, file: Args) -> Result<Self> {
-        let mut default = NodeConfig::new(args.data.or(file.data).unwrap_or_else(|| DEFAULT_DATA.into()));
+        let mut default = NodeConfig::new(
+            args.data
+                .or(file.data)
+                .unwrap_or_else(|| DEFAULT_DATA.into()),
+        );
         let bytes = |flag: Option<u64>, file| flag.or(file).map(|mib| mib.saturating_mul(1 << 20));
-        let NodeConfig { timing, changelog, .. } = &mut default;
+        let NodeConfig {
+            timing, changelog, ..
+        } = &mut default;
         if let Some(timeout) = args.election_timeout.or(file.election_timeout) {
             check_election_timeout(timeout)?;
             *timing = timing.clone().with_election_timeout(timeout);
         }
         timing.hibernate_after = args.hibernate_after.unwrap_or(timing.hibernate_after);
-        timing.snapshot_bytes_per_s =
-            bytes(args.snapshot_mib_per_s, file.snapshot_mib_per_s).unwrap_or(timing.snapshot_bytes_per_s);
-        changelog.time = args.changelog_retention.or(file.changelog_retention).unwrap_or(changelog.time);
-        changelog.size_bytes = bytes(args.changelog_mib, file.changelog_mib).unwrap_or(changelog.size_bytes);
+        timing.snapshot_bytes_per_s = bytes(args.snapshot_mib_per_s, file.snapshot_mib_per_s)
+            .unwrap_or(timing.snapshot_bytes_per_s);
+        changelog.time = args
+            .changelog_retention
+            .or(file.changelog_retention)
+            .unwrap_or(changelog.time);
+        changelog.size_bytes =
+            bytes(args.changelog_mib, file.changelog_mib).unwrap_or(changelog.size_bytes);
         changelog.protected_bytes = bytes(args.protected_mib, file.protected_mib);
         let memory_mib = args.memory_mib.or(file.memory_mib);
         memory_mib.map_or(Ok(()), check_memory_mib)?;
         let max_cluster_version = args.max_cluster_version.or(file.max_cluster_version);
         let node = NodeConfig {
-            listen: args.listen.or(file.listen).unwrap_or_else(|| DEFAULT_LISTEN.to_owned()),
+            listen: args
+                .listen
+                .or(file.listen)
+                .unwrap_or_else(|| DEFAULT_LISTEN.to_owned()),
             advertise: args.advertise.or(file.advertise),
             temporal: args.temporal.or(file.temporal),
             etcd: args.etcd.or(file.etcd),
-            etcd_prefix: args.etcd_prefix.or(file.etcd_prefix).unwrap_or_default().into(),
+            etcd_prefix: args
+                .etcd_prefix
+                .or(file.etcd_prefix)
+                .unwrap_or_default()
+                .into(),
             etcd_cors: args.etcd_cors.or(file.etcd_cors).unwrap_or_default(),
             etcd_quota_bytes: bytes(args.etcd_quota_mib, file.etcd_quota_mib),
             node_names: args.node_names.or(file.node_names).unwrap_or_default(),
@@ -252,14 +284,27 @@ impl ServeSettings {
             )?,
             insecure: args.insecure || file.insecure,
             audit_log: args.audit_log.or(file.audit_log),
-            max_requests: args.max_requests.or(file.max_requests).unwrap_or(default.max_requests),
-            slow_request: args.slow_request.or(file.slow_request).unwrap_or(default.slow_request),
+            max_requests: args
+                .max_requests
+                .or(file.max_requests)
+                .unwrap_or(default.max_requests),
+            slow_request: args
+                .slow_request
+                .or(file.slow_request)
+                .unwrap_or(default.slow_request),
             trace_ratio: args.trace_ratio.or(file.trace_ratio).unwrap_or(0.0),
             ..default
         };
-        let http = args.http.or(file.http).unwrap_or_else(|| DEFAULT_HTTP.to_owned());
+        let http = args
+            .http
+            .or(file.http)
+            .unwrap_or_else(|| DEFAULT_HTTP.to_owned());
         let http = (http != "none" && !http.is_empty()).then_some(http);
-        let settings = Self { node, http, probes: args.probes.or(file.probes) };
+        let settings = Self {
+            node,
+            http,
+            probes: args.probes.or(file.probes),
+        };
         settings.check()?;
         Ok(settings)
     }
@@ -267,14 +312,23 @@ impl ServeSettings {
     fn check(&self) -> Result<()> {
         let node = &self.node;
         check_address(&node.listen, "--listen")?;
-        node.advertise.iter().try_for_each(|address| check_address(address, "--advertise"))?;
+        node.advertise
+            .iter()
+            .try_for_each(|address| check_address(address, "--advertise"))?;
         check_minimum("--changelog-retention", node.changelog.time, MIN_RETENTION)?;
         check_not_zero("--changelog-mib", Some(node.changelog.size_bytes))?;
-        check_minimum("--compare-interval", node.compare_interval, MIN_COMPARE_INTERVAL)?;
+        check_minimum(
+            "--compare-interval",
+            node.compare_interval,
+            MIN_COMPARE_INTERVAL,
+        )?;
         check_not_zero("--etcd-quota-mib", node.etcd_quota_bytes)?;
         check_not_zero("--max-disk-mib", node.max_disk_bytes)?;
         check_not_zero("--min-free-disk-mib", node.min_free_disk_bytes)?;
-        check_not_zero("--snapshot-mib-per-s", Some(node.timing.snapshot_bytes_per_s))?;
+        check_not_zero(
+            "--snapshot-mib-per-s",
+            Some(node.timing.snapshot_bytes_per_s),
+        )?;
         check_not_zero("--max-requests", Some(node.max_requests.into()))?;
         if !(0.0..=1.0).contains(&node.trace_ratio) {
             return Err(Error::invalid(format!(
@@ -282,15 +336,29 @@ impl ServeSettings {
                 node.trace_ratio
             )));
         }
-        self.probes.iter().try_for_each(|address| check_address(address, "--probes"))?;
-        node.temporal.iter().try_for_each(|address| check_address(address, "--temporal"))?;
-        node.etcd.iter().try_for_each(|address| check_address(address, "--etcd"))?;
+        self.probes
+            .iter()
+            .try_for_each(|address| check_address(address, "--probes"))?;
+        node.temporal
+            .iter()
+            .try_for_each(|address| check_address(address, "--temporal"))?;
+        node.etcd
+            .iter()
+            .try_for_each(|address| check_address(address, "--etcd"))?;
         kvorum_protocol::validate::bound("--etcd-prefix", &node.etcd_prefix)?;
         crate::input::check_plain_prefix("--etcd-prefix", &node.etcd_prefix)?;
-        check_minimum("--etcd-progress-interval", node.etcd_progress_interval, Duration::from_millis(100))?;
+        check_minimum(
+            "--etcd-progress-interval",
+            node.etcd_progress_interval,
+            Duration::from_millis(100),
+        )?;
         check_cluster_version(node.max_cluster_version)?;
-        self.http.iter().try_for_each(|address| check_address(address, "--http"))?;
-        node.join.iter().try_for_each(|address| check_address(address, "--join"))
+        self.http
+            .iter()
+            .try_for_each(|address| check_address(address, "--http"))?;
+        node.join
+            .iter()
+            .try_for_each(|address| check_address(address, "--join"))
     }
 }
 
@@ -319,7 +387,9 @@ fn check_election_timeout(timeout: Duration) -> Result<()> {
 
 fn check_not_zero(option: &str, value: Option<u64>) -> Result<()> {
     match value {
-        Some(0) => Err(Error::invalid(format!("{option} is 0, but the minimum is 1"))),
+        Some(0) => Err(Error::invalid(format!(
+            "{option} is 0, but the minimum is 1"
+        ))),
         _ => Ok(()),
     }
 }
@@ -340,7 +410,9 @@ fn check_cluster_version(version: ClusterVersion) -> Result<()> {
 /// Deserializes a duration with its unit, such as `90m`.
 fn duration<'de, D: serde::Deserializer<'de>>(from: D) -> Result<Option<Duration>, D::Error> {
     let text = String::deserialize(from)?;
-    humantime::parse_duration(&text).map(Some).map_err(serde::de::Error::custom)
+    humantime::parse_duration(&text)
+        .map(Some)
+        .map_err(serde::de::Error::custom)
 }
 
 /// Returns the memory limit, or `None` if the configuration file is invalid, which [`run`] reports, or is a pipe, which
@@ -351,7 +423,11 @@ pub fn memory_mib(args: &Args) -> Option<u64> {
         Some(_) => return args.memory_mib,
         None => None,
     };
-    Some(args.memory_mib.or(in_file).unwrap_or_else(default_memory_mib))
+    Some(
+        args.memory_mib
+            .or(in_file)
+            .unwrap_or_else(default_memory_mib),
+    )
 }
 
 fn read_file(path: &Path) -> Result<Args> {
@@ -366,11 +442,19 @@ fn read_file(path: &Path) -> Result<Args> {
 }
 
 pub async fn run(context: &CliContext, args: Args, build: BuildInfo) -> Result<Exit, CliError> {
-    let file = args.config.as_deref().map(read_file).transpose()?.unwrap_or_default();
+    let file = args
+        .config
+        .as_deref()
+        .map(read_file)
+        .transpose()?
+        .unwrap_or_default();
     let stops_on_eof = args.stop_on_stdin_eof;
     let has_memory_limit = args.memory_mib.is_some() || file.memory_mib.is_some();
-    let ServeSettings { node: mut config, http, probes } =
-        ServeSettings::new(args, context.tls.clone(), file)?;
+    let ServeSettings {
+        node: mut config,
+        http,
+        probes,
+    } = ServeSettings::new(args, context.tls.clone(), file)?;
     if has_memory_limit && !build.has_jemalloc {
         tracing::warn!(
             memory_mib = config.memory_mib,
@@ -384,7 +468,8 @@ pub async fn run(context: &CliContext, args: Args, build: BuildInfo) -> Result<E
     if stops_on_eof {
         stop_on_stdin_eof(stop.clone())?;
     }
-    let listeners = HttpListeners::start(&mut config, http.as_deref(), probes.as_deref(), &stop).await?;
+    let listeners =
+        HttpListeners::start(&mut config, http.as_deref(), probes.as_deref(), &stop).await?;
     let http = config.http_addr.clone();
     let tls = config.tls.is_some();
     let memory_mib = config.memory_mib;
@@ -431,7 +516,9 @@ fn restart_for_rebuild(data_dir: &Path, cause: &Error) {
 /// Activates the injected bug that `KVORUM_BUG` names. Tests use this to prove that they detect the bug.
 fn inject_bug() -> Result<()> {
     use kvorum_types::bugs::{self, Bug};
-    let Some(name) = variable("KVORUM_BUG") else { return Ok(()) };
+    let Some(name) = variable("KVORUM_BUG") else {
+        return Ok(());
+    };
     if !bugs::ARE_INCLUDED {
         return Err(Error::invalid(format!(
             "KVORUM_BUG={name} has no effect in a release build: unset it, or use a development build"
@@ -444,14 +531,18 @@ fn inject_bug() -> Result<()> {
             Bug::IN_DRIVERS
         ))
     })?;
-    tracing::warn!(?bug, "running with an injected bug, for tests only: this node may lose data");
+    tracing::warn!(
+        ?bug,
+        "running with an injected bug, for tests only: this node may lose data"
+    );
     bugs::set_for_process(bug);
     Ok(())
 }
 
 /// Returns a token that is cancelled at the first SIGTERM or SIGINT.
 pub fn stop_on_signals() -> Result<CancellationToken> {
-    let signal_error = |error| Error::unavailable(format!("can't install a signal handler: {error}"));
+    let signal_error =
+        |error| Error::unavailable(format!("can't install a signal handler: {error}"));
     let mut terminate = signal(SignalKind::terminate()).map_err(signal_error)?;
     let mut interrupt = signal(SignalKind::interrupt()).map_err(signal_error)?;
     let stop = CancellationToken::new();
@@ -469,8 +560,8 @@ pub fn stop_on_signals() -> Result<CancellationToken> {
 /// Service managers send SIGHUP after they have renewed a certificate. The node reads these files every second anyway.
 fn survive_hangups() -> Result<()> {
     let hangups = signal(SignalKind::hangup());
-    let mut hangups =
-        hangups.map_err(|error| Error::unavailable(format!("can't install a signal handler: {error}")))?;
+    let mut hangups = hangups
+        .map_err(|error| Error::unavailable(format!("can't install a signal handler: {error}")))?;
     tokio::spawn(async move {
         while hangups.recv().await.is_some() {
             tracing::info!(
@@ -489,10 +580,14 @@ fn stop_on_stdin_eof(stop: CancellationToken) -> Result<()> {
         let _ = std::io::copy(&mut std::io::stdin(), &mut std::io::sink());
         stop.cancel();
     };
-    let thread = std::thread::Builder::new().name("stdin".to_string()).spawn(wait);
-    thread
-        .map(|_| ())
-        .map_err(|error| Error::unavailable(format!("can't start the thread for standard input: {error}")))
+    let thread = std::thread::Builder::new()
+        .name("stdin".to_string())
+        .spawn(wait);
+    thread.map(|_| ()).map_err(|error| {
+        Error::unavailable(format!(
+            "can't start the thread for standard input: {error}"
+        ))
+    })
 }
 
 #[cfg(test)]
@@ -501,11 +596,19 @@ mod tests {
 
     #[test]
     fn flags_override_the_file_and_the_file_overrides_the_defaults() {
-        let file: Args = toml::from_str("listen = \"a:1\"\nzone = \"z\"\nhttp = \"none\"").expect("valid");
-        let flags = Args { listen: Some("b:2".to_owned()), ..Args::default() };
+        let file: Args =
+            toml::from_str("listen = \"a:1\"\nzone = \"z\"\nhttp = \"none\"").expect("valid");
+        let flags = Args {
+            listen: Some("b:2".to_owned()),
+            ..Args::default()
+        };
         let settings = ServeSettings::new(flags, TlsArgs::default(), file).expect("valid");
         assert_eq!(
-            (settings.node.listen.as_str(), settings.node.zone.as_str(), settings.http),
+            (
+                settings.node.listen.as_str(),
+                settings.node.zone.as_str(),
+                settings.http
+            ),
             ("b:2", "z", None)
         );
         assert_eq!(settings.node.data_dir, Path::new(DEFAULT_DATA));
@@ -515,13 +618,19 @@ mod tests {
     fn the_memory_limit_is_passed_to_the_node() {
         let limit_mib = |memory_mib| {
             let settings = ServeSettings::new(
-                Args { memory_mib, ..Args::default() },
+                Args {
+                    memory_mib,
+                    ..Args::default()
+                },
                 TlsArgs::default(),
                 Args::default(),
             );
             settings.expect("valid").node.memory_mib
         };
-        assert_eq!((limit_mib(Some(600)), limit_mib(None)), (600, default_memory_mib()));
+        assert_eq!(
+            (limit_mib(Some(600)), limit_mib(None)),
+            (600, default_memory_mib())
+        );
     }
 
     #[test]
@@ -530,12 +639,18 @@ mod tests {
         toml::from_str::<Args>("config = \"other.toml\"").expect_err("only a flag");
         toml::from_str::<Args>("changelog_retention = \"soon\"").expect_err("not a duration");
         for (file, wrong) in [
-            ("changelog_retention = \"10ms\"", "10ms, but the minimum is 1s"),
+            (
+                "changelog_retention = \"10ms\"",
+                "10ms, but the minimum is 1s",
+            ),
             ("changelog_mib = 0", "minimum is 1"),
             ("compare_interval = \"0s\"", "0s, but the minimum is 1s"),
             ("trace_ratio = 2.0", "--trace-ratio is 2"),
             ("tls_cert = \"node.crt\"", "--tls-ca"),
-            ("memory_mib = 100", "--memory-mib is 100, but the minimum is 384"),
+            (
+                "memory_mib = 100",
+                "--memory-mib is 100, but the minimum is 384",
+            ),
             ("max_disk_mib = 0", "--max-disk-mib is 0"),
             ("snapshot_mib_per_s = 0", "--snapshot-mib-per-s is 0"),
             ("max_cluster_version = 99", "--max-cluster-version is 99"),
@@ -548,7 +663,10 @@ mod tests {
                     .contains(wrong)
             );
         }
-        let flags = Args { join: Some(vec!["nowhere".to_owned()]), ..Args::default() };
+        let flags = Args {
+            join: Some(vec!["nowhere".to_owned()]),
+            ..Args::default()
+        };
         assert!(
             ServeSettings::new(flags, TlsArgs::default(), Args::default())
                 .expect_err("no port")

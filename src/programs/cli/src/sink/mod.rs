@@ -77,8 +77,11 @@ pub struct RunArgs {
 
 impl SinkArgs {
     fn ranges(&self, hex: bool) -> Result<Vec<KeyRange>> {
-        let ranges =
-            self.prefix.iter().map(|prefix| input::prefix_range(prefix, hex)).collect::<Result<_>>()?;
+        let ranges = self
+            .prefix
+            .iter()
+            .map(|prefix| input::prefix_range(prefix, hex))
+            .collect::<Result<_>>()?;
         SubscribeOptions::ranges(ranges).key_ranges()
     }
 
@@ -91,7 +94,9 @@ impl SinkArgs {
             None => kvorum_sinks::open(&url, options)?,
         };
         let client = context.client().await?;
-        let builder = ranges.into_iter().fold(client.sink(&self.name, target), SinkBuilder::range);
+        let builder = ranges
+            .into_iter()
+            .fold(client.sink(&self.name, target), SinkBuilder::range);
         Ok((client, self.omit.iter().fold(builder, SinkBuilder::omit)))
     }
 }
@@ -103,22 +108,27 @@ fn cluster_target(
     deadline: Duration,
 ) -> Result<Box<dyn Target>> {
     options.check("kvorum")?;
-    let (user, endpoints) =
-        address.trim_end_matches('/').rsplit_once('@').unwrap_or(("", address.trim_end_matches('/')));
+    let (user, endpoints) = address
+        .trim_end_matches('/')
+        .rsplit_once('@')
+        .unwrap_or(("", address.trim_end_matches('/')));
     let mut builder = Client::builder().endpoints([endpoints]).deadline(deadline);
     builder = match (user, options.secret) {
         ("", None) => builder,
         ("", Some(token)) => builder.credentials(Credentials::Token(token)),
-        (_, Some(password)) if !user.contains(':') => {
-            builder.credentials(Credentials::Password { user: user.to_owned(), password })
-        }
+        (_, Some(password)) if !user.contains(':') => builder.credentials(Credentials::Password {
+            user: user.to_owned(),
+            password,
+        }),
         _ => {
             return Err(Error::invalid(
                 "give the password of the target's user in --to-secret-file or KVORUM_TO_SECRET, and not in the URL",
             ));
         }
     };
-    endpoints.split(',').try_for_each(|endpoint| crate::context::check_address(endpoint, "--to"))?;
+    endpoints
+        .split(',')
+        .try_for_each(|endpoint| crate::context::check_address(endpoint, "--to"))?;
     if let Some(files) = options.tls {
         builder = builder.tls(files);
     }
@@ -158,8 +168,10 @@ async fn run_sink(context: &CliContext, args: &RunArgs) -> Result<Exit, CliError
     sink.stop().await;
     let watermark = Some(status.watermark.0).filter(|ts| *ts > 0);
     let position = watermark.map(|ts| format!(" at {ts}")).unwrap_or_default();
-    let text =
-        format!("sink {} has stopped{position}; dead letters: {}", args.sink.name, status.dead_letters);
+    let text = format!(
+        "sink {} has stopped{position}; dead letters: {}",
+        args.sink.name, status.dead_letters
+    );
     let json = objects::fields!(status => snapshot_rows, dead_letters).with("watermark", watermark);
     context.answer(is_complete, text, json)
 }
@@ -176,7 +188,10 @@ async fn verify(context: &CliContext, args: &SinkArgs) -> Result<Exit, CliError>
         text += &format!("{}\t{}\n", difference.name(), output::key(key, context.hex));
         examples.push(objects::key(key, context.hex).with("difference", difference.name()));
     }
-    text += &format!("keys at {}: {} equal, {} different", result.ts, result.equal, result.differences);
+    text += &format!(
+        "keys at {}: {} equal, {} different",
+        result.ts, result.equal, result.differences
+    );
     if result.differences > 0 {
         text += "\nTo copy all rows again, run the sink with --rebuild.";
     }

@@ -26,7 +26,12 @@ pub struct TargetArgs {
     #[arg(long, value_name = "FILE")]
     to_tls_ca: Option<PathBuf>,
     /// A client certificate for the target.
-    #[arg(long, value_name = "FILE", requires = "to_tls_ca", requires = "to_tls_key")]
+    #[arg(
+        long,
+        value_name = "FILE",
+        requires = "to_tls_ca",
+        requires = "to_tls_key"
+    )]
     to_tls_cert: Option<PathBuf>,
     /// The private key of --to-tls-cert.
     #[arg(long, value_name = "FILE", requires = "to_tls_cert")]
@@ -36,7 +41,11 @@ pub struct TargetArgs {
     table: Vec<String>,
     /// A typed column for a field of the value, such as total:numeric or `orders.city:text=$.address.city`. The types are
     /// text, boolean, integer, bigint, numeric, float8, uuid, date, timestamptz and jsonb. Can be repeated.
-    #[arg(long, value_name = "[TABLE.]NAME:TYPE[=PATH]", help_heading = "PostgreSQL")]
+    #[arg(
+        long,
+        value_name = "[TABLE.]NAME:TYPE[=PATH]",
+        help_heading = "PostgreSQL"
+    )]
     column: Vec<Column>,
     /// The stream, which is created if it is missing. [default: the sink's name]
     #[arg(long, value_name = "NAME", help_heading = "NATS")]
@@ -59,13 +68,23 @@ impl TargetArgs {
     /// Returns the URL, which may be a secret.
     pub fn url(&self) -> Result<String> {
         let in_file = self.to_file.as_deref().map(read_secret).transpose()?;
-        let url = self.to.clone().or(in_file).or_else(|| context::variable("KVORUM_TO"));
-        url.ok_or_else(|| Error::invalid("the target's URL is missing: set --to, --to-file or KVORUM_TO"))
+        let url = self
+            .to
+            .clone()
+            .or(in_file)
+            .or_else(|| context::variable("KVORUM_TO"));
+        url.ok_or_else(|| {
+            Error::invalid("the target's URL is missing: set --to, --to-file or KVORUM_TO")
+        })
     }
 
     /// Reads the secret, and returns the options for [`kvorum_sinks::open`].
     pub fn options(&self, hex: bool) -> Result<Options> {
-        let secret = self.to_secret_file.as_deref().map(read_secret).transpose()?;
+        let secret = self
+            .to_secret_file
+            .as_deref()
+            .map(read_secret)
+            .transpose()?;
         Ok(Options {
             secret: secret.or_else(|| context::variable("KVORUM_TO_SECRET")),
             tls: TlsFiles::from_options(
@@ -73,7 +92,11 @@ impl TargetArgs {
                 self.to_tls_cert.clone(),
                 self.to_tls_key.clone(),
             )?,
-            tables: self.table.iter().map(|text| parse_table(text, hex)).collect::<Result<_>>()?,
+            tables: self
+                .table
+                .iter()
+                .map(|text| parse_table(text, hex))
+                .collect::<Result<_>>()?,
             columns: self.column.clone(),
             stream: self.stream.clone(),
             subject: self.subject.clone(),
@@ -86,15 +109,21 @@ impl TargetArgs {
 
 fn parse_table(text: &str, hex: bool) -> Result<Table> {
     let (name, prefix) = text.split_once('=').unwrap_or((text, ""));
-    Ok(Table { name: name.to_owned(), keys: input::prefix_range(prefix.as_ref(), hex)? })
+    Ok(Table {
+        name: name.to_owned(),
+        keys: input::prefix_range(prefix.as_ref(), hex)?,
+    })
 }
 
 fn read_secret(path: &Path) -> Result<String> {
-    let unusable = |reason: String| Error::invalid(format!("can't read {}: {reason}", path.display()));
+    let unusable =
+        |reason: String| Error::invalid(format!("can't read {}: {reason}", path.display()));
     let file = input::open(path).map_err(|error| unusable(error.to_string()))?;
     let bytes = input::read_limited(file, path, MAX_SECRET_BYTES)?;
     if bytes.len() > MAX_SECRET_BYTES {
-        return Err(unusable(format!("the file has more than {MAX_SECRET_BYTES} bytes")));
+        return Err(unusable(format!(
+            "the file has more than {MAX_SECRET_BYTES} bytes"
+        )));
     }
     let text = str::from_utf8(&bytes).map_err(|error| unusable(error.to_string()))?;
     Ok(text.trim_end_matches(['\r', '\n']).to_owned())

@@ -84,7 +84,9 @@ enum ScriptError {
 
 pub async fn run(context: &CliContext, args: Args) -> Result<Exit, CliError> {
     let statements = script::parse(&read(&args.file)?, context.hex)?;
-    let first_write = statements.iter().find(|statement| statement.command.writes());
+    let first_write = statements
+        .iter()
+        .find(|statement| statement.command.writes());
     if let Some(write) = first_write.filter(|_| args.read_only) {
         return Err(Error::invalid(format!(
             "line {} writes, but the transaction is read-only: remove the line or --read-only",
@@ -105,7 +107,9 @@ pub async fn run(context: &CliContext, args: Args) -> Result<Exit, CliError> {
     }
     match transaction.try_run(|txn| execute(txn, &statements)).await {
         Ok(result) => report::print_results(context, &result, first_write.is_some()),
-        Err(ScriptError::FailedExpectation(unmet)) => report::print_failed_expectation(context, &unmet),
+        Err(ScriptError::FailedExpectation(unmet)) => {
+            report::print_failed_expectation(context, &unmet)
+        }
         Err(ScriptError::Error(error)) => Err(error.into()),
     }
 }
@@ -131,17 +135,27 @@ async fn execute(txn: Txn, statements: &[Statement]) -> Result<Vec<StatementResu
             Command::Get(key) => {
                 let record = txn.get(key).await?;
                 add_size(&mut bytes, key, record.as_ref(), line)?;
-                results.push(StatementResult::Get { line, key: key.clone(), record });
+                results.push(StatementResult::Get {
+                    line,
+                    key: key.clone(),
+                    record,
+                });
             }
             Command::Put(key, value) => txn.put(key, value.clone())?,
-            Command::PutWithTtl(key, value, ttl) => txn.put_with_expiry(key, value.clone(), *ttl)?,
+            Command::PutWithTtl(key, value, ttl) => {
+                txn.put_with_expiry(key, value.clone(), *ttl)?
+            }
             Command::Take(options) => {
                 let rows = txn.scan_skip_locked(options.clone()).await?;
                 for row in &rows {
                     add_size(&mut bytes, &row.key, Some(&row.record), line)?;
                     txn.delete(&row.key)?;
                 }
-                results.push(StatementResult::Scan { line, rows, keys_only: options.keys_only });
+                results.push(StatementResult::Scan {
+                    line,
+                    rows,
+                    keys_only: options.keys_only,
+                });
             }
             Command::Delete(key) => txn.delete(key)?,
             Command::Add(key, delta) => txn.add(key, *delta)?,
@@ -153,19 +167,34 @@ async fn execute(txn: Txn, statements: &[Statement]) -> Result<Vec<StatementResu
                     add_size(&mut bytes, &row.key, Some(&row.record), line)?;
                     rows.push(row);
                 }
-                results.push(StatementResult::Scan { line, rows, keys_only: options.keys_only });
+                results.push(StatementResult::Scan {
+                    line,
+                    rows,
+                    keys_only: options.keys_only,
+                });
             }
             Command::Lookup(args) => {
                 let rows = Vec::from_iter(txn.lookup(&args.name, &args.values).await?);
-                rows.iter().try_for_each(|row| add_size(&mut bytes, &row.key, Some(&row.record), line))?;
-                results.push(StatementResult::Scan { line, rows, keys_only: false });
+                rows.iter()
+                    .try_for_each(|row| add_size(&mut bytes, &row.key, Some(&row.record), line))?;
+                results.push(StatementResult::Scan {
+                    line,
+                    rows,
+                    keys_only: false,
+                });
             }
             Command::Expect(key, expected) => {
                 let found = txn.get(key).await?;
                 if found.as_ref().map(|record| &record.value) != expected.as_ref() {
                     let key = key.clone();
                     let expected = expected.clone();
-                    return Err(FailedExpectation { line, key, expected, found }.into());
+                    return Err(FailedExpectation {
+                        line,
+                        key,
+                        expected,
+                        found,
+                    }
+                    .into());
                 }
             }
         }

@@ -17,12 +17,27 @@ pub fn print_results(
     result: &CommitResult<Vec<StatementResult>>,
     has_writes: bool,
 ) -> Result<Exit, CliError> {
-    let CommitResult { value: statements, commit_ts, attempts, .. } = result;
+    let CommitResult {
+        value: statements,
+        commit_ts,
+        attempts,
+        ..
+    } = result;
     let mut out = output::stdout();
     if context.output == OutputFormat::Json {
-        let results: Value = statements.iter().map(|one| statement_json(one, context.hex)).collect();
+        let results: Value = statements
+            .iter()
+            .map(|one| statement_json(one, context.hex))
+            .collect();
         let object = json!({ "committed": true, "attempts": attempts, "results": results });
-        writeln!(out, "{}", object.with(if has_writes { "commit_ts" } else { "read_ts" }, commit_ts.0))?;
+        writeln!(
+            out,
+            "{}",
+            object.with(
+                if has_writes { "commit_ts" } else { "read_ts" },
+                commit_ts.0
+            )
+        )?;
     } else {
         for statement in statements {
             print_statement(&mut out, statement, context.hex)?;
@@ -37,11 +52,20 @@ pub fn print_results(
     Ok(Exit::Success)
 }
 
-pub fn print_failed_expectation(context: &CliContext, unmet: &FailedExpectation) -> Result<Exit, CliError> {
-    let FailedExpectation { line, key, expected, found } = unmet;
+pub fn print_failed_expectation(
+    context: &CliContext,
+    unmet: &FailedExpectation,
+) -> Result<Exit, CliError> {
+    let FailedExpectation {
+        line,
+        key,
+        expected,
+        found,
+    } = unmet;
     let hex = context.hex;
-    let shown =
-        |value: Option<&Bytes>| value.map_or("no value".into(), |value| output::line_bytes(value, hex));
+    let shown = |value: Option<&Bytes>| {
+        value.map_or("no value".into(), |value| output::line_bytes(value, hex))
+    };
     let text = format!(
         "not committed: line {line}: key {}: found {}, expected {}",
         output::key(key, hex),
@@ -51,30 +75,52 @@ pub fn print_failed_expectation(context: &CliContext, unmet: &FailedExpectation)
     let object = objects::key(key, hex)
         .with("line", *line)
         .with_some_bytes("expected", expected, hex)
-        .with("found", found.as_ref().map(|record| objects::record(record, false, hex)));
+        .with(
+            "found",
+            found
+                .as_ref()
+                .map(|record| objects::record(record, false, hex)),
+        );
     context.answer(false, text, json!({ "committed": false, "unmet": object }))
 }
 
-fn print_statement(out: &mut impl Write, statement: &StatementResult, hex: bool) -> std::io::Result<()> {
+fn print_statement(
+    out: &mut impl Write,
+    statement: &StatementResult,
+    hex: bool,
+) -> std::io::Result<()> {
     match statement {
         StatementResult::Get { key, record, .. } => match record {
             Some(record) => writeln!(out, "{}", row_line(key, record, false, hex)),
             None => writeln!(out, "key not found: {}", output::key(key, hex)),
         },
-        StatementResult::Scan { rows, keys_only, .. } => rows
-            .iter()
-            .try_for_each(|row| writeln!(out, "{}", row_line(&row.key, &row.record, *keys_only, hex))),
+        StatementResult::Scan {
+            rows, keys_only, ..
+        } => rows.iter().try_for_each(|row| {
+            writeln!(out, "{}", row_line(&row.key, &row.record, *keys_only, hex))
+        }),
     }
 }
 
 fn statement_json(statement: &StatementResult, hex: bool) -> Value {
     match statement {
         StatementResult::Get { line, key, record } => {
-            let object = record.as_ref().map_or(json!({}), |record| objects::record(record, false, hex));
-            object.and(objects::key(key, hex)).with("line", *line).with("found", record.is_some())
+            let object = record
+                .as_ref()
+                .map_or(json!({}), |record| objects::record(record, false, hex));
+            object
+                .and(objects::key(key, hex))
+                .with("line", *line)
+                .with("found", record.is_some())
         }
-        StatementResult::Scan { line, rows, keys_only } => {
-            let rows = rows.iter().map(|row| objects::row(&row.key, &row.record, *keys_only, hex));
+        StatementResult::Scan {
+            line,
+            rows,
+            keys_only,
+        } => {
+            let rows = rows
+                .iter()
+                .map(|row| objects::row(&row.key, &row.record, *keys_only, hex));
             json!({ "line": line, "rows": rows.collect::<Value>() })
         }
     }
@@ -82,8 +128,16 @@ fn statement_json(statement: &StatementResult, hex: bool) -> Value {
 
 #[derive(Clone, Debug)]
 pub enum StatementResult {
-    Get { line: usize, key: Bytes, record: Option<Record> },
-    Scan { line: usize, rows: Vec<Row>, keys_only: bool },
+    Get {
+        line: usize,
+        key: Bytes,
+        record: Option<Record>,
+    },
+    Scan {
+        line: usize,
+        rows: Vec<Row>,
+        keys_only: bool,
+    },
 }
 
 /// An `expect` or `expect-absent` that was not met.

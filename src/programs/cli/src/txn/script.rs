@@ -53,7 +53,11 @@ impl Command {
 
 /// The arguments of a line, parsed by clap.
 #[derive(Parser, Debug)]
-#[command(no_binary_name = true, disable_help_flag = true, disable_help_subcommand = true)]
+#[command(
+    no_binary_name = true,
+    disable_help_flag = true,
+    disable_help_subcommand = true
+)]
 enum ScriptLine {
     Get {
         key: OsString,
@@ -115,7 +119,14 @@ struct ScanArgs {
 
 impl ScanArgs {
     fn options(self, hex: bool) -> Result<ScanOptions> {
-        let Self { prefix, start, end, reverse, keys_only, limit } = self;
+        let Self {
+            prefix,
+            start,
+            end,
+            reverse,
+            keys_only,
+            limit,
+        } = self;
         validate::limit("--limit", limit)?;
         let mut options = input::selection([&prefix, &start, &end].map(Option::as_deref), hex)?;
         options.reverse = reverse;
@@ -133,7 +144,10 @@ pub fn parse(script: &[u8], hex: bool) -> Result<Vec<Statement>> {
     let mut statements = Vec::new();
     for (number, text) in script.split(|byte| *byte == b'\n').enumerate() {
         let line = number + 1;
-        let with_line = |error: Error| Error { message: format!("line {line}: {}", error.message), ..error };
+        let with_line = |error: Error| Error {
+            message: format!("line {line}: {}", error.message),
+            ..error
+        };
         let text = text.strip_suffix(b"\r").unwrap_or(text);
         let words = words::split(text).map_err(with_line)?;
         if !words.is_empty() {
@@ -153,7 +167,9 @@ pub fn parse(script: &[u8], hex: bool) -> Result<Vec<Statement>> {
 /// Rejects a `put` or `expect` without a value or with several words as the value. The error explains how to
 /// quote the value.
 fn check_value(words: &[Word], text: &[u8]) -> Result<()> {
-    let [verb, key, rest @ ..] = words else { return Ok(()) };
+    let [verb, key, rest @ ..] = words else {
+        return Ok(());
+    };
     if !matches!(verb.text.as_slice(), b"put" | b"expect") || is_separator(key) {
         return Ok(());
     }
@@ -176,8 +192,12 @@ fn check_value(words: &[Word], text: &[u8]) -> Result<()> {
 /// Converts words to arguments for clap. Only `scan` and `take` have options; in other commands, a word that begins with
 /// a hyphen is a key or a value.
 fn arguments(words: Vec<Word>) -> Vec<OsString> {
-    let has_options = matches!(words[0].text.as_slice(), b"scan" | b"take") || words.iter().any(is_separator);
-    let mut arguments: Vec<OsString> = words.into_iter().map(|word| OsString::from_vec(word.text)).collect();
+    let has_options =
+        matches!(words[0].text.as_slice(), b"scan" | b"take") || words.iter().any(is_separator);
+    let mut arguments: Vec<OsString> = words
+        .into_iter()
+        .map(|word| OsString::from_vec(word.text))
+        .collect();
     if !has_options {
         arguments.insert(1, "--".into());
     }
@@ -213,14 +233,24 @@ fn command(words: Vec<OsString>, hex: bool) -> Result<Command> {
         }
         ScriptLine::Delete { key: of } => Command::Delete(key(&of)?),
         ScriptLine::Add { key: of, delta } => Command::Add(key(&of)?, delta),
-        ScriptLine::AddWithTtl { key: of, delta, ttl } => Command::AddWithTtl(key(&of)?, delta, ttl),
+        ScriptLine::AddWithTtl {
+            key: of,
+            delta,
+            ttl,
+        } => Command::AddWithTtl(key(&of)?, delta, ttl),
         ScriptLine::Scan(args) => Command::Scan(args.options(hex)?),
-        ScriptLine::Take(args) => {
-            Command::Take(ScanArgs { limit: args.limit.or(Some(1)), ..args }.options(hex)?)
-        }
-        ScriptLine::PutWithTtl { key: of, value, ttl } => {
-            Command::PutWithTtl(key(&of)?, literal(value)?, ttl)
-        }
+        ScriptLine::Take(args) => Command::Take(
+            ScanArgs {
+                limit: args.limit.or(Some(1)),
+                ..args
+            }
+            .options(hex)?,
+        ),
+        ScriptLine::PutWithTtl {
+            key: of,
+            value,
+            ttl,
+        } => Command::PutWithTtl(key(&of)?, literal(value)?, ttl),
         ScriptLine::Lookup(args) => Command::Lookup(args),
         ScriptLine::Expect { key: of, value } => Command::Expect(key(&of)?, Some(literal(value)?)),
         ScriptLine::ExpectAbsent { key: of } => Command::Expect(key(&of)?, None),
@@ -234,14 +264,21 @@ mod tests {
 
     fn commands(script: &str) -> Vec<(usize, Command)> {
         let statements = parse(script.as_bytes(), false).expect("a valid script");
-        statements.into_iter().map(|statement| (statement.line, statement.command)).collect()
+        statements
+            .into_iter()
+            .map(|statement| (statement.line, statement.command))
+            .collect()
     }
 
     fn assert_invalid(script: &str, parts: &[&str]) {
         let error = parse(script.as_bytes(), false).expect_err("an invalid script");
         assert_eq!(error.kind, ErrorKind::Invalid);
         for part in parts {
-            assert!(error.message.contains(part), "{part:?} is not in {:?}", error.message);
+            assert!(
+                error.message.contains(part),
+                "{part:?} is not in {:?}",
+                error.message
+            );
         }
     }
 
@@ -262,7 +299,10 @@ mod tests {
                 (8, Command::Expect(key(b"new"), None)),
                 (9, Command::Get(key(b"a/1"))),
                 (10, Command::Put(key(b"dash"), "-".into())),
-                (11, Command::Scan(ScanOptions::prefix("a/").limit_rows(2).reverse())),
+                (
+                    11,
+                    Command::Scan(ScanOptions::prefix("a/").limit_rows(2).reverse())
+                ),
             ]
         );
     }
@@ -272,7 +312,10 @@ mod tests {
         let take = Command::Take(ScanOptions::prefix("job/").limit_rows(1));
         let put = Command::PutWithTtl("k".into(), "-1".into(), Duration::from_secs(60));
         assert!(take.writes() && put.writes());
-        assert_eq!(commands("take --prefix job/\nput-with-ttl k -1 1m"), [(1, take), (2, put)]);
+        assert_eq!(
+            commands("take --prefix job/\nput-with-ttl k -1 1m"),
+            [(1, take), (2, put)]
+        );
         let add = Command::AddWithTtl("k".into(), -1, Duration::from_secs(60));
         assert!(add.writes());
         assert_eq!(commands("add-with-ttl k -1 1m"), [(1, add)]);
@@ -282,7 +325,10 @@ mod tests {
     fn values_are_stored_exactly_as_written() {
         for (written, stored) in [
             (r#"{"name":"Ada"}"#, r#"{"name":"Ada"}"#),
-            (r#"{"name": "Ada  L.", "tags": ["a b"]}"#, r#"{"name": "Ada  L.", "tags": ["a b"]}"#),
+            (
+                r#"{"name": "Ada  L.", "tags": ["a b"]}"#,
+                r#"{"name": "Ada  L.", "tags": ["a b"]}"#,
+            ),
             (r#"'{"name":"Ada"}'"#, r#"{"name":"Ada"}"#),
             (r#"\{\"name\":\"Ada\"\}"#, r#"{"name":"Ada"}"#),
             ("a#b", "a#b"),
@@ -296,19 +342,29 @@ mod tests {
                 ("put", Command::Put("k".into(), stored.into())),
                 ("expect", Command::Expect("k".into(), Some(stored.into()))),
             ] {
-                assert_eq!(commands(&format!("{verb} k {written}")), [(1, command)], "{written}");
+                assert_eq!(
+                    commands(&format!("{verb} k {written}")),
+                    [(1, command)],
+                    "{written}"
+                );
             }
         }
         assert_eq!(
             commands("get -k\nadd -k -3"),
-            [(1, Command::Get("-k".into())), (2, Command::Add("-k".into(), -3)),]
+            [
+                (1, Command::Get("-k".into())),
+                (2, Command::Add("-k".into(), -3)),
+            ]
         );
     }
 
     #[test]
     fn errors_for_ambiguous_values_explain_how_to_quote_them() {
         assert_invalid("get a\nput k a  b", &["line 2", "2 words", "write 'a  b'"]);
-        assert_invalid("expect k two words # note", &["line 1", "write 'two words'"]);
+        assert_invalid(
+            "expect k two words # note",
+            &["line 1", "write 'two words'"],
+        );
         assert_invalid("put k #fff", &["VALUE", "quote a value that begins with #"]);
         assert_invalid("put k name=\"Ada\"", &["line 1", "write 'name=\"Ada\"'"]);
         assert_invalid(r"put k C:\temp", &[r"write 'C:\temp'"]);
@@ -318,9 +374,15 @@ mod tests {
     #[test]
     fn scripts_can_contain_binary_data() {
         let statements = parse(b"put k 'a\xff b'", false).expect("any bytes");
-        assert_eq!(statements[0].command, Command::Put("k".into(), Bytes::from_static(b"a\xff b")));
+        assert_eq!(
+            statements[0].command,
+            Command::Put("k".into(), Bytes::from_static(b"a\xff b"))
+        );
         let statements = parse(b"put 6b 00ff", true).expect("hexadecimal");
-        assert_eq!(statements[0].command, Command::Put("k".into(), Bytes::from_static(b"\x00\xff")));
+        assert_eq!(
+            statements[0].command,
+            Command::Put("k".into(), Bytes::from_static(b"\x00\xff"))
+        );
         assert!(parse(b"put 6b 0", true).is_err());
     }
 

@@ -61,9 +61,10 @@ pub async fn run(context: &CliContext, command: Command) -> Result<Exit, CliErro
             }
             Ok(Exit::Success)
         }
-        Command::Drop { name } => {
-            context.finish_drop(&format!("consumer {name}"), client.consumers().delete(&name).await?)
-        }
+        Command::Drop { name } => context.finish_drop(
+            &format!("consumer {name}"),
+            client.consumers().delete(&name).await?,
+        ),
     }
 }
 
@@ -90,7 +91,10 @@ impl FromStr for AckToken {
 
     fn from_str(text: &str) -> Result<Self> {
         let Some((epoch, cursor)) = text.split_once('-') else {
-            return Ok(Self { epoch: None, cursor: text.parse()? });
+            return Ok(Self {
+                epoch: None,
+                cursor: text.parse()?,
+            });
         };
         let epoch = u64::from_str(epoch).map(Some).map_err(|error| {
             Error::invalid(format!(
@@ -98,38 +102,77 @@ impl FromStr for AckToken {
                  `kvorum watch --ack manual`"
             ))
         })?;
-        Ok(Self { epoch, cursor: cursor.parse()? })
+        Ok(Self {
+            epoch,
+            cursor: cursor.parse()?,
+        })
     }
 }
 
 async fn acknowledge(client: &Client, name: &str, token: &AckToken) -> Result<()> {
-    let missing = || Error::invalid(format!("consumer {name} does not exist: see `kvorum consumer list`"));
+    let missing = || {
+        Error::invalid(format!(
+            "consumer {name} does not exist: see `kvorum consumer list`"
+        ))
+    };
     let epoch = match token.epoch {
         Some(epoch) => epoch,
-        None => client.connection().find_consumer(name).await?.ok_or_else(missing)?.epoch,
+        None => {
+            client
+                .connection()
+                .find_consumer(name)
+                .await?
+                .ok_or_else(missing)?
+                .epoch
+        }
     };
-    client.consumers().acknowledge(name, epoch, &token.cursor).await
+    client
+        .consumers()
+        .acknowledge(name, epoch, &token.cursor)
+        .await
 }
 
 fn table(consumers: &[LaggingConsumer]) -> String {
-    let mut table = output::table(&["CONSUMER", "EPOCH", "ACKED TS", "LAG", "LAG CHANGES", "STATE"]);
+    let mut table = output::table(&[
+        "CONSUMER",
+        "EPOCH",
+        "ACKED TS",
+        "LAG",
+        "LAG CHANGES",
+        "STATE",
+    ]);
     for consumer in consumers {
         let record = &consumer.record;
-        let lag = or_dash(consumer.lag_ms.map(|ms| format!("{:.1} s", ms as f64 / 1000.0)));
+        let lag = or_dash(
+            consumer
+                .lag_ms
+                .map(|ms| format!("{:.1} s", ms as f64 / 1000.0)),
+        );
         let done_ts = or_dash((record.done_ts != 0).then_some(record.done_ts));
         let state = if consumer.truncated {
             "TRUNCATED"
         } else {
             record.sink.as_ref().map_or("ok", |sink| &sink.state)
         };
-        table.add_row(cells![record.name, record.epoch, done_ts, lag, or_dash(consumer.lag_entries), state]);
+        table.add_row(cells![
+            record.name,
+            record.epoch,
+            done_ts,
+            lag,
+            or_dash(consumer.lag_entries),
+            state
+        ]);
     }
-    consumers.iter().filter_map(sink_lines).fold(table.to_string(), |text, lines| text + &lines)
+    consumers
+        .iter()
+        .filter_map(sink_lines)
+        .fold(table.to_string(), |text, lines| text + &lines)
 }
 
 fn sink_lines(consumer: &LaggingConsumer) -> Option<String> {
     let sink = consumer.record.sink.as_ref()?;
-    let [target, error] = [&sink.target, &sink.error].map(|text| text.replace(char::is_control, " "));
+    let [target, error] =
+        [&sink.target, &sink.error].map(|text| text.replace(char::is_control, " "));
     Some(format!(
         "\n\nsink {}\n  target:        {target}\n  snapshot rows: {}\n  dead letters:  {}\n  last error:    {}",
         consumer.record.name,
@@ -140,11 +183,10 @@ fn sink_lines(consumer: &LaggingConsumer) -> Option<String> {
 }
 
 fn as_json(consumer: &LaggingConsumer) -> Value {
-    let sink = consumer
-        .record
-        .sink
-        .as_ref()
-        .map(|sink| fields!(sink => target, state, error, error_kind, snapshot_rows, dead_letters));
+    let sink =
+        consumer.record.sink.as_ref().map(
+            |sink| fields!(sink => target, state, error, error_kind, snapshot_rows, dead_letters),
+        );
     fields!(consumer.record => name, epoch, done_ts, created_ts, acknowledged_ts)
         .and(fields!(consumer => lag_ms, lag_entries, truncated))
         .with("cursor", hex::encode(&consumer.record.cursor))
@@ -159,14 +201,27 @@ mod tests {
 
     #[test]
     fn tokens_round_trip_through_text() {
-        let cursor = Cursor::new(ClusterId(7), &[], CursorState::Streaming { after: Timestamp(5) });
+        let cursor = Cursor::new(
+            ClusterId(7),
+            &[],
+            CursorState::Streaming {
+                after: Timestamp(5),
+            },
+        );
         for epoch in [None, Some(0), Some(u64::MAX)] {
-            let token = AckToken { epoch, cursor: cursor.clone() };
+            let token = AckToken {
+                epoch,
+                cursor: cursor.clone(),
+            };
             assert_eq!(token.to_string().parse(), Ok(token));
         }
-        for invalid in
-            [String::new(), "-".to_owned(), format!("-{cursor}"), format!("x-{cursor}"), "1-2".to_owned()]
-        {
+        for invalid in [
+            String::new(),
+            "-".to_owned(),
+            format!("-{cursor}"),
+            format!("x-{cursor}"),
+            "1-2".to_owned(),
+        ] {
             assert!(invalid.parse::<AckToken>().is_err(), "{invalid:?}");
         }
     }

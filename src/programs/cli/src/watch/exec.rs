@@ -58,16 +58,39 @@ impl Exec<'_> {
         let hex = self.context.hex;
         let input = |change: &'static str, key: &[u8], commit_ts: Timestamp, object: Value| {
             let object = object.with("change", change).with("commit_ts", commit_ts.0);
-            let text = if hex { Some(hex::encode(key)) } else { kvorum_types::tuple::display(key) };
+            let text = if hex {
+                Some(hex::encode(key))
+            } else {
+                kvorum_types::tuple::display(key)
+            };
             let key = text.map_or_else(|| OsStr::from_bytes(key).to_owned(), OsString::from);
-            ChangeInput { change, key, commit_ts, object }
+            ChangeInput {
+                change,
+                key,
+                commit_ts,
+                object,
+            }
         };
         match event {
-            ChangeEvent::Row(row) => vec![input("row", &row.key, row.record.commit_ts, row_object(row, hex))],
+            ChangeEvent::Row(row) => vec![input(
+                "row",
+                &row.key,
+                row.record.commit_ts,
+                row_object(row, hex),
+            )],
             ChangeEvent::Changes(changes) => {
                 let each = changes.changes.iter().map(|change| {
-                    let kind = if change.value.is_some() { "put" } else { "delete" };
-                    input(kind, &change.key, changes.commit_ts, change_object(change, hex))
+                    let kind = if change.value.is_some() {
+                        "put"
+                    } else {
+                        "delete"
+                    };
+                    input(
+                        kind,
+                        &change.key,
+                        changes.commit_ts,
+                        change_object(change, hex),
+                    )
                 });
                 each.collect()
             }
@@ -102,7 +125,11 @@ impl Exec<'_> {
             }
             let delay = backoff(failures);
             tracing::warn!(%status, ?delay, "the command failed for the {what}; retrying after a delay");
-            if stop.run_until_cancelled(tokio::time::sleep(delay)).await.is_none() {
+            if stop
+                .run_until_cancelled(tokio::time::sleep(delay))
+                .await
+                .is_none()
+            {
                 return Ok(false);
             }
         }
@@ -112,7 +139,9 @@ impl Exec<'_> {
         let mut command = Command::new("sh");
         command.arg("-c").arg(self.command).stdin(Stdio::piped());
         command.env("KVORUM_ENDPOINTS", self.context.endpoints.join(","));
-        command.env("KVORUM_CHANGE", input.change).env("KVORUM_KEY", &input.key);
+        command
+            .env("KVORUM_CHANGE", input.change)
+            .env("KVORUM_KEY", &input.key);
         command.env("KVORUM_COMMIT_TS", input.commit_ts.to_string());
         let mut child = command.spawn()?;
         if let Some(mut stdin) = child.stdin.take() {
@@ -146,10 +175,17 @@ mod tests {
     /// Runs a command in a new directory for a transaction that puts `a` and `b` and deletes `c`. Returns the
     /// result and the content of the file `log`.
     async fn run_command(command: &str, max_attempts: u32) -> (Result<bool>, String) {
-        let context = Globals::parse_from(["kvorum"]).args.validate().expect("the defaults");
+        let context = Globals::parse_from(["kvorum"])
+            .args
+            .validate()
+            .expect("the defaults");
         let dir = tempfile::tempdir().expect("a temporary directory");
         let command = format!("cd '{}'; {command}", dir.path().display());
-        let exec = Exec { context: &context, command: OsStr::new(&command), max_attempts };
+        let exec = Exec {
+            context: &context,
+            command: OsStr::new(&command),
+            max_attempts,
+        };
         let change = |(key, value): (&'static str, Option<&'static str>)| Change {
             key: key.into(),
             value: value.map(Into::into),
@@ -161,35 +197,60 @@ mod tests {
             original_ts: None,
             expiry: Default::default(),
         };
-        let changes = [("a", Some("1")), ("b", Some("2")), ("c", None)].map(change).to_vec();
-        let event = ChangeEvent::Changes(Changes { commit_ts: Timestamp(7), changes });
+        let changes = [("a", Some("1")), ("b", Some("2")), ("c", None)]
+            .map(change)
+            .to_vec();
+        let event = ChangeEvent::Changes(Changes {
+            commit_ts: Timestamp(7),
+            changes,
+        });
         let result = exec.handle(&event, &CancellationToken::new()).await;
-        (result, std::fs::read_to_string(dir.path().join("log")).unwrap_or_default())
+        (
+            result,
+            std::fs::read_to_string(dir.path().join("log")).unwrap_or_default(),
+        )
     }
 
     #[tokio::test]
     async fn a_command_receives_every_change() {
-        let (result, log) =
-            run_command(r#"echo "$KVORUM_CHANGE $KVORUM_KEY $KVORUM_COMMIT_TS" >>log; cat >>log"#, 1).await;
+        let (result, log) = run_command(
+            r#"echo "$KVORUM_CHANGE $KVORUM_KEY $KVORUM_COMMIT_TS" >>log; cat >>log"#,
+            1,
+        )
+        .await;
         assert!(result.expect("succeeds"));
         let lines: Vec<&str> = log.lines().collect();
-        assert_eq!([lines[0], lines[2], lines[4]], ["put a 7", "put b 7", "delete c 7"]);
+        assert_eq!(
+            [lines[0], lines[2], lines[4]],
+            ["put a 7", "put b 7", "delete c 7"]
+        );
         let object: Value = serde_json::from_str(lines[1]).expect("JSON");
-        assert_eq!((&object["key"], &object["value"]), (&"a".into(), &"1".into()));
+        assert_eq!(
+            (&object["key"], &object["value"]),
+            (&"a".into(), &"1".into())
+        );
         let (result, _) = run_command("true", 1).await;
         assert!(result.expect("succeeds without reading its input"));
     }
 
     #[tokio::test]
     async fn a_failing_command_is_retried_up_to_the_maximum() {
-        let (result, log) = run_command(r#"echo $KVORUM_KEY >>log; test $KVORUM_KEY != b"#, 1).await;
-        let Err(error) = result else { panic!("must fail: {result:?}") };
-        assert_eq!((error.kind, log.as_str()), (ErrorKind::Unavailable, "a\nb\n"), "{error}");
+        let (result, log) =
+            run_command(r#"echo $KVORUM_KEY >>log; test $KVORUM_KEY != b"#, 1).await;
+        let Err(error) = result else {
+            panic!("must fail: {result:?}")
+        };
+        assert_eq!(
+            (error.kind, log.as_str()),
+            (ErrorKind::Unavailable, "a\nb\n"),
+            "{error}"
+        );
         assert!(
             error.message.contains("put of b at 7") && error.message.contains("not acknowledged"),
             "{error}"
         );
-        let (result, log) = run_command(r#"echo $KVORUM_KEY >>log; test $(wc -l <log) != 2"#, 2).await;
+        let (result, log) =
+            run_command(r#"echo $KVORUM_KEY >>log; test $(wc -l <log) != 2"#, 2).await;
         assert!(result.expect("succeeds at the second attempt"));
         assert_eq!(log, "a\nb\nb\nc\n");
     }

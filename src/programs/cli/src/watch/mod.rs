@@ -24,7 +24,9 @@ use crate::exit::{CliError, Exit};
 use crate::watch::consumer::AckToken;
 use crate::{input, output, serve};
 use exec::Exec;
-use kvorum_client::{ChangeEvent, ChangeStream, Client, Consumer, Cursor, Delivery, Since, SubscribeOptions};
+use kvorum_client::{
+    ChangeEvent, ChangeStream, Client, Consumer, Cursor, Delivery, Since, SubscribeOptions,
+};
 use kvorum_protocol::convert;
 use kvorum_sinks::Envelope;
 use kvorum_types::{Error, ErrorKind, KeyRange, Result, Timestamp};
@@ -151,15 +153,22 @@ impl Args {
             options = options.and_range(input::prefix_range(prefix, hex)?);
         }
         if self.start.is_some() || self.end.is_some() {
-            let bound = |argument: &Option<OsString>| input::optional_bound(argument.as_deref(), hex);
+            let bound =
+                |argument: &Option<OsString>| input::optional_bound(argument.as_deref(), hex);
             let range = KeyRange::new(bound(&self.start)?.unwrap_or_default(), bound(&self.end)?);
             if range.is_empty() {
-                return Err(Error::invalid("the range is empty: --end must be greater than --start"));
+                return Err(Error::invalid(
+                    "the range is empty: --end must be greater than --start",
+                ));
             }
             if options.ranges.is_empty() {
                 return Ok(options.and_range(range));
             }
-            options.ranges = options.ranges.iter().filter_map(|prefix| prefix.intersect(&range)).collect();
+            options.ranges = options
+                .ranges
+                .iter()
+                .filter_map(|prefix| prefix.intersect(&range))
+                .collect();
             if options.ranges.is_empty() {
                 return Err(Error::invalid(
                     "no key with a --prefix can be in the range from --start to --end",
@@ -205,11 +214,24 @@ pub async fn run(context: &CliContext, args: Args) -> Result<Exit, CliError> {
     }
     let stop = serve::stop_on_signals()?;
     let exec = args.exec.as_deref();
-    let envelope =
-        args.envelope.map(|envelope| (envelope, args.consumer.as_deref().unwrap_or("kvorum").to_owned()));
+    let envelope = args.envelope.map(|envelope| {
+        (
+            envelope,
+            args.consumer.as_deref().unwrap_or("kvorum").to_owned(),
+        )
+    });
     let watch = Watcher {
-        printer: Printer { format: context.output, hex: context.hex, progress: args.progress, envelope },
-        exec: exec.map(|command| Exec { context, command, max_attempts: args.max_attempts }),
+        printer: Printer {
+            format: context.output,
+            hex: context.hex,
+            progress: args.progress,
+            envelope,
+        },
+        exec: exec.map(|command| Exec {
+            context,
+            command,
+            max_attempts: args.max_attempts,
+        }),
         reader: PipeReader::new(output == FileType::Fifo && exec.is_none())?,
         is_file: output == FileType::RegularFile,
         printed: consumer.as_ref().map(Consumer::cursor),
@@ -223,7 +245,12 @@ pub async fn run(context: &CliContext, args: Args) -> Result<Exit, CliError> {
     watch.run(changes, stop).await
 }
 
-async fn open(client: &Client, name: &str, args: &Args, mut options: SubscribeOptions) -> Result<Consumer> {
+async fn open(
+    client: &Client,
+    name: &str,
+    args: &Args,
+    mut options: SubscribeOptions,
+) -> Result<Consumer> {
     let has_no_keys = args.prefix.is_empty() && args.start.is_none() && args.end.is_none();
     if has_no_keys
         && let Some(record) = client.connection().find_consumer(name).await?
@@ -247,7 +274,9 @@ async fn open(client: &Client, name: &str, args: &Args, mut options: SubscribeOp
 }
 
 fn stdout_type() -> FileType {
-    rustix::fs::fstat(io::stdout()).map_or(FileType::Unknown, |stat| FileType::from_raw_mode(stat.st_mode))
+    rustix::fs::fstat(io::stdout()).map_or(FileType::Unknown, |stat| {
+        FileType::from_raw_mode(stat.st_mode)
+    })
 }
 
 /// Detects that the reader of standard output has closed the pipe, even while there is nothing to print.
@@ -261,7 +290,9 @@ impl PipeReader {
         // `from_owned_fd` would switch standard output to non-blocking mode, and writes could then fail. The
         // unchecked function is sufficient here, because this descriptor is never used to write, only to
         // detect that the pipe is closed.
-        Ok(Self(Some(pipe::Sender::from_owned_fd_unchecked(io::stdout().as_fd().try_clone_to_owned()?)?)))
+        Ok(Self(Some(pipe::Sender::from_owned_fd_unchecked(
+            io::stdout().as_fd().try_clone_to_owned()?,
+        )?)))
     }
 
     /// Waits until the reader of standard output has closed the pipe. Waits forever if standard output is not
@@ -306,9 +337,17 @@ struct Watcher<'a> {
 }
 
 impl Watcher<'_> {
-    async fn run(mut self, mut changes: ChangeStream, stop: CancellationToken) -> Result<Exit, CliError> {
+    async fn run(
+        mut self,
+        mut changes: ChangeStream,
+        stop: CancellationToken,
+    ) -> Result<Exit, CliError> {
         let mut out = output::stdout();
-        let period = if self.is_manual() { IDLE_ADVANCE_INTERVAL } else { ACK_INTERVAL };
+        let period = if self.is_manual() {
+            IDLE_ADVANCE_INTERVAL
+        } else {
+            ACK_INTERVAL
+        };
         let mut ack_timer = tokio::time::interval(period);
         ack_timer.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
@@ -362,7 +401,8 @@ impl Watcher<'_> {
                 self.acknowledge(out).await?;
             }
         } else if self.is_manual() && self.printer.prints(&delivery.event) {
-            self.printer.print(out, delivery, self.tokens(&cursor).as_ref())?;
+            self.printer
+                .print(out, delivery, self.tokens(&cursor).as_ref())?;
             (self.printed, self.idle, self.handled) = (Some(cursor), None, None);
         } else {
             self.printer.print(out, delivery, None)?;
@@ -379,17 +419,30 @@ impl Watcher<'_> {
 
     fn tokens(&self, cursor: &Cursor) -> Option<AckTokens> {
         let epoch = Some(self.consumer.as_ref()?.epoch());
-        let before = AckToken { epoch, cursor: self.idle.clone().or_else(|| self.printed.clone())? };
-        Some(AckTokens { before, after: AckToken { epoch, cursor: cursor.clone() } })
+        let before = AckToken {
+            epoch,
+            cursor: self.idle.clone().or_else(|| self.printed.clone())?,
+        };
+        Some(AckTokens {
+            before,
+            after: AckToken {
+                epoch,
+                cursor: cursor.clone(),
+            },
+        })
     }
 
     /// Acknowledges the events that were printed, or for which the command succeeded. With `--ack manual`,
     /// acknowledges no events, but moves the position of an idle consumer forward.
     async fn acknowledge(&mut self, out: &mut impl Write) -> Result<(), CliError> {
         out.flush()?;
-        let (Some(consumer), Some(cursor)) = (&self.consumer, self.handled.take()) else { return Ok(()) };
+        let (Some(consumer), Some(cursor)) = (&self.consumer, self.handled.take()) else {
+            return Ok(());
+        };
         if self.is_manual() {
-            let Some(stored) = self.idle_position(consumer).await? else { return Ok(()) };
+            let Some(stored) = self.idle_position(consumer).await? else {
+                return Ok(());
+            };
             // Remember the old and the new position. If the reply to the following acknowledgement is lost,
             // the stored position can be either of them.
             self.printed = Some(stored);
@@ -402,7 +455,9 @@ impl Watcher<'_> {
         }
         match consumer.acknowledge(&cursor).await {
             // Continue: the next acknowledgement also acknowledges these events.
-            Err(error) if matches!(error.kind, ErrorKind::Unavailable | ErrorKind::Undetermined) => {
+            Err(error)
+                if matches!(error.kind, ErrorKind::Unavailable | ErrorKind::Undetermined) =>
+            {
                 tracing::warn!(%error, "can't store the position of the consumer; retrying with the next \
                                         event");
                 Ok(())
@@ -422,14 +477,22 @@ impl Watcher<'_> {
         let record = match self.client.connection().find_consumer(name).await {
             Err(error) if error.kind == ErrorKind::Unavailable => return Ok(None),
             record => record?.ok_or_else(|| {
-                Error::invalid(format!("consumer {name} was dropped: run `watch` again to create it"))
+                Error::invalid(format!(
+                    "consumer {name} was dropped: run `watch` again to create it"
+                ))
             })?,
         };
         if record.epoch != consumer.epoch() {
-            let message = format!("another process has opened consumer {name}: stop one of the two");
+            let message =
+                format!("another process has opened consumer {name}: stop one of the two");
             return Err(Error::denied(message));
         }
-        Ok(self.printed.iter().chain(&self.idle).find(|cursor| cursor.encode() == record.cursor).cloned())
+        Ok(self
+            .printed
+            .iter()
+            .chain(&self.idle)
+            .find(|cursor| cursor.encode() == record.cursor)
+            .cloned())
     }
 
     fn is_past(&self, event: &ChangeEvent) -> bool {
@@ -439,8 +502,7 @@ impl Watcher<'_> {
 
     /// Whether `--until` or `--limit` is reached with this event.
     fn is_last(&self, event: &ChangeEvent) -> bool {
-        let reached =
-            matches!(event, ChangeEvent::Progress(ts) if self.args.until.is_some_and(|until| *ts >= until));
+        let reached = matches!(event, ChangeEvent::Progress(ts) if self.args.until.is_some_and(|until| *ts >= until));
         reached || self.args.limit.is_some_and(|limit| self.delivered >= limit)
     }
 }
@@ -454,12 +516,16 @@ mod tests {
         assert_eq!(position("now"), Ok(Since::Now));
         assert_eq!(position("42"), Ok(Since::Timestamp(Timestamp(42))));
         assert!(
-            position("").is_err() && position("4x").is_err() && position("99999999999999999999").is_err()
+            position("").is_err()
+                && position("4x").is_err()
+                && position("99999999999999999999").is_err()
         );
         let cursor = Cursor::new(
             kvorum_types::ClusterId(7),
             &[],
-            kvorum_client::CursorState::Streaming { after: Timestamp(5) },
+            kvorum_client::CursorState::Streaming {
+                after: Timestamp(5),
+            },
         );
         assert_eq!(position(&cursor.to_string()), Ok(Since::Cursor(cursor)));
     }
@@ -473,10 +539,18 @@ mod tests {
         }
         let check = |arguments: &[&str], is_pipe| {
             let arguments = ["watch"].iter().chain(arguments);
-            <Command as clap::Parser>::try_parse_from(arguments).expect("valid").args.check_ack_mode(is_pipe)
+            <Command as clap::Parser>::try_parse_from(arguments)
+                .expect("valid")
+                .args
+                .check_ack_mode(is_pipe)
         };
         let error = check(&["--consumer", "mail"], true).expect_err("events may be lost");
-        for remedy in ["--exec", "--ack manual", "consumer ack mail", "--ack printed"] {
+        for remedy in [
+            "--exec",
+            "--ack manual",
+            "consumer ack mail",
+            "--ack printed",
+        ] {
             assert!(error.message.contains(remedy), "{error}");
         }
         check(&["--consumer", "mail"], false).expect("a terminal or a file");
@@ -485,8 +559,13 @@ mod tests {
             "no --exec"
         );
         check(&[], true).expect("no consumer");
-        for how in [["--exec", "true"], ["--ack", "manual"], ["--ack", "printed"]] {
-            check(&[&["--consumer", "mail"][..], &how].concat(), true).expect("an explicit ack mode");
+        for how in [
+            ["--exec", "true"],
+            ["--ack", "manual"],
+            ["--ack", "printed"],
+        ] {
+            check(&[&["--consumer", "mail"][..], &how].concat(), true)
+                .expect("an explicit ack mode");
         }
     }
 }

@@ -31,7 +31,11 @@ pub struct AckTokens {
 
 impl AckTokens {
     fn for_line(&self, is_last: bool) -> String {
-        if is_last { self.after.to_string() } else { self.before.to_string() }
+        if is_last {
+            self.after.to_string()
+        } else {
+            self.before.to_string()
+        }
     }
 }
 
@@ -52,7 +56,10 @@ impl Printer {
             return Ok(());
         }
         if let Some((envelope, name)) = &self.envelope {
-            let mut documents = envelope.documents(name, &delivery.event).into_iter().peekable();
+            let mut documents = envelope
+                .documents(name, &delivery.event)
+                .into_iter()
+                .peekable();
             while let Some(document) = documents.next() {
                 let ack = tokens.map(|tokens| tokens.for_line(documents.peek().is_none()));
                 writeln!(out, "{}", document.with_some("ack", ack))?;
@@ -61,20 +68,40 @@ impl Printer {
         }
         match self.format {
             OutputFormat::Json => {
-                let object = self.json(&delivery.event).with("cursor", delivery.cursor().to_string());
-                writeln!(out, "{}", object.with_some("ack", tokens.map(|tokens| tokens.after.to_string())))
+                let object = self
+                    .json(&delivery.event)
+                    .with("cursor", delivery.cursor().to_string());
+                writeln!(
+                    out,
+                    "{}",
+                    object.with_some("ack", tokens.map(|tokens| tokens.after.to_string()))
+                )
             }
             OutputFormat::Text => self.text(out, &delivery.event, tokens),
         }
     }
 
-    fn text(&self, out: &mut impl Write, event: &ChangeEvent, tokens: Option<&AckTokens>) -> io::Result<()> {
+    fn text(
+        &self,
+        out: &mut impl Write,
+        event: &ChangeEvent,
+        tokens: Option<&AckTokens>,
+    ) -> io::Result<()> {
         let bytes = |bytes: &[u8]| output::line_bytes(bytes, self.hex);
-        let first_column = |is_last| tokens.map(|tokens| tokens.for_line(is_last) + "\t").unwrap_or_default();
+        let first_column = |is_last| {
+            tokens
+                .map(|tokens| tokens.for_line(is_last) + "\t")
+                .unwrap_or_default()
+        };
         match event {
             ChangeEvent::Row(row) => {
                 let line = output::row_line(&row.key, &row.record, false, self.hex);
-                writeln!(out, "{}{}\trow\t{line}", first_column(true), row.record.commit_ts)?;
+                writeln!(
+                    out,
+                    "{}{}\trow\t{line}",
+                    first_column(true),
+                    row.record.commit_ts
+                )?;
             }
             ChangeEvent::Progress(ts) => writeln!(out, "{}{ts}\tprogress", first_column(true))?,
             ChangeEvent::Changes(changes) => {
@@ -84,7 +111,9 @@ impl Printer {
                     let key = output::key(&change.key, self.hex);
                     let before = self.text_before(&change.before);
                     match &change.value {
-                        Some(value) => writeln!(out, "{ack}{ts}\tput\t{key}\t{}{before}", bytes(value))?,
+                        Some(value) => {
+                            writeln!(out, "{ack}{ts}\tput\t{key}\t{}{before}", bytes(value))?
+                        }
                         None => writeln!(out, "{ack}{ts}\tdelete\t{key}{before}")?,
                     }
                 }
@@ -97,7 +126,9 @@ impl Printer {
         match before {
             BeforeImage::NotRequested => String::new(),
             BeforeImage::Absent => "\tbefore: absent".to_owned(),
-            BeforeImage::Value(value) => format!("\tbefore: {}", output::line_bytes(value, self.hex)),
+            BeforeImage::Value(value) => {
+                format!("\tbefore: {}", output::line_bytes(value, self.hex))
+            }
             BeforeImage::TooLarge => "\tbefore: (too large)".to_owned(),
         }
     }
@@ -107,7 +138,10 @@ impl Printer {
             ChangeEvent::Progress(ts) => json!({ "event": "progress", "ts": ts.0 }),
             ChangeEvent::Row(row) => row_object(row, self.hex).with("event", "row"),
             ChangeEvent::Changes(Changes { commit_ts, changes }) => {
-                let list: Value = changes.iter().map(|change| change_object(change, self.hex)).collect();
+                let list: Value = changes
+                    .iter()
+                    .map(|change| change_object(change, self.hex))
+                    .collect();
                 json!({ "event": "changes", "commit_ts": commit_ts.0, "changes": list })
             }
         }
@@ -126,7 +160,9 @@ pub fn change_object(change: &Change, hex: bool) -> Value {
             .with("change", "put")
             .with_bytes("value", value, hex)
             .with_some("original_ts", change.original_ts.map(|ts| ts.0)),
-        None => json!({ "change": "delete" }).with_some("expired", change.is_expiry().then_some(true)),
+        None => {
+            json!({ "change": "delete" }).with_some("expired", change.is_expiry().then_some(true))
+        }
     });
     match &change.before {
         BeforeImage::NotRequested => object,
@@ -146,9 +182,18 @@ mod tests {
     fn only_the_last_line_of_a_transaction_acknowledges_it() {
         let token = |after| AckToken {
             epoch: Some(9),
-            cursor: Cursor::new(ClusterId(7), &[], CursorState::Streaming { after: Timestamp(after) }),
+            cursor: Cursor::new(
+                ClusterId(7),
+                &[],
+                CursorState::Streaming {
+                    after: Timestamp(after),
+                },
+            ),
         };
-        let tokens = AckTokens { before: token(1), after: token(2) };
+        let tokens = AckTokens {
+            before: token(1),
+            after: token(2),
+        };
         let change = |key: &'static str| Change {
             key: key.into(),
             value: Some("v".into()),
@@ -160,11 +205,20 @@ mod tests {
             original_ts: None,
             expiry: Default::default(),
         };
-        let changes =
-            Changes { commit_ts: Timestamp(2), changes: vec![change("a"), change("b"), change("c")] };
-        let printer = Printer { format: OutputFormat::Text, hex: false, progress: false, envelope: None };
+        let changes = Changes {
+            commit_ts: Timestamp(2),
+            changes: vec![change("a"), change("b"), change("c")],
+        };
+        let printer = Printer {
+            format: OutputFormat::Text,
+            hex: false,
+            progress: false,
+            envelope: None,
+        };
         let mut out = Vec::new();
-        printer.text(&mut out, &ChangeEvent::Changes(changes), Some(&tokens)).expect("printed");
+        printer
+            .text(&mut out, &ChangeEvent::Changes(changes), Some(&tokens))
+            .expect("printed");
         let before = &tokens.before;
         let after = &tokens.after;
         assert_eq!(

@@ -44,7 +44,12 @@ impl ChangePage {
     }
 
     /// Receives events until the page has `count` changes, or until `time` has passed.
-    async fn fill(&mut self, stream: &mut ChangeStream, count: usize, time: Duration) -> Result<()> {
+    async fn fill(
+        &mut self,
+        stream: &mut ChangeStream,
+        count: usize,
+        time: Duration,
+    ) -> Result<()> {
         let receive = async {
             while self.changes.len() < count {
                 self.receive(stream).await?;
@@ -59,14 +64,31 @@ pub async fn poll(request: &ApiRequest) -> Result<Value> {
     let wait = Duration::from_millis(request.number("wait_ms", 500..=MAX_WAIT_MS, 10_000)?);
     let client = request.caller.client().await?;
     let is_tuple = tuple::parse(request.text("prefix"))?.is_some();
-    let prefix = KeyPrefix { bytes: request.key("prefix")?, is_tuple };
+    let prefix = KeyPrefix {
+        bytes: request.key("prefix")?,
+        is_tuple,
+    };
     let after_ts = request.timestamp("after_ts", &client).await?;
     let options = SubscribeOptions::ranges(vec![prefix.range()]).since(Since::Timestamp(after_ts));
-    let mut stream =
-        client.subscribe_bounded(options, kvorum_types::limits::MAX_STREAMED_CHANGES, Oversized::Fail)?;
-    let mut page = ChangePage { changes: Vec::new(), omitted: 0, next_ts: after_ts };
+    let mut stream = client.subscribe_bounded(
+        options,
+        kvorum_types::limits::MAX_STREAMED_CHANGES,
+        Oversized::Fail,
+    )?;
+    let mut page = ChangePage {
+        changes: Vec::new(),
+        omitted: 0,
+        next_ts: after_ts,
+    };
     let first = page.fill(&mut stream, 1, wait);
-    request.cluster.node.gateway().stopping().run_until_cancelled(first).await.transpose()?;
+    request
+        .cluster
+        .node
+        .gateway()
+        .stopping()
+        .run_until_cancelled(first)
+        .await
+        .transpose()?;
     if !page.changes.is_empty() {
         page.fill(&mut stream, MAX_CHANGES, LINGER).await?;
     }

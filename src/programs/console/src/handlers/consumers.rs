@@ -17,7 +17,10 @@ pub const RECENT_LAG_S: u64 = 30;
 /// Returns the consumers that the client may read. Unlike `Connection::consumers`, this doesn't count their changes in
 /// every shard.
 pub async fn records(client: &Client) -> Result<Vec<v1::ConsumerRecord>> {
-    client.connection().consumer_request(v1::consumer_request::What::List(true)).await
+    client
+        .connection()
+        .consumer_request(v1::consumer_request::What::List(true))
+        .await
 }
 
 pub async fn list(request: &ApiRequest) -> Result<Value> {

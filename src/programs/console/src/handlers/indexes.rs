@@ -32,14 +32,40 @@ impl ListedIndex {
 pub async fn versions(caller: &AdmittedCall) -> Result<Vec<ListedIndex>> {
     let client = caller.client().await?;
     let mut all = Vec::new();
-    for record in client.connection().indexes().await?.into_iter().filter(|record| !record.dropped) {
+    for record in client
+        .connection()
+        .indexes()
+        .await?
+        .into_iter()
+        .filter(|record| !record.dropped)
+    {
         for (is_active, version) in [(true, record.active), (false, record.building)] {
-            let Some(v1::IndexVersion { number, spec: Some(spec) }) = version else { continue };
-            if caller.user.permissions.allows_range(AccessLevel::Read, &indexed_keys(&spec)) {
-                let mut progress = client.connection().index_progress(record.id, number).await?;
+            let Some(v1::IndexVersion {
+                number,
+                spec: Some(spec),
+            }) = version
+            else {
+                continue;
+            };
+            if caller
+                .user
+                .permissions
+                .allows_range(AccessLevel::Read, &indexed_keys(&spec))
+            {
+                let mut progress = client
+                    .connection()
+                    .index_progress(record.id, number)
+                    .await?;
                 progress.version = number;
-                let spec = v1::IndexSpec { name: record.name.clone(), ..spec };
-                all.push(ListedIndex { spec, is_active, progress });
+                let spec = v1::IndexSpec {
+                    name: record.name.clone(),
+                    ..spec
+                };
+                all.push(ListedIndex {
+                    spec,
+                    is_active,
+                    progress,
+                });
             }
         }
     }
@@ -86,9 +112,17 @@ pub async fn query(request: &ApiRequest) -> Result<Value> {
         explain: true,
         ..Default::default()
     };
-    let query = request.caller.client().await?.query(request.text("index")).with_message(message);
-    let page =
-        query.freshness(kvorum_client::Freshness::Latest).page_token(request.page_token()?).page().await?;
+    let query = request
+        .caller
+        .client()
+        .await?
+        .query(request.text("index"))
+        .with_message(message);
+    let page = query
+        .freshness(kvorum_client::Freshness::Latest)
+        .page_token(request.page_token()?)
+        .page()
+        .await?;
     Ok(json!({
         "items": page.items.iter().map(item_json).collect::<Value>(),
         "total_hits": page.total_hits,
@@ -103,18 +137,27 @@ pub async fn query(request: &ApiRequest) -> Result<Value> {
 /// The cells contain JSON as text, because browsers would round large numbers.
 fn item_json(item: &QueryItem) -> Value {
     let mut cells = Vec::new();
-    let mut add =
-        |name: &str, value: &JsonValue| cells.push(json!({ "name": name, "json": value.to_string() }));
-    for part in ["fields", "measure", "covering", "count", "sum", "min", "max"] {
+    let mut add = |name: &str, value: &JsonValue| {
+        cells.push(json!({ "name": name, "json": value.to_string() }))
+    };
+    for part in [
+        "fields", "measure", "covering", "count", "sum", "min", "max",
+    ] {
         match item.json.get(part) {
-            Some(JsonValue::Object(fields)) => fields.iter().for_each(|(name, value)| add(name, value)),
+            Some(JsonValue::Object(fields)) => {
+                fields.iter().for_each(|(name, value)| add(name, value))
+            }
             Some(value) => add(part, value),
             None => {}
         }
     }
     let mut highlights = Vec::new();
     if let Some(JsonValue::Object(fields)) = item.json.get("highlights") {
-        highlights.extend(fields.iter().map(|(name, html)| json!({ "name": name, "html": html.as_str() })));
+        highlights.extend(
+            fields
+                .iter()
+                .map(|(name, html)| json!({ "name": name, "html": html.as_str() })),
+        );
     }
     let key = item.key.as_deref().map(key_text);
     json!({ "key": key, "cells": cells, "score": item.score(), "highlights": highlights })

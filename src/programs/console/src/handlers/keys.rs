@@ -8,7 +8,9 @@ use crate::request::ApiRequest;
 use crate::text::{PREVIEW_BYTES, key_text, parse_key, payload_json};
 use kvorum_access::{AccessLevel, GrantScope};
 use kvorum_client::{CasResult, ScanOptions};
-use kvorum_types::{Error, ErrorKind, Expect, KeyRange, Record, Result, Timestamp, key_after, tuple};
+use kvorum_types::{
+    Error, ErrorKind, Expect, KeyRange, Record, Result, Timestamp, key_after, tuple,
+};
 
 const MAX_VERSIONS: usize = 20;
 /// The maximum size of the rows that one scan reads. A list may need several scans.
@@ -40,8 +42,13 @@ fn folder_of(key: &Bytes, prefix_bytes: usize, delimiter: &[u8]) -> Option<KeyRa
         }
         return elements.next().map(|_| tuple::range(&key[..length]));
     }
-    let position = key.get(prefix_bytes..)?.windows(delimiter.len()).position(|part| part == delimiter)?;
-    Some(KeyRange::prefix(key.slice(..prefix_bytes + position + delimiter.len())))
+    let position = key
+        .get(prefix_bytes..)?
+        .windows(delimiter.len())
+        .position(|part| part == delimiter)?;
+    Some(KeyRange::prefix(
+        key.slice(..prefix_bytes + position + delimiter.len()),
+    ))
 }
 
 pub async fn list(request: &ApiRequest) -> Result<Value> {
@@ -51,14 +58,22 @@ pub async fn list(request: &ApiRequest) -> Result<Value> {
     let client = request.caller.client().await?;
     let at_ts = request.timestamp("at_ts", &client).await?;
     let is_tuple = tuple::parse(request.text("prefix"))?.is_some();
-    let range = if is_tuple { tuple::range(&prefix) } else { KeyRange::prefix(prefix.clone()) };
+    let range = if is_tuple {
+        tuple::range(&prefix)
+    } else {
+        KeyRange::prefix(prefix.clone())
+    };
     // The first key that has not been listed, or `None` at the end.
     let mut next = Some(request.key("from")?.max(prefix.clone()));
     let mut entries = Vec::new();
     while let Some(start) = next.clone().filter(|_| entries.len() < limit) {
         let options = ScanOptions::within(KeyRange::new(start, range.end.clone()));
-        let mut scan =
-            client.scan(options.at(at_ts).limit_rows((limit - entries.len()) as u64).limit_bytes(SCAN_BYTES));
+        let mut scan = client.scan(
+            options
+                .at(at_ts)
+                .limit_rows((limit - entries.len()) as u64)
+                .limit_bytes(SCAN_BYTES),
+        );
         while let Some(row) = scan.next().await.transpose()? {
             if next.as_ref().is_none_or(|next| row.key < next) {
                 continue;
@@ -120,13 +135,20 @@ pub async fn write(request: &ApiRequest) -> Result<Value> {
     let body: KeyWriteBody = request.json()?;
     let key = parse_key(&body.key)?;
     let client = request.caller.client().await?;
-    let action = if body.value.is_some() { "console.put" } else { "console.delete" };
+    let action = if body.value.is_some() {
+        "console.put"
+    } else {
+        "console.delete"
+    };
     let expect = match body.expected_commit_ts {
         0 => Expect::Absent,
         ts => Expect::CommitTs(Timestamp(ts)),
     };
     let write = async {
-        match client.compare_and_swap(&key, expect, body.value.map(Bytes::from)).await? {
+        match client
+            .compare_and_swap(&key, expect, body.value.map(Bytes::from))
+            .await?
+        {
             CasResult::Written(written) => Ok(json!({ "commit_ts": written.commit_ts.0 })),
             CasResult::Deleted { commit_ts } => Ok(json!({ "commit_ts": commit_ts.0 })),
             CasResult::Mismatch { .. } => Err(Error::new(
@@ -138,7 +160,9 @@ pub async fn write(request: &ApiRequest) -> Result<Value> {
             )),
         }
     };
-    request.audited(GrantScope::Keys, (action, &key_text(&key)), Box::pin(write)).await
+    request
+        .audited(GrantScope::Keys, (action, &key_text(&key)), Box::pin(write))
+        .await
 }
 
 #[cfg(test)]
@@ -150,7 +174,10 @@ mod tests {
         let key = Bytes::from("shop/order/1/line");
         assert_eq!(folder_of(&key, 5, b"/").unwrap().start, "shop/order/");
         assert_eq!(folder_of(&key, 4, b"/").unwrap().start, "shop/");
-        assert_eq!((folder_of(&key, 13, b"/"), folder_of(&key, 0, b"")), (None, None));
+        assert_eq!(
+            (folder_of(&key, 13, b"/"), folder_of(&key, 0, b"")),
+            (None, None)
+        );
     }
 
     #[test]
@@ -165,8 +192,15 @@ mod tests {
 
     #[test]
     fn a_deletion_must_be_explicit() {
-        let parse = |json| serde_json::from_str::<KeyWriteBody>(json).map(|body| body.value).ok();
-        assert_eq!(parse(r#"{"key":"a","expected_commit_ts":1,"value":null}"#), Some(None));
+        let parse = |json| {
+            serde_json::from_str::<KeyWriteBody>(json)
+                .map(|body| body.value)
+                .ok()
+        };
+        assert_eq!(
+            parse(r#"{"key":"a","expected_commit_ts":1,"value":null}"#),
+            Some(None)
+        );
         assert_eq!(parse(r#"{"key":"a","expected_commit_ts":1}"#), None);
     }
 }

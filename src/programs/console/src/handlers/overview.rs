@@ -21,15 +21,18 @@ const REPORT_AGE_PER_SHARD: Duration = Duration::from_millis(30);
 pub async fn get(request: &ApiRequest) -> Result<Value> {
     let cluster = &request.cluster;
     let seconds = request.number("seconds", 0..=HISTORY_S, RECENT_S)?;
-    let (sample, cached) =
-        tokio::join!(cluster.traffic(seconds), cluster.report(REPORT_TIMEOUT, REPORT_AGE_PER_SHARD));
+    let (sample, cached) = tokio::join!(
+        cluster.traffic(seconds),
+        cluster.report(REPORT_TIMEOUT, REPORT_AGE_PER_SHARD)
+    );
     let sample = sample?;
     let report = cached.report.as_ref();
     let end_unix_ms = sample.unix_ms - sample.unix_ms % INTERVAL_MS;
     let placed = |record: &NodeRecord| report.and_then(|report| report.node(record.id.0));
     // The console can notice a failure before the nodes do. Until then, it must not call any of them safe to stop.
-    let has_new_failure =
-        sample.unreachable().any(|node| placed(node).is_none_or(|node| node.down_ms.is_none()));
+    let has_new_failure = sample
+        .unreachable()
+        .any(|node| placed(node).is_none_or(|node| node.down_ms.is_none()));
     let node = |(record, reply): &(NodeRecord, Result<NodeSample>)| {
         node_json(record, reply, placed(record), end_unix_ms, has_new_failure)
     };
@@ -62,8 +65,10 @@ fn node_json(
     };
     let sample = reply.as_ref().ok();
     let last = sample.map(|sample| {
-        let last =
-            sample.traffic.iter().rfind(|interval| interval.start_unix_ms + INTERVAL_MS == end_unix_ms);
+        let last = sample
+            .traffic
+            .iter()
+            .rfind(|interval| interval.start_unix_ms + INTERVAL_MS == end_unix_ms);
         last.cloned().unwrap_or_default()
     });
     let running = placed.filter(|placed| placed.down_ms.is_none() && state != "unreachable");
@@ -110,11 +115,16 @@ fn errors_per_s(traffic: &[TrafficInterval], end_unix_ms: u64) -> f64 {
 
 /// Adds up the requests of all nodes. The series starts when the oldest of the running nodes was started.
 fn traffic_json(sample: &ClusterSample, end_unix_ms: u64, seconds: u64) -> Value {
-    let known_s = sample.replies().map(|reply| reply.uptime_s).max().unwrap_or_default();
+    let known_s = sample
+        .replies()
+        .map(|reply| reply.uptime_s)
+        .max()
+        .unwrap_or_default();
     let starts = (1..=seconds.min(known_s) * 1000 / INTERVAL_MS)
         .map(|age| end_unix_ms.saturating_sub(age * INTERVAL_MS));
-    let mut sums: BTreeMap<u64, TrafficInterval> =
-        starts.map(|start| (start, TrafficInterval::default())).collect();
+    let mut sums: BTreeMap<u64, TrafficInterval> = starts
+        .map(|start| (start, TrafficInterval::default()))
+        .collect();
     for interval in sample.replies().flat_map(|reply| &reply.traffic) {
         if let Some(sum) = sums.get_mut(&interval.start_unix_ms) {
             sum.add(interval);

@@ -36,14 +36,23 @@ impl NewestSagas {
         before: Option<(u64, String)>,
         limit: usize,
     ) -> Result<Self> {
-        filter.to_unix_ms = before.as_ref().map(|(unix_ms, _)| unix_ms.saturating_add(1));
+        filter.to_unix_ms = before
+            .as_ref()
+            .map(|(unix_ms, _)| unix_ms.saturating_add(1));
         let lists = lists(caller, &filter).await?;
-        let mut found = Self { sagas: BTreeMap::new(), has_more: false, is_partial: false };
+        let mut found = Self {
+            sagas: BTreeMap::new(),
+            has_more: false,
+            is_partial: false,
+        };
         let search = async {
             for mut list in lists {
                 while let Some(saga) = list.next().await? {
                     let position = (saga.created_unix_ms, saga.id.clone());
-                    if filter.attributes.iter().all(|(name, value)| saga.attributes.get(name) == Some(value))
+                    if filter
+                        .attributes
+                        .iter()
+                        .all(|(name, value)| saga.attributes.get(name) == Some(value))
                         && before.as_ref().is_none_or(|before| position < *before)
                     {
                         found.sagas.insert(position, saga);
@@ -58,8 +67,15 @@ impl NewestSagas {
             }
             Ok::<_, Error>(())
         };
-        let is_partial = tokio::time::timeout(SEARCH_TIMEOUT, search).await.ok().transpose()?.is_none();
-        Ok(Self { is_partial, ..found })
+        let is_partial = tokio::time::timeout(SEARCH_TIMEOUT, search)
+            .await
+            .ok()
+            .transpose()?
+            .is_none();
+        Ok(Self {
+            is_partial,
+            ..found
+        })
     }
 }
 
@@ -80,14 +96,20 @@ async fn lists(caller: &AdmittedCall, filter: &v1::SagaFilter) -> Result<Vec<Sag
             .collect(),
     };
     let by_name = |name| {
-        client.connection().sagas(v1::SagaFilter { name, attributes: Default::default(), ..filter.clone() })
+        client.connection().sagas(v1::SagaFilter {
+            name,
+            attributes: Default::default(),
+            ..filter.clone()
+        })
     };
     Ok(names.into_iter().map(by_name).collect())
 }
 
 fn parse_filter(request: &ApiRequest) -> Result<v1::SagaFilter> {
     let attribute = non_empty(request.text("attribute")).map(|text| {
-        let pair = text.split_once('=').map(|(name, value)| (name.to_owned(), value.to_owned()));
+        let pair = text
+            .split_once('=')
+            .map(|(name, value)| (name.to_owned(), value.to_owned()));
         pair.ok_or_else(|| Error::invalid(format!("invalid attribute {text:?}: give NAME=VALUE")))
     });
     Ok(v1::SagaFilter {
@@ -101,15 +123,21 @@ fn parse_filter(request: &ApiRequest) -> Result<v1::SagaFilter> {
 
 /// Parses the start time and the ID of the last saga of the previous page.
 fn parse_page(text: &str) -> Result<(u64, String)> {
-    let position =
-        text.split_once(':').and_then(|(unix_ms, id)| Some((unix_ms.parse().ok()?, id.to_owned())));
-    position
-        .ok_or_else(|| Error::invalid(format!("invalid page {text:?}: give `next_page` of the last reply")))
+    let position = text
+        .split_once(':')
+        .and_then(|(unix_ms, id)| Some((unix_ms.parse().ok()?, id.to_owned())));
+    position.ok_or_else(|| {
+        Error::invalid(format!(
+            "invalid page {text:?}: give `next_page` of the last reply"
+        ))
+    })
 }
 
 pub async fn list(request: &ApiRequest) -> Result<Value> {
     let limit = request.number("limit", 1..=200, 50)? as usize;
-    let before = non_empty(request.text("page")).map(parse_page).transpose()?;
+    let before = non_empty(request.text("page"))
+        .map(parse_page)
+        .transpose()?;
     let found = NewestSagas::find(&request.caller, parse_filter(request)?, before, limit).await?;
     let last = found.sagas.keys().next().filter(|_| found.has_more);
     Ok(json!({
@@ -161,13 +189,24 @@ fn step_json(step: &v1::SagaStepView) -> Value {
 /// Returns the actions that fit the saga's state, and that the caller may use.
 fn offered_actions(saga: &v1::SagaView, permissions: &Permissions) -> Vec<&'static str> {
     let has_status = |task: &Option<v1::SagaTaskView>, statuses: &[&str]| {
-        task.as_ref().is_some_and(|task| statuses.contains(&task.status.as_str()))
+        task.as_ref()
+            .is_some_and(|task| statuses.contains(&task.status.as_str()))
     };
     let is_paused = saga.status == "paused";
-    let retriable: &[&str] = if is_paused { &["backoff", "failed"] } else { &["backoff"] };
-    let mut tasks = saga.steps.iter().flat_map(|step| [&step.action, &step.compensation, &step.check]);
+    let retriable: &[&str] = if is_paused {
+        &["backoff", "failed"]
+    } else {
+        &["backoff"]
+    };
+    let mut tasks = saga
+        .steps
+        .iter()
+        .flat_map(|step| [&step.action, &step.compensation, &step.check]);
     let can_retry = tasks.any(|task| has_status(task, retriable));
-    let is_past_pivot = saga.steps.iter().any(|step| step.is_pivot && has_status(&step.action, &["done"]));
+    let is_past_pivot = saga
+        .steps
+        .iter()
+        .any(|step| step.is_pivot && has_status(&step.action, &["done"]));
     let fits = |action: &str| match action {
         "retry" => can_retry,
         "resume" => is_paused,
@@ -176,7 +215,11 @@ fn offered_actions(saga: &v1::SagaView, permissions: &Permissions) -> Vec<&'stat
         _ => true,
     };
     let is_allowed = |action: &str| {
-        permissions.allows(if action == "cancel" { Write } else { Admin }, GrantScope::Saga, &saga.name)
+        permissions.allows(
+            if action == "cancel" { Write } else { Admin },
+            GrantScope::Saga,
+            &saga.name,
+        )
     };
     ACTIONS
         .into_iter()
@@ -188,8 +231,10 @@ pub async fn get(request: &ApiRequest) -> Result<Value> {
     let id = request.text("id");
     let client = request.caller.client().await?;
     let saga = client.connection().saga(id).await?;
-    let (history, next) =
-        client.connection().saga_history(id, request.number("history_from", 0..=u64::MAX, 0)?).await?;
+    let (history, next) = client
+        .connection()
+        .saga_history(id, request.number("history_from", 0..=u64::MAX, 0)?)
+        .await?;
     let entry = |entry: &v1::SagaHistoryEntry| {
         json!({
             "number": entry.number,
@@ -234,11 +279,18 @@ pub async fn control(request: &ApiRequest) -> Result<Value> {
     let send = async {
         let reply = client
             .connection()
-            .send_control(v1::SagaControl { id, action, reason, ..Default::default() })
+            .send_control(v1::SagaControl {
+                id,
+                action,
+                reason,
+                ..Default::default()
+            })
             .await?;
         Ok(json!({ "changed": !reply.no_change }))
     };
-    request.audited(GrantScope::Saga, ("console.saga", &target), Box::pin(send)).await
+    request
+        .audited(GrantScope::Saga, ("console.saga", &target), Box::pin(send))
+        .await
 }
 
 #[cfg(test)]
@@ -250,7 +302,10 @@ mod tests {
     fn actions_depend_on_the_state_and_on_the_grants() {
         let step = |is_pivot, status: &str| v1::SagaStepView {
             is_pivot,
-            action: Some(v1::SagaTaskView { status: status.into(), ..Default::default() }),
+            action: Some(v1::SagaTaskView {
+                status: status.into(),
+                ..Default::default()
+            }),
             ..Default::default()
         };
         let saga = |status: &str, steps| v1::SagaView {
@@ -259,14 +314,32 @@ mod tests {
             steps,
             ..Default::default()
         };
-        let with =
-            |level| Permissions::new(vec![Grant::new(level, GrantScope::Saga, "trip".into()).unwrap()]);
+        let with = |level| {
+            Permissions::new(vec![
+                Grant::new(level, GrantScope::Saga, "trip".into()).unwrap(),
+            ])
+        };
         let running = saga("running", vec![step(true, "running")]);
-        assert_eq!(offered_actions(&running, &with(Admin)), ["pause", "cancel", "terminate"]);
+        assert_eq!(
+            offered_actions(&running, &with(Admin)),
+            ["pause", "cancel", "terminate"]
+        );
         assert_eq!(offered_actions(&running, &with(Write)), ["cancel"]);
         assert!(offered_actions(&running, &with(Read)).is_empty());
         let failed = saga("paused", vec![step(true, "done"), step(false, "failed")]);
-        assert_eq!(offered_actions(&failed, &with(Admin)), ["retry", "resume", "terminate"]);
-        assert!(offered_actions(&v1::SagaView { closed_unix_ms: 1, ..failed }, &with(Admin)).is_empty());
+        assert_eq!(
+            offered_actions(&failed, &with(Admin)),
+            ["retry", "resume", "terminate"]
+        );
+        assert!(
+            offered_actions(
+                &v1::SagaView {
+                    closed_unix_ms: 1,
+                    ..failed
+                },
+                &with(Admin)
+            )
+            .is_empty()
+        );
     }
 }

@@ -21,7 +21,14 @@ pub async fn log_in(request: &ApiRequest) -> Result<Value> {
     let reply = request
         .caller
         .node
-        .log_in(&request.caller.caller, v1::LoginRequest { user, password, ..Default::default() })
+        .log_in(
+            &request.caller.caller,
+            v1::LoginRequest {
+                user,
+                password,
+                ..Default::default()
+            },
+        )
         .await?;
     Ok(json!({ "token": reply.token, "lifetime_s": reply.lifetime_s }))
 }

@@ -51,9 +51,9 @@ pub async fn list(request: &ApiRequest) -> Result<Option<ShardsBody>> {
     if let Some(error) = cached.error {
         return Err(error);
     }
-    let report = cached
-        .report
-        .ok_or_else(|| Error::unavailable("the leader of the system shard has not replied yet: retry"))?;
+    let report = cached.report.ok_or_else(|| {
+        Error::unavailable("the leader of the system shard has not replied yet: retry")
+    })?;
     if report.unix_ms == known_unix_ms {
         return Ok(None);
     }
@@ -64,8 +64,16 @@ pub async fn list(request: &ApiRequest) -> Result<Option<ShardsBody>> {
     };
     Ok(Some(ShardsBody {
         surveyed_unix_ms: report.unix_ms,
-        nodes: placement.nodes.iter().filter_map(|placed| Some(placed.node.as_ref()?.id)).collect(),
-        shards: placement.shards.iter().map(|shard| shard_body(&report, shard)).collect(),
+        nodes: placement
+            .nodes
+            .iter()
+            .filter_map(|placed| Some(placed.node.as_ref()?.id))
+            .collect(),
+        shards: placement
+            .shards
+            .iter()
+            .map(|shard| shard_body(&report, shard))
+            .collect(),
         events: placement.events.iter().rev().map(event).collect(),
     }))
 }
@@ -80,7 +88,11 @@ fn shard_body(report: &ShardsReport, shard: &v1::PlacedShard) -> ShardBody {
             _ if lag_entries > 0 => "lagging",
             _ => "ok",
         };
-        ReplicaBody { node, state, lag_entries }
+        ReplicaBody {
+            node,
+            state,
+            lag_entries,
+        }
     };
     let (keyspace, start) = split_keyspace(&shard.start);
     ShardBody {
@@ -88,7 +100,12 @@ fn shard_body(report: &ShardsReport, shard: &v1::PlacedShard) -> ShardBody {
         keyspace,
         start,
         leader: non_zero(shard.leader),
-        replicas: shard.voters.iter().chain(&shard.learners).map(replica).collect(),
+        replicas: shard
+            .voters
+            .iter()
+            .chain(&shard.learners)
+            .map(replica)
+            .collect(),
         size_bytes: shard.size_bytes,
         requests_per_s: shard.requests_per_s,
         is_changing: report.placement.moving.contains(&shard.id),

@@ -27,27 +27,47 @@ struct EventSummary<'a> {
 
 impl<'a> EventSummary<'a> {
     fn of(attributes: &'a Attributes) -> Self {
-        Self::of_workflow(attributes).or_else(|| Self::of_step(attributes)).unwrap_or_default()
+        Self::of_workflow(attributes)
+            .or_else(|| Self::of_step(attributes))
+            .unwrap_or_default()
     }
 
     fn named(name: Option<&'a String>, detail: &'a str, payloads: &'a Option<Payloads>) -> Self {
-        Self { name: name.map(String::as_str), detail, payloads: payloads.as_ref(), ..Self::default() }
+        Self {
+            name: name.map(String::as_str),
+            detail,
+            payloads: payloads.as_ref(),
+            ..Self::default()
+        }
     }
 
-    fn ended(began_with: i64, payloads: &'a Option<Payloads>, failure: &'a Option<Failure>) -> Self {
-        Self { began_with, payloads: payloads.as_ref(), failure: failure.as_ref(), ..Self::default() }
+    fn ended(
+        began_with: i64,
+        payloads: &'a Option<Payloads>,
+        failure: &'a Option<Failure>,
+    ) -> Self {
+        Self {
+            began_with,
+            payloads: payloads.as_ref(),
+            failure: failure.as_ref(),
+            ..Self::default()
+        }
     }
 
     fn of_workflow(attributes: &'a Attributes) -> Option<Self> {
         use Attributes::*;
         Some(match attributes {
             WorkflowExecutionStartedEventAttributes(event) => Self::named(None, "", &event.input),
-            WorkflowExecutionCompletedEventAttributes(event) => Self::ended(0, &event.result, &None),
+            WorkflowExecutionCompletedEventAttributes(event) => {
+                Self::ended(0, &event.result, &None)
+            }
             WorkflowExecutionFailedEventAttributes(event) => Self::ended(0, &None, &event.failure),
             WorkflowExecutionTerminatedEventAttributes(event) => {
                 Self::named(None, &event.reason, &event.details)
             }
-            WorkflowExecutionCancelRequestedEventAttributes(event) => Self::named(None, &event.cause, &None),
+            WorkflowExecutionCancelRequestedEventAttributes(event) => {
+                Self::named(None, &event.cause, &None)
+            }
             WorkflowExecutionContinuedAsNewEventAttributes(event) => {
                 Self::named(None, &event.new_execution_run_id, &event.input)
             }
@@ -55,7 +75,9 @@ impl<'a> EventSummary<'a> {
                 Self::named(Some(&event.signal_name), "", &event.input)
             }
             WorkflowTaskFailedEventAttributes(event) => Self::ended(0, &None, &event.failure),
-            MarkerRecordedEventAttributes(event) => Self::named(Some(&event.marker_name), "", &None),
+            MarkerRecordedEventAttributes(event) => {
+                Self::named(Some(&event.marker_name), "", &None)
+            }
             _ => return None,
         })
     }
@@ -82,10 +104,14 @@ impl<'a> EventSummary<'a> {
             ActivityTaskTimedOutEventAttributes(event) => {
                 Self::ended(event.scheduled_event_id, &None, &event.failure)
             }
-            ActivityTaskCanceledEventAttributes(event) => Self::ended(event.scheduled_event_id, &None, &None),
+            ActivityTaskCanceledEventAttributes(event) => {
+                Self::ended(event.scheduled_event_id, &None, &None)
+            }
             TimerStartedEventAttributes(event) => Self::named(Some(&event.timer_id), "", &None),
             TimerFiredEventAttributes(event) => Self::ended(event.started_event_id, &None, &None),
-            TimerCanceledEventAttributes(event) => Self::ended(event.started_event_id, &None, &None),
+            TimerCanceledEventAttributes(event) => {
+                Self::ended(event.started_event_id, &None, &None)
+            }
             StartChildWorkflowExecutionInitiatedEventAttributes(event) => Self::named(
                 event.workflow_type.as_ref().map(|kind| &kind.name),
                 &event.workflow_id,
@@ -116,20 +142,34 @@ impl<'a> EventSummary<'a> {
 
 /// Converts the name of an enum value such as `EVENT_TYPE_TIMER_FIRED` to `timer fired`.
 pub fn readable(name: &str, prefix: &str) -> String {
-    name.trim_start_matches(prefix).to_lowercase().replace('_', " ")
+    name.trim_start_matches(prefix)
+        .to_lowercase()
+        .replace('_', " ")
 }
 
 /// Returns the messages of a failure and of its causes.
 pub fn failure_text(failure: &Failure) -> String {
     let chain = std::iter::successors(Some(failure), |failure| failure.cause.as_deref());
     let messages: Vec<&str> = chain.map(|failure| failure.message.as_str()).collect();
-    messages.join(": ").chars().take(MAX_FAILURE_CHARS).collect()
+    messages
+        .join(": ")
+        .chars()
+        .take(MAX_FAILURE_CHARS)
+        .collect()
 }
 
 /// Returns the summary of an event that the console shows.
 pub fn event_json(event: &HistoryEvent) -> Value {
-    let summary = event.attributes.as_ref().map(EventSummary::of).unwrap_or_default();
-    let payloads = summary.payloads.into_iter().flat_map(|payloads| &payloads.payloads).take(MAX_PAYLOADS);
+    let summary = event
+        .attributes
+        .as_ref()
+        .map(EventSummary::of)
+        .unwrap_or_default();
+    let payloads = summary
+        .payloads
+        .into_iter()
+        .flat_map(|payloads| &payloads.payloads)
+        .take(MAX_PAYLOADS);
     json!({
         "id": event.event_id,
         "unix_ms": unix_ms(&event.event_time),

@@ -24,10 +24,14 @@ async fn call<R: Message + Default>(
     name: &str,
     message: impl Message,
 ) -> Result<R, ApiError> {
-    let reply =
-        request.cluster.node.call_temporal(request.caller.clone(), name, &message.encode_to_vec()).await?;
-    R::decode(reply)
-        .map_err(|error| Error::corrupt(format!("can't decode the reply of {name}: {error}")).into())
+    let reply = request
+        .cluster
+        .node
+        .call_temporal(request.caller.clone(), name, &message.encode_to_vec())
+        .await?;
+    R::decode(reply).map_err(|error| {
+        Error::corrupt(format!("can't decode the reply of {name}: {error}")).into()
+    })
 }
 
 /// Converts an error. A temporary error has the kind `temporary`.
@@ -40,8 +44,14 @@ fn to_error(error: ApiError, temporary: ErrorKind) -> Error {
     Error::new(kind, error.message)
 }
 
-async fn read<R: Message + Default>(request: &ApiRequest, name: &str, message: impl Message) -> Result<R> {
-    call(request, name, message).await.map_err(|error| to_error(error, ErrorKind::Unavailable))
+async fn read<R: Message + Default>(
+    request: &ApiRequest,
+    name: &str,
+    message: impl Message,
+) -> Result<R> {
+    call(request, name, message)
+        .await
+        .map_err(|error| to_error(error, ErrorKind::Unavailable))
 }
 
 fn page_json(token: &[u8]) -> Option<String> {
@@ -64,20 +74,31 @@ fn summary_json(info: &WorkflowExecutionInfo) -> Value {
 }
 
 pub async fn list(request: &ApiRequest) -> Result<Value> {
-    let all = service::ListNamespacesRequest { page_size: MAX_NAMESPACES, ..Default::default() };
+    let all = service::ListNamespacesRequest {
+        page_size: MAX_NAMESPACES,
+        ..Default::default()
+    };
     let readable: service::ListNamespacesResponse = read(request, "ListNamespaces", all).await?;
-    let names: Vec<String> =
-        readable.namespaces.into_iter().filter_map(|one| Some(one.namespace_info?.name)).collect();
-    let preferred = names.iter().find(|name| *name == DEFAULT_NAMESPACE).or(names.first());
-    let namespace =
-        non_empty(request.text("namespace")).or(preferred.map(String::as_str)).unwrap_or(DEFAULT_NAMESPACE);
+    let names: Vec<String> = readable
+        .namespaces
+        .into_iter()
+        .filter_map(|one| Some(one.namespace_info?.name))
+        .collect();
+    let preferred = names
+        .iter()
+        .find(|name| *name == DEFAULT_NAMESPACE)
+        .or(names.first());
+    let namespace = non_empty(request.text("namespace"))
+        .or(preferred.map(String::as_str))
+        .unwrap_or(DEFAULT_NAMESPACE);
     let list = service::ListWorkflowExecutionsRequest {
         namespace: namespace.to_owned(),
         page_size: request.number("limit", 1..=200, 50)? as i32,
         next_page_token: request.page_token()?,
         query: request.text("query").to_owned(),
     };
-    let page: service::ListWorkflowExecutionsResponse = read(request, "ListWorkflowExecutions", list).await?;
+    let page: service::ListWorkflowExecutionsResponse =
+        read(request, "ListWorkflowExecutions", list).await?;
     Ok(json!({
         "namespace": namespace,
         "namespaces": names,
@@ -115,8 +136,14 @@ pub async fn get(request: &ApiRequest) -> Result<Value> {
         };
         page = read(request, "GetWorkflowExecutionHistory", history).await?;
     }
-    let can_end = matches!(info.status(), WorkflowExecutionStatus::Running | WorkflowExecutionStatus::Paused)
-        && request.caller.user.permissions.allows(AccessLevel::Write, GrantScope::Namespace, namespace);
+    let can_end = matches!(
+        info.status(),
+        WorkflowExecutionStatus::Running | WorkflowExecutionStatus::Paused
+    ) && request.caller.user.permissions.allows(
+        AccessLevel::Write,
+        GrantScope::Namespace,
+        namespace,
+    );
     Ok(json!({
         "workflow": summary_json(&info),
         "now_unix_ms": kvorum_member::measurements::now_unix_ms(),
@@ -141,10 +168,18 @@ struct WorkflowActionBody {
 }
 
 pub async fn control(request: &ApiRequest) -> Result<Value> {
-    let WorkflowActionBody { namespace, id, run, action, reason } = request.json()?;
+    let WorkflowActionBody {
+        namespace,
+        id,
+        run,
+        action,
+        reason,
+    } = request.json()?;
     let target = format!("{action} {namespace} {id}");
     let workflow_execution = execution(&id, &run);
-    let identity = request.user().map_or("console".to_owned(), |user| format!("{user} (console)"));
+    let identity = request
+        .user()
+        .map_or("console".to_owned(), |user| format!("{user} (console)"));
     let send = async {
         let sent = match action.as_str() {
             "cancel" => {
@@ -171,7 +206,14 @@ pub async fn control(request: &ApiRequest) -> Result<Value> {
                 "unknown action {action:?}; expected one of: cancel, terminate"
             ))),
         };
-        sent.map(|()| json!({})).map_err(|error| to_error(error, ErrorKind::Undetermined))
+        sent.map(|()| json!({}))
+            .map_err(|error| to_error(error, ErrorKind::Undetermined))
     };
-    request.audited(GrantScope::Namespace, ("console.workflow", &target), Box::pin(send)).await
+    request
+        .audited(
+            GrantScope::Namespace,
+            ("console.workflow", &target),
+            Box::pin(send),
+        )
+        .await
 }

@@ -32,7 +32,10 @@ struct NodeSampler {
 
 impl Feature for ConsoleFeature {
     fn new(node: Arc<FeatureContext>) -> Self {
-        Self(Arc::new(NodeSampler { node, cpu_cores: watch::Sender::new(None) }))
+        Self(Arc::new(NodeSampler {
+            node,
+            cpu_cores: watch::Sender::new(None),
+        }))
     }
 
     fn name(&self) -> &'static str {
@@ -48,9 +51,13 @@ impl Feature for ConsoleFeature {
             let mut timer = AlignedTimer::new(Duration::from_millis(INTERVAL_MS));
             let mut last = None;
             while stopping.run_until_cancelled(timer.tick()).await.is_some() {
-                let Some(used) = usage::cpu_time() else { return };
+                let Some(used) = usage::cpu_time() else {
+                    return;
+                };
                 if let Some((since, used_before)) = last.replace((Instant::now(), used)) {
-                    let cores = used.saturating_sub(used_before).div_duration_f64(since.elapsed());
+                    let cores = used
+                        .saturating_sub(used_before)
+                        .div_duration_f64(since.elapsed());
                     self.0.cpu_cores.send_replace(Some(cores));
                 }
             }
@@ -59,10 +66,19 @@ impl Feature for ConsoleFeature {
 }
 
 async fn answer(sampler: Arc<NodeSampler>, request: SampleRequest) -> Result<NodeSample> {
-    let FeatureContext { member, security, config, .. } = &*sampler.node;
+    let FeatureContext {
+        member,
+        security,
+        config,
+        ..
+    } = &*sampler.node;
     let warnings = security.problems(kvorum_platform::wall_time());
     let mut sample = NodeSample {
-        problems: status::problems(member).into_iter().chain(warnings).map(ProblemSample::from).collect(),
+        problems: status::problems(member)
+            .into_iter()
+            .chain(warnings)
+            .map(ProblemSample::from)
+            .collect(),
         tolerated_failures: redundancy::tolerated_failures(member),
         stop_check: redundancy::check_stop(member),
         backup_age_ms: status::backup_age_ms(member),
@@ -78,8 +94,12 @@ async fn answer(sampler: Arc<NodeSampler>, request: SampleRequest) -> Result<Nod
         }
         SampleRequest::Lag(since_unix_ms) => sample.lag = member.lag.since(since_unix_ms),
         SampleRequest::Replicas => {
-            sample.replicas =
-                member.multiraft().active_groups().iter().filter_map(|group| progress(group)).collect()
+            sample.replicas = member
+                .multiraft()
+                .active_groups()
+                .iter()
+                .filter_map(|group| progress(group))
+                .collect()
         }
     }
     Ok(sample)
@@ -88,6 +108,11 @@ async fn answer(sampler: Arc<NodeSampler>, request: SampleRequest) -> Result<Nod
 fn progress(group: &Group) -> Option<(u64, ReplicaSample)> {
     let status = group.status();
     let fault = (status.role == Role::Stopped).then_some(status.fault);
-    (fault.is_some() || !status.is_hibernating)
-        .then_some((group.id().0, ReplicaSample { applied_index: status.applied_index, fault }))
+    (fault.is_some() || !status.is_hibernating).then_some((
+        group.id().0,
+        ReplicaSample {
+            applied_index: status.applied_index,
+            fault,
+        },
+    ))
 }

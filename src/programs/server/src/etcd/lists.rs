@@ -30,7 +30,10 @@ struct ListAnnouncements {
 
 fn announcements(node: &FeatureContext) -> Arc<ListAnnouncements> {
     node.shared.get_or_create(|| {
-        Arc::new(ListAnnouncements { listener: OnceLock::new(), sending: Arc::new(Semaphore::new(64)) })
+        Arc::new(ListAnnouncements {
+            listener: OnceLock::new(),
+            sending: Arc::new(Semaphore::new(64)),
+        })
     })
 }
 
@@ -42,14 +45,31 @@ pub fn announce(node: &FeatureContext, list: AnnouncedList) {
     deliver(node, &list);
     let multiraft = node.member.multiraft().clone();
     let own = node.member.record.id;
-    let peers: Vec<_> =
-        multiraft.peers().all().into_iter().map(|peer| peer.id).filter(|id| *id != own).collect();
+    let peers: Vec<_> = multiraft
+        .peers()
+        .all()
+        .into_iter()
+        .map(|peer| peer.id)
+        .filter(|id| *id != own)
+        .collect();
     let sending = announcements(node).sending.clone();
-    let Some(permit) = sending.try_acquire_owned().ok().filter(|_| !peers.is_empty()) else { return };
+    let Some(permit) = sending
+        .try_acquire_owned()
+        .ok()
+        .filter(|_| !peers.is_empty())
+    else {
+        return;
+    };
     task::spawn(async move {
-        let calls: Vec<_> =
-            peers.into_iter().map(|peer| CALL.send(&multiraft, peer, &list, TIMEOUT)).collect();
-        for error in futures::future::join_all(calls).await.into_iter().filter_map(Result::err) {
+        let calls: Vec<_> = peers
+            .into_iter()
+            .map(|peer| CALL.send(&multiraft, peer, &list, TIMEOUT))
+            .collect();
+        for error in futures::future::join_all(calls)
+            .await
+            .into_iter()
+            .filter_map(Result::err)
+        {
             tracing::trace!(%error, "can't announce a list to another node");
         }
         drop(permit);

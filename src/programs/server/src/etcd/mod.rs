@@ -39,7 +39,11 @@ pub fn serve(
     (listener, addr): (TcpListener, SocketAddr),
     settings: &PortSettings,
 ) -> BoxFuture<'static, ()> {
-    task::spawn(core.stopping.clone().run_until_cancelled_owned(advertise(core.clone(), addr)));
+    task::spawn(
+        core.stopping
+            .clone()
+            .run_until_cancelled_owned(advertise(core.clone(), addr)),
+    );
     let config = &core.config;
     let window_bytes = u32::try_from(config.memory_mib.saturating_mul(128)).unwrap_or(u32::MAX);
     let settings = PortSettings {
@@ -53,23 +57,40 @@ pub fn serve(
     let host = Arc::new(EtcdHost { core: core.clone() });
     // As in etcd, this needs no credentials: a client checks the health of a connection before it logs in.
     let health = kvorum_grpc::health(gateway.clone(), CallRoute::PUBLIC, &[]);
-    let port =
-        EtcdPort::new(gateway.clone(), host, config.etcd_prefix.clone(), config.etcd_cors.clone(), health);
+    let port = EtcdPort::new(
+        gateway.clone(),
+        host,
+        config.etcd_prefix.clone(),
+        config.etcd_cors.clone(),
+        health,
+    );
     kvorum_gateway::serve(listener, settings, port, core.stopping.clone())
 }
 
 /// Publishes the URL for `MemberList`. If the node listens on all addresses, the URL has the host of `--advertise`.
 async fn advertise(core: Arc<NodeLifecycle>, addr: SocketAddr) {
-    let scheme = if core.security.uses_tls() { "https" } else { "http" };
+    let scheme = if core.security.uses_tls() {
+        "https"
+    } else {
+        "http"
+    };
     let url = match core.record().grpc_addr.rsplit_once(':') {
-        Some((host, _)) if addr.ip().is_unspecified() => format!("{scheme}://{host}:{}", addr.port()),
+        Some((host, _)) if addr.ip().is_unspecified() => {
+            format!("{scheme}://{host}:{}", addr.port())
+        }
         _ => format!("{scheme}://{addr}"),
     };
     let publish = || async {
         let member = core.member()?;
-        record::call(&member, EtcdRecordCall::Advertise(member.record.id.0, url.clone())).await
+        record::call(
+            &member,
+            EtcdRecordCall::Advertise(member.record.id.0, url.clone()),
+        )
+        .await
     };
-    Backoff::REQUEST.until_ok("publish the URL of the etcd API yet", publish).await;
+    Backoff::REQUEST
+        .until_ok("publish the URL of the etcd API yet", publish)
+        .await;
 }
 
 struct HostTxnLocks(TxnLocks);
@@ -86,7 +107,10 @@ struct EtcdHost {
 
 impl EtcdNode for EtcdHost {
     fn txn_locks(&self, unique: u128, ranges: &[KeyRange]) -> Result<Box<dyn EtcdTxnLocks>> {
-        let router = TxnRouter::new(Arc::downgrade(&self.core.member()?), self.core.stopping.clone());
+        let router = TxnRouter::new(
+            Arc::downgrade(&self.core.member()?),
+            self.core.stopping.clone(),
+        );
         Ok(Box::new(HostTxnLocks(TxnLocks::new(
             router,
             unique,
@@ -100,43 +124,76 @@ impl EtcdNode for EtcdHost {
 
     fn set_alarm(&self, alarm: MemberAlarm, is_active: bool) -> BoxFuture<'_, Result<()>> {
         Box::pin(async move {
-            record::call(&*self.core.member()?, EtcdRecordCall::SetAlarm(alarm, is_active)).await.map(drop)
+            record::call(
+                &*self.core.member()?,
+                EtcdRecordCall::SetAlarm(alarm, is_active),
+            )
+            .await
+            .map(drop)
         })
     }
 
     fn has_leader(&self) -> bool {
-        let Ok(member) = self.core.member() else { return false };
-        if member.timestamps.newest_age().is_some_and(|age| age < RECENT_TIMESTAMP_AGE) {
+        let Ok(member) = self.core.member() else {
+            return false;
+        };
+        if member
+            .timestamps
+            .newest_age()
+            .is_some_and(|age| age < RECENT_TIMESTAMP_AGE)
+        {
             return true;
         }
         let health = member.multiraft().health();
-        let outage =
-            health.outages.iter().find(|(shard, _)| *shard == ShardId::SYSTEM).map(|(_, outage)| *outage);
+        let outage = health
+            .outages
+            .iter()
+            .find(|(shard, _)| *shard == ShardId::SYSTEM)
+            .map(|(_, outage)| *outage);
         !health.lacks_system_shard
             && !matches!(
                 outage,
                 Some(
-                    ReplicaOutage::NoLeader | ReplicaOutage::LeaderSilent(_) | ReplicaOutage::LeaderStuck(_)
+                    ReplicaOutage::NoLeader
+                        | ReplicaOutage::LeaderSilent(_)
+                        | ReplicaOutage::LeaderStuck(_)
                 )
             )
     }
 
     fn exceeds_quota(&self) -> bool {
-        self.core.config.etcd_quota_bytes.is_some_and(|quota| self.core.status().store_bytes > quota)
+        self.core
+            .config
+            .etcd_quota_bytes
+            .is_some_and(|quota| self.core.status().store_bytes > quota)
     }
 
     fn full_disks(&self) -> Vec<u64> {
-        let Ok(member) = self.core.member() else { return Vec::new() };
-        member.disk.full_disks().into_iter().map(|(node, _)| node.0).collect()
+        let Ok(member) = self.core.member() else {
+            return Vec::new();
+        };
+        member
+            .disk
+            .full_disks()
+            .into_iter()
+            .map(|(node, _)| node.0)
+            .collect()
     }
 
     fn metrics(&self) -> String {
-        self.core.diagnostics.get().map(|collect| collect(&self.core.status()).metrics).unwrap_or_default()
+        self.core
+            .diagnostics
+            .get()
+            .map(|collect| collect(&self.core.status()).metrics)
+            .unwrap_or_default()
     }
 
     fn progress_interval(&self) -> Duration {
         // A longer time could overflow an `Instant`.
-        self.core.config.etcd_progress_interval.min(Duration::from_secs(u32::MAX.into()))
+        self.core
+            .config
+            .etcd_progress_interval
+            .min(Duration::from_secs(u32::MAX.into()))
     }
 
     fn announce_list(&self, prefix: Bytes, revision: i64) {
@@ -156,13 +213,21 @@ impl EtcdNode for EtcdHost {
     }
 
     fn identity(&self) -> (u64, u64, Timestamp) {
-        let Ok(member) = self.core.member() else { return Default::default() };
-        (member.cluster.0 as u64, member.record.id.0, member.timestamps.newest_seen())
+        let Ok(member) = self.core.member() else {
+            return Default::default();
+        };
+        (
+            member.cluster.0 as u64,
+            member.record.id.0,
+            member.timestamps.newest_seen(),
+        )
     }
 
     fn compact(&self, revision: i64) -> BoxFuture<'_, Result<()>> {
         Box::pin(async move {
-            record::call(&*self.core.member()?, EtcdRecordCall::Compact(revision)).await.map(drop)
+            record::call(&*self.core.member()?, EtcdRecordCall::Compact(revision))
+                .await
+                .map(drop)
         })
     }
 }

@@ -20,7 +20,8 @@ use kvorum_types::codec::keyspace;
 use kvorum_types::{Error, ErrorKind, Result, Timestamp};
 
 /// Returns the record before the call, and a new timestamp.
-pub const CALL: PeerCall<EtcdRecordCall, (EtcdRecord, Timestamp)> = PeerCall::new(CallKind::EtcdRecord);
+pub const CALL: PeerCall<EtcdRecordCall, (EtcdRecord, Timestamp)> =
+    PeerCall::new(CallKind::EtcdRecord);
 
 kvorum_replica::peer_calls!(CALL);
 
@@ -45,10 +46,13 @@ pub async fn call(member: &Member, call: EtcdRecordCall) -> Result<(EtcdRecord, 
     let deadline = Instant::now() + TIMEOUT;
     let is_final = |error: &Error| matches!(error.kind, ErrorKind::Invalid | ErrorKind::Corrupt);
     let may_retry = |error: &Error| !is_final(error) && Instant::now() < deadline;
-    match Backoff::REQUEST.retry(|| member.call_system_leader(CALL, &call), may_retry).await {
-        Err(error) if !is_final(&error) => {
-            Err(Error::unavailable(format!("the leader of the system shard doesn't reply: {error}")))
-        }
+    match Backoff::REQUEST
+        .retry(|| member.call_system_leader(CALL, &call), may_retry)
+        .await
+    {
+        Err(error) if !is_final(&error) => Err(Error::unavailable(format!(
+            "the leader of the system shard doesn't reply: {error}"
+        ))),
         reply => reply,
     }
 }
@@ -72,13 +76,18 @@ impl Feature for EtcdFeature {
     fn run(&self, stopping: CancellationToken) -> BoxFuture<'_, ()> {
         Box::pin(async move {
             if self.0.config.etcd.is_some() {
-                stopping.run_until_cancelled(replicas::count_ahead(&self.0)).await;
+                stopping
+                    .run_until_cancelled(replicas::count_ahead(&self.0))
+                    .await;
             }
         })
     }
 }
 
-async fn answer(node: Arc<FeatureContext>, call: EtcdRecordCall) -> Result<(EtcdRecord, Timestamp)> {
+async fn answer(
+    node: Arc<FeatureContext>,
+    call: EtcdRecordCall,
+) -> Result<(EtcdRecord, Timestamp)> {
     let system = node.rows.system()?;
     let records = node.rows.records(&system, Instant::now() + TIMEOUT / 2);
     records.check_leads()?;
@@ -86,8 +95,12 @@ async fn answer(node: Arc<FeatureContext>, call: EtcdRecordCall) -> Result<(Etcd
         let mut record = old.unwrap_or_default();
         match &call {
             EtcdRecordCall::Read => {}
-            EtcdRecordCall::Compact(revision) => record.compacted = record.compacted.max(Some(*revision)),
-            EtcdRecordCall::Advertise(node, url) => drop(record.client_urls.insert(*node, url.clone())),
+            EtcdRecordCall::Compact(revision) => {
+                record.compacted = record.compacted.max(Some(*revision))
+            }
+            EtcdRecordCall::Advertise(node, url) => {
+                drop(record.client_urls.insert(*node, url.clone()))
+            }
             EtcdRecordCall::SetAlarm(alarm, true) => _ = record.alarms.insert(*alarm),
             EtcdRecordCall::SetAlarm(alarm, false) => _ = record.alarms.remove(alarm),
         }

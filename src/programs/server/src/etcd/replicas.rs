@@ -32,7 +32,9 @@ pub fn stale_timestamp(replicas: &LocalReplicas, stored: &[KeyRange]) -> Option<
             let shard = Some(replica.group().state().descriptor.range.clone())
                 .filter(|shard| shard.contains(&key))?;
             // Ignore the age of locks: a large deletion holds them for seconds in a healthy cluster.
-            is_stale |= replica.age_ms(replica.closed_ts()).is_none_or(|age_ms| age_ms > STALE_MS);
+            is_stale |= replica
+                .age_ms(replica.closed_ts())
+                .is_none_or(|age_ms| age_ms > STALE_MS);
             missing = shard.end.filter(|end| range.contains(end));
             found.push(replica);
         }
@@ -41,7 +43,11 @@ pub fn stale_timestamp(replicas: &LocalReplicas, stored: &[KeyRange]) -> Option<
         return None;
     }
     let resolved: Result<Vec<_>> = found.iter().map(|replica| replica.resolved_ts()).collect();
-    resolved.ok()?.into_iter().min().filter(|oldest| *oldest > Timestamp::ZERO)
+    resolved
+        .ok()?
+        .into_iter()
+        .min()
+        .filter(|oldest| *oldest > Timestamp::ZERO)
 }
 
 /// The total number of a shard's changes at the last check, and at the last count.
@@ -53,9 +59,15 @@ struct CountHistory {
 
 impl CountHistory {
     fn begin_count_if_due(&mut self, changes: u64) -> bool {
-        let is_busy = changes.abs_diff(std::mem::replace(&mut self.checked, changes)) > BUSY_CHANGES;
+        let is_busy =
+            changes.abs_diff(std::mem::replace(&mut self.checked, changes)) > BUSY_CHANGES;
         let is_outdated = self.counted.is_none_or(|(counted, at)| {
-            changes.abs_diff(counted) >= if at.elapsed() < RECOUNT_TIME { RECOUNT_CHANGES } else { 1 }
+            changes.abs_diff(counted)
+                >= if at.elapsed() < RECOUNT_TIME {
+                    RECOUNT_CHANGES
+                } else {
+                    1
+                }
         });
         let is_due = is_outdated && !is_busy;
         if is_due {
@@ -77,7 +89,9 @@ pub async fn count_ahead(node: &FeatureContext) {
         for replica in node.rows.replicas().overlapping(&keys) {
             let state = replica.group().state();
             let id = (state.descriptor.id, state.range_since);
-            let history = histories.entry(id).or_insert(previous.remove(&id).unwrap_or_default());
+            let history = histories
+                .entry(id)
+                .or_insert(previous.remove(&id).unwrap_or_default());
             if history.begin_count_if_due(state.changes.entries)
                 && let Err(error) = count(&replica, state.descriptor.range.intersect(&keys)).await
             {
@@ -90,8 +104,13 @@ pub async fn count_ahead(node: &FeatureContext) {
 async fn count(replica: &Replica, mut rest: Option<KeyRange>) -> Result<()> {
     let at = replica.resolved_ts()?;
     while let Some(range) = rest {
-        let page = replica.count_page(range.clone(), at, ResolvedTxns::new()).await?;
-        rest = page.next.filter(|_| page.locks.is_empty()).map(|next| KeyRange::new(next, range.end));
+        let page = replica
+            .count_page(range.clone(), at, ResolvedTxns::new())
+            .await?;
+        rest = page
+            .next
+            .filter(|_| page.locks.is_empty())
+            .map(|next| KeyRange::new(next, range.end));
     }
     Ok(())
 }

@@ -30,7 +30,9 @@ use serde_json::json;
 use tokio_util::sync::CancellationToken;
 use tonic::body::Body;
 
-use kvorum_gateway::{CallHead, CallRoute, ConnectionLimiter, GatewayNode, PortHandler, PortSettings, admit};
+use kvorum_gateway::{
+    CallHead, CallRoute, ConnectionLimiter, GatewayNode, PortHandler, PortSettings, admit,
+};
 use kvorum_memory::{CallMemory, Purpose};
 use kvorum_platform::net::TcpListener;
 use kvorum_protocol::v1::GetStatusReply;
@@ -74,7 +76,11 @@ impl PortHandler for HttpPort {
         self.node.get().map(|node| &node.gateway)
     }
 
-    fn handle(self: Arc<Self>, head: Box<CallHead>, body: Body) -> BoxFuture<'static, Response<Body>> {
+    fn handle(
+        self: Arc<Self>,
+        head: Box<CallHead>,
+        body: Body,
+    ) -> BoxFuture<'static, Response<Body>> {
         Box::pin(async move {
             let response = match head.path() {
                 "/healthz" | "/livez" | "/readyz" if self.only_probes => {
@@ -91,17 +97,26 @@ impl PortHandler for HttpPort {
 
 impl HttpPort {
     /// Serves the port until `stopping` is cancelled. Requests in progress are still answered.
-    pub fn serve(self, listener: TcpListener, stopping: CancellationToken) -> BoxFuture<'static, ()> {
+    pub fn serve(
+        self,
+        listener: TcpListener,
+        stopping: CancellationToken,
+    ) -> BoxFuture<'static, ()> {
         if !self.only_probes {
             help::register();
         }
-        let mut settings = PortSettings::new(self.tls.clone(), ConnectionLimiter::new(MAX_CONNECTIONS, None));
+        let mut settings = PortSettings::new(
+            self.tls.clone(),
+            ConnectionLimiter::new(MAX_CONNECTIONS, None),
+        );
         settings.version = HttpVersion::Http1;
         kvorum_gateway::serve(listener, settings, Arc::new(self), stopping)
     }
 
     fn started(&self) -> Result<&NodeHandle> {
-        self.node.get().ok_or_else(|| Error::unavailable("the node is starting"))
+        self.node
+            .get()
+            .ok_or_else(|| Error::unavailable("the node is starting"))
     }
 
     #[cfg(feature = "console")]
@@ -123,21 +138,30 @@ impl HttpPort {
     async fn status_page(&self, head: Box<CallHead>) -> Response {
         let uri = head.http.uri.clone();
         let is_read = matches!(head.http.method, Method::GET | Method::HEAD);
-        let has_credentials =
-            head.header(header::AUTHORIZATION).or(head.connection.peer.certificate_name()).is_some();
+        let has_credentials = head
+            .header(header::AUTHORIZATION)
+            .or(head.connection.peer.certificate_name())
+            .is_some();
         match self.authorize(head).await {
-            Ok(()) if is_read => {
-                render(&uri, self.started().map(|node| node.gateway.status()), &self.metrics)
-            }
-            Ok(()) => (StatusCode::METHOD_NOT_ALLOWED, [(header::ALLOW, "GET,HEAD")]).into_response(),
+            Ok(()) if is_read => render(
+                &uri,
+                self.started().map(|node| node.gateway.status()),
+                &self.metrics,
+            ),
+            Ok(()) => (
+                StatusCode::METHOD_NOT_ALLOWED,
+                [(header::ALLOW, "GET,HEAD")],
+            )
+                .into_response(),
             Err(error) if error.kind != ErrorKind::Denied => {
                 error_response(StatusCode::SERVICE_UNAVAILABLE, &error)
             }
             Err(error) if has_credentials => error_response(StatusCode::FORBIDDEN, &error),
-            Err(error) => {
-                ([(header::WWW_AUTHENTICATE, "Bearer")], error_response(StatusCode::UNAUTHORIZED, &error))
-                    .into_response()
-            }
+            Err(error) => (
+                [(header::WWW_AUTHENTICATE, "Bearer")],
+                error_response(StatusCode::UNAUTHORIZED, &error),
+            )
+                .into_response(),
         }
     }
 
@@ -146,7 +170,12 @@ impl HttpPort {
             admit(&self.started()?.gateway, head, CallRoute::STATUS).await?;
         } else if let Some(node) = self.node.get() {
             // A health check must not fail for lack of memory.
-            CallMemory::current().open(node.gateway.memory().node_account().reservation(Purpose::Requests));
+            CallMemory::current().open(
+                node.gateway
+                    .memory()
+                    .node_account()
+                    .reservation(Purpose::Requests),
+            );
         }
         Ok(())
     }
@@ -156,7 +185,10 @@ impl HttpPort {
 fn render(uri: &Uri, status: Result<GetStatusReply>, metrics: &PrometheusHandle) -> Response {
     let (code, json) = match (uri.path(), status) {
         ("/metrics", status) => {
-            let content_type = [(header::CONTENT_TYPE, "text/plain; version=0.0.4; charset=utf-8")];
+            let content_type = [(
+                header::CONTENT_TYPE,
+                "text/plain; version=0.0.4; charset=utf-8",
+            )];
             return (content_type, gauges::render(metrics, status.ok().as_ref())).into_response();
         }
         ("/status", Ok(status)) => (StatusCode::OK, status_json(&status)),
@@ -168,7 +200,10 @@ fn render(uri: &Uri, status: Result<GetStatusReply>, metrics: &PrometheusHandle)
 }
 
 fn error_response(status: StatusCode, error: &Error) -> Response {
-    (status, Json(json!({ "error": { "kind": error.kind.name(), "message": error.message } })))
+    (
+        status,
+        Json(json!({ "error": { "kind": error.kind.name(), "message": error.message } })),
+    )
         .into_response()
 }
 
@@ -180,10 +215,15 @@ mod tests {
     use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
     async fn page(status: GetStatusReply, path: &'static str) -> (StatusCode, String) {
-        let response =
-            render(&Uri::from_static(path), Ok(status), &PrometheusBuilder::new().build_recorder().handle());
+        let response = render(
+            &Uri::from_static(path),
+            Ok(status),
+            &PrometheusBuilder::new().build_recorder().handle(),
+        );
         let (head, body) = response.into_parts();
-        let body = axum::body::to_bytes(body, usize::MAX).await.expect("a body");
+        let body = axum::body::to_bytes(body, usize::MAX)
+            .await
+            .expect("a body");
         (head.status, String::from_utf8_lossy(&body).into_owned())
     }
 
@@ -191,28 +231,49 @@ mod tests {
         let listener = TcpListener::bind("127.0.0.1:0").await.expect("a free port");
         let address = listener.local_addr().expect("an address");
         let metrics = PrometheusBuilder::new().build_recorder().handle();
-        let port = HttpPort { node: Arc::default(), tls: None, metrics, only_probes: false };
+        let port = HttpPort {
+            node: Arc::default(),
+            tls: None,
+            metrics,
+            only_probes: false,
+        };
         let server = tokio::spawn(port.serve(listener, CancellationToken::new()));
-        let mut socket = tokio::net::TcpStream::connect(address).await.expect("connected");
+        let mut socket = tokio::net::TcpStream::connect(address)
+            .await
+            .expect("connected");
         let request = format!("GET {path} HTTP/1.1\r\nHost: x\r\nConnection: close\r\n\r\n");
         socket.write_all(request.as_bytes()).await.expect("written");
         let mut reply = String::new();
         socket.read_to_string(&mut reply).await.expect("read");
         server.abort();
         let (head, body) = reply.split_once("\r\n\r\n").expect("a head and a body");
-        (head.lines().next().unwrap_or_default().to_owned(), body.to_owned())
+        (
+            head.lines().next().unwrap_or_default().to_owned(),
+            body.to_owned(),
+        )
     }
 
     fn serving(leader: u64) -> GetStatusReply {
-        let replica = ReplicaStatus { role: "follower".to_owned(), leader, ..ReplicaStatus::default() };
-        GetStatusReply { state: "serving".to_owned(), replicas: vec![replica], ..GetStatusReply::default() }
+        let replica = ReplicaStatus {
+            role: "follower".to_owned(),
+            leader,
+            ..ReplicaStatus::default()
+        };
+        GetStatusReply {
+            state: "serving".to_owned(),
+            replicas: vec![replica],
+            ..GetStatusReply::default()
+        }
     }
 
     #[tokio::test]
     async fn a_node_is_not_ready_while_it_starts() {
         assert_eq!(page(serving(1), "/readyz").await.0, 200);
         let (head, body) = get_while_starting("/readyz").await;
-        assert!(head.contains("503") && body.contains("starting"), "{head} {body}");
+        assert!(
+            head.contains("503") && body.contains("starting"),
+            "{head} {body}"
+        );
     }
 
     #[tokio::test]
@@ -220,7 +281,15 @@ mod tests {
         assert_eq!(page(serving(0), "/healthz").await.0, 200);
         assert_eq!(page(serving(0), "/metrics").await.0, 200);
         let (_, body) = page(serving(3), "/status").await;
-        assert!(body.contains("\"state\":\"serving\"") && body.contains("\"leader\":3"), "{body}");
-        assert!(get_while_starting("/").await.1.contains("the node is starting"));
+        assert!(
+            body.contains("\"state\":\"serving\"") && body.contains("\"leader\":3"),
+            "{body}"
+        );
+        assert!(
+            get_while_starting("/")
+                .await
+                .1
+                .contains("the node is starting")
+        );
     }
 }

@@ -12,10 +12,19 @@ use kvorum_types::Result;
 pub fn readiness(status: Result<GetStatusReply>, uri: &Uri) -> (StatusCode, Value) {
     let parameters = uri.query().unwrap_or_default().split('&');
     let excluded = parameters.filter_map(|parameter| parameter.strip_prefix("exclude="));
-    if excluded.clone().any(|name| ProblemKind::from_name(name).is_none()) {
+    if excluded
+        .clone()
+        .any(|name| ProblemKind::from_name(name).is_none())
+    {
         let names: Vec<&str> = ProblemKind::ALL.iter().map(|kind| kind.name()).collect();
-        let message = format!("unknown kind of problem in `exclude`; expected one of: {}", names.join(", "));
-        return (StatusCode::BAD_REQUEST, json!({ "error": { "kind": "invalid", "message": message } }));
+        let message = format!(
+            "unknown kind of problem in `exclude`; expected one of: {}",
+            names.join(", ")
+        );
+        return (
+            StatusCode::BAD_REQUEST,
+            json!({ "error": { "kind": "invalid", "message": message } }),
+        );
     }
     match status {
         Ok(status) => verdict("ready", &status.problems, |problem| {
@@ -31,7 +40,8 @@ pub fn readiness(status: Result<GetStatusReply>, uri: &Uri) -> (StatusCode, Valu
 /// A node without a status is still starting, and counts as live.
 pub fn liveness(status: Result<GetStatusReply>) -> (StatusCode, Value) {
     verdict("live", &status.unwrap_or_default().problems, |problem| {
-        ProblemKind::from_name(&problem.kind).is_some_and(|kind| kind.severity() == Severity::NotLive)
+        ProblemKind::from_name(&problem.kind)
+            .is_some_and(|kind| kind.severity() == Severity::NotLive)
     })
 }
 
@@ -40,11 +50,21 @@ fn verdict(
     problems: &[NodeProblem],
     fails: impl Fn(&NodeProblem) -> bool,
 ) -> (StatusCode, Value) {
-    let reasons: Vec<&str> =
-        problems.iter().filter(|problem| fails(problem)).map(|problem| &*problem.message).collect();
-    let code = if reasons.is_empty() { StatusCode::OK } else { StatusCode::SERVICE_UNAVAILABLE };
+    let reasons: Vec<&str> = problems
+        .iter()
+        .filter(|problem| fails(problem))
+        .map(|problem| &*problem.message)
+        .collect();
+    let code = if reasons.is_empty() {
+        StatusCode::OK
+    } else {
+        StatusCode::SERVICE_UNAVAILABLE
+    };
     let problems: Vec<Value> = problems.iter().map(problem_json).collect();
-    (code, json!({ name: reasons.is_empty(), "reasons": reasons, "problems": problems }))
+    (
+        code,
+        json!({ name: reasons.is_empty(), "reasons": reasons, "problems": problems }),
+    )
 }
 
 #[cfg(test)]
@@ -55,8 +75,14 @@ mod tests {
 
     fn codes(kind: ProblemKind, uri: &'static str) -> [u16; 2] {
         let problems = vec![problem_to_proto(Problem::new(kind, "", ""))];
-        let status = Ok(GetStatusReply { problems, ..GetStatusReply::default() });
-        [readiness(status.clone(), &Uri::from_static(uri)).0.as_u16(), liveness(status).0.as_u16()]
+        let status = Ok(GetStatusReply {
+            problems,
+            ..GetStatusReply::default()
+        });
+        [
+            readiness(status.clone(), &Uri::from_static(uri)).0.as_u16(),
+            liveness(status).0.as_u16(),
+        ]
     }
 
     #[test]
@@ -68,7 +94,13 @@ mod tests {
 
     #[test]
     fn only_the_excluded_kinds_are_ignored() {
-        assert_eq!(codes(ProblemKind::DiskFull, "/?exclude=clock_skew&exclude=disk_full")[0], 200);
+        assert_eq!(
+            codes(
+                ProblemKind::DiskFull,
+                "/?exclude=clock_skew&exclude=disk_full"
+            )[0],
+            200
+        );
         assert_eq!(codes(ProblemKind::NoQuorum, "/?exclude=disk_full")[0], 503);
         assert_eq!(codes(ProblemKind::NodeDown, "/?exclude=disk")[0], 400);
     }

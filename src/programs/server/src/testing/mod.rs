@@ -71,10 +71,19 @@ impl TestStore {
     /// `Unavailable` if no temporary directory can be created.
     pub async fn open() -> Result<Self> {
         let dir = TempDir::with_prefix("kvorum-test-").map_err(|error| {
-            Error::unavailable(format!("can't create a temporary directory for the store: {error}"))
+            Error::unavailable(format!(
+                "can't create a temporary directory for the store: {error}"
+            ))
         })?;
-        let config = NodeConfig { in_memory: true, skips_saga_waits: true, ..NodeConfig::new(dir.path()) };
-        Ok(Self { store: Embedded::open_with(config).await?, dir })
+        let config = NodeConfig {
+            in_memory: true,
+            skips_saga_waits: true,
+            ..NodeConfig::new(dir.path())
+        };
+        Ok(Self {
+            store: Embedded::open_with(config).await?,
+            dir,
+        })
     }
 
     /// Returns a client for the store.
@@ -103,8 +112,8 @@ impl TestStore {
     /// `Unavailable` if the store is still in use.
     pub async fn close(self) -> Result<()> {
         self.store.close().await?;
-        self.dir
-            .close()
-            .map_err(|error| Error::unavailable(format!("can't delete the store's directory: {error}")))
+        self.dir.close().map_err(|error| {
+            Error::unavailable(format!("can't delete the store's directory: {error}"))
+        })
     }
 }

@@ -66,7 +66,11 @@ impl RowSegment {
 
     fn entries(&self) -> impl Iterator<Item = BatchEntry> {
         EncodedRows(&self.rows).map(|(key, value)| match value {
-            Some(value) => BatchEntry::Put(self.family, self.rows.slice_ref(key), self.rows.slice_ref(value)),
+            Some(value) => BatchEntry::Put(
+                self.family,
+                self.rows.slice_ref(key),
+                self.rows.slice_ref(value),
+            ),
             None => BatchEntry::Delete(self.family, self.rows.slice_ref(key)),
         })
     }
@@ -173,9 +177,18 @@ impl WriteBatch {
 
     /// Returns the keys and values that the batch puts into a family, in the order of writing.
     pub fn puts(&self, family: Family) -> impl Iterator<Item = (&[u8], &[u8])> {
-        let encoded = self.segments.iter().filter(move |segment| segment.family == family);
-        let single = self.entries.iter().filter_map(BatchEntry::row).filter(move |(of, _)| *of == family);
-        let rows = encoded.flat_map(|segment| EncodedRows(&segment.rows)).chain(single.map(|(_, row)| row));
+        let encoded = self
+            .segments
+            .iter()
+            .filter(move |segment| segment.family == family);
+        let single = self
+            .entries
+            .iter()
+            .filter_map(BatchEntry::row)
+            .filter(move |(of, _)| *of == family);
+        let rows = encoded
+            .flat_map(|segment| EncodedRows(&segment.rows))
+            .chain(single.map(|(_, row)| row));
         rows.filter_map(|(key, value)| Some((key, value?)))
     }
 
@@ -200,18 +213,31 @@ impl WriteBatch {
 }
 
 fn encode(entries: &[BatchEntry], buffer: &mut Vec<u8>) {
-    let writes = entries.iter().map(|entry| entry.row().expect("deletions of ranges are never encoded"));
+    let writes = entries
+        .iter()
+        .map(|entry| entry.row().expect("deletions of ranges are never encoded"));
     encode_writes(writes, buffer);
 }
 
 /// Appends writes to `buffer`, in the format of [`WriteBatch::encode_into`].
-pub fn encode_writes<'a>(writes: impl Iterator<Item = (Family, RowWrite<'a>)> + Clone, buffer: &mut Vec<u8>) {
+pub fn encode_writes<'a>(
+    writes: impl Iterator<Item = (Family, RowWrite<'a>)> + Clone,
+    buffer: &mut Vec<u8>,
+) {
     let mut sizes_bytes = [0; Family::ALL.len()];
     for (family, row) in writes.clone() {
         sizes_bytes[family as usize] += rows::encoded_bytes(row);
     }
-    let segments = Family::ALL.into_iter().zip(sizes_bytes).filter(|(_, size_bytes)| *size_bytes > 0);
-    buffer.reserve_exact(segments.clone().map(|(_, size_bytes)| SEGMENT_HEADER_BYTES + size_bytes).sum());
+    let segments = Family::ALL
+        .into_iter()
+        .zip(sizes_bytes)
+        .filter(|(_, size_bytes)| *size_bytes > 0);
+    buffer.reserve_exact(
+        segments
+            .clone()
+            .map(|(_, size_bytes)| SEGMENT_HEADER_BYTES + size_bytes)
+            .sum(),
+    );
     for (family, size_bytes) in segments {
         buffer.push(family as u8);
         // A batch is much smaller than 4 GiB.
@@ -230,7 +256,12 @@ impl IntoIterator for WriteBatch {
         if self.segments.is_empty() {
             return self.entries.into_iter();
         }
-        self.segments.iter().flat_map(RowSegment::entries).chain(self.entries).collect::<Vec<_>>().into_iter()
+        self.segments
+            .iter()
+            .flat_map(RowSegment::entries)
+            .chain(self.entries)
+            .collect::<Vec<_>>()
+            .into_iter()
     }
 }
 
@@ -253,24 +284,38 @@ mod tests {
         assert!(decoded.into_iter().eq(batch.clone()));
         for missing in 1..12 {
             let truncated = encoded.slice(..encoded.len() - missing);
-            assert!(WriteBatch::new().append_encoded(truncated).is_err(), "{missing} bytes are missing");
+            assert!(
+                WriteBatch::new().append_encoded(truncated).is_err(),
+                "{missing} bytes are missing"
+            );
         }
         batch.truncate(1);
-        assert_eq!((batch.entries().len(), batch.size_bytes()), (1, "group".len()));
+        assert_eq!(
+            (batch.entries().len(), batch.size_bytes()),
+            (1, "group".len())
+        );
     }
 
     #[test]
     fn encoded_and_single_writes_keep_their_order() {
         let encoded = |value: &'static str| {
             let mut buffer = Vec::new();
-            encode(&[BatchEntry::Put(Family::Current, "k".into(), value.into())], &mut buffer);
+            encode(
+                &[BatchEntry::Put(Family::Current, "k".into(), value.into())],
+                &mut buffer,
+            );
             Bytes::from(buffer)
         };
         let mut batch = WriteBatch::new();
         batch.append_encoded(encoded("1")).expect("decodes");
         batch.put(Family::Current, "k", "2");
         batch.append_encoded(encoded("3")).expect("decodes");
-        assert!(batch.puts(Family::Current).map(|(_, value)| value).eq([b"1", b"2", b"3"]));
+        assert!(
+            batch
+                .puts(Family::Current)
+                .map(|(_, value)| value)
+                .eq([b"1", b"2", b"3"])
+        );
         let segments = batch.to_segments().expect("no range is deleted");
         assert!(segments.iter().flat_map(RowSegment::entries).eq(batch));
     }

@@ -40,7 +40,10 @@ impl GcState {
         if inner.pauses > 0 {
             return None;
         }
-        inner.policy.as_ref().and_then(|policy| policy.filter_for(family))
+        inner
+            .policy
+            .as_ref()
+            .and_then(|policy| policy.filter_for(family))
     }
 
     pub fn is_allowed(&self) -> bool {

@@ -10,8 +10,8 @@ use parking_lot::{Mutex, RwLock};
 
 use super::gc::GcState;
 use super::{
-    BatchEntry, Durability, Engine, EngineStats, Family, KeyValue, ReadTier, RowIter, StagedName, Staging,
-    View, WriteBatch,
+    BatchEntry, Durability, Engine, EngineStats, Family, KeyValue, ReadTier, RowIter, StagedName,
+    Staging, View, WriteBatch,
 };
 use kvorum_types::{Direction, Error, KeyRange, Result};
 
@@ -99,7 +99,10 @@ impl Engine for MemoryEngine {
     }
 
     fn stage(&self) -> Result<Box<dyn Staging>> {
-        Ok(Box::new(MemoryStaging { rows: Tables::default(), staged: self.staged.clone() }))
+        Ok(Box::new(MemoryStaging {
+            rows: Tables::default(),
+            staged: self.staged.clone(),
+        }))
     }
 
     fn staged(&self) -> Result<Vec<(StagedName, Option<Bytes>)>> {
@@ -115,15 +118,24 @@ impl Engine for MemoryEngine {
     fn view_staged(&self, staged: &str) -> Result<Box<dyn View + '_>> {
         match self.staged.lock().finished.get(staged) {
             Some((_, rows)) => Ok(Box::new(rows.clone())),
-            None => Err(Error::corrupt(format!("no staged rows named {staged:?}: they were discarded"))),
+            None => Err(Error::corrupt(format!(
+                "no staged rows named {staged:?}: they were discarded"
+            ))),
         }
     }
 
     fn ingest(&self, staged: &[StagedName]) -> Result<()> {
         for name in staged {
-            let found = self.staged.lock().finished.get_mut(name).map(std::mem::take);
+            let found = self
+                .staged
+                .lock()
+                .finished
+                .get_mut(name)
+                .map(std::mem::take);
             let (_, rows) = found.ok_or_else(|| {
-                Error::corrupt(format!("no staged rows named {name:?}: they were discarded"))
+                Error::corrupt(format!(
+                    "no staged rows named {name:?}: they were discarded"
+                ))
             })?;
             let mut tables = self.tables.write();
             for family in Family::ALL {
@@ -145,7 +157,10 @@ impl Engine for MemoryEngine {
     /// Deletes all rows of the range, as if each row were stored in its own file.
     fn delete_files_in_range(&self, family: Family, range: &KeyRange) -> Result<()> {
         if self.gc.is_allowed() {
-            self.tables.write().table_mut(family).retain(|key, _| !range.contains(key));
+            self.tables
+                .write()
+                .table_mut(family)
+                .retain(|key, _| !range.contains(key));
         }
         Ok(())
     }
@@ -154,7 +169,9 @@ impl Engine for MemoryEngine {
         let mut tables = self.tables.write();
         for family in Family::ALL {
             if let Some(may_drop) = self.gc.filter_for(family) {
-                tables.table_mut(family).retain(|key, value| !may_drop(key, value));
+                tables
+                    .table_mut(family)
+                    .retain(|key, value| !may_drop(key, value));
             }
         }
         Ok(())
@@ -162,13 +179,20 @@ impl Engine for MemoryEngine {
 
     fn approximate_bytes(&self, family: Family, range: &KeyRange) -> u64 {
         let tables = self.tables.read().clone();
-        let rows = tables.table(family).iter().filter(|(key, _)| range.contains(key));
-        rows.map(|(key, value)| (key.len() + value.len()) as u64).sum()
+        let rows = tables
+            .table(family)
+            .iter()
+            .filter(|(key, _)| range.contains(key));
+        rows.map(|(key, value)| (key.len() + value.len()) as u64)
+            .sum()
     }
 
     fn stats(&self) -> EngineStats {
         let sizes = Family::ALL.map(|family| self.approximate_bytes(family, &KeyRange::all()));
-        EngineStats { size_bytes: sizes.iter().sum(), syncs: self.syncs.load(Ordering::Relaxed) }
+        EngineStats {
+            size_bytes: sizes.iter().sum(),
+            syncs: self.syncs.load(Ordering::Relaxed),
+        }
     }
 
     fn flush(&self) -> Result<()> {
@@ -205,7 +229,10 @@ struct MemoryStaging {
 impl Staging for MemoryStaging {
     fn put(&mut self, family: Family, key: &[u8], value: &[u8]) -> Result<()> {
         let table = self.rows.table_mut(family);
-        if table.last_key_value().is_some_and(|(last, _)| &last[..] >= key) {
+        if table
+            .last_key_value()
+            .is_some_and(|(last, _)| &last[..] >= key)
+        {
             return Err(super::out_of_order(family, key));
         }
         table.insert(Bytes::copy_from_slice(key), Bytes::copy_from_slice(value));
@@ -216,7 +243,10 @@ impl Staging for MemoryStaging {
         let mut staged = self.staged.lock();
         staged.next += 1;
         let name = format!("{:020}", staged.next);
-        staged.finished.insert(name.clone(), (Some(Bytes::copy_from_slice(label)), self.rows));
+        staged.finished.insert(
+            name.clone(),
+            (Some(Bytes::copy_from_slice(label)), self.rows),
+        );
         Ok(name)
     }
 }

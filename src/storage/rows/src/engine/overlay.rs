@@ -41,14 +41,23 @@ fn write_at(batch: &WriteBatch, position: usize) -> (Family, &Bytes, Option<&Byt
     match &batch.entries()[position] {
         BatchEntry::Put(family, key, value) => (*family, key, Some(value)),
         BatchEntry::Delete(family, key) => (*family, key, None),
-        BatchEntry::DeleteRange(..) => unreachable!("an overlay has no method that deletes a range"),
+        BatchEntry::DeleteRange(..) => {
+            unreachable!("an overlay has no method that deletes a range")
+        }
     }
 }
 
-fn insert_position(table: &mut HashTable<usize>, hasher: &RandomState, batch: &WriteBatch, position: usize) {
+fn insert_position(
+    table: &mut HashTable<usize>,
+    hasher: &RandomState,
+    batch: &WriteBatch,
+    position: usize,
+) {
     let key = |position: &usize| &write_at(batch, *position).1[..];
     let hash = |position: &usize| hasher.hash_one(key(position));
-    table.entry(hash(&position), |other| key(other) == key(&position), hash).insert(position);
+    table
+        .entry(hash(&position), |other| key(other) == key(&position), hash)
+        .insert(position);
 }
 
 impl WrittenRows {
@@ -69,7 +78,8 @@ impl WrittenRows {
     }
 
     fn positions(&self, family: Family) -> impl Iterator<Item = usize> {
-        (0..self.batch.entries().len()).filter(move |position| write_at(&self.batch, *position).0 == family)
+        (0..self.batch.entries().len())
+            .filter(move |position| write_at(&self.batch, *position).0 == family)
     }
 
     /// Returns the last write of a key: `Some(None)` for a deletion, `None` if there is no write.
@@ -81,8 +91,9 @@ impl WrittenRows {
             }
             table
         });
-        let position =
-            table.find(self.hasher.hash_one(key), |position| write_at(&self.batch, *position).1 == key)?;
+        let position = table.find(self.hasher.hash_one(key), |position| {
+            write_at(&self.batch, *position).1 == key
+        })?;
         Some(write_at(&self.batch, *position).2.cloned())
     }
 
@@ -97,12 +108,18 @@ impl WrittenRows {
         let sorted = self.indexes[family as usize].sorted.get_or_init(|| {
             // Unlike `collect`, `extend` is certain to keep the last position of a key.
             let mut sorted = BTreeMap::new();
-            sorted.extend(self.positions(family).map(|at| (write_at(&self.batch, at).1.clone(), at)));
+            sorted.extend(
+                self.positions(family)
+                    .map(|at| (write_at(&self.batch, at).1.clone(), at)),
+            );
             sorted
         });
-        let rows = sorted.range(range.start.clone()..).take_while(|(key, _)| range.contains(key));
-        let mut written: Vec<_> =
-            rows.map(|(key, at)| (key.clone(), write_at(&self.batch, *at).2.cloned())).collect();
+        let rows = sorted
+            .range(range.start.clone()..)
+            .take_while(|(key, _)| range.contains(key));
+        let mut written: Vec<_> = rows
+            .map(|(key, at)| (key.clone(), write_at(&self.batch, *at).2.cloned()))
+            .collect();
         if written.is_empty() {
             return base;
         }
@@ -122,7 +139,12 @@ pub struct LayeredView<'v> {
 
 impl View for LayeredView<'_> {
     fn get(&self, family: Family, key: &[u8]) -> Result<Option<Bytes>> {
-        match self.layers.iter().rev().find_map(|layer| layer.get(family, key)) {
+        match self
+            .layers
+            .iter()
+            .rev()
+            .find_map(|layer| layer.get(family, key))
+        {
             Some(written) => Ok(written),
             None => self.base.get(family, key),
         }
@@ -130,14 +152,16 @@ impl View for LayeredView<'_> {
 
     fn scan(&self, family: Family, range: &KeyRange, direction: Direction) -> RowIter<'_> {
         let base = self.base.scan(family, range, direction);
-        self.layers.iter().fold(base, |below, layer| layer.merge_into(below, family, range, direction))
+        self.layers.iter().fold(base, |below, layer| {
+            layer.merge_into(below, family, range, direction)
+        })
     }
 
     fn scan_current(&self, range: &KeyRange, direction: Direction, at: Timestamp) -> RowIter<'_> {
         let base = self.base.scan_current(range, direction, at);
-        self.layers
-            .iter()
-            .fold(base, |below, layer| layer.merge_into(below, Family::Current, range, direction))
+        self.layers.iter().fold(base, |below, layer| {
+            layer.merge_into(below, Family::Current, range, direction)
+        })
     }
 }
 
@@ -151,7 +175,11 @@ pub struct Overlay<'v> {
 
 impl<'v> Overlay<'v> {
     pub fn new(base: &'v dyn View) -> Self {
-        Self { base, written: WrittenRows::default(), spare: BytesMut::new() }
+        Self {
+            base,
+            written: WrittenRows::default(),
+            spare: BytesMut::new(),
+        }
     }
 
     /// Allocates memory for replacing this number of versions, so that the tables don't have to grow in steps.
@@ -166,7 +194,8 @@ impl<'v> Overlay<'v> {
     pub fn allocate(&mut self, max_bytes: usize, encode: impl FnOnce(&mut BytesMut)) -> Bytes {
         if self.spare.capacity() < max_bytes {
             // The allocations grow with the batch, so that a small batch stays small.
-            self.spare = BytesMut::with_capacity(max_bytes + self.batch().size_bytes().min(MAX_SPARE_BYTES));
+            self.spare =
+                BytesMut::with_capacity(max_bytes + self.batch().size_bytes().min(MAX_SPARE_BYTES));
         }
         encode(&mut self.spare);
         self.spare.split().freeze()
@@ -212,12 +241,18 @@ impl View for Overlay<'_> {
     }
 
     fn scan(&self, family: Family, range: &KeyRange, direction: Direction) -> RowIter<'_> {
-        self.written.merge_into(self.base.scan(family, range, direction), family, range, direction)
+        self.written.merge_into(
+            self.base.scan(family, range, direction),
+            family,
+            range,
+            direction,
+        )
     }
 
     fn scan_current(&self, range: &KeyRange, direction: Direction, at: Timestamp) -> RowIter<'_> {
         let base = self.base.scan_current(range, direction, at);
-        self.written.merge_into(base, Family::Current, range, direction)
+        self.written
+            .merge_into(base, Family::Current, range, direction)
     }
 }
 

@@ -13,7 +13,8 @@ pub const KEYSPACES: usize = 4;
 /// keyspaces after those of the system, the users and the indexes count as one.
 #[inline]
 pub fn keyspace_of(key: &[u8]) -> usize {
-    key.first().map_or(0, |first| usize::from(*first).min(KEYSPACES - 1))
+    key.first()
+        .map_or(0, |first| usize::from(*first).min(KEYSPACES - 1))
 }
 
 /// A key and its value. A deletion has no value.
@@ -28,7 +29,11 @@ pub fn encoded_bytes((key, value): RowWrite<'_>) -> usize {
 pub fn append(buffer: &mut Vec<u8>, (key, value): RowWrite<'_>) {
     // Keys and values are much shorter than 4 GiB.
     buffer.extend_from_slice(&(key.len() as u32).to_le_bytes());
-    buffer.extend_from_slice(&value.map_or(DELETED, |value| value.len() as u32).to_le_bytes());
+    buffer.extend_from_slice(
+        &value
+            .map_or(DELETED, |value| value.len() as u32)
+            .to_le_bytes(),
+    );
     buffer.extend_from_slice(key);
     buffer.extend_from_slice(value.unwrap_or_default());
 }
@@ -44,7 +49,8 @@ impl<'a> Iterator for EncodedRows<'a> {
         let (key_bytes, rest) = self.0.split_first_chunk()?;
         let (value_bytes, rest) = rest.split_first_chunk()?;
         let (key, rest) = rest.split_at_checked(u32::from_le_bytes(*key_bytes) as usize)?;
-        let value_bytes = Some(u32::from_le_bytes(*value_bytes)).filter(|length| *length != DELETED);
+        let value_bytes =
+            Some(u32::from_le_bytes(*value_bytes)).filter(|length| *length != DELETED);
         let (value, rest) = rest.split_at_checked(value_bytes.unwrap_or(0) as usize)?;
         self.0 = rest;
         Some((key, value_bytes.map(|_| value)))

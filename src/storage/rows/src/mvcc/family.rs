@@ -19,9 +19,10 @@ pub(super) const REQUEST_PREFIX_BYTES: usize = shard_history::PREFIX_BYTES + 16;
 pub fn family_range(family: Family, range: &KeyRange) -> KeyRange {
     match family {
         Family::Current => range.clone(),
-        Family::Lock | Family::Txn | Family::Value => {
-            KeyRange { start: ordered_key(&range.start), end: range.end.as_ref().map(|end| ordered_key(end)) }
-        }
+        Family::Lock | Family::Txn | Family::Value => KeyRange {
+            start: ordered_key(&range.start),
+            end: range.end.as_ref().map(|end| ordered_key(end)),
+        },
         Family::Group
         | Family::History
         | Family::Changelog
@@ -35,7 +36,9 @@ pub fn family_range(family: Family, range: &KeyRange) -> KeyRange {
 /// large values that were superseded, until they are deleted.
 pub fn approximate_bytes(engine: &dyn Engine, range: &KeyRange) -> u64 {
     let families = [Family::Current, Family::Value].into_iter();
-    families.map(|family| engine.approximate_bytes(family, &family_range(family, range))).sum()
+    families
+        .map(|family| engine.approximate_bytes(family, &family_range(family, range)))
+        .sum()
 }
 
 /// The rows of one family that belong to a shard. Snapshots of the shard contain these rows.
@@ -55,28 +58,38 @@ pub struct ShardRows {
 impl ShardRows {
     pub fn new(family: Family, range: &KeyRange) -> Self {
         match family {
-            Family::History | Family::Changelog | Family::Request | Family::Garbage | Family::Expiry => {
-                Self { family, range: KeyRange::all(), mixed: Some(range.clone()) }
-            }
-            _ => Self { family, range: family_range(family, range), mixed: None },
+            Family::History
+            | Family::Changelog
+            | Family::Request
+            | Family::Garbage
+            | Family::Expiry => Self {
+                family,
+                range: KeyRange::all(),
+                mixed: Some(range.clone()),
+            },
+            _ => Self {
+                family,
+                range: family_range(family, range),
+                mixed: None,
+            },
         }
     }
 
     /// Returns whether the row with this key belongs to the shard.
     pub fn contains(&self, row: &[u8]) -> bool {
         self.range.contains(row)
-            && self
-                .mixed
-                .as_ref()
-                .is_none_or(|keys| mixed_key(self.family, row).is_some_and(|key| keys.contains(key)))
+            && self.mixed.as_ref().is_none_or(|keys| {
+                mixed_key(self.family, row).is_some_and(|key| keys.contains(key))
+            })
     }
 
     /// Returns the rows of the shard in ascending order.
     pub fn scan<'v>(&'v self, view: &'v dyn View) -> impl Iterator<Item = Result<KeyValue>> + 'v {
-        view.scan(self.family, &self.range, Direction::Forward).filter(|row| match row {
-            Ok((key, _)) => self.mixed.is_none() || self.contains(key),
-            Err(_) => true,
-        })
+        view.scan(self.family, &self.range, Direction::Forward)
+            .filter(|row| match row {
+                Ok((key, _)) => self.mixed.is_none() || self.contains(key),
+                Err(_) => true,
+            })
     }
 }
 
@@ -85,7 +98,9 @@ pub fn mixed_key(family: Family, row: &[u8]) -> Option<&[u8]> {
     match family {
         Family::Expiry => row.get(expiry_queue::PREFIX_BYTES..),
         Family::Request => row.get(REQUEST_PREFIX_BYTES..),
-        Family::History | Family::Garbage | Family::Changelog => row.get(shard_history::PREFIX_BYTES..),
+        Family::History | Family::Garbage | Family::Changelog => {
+            row.get(shard_history::PREFIX_BYTES..)
+        }
         Family::Group | Family::Current | Family::Lock | Family::Txn | Family::Value => None,
     }
 }
@@ -127,7 +142,10 @@ pub(super) fn decode_ts(value: &[u8], base: Timestamp) -> Result<Timestamp> {
     let mut rest = value;
     match varint::take(&mut rest) {
         Some(distance) if rest.is_empty() => Ok(Timestamp(base.0.wrapping_add(distance))),
-        _ => Err(Error::corrupt(format!("{} is not a timestamp: rebuild this replica", hex::encode(value)))),
+        _ => Err(Error::corrupt(format!(
+            "{} is not a timestamp: rebuild this replica",
+            hex::encode(value)
+        ))),
     }
 }
 

@@ -24,10 +24,19 @@ const GARBAGE_PAGE_ROWS: usize = 1024;
 /// # Errors
 ///
 /// `Corrupt` if the row is malformed.
-pub fn may_drop_version(family: Family, key: &[u8], value: &[u8], safe_point: Timestamp) -> Result<bool> {
+pub fn may_drop_version(
+    family: Family,
+    key: &[u8],
+    value: &[u8],
+    safe_point: Timestamp,
+) -> Result<bool> {
     Ok(match family {
-        Family::Current => row::tombstone_ts(value)?.is_some_and(|removed_at| removed_at <= safe_point),
-        Family::History | Family::Request => history_entry(key).is_some_and(|(ts, _)| ts <= safe_point),
+        Family::Current => {
+            row::tombstone_ts(value)?.is_some_and(|removed_at| removed_at <= safe_point)
+        }
+        Family::History | Family::Request => {
+            history_entry(key).is_some_and(|(ts, _)| ts <= safe_point)
+        }
         _ => false,
     })
 }
@@ -44,14 +53,20 @@ pub fn delete_values(
     may_drop: &GcFilter,
 ) -> Result<(WriteBatch, Option<KeyRange>)> {
     let mut batch = WriteBatch::new();
-    for (number, row) in view.scan(Family::Garbage, range, Direction::Forward).enumerate() {
+    for (number, row) in view
+        .scan(Family::Garbage, range, Direction::Forward)
+        .enumerate()
+    {
         // The row has the same key as the superseded version in `history`.
         let (row, commit_ts) = row?;
         if number == GARBAGE_PAGE_ROWS {
             return Ok((batch, Some(KeyRange::new(row, range.end.clone()))));
         }
         if let Some((_, key)) = history_entry(&row).filter(|_| may_drop(&row, &[])) {
-            batch.delete(Family::Value, value_key(key, decode_ts(&commit_ts, Timestamp::ZERO)?));
+            batch.delete(
+                Family::Value,
+                value_key(key, decode_ts(&commit_ts, Timestamp::ZERO)?),
+            );
             batch.delete(Family::Garbage, row);
         }
     }
@@ -86,7 +101,11 @@ pub fn has_expired_values(
 /// # Errors
 ///
 /// Errors of the engine, and `Corrupt` if a row is malformed.
-pub fn has_expired_tombstones(view: &dyn View, keys: &KeyRange, safe_point: Timestamp) -> Result<bool> {
+pub fn has_expired_tombstones(
+    view: &dyn View,
+    keys: &KeyRange,
+    safe_point: Timestamp,
+) -> Result<bool> {
     for row in view.scan(Family::Current, keys, Direction::Forward) {
         if may_drop_version(Family::Current, &[], &row?.1, safe_point)? {
             return Ok(true);
@@ -115,17 +134,30 @@ pub fn old_versions(view: &dyn View, ranges: &[KeyRange]) -> Result<Vec<Option<O
     let mut found: Vec<Option<OldVersions>> = vec![None; ranges.len()];
     for row in view.scan(Family::History, &KeyRange::all(), Direction::Forward) {
         let (row, raw) = row?;
-        let Some((mut newest, key)) = history_entry(&row) else { continue };
-        let position = ranges.partition_point(|range| range.start <= key).checked_sub(1);
-        let Some(position) = position.filter(|position| ranges[*position].contains(key)) else { continue };
+        let Some((mut newest, key)) = history_entry(&row) else {
+            continue;
+        };
+        let position = ranges
+            .partition_point(|range| range.start <= key)
+            .checked_sub(1);
+        let Some(position) = position.filter(|position| ranges[*position].contains(key)) else {
+            continue;
+        };
         let mut span = KeyRange::new(row.slice_ref(key), Some(kvorum_types::key_after(key)));
         let mut size_bytes = (row.len() + row::VersionRow::decode(raw)?.stored_bytes()) as u64;
         if let Some(earlier) = found[position].take() {
-            span = KeyRange::new(span.start.min(earlier.span.start), span.end.max(earlier.span.end));
+            span = KeyRange::new(
+                span.start.min(earlier.span.start),
+                span.end.max(earlier.span.end),
+            );
             size_bytes += earlier.size_bytes;
             newest = newest.max(earlier.newest);
         }
-        found[position] = Some(OldVersions { span, size_bytes, newest });
+        found[position] = Some(OldVersions {
+            span,
+            size_bytes,
+            newest,
+        });
     }
     Ok(found)
 }

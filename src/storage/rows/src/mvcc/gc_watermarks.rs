@@ -78,7 +78,10 @@ pub struct ShardRetention {
 impl GcWatermarks {
     /// Creates an empty set of watermarks, with which no rows are deleted.
     pub fn new(may_drop: MayDrop) -> Arc<Self> {
-        Arc::new(Self { may_drop, known: Mutex::new(ShardWatermarks::default()) })
+        Arc::new(Self {
+            may_drop,
+            known: Mutex::new(ShardWatermarks::default()),
+        })
     }
 
     /// Sets which rows of a shard must be kept. Call this after opening a replica, and after each sync of its
@@ -97,7 +100,11 @@ impl GcWatermarks {
         let range = KeyRange::new(Bytes::new(), Some(Bytes::new()));
         self.publish(
             shard,
-            ShardRetention { range, watermark: GcWatermark::default(), inherited: Vec::new() },
+            ShardRetention {
+                range,
+                watermark: GcWatermark::default(),
+                inherited: Vec::new(),
+            },
         );
     }
 
@@ -117,19 +124,33 @@ impl GcWatermarks {
             return Vec::new();
         }
         let read = known.first_read();
-        let orphans = known.orphaned_histories.keys().filter(|shard| !known.shards.contains_key(*shard));
+        let orphans = known
+            .orphaned_histories
+            .keys()
+            .filter(|shard| !known.shards.contains_key(*shard));
         let mut deletable = Vec::new();
         for shard in known.shards.keys().chain(orphans) {
             for family in [Family::History, Family::Request, Family::Changelog] {
-                deletable
-                    .extend(known.unneeded(*shard, family, read).into_iter().map(|range| (family, range)));
+                deletable.extend(
+                    known
+                        .unneeded(*shard, family, read)
+                        .into_iter()
+                        .map(|range| (family, range)),
+                );
             }
         }
         // Forget an orphaned history when the result contains all of its rows. If the engine can't delete
         // some of them now, a compaction deletes them later.
-        let ShardWatermarks { shards, orphaned_histories, .. } = &mut *known;
-        let is_inherited =
-            |shard| shards.values().any(|heir| heir.inherited.iter().any(|history| history.shard == shard));
+        let ShardWatermarks {
+            shards,
+            orphaned_histories,
+            ..
+        } = &mut *known;
+        let is_inherited = |shard| {
+            shards
+                .values()
+                .any(|heir| heir.inherited.iter().any(|history| history.shard == shard))
+        };
         orphaned_histories.retain(|shard, through| {
             !shards.contains_key(shard) && (is_inherited(*shard) || *through > read)
         });
@@ -142,9 +163,19 @@ impl GcWatermarks {
     ///
     /// The errors of [`shard_history::stored`].
     pub fn garbage_ranges(&self, view: &dyn View) -> Result<Vec<KeyRange>> {
-        let newest = self.known.lock().shards.values().map(|shard| shard.watermark.safe_point).max();
-        let expired = |shard| shard_history::between(shard, Timestamp::ZERO, newest.unwrap_or_default());
-        Ok(shard_history::stored(view, Family::Garbage)?.into_iter().map(expired).collect())
+        let newest = self
+            .known
+            .lock()
+            .shards
+            .values()
+            .map(|shard| shard.watermark.safe_point)
+            .max();
+        let expired =
+            |shard| shard_history::between(shard, Timestamp::ZERO, newest.unwrap_or_default());
+        Ok(shard_history::stored(view, Family::Garbage)?
+            .into_iter()
+            .map(expired)
+            .collect())
     }
 
     /// Protects the versions that a read at `at` needs, until the guard is dropped. Call this before creating
@@ -155,7 +186,10 @@ impl GcWatermarks {
     /// `TooOld` if some of the versions may already have been deleted.
     pub fn protect(self: &Arc<Self>, shard: ShardId, at: Timestamp) -> Result<ProtectedRead> {
         let mut known = self.known.lock();
-        let watermark = known.shards.get(&shard).map_or(Timestamp::ZERO, |shard| shard.watermark.safe_point);
+        let watermark = known
+            .shards
+            .get(&shard)
+            .map_or(Timestamp::ZERO, |shard| shard.watermark.safe_point);
         if at < watermark {
             return Err(Error::new(
                 ErrorKind::TooOld,
@@ -166,7 +200,10 @@ impl GcWatermarks {
             ));
         }
         *known.reads.entry(at).or_default() += 1;
-        Ok(ProtectedRead { watermarks: self.clone(), at })
+        Ok(ProtectedRead {
+            watermarks: self.clone(),
+            at,
+        })
     }
 }
 
@@ -191,14 +228,21 @@ impl ShardWatermarks {
     /// ```
     fn unneeded(&self, shard: ShardId, family: Family, read: Timestamp) -> Vec<KeyRange> {
         let own = self.shards.get(&shard).map(|own| own.watermark.of(family));
-        let Some(own) = own.or(self.orphaned_histories.get(&shard).copied()) else { return Vec::new() };
+        let Some(own) = own.or(self.orphaned_histories.get(&shard).copied()) else {
+            return Vec::new();
+        };
         let own = own.min(read);
         let needed = self.shards.values().flat_map(|heir| {
-            let inherited = heir.inherited.iter().filter(|history| history.shard == shard);
-            inherited
-                .map(move |history| shard_history::between(shard, heir.watermark.of(family), history.through))
+            let inherited = heir
+                .inherited
+                .iter()
+                .filter(|history| history.shard == shard);
+            inherited.map(move |history| {
+                shard_history::between(shard, heir.watermark.of(family), history.through)
+            })
         });
-        shard_history::between(shard, Timestamp::ZERO, own).without(&KeyRange::merge(needed.collect()))
+        shard_history::between(shard, Timestamp::ZERO, own)
+            .without(&KeyRange::merge(needed.collect()))
     }
 }
 
@@ -224,7 +268,10 @@ impl GcPolicy for GcWatermarks {
     /// The filter remains valid until the compaction ends: watermarks never decrease, and
     /// [`protect`](GcWatermarks::protect) rejects new reads below the watermark of their shard.
     fn filter_for(&self, family: Family) -> Option<GcFilter> {
-        if matches!(family, Family::Group | Family::Lock | Family::Value | Family::Garbage | Family::Expiry) {
+        if matches!(
+            family,
+            Family::Group | Family::Lock | Family::Value | Family::Garbage | Family::Expiry
+        ) {
             return None;
         }
         let mut watermarks: Vec<(KeyRange, Timestamp)> = {
@@ -232,10 +279,15 @@ impl GcPolicy for GcWatermarks {
             let read = known.first_read();
             let watermark = |shard: &ShardRetention| {
                 let rows = ShardRows::new(family, &shard.range);
-                (rows.mixed.unwrap_or(rows.range), read.min(shard.watermark.of(family)))
+                (
+                    rows.mixed.unwrap_or(rows.range),
+                    read.min(shard.watermark.of(family)),
+                )
             };
             let watermarks = known.shards.values().map(watermark);
-            watermarks.filter(|(_, watermark)| *watermark > Timestamp::ZERO).collect()
+            watermarks
+                .filter(|(_, watermark)| *watermark > Timestamp::ZERO)
+                .collect()
         };
         if watermarks.is_empty() {
             return None;
@@ -246,7 +298,9 @@ impl GcPolicy for GcWatermarks {
             let key = mixed_key(family, row).unwrap_or(row);
             let place = watermarks.partition_point(|(range, _)| range.start <= key);
             match place.checked_sub(1).map(|place| &watermarks[place]) {
-                Some((range, watermark)) if range.contains(key) => may_drop(family, row, value, *watermark),
+                Some((range, watermark)) if range.contains(key) => {
+                    may_drop(family, row, value, *watermark)
+                }
                 _ => false,
             }
         }))

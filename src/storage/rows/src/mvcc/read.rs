@@ -40,7 +40,12 @@ pub fn at(view: &dyn View, key: &[u8], ts: Timestamp) -> Result<Option<VersionRo
 }
 
 /// Like [`at`], for callers that have already read the latest version, `newest`.
-fn visible(view: &dyn View, key: &[u8], newest: VersionRow, ts: Timestamp) -> Result<Option<VersionRow>> {
+fn visible(
+    view: &dyn View,
+    key: &[u8],
+    newest: VersionRow,
+    ts: Timestamp,
+) -> Result<Option<VersionRow>> {
     Ok(newest_at(view, key, newest, ts)?.filter(|row| row.version.value.is_some()))
 }
 
@@ -50,10 +55,19 @@ fn visible(view: &dyn View, key: &[u8], newest: VersionRow, ts: Timestamp) -> Re
 /// Goes back from the newest version. The commit timestamp of a version is also the time at which the
 /// previous version was superseded, so it is part of the key of the previous version's row. If the key has
 /// been written many times since `ts`, skip pointers reduce the number of rows to read.
-fn newest_at(view: &dyn View, key: &[u8], newest: VersionRow, ts: Timestamp) -> Result<Option<VersionRow>> {
+fn newest_at(
+    view: &dyn View,
+    key: &[u8],
+    newest: VersionRow,
+    ts: Timestamp,
+) -> Result<Option<VersionRow>> {
     let mut row = newest;
     while row.version.commit_ts > ts {
-        let later = if row.skip.to > ts { row.skip.to } else { row.version.commit_ts };
+        let later = if row.skip.to > ts {
+            row.skip.to
+        } else {
+            row.version.commit_ts
+        };
         match superseded_at(view, row.shard, key, later)? {
             Some(older) => row = older,
             None => return Ok(None),
@@ -64,8 +78,14 @@ fn newest_at(view: &dyn View, key: &[u8], newest: VersionRow, ts: Timestamp) -> 
 
 /// Returns the version of `key` committed at `commit_ts`, which may be a tombstone. A version that was
 /// superseded at or before the safe point may already have been removed, and is then not found.
-pub fn committed_at(view: &dyn View, key: &[u8], commit_ts: Timestamp) -> Result<Option<VersionRow>> {
-    let Some(newest) = current(view, key, Timestamp::ZERO)? else { return Ok(None) };
+pub fn committed_at(
+    view: &dyn View,
+    key: &[u8],
+    commit_ts: Timestamp,
+) -> Result<Option<VersionRow>> {
+    let Some(newest) = current(view, key, Timestamp::ZERO)? else {
+        return Ok(None);
+    };
     Ok(newest_at(view, key, newest, commit_ts)?.filter(|row| row.version.commit_ts == commit_ts))
 }
 
@@ -78,7 +98,9 @@ pub fn superseded_at(
     key: &[u8],
     ts: Timestamp,
 ) -> Result<Option<VersionRow>> {
-    view.get(Family::History, &shard_history::key(shard, ts, key))?.map(VersionRow::decode).transpose()
+    view.get(Family::History, &shard_history::key(shard, ts, key))?
+        .map(VersionRow::decode)
+        .transpose()
 }
 
 /// Returns the version of `key` that the request `id` wrote, if any (rule R8 in docs/architecture/rules.md).
@@ -95,8 +117,11 @@ pub fn written_by(
     safe_point: Timestamp,
 ) -> Result<Option<VersionRow>> {
     // All effects of a request have commit timestamps above `id.seen_ts`.
-    let newest = newest.filter(|row| row.version.commit_ts > id.seen_ts && !bugs::on(Bug::RetryAppliedTwice));
-    let Some(newest) = newest else { return Ok(None) };
+    let newest = newest
+        .filter(|row| row.version.commit_ts > id.seen_ts && !bugs::on(Bug::RetryAppliedTwice));
+    let Some(newest) = newest else {
+        return Ok(None);
+    };
     if newest.version.id == id {
         return Ok(Some(newest.clone()));
     }
@@ -140,7 +165,10 @@ pub fn scan<'v>(
 ) -> impl Iterator<Item = Result<ScannedKey>> + 'v {
     scan_encoded(view, range, direction, ts).map(|found| {
         let (key, raw) = found?;
-        Ok(ScannedKey { key, row: raw.map(VersionRow::decode).transpose()? })
+        Ok(ScannedKey {
+            key,
+            row: raw.map(VersionRow::decode).transpose()?,
+        })
     })
 }
 
@@ -151,8 +179,11 @@ pub fn scan_encoded<'v>(
     direction: Direction,
     ts: Timestamp,
 ) -> impl Iterator<Item = Result<(Bytes, Option<Bytes>)>> + use<'v> {
-    let rows: RowIter<'v> =
-        if range.is_empty() { Box::new(std::iter::empty()) } else { view.scan_current(range, direction, ts) };
+    let rows: RowIter<'v> = if range.is_empty() {
+        Box::new(std::iter::empty())
+    } else {
+        view.scan_current(range, direction, ts)
+    };
     rows.map(move |row| {
         let (key, raw) = row?;
         let raw = if VersionSummary::of(&raw)?.commit_ts > ts {

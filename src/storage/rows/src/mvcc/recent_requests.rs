@@ -31,7 +31,10 @@ fn hash(row: &[u8]) -> u32 {
 impl RecentRequests {
     /// The caller must [record](Self::record) every batch of the shard after the timestamp `closed`.
     pub fn new(shard: ShardId, closed: Timestamp) -> Self {
-        Self { shard, generations: [(closed, HashSet::default()), (closed, HashSet::default())] }
+        Self {
+            shard,
+            generations: [(closed, HashSet::default()), (closed, HashSet::default())],
+        }
     }
 
     /// Adds the rows of a batch whose last timestamp is `closed`.
@@ -55,7 +58,10 @@ impl RecentRequests {
     fn excludes(&self, row: &[u8]) -> bool {
         row.starts_with(&self.shard.0.to_be_bytes())
             && shard_history::timestamp(row) > Some(self.generations[0].0)
-            && !self.generations.iter().any(|(_, hashes)| hashes.contains(&hash(row)))
+            && !self
+                .generations
+                .iter()
+                .any(|(_, hashes)| hashes.contains(&hash(row)))
     }
 }
 
@@ -88,7 +94,9 @@ mod tests {
 
     #[test]
     fn only_recent_rows_that_were_never_written_are_excluded() {
-        let row = |shard, ts, rest: &str| shard_history::key(ShardId(shard), Timestamp(ts), rest.as_bytes());
+        let row = |shard, ts, rest: &str| {
+            shard_history::key(ShardId(shard), Timestamp(ts), rest.as_bytes())
+        };
         let mut recent = RecentRequests::new(ShardId(1), Timestamp(10));
         let mut closed = 10;
         for rows in [1, 1500, 1500, 7, 9000, 1, 1792, 1792, 1] {
@@ -98,8 +106,14 @@ mod tests {
             }
             closed += rows;
             recent.record(&batch, Timestamp(closed));
-            assert!((1..=closed).all(|ts| !recent.excludes(&row(1, ts, "written"))), "at {closed}");
-            assert!(rows > 1792 || recent.excludes(&row(1, closed, "other")), "at {closed}");
+            assert!(
+                (1..=closed).all(|ts| !recent.excludes(&row(1, ts, "written"))),
+                "at {closed}"
+            );
+            assert!(
+                rows > 1792 || recent.excludes(&row(1, closed, "other")),
+                "at {closed}"
+            );
             assert!(!recent.excludes(&row(2, closed, "inherited")));
         }
     }

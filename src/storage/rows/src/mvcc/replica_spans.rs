@@ -30,8 +30,15 @@ pub struct ReplicaSpans {
 impl ReplicaSpans {
     /// Creates the spans of a replica. Histories that it no longer inherits have none of its rows after `expired`.
     pub fn new(range: KeyRange, histories: ShardHistories<'_>, expired: Timestamp) -> Self {
-        let inherited = histories.inherited.iter().map(|history| (history.shard, history.through));
-        Self { range, histories: inherited.chain([(histories.own, Timestamp::MAX)]).collect(), expired }
+        let inherited = histories
+            .inherited
+            .iter()
+            .map(|history| (history.shard, history.through));
+        Self {
+            range,
+            histories: inherited.chain([(histories.own, Timestamp::MAX)]).collect(),
+            expired,
+        }
     }
 
     /// Adds the histories of other replicas, and their ranges as far as the result is contiguous.
@@ -45,7 +52,10 @@ impl ReplicaSpans {
                 *known = through.max(*known);
             }
         }
-        if let Some(merged) = KeyRange::merge(ranges).into_iter().find(|merged| merged.covers(&self.range)) {
+        if let Some(merged) = KeyRange::merge(ranges)
+            .into_iter()
+            .find(|merged| merged.covers(&self.range))
+        {
             self.range = merged;
         }
         self
@@ -53,12 +63,19 @@ impl ReplicaSpans {
 
     /// Returns the history that the replica writes. A [`union`](Self::union) can have several.
     pub fn own_histories(&self) -> impl Iterator<Item = ShardId> {
-        self.histories.iter().filter(|(_, through)| **through == Timestamp::MAX).map(|(shard, _)| *shard)
+        self.histories
+            .iter()
+            .filter(|(_, through)| **through == Timestamp::MAX)
+            .map(|(shard, _)| *shard)
     }
 
     /// Returns the timestamp after which the replica has no rows in the history of `shard`.
     pub fn last_in(&self, shard: ShardId) -> Timestamp {
-        self.histories.get(&shard).copied().unwrap_or_default().max(self.expired)
+        self.histories
+            .get(&shard)
+            .copied()
+            .unwrap_or_default()
+            .max(self.expired)
     }
 
     /// Returns all rows of the replica in `family`, in ascending order.
@@ -82,21 +99,36 @@ impl ReplicaSpans {
         watermark: GcWatermark,
     ) -> Result<Vec<ShardRows>> {
         // A row of `garbage` never expires: without it, its value would never be deleted.
-        let after = if family == Family::Garbage { Timestamp::ZERO } else { watermark.of(family) };
+        let after = if family == Family::Garbage {
+            Timestamp::ZERO
+        } else {
+            watermark.of(family)
+        };
         self.rows_after(view, family, after)
     }
 
     /// Estimates the disk space of the rows after `after` in the replica's histories. An inherited history also contains
     /// rows of other shards.
     pub fn history_bytes(&self, engine: &dyn crate::engine::Engine, after: Timestamp) -> u64 {
-        let histories = self.histories.keys().filter(|shard| self.last_in(**shard) > after);
-        let ranges = histories.map(|shard| shard_history::between(*shard, after, self.last_in(*shard)));
+        let histories = self
+            .histories
+            .keys()
+            .filter(|shard| self.last_in(**shard) > after);
+        let ranges =
+            histories.map(|shard| shard_history::between(*shard, after, self.last_in(*shard)));
         ranges
-            .flat_map(|range| shard_history::FAMILIES.map(|family| engine.approximate_bytes(family, &range)))
+            .flat_map(|range| {
+                shard_history::FAMILIES.map(|family| engine.approximate_bytes(family, &range))
+            })
             .sum()
     }
 
-    fn rows_after(&self, view: &dyn View, family: Family, after: Timestamp) -> Result<Vec<ShardRows>> {
+    fn rows_after(
+        &self,
+        view: &dyn View,
+        family: Family,
+        after: Timestamp,
+    ) -> Result<Vec<ShardRows>> {
         let rows = ShardRows::new(family, &self.range);
         if !shard_history::FAMILIES.contains(&family) {
             return Ok(vec![rows]);
@@ -106,8 +138,15 @@ impl ReplicaSpans {
         } else {
             self.histories.keys().copied().collect()
         };
-        let shards = shards.into_iter().filter(|shard| self.last_in(*shard) > after);
+        let shards = shards
+            .into_iter()
+            .filter(|shard| self.last_in(*shard) > after);
         let ranges = shards.map(|shard| shard_history::between(shard, after, self.last_in(shard)));
-        Ok(ranges.map(|range| ShardRows { range, ..rows.clone() }).collect())
+        Ok(ranges
+            .map(|range| ShardRows {
+                range,
+                ..rows.clone()
+            })
+            .collect())
     }
 }

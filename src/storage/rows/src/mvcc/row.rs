@@ -80,7 +80,8 @@ impl StoredValue {
 
 impl<V> Version<V> {
     pub fn expiry(&self) -> Expiry {
-        self.expires_unix_ms.map_or(Expiry::Never, Expiry::from_unix_ms)
+        self.expires_unix_ms
+            .map_or(Expiry::Never, Expiry::from_unix_ms)
     }
 
     /// Returns whether the version is a value that has not expired at the timestamp `at`.
@@ -90,21 +91,49 @@ impl<V> Version<V> {
 
     /// A time to live begins at the version's commit timestamp.
     pub fn with_expiry(self, expiry: Expiry) -> Self {
-        Self { expires_unix_ms: expiry.fixed(self.commit_ts).unix_ms(), ..self }
+        Self {
+            expires_unix_ms: expiry.fixed(self.commit_ts).unix_ms(),
+            ..self
+        }
     }
 
     /// Returns this version with another value.
     pub fn with_value<W>(&self, value: Option<W>) -> Version<W> {
-        let Self { commit_ts, id, create_ts, number, lease, expires_unix_ms, original_ts, .. } = *self;
-        Version { commit_ts, id, create_ts, number, lease, expires_unix_ms, original_ts, value }
+        let Self {
+            commit_ts,
+            id,
+            create_ts,
+            number,
+            lease,
+            expires_unix_ms,
+            original_ts,
+            ..
+        } = *self;
+        Version {
+            commit_ts,
+            id,
+            create_ts,
+            number,
+            lease,
+            expires_unix_ms,
+            original_ts,
+            value,
+        }
     }
 }
 
 impl Version {
     /// Creates the version that follows `previous`. It has number 1 if the key did not exist, or had expired.
-    pub fn put(previous: Option<&VersionRow>, commit_ts: Timestamp, id: RequestId, value: Bytes) -> Self {
+    pub fn put(
+        previous: Option<&VersionRow>,
+        commit_ts: Timestamp,
+        id: RequestId,
+        value: Bytes,
+    ) -> Self {
         let (create_ts, number) = match previous.map(|row| &row.version) {
-            Some(version) if version.exists_at(commit_ts) => (version.create_ts, version.number + 1),
+            Some(version) if version.exists_at(commit_ts) => {
+                (version.create_ts, version.number + 1)
+            }
             _ => (commit_ts, 1),
         };
         Self {
@@ -147,12 +176,19 @@ impl Version {
 
     /// Returns the value if it is too large for the row of the version.
     pub(super) fn separate_value(&self) -> Option<&Bytes> {
-        self.value.as_ref().filter(|value| value.len() > limits::MAX_INLINE_VALUE_BYTES)
+        self.value
+            .as_ref()
+            .filter(|value| value.len() > limits::MAX_INLINE_VALUE_BYTES)
     }
 
     pub(super) fn max_encoded_bytes(&self) -> usize {
         let value_bytes = self.value.as_ref().map_or(0, Bytes::len);
-        MAX_HEADER_BYTES + if self.separate_value().is_some() { size_of::<u32>() } else { value_bytes }
+        MAX_HEADER_BYTES
+            + if self.separate_value().is_some() {
+                size_of::<u32>()
+            } else {
+                value_bytes
+            }
     }
 
     pub(super) fn encode(&self, shard: ShardId, skip: SkipPointer) -> Bytes {
@@ -164,21 +200,45 @@ impl Version {
     /// Writes the row to an empty buffer.
     pub(super) fn encode_into(&self, buffer: &mut BytesMut, shard: ShardId, skip: SkipPointer) {
         // Values are much shorter than 4 GiB.
-        let size = self.separate_value().map(|value| (value.len() as u32).to_be_bytes());
-        let value = size.as_ref().map_or(self.value.as_deref().unwrap_or_default(), |size| size);
+        let size = self
+            .separate_value()
+            .map(|value| (value.len() as u32).to_be_bytes());
+        let value = size
+            .as_ref()
+            .map_or(self.value.as_deref().unwrap_or_default(), |size| size);
         buffer.put_u8(FORMAT);
         let tombstone = if self.value.is_none() { TOMBSTONE } else { 0 };
         let separate = if size.is_some() { SEPARATE } else { 0 };
-        let restored = if self.original_ts.is_some() { RESTORED } else { 0 };
-        let expires = if self.expires_unix_ms.is_some() { EXPIRES } else { 0 };
-        buffer
-            .put_u8(tombstone | separate | restored | expires | if self.lease.is_some() { LEASE } else { 0 });
+        let restored = if self.original_ts.is_some() {
+            RESTORED
+        } else {
+            0
+        };
+        let expires = if self.expires_unix_ms.is_some() {
+            EXPIRES
+        } else {
+            0
+        };
+        buffer.put_u8(
+            tombstone
+                | separate
+                | restored
+                | expires
+                | if self.lease.is_some() { LEASE } else { 0 },
+        );
         buffer.put_u64(self.commit_ts.0);
         buffer.put_u8(0);
         let age = |ts: Timestamp| self.commit_ts.0.wrapping_sub(ts.0);
         varint::put(buffer, age(self.id.seen_ts));
         buffer.put_u128(self.id.unique);
-        varint::put(buffer, if self.value.is_some() { age(self.create_ts) } else { self.create_ts.0 });
+        varint::put(
+            buffer,
+            if self.value.is_some() {
+                age(self.create_ts)
+            } else {
+                self.create_ts.0
+            },
+        );
         varint::put(buffer, self.number);
         varint::put(buffer, shard.0);
         buffer.put_u8(skip.steps);
@@ -224,8 +284,14 @@ impl SkipPointer {
     pub fn after(previous: &VersionRow, shard: ShardId) -> Self {
         match previous.skip {
             _ if previous.shard != shard => Self::default(),
-            Self { to, steps } if (1..MAX_SKIP).contains(&steps) => Self { to, steps: steps + 1 },
-            _ => Self { to: previous.version.commit_ts, steps: 1 },
+            Self { to, steps } if (1..MAX_SKIP).contains(&steps) => Self {
+                to,
+                steps: steps + 1,
+            },
+            _ => Self {
+                to: previous.version.commit_ts,
+                steps: 1,
+            },
         }
     }
 }
@@ -248,12 +314,18 @@ impl VersionRow {
     ///
     /// `Corrupt` if the format is unknown or the row is malformed.
     pub fn decode(raw: Bytes) -> Result<Self> {
-        let (version, shard, skip) = decode_fields(&raw, |start, separate_bytes| match separate_bytes {
-            Some(size_bytes) => StoredValue::Separate { size_bytes },
-            None => StoredValue::Inline(raw.slice(start..)),
+        let (version, shard, skip) =
+            decode_fields(&raw, |start, separate_bytes| match separate_bytes {
+                Some(size_bytes) => StoredValue::Separate { size_bytes },
+                None => StoredValue::Inline(raw.slice(start..)),
+            })
+            .ok_or_else(|| malformed(&raw))?;
+        Ok(Self {
+            version,
+            shard,
+            skip,
+            raw,
         })
-        .ok_or_else(|| malformed(&raw))?;
-        Ok(Self { version, shard, skip, raw })
     }
 
     /// Returns the version with its value. `key` is the key of the version, and `view` the view from which the row
@@ -282,7 +354,9 @@ impl VersionRow {
 
     /// Returns the record with an empty value, or `None` for a tombstone.
     pub fn record_without_value(&self) -> Option<Record> {
-        self.version.with_value(self.version.value.as_ref().map(|_| Bytes::new())).into_record()
+        self.version
+            .with_value(self.version.value.as_ref().map(|_| Bytes::new()))
+            .into_record()
     }
 
     /// Returns the value if it is in the row.
@@ -295,12 +369,20 @@ impl VersionRow {
 
     /// Returns the size of the value in bytes, or 0 for a tombstone.
     pub fn value_bytes(&self) -> usize {
-        self.version.value.as_ref().map_or(0, StoredValue::size_bytes)
+        self.version
+            .value
+            .as_ref()
+            .map_or(0, StoredValue::size_bytes)
     }
 
     /// Returns the size of the row and of its separate value, in bytes.
     pub fn stored_bytes(&self) -> usize {
-        self.raw.len() + if self.inline_value().is_some() { 0 } else { self.value_bytes() }
+        self.raw.len()
+            + if self.inline_value().is_some() {
+                0
+            } else {
+                self.value_bytes()
+            }
     }
 }
 
@@ -310,8 +392,14 @@ impl VersionRow {
 /// # Errors
 ///
 /// The errors of [`VersionRow::decode`] and [`VersionRow::load`].
-pub fn load_record(view: &dyn View, key: &[u8], mut raw: Bytes, keys_only: bool) -> Result<Option<Record>> {
-    let inline_start = |start: usize, separate_bytes: Option<u32>| separate_bytes.is_none().then_some(start);
+pub fn load_record(
+    view: &dyn View,
+    key: &[u8],
+    mut raw: Bytes,
+    keys_only: bool,
+) -> Result<Option<Record>> {
+    let inline_start =
+        |start: usize, separate_bytes: Option<u32>| separate_bytes.is_none().then_some(start);
     let (version, ..) = decode_fields(&raw, inline_start).ok_or_else(|| malformed(&raw))?;
     let value = match version.value {
         None => None,
@@ -360,8 +448,13 @@ impl VersionSummary {
     ///
     /// `Corrupt` if the format is unknown or the row is malformed.
     pub fn of(raw: &[u8]) -> Result<Self> {
-        let RowParts { flags, commit_ts, fields, body, separate_bytes } =
-            RowParts::of(raw).ok_or_else(|| malformed(raw))?;
+        let RowParts {
+            flags,
+            commit_ts,
+            fields,
+            body,
+            separate_bytes,
+        } = RowParts::of(raw).ok_or_else(|| malformed(raw))?;
         let separate_bytes = separate_bytes.map(|size| size as usize);
         let stored_bytes = raw.len() + separate_bytes.unwrap_or(0);
         let mut expiry = Expiry::Never;
@@ -369,7 +462,12 @@ impl VersionSummary {
             let last_field = fields.last_chunk().ok_or_else(|| malformed(raw))?;
             expiry = Expiry::from_unix_ms(u64::from_be_bytes(*last_field));
         }
-        Ok(Self { commit_ts, value_bytes: separate_bytes.unwrap_or(body.len()), stored_bytes, expiry })
+        Ok(Self {
+            commit_ts,
+            value_bytes: separate_bytes.unwrap_or(body.len()),
+            stored_bytes,
+            expiry,
+        })
     }
 }
 
@@ -387,7 +485,9 @@ struct RowParts<'r> {
 impl<'r> RowParts<'r> {
     fn of(raw: &'r [u8]) -> Option<Self> {
         let (header, body) = raw.split_at_checked(usize::from(*raw.get(HEADER_SIZE_AT)?))?;
-        let (&[FORMAT, flags], mut rest) = header.split_first_chunk::<2>()? else { return None };
+        let (&[FORMAT, flags], mut rest) = header.split_first_chunk::<2>()? else {
+            return None;
+        };
         let commit_ts = Timestamp(take_u64(&mut rest)?);
         let separate_bytes = match flags & !(LEASE | RESTORED | EXPIRES) {
             0 => None,
@@ -395,7 +495,13 @@ impl<'r> RowParts<'r> {
             TOMBSTONE if body.is_empty() => None,
             _ => return None,
         };
-        Some(Self { flags, commit_ts, fields: rest.get(1..)?, body, separate_bytes })
+        Some(Self {
+            flags,
+            commit_ts,
+            fields: rest.get(1..)?,
+            body,
+            separate_bytes,
+        })
     }
 }
 
@@ -404,22 +510,62 @@ fn decode_fields<V>(
     raw: &[u8],
     to_value: impl FnOnce(usize, Option<u32>) -> V,
 ) -> Option<(Version<V>, ShardId, SkipPointer)> {
-    let RowParts { flags, commit_ts, mut fields, body, separate_bytes } = RowParts::of(raw)?;
+    let RowParts {
+        flags,
+        commit_ts,
+        mut fields,
+        body,
+        separate_bytes,
+    } = RowParts::of(raw)?;
     let from_age = |age: u64| Timestamp(commit_ts.0.wrapping_sub(age));
     let exists = flags & TOMBSTONE == 0;
-    let id = RequestId { seen_ts: from_age(varint::take(&mut fields)?), unique: take_u128(&mut fields)? };
+    let id = RequestId {
+        seen_ts: from_age(varint::take(&mut fields)?),
+        unique: take_u128(&mut fields)?,
+    };
     let created = varint::take(&mut fields)?;
-    let create_ts = if exists { from_age(created) } else { Timestamp(created) };
+    let create_ts = if exists {
+        from_age(created)
+    } else {
+        Timestamp(created)
+    };
     let number = varint::take(&mut fields)?;
     let shard = ShardId(varint::take(&mut fields)?);
     let (&steps, mut fields) = fields.split_first()?;
-    let to = if steps == 0 { Timestamp::ZERO } else { from_age(varint::take(&mut fields)?) };
-    let lease = if flags & LEASE == 0 { None } else { Some(take_u64(&mut fields)?) };
-    let original_ts = if flags & RESTORED == 0 { None } else { Some(Timestamp(take_u64(&mut fields)?)) };
-    let expires_unix_ms = if flags & EXPIRES == 0 { None } else { Some(take_u64(&mut fields)?) };
+    let to = if steps == 0 {
+        Timestamp::ZERO
+    } else {
+        from_age(varint::take(&mut fields)?)
+    };
+    let lease = if flags & LEASE == 0 {
+        None
+    } else {
+        Some(take_u64(&mut fields)?)
+    };
+    let original_ts = if flags & RESTORED == 0 {
+        None
+    } else {
+        Some(Timestamp(take_u64(&mut fields)?))
+    };
+    let expires_unix_ms = if flags & EXPIRES == 0 {
+        None
+    } else {
+        Some(take_u64(&mut fields)?)
+    };
     let value = exists.then(|| to_value(raw.len() - body.len(), separate_bytes));
-    let version = Version { commit_ts, id, create_ts, number, lease, expires_unix_ms, original_ts, value };
-    fields.is_empty().then_some((version, shard, SkipPointer { to, steps }))
+    let version = Version {
+        commit_ts,
+        id,
+        create_ts,
+        number,
+        lease,
+        expires_unix_ms,
+        original_ts,
+        value,
+    };
+    fields
+        .is_empty()
+        .then_some((version, shard, SkipPointer { to, steps }))
 }
 
 /// Returns the error for a row that can't be decoded.

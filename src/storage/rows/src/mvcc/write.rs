@@ -43,30 +43,50 @@ pub fn write(
         overlay.put(Family::Expiry, row, Bytes::new());
     }
     if let Some(value) = version.separate_value() {
-        overlay.put(Family::Value, value_key(key, version.commit_ts), value.clone());
+        overlay.put(
+            Family::Value,
+            value_key(key, version.commit_ts),
+            value.clone(),
+        );
     }
-    let row =
-        overlay.allocate(version.max_encoded_bytes(), |buffer| version.encode_into(buffer, shard, skip));
+    let row = overlay.allocate(version.max_encoded_bytes(), |buffer| {
+        version.encode_into(buffer, shard, skip)
+    });
     overlay.put(Family::Current, key.clone(), row);
     Ok(())
 }
 
 /// Moves a version to the history. `at` is the commit timestamp of the next version.
-fn supersede(overlay: &mut Overlay<'_>, shard: ShardId, key: &Bytes, row: VersionRow, at: Timestamp) {
-    let Version { id, commit_ts, value, .. } = row.version;
+fn supersede(
+    overlay: &mut Overlay<'_>,
+    shard: ShardId,
+    key: &Bytes,
+    row: VersionRow,
+    at: Timestamp,
+) {
+    let Version {
+        id,
+        commit_ts,
+        value,
+        ..
+    } = row.version;
     let history_row = overlay.allocate(shard_history::PREFIX_BYTES + key.len(), |buffer| {
         shard_history::put_key(buffer, shard, at, key)
     });
     // An older request can't be retried any more (rule R7).
-    if at.ms().saturating_sub(id.seen_ts.ms()) <= limits::MAX_COMMAND_AGE_MS && !is_index_entry(key) {
-        let request_row = overlay
-            .allocate(REQUEST_PREFIX_BYTES + key.len(), |buffer| put_request_key(buffer, shard, key, id));
-        let superseded_at = overlay.allocate(varint::MAX_BYTES, |buffer| put_ts(buffer, at, id.seen_ts));
+    if at.ms().saturating_sub(id.seen_ts.ms()) <= limits::MAX_COMMAND_AGE_MS && !is_index_entry(key)
+    {
+        let request_row = overlay.allocate(REQUEST_PREFIX_BYTES + key.len(), |buffer| {
+            put_request_key(buffer, shard, key, id)
+        });
+        let superseded_at =
+            overlay.allocate(varint::MAX_BYTES, |buffer| put_ts(buffer, at, id.seen_ts));
         overlay.put(Family::Request, request_row, superseded_at);
     }
     if matches!(value, Some(StoredValue::Separate { .. })) {
-        let written_at =
-            overlay.allocate(varint::MAX_BYTES, |buffer| put_ts(buffer, commit_ts, Timestamp::ZERO));
+        let written_at = overlay.allocate(varint::MAX_BYTES, |buffer| {
+            put_ts(buffer, commit_ts, Timestamp::ZERO)
+        });
         overlay.put(Family::Garbage, history_row.clone(), written_at);
     }
     overlay.put(Family::History, history_row, row.raw);
@@ -76,11 +96,18 @@ fn supersede(overlay: &mut Overlay<'_>, shard: ShardId, key: &Bytes, row: Versio
 /// replaces the index's checkpoint. All other transactions only delete the rows of a dropped index. In a shard
 /// without the checkpoint, the finish of the transaction records its outcome.
 pub fn is_index_entry(key: &[u8]) -> bool {
-    matches!(key.get(..keyspace::INDEX_HEADER_BYTES), Some([keyspace::INDEX, .., keyspace::INDEX_ENTRY]))
+    matches!(
+        key.get(..keyspace::INDEX_HEADER_BYTES),
+        Some([keyspace::INDEX, .., keyspace::INDEX_ENTRY])
+    )
 }
 
 /// Overwrites the latest version of `key` without keeping it in the history. Use this only for keys whose
 /// older versions are never read, and whose values are small enough to be stored inline.
 pub fn overwrite(batch: &mut WriteBatch, key: &Bytes, version: &Version) {
-    batch.put(Family::Current, key.clone(), version.encode(ShardId::SYSTEM, SkipPointer::default()));
+    batch.put(
+        Family::Current,
+        key.clone(),
+        version.encode(ShardId::SYSTEM, SkipPointer::default()),
+    );
 }

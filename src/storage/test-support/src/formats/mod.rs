@@ -18,7 +18,11 @@ use sampler::Schema;
 const SAMPLE: &str = "= ";
 
 /// Compares the format of `T` with the file `stored-formats/NAME` of the crate whose tests are running.
-pub fn check<T: DeserializeOwned>(name: &str, encode: fn(&T) -> Vec<u8>, decode: fn(&[u8]) -> Option<T>) {
+pub fn check<T: DeserializeOwned>(
+    name: &str,
+    encode: fn(&T) -> Vec<u8>,
+    decode: fn(&[u8]) -> Option<T>,
+) {
     let round_trips = |bytes: &[u8]| decode(bytes).is_some_and(|value| encode(&value) == bytes);
     compare(name, &describe(encode), &round_trips);
 }
@@ -46,7 +50,9 @@ pub fn check_json<T: serde::Serialize + DeserializeOwned>(name: &str) {
 
 /// Like [`check`], for a format that is written without serde. Each sample has a label.
 pub fn check_samples(name: &str, samples: &[(&str, Vec<u8>)]) {
-    let lines = samples.iter().map(|(label, bytes)| format!("{label}: {}\n", hex::encode(bytes)));
+    let lines = samples
+        .iter()
+        .map(|(label, bytes)| format!("{label}: {}\n", hex::encode(bytes)));
     compare(name, &lines.collect::<String>(), &|_| false);
 }
 
@@ -54,7 +60,10 @@ fn describe<T: DeserializeOwned>(encode: fn(&T) -> Vec<u8>) -> String {
     let mut schema = Schema::default();
     let mut samples = String::new();
     while !schema.is_complete() {
-        assert!(samples.len() < 1 << 20, "the type never reads some of its fields; does one have an alias?");
+        assert!(
+            samples.len() < 1 << 20,
+            "the type never reads some of its fields; does one have an alias?"
+        );
         let sample = T::deserialize(&mut schema).expect("the type accepts the sample values");
         samples += &format!("{SAMPLE}{}\n", hex::encode(encode(&sample)));
     }
@@ -64,7 +73,11 @@ fn describe<T: DeserializeOwned>(encode: fn(&T) -> Vec<u8>) -> String {
 }
 
 /// Returns the first line of `golden` that doesn't hold for the format `actual`.
-fn broken_line<'g>(golden: &'g str, actual: &str, round_trips: &dyn Fn(&[u8]) -> bool) -> Option<&'g str> {
+fn broken_line<'g>(
+    golden: &'g str,
+    actual: &str,
+    round_trips: &dyn Fn(&[u8]) -> bool,
+) -> Option<&'g str> {
     golden.lines().find(|line| match line.strip_prefix(SAMPLE) {
         Some(sample) => !hex::decode(sample).is_ok_and(|bytes| round_trips(&bytes)),
         None => !actual.lines().any(|other| other == *line),
@@ -82,7 +95,11 @@ fn compare(name: &str, actual: &str, round_trips: &dyn Fn(&[u8]) -> bool) {
              version as docs/architecture/stored-formats.md describes.\n{path:?} expects:\n{line}\nThe format is now:\n{actual}"
         );
     }
-    assert_eq!(broken_line(actual, actual, round_trips), None, "{name} can't decode its own encoding");
+    assert_eq!(
+        broken_line(actual, actual, round_trips),
+        None,
+        "{name} can't decode its own encoding"
+    );
     if golden != actual {
         assert!(
             std::env::var("UPDATE_GOLDENFILES").is_ok_and(|value| value == "1"),

@@ -33,20 +33,33 @@ impl Schema {
 
     /// Appends a line for each part, such as `$.2.0 u64 fence` for the first field of the third field.
     pub fn describe(&self, position: &str, out: &mut String) {
-        let line = format!("{position} {} {}", self.kind.as_deref().unwrap_or_default(), self.name);
-        writeln!(out, "{}{}", "  ".repeat(self.depth), line.trim_end()).expect("writes to a string");
+        let line = format!(
+            "{position} {} {}",
+            self.kind.as_deref().unwrap_or_default(),
+            self.name
+        );
+        writeln!(out, "{}{}", "  ".repeat(self.depth), line.trim_end())
+            .expect("writes to a string");
         for (index, part) in self.parts.iter().enumerate() {
             part.describe(&format!("{position}.{index}"), out);
         }
     }
 
     fn record(&mut self, kind: &str, names: &[&'static str]) -> &mut [Self] {
-        assert!(self.depth < MAX_DEPTH, "a type may contain itself only in a list");
+        assert!(
+            self.depth < MAX_DEPTH,
+            "a type may contain itself only in a list"
+        );
         if self.kind.replace(kind.to_owned()).is_none() {
             let depth = self.depth + 1;
             self.parts = names
                 .iter()
-                .map(|name| Self { name, depth, lists: self.lists.clone(), ..Self::default() })
+                .map(|name| Self {
+                    name,
+                    depth,
+                    lists: self.lists.clone(),
+                    ..Self::default()
+                })
                 .collect();
         }
         &mut self.parts
@@ -104,21 +117,32 @@ impl<'de> Deserializer<'de> for &mut Schema {
     serde::forward_to_deserialize_any! { i8 i16 char unit_struct identifier ignored_any }
 
     fn deserialize_any<V: Visitor<'de>>(self, _: V) -> Result<V::Value, Error> {
-        Err(Error::custom(format!("{} is not supported in stored types", std::any::type_name::<V::Value>())))
+        Err(Error::custom(format!(
+            "{} is not supported in stored types",
+            std::any::type_name::<V::Value>()
+        )))
     }
 
     fn deserialize_option<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Error> {
         visitor.visit_some(&mut self.record("option", &[""])[0])
     }
 
-    fn deserialize_newtype_struct<V: Visitor<'de>>(self, _: &str, visitor: V) -> Result<V::Value, Error> {
+    fn deserialize_newtype_struct<V: Visitor<'de>>(
+        self,
+        _: &str,
+        visitor: V,
+    ) -> Result<V::Value, Error> {
         visitor.visit_newtype_struct(self)
     }
 
     fn deserialize_seq<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Error> {
         let list = std::any::type_name::<V::Value>();
         // A list that is nested in itself stays empty, so that the sample is finite.
-        let names: &[&str] = if self.lists.contains(&list) { &[] } else { &[""] };
+        let names: &[&str] = if self.lists.contains(&list) {
+            &[]
+        } else {
+            &[""]
+        };
         let elements = self.record("list", names);
         for element in elements.iter_mut().filter(|element| element.kind.is_none()) {
             element.lists.push(list);
@@ -131,7 +155,11 @@ impl<'de> Deserializer<'de> for &mut Schema {
         visitor.visit_map(MapDeserializer::new(key.iter_mut().zip(value)))
     }
 
-    fn deserialize_tuple<V: Visitor<'de>>(self, length: usize, visitor: V) -> Result<V::Value, Error> {
+    fn deserialize_tuple<V: Visitor<'de>>(
+        self,
+        length: usize,
+        visitor: V,
+    ) -> Result<V::Value, Error> {
         self.fields(&vec![""; length], visitor)
     }
 
@@ -173,8 +201,15 @@ impl<'de> EnumAccess<'de> for &mut Schema {
     type Variant = Self;
 
     fn variant_seed<S: DeserializeSeed<'de>>(self, seed: S) -> Result<(S::Value, Self), Error> {
-        let index = self.parts.iter().position(|variant| !variant.is_complete()).unwrap_or(0);
-        Ok((seed.deserialize(index.into_deserializer())?, &mut self.parts[index]))
+        let index = self
+            .parts
+            .iter()
+            .position(|variant| !variant.is_complete())
+            .unwrap_or(0);
+        Ok((
+            seed.deserialize(index.into_deserializer())?,
+            &mut self.parts[index],
+        ))
     }
 }
 
@@ -193,7 +228,11 @@ impl<'de> VariantAccess<'de> for &mut Schema {
         self.deserialize_tuple(length, visitor)
     }
 
-    fn struct_variant<V: Visitor<'de>>(self, names: &[&'static str], visitor: V) -> Result<V::Value, Error> {
+    fn struct_variant<V: Visitor<'de>>(
+        self,
+        names: &[&'static str],
+        visitor: V,
+    ) -> Result<V::Value, Error> {
         self.fields(names, visitor)
     }
 }

@@ -34,7 +34,10 @@ fn only_appended_variants_are_compatible() {
         format_with!(A(u8), B { x: u64, y: u64 }),
         format_with!(A),
     ] {
-        assert!(broken_line(&golden, &changed, &|_| true).is_some(), "{changed}");
+        assert!(
+            broken_line(&golden, &changed, &|_| true).is_some(),
+            "{changed}"
+        );
     }
     let extended = format_with!(A, B { x: u64, y: u64 }, C);
     assert_ne!(extended, golden);
@@ -45,5 +48,8 @@ fn only_appended_variants_are_compatible() {
 fn a_changed_encoding_of_the_same_schema_is_rejected() {
     let golden = describe::<u64>(|number| number.to_be_bytes().to_vec());
     let decodes = |bytes: &[u8]| decode_message::<u64>(bytes, "a number").is_ok();
-    assert_eq!(broken_line(&golden, &describe::<u64>(encode_message), &decodes), Some("= 0000000000000280"));
+    assert_eq!(
+        broken_line(&golden, &describe::<u64>(encode_message), &decodes),
+        Some("= 0000000000000280")
+    );
 }

@@ -21,7 +21,12 @@ async fn application_errors_end_the_transaction() {
     let order = String::from("order");
     let buy = || {
         client.try_transact(async |txn| {
-            if txn.get(&stock).await?.map_or(Ok(0), |record| record.counter())? == 0 {
+            if txn
+                .get(&stock)
+                .await?
+                .map_or(Ok(0), |record| record.counter())?
+                == 0
+            {
                 return Err(OrderError::SoldOut);
             }
             txn.add(&stock, -1)?;
@@ -31,7 +36,13 @@ async fn application_errors_end_the_transaction() {
     };
     assert_eq!(buy().await.map(|committed| committed.attempts), Ok(1));
     assert_eq!(buy().await, Err(OrderError::SoldOut));
-    assert_eq!(value_of(&client, "order").await.as_deref(), Some("1"), "the rejected order changed nothing");
+    assert_eq!(
+        value_of(&client, "order").await.as_deref(),
+        Some("1"),
+        "the rejected order changed nothing"
+    );
     client.put("stock", "many").await.expect("put");
-    assert!(matches!(buy().await, Err(OrderError::Store(error)) if error.kind == ErrorKind::Corrupt));
+    assert!(
+        matches!(buy().await, Err(OrderError::Store(error)) if error.kind == ErrorKind::Corrupt)
+    );
 }

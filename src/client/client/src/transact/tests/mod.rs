@@ -36,11 +36,17 @@ fn part(state: &FakeState, nth: usize) -> TxnPart {
 
 /// Returns the keys as text, without their keyspace byte.
 fn names(keys: &[Bytes]) -> Vec<&str> {
-    keys.iter().map(|key| std::str::from_utf8(&key[1..]).expect("the tests' keys are text")).collect()
+    keys.iter()
+        .map(|key| std::str::from_utf8(&key[1..]).expect("the tests' keys are text"))
+        .collect()
 }
 
 async fn value_of(client: &Client, key: &str) -> Option<String> {
-    client.get(key).await.expect("get").map(|record| String::from_utf8_lossy(&record.value).into_owned())
+    client
+        .get(key)
+        .await
+        .expect("get")
+        .map(|record| String::from_utf8_lossy(&record.value).into_owned())
 }
 
 #[tokio::test]
@@ -52,31 +58,60 @@ async fn transactions_over_several_shards_commit_at_one_timestamp() {
     let done = client
         .transact(|txn| async move {
             let held = txn.get_many(["zebra", "apple", "none"]).await?;
-            assert_eq!((text(held[0].as_ref()), text(held[1].as_ref())), (Some("old"), Some("10")));
+            assert_eq!(
+                (text(held[0].as_ref()), text(held[1].as_ref())),
+                (Some("old"), Some("10"))
+            );
             assert_eq!(held[2], None);
             txn.put("kiwi", "new")?;
             txn.delete("zebra")?;
             txn.add("apple", 5)?;
-            assert_eq!(text(txn.get("kiwi").await?.as_ref()), Some("new"), "own writes are seen");
+            assert_eq!(
+                text(txn.get("kiwi").await?.as_ref()),
+                Some("new"),
+                "own writes are seen"
+            );
             assert_eq!(txn.get("zebra").await?, None);
             let apple = txn.get("apple").await?.expect("there");
-            assert_eq!((&apple.value[..], apple.commit_ts, apple.version), (&b"15"[..], Timestamp(0), 0));
+            assert_eq!(
+                (&apple.value[..], apple.commit_ts, apple.version),
+                (&b"15"[..], Timestamp(0), 0)
+            );
             txn.start_ts().await
         })
         .await
         .expect("committed");
     assert_eq!(done.attempts, 1);
-    let records = client.get_many(["apple", "kiwi", "zebra"]).await.expect("get_many").records;
-    assert_eq!((text(records[0].as_ref()), text(records[1].as_ref())), (Some("15"), Some("new")));
+    let records = client
+        .get_many(["apple", "kiwi", "zebra"])
+        .await
+        .expect("get_many")
+        .records;
+    assert_eq!(
+        (text(records[0].as_ref()), text(records[1].as_ref())),
+        (Some("15"), Some("new"))
+    );
     assert_eq!(records[2], None);
-    assert!(records.iter().flatten().all(|record| record.commit_ts == done.commit_ts));
+    assert!(
+        records
+            .iter()
+            .flatten()
+            .all(|record| record.commit_ts == done.commit_ts)
+    );
     let state = cluster.state.lock();
     let sent = part(&state, 0);
     assert_eq!(names(&sent.reads), ["apple", "none", "zebra"]);
-    let written: Vec<Bytes> = sent.writes.iter().map(|write| write.key().clone()).collect();
+    let written: Vec<Bytes> = sent
+        .writes
+        .iter()
+        .map(|write| write.key().clone())
+        .collect();
     assert_eq!(names(&written), ["apple", "kiwi", "zebra"]);
     assert!(matches!(&sent.writes[0], TxnWrite::Add { delta: 5, .. }));
-    assert_eq!(state.commits[0].id.seen_ts, done.value, "the id contains the start timestamp");
+    assert_eq!(
+        state.commits[0].id.seen_ts, done.value,
+        "the id contains the start timestamp"
+    );
 }
 
 #[tokio::test]
@@ -100,8 +135,16 @@ async fn the_first_read_determines_the_start_timestamp() {
         .expect("committed");
     let state = cluster.state.lock();
     assert_eq!(state.timestamps, 0, "the start needs no extra round trip");
-    assert_eq!(state.requests.values().sum::<usize>(), 3, "one read and two commits");
-    assert_eq!(state.requests[&NodeId(1)], 3, "a commit goes to the leader of its smallest written key");
+    assert_eq!(
+        state.requests.values().sum::<usize>(),
+        3,
+        "one read and two commits"
+    );
+    assert_eq!(
+        state.requests[&NodeId(1)],
+        3,
+        "a commit goes to the leader of its smallest written key"
+    );
 }
 
 #[tokio::test]
@@ -127,7 +170,13 @@ async fn changes_to_keys_that_were_read_cause_a_retry() {
         .expect("committed");
     assert_eq!((done.value, done.attempts), (21, 3));
     assert_eq!(value_of(&client, "t").await.as_deref(), Some("42"));
-    let ids: HashSet<RequestId> = cluster.state.lock().commits.iter().map(|came| came.id).collect();
+    let ids: HashSet<RequestId> = cluster
+        .state
+        .lock()
+        .commits
+        .iter()
+        .map(|came| came.id)
+        .collect();
     assert_eq!(ids.len(), 3, "each attempt is a separate transaction");
 }
 
@@ -157,15 +206,28 @@ async fn blind_writes_do_not_conflict() {
 async fn a_commit_without_a_reply_is_sent_again_with_its_id() {
     for faults in [
         vec![NodeFault::ApplyThenDisconnect],
-        vec![NodeFault::Disconnect, NodeFault::Reply(ErrorKind::Unavailable)],
-        vec![NodeFault::ApplyThenUndetermined, NodeFault::ApplyThenDisconnect],
+        vec![
+            NodeFault::Disconnect,
+            NodeFault::Reply(ErrorKind::Unavailable),
+        ],
+        vec![
+            NodeFault::ApplyThenUndetermined,
+            NodeFault::ApplyThenDisconnect,
+        ],
         // The second attempt is blocked by a lock. This doesn't mean that the first attempt had no effect.
-        vec![NodeFault::ApplyThenDisconnect, NodeFault::Locked, NodeFault::Locked],
+        vec![
+            NodeFault::ApplyThenDisconnect,
+            NodeFault::Locked,
+            NodeFault::Locked,
+        ],
     ] {
         let cluster = FakeCluster::start().await;
         let client = cluster.client().await;
         cluster.inject(1, faults.clone());
-        let done = client.transact(|txn| async move { txn.add("counter", 1) }).await.expect("committed");
+        let done = client
+            .transact(|txn| async move { txn.add("counter", 1) })
+            .await
+            .expect("committed");
         assert_eq!(done.attempts, 1, "{faults:?}: the closure runs once");
         assert_eq!(value_of(&client, "counter").await.as_deref(), Some("1"));
         let state = cluster.state.lock();
@@ -208,16 +270,28 @@ async fn only_unknown_outcomes_are_undetermined() {
     let named = || client.transaction().label("transfer 7");
     // If every attempt gets an error as its reply, it is certain that nothing was written.
     cluster.inject_always(NodeFault::Reply(ErrorKind::Unavailable));
-    let error =
-        named().run(|txn| async move { txn.put("b", "1") }).await.expect_err("every node is unavailable");
+    let error = named()
+        .run(|txn| async move { txn.put("b", "1") })
+        .await
+        .expect_err("every node is unavailable");
     assert_eq!(error.kind, ErrorKind::Unavailable, "{error}");
     // One attempt gets no reply, and no later attempt reveals its outcome.
-    for last in [NodeFault::Reply(ErrorKind::Unavailable), NodeFault::Locked, NodeFault::NoReply] {
+    for last in [
+        NodeFault::Reply(ErrorKind::Unavailable),
+        NodeFault::Locked,
+        NodeFault::NoReply,
+    ] {
         cluster.state.lock().always.clear();
-        client.timestamp().await.expect("a fresh timestamp for the id");
+        client
+            .timestamp()
+            .await
+            .expect("a fresh timestamp for the id");
         cluster.inject_always(last);
         cluster.inject(1, [NodeFault::ApplyThenDisconnect]);
-        let error = named().run(|txn| async move { txn.put("b", "2") }).await.expect_err("unknown outcome");
+        let error = named()
+            .run(|txn| async move { txn.put("b", "2") })
+            .await
+            .expect_err("unknown outcome");
         assert_eq!(error.kind, ErrorKind::Undetermined, "{last:?}: {error}");
         assert!(error.message.contains("transfer 7"), "{error}");
     }
@@ -226,10 +300,16 @@ async fn only_unknown_outcomes_are_undetermined() {
     let cluster = FakeCluster::start().await;
     let client = cluster.client().await.with_deadline(SHORT);
     let named = || client.transaction().label("transfer 7");
-    client.timestamp().await.expect("a fresh timestamp for the id");
+    client
+        .timestamp()
+        .await
+        .expect("a fresh timestamp for the id");
     cluster.inject_always(NodeFault::Reply(ErrorKind::TooOld));
     cluster.inject(1, [NodeFault::Disconnect]);
-    let error = named().run(|txn| async move { txn.put("b", "3") }).await.expect_err("unknown outcome");
+    let error = named()
+        .run(|txn| async move { txn.put("b", "3") })
+        .await
+        .expect_err("unknown outcome");
     assert_eq!(error.kind, ErrorKind::Undetermined, "{error}");
 }
 
@@ -239,16 +319,38 @@ async fn conflicts_are_retried_until_the_deadline_or_the_maximum_number_of_attem
     let client = cluster.client().await;
     cluster.inject_always(NodeFault::Locked);
     let blind = |txn: Txn| async move { txn.put("b", "1") };
-    let error =
-        client.transaction().label("greedy").max_attempts(3).run(blind).await.expect_err("always locked");
+    let error = client
+        .transaction()
+        .label("greedy")
+        .max_attempts(3)
+        .run(blind)
+        .await
+        .expect_err("always locked");
     assert_eq!(error.kind, ErrorKind::Conflict, "{error}");
-    assert!(error.message.contains("greedy") && error.message.contains("3 attempts"), "{error}");
+    assert!(
+        error.message.contains("greedy") && error.message.contains("3 attempts"),
+        "{error}"
+    );
     let conflict = error.conflict.expect("details of the conflict");
-    assert_eq!((conflict.reason, conflict.key), (ConflictReason::Locked, Some("held".into())));
+    assert_eq!(
+        (conflict.reason, conflict.key),
+        (ConflictReason::Locked, Some("held".into()))
+    );
     assert_eq!(cluster.state.lock().requests[&NodeId(1)], 3);
-    let error = client.transaction().deadline(SHORT).run(blind).await.expect_err("always locked");
-    assert!(error.kind == ErrorKind::Conflict && error.message.contains("before the deadline"), "{error}");
-    assert!(cluster.state.lock().requests[&NodeId(1)] > 5, "the commit was retried");
+    let error = client
+        .transaction()
+        .deadline(SHORT)
+        .run(blind)
+        .await
+        .expect_err("always locked");
+    assert!(
+        error.kind == ErrorKind::Conflict && error.message.contains("before the deadline"),
+        "{error}"
+    );
+    assert!(
+        cluster.state.lock().requests[&NodeId(1)] > 5,
+        "the commit was retried"
+    );
 }
 
 #[tokio::test]
@@ -263,9 +365,15 @@ async fn a_closure_that_exceeds_the_deadline_is_dropped() {
         })
         .await
         .expect_err("the closure never returns");
-    assert!(error.kind == ErrorKind::Unavailable && error.message.contains("slow"), "{error}");
+    assert!(
+        error.kind == ErrorKind::Unavailable && error.message.contains("slow"),
+        "{error}"
+    );
     let past = client.with_deadline(Duration::ZERO);
-    let error = past.transact(|txn| async move { txn.put("b", "1") }).await.expect_err("past");
+    let error = past
+        .transact(|txn| async move { txn.put("b", "1") })
+        .await
+        .expect_err("past");
     assert_eq!(error.kind, ErrorKind::Unavailable);
     assert!(cluster.state.lock().requests.is_empty());
 }
@@ -350,10 +458,16 @@ async fn transactions_over_the_limits_are_rejected_by_the_client() {
         .await
         .expect_err("1,001 ranges");
     for (error, says) in [(keys, "10001"), (bytes, "16777216"), (ranges, "1001")] {
-        assert!(error.kind == ErrorKind::Invalid && error.message.contains(says), "{error}");
+        assert!(
+            error.kind == ErrorKind::Invalid && error.message.contains(says),
+            "{error}"
+        );
     }
     for wrong in ["", &"k".repeat(limits::MAX_KEY_BYTES + 1)] {
-        let error = client.transact(|txn| async move { txn.add(wrong, 1) }).await.expect_err("wrong key");
+        let error = client
+            .transact(|txn| async move { txn.add(wrong, 1) })
+            .await
+            .expect_err("wrong key");
         assert_eq!(error.kind, ErrorKind::Invalid);
     }
     assert!(cluster.state.lock().requests.is_empty());
@@ -388,11 +502,22 @@ async fn transactions_that_only_read_need_no_commit_and_never_conflict() {
             .expect("read");
         let (start_ts, values) = done.value;
         assert_eq!((done.attempts, done.commit_ts), (1, start_ts));
-        assert!(values.iter().flatten().all(|record| record.commit_ts < start_ts));
+        assert!(
+            values
+                .iter()
+                .flatten()
+                .all(|record| record.commit_ts < start_ts)
+        );
     }
-    let refused = client.read_only(|txn| async move { txn.put("b", "1") }).await.expect_err("read-only");
+    let refused = client
+        .read_only(|txn| async move { txn.put("b", "1") })
+        .await
+        .expect_err("read-only");
     assert_eq!(refused.kind, ErrorKind::Invalid);
-    let nothing = client.transact(|_| async { Ok(()) }).await.expect("there is nothing to commit");
+    let nothing = client
+        .transact(|_| async { Ok(()) })
+        .await
+        .expect("there is nothing to commit");
     assert_eq!(nothing.commit_ts, Timestamp::ZERO);
     let late = client
         .transact(|txn| async move {
@@ -413,14 +538,46 @@ async fn snapshots_read_at_one_timestamp() {
     let snapshot = client.snapshot(client.timestamp().await.expect("timestamp"));
     client.put("b", "2").await.expect("put");
     client.put("t", "2").await.expect("put");
-    assert_eq!(text(snapshot.get("b").await.expect("get").as_ref()), Some("1"));
+    assert_eq!(
+        text(snapshot.get("b").await.expect("get").as_ref()),
+        Some("1")
+    );
     let records = snapshot.get_many(["t", "b"]).await.expect("get_many");
-    assert_eq!((records[0].as_ref(), text(records[1].as_ref())), (None, Some("1")));
-    assert_eq!(snapshot.scan(ScanOptions::all()).collect_rows().await.expect("scan").len(), 1);
-    assert!(snapshot.scan(ScanOptions::all().at(snapshot.at())).next().await.expect("a row").is_ok());
-    let other = snapshot.scan(ScanOptions::all().at(Timestamp(1))).next().await.expect("an item");
-    assert_eq!(other.expect_err("another timestamp").kind, ErrorKind::Invalid);
-    let zero = client.snapshot(Timestamp::ZERO).get("b").await.expect_err("before everything");
+    assert_eq!(
+        (records[0].as_ref(), text(records[1].as_ref())),
+        (None, Some("1"))
+    );
+    assert_eq!(
+        snapshot
+            .scan(ScanOptions::all())
+            .collect_rows()
+            .await
+            .expect("scan")
+            .len(),
+        1
+    );
+    assert!(
+        snapshot
+            .scan(ScanOptions::all().at(snapshot.at()))
+            .next()
+            .await
+            .expect("a row")
+            .is_ok()
+    );
+    let other = snapshot
+        .scan(ScanOptions::all().at(Timestamp(1)))
+        .next()
+        .await
+        .expect("an item");
+    assert_eq!(
+        other.expect_err("another timestamp").kind,
+        ErrorKind::Invalid
+    );
+    let zero = client
+        .snapshot(Timestamp::ZERO)
+        .get("b")
+        .await
+        .expect_err("before everything");
     assert_eq!(zero.kind, ErrorKind::Invalid);
 }
 
@@ -429,10 +586,16 @@ async fn an_outdated_start_timestamp_is_replaced() {
     let cluster = FakeCluster::start().await;
     let client = cluster.client().await;
     cluster.inject(1, [NodeFault::Reply(ErrorKind::TooOld)]);
-    let done = client.transact(|txn| async move { txn.put("b", "1") }).await.expect("committed");
+    let done = client
+        .transact(|txn| async move { txn.put("b", "1") })
+        .await
+        .expect("committed");
     assert_eq!(done.attempts, 2);
     let state = cluster.state.lock();
-    assert!(state.ids[0].seen_ts < state.ids[1].seen_ts, "the second attempt has a newer start timestamp");
+    assert!(
+        state.ids[0].seen_ts < state.ids[1].seen_ts,
+        "the second attempt has a newer start timestamp"
+    );
 }
 
 #[tokio::test]
@@ -470,8 +633,15 @@ async fn adding_to_a_text_is_invalid_and_not_retried() {
         })
         .await
         .expect_err("not a counter");
-    assert_eq!((error.kind, runs.into_inner()), (ErrorKind::Invalid, 1), "{error}");
-    assert_eq!(error.conflict.expect("details of the conflict").reason, ConflictReason::Counter);
+    assert_eq!(
+        (error.kind, runs.into_inner()),
+        (ErrorKind::Invalid, 1),
+        "{error}"
+    );
+    assert_eq!(
+        error.conflict.expect("details of the conflict").reason,
+        ConflictReason::Counter
+    );
     let error = client
         .transact(|txn| async move {
             txn.add("b", 1)?;
@@ -479,23 +649,39 @@ async fn adding_to_a_text_is_invalid_and_not_retried() {
         })
         .await
         .expect_err("not a counter");
-    assert!(error.kind == ErrorKind::Invalid && error.message.contains("\"b\""), "{error}");
+    assert!(
+        error.kind == ErrorKind::Invalid && error.message.contains("\"b\""),
+        "{error}"
+    );
 }
 
 #[tokio::test]
 async fn a_transaction_handle_is_unusable_after_its_closure() {
     let cluster = FakeCluster::start().await;
     let client = cluster.client().await;
-    let txn = client.transact(|txn| async move { Ok(txn) }).await.expect("there is nothing to commit").value;
+    let txn = client
+        .transact(|txn| async move { Ok(txn) })
+        .await
+        .expect("there is nothing to commit")
+        .value;
     let mut errors = vec![
         txn.put("b", "1").expect_err("ended"),
         txn.get("b").await.expect_err("ended"),
         txn.start_ts().await.expect_err("ended"),
         txn.read_only().expect_err("ended"),
     ];
-    errors.push(txn.scan(ScanOptions::all()).next().await.expect("an item").expect_err("ended"));
+    errors.push(
+        txn.scan(ScanOptions::all())
+            .next()
+            .await
+            .expect("an item")
+            .expect_err("ended"),
+    );
     for error in errors {
-        assert!(error.kind == ErrorKind::Invalid && error.message.contains("has ended"), "{error}");
+        assert!(
+            error.kind == ErrorKind::Invalid && error.message.contains("has ended"),
+            "{error}"
+        );
     }
     assert!(cluster.state.lock().requests.is_empty());
 }
@@ -503,7 +689,10 @@ async fn a_transaction_handle_is_unusable_after_its_closure() {
 #[tokio::test]
 async fn sixty_four_clients_of_one_key_need_few_retries() {
     let cluster = FakeCluster::start().await;
-    let client = cluster.client().await.with_deadline(Duration::from_secs(60));
+    let client = cluster
+        .client()
+        .await
+        .with_deadline(Duration::from_secs(60));
     let increments = (0..64).map(|_| {
         let client = client.clone();
         tokio::spawn(async move {
@@ -511,11 +700,18 @@ async fn sixty_four_clients_of_one_key_need_few_retries() {
                 let held = number(txn.get("b").await?);
                 txn.put("b", (held + 1).to_string())
             };
-            client.transact(increment).await.expect("committed").attempts
+            client
+                .transact(increment)
+                .await
+                .expect("committed")
+                .attempts
         })
     });
-    let attempts: Vec<u32> =
-        join_all(increments).await.into_iter().map(|attempts| attempts.expect("no panic")).collect();
+    let attempts: Vec<u32> = join_all(increments)
+        .await
+        .into_iter()
+        .map(|attempts| attempts.expect("no panic"))
+        .collect();
     assert_eq!(value_of(&client, "b").await.as_deref(), Some("64"));
     let all: u32 = attempts.iter().sum();
     assert!(all <= 64 * 10, "{all} attempts for 64 increments");
@@ -527,35 +723,94 @@ async fn forwarded_commits_are_validated_and_applied_once() {
     let client = cluster.client().await;
     let start_ts = client.timestamp().await.expect("timestamp");
     let put = |key: &'static str| {
-        let put = v1::PutStep { key: key.into(), value: "1".into(), expiry: None };
-        v1::Write { write: Some(v1::write::Write::Put(put)) }
+        let put = v1::PutStep {
+            key: key.into(),
+            value: "1".into(),
+            expiry: None,
+        };
+        v1::Write {
+            write: Some(v1::write::Write::Put(put)),
+        }
     };
-    let commit =
-        v1::CommitRequest { start_ts: start_ts.0, writes: vec![put("t"), put("b")], ..Default::default() };
-    let id = RequestId { seen_ts: Timestamp::ZERO, unique: 7 };
+    let commit = v1::CommitRequest {
+        start_ts: start_ts.0,
+        writes: vec![put("t"), put("b")],
+        ..Default::default()
+    };
+    let id = RequestId {
+        seen_ts: Timestamp::ZERO,
+        unique: 7,
+    };
     let mut committed = HashSet::new();
     for _ in 0..2 {
-        match client.connection().forward(Request::Commit(commit.clone()), Some(id)).await.expect("committed")
+        match client
+            .connection()
+            .forward(Request::Commit(commit.clone()), Some(id))
+            .await
+            .expect("committed")
         {
             Reply::Commit(reply) => committed.insert(reply.commit_ts),
             other => panic!("{other:?}"),
         };
     }
     assert_eq!(committed.len(), 1, "a retry gets the first outcome");
-    assert_eq!(cluster.state.lock().commits[0].id, RequestId { seen_ts: start_ts, unique: 7 });
+    assert_eq!(
+        cluster.state.lock().commits[0].id,
+        RequestId {
+            seen_ts: start_ts,
+            unique: 7
+        }
+    );
     let sent = cluster.state.lock().requests.clone();
     for (wrong, id) in [
-        (v1::CommitRequest { start_ts: 0, ..commit.clone() }, None),
-        (v1::CommitRequest { writes: vec![], ..commit.clone() }, None),
-        (v1::CommitRequest { writes: vec![put("b"), put("b")], ..commit.clone() }, None),
-        (commit.clone(), Some(RequestId { seen_ts: start_ts.prev(), unique: 7 })),
+        (
+            v1::CommitRequest {
+                start_ts: 0,
+                ..commit.clone()
+            },
+            None,
+        ),
+        (
+            v1::CommitRequest {
+                writes: vec![],
+                ..commit.clone()
+            },
+            None,
+        ),
+        (
+            v1::CommitRequest {
+                writes: vec![put("b"), put("b")],
+                ..commit.clone()
+            },
+            None,
+        ),
+        (
+            commit.clone(),
+            Some(RequestId {
+                seen_ts: start_ts.prev(),
+                unique: 7,
+            }),
+        ),
     ] {
-        let error = client.connection().forward(Request::Commit(wrong), id).await.expect_err("wrong");
+        let error = client
+            .connection()
+            .forward(Request::Commit(wrong), id)
+            .await
+            .expect_err("wrong");
         assert_eq!(error.kind, ErrorKind::Invalid, "{error}");
     }
     assert_eq!(cluster.state.lock().requests, sent, "nothing was sent");
-    let future = v1::CommitRequest { start_ts: start_ts.0 + 1_000_000, ..commit };
-    let error =
-        client.connection().forward(Request::Commit(future), None).await.expect_err("a future timestamp");
-    assert!(error.kind == ErrorKind::Invalid && error.message.contains("start_ts"), "{error}");
+    let future = v1::CommitRequest {
+        start_ts: start_ts.0 + 1_000_000,
+        ..commit
+    };
+    let error = client
+        .connection()
+        .forward(Request::Commit(future), None)
+        .await
+        .expect_err("a future timestamp");
+    assert!(
+        error.kind == ErrorKind::Invalid && error.message.contains("start_ts"),
+        "{error}"
+    );
 }

@@ -46,42 +46,85 @@ async fn phantoms_conflict_only_in_the_scanned_part_of_the_range() {
     let reverse = ScanOptions::all().reverse();
     // Each transaction reads only two rows of the scan. A write conflicts only if its key is in the part of
     // the range up to the second row.
-    assert_eq!(attempts_with(&client, &all, 2, async |client| put(client, "c2").await).await, 2);
-    assert_eq!(attempts_with(&client, &all, 2, async |client| put(client, "c4").await).await, 1);
-    assert_eq!(attempts_with(&client, &all, 2, async |client| put(client, "a").await).await, 2);
-    assert_eq!(attempts_with(&client, &reverse, 2, async |client| put(client, "a0").await).await, 1);
-    assert_eq!(attempts_with(&client, &reverse, 2, async |client| put(client, "zzz").await).await, 2);
+    assert_eq!(
+        attempts_with(&client, &all, 2, async |client| put(client, "c2").await).await,
+        2
+    );
+    assert_eq!(
+        attempts_with(&client, &all, 2, async |client| put(client, "c4").await).await,
+        1
+    );
+    assert_eq!(
+        attempts_with(&client, &all, 2, async |client| put(client, "a").await).await,
+        2
+    );
+    assert_eq!(
+        attempts_with(&client, &reverse, 2, async |client| put(client, "a0").await).await,
+        1
+    );
+    assert_eq!(
+        attempts_with(&client, &reverse, 2, async |client| put(client, "zzz")
+            .await)
+        .await,
+        2
+    );
     // Deleting a row that the transaction has read is a conflict.
     let delete = async |client: &Client| {
         client.delete("i3").await.expect("delete");
     };
-    assert_eq!(attempts_with(&client, &ScanOptions::prefix("i"), 9, delete).await, 2);
+    assert_eq!(
+        attempts_with(&client, &ScanOptions::prefix("i"), 9, delete).await,
+        2
+    );
     // After a complete scan, a new key anywhere in the range is a conflict, but a key after the range is not.
     assert_eq!(
-        attempts_with(&client, &ScanOptions::prefix("i"), 9, async |client| put(client, "i9").await).await,
+        attempts_with(&client, &ScanOptions::prefix("i"), 9, async |client| put(
+            client, "i9"
+        )
+        .await)
+        .await,
         2
     );
     assert_eq!(
-        attempts_with(&client, &ScanOptions::prefix("i"), 9, async |client| put(client, "j").await).await,
+        attempts_with(&client, &ScanOptions::prefix("i"), 9, async |client| put(
+            client, "j"
+        )
+        .await)
+        .await,
         1
     );
     // A transaction that has read none of the scan's rows doesn't conflict with other writes.
-    assert_eq!(attempts_with(&client, &all, 0, async |client| put(client, "b").await).await, 1);
+    assert_eq!(
+        attempts_with(&client, &all, 0, async |client| put(client, "b").await).await,
+        1
+    );
     // If a scan ends at its row limit, only writes up to its last row are conflicts.
     let limited = ScanOptions::prefix("q").limit_rows(1);
-    assert_eq!(attempts_with(&client, &limited, 9, async |client| put(client, "q2").await).await, 1);
-    assert_eq!(attempts_with(&client, &limited, 9, async |client| put(client, "q0").await).await, 2);
+    assert_eq!(
+        attempts_with(&client, &limited, 9, async |client| put(client, "q2").await).await,
+        1
+    );
+    assert_eq!(
+        attempts_with(&client, &limited, 9, async |client| put(client, "q0").await).await,
+        2
+    );
 }
 
 fn show(rows: &[Row]) -> Vec<(String, String)> {
     let text = |bytes: &Bytes| String::from_utf8_lossy(bytes).into_owned();
-    rows.iter().map(|row| (text(&row.key), text(&row.record.value))).collect()
+    rows.iter()
+        .map(|row| (text(&row.key), text(&row.record.value)))
+        .collect()
 }
 
 /// Returns the rows that a scan should return if the store contains the rows in `model`.
 fn expected(model: &BTreeMap<String, String>, options: &ScanOptions) -> Vec<(String, String)> {
     let range = options.key_range().expect("valid options");
-    let inside = |key: &String| range.as_ref().is_some_and(|range| range.contains(key.as_bytes()));
+    let inside = |key: &String| {
+        range
+            .as_ref()
+            .is_some_and(|range| range.contains(key.as_bytes()))
+    };
     let mut rows: Vec<(String, String)> = model
         .iter()
         .filter(|(key, _)| inside(key))
@@ -141,8 +184,11 @@ async fn scans_merge_own_writes_in_both_directions() {
         let txn = LockPlan::new(client.clone(), false).begin_attempt();
         let mut model = stored.clone();
         for _ in 0..random.random_range(0..15) {
-            let key =
-                format!("{}{:02}", ["b", "k", "t"][random.random_range(0..3)], random.random_range(0..34));
+            let key = format!(
+                "{}{:02}",
+                ["b", "k", "t"][random.random_range(0..3)],
+                random.random_range(0..34)
+            );
             match random.random_range(0..3) {
                 0 => {
                     txn.delete(&key).expect("buffered");
@@ -154,20 +200,34 @@ async fn scans_merge_own_writes_in_both_directions() {
                 }
                 _ => {
                     txn.add(&key, 100).expect("buffered");
-                    let before: i64 = model.get(&key).map_or(0, |text| text.parse().expect("a number"));
+                    let before: i64 = model
+                        .get(&key)
+                        .map_or(0, |text| text.parse().expect("a number"));
                     model.insert(key, (before + 100).to_string());
                 }
             }
         }
         for _ in 0..10 {
             let options = random_options(random);
-            let rows = txn.scan(options.clone()).collect_rows().await.expect("scan");
-            assert_eq!(show(&rows), expected(&model, &options), "seed {seed}: {options:?}");
+            let rows = txn
+                .scan(options.clone())
+                .collect_rows()
+                .await
+                .expect("scan");
+            assert_eq!(
+                show(&rows),
+                expected(&model, &options),
+                "seed {seed}: {options:?}"
+            );
         }
         let keys: Vec<&String> = stored.keys().chain(model.keys()).collect();
         let records = txn.get_many(&keys).await.expect("get_many");
         for (key, record) in keys.into_iter().zip(records) {
-            assert_eq!(text(record.as_ref()), model.get(key).map(String::as_str), "seed {seed}: {key}");
+            assert_eq!(
+                text(record.as_ref()),
+                model.get(key).map(String::as_str),
+                "seed {seed}: {key}"
+            );
         }
     }
 }
@@ -180,14 +240,22 @@ async fn scans_see_only_writes_made_before_they_began() {
     txn.put("b", "1").expect("buffered");
     let scan = txn.scan(ScanOptions::all());
     txn.put("c", "2").expect("buffered");
-    assert_eq!(show(&scan.collect_rows().await.expect("scan")), [("b".to_owned(), "1".to_owned())]);
+    assert_eq!(
+        show(&scan.collect_rows().await.expect("scan")),
+        [("b".to_owned(), "1".to_owned())]
+    );
     for wrong in [
         ScanOptions::all().at(Timestamp(7)),
         ScanOptions::all().limit_rows(0),
         ScanOptions::all().limit_bytes(0),
         ScanOptions::range("b", "a"),
     ] {
-        let error = txn.scan(wrong).next().await.expect("an item").expect_err("wrong options");
+        let error = txn
+            .scan(wrong)
+            .next()
+            .await
+            .expect("an item")
+            .expect_err("wrong options");
         assert_eq!(error.kind, ErrorKind::Invalid, "{error}");
     }
 }

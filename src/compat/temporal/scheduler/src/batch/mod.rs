@@ -13,14 +13,16 @@ use kvorum_temporal_workflow::api::batch::{BatchOperationInfo, BatchOperationRes
 use kvorum_temporal_workflow::api::common::reset_options::Target;
 use kvorum_temporal_workflow::api::common::{Execution, WorkflowExecution};
 use kvorum_temporal_workflow::api::enums::{
-    BatchOperationState, BatchOperationType, EventType, ExecutionType, ResetType, WorkflowExecutionStatus,
+    BatchOperationState, BatchOperationType, EventType, ExecutionType, ResetType,
+    WorkflowExecutionStatus,
 };
 use kvorum_temporal_workflow::api::history::HistoryEvent;
 use kvorum_temporal_workflow::api::service::start_batch_operation_request::Operation;
 use kvorum_temporal_workflow::api::workflow::{ResetPointInfo, WorkflowExecutionInfo};
 use kvorum_temporal_workflow::api::{details, service};
 use kvorum_temporal_workflow::machine::{
-    ActivityAction, ActivityControl, ActivityRestart, ActivitySelector, OptionsUpdate, check_options,
+    ActivityAction, ActivityControl, ActivityRestart, ActivitySelector, OptionsUpdate,
+    check_options,
 };
 use kvorum_temporal_workflow::namespace::{Namespace, derived_uuid};
 use kvorum_temporal_workflow::time::{duration_ms, timestamp, unix_ms};
@@ -68,9 +70,17 @@ pub enum BatchOperationEffect {
 
 /// Returns the id of the event to reset to. `earlier` is the result for the preceding events of the history.
 /// The event of a build is in the run's description instead: see [`BatchOperationRecord::build_reset_point`].
-pub fn find_reset_event(target: &Target, earlier: Option<i64>, events: &[HistoryEvent]) -> Option<i64> {
-    let completed = events.iter().filter(|event| event.event_type() == EventType::WorkflowTaskCompleted);
-    let mut ids = earlier.into_iter().chain(completed.map(|event| event.event_id));
+pub fn find_reset_event(
+    target: &Target,
+    earlier: Option<i64>,
+    events: &[HistoryEvent],
+) -> Option<i64> {
+    let completed = events
+        .iter()
+        .filter(|event| event.event_type() == EventType::WorkflowTaskCompleted);
+    let mut ids = earlier
+        .into_iter()
+        .chain(completed.map(|event| event.event_id));
     match target {
         Target::FirstWorkflowTask(()) => ids.next(),
         Target::LastWorkflowTask(()) => ids.next_back(),
@@ -80,7 +90,13 @@ pub fn find_reset_event(target: &Target, earlier: Option<i64>, events: &[History
 }
 
 fn reset_target(reset: &BatchOperationReset) -> ApiResult<Target> {
-    match (reset.options.as_ref().and_then(|options| options.target.clone()), reset.reset_type()) {
+    match (
+        reset
+            .options
+            .as_ref()
+            .and_then(|options| options.target.clone()),
+        reset.reset_type(),
+    ) {
         (Some(target), _) => Ok(target),
         (None, ResetType::FirstWorkflowTask) => Ok(Target::FirstWorkflowTask(())),
         (None, ResetType::LastWorkflowTask) => Ok(Target::LastWorkflowTask(())),
@@ -100,20 +116,28 @@ impl BatchOperationRecord {
         call_id: u128,
         now_ms: u64,
     ) -> ApiResult<Self> {
-        let sources =
-            [request.visibility_query.len(), request.executions.len(), request.target_executions.len()];
+        let sources = [
+            request.visibility_query.len(),
+            request.executions.len(),
+            request.target_executions.len(),
+        ];
         let sources = sources.iter().filter(|length| **length > 0).count();
         require!(
             sources > 0 && !request.reason.is_empty() && request.operation.is_some(),
             "must provide required parameters: BatchType,Reason,Namespace, AND one of (Query OR Executions OR \
              TargetExecutions)",
         )?;
-        require!(sources == 1, "visibility query, executions, and target executions are mutually exclusive")?;
-        request.target_executions.extend(request.executions.drain(..).map(|run| Execution {
-            r#type: ExecutionType::Workflow.into(),
-            business_id: run.workflow_id,
-            run_id: run.run_id,
-        }));
+        require!(
+            sources == 1,
+            "visibility query, executions, and target executions are mutually exclusive"
+        )?;
+        request
+            .target_executions
+            .extend(request.executions.drain(..).map(|run| Execution {
+                r#type: ExecutionType::Workflow.into(),
+                business_id: run.workflow_id,
+                run_id: run.run_id,
+            }));
         let listed = request.target_executions.len();
         require!(
             listed <= MAX_LISTED_TARGETS,
@@ -136,9 +160,13 @@ impl BatchOperationRecord {
         if !query.is_empty() {
             ListQuery::for_kind(record.target_kind(), query, namespace)?;
             // A query without a condition, such as a single space, would select all workflows.
-            ListQuery::for_kind(record.target_kind(), &format!("({query})"), namespace).map_err(|_| {
-                ApiError::invalid("the query of a batch operation must be a condition. Nothing was done")
-            })?;
+            ListQuery::for_kind(record.target_kind(), &format!("({query})"), namespace).map_err(
+                |_| {
+                    ApiError::invalid(
+                        "the query of a batch operation must be a condition. Nothing was done",
+                    )
+                },
+            )?;
         }
         match record.effect(&WorkflowExecution::default())? {
             BatchOperationEffect::Signal(signal) => checks::signal(&signal)?,
@@ -155,9 +183,16 @@ impl BatchOperationRecord {
         if call_id == self.call_id {
             return Ok(());
         }
-        let state = if self.closed_ms.is_some() { "already finished" } else { "is already running" };
+        let state = if self.closed_ms.is_some() {
+            "already finished"
+        } else {
+            "is already running"
+        };
         let message = format!("Workflow execution {state}. WorkflowId: {}.", self.name.id);
-        Err(ApiError::already_exists(message, &details::WorkflowExecutionAlreadyStartedFailure::default()))
+        Err(ApiError::already_exists(
+            message,
+            &details::WorkflowExecutionAlreadyStartedFailure::default(),
+        ))
     }
 
     pub fn target_kind(&self) -> ExecutionKind {
@@ -192,7 +227,11 @@ impl BatchOperationRecord {
 
     /// Returns the next page of the workflows that the request lists.
     pub fn listed_page(&self) -> Vec<WorkflowExecution> {
-        let rest = self.request.target_executions.iter().skip((self.succeeded + self.failed) as usize);
+        let rest = self
+            .request
+            .target_executions
+            .iter()
+            .skip((self.succeeded + self.failed) as usize);
         let run = |target: &Execution| WorkflowExecution {
             workflow_id: self.target_kind().stored_id(&target.business_id),
             run_id: target.run_id.clone(),
@@ -202,14 +241,17 @@ impl BatchOperationRecord {
 
     /// Returns the number of workflows per page. With a limited rate, a page takes about a second.
     pub fn page_size(&self) -> usize {
-        self.rate_per_s().map_or(MAX_PAGE_TARGETS, |rate| (rate as usize).clamp(1, MAX_PAGE_TARGETS))
+        self.rate_per_s().map_or(MAX_PAGE_TARGETS, |rate| {
+            (rate as usize).clamp(1, MAX_PAGE_TARGETS)
+        })
     }
 
     /// Returns the minimum time per page that stays within the requested rate.
     fn min_page_duration_ms(&self) -> u64 {
         const MAX_PAUSE_MS: u64 = 3_600_000;
-        self.rate_per_s()
-            .map_or(0, |rate| ((self.page_size() as f32 * 1000.0 / rate) as u64).min(MAX_PAUSE_MS))
+        self.rate_per_s().map_or(0, |rate| {
+            ((self.page_size() as f32 * 1000.0 / rate) as u64).min(MAX_PAUSE_MS)
+        })
     }
 
     fn rate_per_s(&self) -> Option<f32> {
@@ -222,7 +264,10 @@ impl BatchOperationRecord {
         let reason = self.request.reason.clone();
         let workflow_execution = Some(run.clone());
         let identity = self.kind().1.to_owned();
-        let request_id = derived_uuid(&format!("batch {} {} {}", self.name.id, self.started_ms, run.run_id));
+        let request_id = derived_uuid(&format!(
+            "batch {} {} {}",
+            self.name.id, self.started_ms, run.run_id
+        ));
         Ok(match &self.request.operation {
             Some(Operation::TerminationOperation(termination)) => {
                 BatchOperationEffect::Terminate(service::TerminateWorkflowExecutionRequest {
@@ -270,13 +315,15 @@ impl BatchOperationRecord {
                 BatchOperationEffect::Reset(request, reset_target(reset)?)
             }
             Some(Operation::UpdateWorkflowOptionsOperation(it)) => {
-                BatchOperationEffect::UpdateOptions(service::UpdateWorkflowExecutionOptionsRequest {
-                    namespace,
-                    workflow_execution,
-                    identity,
-                    workflow_execution_options: it.workflow_execution_options.clone(),
-                    update_mask: it.update_mask.clone(),
-                })
+                BatchOperationEffect::UpdateOptions(
+                    service::UpdateWorkflowExecutionOptionsRequest {
+                        namespace,
+                        workflow_execution,
+                        identity,
+                        workflow_execution_options: it.workflow_execution_options.clone(),
+                        update_mask: it.update_mask.clone(),
+                    },
+                )
             }
             operation => {
                 let base = ActivityControl {
@@ -292,7 +339,11 @@ impl BatchOperationRecord {
     }
 
     /// Returns the first workflow task that the requested build has completed, in a run or in its predecessors.
-    pub fn build_reset_point(&self, run: WorkflowExecutionInfo, now_ms: u64) -> ApiResult<ResetPointInfo> {
+    pub fn build_reset_point(
+        &self,
+        run: WorkflowExecutionInfo,
+        now_ms: u64,
+    ) -> ApiResult<ResetPointInfo> {
         let options = match &self.request.operation {
             Some(Operation::ResetOperation(reset)) => reset.options.clone().unwrap_or_default(),
             _ => Default::default(),
@@ -303,13 +354,25 @@ impl BatchOperationRecord {
                 // Only the points of predecessors expire.
                 && (point.expire_time.is_none() || (!options.current_run_only && unix_ms(&point.expire_time) > now_ms))
         };
-        let point = run.auto_reset_points.unwrap_or_default().points.into_iter().find(is_requested);
-        point.ok_or_else(|| ApiError::precondition("the run has no usable reset point for the build id"))
+        let point = run
+            .auto_reset_points
+            .unwrap_or_default()
+            .points
+            .into_iter()
+            .find(is_requested);
+        point.ok_or_else(|| {
+            ApiError::precondition("the run has no usable reset point for the build id")
+        })
     }
 
     /// Records the results of a page. A workflow that has closed or disappeared counts as a success.
     /// `time_ms` is the time that the page took.
-    pub fn finish_page(&mut self, results: &[ApiResult<()>], next_token: Vec<u8>, time_ms: Range<u64>) {
+    pub fn finish_page(
+        &mut self,
+        results: &[ApiResult<()>],
+        next_token: Vec<u8>,
+        time_ms: Range<u64>,
+    ) {
         for result in results {
             match result {
                 Err(error) if error.code != ApiCode::NotFound => self.failed += 1,
@@ -329,7 +392,8 @@ impl BatchOperationRecord {
 
     /// Returns when the next page is due. For a closed operation, returns when it is to be deleted.
     pub fn due_ms(&self, retention_ms: u64) -> u64 {
-        self.closed_ms.map_or(self.resume_ms, |closed_ms| closed_ms + retention_ms)
+        self.closed_ms
+            .map_or(self.resume_ms, |closed_ms| closed_ms + retention_ms)
     }
 
     /// Ends the operation early. Its state is then `Failed`, as in Temporal.
@@ -343,26 +407,39 @@ impl BatchOperationRecord {
 
     /// Returns the type of the operation, and the identity of the client that started it.
     fn kind(&self) -> (BatchOperationType, &str) {
-        let Some(operation) = &self.request.operation else { return (BatchOperationType::Unspecified, "") };
+        let Some(operation) = &self.request.operation else {
+            return (BatchOperationType::Unspecified, "");
+        };
         match operation {
-            Operation::TerminationOperation(it) => (BatchOperationType::TerminateWorkflow, &it.identity),
-            Operation::CancellationOperation(it) => (BatchOperationType::CancelWorkflow, &it.identity),
+            Operation::TerminationOperation(it) => {
+                (BatchOperationType::TerminateWorkflow, &it.identity)
+            }
+            Operation::CancellationOperation(it) => {
+                (BatchOperationType::CancelWorkflow, &it.identity)
+            }
             Operation::SignalOperation(it) => (BatchOperationType::SignalWorkflow, &it.identity),
             Operation::DeletionOperation(it) => (BatchOperationType::DeleteWorkflow, &it.identity),
             Operation::ResetOperation(it) => (BatchOperationType::ResetWorkflow, &it.identity),
-            Operation::UnpauseActivitiesOperation(it) => (BatchOperationType::UnpauseActivity, &it.identity),
-            Operation::ResetActivitiesOperation(it) => (BatchOperationType::ResetActivity, &it.identity),
+            Operation::UnpauseActivitiesOperation(it) => {
+                (BatchOperationType::UnpauseActivity, &it.identity)
+            }
+            Operation::ResetActivitiesOperation(it) => {
+                (BatchOperationType::ResetActivity, &it.identity)
+            }
             Operation::UpdateActivityOptionsOperation(it) => {
                 (BatchOperationType::UpdateActivityOptions, &it.identity)
             }
-            Operation::CancelActivitiesOperation(it) => (BatchOperationType::CancelActivity, &it.identity),
+            Operation::CancelActivitiesOperation(it) => {
+                (BatchOperationType::CancelActivity, &it.identity)
+            }
             Operation::TerminateActivitiesOperation(it) => {
                 (BatchOperationType::TerminateActivity, &it.identity)
             }
             Operation::DeleteActivitiesOperation(_) => (BatchOperationType::DeleteActivity, ""),
-            Operation::UpdateWorkflowOptionsOperation(it) => {
-                (BatchOperationType::UpdateWorkflowExecutionOptions, &it.identity)
-            }
+            Operation::UpdateWorkflowOptionsOperation(it) => (
+                BatchOperationType::UpdateWorkflowExecutionOptions,
+                &it.identity,
+            ),
             _ => (BatchOperationType::Unspecified, ""),
         }
     }
@@ -383,10 +460,20 @@ impl BatchOperationRecord {
     }
 
     pub fn describe(&self) -> service::DescribeBatchOperationResponse {
-        let BatchOperationInfo { job_id, state, start_time, close_time, operation_type } = self.list_entry();
+        let BatchOperationInfo {
+            job_id,
+            state,
+            start_time,
+            close_time,
+            operation_type,
+        } = self.list_entry();
         let handled = self.succeeded + self.failed;
         let is_complete = self.closed_ms.is_some() && !self.has_failed;
-        let total = if is_complete { handled } else { self.total.unwrap_or(0).max(handled) };
+        let total = if is_complete {
+            handled
+        } else {
+            self.total.unwrap_or(0).max(handled)
+        };
         service::DescribeBatchOperationResponse {
             operation_type,
             job_id,
@@ -405,9 +492,13 @@ impl BatchOperationRecord {
 }
 
 /// Completes `base` for an operation that changes activities.
-fn activity_control(operation: Option<Operation>, mut base: ActivityControl) -> ApiResult<ActivityControl> {
-    let unselected =
-        || ApiError::invalid("Either activity type must be set, or match all should be set to true");
+fn activity_control(
+    operation: Option<Operation>,
+    mut base: ActivityControl,
+) -> ApiResult<ActivityControl> {
+    let unselected = || {
+        ApiError::invalid("Either activity type must be set, or match all should be set to true")
+    };
     // The field `activity` has a different type in each operation.
     macro_rules! selector {
         ($it:ident, $module:ident) => {{
@@ -442,8 +533,11 @@ fn activity_control(operation: Option<Operation>, mut base: ActivityControl) -> 
         Some(Operation::UpdateActivityOptionsOperation(it)) => {
             base.selector = selector!(it, batch_operation_update_activity_options);
             let paths = it.update_mask.map(|mask| mask.paths);
-            base.action =
-                ActivityAction::Update(OptionsUpdate::new(it.activity_options, paths, it.restore_original)?);
+            base.action = ActivityAction::Update(OptionsUpdate::new(
+                it.activity_options,
+                paths,
+                it.restore_original,
+            )?);
         }
         Some(Operation::CancelActivitiesOperation(it)) => {
             (base.action, base.reason) = (ActivityAction::Cancel, it.reason)
@@ -461,7 +555,9 @@ fn activity_control(operation: Option<Operation>, mut base: ActivityControl) -> 
 fn reset_settings(reset: &BatchOperationReset) -> service::ResetWorkflowExecutionRequest {
     let options = reset.options.as_ref();
     service::ResetWorkflowExecutionRequest {
-        reset_reapply_type: options.map_or(reset.reset_reapply_type, |options| options.reset_reapply_type),
+        reset_reapply_type: options.map_or(reset.reset_reapply_type, |options| {
+            options.reset_reapply_type
+        }),
         reset_reapply_exclude_types: options
             .map(|options| options.reset_reapply_exclude_types.clone())
             .unwrap_or_default(),

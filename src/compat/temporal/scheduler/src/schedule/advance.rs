@@ -36,7 +36,8 @@ impl ScheduleRecord {
     /// workflow closes first.
     pub fn wake_ms(&self) -> Option<u64> {
         let can_start = |action| self.running.is_none() || self.overlap_policy(action) == AllowAll;
-        let can_backfill = !self.backfills.is_empty() && self.waiting.len() < MAX_WAITING_FOR_BACKFILLS;
+        let can_backfill =
+            !self.backfills.is_empty() && self.waiting.len() < MAX_WAITING_FOR_BACKFILLS;
         if can_backfill || !self.starting.is_empty() || self.eligible_actions().any(can_start) {
             return Some(0);
         }
@@ -45,8 +46,11 @@ impl ScheduleRecord {
 
     /// Returns when the schedule is deleted because it has nothing left to do.
     pub fn expires_ms(&self) -> Option<u64> {
-        let is_busy = self.wake_ms().is_some() || !self.waiting.is_empty() || self.running.is_some();
-        let last_event_ms = self.last_action_ms().max(self.updated_ms.unwrap_or(self.created_ms));
+        let is_busy =
+            self.wake_ms().is_some() || !self.waiting.is_empty() || self.running.is_some();
+        let last_event_ms = self
+            .last_action_ms()
+            .max(self.updated_ms.unwrap_or(self.created_ms));
         let last_event_ms = last_event_ms.max(self.handled_until_ms);
         (!is_busy && !self.definition.state.paused).then_some(last_event_ms + FINISHED_RETENTION_MS)
     }
@@ -54,8 +58,14 @@ impl ScheduleRecord {
     /// Returns the time at which the driver must next process the schedule.
     pub fn due_ms(&self, now_ms: u64) -> Option<u64> {
         let effect_ms = self.next_effect().map(|_| now_ms);
-        let poll_ms = self.running.as_ref().map(|_| now_ms + self.poll_delay_ms(now_ms));
-        [effect_ms, poll_ms, self.wake_ms(), self.expires_ms()].into_iter().flatten().min()
+        let poll_ms = self
+            .running
+            .as_ref()
+            .map(|_| now_ms + self.poll_delay_ms(now_ms));
+        [effect_ms, poll_ms, self.wake_ms(), self.expires_ms()]
+            .into_iter()
+            .flatten()
+            .min()
     }
 
     /// Returns the time until the running workflow is polled again. It grows with the workflow's age.
@@ -63,27 +73,41 @@ impl ScheduleRecord {
         let age_ms = now_ms.saturating_sub(self.last_action_ms());
         let is_awaited =
             self.eligible_actions().next().is_some() || self.definition.policies.pause_on_failure;
-        if is_awaited { (age_ms / 4).clamp(100, 1_000) } else { age_ms.clamp(1_000, 60_000) }
+        if is_awaited {
+            (age_ms / 4).clamp(100, 1_000)
+        } else {
+            age_ms.clamp(1_000, 60_000)
+        }
     }
 
     fn last_action_ms(&self) -> u64 {
-        self.recent_actions.back().map_or(0, |action| unix_ms(&action.actual_time))
+        self.recent_actions
+            .back()
+            .map_or(0, |action| unix_ms(&action.actual_time))
     }
 
     fn next_due_ms(&self) -> Option<u64> {
         let compiled_spec = self.compiled_spec();
         let mut times = compiled_spec.after(self.handled_until_ms);
-        times.next().map(|time| time.due_ms).or_else(|| times.interrupted_at_ms())
+        times
+            .next()
+            .map(|time| time.due_ms)
+            .or_else(|| times.interrupted_at_ms())
     }
 
     /// Skips all actions that were due before `now_ms`. An action that jitter has delayed beyond this time is kept.
     pub(super) fn skip_past_times(&mut self, now_ms: u64) {
         let compiled_spec = self.compiled_spec();
-        let from_ms =
-            now_ms.saturating_sub(duration_ms(&self.definition.spec.jitter)).max(self.handled_until_ms);
-        let mut past = compiled_spec.after(from_ms).take_while(|time| time.nominal_ms <= now_ms);
+        let from_ms = now_ms
+            .saturating_sub(duration_ms(&self.definition.spec.jitter))
+            .max(self.handled_until_ms);
+        let mut past = compiled_spec
+            .after(from_ms)
+            .take_while(|time| time.nominal_ms <= now_ms);
         let delayed = past.find(|time| time.due_ms > now_ms);
-        self.handled_until_ms = self.handled_until_ms.max(delayed.map_or(now_ms, |time| time.nominal_ms - 1));
+        self.handled_until_ms = self
+            .handled_until_ms
+            .max(delayed.map_or(now_ms, |time| time.nominal_ms - 1));
     }
 
     pub(super) fn enqueue_due_times(&mut self, now_ms: u64) {
@@ -104,17 +128,25 @@ impl ScheduleRecord {
             if now_ms - time.due_ms > window_ms {
                 self.counters.missed += 1;
             } else {
-                self.enqueue(WaitingAction { is_manual: false, ..WaitingAction::manual(time, 0) });
+                self.enqueue(WaitingAction {
+                    is_manual: false,
+                    ..WaitingAction::manual(time, 0)
+                });
                 enqueued += 1;
             }
         }
-        if let Some(searched_ms) = times.interrupted_at_ms().filter(|searched_ms| *searched_ms <= now_ms) {
+        if let Some(searched_ms) = times
+            .interrupted_at_ms()
+            .filter(|searched_ms| *searched_ms <= now_ms)
+        {
             self.handled_until_ms = searched_ms;
         }
     }
 
     fn enqueue_backfill(&mut self) {
-        let Some(mut backfill) = self.backfills.pop_front() else { return };
+        let Some(mut backfill) = self.backfills.pop_front() else {
+            return;
+        };
         let compiled_spec = self.compiled_spec();
         let mut times = compiled_spec.after(backfill.handled_until_ms);
         for _ in self.waiting.len()..MAX_WAITING_FOR_BACKFILLS {
@@ -177,10 +209,26 @@ impl ScheduleRecord {
             self.revision += 1;
         }
         self.planned_count += 1;
-        let Self { name, created_ms, planned_count, .. } = &*self;
-        let request_id = derived_uuid(&format!("schedule {} {created_ms} {planned_count}", name.id));
-        let workflow_id =
-            format!("{}-{}", self.definition.workflow.workflow_id, format_second(action.nominal_ms));
-        self.starting.push_back(PlannedStart { action, workflow_id, request_id, is_tracked });
+        let Self {
+            name,
+            created_ms,
+            planned_count,
+            ..
+        } = &*self;
+        let request_id = derived_uuid(&format!(
+            "schedule {} {created_ms} {planned_count}",
+            name.id
+        ));
+        let workflow_id = format!(
+            "{}-{}",
+            self.definition.workflow.workflow_id,
+            format_second(action.nominal_ms)
+        );
+        self.starting.push_back(PlannedStart {
+            action,
+            workflow_id,
+            request_id,
+            is_tracked,
+        });
     }
 }

@@ -2,8 +2,8 @@
 
 use super::record::ScheduleRecord;
 use kvorum_temporal_workflow::api::schedule::{
-    Schedule, ScheduleAction, ScheduleActionResult, ScheduleInfo, ScheduleListEntry, ScheduleListInfo,
-    schedule_action,
+    Schedule, ScheduleAction, ScheduleActionResult, ScheduleInfo, ScheduleListEntry,
+    ScheduleListInfo, schedule_action,
 };
 use kvorum_temporal_workflow::api::{Timestamp, service};
 use kvorum_temporal_workflow::time::{timestamp, unix_ms};
@@ -18,7 +18,9 @@ const MAX_MATCHING_TIMES: usize = 1000;
 impl ScheduleRecord {
     pub fn describe(&self, now_ms: u64) -> service::DescribeScheduleResponse {
         let definition = self.definition.clone();
-        let action = Some(schedule_action::Action::StartWorkflow(definition.workflow.0));
+        let action = Some(schedule_action::Action::StartWorkflow(
+            definition.workflow.0,
+        ));
         let info = ScheduleInfo {
             action_count: self.counters.started,
             missed_catchup_window: self.counters.missed,
@@ -66,24 +68,49 @@ impl ScheduleRecord {
     }
 
     /// Returns the times after `start` and up to `end`, including jitter.
-    pub fn matching_times(&self, start: &Option<Timestamp>, end: &Option<Timestamp>) -> Vec<Timestamp> {
+    pub fn matching_times(
+        &self,
+        start: &Option<Timestamp>,
+        end: &Option<Timestamp>,
+    ) -> Vec<Timestamp> {
         let compiled_spec = self.compiled_spec();
-        let times = compiled_spec.after(unix_ms(start)).take_while(|time| time.due_ms <= unix_ms(end));
-        times.take(MAX_MATCHING_TIMES).filter_map(|time| timestamp(time.due_ms)).collect()
+        let times = compiled_spec
+            .after(unix_ms(start))
+            .take_while(|time| time.due_ms <= unix_ms(end));
+        times
+            .take(MAX_MATCHING_TIMES)
+            .filter_map(|time| timestamp(time.due_ms))
+            .collect()
     }
 
     fn latest_actions(&self, count: usize) -> Vec<ScheduleActionResult> {
         let older = self.recent_actions.len().saturating_sub(count);
-        self.recent_actions.iter().skip(older).map(|action| action.0.clone()).collect()
+        self.recent_actions
+            .iter()
+            .skip(older)
+            .map(|action| action.0.clone())
+            .collect()
     }
 
     fn future_times(&self, now_ms: u64, count: usize) -> Vec<Timestamp> {
         let state = &self.definition.state;
         let remaining = usize::try_from(state.remaining_actions).unwrap_or(0);
-        let count = if state.limited_actions { count.min(remaining) } else { count };
+        let count = if state.limited_actions {
+            count.min(remaining)
+        } else {
+            count
+        };
         // An action whose nominal time has passed may still be waiting for its jitter.
-        let after_ms = if self.is_active() { self.handled_until_ms } else { now_ms };
+        let after_ms = if self.is_active() {
+            self.handled_until_ms
+        } else {
+            now_ms
+        };
         let compiled_spec = self.compiled_spec();
-        compiled_spec.after(after_ms).take(count).filter_map(|time| timestamp(time.due_ms)).collect()
+        compiled_spec
+            .after(after_ms)
+            .take(count)
+            .filter_map(|time| timestamp(time.due_ms))
+            .collect()
     }
 }

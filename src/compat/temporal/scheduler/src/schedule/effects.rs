@@ -51,9 +51,10 @@ impl ScheduledRunProgress {
             Attributes::WorkflowExecutionCompletedEventAttributes(end) => {
                 (end.new_execution_run_id, Self::Completed(end.result))
             }
-            Attributes::WorkflowExecutionFailedEventAttributes(end) => {
-                (end.new_execution_run_id, Self::Failed(end.failure.map(Box::new)))
-            }
+            Attributes::WorkflowExecutionFailedEventAttributes(end) => (
+                end.new_execution_run_id,
+                Self::Failed(end.failure.map(Box::new)),
+            ),
             Attributes::WorkflowExecutionTimedOutEventAttributes(end) => {
                 (end.new_execution_run_id, Self::TimedOut)
             }
@@ -61,10 +62,16 @@ impl ScheduledRunProgress {
                 return Some(Self::Continued(end.new_execution_run_id));
             }
             Attributes::WorkflowExecutionCanceledEventAttributes(_) => return Some(Self::Canceled),
-            Attributes::WorkflowExecutionTerminatedEventAttributes(_) => return Some(Self::Terminated),
+            Attributes::WorkflowExecutionTerminatedEventAttributes(_) => {
+                return Some(Self::Terminated);
+            }
             _ => return None,
         };
-        Some(if next_run_id.is_empty() { progress } else { Self::Continued(next_run_id) })
+        Some(if next_run_id.is_empty() {
+            progress
+        } else {
+            Self::Continued(next_run_id)
+        })
     }
 }
 
@@ -104,16 +111,24 @@ impl ScheduleRecord {
 
     /// Returns the policy for which the running workflow must be stopped, unless that has been done.
     fn stopping_policy(&self) -> Option<ScheduleOverlapPolicy> {
-        let is_wanted =
-            |policy: &_| self.eligible_actions().any(|action| self.overlap_policy(action) == *policy);
-        let policy = [ScheduleOverlapPolicy::TerminateOther, ScheduleOverlapPolicy::CancelOther]
-            .into_iter()
-            .find(is_wanted)?;
+        let is_wanted = |policy: &_| {
+            self.eligible_actions()
+                .any(|action| self.overlap_policy(action) == *policy)
+        };
+        let policy = [
+            ScheduleOverlapPolicy::TerminateOther,
+            ScheduleOverlapPolicy::CancelOther,
+        ]
+        .into_iter()
+        .find(is_wanted)?;
         (self.running.as_ref()?.stopped_for != Some(policy.into())).then_some(policy)
     }
 
     fn identity(&self) -> String {
-        let mut identity = format!("temporal-scheduler-{}-{}", self.name.namespace, self.name.id);
+        let mut identity = format!(
+            "temporal-scheduler-{}-{}",
+            self.name.namespace, self.name.id
+        );
         while identity.len() > MAX_ID_BYTES {
             identity.pop();
         }
@@ -123,10 +138,15 @@ impl ScheduleRecord {
     fn start_request(&self, start: &PlannedStart) -> service::StartWorkflowExecutionRequest {
         let workflow = self.definition.workflow.0.clone();
         let mut attributes = workflow.search_attributes.unwrap_or_default();
-        let nominal_time =
-            attribute_payload(IndexedValueType::Datetime, format_second(start.action.nominal_ms));
+        let nominal_time = attribute_payload(
+            IndexedValueType::Datetime,
+            format_second(start.action.nominal_ms),
+        );
         attributes.indexed_fields.extend([
-            (SCHEDULED_BY_ID.to_owned(), attribute_payload(IndexedValueType::Keyword, &*self.name.id)),
+            (
+                SCHEDULED_BY_ID.to_owned(),
+                attribute_payload(IndexedValueType::Keyword, &*self.name.id),
+            ),
             (SCHEDULED_START_TIME.to_owned(), nominal_time),
         ]);
         let reuse_policy = if start.action.is_manual {
@@ -161,7 +181,9 @@ impl ScheduleRecord {
 
     /// Records the result of [`ScheduleEffect::Start`]. `run_id` is `None` if the start was rejected for good.
     pub fn finish_start(&mut self, run_id: Option<&str>, now_ms: u64) {
-        let Some((start, run_id)) = self.starting.pop_front().zip(run_id) else { return };
+        let Some((start, run_id)) = self.starting.pop_front().zip(run_id) else {
+            return;
+        };
         self.counters.started += 1;
         if self.recent_actions.len() == MAX_RECENT_ACTIONS {
             self.recent_actions.pop_front();
@@ -187,12 +209,18 @@ impl ScheduleRecord {
 
     /// Records what has become of [`tracked_run`](Self::tracked_run).
     pub fn observe(&mut self, progress: ScheduledRunProgress) {
-        let Some(running) = self.running.take() else { return };
+        let Some(running) = self.running.take() else {
+            return;
+        };
         let workflow_id = &running.workflow_id;
         let status = match progress {
             ScheduledRunProgress::Continued(run_id) => {
                 // A request to cancel doesn't carry over to the next run.
-                self.running = Some(TrackedWorkflow { run_id, stopped_for: None, ..running });
+                self.running = Some(TrackedWorkflow {
+                    run_id,
+                    stopped_for: None,
+                    ..running
+                });
                 return;
             }
             ScheduledRunProgress::Completed(result) => {
@@ -203,7 +231,9 @@ impl ScheduleRecord {
             ScheduledRunProgress::Failed(failure) => {
                 let failure = *failure.unwrap_or_default();
                 let message: String = failure.message.chars().take(MAX_NOTE_CHARS).collect();
-                self.pause_after_failure(format!("paused due to workflow failure: {workflow_id}: {message}"));
+                self.pause_after_failure(format!(
+                    "paused due to workflow failure: {workflow_id}: {message}"
+                ));
                 self.last_failure = Some(Proto(failure));
                 WorkflowExecutionStatus::Failed
             }
@@ -217,8 +247,10 @@ impl ScheduleRecord {
             }
         };
         let first_run = execution(workflow_id, &running.first_run_id);
-        if let Some(action) =
-            self.recent_actions.iter_mut().find(|action| action.start_workflow_result == first_run)
+        if let Some(action) = self
+            .recent_actions
+            .iter_mut()
+            .find(|action| action.start_workflow_result == first_run)
         {
             action.start_workflow_status = status.into();
         }

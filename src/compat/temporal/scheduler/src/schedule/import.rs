@@ -2,7 +2,9 @@
 //! starts nothing, and rejects changes.
 
 use super::effects::{MAX_RECENT_ACTIONS, ScheduledRunProgress};
-use super::record::{MAX_WAITING_ACTIONS, ScheduleCounters, ScheduleRecord, TrackedWorkflow, WaitingAction};
+use super::record::{
+    MAX_WAITING_ACTIONS, ScheduleCounters, ScheduleRecord, TrackedWorkflow, WaitingAction,
+};
 use kvorum_temporal_workflow::api::enums::ScheduleOverlapPolicy::{
     AllowAll, BufferAll, BufferOne, Skip, Unspecified,
 };
@@ -45,10 +47,20 @@ impl ScheduleRecord {
             record.handled_until_ms = record.nominal_ms(unix_ms(&Some(*next))).saturating_sub(1);
         }
         let older = info.recent_actions.len().saturating_sub(MAX_RECENT_ACTIONS);
-        record.recent_actions = info.recent_actions.into_iter().skip(older).map(Proto).collect();
-        record.running =
-            info.running_workflows.pop().map(|run| TrackedWorkflow::new(run.workflow_id, run.run_id));
-        record.restore_buffer(usize::try_from(info.buffer_size).unwrap_or(0), previous_closed_ms)?;
+        record.recent_actions = info
+            .recent_actions
+            .into_iter()
+            .skip(older)
+            .map(Proto)
+            .collect();
+        record.running = info
+            .running_workflows
+            .pop()
+            .map(|run| TrackedWorkflow::new(run.workflow_id, run.run_id));
+        record.restore_buffer(
+            usize::try_from(info.buffer_size).unwrap_or(0),
+            previous_closed_ms,
+        )?;
         // The original has already asked its running workflow to make way for the buffered starts.
         record.finish_stop();
         Ok(record)
@@ -57,8 +69,13 @@ impl ScheduleRecord {
     /// Removes the other server's jitter from a time. Jitter never reaches the next nominal time.
     fn nominal_ms(&self, due_ms: u64) -> u64 {
         let compiled_spec = self.compiled_spec();
-        let times = compiled_spec.after(due_ms.saturating_sub(duration_ms(&self.definition.spec.jitter) + 1));
-        times.map(|time| time.nominal_ms).take_while(|ms| *ms <= due_ms).last().unwrap_or(due_ms)
+        let times = compiled_spec
+            .after(due_ms.saturating_sub(duration_ms(&self.definition.spec.jitter) + 1));
+        times
+            .map(|time| time.nominal_ms)
+            .take_while(|ms| *ms <= due_ms)
+            .last()
+            .unwrap_or(due_ms)
     }
 
     /// A description has only the number of buffered starts. They get the times that follow the running workflow. If there
@@ -71,12 +88,25 @@ impl ScheduleRecord {
         let policy = self.definition.policies.overlap_policy();
         let running = self.tracked_run();
         // Actions after that of the running workflow have bypassed the buffer.
-        let position = self.recent_actions.iter().position(|action| action.start_workflow_result == running);
-        let earlier = self.recent_actions.iter().take(position.map_or(usize::MAX, |index| index + 1));
+        let position = self
+            .recent_actions
+            .iter()
+            .position(|action| action.start_workflow_result == running);
+        let earlier = self
+            .recent_actions
+            .iter()
+            .take(position.map_or(usize::MAX, |index| index + 1));
         // `BufferOne` has skipped the times that were due while an action waited for the previous workflow.
-        let skipped_ms = if policy == BufferOne { previous_closed_ms.unwrap_or(u64::MAX) } else { 0 };
-        let times_ms =
-            earlier.map(|it| unix_ms(&it.actual_time).min(skipped_ms).max(unix_ms(&it.schedule_time)));
+        let skipped_ms = if policy == BufferOne {
+            previous_closed_ms.unwrap_or(u64::MAX)
+        } else {
+            0
+        };
+        let times_ms = earlier.map(|it| {
+            unix_ms(&it.actual_time)
+                .min(skipped_ms)
+                .max(unix_ms(&it.schedule_time))
+        });
         let last_ms = times_ms.fold(self.created_ms, u64::max);
         let capacity = match policy {
             Skip | AllowAll => 0,
@@ -85,14 +115,22 @@ impl ScheduleRecord {
         };
         let compiled_spec = self.compiled_spec();
         let handled_ms = self.handled_until_ms;
-        let mut due =
-            compiled_spec.after(last_ms).take_while(|time| time.nominal_ms <= handled_ms).take(capacity);
+        let mut due = compiled_spec
+            .after(last_ms)
+            .take_while(|time| time.nominal_ms <= handled_ms)
+            .take(capacity);
         for index in 0..count {
             // A start that the schedule's policy can't have buffered has a policy of its own.
-            let own_policy = if index < capacity { Unspecified } else { BufferAll };
+            let own_policy = if index < capacity {
+                Unspecified
+            } else {
+                BufferAll
+            };
             let time = due.next();
-            let ActionTime { nominal_ms, due_ms } =
-                time.unwrap_or(ActionTime { nominal_ms: last_ms, due_ms: last_ms });
+            let ActionTime { nominal_ms, due_ms } = time.unwrap_or(ActionTime {
+                nominal_ms: last_ms,
+                due_ms: last_ms,
+            });
             self.waiting.push(WaitingAction {
                 nominal_ms,
                 due_ms,
@@ -110,7 +148,9 @@ impl ScheduleRecord {
             (ScheduledRunProgress::Completed(result), _) => {
                 (self.last_result, self.last_failure) = (result.map(Proto), None);
             }
-            (ScheduledRunProgress::Failed(failure), _) => self.last_failure = failure.map(|it| Proto(*it)),
+            (ScheduledRunProgress::Failed(failure), _) => {
+                self.last_failure = failure.map(|it| Proto(*it))
+            }
             _ => {}
         }
     }

@@ -86,7 +86,12 @@ pub(super) struct WaitingAction {
 
 impl WaitingAction {
     pub(super) fn manual(time: ActionTime, overlap_policy: i32) -> Self {
-        Self { nominal_ms: time.nominal_ms, due_ms: time.due_ms, overlap_policy, is_manual: true }
+        Self {
+            nominal_ms: time.nominal_ms,
+            due_ms: time.due_ms,
+            overlap_policy,
+            is_manual: true,
+        }
     }
 }
 
@@ -110,7 +115,12 @@ pub(super) struct TrackedWorkflow {
 
 impl TrackedWorkflow {
     pub(super) fn new(workflow_id: String, run_id: String) -> Self {
-        Self { workflow_id, first_run_id: run_id.clone(), run_id, stopped_for: None }
+        Self {
+            workflow_id,
+            first_run_id: run_id.clone(),
+            run_id,
+            stopped_for: None,
+        }
     }
 }
 
@@ -122,7 +132,10 @@ impl ScheduleRecord {
     /// Returns the run whose progress the driver must report.
     pub fn tracked_run(&self) -> Option<WorkflowExecution> {
         let running = self.running.as_ref()?;
-        Some(WorkflowExecution { workflow_id: running.workflow_id.clone(), run_id: running.run_id.clone() })
+        Some(WorkflowExecution {
+            workflow_id: running.workflow_id.clone(),
+            run_id: running.run_id.clone(),
+        })
     }
 
     pub(super) fn compiled_spec(&self) -> CompiledSpec {
@@ -142,12 +155,16 @@ impl ScheduleRecord {
 
     /// Returns the waiting actions that are not suspended.
     pub(super) fn eligible_actions(&self) -> impl Iterator<Item = &WaitingAction> {
-        self.waiting.iter().filter(|action| !self.is_suspended(action))
+        self.waiting
+            .iter()
+            .filter(|action| !self.is_suspended(action))
     }
 
     pub(super) fn overlap_policy(&self, action: &WaitingAction) -> ScheduleOverlapPolicy {
         match ScheduleOverlapPolicy::try_from(action.overlap_policy) {
-            Ok(ScheduleOverlapPolicy::Unspecified) | Err(_) => self.definition.policies.overlap_policy(),
+            Ok(ScheduleOverlapPolicy::Unspecified) | Err(_) => {
+                self.definition.policies.overlap_policy()
+            }
             Ok(policy) => policy,
         }
     }

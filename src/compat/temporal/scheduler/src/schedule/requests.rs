@@ -4,7 +4,9 @@ use prost::Message;
 
 use super::record::{PendingBackfill, ScheduleDefinition, ScheduleRecord, WaitingAction};
 use kvorum_temporal_workflow::api::common::{Memo, SearchAttributes};
-use kvorum_temporal_workflow::api::enums::{ScheduleOverlapPolicy, TaskQueueKind, WorkflowIdReusePolicy};
+use kvorum_temporal_workflow::api::enums::{
+    ScheduleOverlapPolicy, TaskQueueKind, WorkflowIdReusePolicy,
+};
 use kvorum_temporal_workflow::api::schedule::{Schedule, SchedulePatch, schedule_action};
 use kvorum_temporal_workflow::api::workflow::NewWorkflowExecutionInfo;
 use kvorum_temporal_workflow::api::{details, service};
@@ -70,7 +72,10 @@ impl ScheduleRecord {
             return Ok(());
         }
         let message = format!("schedule {:?} is already registered", self.name.id);
-        Err(ApiError::already_exists(message, &details::WorkflowExecutionAlreadyStartedFailure::default()))
+        Err(ApiError::already_exists(
+            message,
+            &details::WorkflowExecutionAlreadyStartedFailure::default(),
+        ))
     }
 
     pub fn update(
@@ -82,7 +87,8 @@ impl ScheduleRecord {
         if self.is_repeated(&request.request_id)? {
             return Ok(());
         }
-        let is_current = request.conflict_token.is_empty() || request.conflict_token == self.conflict_token();
+        let is_current =
+            request.conflict_token.is_empty() || request.conflict_token == self.conflict_token();
         require!(is_current, precondition, "mismatched conflict token")?;
         check_labels(&request.memo, &mut request.search_attributes, namespace)?;
         let definition = definition(request.schedule.unwrap_or_default(), namespace)?;
@@ -99,7 +105,10 @@ impl ScheduleRecord {
             self.skip_past_times(now_ms);
         }
         self.memo = request.memo.map(Proto).or(self.memo.take());
-        self.search_attributes = request.search_attributes.map(Proto).or(self.search_attributes.take());
+        self.search_attributes = request
+            .search_attributes
+            .map(Proto)
+            .or(self.search_attributes.take());
         self.updated_ms = Some(now_ms);
         self.revision += 1;
         self.remember(&request.request_id);
@@ -127,7 +136,11 @@ impl ScheduleRecord {
         if self.is_repeated(request_id)? {
             return Ok(());
         }
-        checks::size("Notes", patch.pause.len().max(patch.unpause.len()), MAX_NOTE_BYTES)?;
+        checks::size(
+            "Notes",
+            patch.pause.len().max(patch.unpause.len()),
+            MAX_NOTE_BYTES,
+        )?;
         let has_capacity = self.backfills.len() + patch.backfill_request.len() <= MAX_BACKFILLS;
         require!(
             has_capacity,
@@ -135,17 +148,28 @@ impl ScheduleRecord {
             "a schedule can have at most {MAX_BACKFILLS} unfinished backfills"
         )?;
         if let Some(trigger) = patch.trigger_immediately {
-            let time_ms =
-                if trigger.scheduled_time.is_some() { unix_ms(&trigger.scheduled_time) } else { now_ms };
-            let time = ActionTime { nominal_ms: time_ms, due_ms: time_ms };
+            let time_ms = if trigger.scheduled_time.is_some() {
+                unix_ms(&trigger.scheduled_time)
+            } else {
+                now_ms
+            };
+            let time = ActionTime {
+                nominal_ms: time_ms,
+                due_ms: time_ms,
+            };
             self.enqueue(WaitingAction::manual(time, trigger.overlap_policy));
         }
-        self.backfills.extend(patch.backfill_request.iter().map(|backfill| PendingBackfill {
-            // Both ends of the range are included.
-            handled_until_ms: unix_ms(&backfill.start_time).saturating_sub(1),
-            end_ms: unix_ms(&backfill.end_time),
-            overlap_policy: backfill.overlap_policy,
-        }));
+        self.backfills.extend(
+            patch
+                .backfill_request
+                .iter()
+                .map(|backfill| PendingBackfill {
+                    // Both ends of the range are included.
+                    handled_until_ms: unix_ms(&backfill.start_time).saturating_sub(1),
+                    end_ms: unix_ms(&backfill.end_time),
+                    overlap_policy: backfill.overlap_policy,
+                }),
+        );
         for (paused, notes) in [(true, patch.pause), (false, patch.unpause)] {
             if notes.is_empty() {
                 continue;
@@ -167,7 +191,10 @@ impl ScheduleRecord {
 
     fn is_repeated(&self, request_id: &str) -> ApiResult<bool> {
         checks::length("RequestId", request_id)?;
-        Ok(self.recent_request_ids.iter().any(|known| known == request_id))
+        Ok(self
+            .recent_request_ids
+            .iter()
+            .any(|known| known == request_id))
     }
 
     fn remember(&mut self, request_id: &str) {
@@ -184,7 +211,11 @@ fn check_labels(
     attributes: &mut Option<SearchAttributes>,
     namespace: &Namespace,
 ) -> ApiResult<()> {
-    checks::size("Memo", memo.as_ref().map_or(0, Memo::encoded_len), MAX_MEMO_BYTES)?;
+    checks::size(
+        "Memo",
+        memo.as_ref().map_or(0, Memo::encoded_len),
+        MAX_MEMO_BYTES,
+    )?;
     namespace.check_search_attributes(attributes)?;
     if let Some(attributes) = attributes {
         attributes.indexed_fields.retain(|name, payload| {
@@ -216,22 +247,55 @@ fn definition(schedule: Schedule, namespace: &Namespace) -> ApiResult<ScheduleDe
     let window_ms = optional_ms(&policies.catchup_window).unwrap_or(DEFAULT_CATCHUP_WINDOW_MS);
     policies.catchup_window = duration(window_ms.max(MIN_CATCHUP_WINDOW_MS));
     let state = Proto(schedule.state.unwrap_or_default());
-    Ok(ScheduleDefinition { spec: Proto(spec), workflow: Proto(workflow), policies: Proto(policies), state })
+    Ok(ScheduleDefinition {
+        spec: Proto(spec),
+        workflow: Proto(workflow),
+        policies: Proto(policies),
+        state,
+    })
 }
 
 fn check_workflow(workflow: &mut NewWorkflowExecutionInfo) -> ApiResult<()> {
     use WorkflowIdReusePolicy::{AllowDuplicate, Unspecified};
-    checks::size("WorkflowId", workflow.workflow_id.len() + ID_SUFFIX_BYTES, MAX_ID_BYTES)?;
+    checks::size(
+        "WorkflowId",
+        workflow.workflow_id.len() + ID_SUFFIX_BYTES,
+        MAX_ID_BYTES,
+    )?;
     checks::workflow_type(&workflow.workflow_type)?;
     checks::queue(&workflow.task_queue)?;
-    workflow.task_queue.iter_mut().for_each(|queue| queue.set_kind(TaskQueueKind::Normal));
-    checks::not_negative("WorkflowExecutionTimeoutSeconds", &workflow.workflow_execution_timeout)?;
+    workflow
+        .task_queue
+        .iter_mut()
+        .for_each(|queue| queue.set_kind(TaskQueueKind::Normal));
+    checks::not_negative(
+        "WorkflowExecutionTimeoutSeconds",
+        &workflow.workflow_execution_timeout,
+    )?;
     checks::not_negative("WorkflowRunTimeoutSeconds", &workflow.workflow_run_timeout)?;
-    checks::not_negative("WorkflowTaskTimeoutSeconds", &workflow.workflow_task_timeout)?;
+    checks::not_negative(
+        "WorkflowTaskTimeoutSeconds",
+        &workflow.workflow_task_timeout,
+    )?;
     checks::priority(&workflow.priority)?;
-    require!(workflow.cron_schedule.is_empty(), "Scheduled workflow must not contain CronSchedule")?;
-    let has_default_policy = matches!(workflow.workflow_id_reuse_policy(), Unspecified | AllowDuplicate);
-    require!(has_default_policy, "Scheduled workflow must not contain WorkflowIDReusePolicy")?;
-    workflow.versioning_override.iter_mut().try_for_each(check_override)?;
-    workflow.retry_policy.iter_mut().try_for_each(checks::retry_policy)
+    require!(
+        workflow.cron_schedule.is_empty(),
+        "Scheduled workflow must not contain CronSchedule"
+    )?;
+    let has_default_policy = matches!(
+        workflow.workflow_id_reuse_policy(),
+        Unspecified | AllowDuplicate
+    );
+    require!(
+        has_default_policy,
+        "Scheduled workflow must not contain WorkflowIDReusePolicy"
+    )?;
+    workflow
+        .versioning_override
+        .iter_mut()
+        .try_for_each(check_override)?;
+    workflow
+        .retry_policy
+        .iter_mut()
+        .try_for_each(checks::retry_policy)
 }

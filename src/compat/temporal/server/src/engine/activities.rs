@@ -19,9 +19,14 @@ impl WorkflowEngine {
         name: &ObjectName,
         control: &ActivityControl,
     ) -> ApiResult<ActivityOptions> {
-        match self.change(name, |transition| transition.control_activities(control)).await {
+        match self
+            .change(name, |transition| transition.control_activities(control))
+            .await
+        {
             Ok((options, _)) => Ok(options),
-            Err(error) if error.code == ApiCode::NotFound && name.kind() == ExecutionKind::Activity => {
+            Err(error)
+                if error.code == ApiCode::NotFound && name.kind() == ExecutionKind::Activity =>
+            {
                 let run = self.find_run(name, &control.run_id).await?.run;
                 if run.is_running() {
                     return Err(error);
@@ -42,7 +47,10 @@ impl WorkflowEngine {
         let token = &request.long_poll_token;
         let run_id = &request.run_id;
         if !token.is_empty() {
-            require!(!run_id.is_empty(), "run id is required when long poll token is provided")?;
+            require!(
+                !run_id.is_empty(),
+                "run id is required when long poll token is provided"
+            )?;
             let invalid = || ApiError::invalid("invalid long poll token");
             let (id, seen): (String, u64) =
                 codec::decode_message(token, "the token").map_err(|_| invalid())?;
@@ -54,10 +62,14 @@ impl WorkflowEngine {
                 }
             }
         }
-        let (mut description, mut run) =
-            self.change(name, |it| Ok(it.workflow().describe_standalone_activity())).await?;
+        let (mut description, mut run) = self
+            .change(name, |it| Ok(it.workflow().describe_standalone_activity()))
+            .await?;
         if !is_run(&run.run, run_id) {
-            (description, run) = (Description::default(), self.earlier_run(name, run_id).await?.1);
+            (description, run) = (
+                Description::default(),
+                self.earlier_run(name, run_id).await?.1,
+            );
         }
         description.run_id.clone_from(&run.run.id);
         description.long_poll_token = codec::encode_message(&(&run.run.id, run.run.transitions));
@@ -65,13 +77,19 @@ impl WorkflowEngine {
         description.input.take_if(|_| !request.include_input);
         description.outcome.take_if(|_| !request.include_outcome);
         let info = description.info.get_or_insert_default();
-        info.heartbeat_details.take_if(|_| !request.include_heartbeat_details);
+        info.heartbeat_details
+            .take_if(|_| !request.include_heartbeat_details);
         info.last_failure.take_if(|_| !request.include_last_failure);
         Ok(description)
     }
 
-    async fn complete_description(&self, run: &RunSnapshot, description: &mut Description) -> ApiResult<()> {
-        self.visit_events(run, &mut |event| add_to_description(description, event)).await?;
+    async fn complete_description(
+        &self,
+        run: &RunSnapshot,
+        description: &mut Description,
+    ) -> ApiResult<()> {
+        self.visit_events(run, &mut |event| add_to_description(description, event))
+            .await?;
         // A deletion closes the run without an outcome.
         if run.run.is_running() || description.outcome.is_some() {
             Ok(())
@@ -91,13 +109,23 @@ impl WorkflowEngine {
         let run = self.find_run(name, run_id).await?;
         let run_id = run.run.id.clone();
         let mut description = Description::default();
-        let Some(event) = self.wait_for_close(run, &mut changes, limit).await?.events.pop() else {
+        let Some(event) = self
+            .wait_for_close(run, &mut changes, limit)
+            .await?
+            .events
+            .pop()
+        else {
             return Ok(PollActivityExecutionResponse::default());
         };
         add_to_description(&mut description, event)?;
         if description.outcome.is_none() {
-            self.complete_description(&self.find_run(name, &run_id).await?, &mut description).await?;
+            self.complete_description(&self.find_run(name, &run_id).await?, &mut description)
+                .await?;
         }
-        Ok(PollActivityExecutionResponse { run_id, outcome: description.outcome, ..Default::default() })
+        Ok(PollActivityExecutionResponse {
+            run_id,
+            outcome: description.outcome,
+            ..Default::default()
+        })
     }
 }

@@ -20,8 +20,13 @@ use kvorum_types::{Error, TxnWrite};
 impl WorkflowEngine {
     /// Adds the marks of the index, and the writes of user keys, for the listing rows in `writes`. Each transaction that
     /// changes a listing row must call this.
-    pub(super) async fn add_summaries(&self, name: &ObjectName, writes: &mut Vec<TxnWrite>) -> ApiResult<()> {
-        let is_listing = |write: &&TxnWrite| matches!(write.key()[..], [SAGA, _, WORKFLOW_LISTING, ..]);
+    pub(super) async fn add_summaries(
+        &self,
+        name: &ObjectName,
+        writes: &mut Vec<TxnWrite>,
+    ) -> ApiResult<()> {
+        let is_listing =
+            |write: &&TxnWrite| matches!(write.key()[..], [SAGA, _, WORKFLOW_LISTING, ..]);
         if !mark_buckets(writes) {
             return Ok(());
         }
@@ -31,14 +36,23 @@ impl WorkflowEngine {
         }
         // The remaining workflows of a deleted namespace must still be able to close.
         let namespace = ignore_not_found(self.router.namespace(&name.namespace).await)?;
-        let prefix = namespace.as_ref().and_then(|namespace| namespace.data.get(CHANGELOG_PREFIX));
-        let Some(prefix) = prefix.filter(|prefix| !prefix.is_empty()) else { return Ok(()) };
+        let prefix = namespace
+            .as_ref()
+            .and_then(|namespace| namespace.data.get(CHANGELOG_PREFIX));
+        let Some(prefix) = prefix.filter(|prefix| !prefix.is_empty()) else {
+            return Ok(());
+        };
         // With a user key, the transaction spans several shards.
         unshare_marks(writes, &name.id);
         let mut summaries = BTreeMap::new();
         for write in writes.iter().filter(is_listing) {
-            let key =
-                [prefix.as_bytes(), name.id.as_bytes(), b"/", listed_run_id(name, write.key())].concat();
+            let key = [
+                prefix.as_bytes(),
+                name.id.as_bytes(),
+                b"/",
+                listed_run_id(name, write.key()),
+            ]
+            .concat();
             // When a run closes, its listing row moves. The new row then takes precedence.
             let summary = summaries.entry(keyspace::user_key(&key)).or_insert(None);
             if let TxnWrite::Put { value, .. } = write {

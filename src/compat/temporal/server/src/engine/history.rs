@@ -7,7 +7,9 @@ use serde::{Deserialize, Serialize};
 
 use super::state::WorkflowEngine;
 use kvorum_temporal_workflow::api::history::{History, HistoryEvent, history_event::Attributes};
-use kvorum_temporal_workflow::api::service::{PollActivityTaskQueueResponse, PollWorkflowTaskQueueResponse};
+use kvorum_temporal_workflow::api::service::{
+    PollActivityTaskQueueResponse, PollWorkflowTaskQueueResponse,
+};
 use kvorum_temporal_workflow::machine::WorkflowRun;
 use kvorum_temporal_workflow::{ApiError, ApiResult, ObjectName, Proto, checks, require};
 use kvorum_types::{Error, Timestamp, codec};
@@ -43,12 +45,17 @@ impl HistoryCursor {
         // Decoded events can be a thousand times larger than their encoding.
         const MAX_TOKEN_BYTES: usize = 8 * 1024;
         require!(token.len() <= MAX_TOKEN_BYTES, "Invalid NextPageToken.")?;
-        let is_valid = |cursor: &Self| cursor.next_id >= 1 && checks::run_id(&cursor.run_id).is_ok();
+        let is_valid =
+            |cursor: &Self| cursor.next_id >= 1 && checks::run_id(&cursor.run_id).is_ok();
         if token.is_empty() {
             return Ok(None);
         }
-        let cursor = codec::decode_message(token, "the page token").ok().filter(is_valid);
-        cursor.map(Some).ok_or_else(|| ApiError::invalid("Invalid NextPageToken."))
+        let cursor = codec::decode_message(token, "the page token")
+            .ok()
+            .filter(is_valid);
+        cursor
+            .map(Some)
+            .ok_or_else(|| ApiError::invalid("Invalid NextPageToken."))
     }
 }
 
@@ -61,18 +68,29 @@ impl WorkflowEngine {
         to: i64,
         max: usize,
     ) -> ApiResult<Vec<HistoryEvent>> {
-        let to = to.min(run.run.last_event_id).min(from.saturating_add(max as i64 - 1));
+        let to = to
+            .min(run.run.last_event_id)
+            .min(from.saturating_add(max as i64 - 1));
         if from > to {
             return Ok(Vec::new());
         }
         let is_wanted = |event: &HistoryEvent| (from..=to).contains(&event.event_id);
-        if run.recent.first().is_some_and(|first| first.event_id <= from) {
+        if run
+            .recent
+            .first()
+            .is_some_and(|first| first.event_id <= from)
+        {
             let recent = run.recent.iter().map(|event| &**event);
             return Ok(recent.filter(|event| is_wanted(event)).cloned().collect());
         }
         let range = run.name.history_range(&run.run.id, from);
         let mut events = Vec::new();
-        for (_, row) in self.store.page(range, run.at, (to - from + 1) as usize).await?.0 {
+        for (_, row) in self
+            .store
+            .page(range, run.at, (to - from + 1) as usize)
+            .await?
+            .0
+        {
             let row = History::decode(&row.value[..])
                 .map_err(|error| Error::corrupt(format!("a history is damaged: {error}")))?;
             events.extend(row.events.into_iter().filter(is_wanted));
@@ -83,7 +101,9 @@ impl WorkflowEngine {
         if events.first().is_some_and(|first| first.event_id == from) {
             Ok(events)
         } else {
-            Err(ApiError::not_found("Workflow execution history not found: the run is being deleted."))
+            Err(ApiError::not_found(
+                "Workflow execution history not found: the run is being deleted.",
+            ))
         }
     }
 
@@ -114,7 +134,10 @@ impl WorkflowEngine {
         mut cursor: HistoryCursor,
         max: usize,
     ) -> ApiResult<(History, Vec<u8>)> {
-        let last_id = cursor.last_id.unwrap_or(i64::MAX).min(run.run.last_event_id);
+        let last_id = cursor
+            .last_id
+            .unwrap_or(i64::MAX)
+            .min(run.run.last_event_id);
         let mut events = self.events(run, cursor.next_id, last_id, max).await?;
         cursor.next_id += events.len() as i64;
         if cursor.next_id <= last_id || (cursor.last_id.is_none() && run.run.is_running()) {
@@ -133,9 +156,20 @@ impl WorkflowEngine {
     ) -> ApiResult<()> {
         let cursor = HistoryCursor {
             run_id: run.run.id.clone(),
-            next_id: if is_sticky { task.previous_started_event_id + 1 } else { 1 },
+            next_id: if is_sticky {
+                task.previous_started_event_id + 1
+            } else {
+                1
+            },
             last_id: Some(run.run.last_event_id),
-            unrecorded: task.history.take().unwrap_or_default().events.into_iter().map(Proto).collect(),
+            unrecorded: task
+                .history
+                .take()
+                .unwrap_or_default()
+                .events
+                .into_iter()
+                .map(Proto)
+                .collect(),
         };
         let (history, token) = self.history_page(run, cursor, MAX_PAGE_EVENTS).await?;
         (task.history, task.next_page_token) = (Some(history), token);
@@ -152,7 +186,10 @@ impl WorkflowEngine {
             Some(Attributes::ActivityTaskScheduledEventAttributes(it)) => {
                 (task.input, task.header) = (it.input, it.header)
             }
-            _ => Err(Error::corrupt(format!("event {id} of run {} is not an activity", run.run.id)))?,
+            _ => Err(Error::corrupt(format!(
+                "event {id} of run {} is not an activity",
+                run.run.id
+            )))?,
         }
         Ok(())
     }

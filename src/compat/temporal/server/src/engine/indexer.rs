@@ -10,7 +10,9 @@ use bytes::Bytes;
 
 use super::state::WorkflowEngine;
 use kvorum_process_driver::ShardStore;
-use kvorum_temporal_visibility::index::{ListRows, ListSnapshot, is_mark, marks_range, update_index};
+use kvorum_temporal_visibility::index::{
+    ListRows, ListSnapshot, is_mark, marks_range, update_index,
+};
 use kvorum_types::{ErrorKind, KeyRange, ReadAt, Result, Timestamp};
 
 const MANY_CHANGES: u32 = 64;
@@ -29,21 +31,40 @@ impl ListSnapshot for CountedSnapshot<'_> {
     async fn page(&self, range: KeyRange, max_rows: usize) -> Result<(ListRows, Option<KeyRange>)> {
         tokio::task::coop::consume_budget().await;
         let mut rest = Some(range);
-        let rows = self.store.next_page(&mut rest, self.at, max_rows).await?.unwrap_or_default();
+        let rows = self
+            .store
+            .next_page(&mut rest, self.at, max_rows)
+            .await?
+            .unwrap_or_default();
         self.rows_read.increment(rows.len().max(1) as u64);
-        Ok((rows.into_iter().map(|(key, row)| (key, row.value)).collect(), rest))
+        Ok((
+            rows.into_iter()
+                .map(|(key, row)| (key, row.value))
+                .collect(),
+            rest,
+        ))
     }
 
     async fn get(&self, key: Bytes) -> Result<Option<Bytes>> {
         self.rows_read.increment(1);
-        Ok(self.store.find(&[key], ReadAt::Snapshot(self.at)).await?.1.map(|row| row.value))
+        Ok(self
+            .store
+            .find(&[key], ReadAt::Snapshot(self.at))
+            .await?
+            .1
+            .map(|row| row.value))
     }
 }
 
 impl WorkflowEngine {
     pub(super) fn list_snapshot(&self, reader: &'static str, at: Timestamp) -> CountedSnapshot<'_> {
-        let rows_read = metrics::counter!("kvorum_workflow_list_rows_read_total", "reader" => reader);
-        CountedSnapshot { store: &*self.store, at, rows_read }
+        let rows_read =
+            metrics::counter!("kvorum_workflow_list_rows_read_total", "reader" => reader);
+        CountedSnapshot {
+            store: &*self.store,
+            at,
+            rows_read,
+        }
     }
 
     /// Lets the next sweep index some partitions.
@@ -55,14 +76,21 @@ impl WorkflowEngine {
 
     /// Indexes the partitions that are due, one after the other. Does nothing while an earlier call is still at work.
     pub(super) async fn index_lists(self: Arc<Self>) {
-        let Ok(_running) = self.indexer.try_lock() else { return };
+        let Ok(_running) = self.indexer.try_lock() else {
+            return;
+        };
         for partition in self.partitions_from(0) {
             let changes = &self.unindexed_changes[usize::from(partition)];
             if changes.load(Relaxed) < MANY_CHANGES {
                 continue;
             }
             changes.store(0, Relaxed);
-            match self.driver.stopping.run_until_cancelled(self.index_partition(partition)).await {
+            match self
+                .driver
+                .stopping
+                .run_until_cancelled(self.index_partition(partition))
+                .await
+            {
                 None => return,
                 Some(Ok(())) => {}
                 Some(Err(error)) if error.kind == ErrorKind::Corrupt => {
@@ -79,17 +107,26 @@ impl WorkflowEngine {
         let mut rest = Some(marks_range(partition));
         while rest.is_some() {
             let snapshot = self.list_snapshot("indexer", self.store.now().await?);
-            let mut rows =
-                self.store.next_page(&mut rest, snapshot.at, MARKS_PER_READ).await?.unwrap_or_default();
+            let mut rows = self
+                .store
+                .next_page(&mut rest, snapshot.at, MARKS_PER_READ)
+                .await?
+                .unwrap_or_default();
             rows.retain(|(key, row)| {
                 is_mark(key) && row.commit_ts.ms() + MIN_MARK_AGE_MS <= snapshot.at.ms()
             });
             let marks: Vec<Bytes> = rows.into_iter().map(|(key, _)| key).collect();
             let update = update_index(&snapshot, &marks).await?;
-            rest = update.next_mark.map(|mark| KeyRange::new(mark, marks_range(partition).end)).or(rest);
+            rest = update
+                .next_mark
+                .map(|mark| KeyRange::new(mark, marks_range(partition).end))
+                .or(rest);
             // After a conflict, the buckets keep their marks.
             if !update.writes.is_empty()
-                && let Err(error) = self.store.commit(snapshot.at, update.reads, update.writes).await
+                && let Err(error) = self
+                    .store
+                    .commit(snapshot.at, update.reads, update.writes)
+                    .await
                 && error.kind != ErrorKind::Conflict
             {
                 return Err(error);

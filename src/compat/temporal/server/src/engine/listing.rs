@@ -15,7 +15,9 @@ use crate::calls::{CountProgress, ListKind, ListScan};
 use kvorum_memory::{CallMemory, ComputeLimiter};
 use kvorum_temporal_scheduler::batch::BatchOperationRecord;
 use kvorum_temporal_scheduler::schedule::ScheduleRecord;
-use kvorum_temporal_visibility::index::{ListPlan, ListRows, ListScanner, ListSnapshot, decode_listing};
+use kvorum_temporal_visibility::index::{
+    ListPlan, ListRows, ListScanner, ListSnapshot, decode_listing,
+};
 use kvorum_temporal_visibility::{ListPage, ListQuery, RunCounts};
 use kvorum_temporal_workflow::keys::{listed_range, namespace_prefix};
 use kvorum_temporal_workflow::{ApiResult, ExecutionKind};
@@ -68,7 +70,11 @@ fn is_slow(scan: &ListScan) -> bool {
 }
 
 fn run_query(scan: &ListScan) -> ApiResult<ListQuery> {
-    let kind = if let ListKind::Standalone(kind) = scan.kind { kind } else { ExecutionKind::Workflow };
+    let kind = if let ListKind::Standalone(kind) = scan.kind {
+        kind
+    } else {
+        ExecutionKind::Workflow
+    };
     ListQuery::for_kind(kind, &scan.query, &scan.namespace)
 }
 
@@ -82,14 +88,27 @@ struct RunListBudget {
 
 impl RunListBudget {
     fn new(began: Instant, is_slow: bool) -> Self {
-        let min_steps = if is_slow { MIN_SLOW_STEPS } else { MIN_QUICK_STEPS };
-        Self { began, until: Instant::now() + MAX_CALL_TIME, steps: 0, min_steps }
+        let min_steps = if is_slow {
+            MIN_SLOW_STEPS
+        } else {
+            MIN_QUICK_STEPS
+        };
+        Self {
+            began,
+            until: Instant::now() + MAX_CALL_TIME,
+            steps: 0,
+            min_steps,
+        }
     }
 
     /// Counts a step that the next call would not have to repeat.
     fn is_spent(&mut self) -> bool {
         self.steps += 1;
-        let until = if self.steps > self.min_steps { self.until } else { self.began + MAX_SLOW_CALL_TIME };
+        let until = if self.steps > self.min_steps {
+            self.until
+        } else {
+            self.began + MAX_SLOW_CALL_TIME
+        };
         Instant::now() > until
     }
 }
@@ -110,7 +129,8 @@ async fn add_runs(
     for partition in partitions.by_ref() {
         scanner.open(partition, &scan.after).await?;
         // The page can't advance before the queued reads. Each takes about as long as opening a partition.
-        if began.elapsed() * (1 + scanner.first_reads_per_partition() as u32) > MAX_PARTITIONS_TIME {
+        if began.elapsed() * (1 + scanner.first_reads_per_partition() as u32) > MAX_PARTITIONS_TIME
+        {
             break;
         }
     }
@@ -133,7 +153,13 @@ async fn add_runs(
             }
             Ok(is_covered && !is_last)
         };
-        visit_rows(evaluations, scanner.step().await?.rows, is_slow(scan), visit).await?;
+        visit_rows(
+            evaluations,
+            scanner.step().await?.rows,
+            is_slow(scan),
+            visit,
+        )
+        .await?;
     }
     Ok(partitions.next())
 }
@@ -152,13 +178,25 @@ impl WorkflowEngine {
         let next = match scan.kind {
             ListKind::Runs | ListKind::Standalone(_) => {
                 let on_marked = |marked: BTreeSet<u8>| self.index_soon(marked);
-                add_runs(&self.limits.evaluations, &mut page, partitions, scan, &snapshot, on_marked).await?
+                add_runs(
+                    &self.limits.evaluations,
+                    &mut page,
+                    partitions,
+                    scan,
+                    &snapshot,
+                    on_marked,
+                )
+                .await?
             }
-            ListKind::Schedules => self.add_schedules(&mut page, partitions, scan, &snapshot).await?,
+            ListKind::Schedules => {
+                self.add_schedules(&mut page, partitions, scan, &snapshot)
+                    .await?
+            }
             ListKind::Batches => {
                 let began = Instant::now();
                 for partition in partitions.by_ref() {
-                    self.add_batches(&mut page, partition, scan, snapshot.at).await?;
+                    self.add_batches(&mut page, partition, scan, snapshot.at)
+                        .await?;
                     if began.elapsed() > MAX_PARTITIONS_TIME {
                         break;
                     }
@@ -183,7 +221,12 @@ impl WorkflowEngine {
         let prefix_bytes = namespace_prefix(0, 0, namespace).len();
         let mut budget = RunListBudget::new(Instant::now(), true);
         for partition in partitions.by_ref() {
-            let mut rest = Some(listed_range(partition, WORKFLOW_SCHEDULE, namespace, &scan.after));
+            let mut rest = Some(listed_range(
+                partition,
+                WORKFLOW_SCHEDULE,
+                namespace,
+                &scan.after,
+            ));
             budget.steps = 0;
             while let Some(range) = rest {
                 let (rows, next) = snapshot.page(range, SCHEDULES_PER_READ).await?;
@@ -192,8 +235,8 @@ impl WorkflowEngine {
                     if !page.covers(&position) {
                         return Ok(false);
                     }
-                    let entry =
-                        codec::decode::<ScheduleRecord>(&row, "a schedule")?.list_entry(self.clock.now_ms());
+                    let entry = codec::decode::<ScheduleRecord>(&row, "a schedule")?
+                        .list_entry(self.clock.now_ms());
                     if query.matches(&entry) {
                         page.insert(position.clone(), entry.encode_to_vec().into());
                     }
@@ -202,8 +245,11 @@ impl WorkflowEngine {
                     }
                     Ok(true)
                 };
-                rest =
-                    if visit_rows(&self.limits.evaluations, rows, true, visit).await? { next } else { None };
+                rest = if visit_rows(&self.limits.evaluations, rows, true, visit).await? {
+                    next
+                } else {
+                    None
+                };
             }
             if budget.began.elapsed() > MAX_PARTITIONS_TIME {
                 break;
@@ -220,11 +266,17 @@ impl WorkflowEngine {
         scan: &ListScan,
         at: Timestamp,
     ) -> Result<()> {
-        let mut range = Some(listed_range(partition, WORKFLOW_BATCH, &scan.namespace.name, &[]));
+        let mut range = Some(listed_range(
+            partition,
+            WORKFLOW_BATCH,
+            &scan.namespace.name,
+            &[],
+        ));
         while let Some(rows) = self.store.next_page(&mut range, at, READ_ROWS).await? {
             for (_, row) in rows {
                 let batch: BatchOperationRecord = codec::decode(&row.value, "a batch operation")?;
-                let position = [&(!batch.started_ms).to_be_bytes(), batch.name.id.as_bytes()].concat();
+                let position =
+                    [&(!batch.started_ms).to_be_bytes(), batch.name.id.as_bytes()].concat();
                 if position[..] > scan.after[..] {
                     page.insert(position.into(), batch.list_entry().encode_to_vec().into());
                 }
@@ -249,15 +301,25 @@ impl WorkflowEngine {
         let mut budget = RunListBudget::new(Instant::now(), is_slow(scan));
         for partition in self.partitions_from(first_partition) {
             if partition != first_partition && Instant::now() > budget.until {
-                return Ok(CountProgress { counts, next: Some((partition, Bytes::new())) });
+                return Ok(CountProgress {
+                    counts,
+                    next: Some((partition, Bytes::new())),
+                });
             }
             // All runs up to this position have been counted.
-            let mut last = if partition == first_partition { scan.after.clone() } else { Bytes::new() };
+            let mut last = if partition == first_partition {
+                scan.after.clone()
+            } else {
+                Bytes::new()
+            };
             counts.merge(scanner.open(partition, &last).await?);
             self.index_soon(std::mem::take(&mut scanner.marked));
             while let Some(position) = scanner.position() {
                 if position > last && budget.is_spent() {
-                    return Ok(CountProgress { counts, next: Some((partition, position)) });
+                    return Ok(CountProgress {
+                        counts,
+                        next: Some((partition, position)),
+                    });
                 }
                 let found = scanner.step().await?;
                 counts.merge(found.counted);
@@ -268,11 +330,16 @@ impl WorkflowEngine {
                     Ok(!budget.is_spent())
                 };
                 if !visit_rows(&self.limits.evaluations, found.rows, is_slow(scan), visit).await? {
-                    return Ok(CountProgress { counts, next: Some((partition, last)) });
+                    return Ok(CountProgress {
+                        counts,
+                        next: Some((partition, last)),
+                    });
                 }
             }
         }
-        let next = u8::try_from(self.partitions.end).ok().map(|partition| (partition, Bytes::new()));
+        let next = u8::try_from(self.partitions.end)
+            .ok()
+            .map(|partition| (partition, Bytes::new()));
         Ok(CountProgress { counts, next })
     }
 }
@@ -317,10 +384,16 @@ mod tests {
         let mut page = ListPage::new(10);
         let mut opened = BTreeSet::new();
         let limiter = ComputeLimiter::default();
-        let next =
-            add_runs(&limiter, &mut page, 0..=u8::MAX, &scan, &rows, |marked| opened = marked).await.unwrap();
+        let next = add_runs(&limiter, &mut page, 0..=u8::MAX, &scan, &rows, |marked| {
+            opened = marked
+        })
+        .await
+        .unwrap();
         assert_eq!(opened, BTreeSet::from_iter(0..next.unwrap()));
-        assert!(rows.reads.load(Relaxed) < 150, "the router gives up after 200 reads");
+        assert!(
+            rows.reads.load(Relaxed) < 150,
+            "the router gives up after 200 reads"
+        );
         assert!(!opened.is_empty() && !page.next_token().is_empty());
     }
 }

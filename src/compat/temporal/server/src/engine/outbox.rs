@@ -20,24 +20,38 @@ const DELIVERY_BYTES: usize = 8 * 1024;
 pub type OutboxMessages = Vec<(MessageKey, OutboxMessage)>;
 
 pub fn next_batch(workflow: &Workflow) -> OutboxMessages {
-    workflow.outbox().take(BATCH_MESSAGES).map(|(key, message)| (*key, message.clone())).collect()
+    workflow
+        .outbox()
+        .take(BATCH_MESSAGES)
+        .map(|(key, message)| (*key, message.clone()))
+        .collect()
 }
 
 impl WorkflowEngine {
     /// Fails if no message was delivered.
-    pub(super) async fn deliver_batch(&self, name: &ObjectName, batch: OutboxMessages) -> ApiResult<()> {
+    pub(super) async fn deliver_batch(
+        &self,
+        name: &ObjectName,
+        batch: OutboxMessages,
+    ) -> ApiResult<()> {
         let mut memory = self.driver.caches.work_memory(WorkKind::Coordination);
         let batch = &batch;
-        memory.add(REQUEST_COPIES * codec::encode_message(batch).len() + DELIVERY_BYTES * batch.len())?;
+        memory.add(
+            REQUEST_COPIES * codec::encode_message(batch).len() + DELIVERY_BYTES * batch.len(),
+        )?;
         let mut by_receiver: BTreeMap<&str, Vec<usize>> = BTreeMap::new();
         for (index, (_, message)) in batch.iter().enumerate() {
             by_receiver.entry(&message.to).or_default().push(index);
         }
-        let deliveries = by_receiver.into_values().map(|indexes| self.deliver_in_order(name, batch, indexes));
+        let deliveries = by_receiver
+            .into_values()
+            .map(|indexes| self.deliver_in_order(name, batch, indexes));
         let mut receipts: Vec<_> = join_all(deliveries).await.into_iter().flatten().collect();
         receipts.sort_by_key(|(index, _)| *index);
         let failure = receipts
-            .extract_if(.., |(_, receipt)| receipt.as_ref().is_err_and(ApiError::is_temporary))
+            .extract_if(.., |(_, receipt)| {
+                receipt.as_ref().is_err_and(ApiError::is_temporary)
+            })
             .last();
         if let (Some((_, Err(error))), true) = (failure, receipts.is_empty()) {
             return Err(error);
@@ -68,7 +82,9 @@ impl WorkflowEngine {
                 },
                 None => {
                     let receiver = ObjectName::new(&sender.namespace, &message.to);
-                    self.router.workflow(&receiver, WorkflowCall::Receive(message.clone())).await
+                    self.router
+                        .workflow(&receiver, WorkflowCall::Receive(message.clone()))
+                        .await
                 }
             };
             let must_retry = receipt.as_ref().is_err_and(ApiError::is_temporary);

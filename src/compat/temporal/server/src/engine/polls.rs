@@ -30,23 +30,34 @@ impl WorkflowEngine {
     /// The limit that an operator has set takes precedence over that of the workers. All versions of a queue share it.
     fn update_limit(&self, key: &str, queue: &QueueName, namespace: &Namespace) {
         let name = base_queue(&queue.name);
-        let rate_per_s =
-            namespace.queues.rate_per_s(name, queue.kind.into()).or_else(|| self.workers.rate_per_s(key));
-        let rate =
-            |tasks_per_s| QueueRate { name: queue_key(&queue.namespace, queue.kind, name), tasks_per_s };
+        let rate_per_s = namespace
+            .queues
+            .rate_per_s(name, queue.kind.into())
+            .or_else(|| self.workers.rate_per_s(key));
+        let rate = |tasks_per_s| QueueRate {
+            name: queue_key(&queue.namespace, queue.kind, name),
+            tasks_per_s,
+        };
         self.driver.queues.set_limit(key, rate_per_s.map(rate));
     }
 
     /// Reads the settings of a namespace, and applies its rate limits to the polls that are already waiting.
     pub(super) async fn refresh_namespace(&self, name: &str) -> ApiResult<()> {
         let namespace = self.router.current_namespace(name).await?;
-        for queue in LIMITED_KINDS.into_iter().flat_map(|kind| self.workers.queues(name, kind)) {
+        for queue in LIMITED_KINDS
+            .into_iter()
+            .flat_map(|kind| self.workers.queues(name, kind))
+        {
             self.update_limit(&key_of(&queue), &queue, &namespace);
         }
         Ok(())
     }
 
-    pub(super) async fn poll(&self, poll: &TaskPoll, mut limit: WaitDeadline) -> ApiResult<PollReply> {
+    pub(super) async fn poll(
+        &self,
+        poll: &TaskPoll,
+        mut limit: WaitDeadline,
+    ) -> ApiResult<PollReply> {
         let key = self.record_poll(poll).await?;
         let worker = poll.identities.first().map_or("", String::as_str);
         // A poll waits here only if there are no other shards. The sender learns of them from the reply.
@@ -62,7 +73,10 @@ impl WorkflowEngine {
         {
             self.driver.return_task(unwanted);
         }
-        Ok(PollReply { task, backlog: self.driver.queues.known_backlog(&key) })
+        Ok(PollReply {
+            task,
+            backlog: self.driver.queues.known_backlog(&key),
+        })
     }
 
     /// Starts a task that was taken from its queue, and sends it to a worker. Does nothing if it is no longer ready.
@@ -73,7 +87,10 @@ impl WorkflowEngine {
         offer: TaskOffer<DispatchedTask>,
     ) -> ApiResult<()> {
         if let WorkflowTaskId::Query(query) = task {
-            if let Some(task) = self.query_task(name, query, is_sticky(offer.queue())).await? {
+            if let Some(task) = self
+                .query_task(name, query, is_sticky(offer.queue()))
+                .await?
+            {
                 self.driver.send_task(task, offer);
             }
             return Ok(());
@@ -85,7 +102,9 @@ impl WorkflowEngine {
             })
             .await?;
         if let Some((ready, task)) = started {
-            self.driver.queues.record_event(&ready, QueueEvent::Dispatched, self.clock.now_ms());
+            self.driver
+                .queues
+                .record_event(&ready, QueueEvent::Dispatched, self.clock.now_ms());
             self.send_task(&run, task, offer).await;
         }
         Ok(())
@@ -97,10 +116,18 @@ impl WorkflowEngine {
         if self.driver.peek(&key, limit).await? {
             return Ok(self.driver.queues.known_backlog(&key));
         }
-        if limit.cancelled.is_cancelled() { Err(stopped().into()) } else { Ok(0) }
+        if limit.cancelled.is_cancelled() {
+            Err(stopped().into())
+        } else {
+            Ok(0)
+        }
     }
 
-    pub(super) async fn describe_queue(&self, queue: &QueueName, has_stats: bool) -> ApiResult<QueueReport> {
+    pub(super) async fn describe_queue(
+        &self,
+        queue: &QueueName,
+        has_stats: bool,
+    ) -> ApiResult<QueueReport> {
         let key = key_of(queue);
         let now_ms = self.clock.now_ms();
         let mut stats = QueueStats::default();

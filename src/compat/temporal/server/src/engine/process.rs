@@ -15,13 +15,15 @@ use super::transition::ready_task;
 use crate::calls::{DispatchedTask, ShardCall};
 use kvorum_memory::REQUEST_COPIES;
 use kvorum_process_driver::{
-    CachePolicy, Freshness, ProcessEngine, ProcessRows, ProcessTimer, QueueRate, ReadyTask, TaskOffer,
-    WorkMemory,
+    CachePolicy, Freshness, ProcessEngine, ProcessRows, ProcessTimer, QueueRate, ReadyTask,
+    TaskOffer, WorkMemory,
 };
 use kvorum_temporal_workflow::machine::{Workflow, WorkflowHead};
 use kvorum_temporal_workflow::token::WorkerToken;
 use kvorum_temporal_workflow::{ApiCode, ApiError, ObjectName, ignore_not_found};
-use kvorum_types::codec::keyspace::{WORKFLOW_BATCH, WORKFLOW_NAMESPACE, WORKFLOW_SCHEDULE, saga_partition};
+use kvorum_types::codec::keyspace::{
+    WORKFLOW_BATCH, WORKFLOW_NAMESPACE, WORKFLOW_SCHEDULE, saga_partition,
+};
 use kvorum_types::{Error, Result, Timestamp, TxnWrite};
 
 /// A workflow with more events stays in memory even if there are many others.
@@ -50,13 +52,21 @@ impl ProcessEngine for WorkflowEngine {
         if workflow.outbox().next().is_some() {
             return Some(ProcessTimer::urgent(workflow.due_ms()));
         }
-        Some(ProcessTimer::at(workflow.due_ms()?, workflow.has_running_task()))
+        Some(ProcessTimer::at(
+            workflow.due_ms()?,
+            workflow.has_running_task(),
+        ))
     }
 
     fn ready_tasks(cached: &CachedWorkflow, numbers: Option<&[u64]>) -> Vec<(u64, ReadyTask)> {
         let ready = |task| Some((task_number(task), ready_task(&cached.workflow, task)?));
         match numbers {
-            Some(numbers) => numbers.iter().copied().map(task_with_number).filter_map(ready).collect(),
+            Some(numbers) => numbers
+                .iter()
+                .copied()
+                .map(task_with_number)
+                .filter_map(ready)
+                .collect(),
             None => cached.workflow.task_ids().filter_map(ready).collect(),
         }
     }
@@ -101,7 +111,11 @@ impl ProcessEngine for WorkflowEngine {
                     workflow.load_part(&key, &row.value)?;
                 }
             }
-            Ok(CachedWorkflow { workflow, recent: Vec::new(), memory })
+            Ok(CachedWorkflow {
+                workflow,
+                recent: Vec::new(),
+                memory,
+            })
         })
     }
 
@@ -110,8 +124,9 @@ impl ProcessEngine for WorkflowEngine {
             let workflow = &mut cached.workflow;
             // The remaining workflows of a deleted namespace must still be able to close.
             let found = ignore_not_found(self.routed_namespace(&workflow.name.namespace).await);
-            if let Some(namespace) =
-                found.map_err(for_driver)?.filter(|it| !Arc::ptr_eq(it, &workflow.settings))
+            if let Some(namespace) = found
+                .map_err(for_driver)?
+                .filter(|it| !Arc::ptr_eq(it, &workflow.settings))
             {
                 (workflow.limits, workflow.settings) = (namespace.limits(), namespace);
             }
@@ -124,7 +139,11 @@ impl ProcessEngine for WorkflowEngine {
         cached: &'a CachedWorkflow,
         writes: &'a mut Vec<TxnWrite>,
     ) -> BoxFuture<'a, Result<()>> {
-        Box::pin(async move { self.add_summaries(&cached.workflow.name, writes).await.map_err(for_driver) })
+        Box::pin(async move {
+            self.add_summaries(&cached.workflow.name, writes)
+                .await
+                .map_err(for_driver)
+        })
     }
 
     fn tick<'a>(&'a self, key: &'a Bytes, freshness: Freshness) -> BoxFuture<'a, Result<()>> {
@@ -133,7 +152,8 @@ impl ProcessEngine for WorkflowEngine {
             let ticked = self.advance(&name, |transition| transition.tick()).await;
             // Each operation checks the copy in memory anyway. But the waiting calls must learn of changes by others.
             if freshness == Freshness::Checked {
-                self.waiters.notify(key, true, &ChangeNotification::default());
+                self.waiters
+                    .notify(key, true, &ChangeNotification::default());
             }
             ticked.map_err(for_driver)
         })
@@ -167,14 +187,22 @@ impl ProcessEngine for WorkflowEngine {
     fn reserve_permits(&self, rate: QueueRate) -> BoxFuture<'_, Result<Duration>> {
         Box::pin(async move {
             let partition = saga_partition(&rate.name);
-            self.router.call(partition, &ShardCall::ReservePermits(rate)).await.map_err(for_driver)
+            self.router
+                .call(partition, &ShardCall::ReservePermits(rate))
+                .await
+                .map_err(for_driver)
         })
     }
 
-    fn delivery(self: Arc<Self>, cached: &CachedWorkflow) -> Option<BoxFuture<'static, Result<()>>> {
+    fn delivery(
+        self: Arc<Self>,
+        cached: &CachedWorkflow,
+    ) -> Option<BoxFuture<'static, Result<()>>> {
         let batch = Some(next_batch(&cached.workflow)).filter(|batch| !batch.is_empty())?;
         let name = cached.workflow.name.clone();
-        Some(Box::pin(async move { self.deliver_batch(&name, batch).await.map_err(for_driver) }))
+        Some(Box::pin(async move {
+            self.deliver_batch(&name, batch).await.map_err(for_driver)
+        }))
     }
 
     fn tick_record<'a>(&'a self, key: &'a Bytes) -> BoxFuture<'a, Result<()>> {

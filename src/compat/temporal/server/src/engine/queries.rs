@@ -13,7 +13,9 @@ use super::workers::queue_key;
 use crate::calls::{DispatchedTask, QueueKind};
 use kvorum_process_driver::{ReadyTask, WaitDeadline};
 use kvorum_temporal_workflow::api::details::{QueryFailedFailure, WorkflowNotReadyFailure};
-use kvorum_temporal_workflow::api::enums::{QueryRejectCondition, QueryResultType, WorkflowExecutionStatus};
+use kvorum_temporal_workflow::api::enums::{
+    QueryRejectCondition, QueryResultType, WorkflowExecutionStatus,
+};
 use kvorum_temporal_workflow::api::history::History;
 use kvorum_temporal_workflow::api::query::QueryRejected;
 use kvorum_temporal_workflow::api::service::{
@@ -31,7 +33,10 @@ fn not_ready(message: &str) -> ApiError {
 }
 
 fn timed_out() -> ApiError {
-    ApiError::new(ApiCode::DeadlineExceeded, "query timed out before a worker could process it")
+    ApiError::new(
+        ApiCode::DeadlineExceeded,
+        "query timed out before a worker could process it",
+    )
 }
 
 impl WorkflowEngine {
@@ -50,8 +55,13 @@ impl WorkflowEngine {
             QueryRejectCondition::None | QueryRejectCondition::Unspecified => false,
         };
         if is_rejected || run.run.is_paused() {
-            let query_rejected = Some(QueryRejected { status: run.run.status().into() });
-            return Ok(QueryWorkflowResponse { query_rejected, ..Default::default() });
+            let query_rejected = Some(QueryRejected {
+                status: run.run.status().into(),
+            });
+            return Ok(QueryWorkflowResponse {
+                query_rejected,
+                ..Default::default()
+            });
         }
         let run = self.wait_for_earlier_events(run, limit).await?;
         let number = rand::random::<u64>() | FIRST_QUERY_ID;
@@ -59,26 +69,45 @@ impl WorkflowEngine {
         let id = number.into();
         let query = request.query.unwrap_or_default();
         let task = self.ready_query(&run).await?;
-        self.queries
-            .lock()
-            .insert(id, WaitingQuery { run_id: run.run.id.clone(), query, task: task.clone(), answer });
-        let answer = self.ask_worker(&run, id, &task.queue, answered, limit).await;
+        self.queries.lock().insert(
+            id,
+            WaitingQuery {
+                run_id: run.run.id.clone(),
+                query,
+                task: task.clone(),
+                answer,
+            },
+        );
+        let answer = self
+            .ask_worker(&run, id, &task.queue, answered, limit)
+            .await;
         self.queries.lock().remove(&id);
-        self.driver.queues.remove(&workflow_key(name), number, &task);
+        self.driver
+            .queues
+            .remove(&workflow_key(name), number, &task);
         match answer? {
             answer if answer.completed_type() == QueryResultType::Answered => {
-                Ok(QueryWorkflowResponse { query_result: answer.query_result, ..Default::default() })
+                Ok(QueryWorkflowResponse {
+                    query_result: answer.query_result,
+                    ..Default::default()
+                })
             }
-            answer => Err(ApiError::invalid(answer.error_message)
-                .with_detail(&QueryFailedFailure { failure: answer.failure })),
+            answer => Err(ApiError::invalid(answer.error_message).with_detail(
+                &QueryFailedFailure {
+                    failure: answer.failure,
+                },
+            )),
         }
     }
 
     async fn ready_query(&self, run: &RunSnapshot) -> ApiResult<ReadyTask> {
         let namespace = self.routed_namespace(&run.name.namespace).await?;
         let version = run.run.target_version(&namespace.deployments, &run.name.id);
-        let sticky =
-            run.run.sticky.as_ref().filter(|_| run.run.is_running() && version == run.run.versions.route);
+        let sticky = run
+            .run
+            .sticky
+            .as_ref()
+            .filter(|_| run.run.is_running() && version == run.run.versions.route);
         let queue = versioned_queue(&run.run.queue, version.as_ref());
         Ok(ReadyTask {
             queue: queue_key(&namespace.name, QueueKind::Workflow, &queue),
@@ -100,18 +129,25 @@ impl WorkflowEngine {
         let needed = run.run.completed_tasks + 1 + u64::from(run.run.has_buffered_events());
         let mut changes = None;
         loop {
-            let delay = Duration::from_millis(run.run.execution_ms.saturating_sub(self.clock.now_ms()));
+            let delay =
+                Duration::from_millis(run.run.execution_ms.saturating_sub(self.clock.now_ms()));
             if run.run.is_delayed && delay > limit.until.saturating_duration_since(Instant::now()) {
                 return Err(not_ready("Workflow task is not scheduled yet."));
             }
             // A query that is already waiting outlasts the timeouts of a slow worker.
             if changes.is_none() && run.run.failed_tasks >= 2 && run.run.is_running() {
-                return Err(not_ready("Unable to query workflow due to Workflow Task in failed state."));
+                return Err(not_ready(
+                    "Unable to query workflow due to Workflow Task in failed state.",
+                ));
             }
             if !run.run.is_running() && run.run.previous_started_id == 0 {
-                return Err(not_ready("Workflow execution closed before WorkflowTaskStarted event"));
+                return Err(not_ready(
+                    "Workflow execution closed before WorkflowTaskStarted event",
+                ));
             }
-            if run.run.previous_started_id > 0 && (!run.run.has_task() || run.run.completed_tasks >= needed) {
+            if run.run.previous_started_id > 0
+                && (!run.run.has_task() || run.run.completed_tasks >= needed)
+            {
                 return Ok(run);
             }
             match &mut changes {
@@ -135,17 +171,29 @@ impl WorkflowEngine {
         const REPEAT_AFTER: Duration = Duration::from_secs(5);
         for attempt in 0.. {
             self.offer_query(&run.name, id, attempt == 0);
-            match limit.wait(tokio::time::timeout(REPEAT_AFTER, &mut answered)).await? {
+            match limit
+                .wait(tokio::time::timeout(REPEAT_AFTER, &mut answered))
+                .await?
+            {
                 Some(Ok(answer)) => return answer.map_err(|_| timed_out()),
                 Some(Err(_)) => {}
                 None => break,
             }
-            if self.ready_query(&self.find_run(&run.name, &run.run.id).await?).await?.queue != queue {
-                return Err(ApiError::unavailable("the workflow has moved to another version: retry"));
+            if self
+                .ready_query(&self.find_run(&run.name, &run.run.id).await?)
+                .await?
+                .queue
+                != queue
+            {
+                return Err(ApiError::unavailable(
+                    "the workflow has moved to another version: retry",
+                ));
             }
         }
         if self.workers.list(queue, self.clock.now_ms()).is_empty() {
-            Err(ApiError::precondition("no poller seen for task queue recently, worker may be down"))
+            Err(ApiError::precondition(
+                "no poller seen for task queue recently, worker may be down",
+            ))
         } else {
             Err(timed_out())
         }
@@ -158,13 +206,23 @@ impl WorkflowEngine {
         id: u128,
         is_sticky: bool,
     ) -> ApiResult<Option<DispatchedTask>> {
-        let pending =
-            self.queries.lock().get(&id).map(|pending| (pending.run_id.clone(), pending.query.clone()));
-        let Some((run_id, query)) = pending else { return Ok(None) };
+        let pending = self
+            .queries
+            .lock()
+            .get(&id)
+            .map(|pending| (pending.run_id.clone(), pending.query.clone()));
+        let Some((run_id, query)) = pending else {
+            return Ok(None);
+        };
         let run = self.find_run(name, &run_id).await?;
         let mut task = PollWorkflowTaskQueueResponse {
             workflow_execution: execution(&name.id, &run_id),
-            task_token: WorkerToken { workflow: name.clone(), run_id, task: TokenTask::Query(id) }.encode(),
+            task_token: WorkerToken {
+                workflow: name.clone(),
+                run_id,
+                task: TokenTask::Query(id),
+            }
+            .encode(),
             workflow_type: run.run.workflow_type(),
             workflow_execution_task_queue: normal_queue(&run.run.queue),
             previous_started_event_id: run.run.previous_started_id,
@@ -179,7 +237,11 @@ impl WorkflowEngine {
         Ok(Some(DispatchedTask::Workflow(Box::new(Proto(task)))))
     }
 
-    pub(super) fn answer_query(&self, id: u128, answer: RespondQueryTaskCompletedRequest) -> ApiResult<()> {
+    pub(super) fn answer_query(
+        &self,
+        id: u128,
+        answer: RespondQueryTaskCompletedRequest,
+    ) -> ApiResult<()> {
         let pending = self.queries.lock().remove(&id);
         let sent = pending.and_then(|pending| pending.answer.send(answer).ok());
         sent.ok_or_else(|| ApiError::not_found("query task not found, or already expired"))

@@ -20,7 +20,11 @@ pub fn is_run(run: &WorkflowRun, run_id: &str) -> bool {
 }
 
 fn page_size(requested: i32) -> usize {
-    if requested > 0 { MAX_PAGE_EVENTS.min(requested as usize) } else { MAX_PAGE_EVENTS }
+    if requested > 0 {
+        MAX_PAGE_EVENTS.min(requested as usize)
+    } else {
+        MAX_PAGE_EVENTS
+    }
 }
 
 impl WorkflowEngine {
@@ -30,9 +34,17 @@ impl WorkflowEngine {
         name: &ObjectName,
         run_id: &str,
     ) -> ApiResult<(ClosedRun, RunSnapshot)> {
-        let (at, row) = self.store.find(&[name.run_key(run_id)], ReadAt::Latest).await?;
+        let (at, row) = self
+            .store
+            .find(&[name.run_key(run_id)], ReadAt::Latest)
+            .await?;
         let closed = ClosedRun::decode(&row.ok_or_else(|| ApiError::no_run(name, run_id))?.value)?;
-        let run = RunSnapshot { name: name.clone(), run: closed.run.clone(), at, recent: Vec::new() };
+        let run = RunSnapshot {
+            name: name.clone(),
+            run: closed.run.clone(),
+            at,
+            recent: Vec::new(),
+        };
         Ok((closed, run))
     }
 
@@ -44,9 +56,16 @@ impl WorkflowEngine {
     }
 
     /// Corrects the error for a run that is not the latest one: if the run exists, it has already completed.
-    pub(super) async fn explain(&self, name: &ObjectName, run_id: &str, error: ApiError) -> ApiError {
+    pub(super) async fn explain(
+        &self,
+        name: &ObjectName,
+        run_id: &str,
+        error: ApiError,
+    ) -> ApiError {
         if error == ApiError::no_run(name, run_id) {
-            self.earlier_run(name, run_id).await.map_or_else(|error| error, |_| ApiError::completed())
+            self.earlier_run(name, run_id)
+                .await
+                .map_or_else(|error| error, |_| ApiError::completed())
         } else {
             error
         }
@@ -57,8 +76,9 @@ impl WorkflowEngine {
         name: &ObjectName,
         run_id: &str,
     ) -> ApiResult<DescribeWorkflowExecutionResponse> {
-        let latest =
-            self.change(name, |it| Ok(is_run(it.workflow().run(), run_id).then(|| it.workflow().describe())));
+        let latest = self.change(name, |it| {
+            Ok(is_run(it.workflow().run(), run_id).then(|| it.workflow().describe()))
+        });
         match latest.await?.0 {
             Some(description) => Ok(description),
             None => Ok(self.earlier_run(name, run_id).await?.0.describe(name)),
@@ -75,15 +95,25 @@ impl WorkflowEngine {
         let mut changes = (wants_close || request.wait_new_event)
             .then(|| self.waiters.subscribe(workflow_key(name), wants_close));
         let cursor = HistoryCursor::decode(&request.next_page_token)?;
-        let run_id = cursor.as_ref().map_or(run_id_in(&request.execution), |it| &it.run_id);
+        let run_id = cursor
+            .as_ref()
+            .map_or(run_id_in(&request.execution), |it| &it.run_id);
         let mut run = self.find_run(name, run_id).await?;
         let cursor = cursor.unwrap_or_else(|| {
             let (last_id, unrecorded) = if request.wait_new_event {
                 (None, Vec::new())
             } else {
-                (Some(run.run.last_event_id), run.run.unrecorded_events().into_iter().map(Proto).collect())
+                (
+                    Some(run.run.last_event_id),
+                    run.run.unrecorded_events().into_iter().map(Proto).collect(),
+                )
             };
-            HistoryCursor { run_id: run.run.id.clone(), next_id: 1, last_id, unrecorded }
+            HistoryCursor {
+                run_id: run.run.id.clone(),
+                next_id: 1,
+                last_id,
+                unrecorded,
+            }
         });
         let (history, next_page_token) = match &mut changes {
             Some(changes) if wants_close => match self.wait_for_close(run, changes, limit).await? {
@@ -101,7 +131,8 @@ impl WorkflowEngine {
                 {
                     run = self.find_run(name, &cursor.run_id).await?;
                 }
-                self.history_page(&run, cursor, page_size(request.maximum_page_size)).await?
+                self.history_page(&run, cursor, page_size(request.maximum_page_size))
+                    .await?
             }
         };
         Ok(GetWorkflowExecutionHistoryResponse {
@@ -123,14 +154,20 @@ impl WorkflowEngine {
             if notices.is_empty() {
                 return Ok(History::default());
             }
-            if let Some((_, event)) =
-                notices.iter().filter_map(|it| it.close_event.as_ref()).find(|(id, _)| *id == run.run.id)
+            if let Some((_, event)) = notices
+                .iter()
+                .filter_map(|it| it.close_event.as_ref())
+                .find(|(id, _)| *id == run.run.id)
             {
-                return Ok(History { events: vec![(**event).clone()] });
+                return Ok(History {
+                    events: vec![(**event).clone()],
+                });
             }
             run = self.find_run(&run.name, &run.run.id).await?;
         }
-        Ok(History { events: vec![self.event(&run, run.run.last_event_id).await?] })
+        Ok(History {
+            events: vec![self.event(&run, run.run.last_event_id).await?],
+        })
     }
 
     pub(super) async fn reverse_history(
@@ -139,21 +176,40 @@ impl WorkflowEngine {
         request: &GetWorkflowExecutionHistoryReverseRequest,
     ) -> ApiResult<GetWorkflowExecutionHistoryReverseResponse> {
         let cursor = HistoryCursor::decode(&request.next_page_token)?;
-        let run_id = cursor.as_ref().map_or(run_id_in(&request.execution), |it| &it.run_id);
+        let run_id = cursor
+            .as_ref()
+            .map_or(run_id_in(&request.execution), |it| &it.run_id);
         let run = self.find_run(name, run_id).await?;
-        let last_id = cursor.map_or(i64::MAX, |cursor| cursor.next_id).min(run.run.last_event_id);
+        let last_id = cursor
+            .map_or(i64::MAX, |cursor| cursor.next_id)
+            .min(run.run.last_event_id);
         // Rows are read forwards. If the events are too large for one page, try again with fewer.
         let mut count = page_size(request.maximum_page_size).min(last_id as usize);
         let mut events = loop {
-            match self.events(&run, last_id - count as i64 + 1, last_id, count).await? {
+            match self
+                .events(&run, last_id - count as i64 + 1, last_id, count)
+                .await?
+            {
                 events if events.len() == count => break events,
                 _ => count = count.div_ceil(2),
             }
         };
         events.reverse();
         let next_id = last_id - count as i64;
-        let cursor = HistoryCursor { run_id: run.run.id, next_id, last_id: None, unrecorded: Vec::new() };
-        let next_page_token = if next_id > 0 { codec::encode_message(&cursor) } else { Vec::new() };
-        Ok(GetWorkflowExecutionHistoryReverseResponse { history: Some(History { events }), next_page_token })
+        let cursor = HistoryCursor {
+            run_id: run.run.id,
+            next_id,
+            last_id: None,
+            unrecorded: Vec::new(),
+        };
+        let next_page_token = if next_id > 0 {
+            codec::encode_message(&cursor)
+        } else {
+            Vec::new()
+        };
+        Ok(GetWorkflowExecutionHistoryReverseResponse {
+            history: Some(History { events }),
+            next_page_token,
+        })
     }
 }

@@ -43,31 +43,52 @@ impl WorkflowEngine {
         name: &ObjectName,
         request: &ResetWorkflowExecutionRequest,
     ) -> ApiResult<ResetSource> {
-        let base = self.find_run(name, run_id_in(&request.workflow_execution)).await?;
-        let is_in_history = (2..=base.run.last_event_id).contains(&request.workflow_task_finish_event_id);
-        require!(is_in_history, "Workflow task finish ID must be > 1 && <= workflow last event ID.")?;
+        let base = self
+            .find_run(name, run_id_in(&request.workflow_execution))
+            .await?;
+        let is_in_history =
+            (2..=base.run.last_event_id).contains(&request.workflow_task_finish_event_id);
+        require!(
+            is_in_history,
+            "Workflow task finish ID must be > 1 && <= workflow last event ID."
+        )?;
         let mut source = ResetSource::new(base.run.clone());
-        self.visit_events(&base, &mut |event| source.add(request, event)).await?;
+        self.visit_events(&base, &mut |event| source.add(request, event))
+            .await?;
         while let Some(run_id) = source.next_run(request)
             && let Some(run) = ignore_not_found(self.find_run(name, &run_id).await)?
         {
-            self.visit_events(&run, &mut |event| source.add(request, event)).await?;
+            self.visit_events(&run, &mut |event| source.add(request, event))
+                .await?;
         }
         Ok(source)
     }
 
-    pub(super) async fn receive(&self, name: &ObjectName, message: &OutboxMessage) -> MessageReceipt {
+    pub(super) async fn receive(
+        &self,
+        name: &ObjectName,
+        message: &OutboxMessage,
+    ) -> MessageReceipt {
         let Some((first_run_id, since_ms)) = message.asked_child() else {
-            return Ok(self.change(name, |transition| transition.receive(message)).await?.0);
+            return Ok(self
+                .change(name, |transition| transition.receive(message))
+                .await?
+                .0);
         };
         // The parent learns of a deleted child as if it had been terminated.
         let deleted = || Some((first_run_id.to_owned(), HistoryEvent::default()));
-        let end = ignore_not_found(self.end_of_chain(name, first_run_id).await)?.unwrap_or_else(deleted);
+        let end =
+            ignore_not_found(self.end_of_chain(name, first_run_id).await)?.unwrap_or_else(deleted);
         let end = end.filter(|(_, event)| unix_ms(&event.event_time) >= since_ms);
-        let Some((run_id, event)) = end else { return Ok(String::new()) };
+        let Some((run_id, event)) = end else {
+            return Ok(String::new());
+        };
         let answer = message.child_result(first_run_id, run_id, event);
         self.router
-            .workflow(&ObjectName::new(&name.namespace, &answer.to), WorkflowCall::Receive(answer))
+            .workflow(
+                &ObjectName::new(&name.namespace, &answer.to),
+                WorkflowCall::Receive(answer),
+            )
             .await
     }
 
@@ -84,7 +105,9 @@ impl WorkflowEngine {
         while !run.run.is_running() {
             let event = self.event(&run, run.run.last_event_id).await?;
             match ScheduledRunProgress::from_event(event.clone()) {
-                Some(ScheduledRunProgress::Continued(next_id)) => run = self.find_run(name, &next_id).await?,
+                Some(ScheduledRunProgress::Continued(next_id)) => {
+                    run = self.find_run(name, &next_id).await?
+                }
                 _ => return Ok(Some((run.run.id, event))),
             }
         }

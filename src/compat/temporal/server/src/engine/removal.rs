@@ -13,29 +13,49 @@ impl WorkflowEngine {
         if run.is_running() {
             let workflow_execution = execution(&name.id, &run.id);
             let reason = "Delete workflow execution".to_owned();
-            let request =
-                TerminateWorkflowExecutionRequest { workflow_execution, reason, ..Default::default() };
+            let request = TerminateWorkflowExecutionRequest {
+                workflow_execution,
+                reason,
+                ..Default::default()
+            };
             let terminated = self.change(name, |transition| {
                 transition.abandon_import();
                 transition.terminate(&request)
             });
             ignore_not_found(terminated.await)?;
         }
-        self.delete_closed(name, &run.id).await.map_err(|error| match error.code {
-            ApiCode::Unavailable => {
-                tracing::debug!(%error, workflow = name.id, "can't delete a run now");
-                ApiError::new(error.code, "the node is busy, and the run may be only partly deleted: retry")
-            }
-            _ => error,
-        })
+        self.delete_closed(name, &run.id)
+            .await
+            .map_err(|error| match error.code {
+                ApiCode::Unavailable => {
+                    tracing::debug!(%error, workflow = name.id, "can't delete a run now");
+                    ApiError::new(
+                        error.code,
+                        "the node is busy, and the run may be only partly deleted: retry",
+                    )
+                }
+                _ => error,
+            })
     }
 
     async fn delete_closed(&self, name: &ObjectName, run_id: &str) -> ApiResult<()> {
-        self.store.delete(&[name.history_range(run_id, 1)], Vec::new(), self.store.now().await?, &[]).await?;
-        if self.change(name, |transition| Ok(transition.delete_run(run_id))).await?.0 {
+        self.store
+            .delete(
+                &[name.history_range(run_id, 1)],
+                Vec::new(),
+                self.store.now().await?,
+                &[],
+            )
+            .await?;
+        if self
+            .change(name, |transition| Ok(transition.delete_run(run_id)))
+            .await?
+            .0
+        {
             return Ok(());
         }
-        let Some((closed, earlier)) = ignore_not_found(self.earlier_run(name, run_id).await)? else {
+        let Some((closed, earlier)) = ignore_not_found(self.earlier_run(name, run_id).await)?
+        else {
             return Ok(());
         };
         let mut writes = closed.deletion(name);

@@ -21,33 +21,64 @@ impl WorkflowEngine {
         let now_ms = self.clock.now_ms().min(at.unix_ms());
         let mut rest = Some(all.clone());
         while let Some(rows) = self.store.next_page(&mut rest, at, 1).await? {
-            let Some((key, _)) = rows.first() else { continue };
+            let Some((key, _)) = rows.first() else {
+                continue;
+            };
             let namespace = namespace_in(key)?;
-            let end = KeyRange::prefix(namespace_prefix(partition, WORKFLOW_LISTING, namespace)).end;
-            rest = end.clone().map(|start| KeyRange::new(start, all.end.clone()));
+            let end =
+                KeyRange::prefix(namespace_prefix(partition, WORKFLOW_LISTING, namespace)).end;
+            rest = end
+                .clone()
+                .map(|start| KeyRange::new(start, all.end.clone()));
             // The deletion of a namespace also deletes its runs.
-            let Some(settings) = ignore_not_found(self.router.namespace(namespace).await)? else { continue };
+            let Some(settings) = ignore_not_found(self.router.namespace(namespace).await)? else {
+                continue;
+            };
             let retention_ms = settings.retention_ms;
-            let newest_expired =
-                listing_start(partition, namespace, true, now_ms.saturating_sub(retention_ms));
-            self.expire_runs(namespace, retention_ms, KeyRange::new(newest_expired.freeze(), end)).await?;
+            let newest_expired = listing_start(
+                partition,
+                namespace,
+                true,
+                now_ms.saturating_sub(retention_ms),
+            );
+            self.expire_runs(
+                namespace,
+                retention_ms,
+                KeyRange::new(newest_expired.freeze(), end),
+            )
+            .await?;
         }
         Ok(())
     }
 
-    async fn expire_runs(&self, namespace: &str, retention_ms: u64, range: KeyRange) -> ApiResult<()> {
+    async fn expire_runs(
+        &self,
+        namespace: &str,
+        retention_ms: u64,
+        range: KeyRange,
+    ) -> ApiResult<()> {
         let mut range = Some(range);
         while range.is_some() {
             // There can be too many runs to delete them within the lifetime of one snapshot.
-            let rows =
-                self.store.next_page(&mut range, self.store.now().await?, CONCURRENT_DELETIONS).await?;
-            let Some(rows) = rows.filter(|rows| !rows.is_empty()) else { continue };
+            let rows = self
+                .store
+                .next_page(&mut range, self.store.now().await?, CONCURRENT_DELETIONS)
+                .await?;
+            let Some(rows) = rows.filter(|rows| !rows.is_empty()) else {
+                continue;
+            };
             // `retention_ms` comes from a cache, and a deletion can't be undone.
             if self.router.current_namespace(namespace).await?.retention_ms > retention_ms {
                 break;
             }
-            let deletions = rows.into_iter().map(|(_, row)| self.expire_run(namespace, row.value));
-            for error in join_all(deletions).await.into_iter().filter_map(Result::err) {
+            let deletions = rows
+                .into_iter()
+                .map(|(_, row)| self.expire_run(namespace, row.value));
+            for error in join_all(deletions)
+                .await
+                .into_iter()
+                .filter_map(Result::err)
+            {
                 match error.code {
                     // A client has deleted the run in the meantime.
                     ApiCode::NotFound => {}
@@ -62,14 +93,19 @@ impl WorkflowEngine {
     }
 
     async fn expire_run(&self, namespace: &str, row: Bytes) -> ApiResult<()> {
-        let run =
-            decode_listing(&row)?.execution.ok_or_else(|| Error::corrupt("a listing row names no run"))?;
-        self.delete(&ObjectName::new(namespace, &run.workflow_id), &run.run_id).await
+        let run = decode_listing(&row)?
+            .execution
+            .ok_or_else(|| Error::corrupt("a listing row names no run"))?;
+        self.delete(&ObjectName::new(namespace, &run.workflow_id), &run.run_id)
+            .await
     }
 }
 
 fn namespace_in(listing_key: &[u8]) -> ApiResult<&str> {
-    let name = listing_key.get(3..).and_then(|rest| rest.split(|byte| *byte == 0).next());
+    let name = listing_key
+        .get(3..)
+        .and_then(|rest| rest.split(|byte| *byte == 0).next());
     let name = name.and_then(|name| str::from_utf8(name).ok());
-    Ok(name.ok_or_else(|| Error::corrupt(format!("the key {listing_key:?} contains no namespace")))?)
+    Ok(name
+        .ok_or_else(|| Error::corrupt(format!("the key {listing_key:?} contains no namespace")))?)
 }

@@ -45,8 +45,12 @@ pub(super) async fn until_abandoned<T>(
     deadline: Instant,
     step: impl Future<Output = T>,
 ) -> Result<T> {
-    let late = |_| Error::unavailable("the workflow engine was busy until the deadline: retry later");
-    timeout_at(deadline, limit.cancelled.run_until_cancelled(step)).await.map_err(late)?.ok_or_else(stopped)
+    let late =
+        |_| Error::unavailable("the workflow engine was busy until the deadline: retry later");
+    timeout_at(deadline, limit.cancelled.run_until_cancelled(step))
+        .await
+        .map_err(late)?
+        .ok_or_else(stopped)
 }
 
 /// Serves a call that only reads, and can therefore end when its caller has gone.
@@ -64,9 +68,15 @@ impl WorkflowEngine {
     /// # Errors
     ///
     /// `Unavailable` if the sender should retry, possibly at another leader. The reply contains all other errors.
-    pub async fn serve(self: Arc<Self>, call: &[u8], deadline: Instant) -> Result<v1::WorkflowReply> {
+    pub async fn serve(
+        self: Arc<Self>,
+        call: &[u8],
+        deadline: Instant,
+    ) -> Result<v1::WorkflowReply> {
         let call = codec::decode_message(call, "the call").map_err(|_| {
-            Error::unavailable("this node doesn't recognize the workflow engine call: upgrade all nodes")
+            Error::unavailable(
+                "this node doesn't recognize the workflow engine call: upgrade all nodes",
+            )
         })?;
         let cancelled = self.driver.stopping.child_token();
         let (sender, reply) = oneshot::channel();
@@ -82,7 +92,10 @@ impl WorkflowEngine {
             // The caller may have disconnected.
             let _ = sender.send(reply);
         }));
-        let reply = match reply.await.map_err(|_| Error::undetermined("the workflow engine has failed"))? {
+        let reply = match reply
+            .await
+            .map_err(|_| Error::undetermined("the workflow engine has failed"))?
+        {
             Err(error) if error.code == ApiCode::Unavailable => {
                 return Err(Error::unavailable(error.message));
             }
@@ -90,7 +103,11 @@ impl WorkflowEngine {
         };
         let first_partition = self.partitions.start.into();
         let end_partition = self.partitions.end.into();
-        Ok(v1::WorkflowReply { body: codec::encode_message(&reply).into(), first_partition, end_partition })
+        Ok(v1::WorkflowReply {
+            body: codec::encode_message(&reply).into(),
+            first_partition,
+            end_partition,
+        })
     }
 
     async fn serve_call(
@@ -99,13 +116,18 @@ impl WorkflowEngine {
         deadline: Instant,
         cancelled: CancellationToken,
     ) -> ApiResult<Bytes> {
-        if call.partition().is_some_and(|partition| !self.partitions.contains(&partition.into())) {
+        if call
+            .partition()
+            .is_some_and(|partition| !self.partitions.contains(&partition.into()))
+        {
             return Err(stopped().into());
         }
         let until = Instant::now() + Duration::from_millis(wait_ms(&call).min(MAX_WAIT_MS));
         let limit = WaitDeadline { until, cancelled };
         match call {
-            ShardCall::Workflow(name, call) => Box::pin(self.serve_workflow(&name, *call, &limit)).await,
+            ShardCall::Workflow(name, call) => {
+                Box::pin(self.serve_workflow(&name, *call, &limit)).await
+            }
             ShardCall::Poll(poll) => encode(self.poll(&poll, limit).await),
             // The sender learns from the reply that there is another shard, which may have tasks.
             ShardCall::Peek(_, end) if self.partitions.end < end => encode(Ok(0_usize)),
@@ -118,33 +140,67 @@ impl WorkflowEngine {
                 self.workers.forget(&key_of(&queue));
                 encode(Ok(()))
             }
-            ShardCall::RefreshNamespace(name) => encode(Box::pin(self.refresh_namespace(&name)).await),
-            ShardCall::ReservePermits(rate) => encode(Ok(self.driver.buckets.reserve(&rate)?)),
-            ShardCall::Heartbeats(namespace, call) => Box::pin(self.heartbeats.serve(namespace, call)).await,
-            ShardCall::DescribeQueue(queue, has_stats) => {
-                read(&limit, deadline, Box::pin(self.describe_queue(&queue, has_stats))).await
+            ShardCall::RefreshNamespace(name) => {
+                encode(Box::pin(self.refresh_namespace(&name)).await)
             }
-            ShardCall::Reroute(name, revision) => encode(Box::pin(self.reroute(&name, revision)).await),
+            ShardCall::ReservePermits(rate) => encode(Ok(self.driver.buckets.reserve(&rate)?)),
+            ShardCall::Heartbeats(namespace, call) => {
+                Box::pin(self.heartbeats.serve(namespace, call)).await
+            }
+            ShardCall::DescribeQueue(queue, has_stats) => {
+                read(
+                    &limit,
+                    deadline,
+                    Box::pin(self.describe_queue(&queue, has_stats)),
+                )
+                .await
+            }
+            ShardCall::Reroute(name, revision) => {
+                encode(Box::pin(self.reroute(&name, revision)).await)
+            }
             ShardCall::ReadNamespace(name) => encode(self.read_namespace(&name).await),
-            ShardCall::ChangeNamespace(name, change) => encode(self.change_namespace(&name, *change).await),
+            ShardCall::ChangeNamespace(name, change) => {
+                encode(self.change_namespace(&name, *change).await)
+            }
             ShardCall::ListNamespaces(after, max_entries) => {
-                read(&limit, deadline, Box::pin(self.list_namespaces(&after, max_entries))).await
+                read(
+                    &limit,
+                    deadline,
+                    Box::pin(self.list_namespaces(&after, max_entries)),
+                )
+                .await
             }
             ShardCall::List(partition, scan) => {
                 read(&limit, deadline, Box::pin(self.list(partition, &scan))).await
             }
             ShardCall::CountRuns(partition, scan, at) => {
-                read(&limit, deadline, Box::pin(self.count_runs(partition, &scan, at))).await
+                read(
+                    &limit,
+                    deadline,
+                    Box::pin(self.count_runs(partition, &scan, at)),
+                )
+                .await
             }
-            ShardCall::Endpoints(EndpointCall::List { from_id, max_entries }) => {
-                read(&limit, deadline, Box::pin(self.list_endpoints(&from_id, max_entries).map_ok(Proto)))
-                    .await
+            ShardCall::Endpoints(EndpointCall::List {
+                from_id,
+                max_entries,
+            }) => {
+                read(
+                    &limit,
+                    deadline,
+                    Box::pin(self.list_endpoints(&from_id, max_entries).map_ok(Proto)),
+                )
+                .await
             }
             ShardCall::Endpoints(EndpointCall::Find { id, name }) => {
-                encode(Ok(Box::pin(self.find_endpoint(&id, &name)).await?.map(Proto)))
+                encode(Ok(Box::pin(self.find_endpoint(&id, &name))
+                    .await?
+                    .map(Proto)))
             }
             ShardCall::Endpoints(EndpointCall::Change(id, change)) => {
-                encode(Ok(Box::pin(self.change_endpoint(&id, *change)).await?.map(Proto)))
+                encode(Ok(Box::pin(self.change_endpoint(&id, *change))
+                    .await?
+                    .map(Proto)))
             }
             ShardCall::Schedule(name, call) => {
                 Box::pin(self.serve_schedule(&name, *call, &limit, deadline)).await
@@ -170,13 +226,21 @@ impl WorkflowEngine {
                 .await,
             ),
             WorkflowCall::Cancel(it) => {
-                match self.change_run(name, run_id_in(&it.workflow_execution), |run| run.cancel(&it)).await {
+                match self
+                    .change_run(name, run_id_in(&it.workflow_execution), |run| {
+                        run.cancel(&it)
+                    })
+                    .await
+                {
                     Err(error) if error == ApiError::completed() => encode(Ok(())),
                     cancelled => encode(cancelled),
                 }
             }
             WorkflowCall::Terminate(it) => encode(
-                self.change_run(name, run_id_in(&it.workflow_execution), |run| run.terminate(&it)).await,
+                self.change_run(name, run_id_in(&it.workflow_execution), |run| {
+                    run.terminate(&it)
+                })
+                .await,
             ),
             WorkflowCall::Reset(request) => encode(self.reset(name, &request).await),
             WorkflowCall::UpdateOptions(request) => {
@@ -184,19 +248,29 @@ impl WorkflowEngine {
             }
             WorkflowCall::Delete(run_id) => encode(self.delete(name, &run_id).await),
             WorkflowCall::Describe(run_id) => encode_proto(self.describe(name, &run_id).await),
-            WorkflowCall::History(request, _) => encode_proto(self.history(name, &request, limit).await),
-            WorkflowCall::ReverseHistory(request) => encode_proto(self.reverse_history(name, &request).await),
-            WorkflowCall::Query(request, _) => encode_proto(self.query(name, request.0, limit).await),
-            WorkflowCall::Update(request, _) => encode_proto(self.update(name, &request, limit).await),
+            WorkflowCall::History(request, _) => {
+                encode_proto(self.history(name, &request, limit).await)
+            }
+            WorkflowCall::ReverseHistory(request) => {
+                encode_proto(self.reverse_history(name, &request).await)
+            }
+            WorkflowCall::Query(request, _) => {
+                encode_proto(self.query(name, request.0, limit).await)
+            }
+            WorkflowCall::Update(request, _) => {
+                encode_proto(self.update(name, &request, limit).await)
+            }
             WorkflowCall::UpdateWithStart(start, update, _) => {
                 encode_proto(self.update_with_start(name, start.0, update.0, limit).await)
             }
-            WorkflowCall::CompleteTask(token, request, rejection) => {
-                encode_proto(self.complete_task(&token, &request, rejection.as_ref()).await)
-            }
-            WorkflowCall::FailTask(token, it) => {
-                encode(self.change_run(name, "", |run| run.report_task_failure(&token, &it)).await)
-            }
+            WorkflowCall::CompleteTask(token, request, rejection) => encode_proto(
+                self.complete_task(&token, &request, rejection.as_ref())
+                    .await,
+            ),
+            WorkflowCall::FailTask(token, it) => encode(
+                self.change_run(name, "", |run| run.report_task_failure(&token, &it))
+                    .await,
+            ),
             WorkflowCall::AnswerQuery(id, answer) => encode(self.answer_query(id, answer.0)),
             WorkflowCall::ReportActivity(token, identity, report) => encode(
                 self.change_run(name, &token.run_id, |run| {
@@ -205,18 +279,22 @@ impl WorkflowEngine {
                 .await,
             ),
             WorkflowCall::ReturnTask(token) => encode(self.return_task(&token).await),
-            WorkflowCall::ForgetStickyQueue(run_id) => {
-                encode(self.change_run(name, &run_id, |run| run.forget_sticky_queue(&run_id)).await)
-            }
+            WorkflowCall::ForgetStickyQueue(run_id) => encode(
+                self.change_run(name, &run_id, |run| run.forget_sticky_queue(&run_id))
+                    .await,
+            ),
             WorkflowCall::Receive(message) => encode(self.receive(name, &message).await),
             WorkflowCall::Nexus(call) => Box::pin(self.serve_nexus(name, call)).await,
             WorkflowCall::DescribeOperation(run_id, wait, _) => {
                 encode(Box::pin(self.describe_operation(name, run_id, wait, limit)).await)
             }
-            WorkflowCall::Import(part) => encode(self.change_run(name, "", |run| run.import(&part)).await),
-            WorkflowCall::ImportProgress => {
-                encode(self.change_run(name, "", |run| Ok(run.workflow().import_progress())).await)
+            WorkflowCall::Import(part) => {
+                encode(self.change_run(name, "", |run| run.import(&part)).await)
             }
+            WorkflowCall::ImportProgress => encode(
+                self.change_run(name, "", |run| Ok(run.workflow().import_progress()))
+                    .await,
+            ),
             WorkflowCall::Release => encode(self.change_run(name, "", |run| run.release()).await),
             WorkflowCall::ControlActivities(control) => {
                 encode_proto(self.control_activities(name, &control).await)
@@ -233,9 +311,10 @@ impl WorkflowEngine {
             WorkflowCall::ActivityOutcome(run_id, _) => {
                 encode_proto(self.activity_outcome(name, &run_id, limit).await)
             }
-            WorkflowCall::SetPaused(is_paused, it) => {
-                encode(self.change_run(name, &it.run_id, |run| run.set_paused(is_paused, &it)).await)
-            }
+            WorkflowCall::SetPaused(is_paused, it) => encode(
+                self.change_run(name, &it.run_id, |run| run.set_paused(is_paused, &it))
+                    .await,
+            ),
             WorkflowCall::Prepare(operations) => encode(self.prepare(name, operations).await),
         }
     }
@@ -262,7 +341,9 @@ impl WorkflowEngine {
         if let Some(it) = &request.versioning_override {
             Box::pin(self.prepare_override(&name.namespace, it)).await?;
         }
-        let (mut response, run) = self.change(name, |transition| transition.start(request, signal)).await?;
+        let (mut response, run) = self
+            .change(name, |transition| transition.start(request, signal))
+            .await?;
         if let Some(task) = &mut response.eager_workflow_task {
             self.add_history(&run, task, false).await?;
         }
@@ -275,8 +356,11 @@ impl WorkflowEngine {
         request: &RespondWorkflowTaskCompletedRequest,
         rejection: Option<&CommandRejection>,
     ) -> ApiResult<RespondWorkflowTaskCompletedResponse> {
-        let (completion, run) =
-            self.change(&token.workflow, |it| it.complete_task(token, request, rejection)).await?;
+        let (completion, run) = self
+            .change(&token.workflow, |it| {
+                it.complete_task(token, request, rejection)
+            })
+            .await?;
         let mut response = completion?;
         let added = async {
             if let Some(task) = &mut response.workflow_task {
@@ -290,10 +374,12 @@ impl WorkflowEngine {
         if let Err(error) = added.await {
             tracing::debug!(%error, workflow = run.name.id, "can't read the events for a task");
             if let Some(task) = response.workflow_task.take() {
-                self.driver.return_task(DispatchedTask::Workflow(Box::new(Proto(task))));
+                self.driver
+                    .return_task(DispatchedTask::Workflow(Box::new(Proto(task))));
             }
             for task in response.activity_tasks.drain(..) {
-                self.driver.return_task(DispatchedTask::Activity(Box::new(Proto(task))));
+                self.driver
+                    .return_task(DispatchedTask::Activity(Box::new(Proto(task))));
             }
         }
         Ok(response)
@@ -306,7 +392,10 @@ mod tests {
 
     #[tokio::test]
     async fn a_waiting_read_ends_at_the_deadline() {
-        let limit = WaitDeadline { until: Instant::now(), cancelled: CancellationToken::new() };
+        let limit = WaitDeadline {
+            until: Instant::now(),
+            cancelled: CancellationToken::new(),
+        };
         let reply = read::<()>(&limit, Instant::now(), Box::pin(std::future::pending())).await;
         assert_eq!(reply.expect_err("too late").code, ApiCode::Unavailable);
     }

@@ -15,7 +15,9 @@ use super::workers::RecentWorkers;
 use crate::queues::{WorkerRegistry, WorkflowMetrics};
 use crate::router::{EngineRouter, Partitions};
 use kvorum_memory::{ComputeLimiter, FairSemaphore};
-use kvorum_process_driver::{ChangeWaiters, Driver, EngineClock, ProcessRows, ReadyTask, ShardStore};
+use kvorum_process_driver::{
+    ChangeWaiters, Driver, EngineClock, ProcessRows, ReadyTask, ShardStore,
+};
 use kvorum_temporal_workflow::ObjectName;
 use kvorum_temporal_workflow::api::failure::Failure;
 use kvorum_temporal_workflow::api::history::HistoryEvent;
@@ -24,10 +26,16 @@ use kvorum_temporal_workflow::api::service::RespondQueryTaskCompletedRequest;
 use kvorum_temporal_workflow::machine::{Workflow, WorkflowTaskId};
 use kvorum_temporal_workflow::namespace::Namespace;
 use kvorum_types::codec;
-use kvorum_types::codec::keyspace::{WORKFLOW_CLOSED, WORKFLOW_OPEN, WORKFLOW_TASK, WORKFLOW_TIMER};
+use kvorum_types::codec::keyspace::{
+    WORKFLOW_CLOSED, WORKFLOW_OPEN, WORKFLOW_TASK, WORKFLOW_TIMER,
+};
 
-pub const WORKFLOW_ROWS: ProcessRows =
-    ProcessRows { open: WORKFLOW_OPEN, closed: WORKFLOW_CLOSED, timer: WORKFLOW_TIMER, task: WORKFLOW_TASK };
+pub const WORKFLOW_ROWS: ProcessRows = ProcessRows {
+    open: WORKFLOW_OPEN,
+    closed: WORKFLOW_CLOSED,
+    timer: WORKFLOW_TIMER,
+    task: WORKFLOW_TASK,
+};
 /// The ids of queries are random numbers from here up to `u64::MAX`.
 pub const FIRST_QUERY_ID: u64 = 1 << 63;
 /// The number of a Nexus task is this plus the id of its event.
@@ -84,7 +92,8 @@ impl WorkflowMemory {
         self.size_bytes -= self.row_bytes.remove(key).unwrap_or(0);
         if let Some(value) = value {
             let size_bytes = 2 * (key.len() + value.len());
-            self.row_bytes.insert(Bytes::copy_from_slice(key), size_bytes);
+            self.row_bytes
+                .insert(Bytes::copy_from_slice(key), size_bytes);
             self.size_bytes += size_bytes;
         }
     }
@@ -197,9 +206,17 @@ impl WorkflowEngine {
     /// Offers a query to the workers of a queue. Does nothing if its caller no longer waits.
     pub(super) fn offer_query(&self, name: &ObjectName, id: u128, may_be_sticky: bool) {
         if let Some(WaitingQuery { task, .. }) = self.queries.lock().get(&id) {
-            let queue = if may_be_sticky { self.driver.queue_of(task) } else { &task.queue };
-            self.driver.queues.remove(&workflow_key(name), id as u64, task);
-            self.driver.queues.push(queue, &workflow_key(name), id as u64, task, false);
+            let queue = if may_be_sticky {
+                self.driver.queue_of(task)
+            } else {
+                &task.queue
+            };
+            self.driver
+                .queues
+                .remove(&workflow_key(name), id as u64, task);
+            self.driver
+                .queues
+                .push(queue, &workflow_key(name), id as u64, task, false);
         }
     }
 }

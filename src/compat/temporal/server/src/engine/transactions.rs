@@ -13,8 +13,15 @@ use kvorum_temporal_workflow::{ApiCode, ApiError, ApiResult, ObjectName, require
 use kvorum_types::ReadAt;
 
 impl WorkflowEngine {
-    pub(super) async fn prepare(&self, name: &ObjectName, txn: TxnOperations) -> ApiResult<PreparedWrites> {
-        let mut stored = self.driver.load(&workflow_key(name), ReadAt::Snapshot(txn.start_ts)).await?;
+    pub(super) async fn prepare(
+        &self,
+        name: &ObjectName,
+        txn: TxnOperations,
+    ) -> ApiResult<PreparedWrites> {
+        let mut stored = self
+            .driver
+            .load(&workflow_key(name), ReadAt::Snapshot(txn.start_ts))
+            .await?;
         let error = match self.writes_of(&mut stored, txn).await {
             Err(error) if !error.is_temporary() => error,
             prepared => return prepared,
@@ -24,7 +31,10 @@ impl WorkflowEngine {
         if head.map(|head| head.commit_ts) == stored.stored_ts {
             return Err(error);
         }
-        let message = format!("the workflow {:?} has changed since the transaction's start", name.id);
+        let message = format!(
+            "the workflow {:?} has changed since the transaction's start",
+            name.id
+        );
         Err(ApiError::new(ApiCode::Aborted, message))
     }
 
@@ -37,7 +47,11 @@ impl WorkflowEngine {
         let name = &stored.state.workflow.name.clone();
         let pinned = stored.state.workflow.pinned_version();
         // With this time and this seed, a retried commit writes the same rows (rule R8).
-        let now_ms = if self.clock.skips() { self.clock.now_ms() } else { txn.start_ts.unix_ms() };
+        let now_ms = if self.clock.skips() {
+            self.clock.now_ms()
+        } else {
+            txn.start_ts.unix_ms()
+        };
         let mut transition = stored.state.workflow.begin(now_ms, txn.seed);
         for operation in txn.operations {
             match operation {
@@ -52,10 +66,17 @@ impl WorkflowEngine {
         transition.enforce_limits().map_or(Ok(()), Err)?;
         // Also write the head if the operations changed nothing, because the commit is sent to the shard of a written key.
         let mut writes = transition.finish_with_head().writes;
-        let pin = stored.state.workflow.unrecorded_pin(pinned.as_ref(), self.clock.now_ms());
+        let pin = stored
+            .state
+            .workflow
+            .unrecorded_pin(pinned.as_ref(), self.clock.now_ms());
         if let Some(version) = pin {
             let exists = Box::pin(self.record_pin(&name.namespace, &version)).await?;
-            require!(exists, precondition, "the pinned version '{version}' has been deleted")?;
+            require!(
+                exists,
+                precondition,
+                "the pinned version '{version}' has been deleted"
+            )?;
         }
         let index_entries = Driver::<Self>::index_entries(&stored.state);
         WORKFLOW_ROWS.write_index_entries(
@@ -66,6 +87,9 @@ impl WorkflowEngine {
         );
         self.add_summaries(name, &mut writes).await?;
         unshare_marks(&mut writes, &name.id);
-        Ok(PreparedWrites { reads: head_keys(name).into(), writes })
+        Ok(PreparedWrites {
+            reads: head_keys(name).into(),
+            writes,
+        })
     }
 }

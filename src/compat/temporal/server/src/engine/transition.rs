@@ -16,7 +16,9 @@ use kvorum_process_driver::{
 };
 use kvorum_temporal_workflow::api::history::HistoryEvent;
 use kvorum_temporal_workflow::deployment::WorkerVersion;
-use kvorum_temporal_workflow::machine::{Workflow, WorkflowChange, WorkflowTaskId, WorkflowTransition};
+use kvorum_temporal_workflow::machine::{
+    Workflow, WorkflowChange, WorkflowTaskId, WorkflowTransition,
+};
 use kvorum_temporal_workflow::token::{TokenTask, WorkerToken};
 use kvorum_temporal_workflow::{ApiError, ApiResult, ObjectName, Proto, require};
 
@@ -52,13 +54,18 @@ pub fn ready_task(workflow: &Workflow, task: WorkflowTaskId) -> Option<ReadyTask
     };
     Some(ReadyTask {
         queue: queue_key(namespace, kind, &workflow.routed_queue(task, ready.queue)?),
-        preferred_queue: ready.sticky_queue.map(|name| queue_key(namespace, QueueKind::Sticky, name)),
+        preferred_queue: ready
+            .sticky_queue
+            .map(|name| queue_key(namespace, QueueKind::Sticky, name)),
         priority: u8::MAX - ready.priority_key,
         ready_ms: ready.ready_ms,
         size_bytes: 0,
-        finish_tag: workflow
-            .fairness(task)
-            .and_then(|it| Some(FinishTag { key_hash: it.key_hash, number: it.finish_tag? })),
+        finish_tag: workflow.fairness(task).and_then(|it| {
+            Some(FinishTag {
+                key_hash: it.key_hash,
+                number: it.finish_tag?,
+            })
+        }),
     })
 }
 
@@ -76,10 +83,12 @@ pub fn start(
             let task = transition.start_task(offer.worker(), is_sticky(offer.queue()))?;
             DispatchedTask::Workflow(Box::new(Proto(task)))
         }
-        WorkflowTaskId::Activity(id) => {
-            DispatchedTask::Activity(Box::new(Proto(transition.start_activity(id, offer.worker())?)))
+        WorkflowTaskId::Activity(id) => DispatchedTask::Activity(Box::new(Proto(
+            transition.start_activity(id, offer.worker())?,
+        ))),
+        WorkflowTaskId::Nexus(id) => {
+            DispatchedTask::Nexus(Box::new(Proto(transition.start_nexus_task(id)?)))
         }
-        WorkflowTaskId::Nexus(id) => DispatchedTask::Nexus(Box::new(Proto(transition.start_nexus_task(id)?))),
         WorkflowTaskId::Query(_) => return None,
     };
     Some((ready, started))
@@ -95,7 +104,9 @@ impl WorkflowEngine {
     ) -> ApiResult<(T, RunSnapshot)> {
         let mut result = None;
         let run = self
-            .apply(name, &mut |transition| operation(transition).map(|value| result = Some(value)))
+            .apply(name, &mut |transition| {
+                operation(transition).map(|value| result = Some(value))
+            })
             .await?;
         Ok((result.expect("the operation has succeeded"), run))
     }
@@ -124,11 +135,16 @@ impl WorkflowEngine {
             let mut recorded = None::<WorkerVersion>;
             let mut pins = 0;
             let (effects, mut process) = loop {
-                let mut compute =
-                    |cached: &mut CachedWorkflow| self.compute(cached, operation, recorded.as_ref());
-                let (mut effects, process) =
-                    self.driver.change(&key, Freshness::Cached, &mut compute).await?;
-                let Some(version) = effects.unrecorded_pin.take() else { break (effects, process) };
+                let mut compute = |cached: &mut CachedWorkflow| {
+                    self.compute(cached, operation, recorded.as_ref())
+                };
+                let (mut effects, process) = self
+                    .driver
+                    .change(&key, Freshness::Cached, &mut compute)
+                    .await?;
+                let Some(version) = effects.unrecorded_pin.take() else {
+                    break (effects, process);
+                };
                 drop(process);
                 require!(
                     pins < MAX_RECORDED_PINS,
@@ -145,7 +161,11 @@ impl WorkflowEngine {
                 None => snapshot(&process),
             };
             for (ready, task, offer) in effects.sync_matches {
-                self.driver.queues.record_event(&ready, QueueEvent::SyncMatched, self.clock.now_ms());
+                self.driver.queues.record_event(
+                    &ready,
+                    QueueEvent::SyncMatched,
+                    self.clock.now_ms(),
+                );
                 self.send_task(&run, task, offer).await;
             }
             effects.error.map_or(Ok(run), Err)
@@ -161,43 +181,77 @@ impl WorkflowEngine {
         let pinned = cached.workflow.pinned_version();
         let now_ms = self.clock.now_ms();
         let mut transition = cached.workflow.begin(now_ms, rand::random());
-        let error = operation(&mut transition).and_then(|()| transition.check_hold()).err();
-        let pin = transition.workflow().unrecorded_pin(pinned.as_ref(), now_ms);
+        let error = operation(&mut transition)
+            .and_then(|()| transition.check_hold())
+            .err();
+        let pin = transition
+            .workflow()
+            .unrecorded_pin(pinned.as_ref(), now_ms);
         let unrecorded_pin = pin.filter(|it| error.is_none() && Some(it) != recorded_pin);
-        let mut effects = TransitionEffects { error, unrecorded_pin, ..Default::default() };
+        let mut effects = TransitionEffects {
+            error,
+            unrecorded_pin,
+            ..Default::default()
+        };
         if effects.error.is_some() || effects.unrecorded_pin.is_some() {
-            return (ProcessChange { tasks: Some(Vec::new()), ..ProcessChange::default() }, effects);
+            return (
+                ProcessChange {
+                    tasks: Some(Vec::new()),
+                    ..ProcessChange::default()
+                },
+                effects,
+            );
         }
         effects.error = transition.enforce_limits();
         transition.route_tasks();
         for task in transition.changed_tasks() {
-            effects.sync_matches.extend(self.place(&mut transition, task));
+            effects
+                .sync_matches
+                .extend(self.place(&mut transition, task));
         }
         let mut change = transition.finish();
         let writes = std::mem::take(&mut change.writes);
         let parts = cached.workflow.parts_range();
-        for write in
-            writes.iter().filter(|write| WORKFLOW_ROWS.is_head(write.key()) || parts.contains(write.key()))
+        for write in writes
+            .iter()
+            .filter(|write| WORKFLOW_ROWS.is_head(write.key()) || parts.contains(write.key()))
         {
-            cached.memory.set_row(write.key(), write.value().map(|value| &value[..]));
+            cached
+                .memory
+                .set_row(write.key(), write.value().map(|value| &value[..]));
         }
         let tasks = Some(change.tasks.iter().copied().map(task_number).collect());
         effects.change = (!writes.is_empty()).then_some(change);
-        (ProcessChange { writes, tasks, may_be_stale: false }, effects)
+        (
+            ProcessChange {
+                writes,
+                tasks,
+                may_be_stale: false,
+            },
+            effects,
+        )
     }
 
     /// Hands a ready task to a waiting worker, which saves a commit and the rows of its queue. If there is none, a task
     /// with a fairness key gets its finish tag.
-    fn place(&self, transition: &mut WorkflowTransition<'_>, task: WorkflowTaskId) -> Option<SyncMatch> {
+    fn place(
+        &self,
+        transition: &mut WorkflowTransition<'_>,
+        task: WorkflowTaskId,
+    ) -> Option<SyncMatch> {
         let ready = ready_task(transition.workflow(), task)?;
         let queue = self.driver.queue_of(&ready);
         if let Some(offer) = self.driver.queues.waiting_offer(queue, 0) {
             return start(transition, task, &offer).map(|(ready, task)| (ready, task, offer));
         }
-        if let Some(fairness) =
-            transition.workflow().fairness(task).filter(|it| it.finish_tag.is_none() && !is_sticky(queue))
+        if let Some(fairness) = transition
+            .workflow()
+            .fairness(task)
+            .filter(|it| it.finish_tag.is_none() && !is_sticky(queue))
             && let Some(finish_tag) =
-                self.driver.queues.assign_finish_tag(&ready, fairness.key_hash, fairness.weight)
+                self.driver
+                    .queues
+                    .assign_finish_tag(&ready, fairness.key_hash, fairness.weight)
         {
             transition.set_finish_tag(task, finish_tag.number);
         }
@@ -205,18 +259,36 @@ impl WorkflowEngine {
     }
 
     /// Remembers the new events, and notifies the waiting calls.
-    fn publish(&self, process: &mut CachedProcess<CachedWorkflow>, change: WorkflowChange) -> RunSnapshot {
-        if change.events.first().is_some_and(|first| first.event_id == 1) {
+    fn publish(
+        &self,
+        process: &mut CachedProcess<CachedWorkflow>,
+        change: WorkflowChange,
+    ) -> RunSnapshot {
+        if change
+            .events
+            .first()
+            .is_some_and(|first| first.event_id == 1)
+        {
             process.state.recent.clear();
         }
-        process.state.recent.extend(change.events.into_iter().map(Arc::new));
+        process
+            .state
+            .recent
+            .extend(change.events.into_iter().map(Arc::new));
         self.metrics.record(change.observations);
         let run = snapshot(process);
         trim(&mut process.state.recent);
-        let last = run.recent.last().filter(|_| change.has_closed_run && !run.run.is_running());
+        let last = run
+            .recent
+            .last()
+            .filter(|_| change.has_closed_run && !run.run.is_running());
         let close_event = last.map(|event| (run.run.id.clone(), event.clone()));
-        let notice = ChangeNotification { close_event, rejections: change.rejections.into() };
-        self.waiters.notify(&workflow_key(&run.name), change.has_closed_run, &notice);
+        let notice = ChangeNotification {
+            close_event,
+            rejections: change.rejections.into(),
+        };
+        self.waiters
+            .notify(&workflow_key(&run.name), change.has_closed_run, &notice);
         run
     }
 
@@ -229,7 +301,9 @@ impl WorkflowEngine {
         offer: TaskOffer<DispatchedTask>,
     ) {
         let added = match &mut task {
-            DispatchedTask::Workflow(task) => self.add_history(run, task, is_sticky(offer.queue())).await,
+            DispatchedTask::Workflow(task) => {
+                self.add_history(run, task, is_sticky(offer.queue())).await
+            }
             DispatchedTask::Activity(task) => self.add_input(run, task).await,
             DispatchedTask::Nexus(task) => self.add_nexus_input(run, task).await,
         };
@@ -244,14 +318,20 @@ impl WorkflowEngine {
     pub(super) async fn return_task(&self, token: &WorkerToken) -> ApiResult<()> {
         match token.task {
             TokenTask::Query(id) => self.offer_query(&token.workflow, id, false),
-            _ => self.change(&token.workflow, |transition| transition.return_task(token)).await?.0,
+            _ => {
+                self.change(&token.workflow, |transition| transition.return_task(token))
+                    .await?
+                    .0
+            }
         }
         Ok(())
     }
 }
 
 fn snapshot(process: &CachedProcess<CachedWorkflow>) -> RunSnapshot {
-    let CachedWorkflow { workflow, recent, .. } = &process.state;
+    let CachedWorkflow {
+        workflow, recent, ..
+    } = &process.state;
     RunSnapshot {
         name: workflow.name.clone(),
         run: workflow.run().clone(),
@@ -267,7 +347,12 @@ fn trim(recent: &mut Vec<Arc<HistoryEvent>>) {
         size_bytes += event.encoded_len();
         size_bytes <= MAX_RECENT_BYTES
     };
-    let kept = recent.iter().rev().take(MAX_RECENT_EVENTS).take_while(fits).count();
+    let kept = recent
+        .iter()
+        .rev()
+        .take(MAX_RECENT_EVENTS)
+        .take_while(fits)
+        .count();
     recent.drain(..recent.len() - kept);
     recent.shrink_to(MAX_RECENT_EVENTS);
 }

@@ -14,7 +14,9 @@ use kvorum_temporal_workflow::api::enums::{
 use kvorum_temporal_workflow::api::execution;
 use kvorum_temporal_workflow::api::failure::{Failure, MultiOperationExecutionAborted};
 use kvorum_temporal_workflow::api::history::history_event::Attributes;
-use kvorum_temporal_workflow::api::service::execute_multi_operation_response::{Response, response};
+use kvorum_temporal_workflow::api::service::execute_multi_operation_response::{
+    Response, response,
+};
 use kvorum_temporal_workflow::api::service::{
     ExecuteMultiOperationResponse, StartWorkflowExecutionRequest, UpdateWorkflowExecutionRequest,
     UpdateWorkflowExecutionResponse,
@@ -26,7 +28,9 @@ use kvorum_temporal_workflow::{ApiCode, ApiError, ApiResult, ObjectName};
 use kvorum_types::Error;
 
 fn failed(failure: Failure) -> Option<Outcome> {
-    Some(Outcome { value: Some(outcome::Value::Failure(failure)) })
+    Some(Outcome {
+        value: Some(outcome::Value::Failure(failure)),
+    })
 }
 
 fn aborted_by_close() -> ApiError {
@@ -39,14 +43,26 @@ fn update_response(
     stage: Stage,
     outcome: Option<Outcome>,
 ) -> UpdateWorkflowExecutionResponse {
-    let update_ref = Some(UpdateRef { workflow_execution, update_id: id.to_owned() });
-    UpdateWorkflowExecutionResponse { update_ref, outcome, stage: stage.into(), ..Default::default() }
+    let update_ref = Some(UpdateRef {
+        workflow_execution,
+        update_id: id.to_owned(),
+    });
+    UpdateWorkflowExecutionResponse {
+        update_ref,
+        outcome,
+        stage: stage.into(),
+        ..Default::default()
+    }
 }
 
 fn rejection(notices: impl IntoIterator<Item = ChangeNotification>, id: &str) -> Option<Failure> {
-    notices
-        .into_iter()
-        .find_map(|notice| notice.rejections.iter().find(|(other, _)| other == id).map(|(_, it)| it.clone()))
+    notices.into_iter().find_map(|notice| {
+        notice
+            .rejections
+            .iter()
+            .find(|(other, _)| other == id)
+            .map(|(_, it)| it.clone())
+    })
 }
 
 /// Returns the error of an update with start. `failed_index` is 0 for the start, and 1 for the update.
@@ -56,13 +72,22 @@ pub fn multi_operation_error(failed_index: usize, error: ApiError) -> ApiError {
         .with_detail(&MultiOperationExecutionAborted {});
     let mut errors = [error, aborted];
     errors.rotate_left(failed_index);
-    let statuses = errors.map(|ApiError { code, message, detail }| OperationStatus {
-        code: code as i32,
-        message,
-        details: detail.into_iter().map(|detail| detail.0).collect(),
-    });
-    ApiError::new(code, "Update-with-Start could not be executed.")
-        .with_detail(&MultiOperationExecutionFailure { statuses: statuses.into() })
+    let statuses = errors.map(
+        |ApiError {
+             code,
+             message,
+             detail,
+         }| OperationStatus {
+            code: code as i32,
+            message,
+            details: detail.into_iter().map(|detail| detail.0).collect(),
+        },
+    );
+    ApiError::new(code, "Update-with-Start could not be executed.").with_detail(
+        &MultiOperationExecutionFailure {
+            statuses: statuses.into(),
+        },
+    )
 }
 
 impl WorkflowEngine {
@@ -76,19 +101,30 @@ impl WorkflowEngine {
         let mut changes = self.waiters.subscribe(workflow_key(name), false);
         let id = update_id(request);
         let mut run_id = run_id_in(&request.workflow_execution).to_owned();
-        let can_send = request.request.as_ref().is_some_and(|request| request.input.is_some());
+        let can_send = request
+            .request
+            .as_ref()
+            .is_some_and(|request| request.input.is_some());
         let mut must_send = can_send;
         let mut notices = Vec::new();
         loop {
-            let (progress, run) = self.update_progress(name, request, &run_id, must_send).await?;
+            let (progress, run) = self
+                .update_progress(name, request, &run_id, must_send)
+                .await?;
             (run_id, must_send) = (run.run.id.clone(), false);
-            let request_id = request.request.as_ref().map_or("", |request| &request.request_id);
+            let request_id = request
+                .request
+                .as_ref()
+                .map_or("", |request| &request.request_id);
             let link = match progress {
                 None => Some(rejection_link(name, &run_id)),
                 Some(UpdateProgress::Admitted { .. }) if request_id.is_empty() => None,
-                Some(_) => {
-                    Some(request_link(name, &run_id, request_id, EventType::WorkflowExecutionUpdateAccepted))
-                }
+                Some(_) => Some(request_link(
+                    name,
+                    &run_id,
+                    request_id,
+                    EventType::WorkflowExecutionUpdateAccepted,
+                )),
             };
             let (stage, outcome) = match progress {
                 Some(progress) => self.update_stage(&run, &progress).await?,
@@ -105,7 +141,11 @@ impl WorkflowEngine {
                     None => return Err(ApiError::not_found(format!("update {id:?} not found"))),
                 },
             };
-            if (stage as i32) < request.wait_policy.map_or(0, |policy| policy.lifecycle_stage) {
+            if (stage as i32)
+                < request
+                    .wait_policy
+                    .map_or(0, |policy| policy.lifecycle_stage)
+            {
                 notices = changes.next(limit).await?;
                 if !notices.is_empty() {
                     continue;
@@ -165,7 +205,11 @@ impl WorkflowEngine {
             Ok(())
         })
         .await?;
-        if must_send && progress.is_none() { Err(ApiError::completed()) } else { Ok((progress, run)) }
+        if must_send && progress.is_none() {
+            Err(ApiError::completed())
+        } else {
+            Ok((progress, run))
+        }
     }
 
     async fn update_stage(
@@ -177,14 +221,19 @@ impl WorkflowEngine {
             UpdateProgress::Admitted { .. } => (Stage::Admitted, None),
             UpdateProgress::Accepted(_) if run.run.is_running() => (Stage::Accepted, None),
             UpdateProgress::Accepted(_) => (Stage::Completed, failed(abandoned_update())),
-            UpdateProgress::Completed(event_id) => match self.event(run, *event_id).await?.attributes {
-                Some(Attributes::WorkflowExecutionUpdateCompletedEventAttributes(it)) => {
-                    (Stage::Completed, it.outcome)
+            UpdateProgress::Completed(event_id) => {
+                match self.event(run, *event_id).await?.attributes {
+                    Some(Attributes::WorkflowExecutionUpdateCompletedEventAttributes(it)) => {
+                        (Stage::Completed, it.outcome)
+                    }
+                    _ => {
+                        return Err(Error::corrupt(format!(
+                            "event {event_id} doesn't complete an update"
+                        ))
+                        .into());
+                    }
                 }
-                _ => {
-                    return Err(Error::corrupt(format!("event {event_id} doesn't complete an update")).into());
-                }
-            },
+            }
         })
     }
 
@@ -207,25 +256,36 @@ impl WorkflowEngine {
                 other => other.is_some() && workflow.run().is_running(),
             };
             if is_known
-                && (start.workflow_id_conflict_policy() != WorkflowIdConflictPolicy::TerminateExisting
+                && (start.workflow_id_conflict_policy()
+                    != WorkflowIdConflictPolicy::TerminateExisting
                     || !workflow.run().is_running())
             {
                 // This only attaches the callbacks.
-                transition.admit_update(&update).map_err(|error| multi_operation_error(1, error))?;
+                transition
+                    .admit_update(&update)
+                    .map_err(|error| multi_operation_error(1, error))?;
                 return Ok(transition.start_response(false));
             }
-            let started = transition.start(&start, None).map_err(|error| multi_operation_error(0, error))?;
-            transition.admit_update(&update).map_err(|error| multi_operation_error(1, error))?;
+            let started = transition
+                .start(&start, None)
+                .map_err(|error| multi_operation_error(0, error))?;
+            transition
+                .admit_update(&update)
+                .map_err(|error| multi_operation_error(1, error))?;
             Ok(started)
         }))
         .await?;
         update.workflow_execution = execution(&name.id, &started.run_id);
         // Without its input, the update isn't sent a second time if a worker has already rejected it.
-        update.request.iter_mut().for_each(|request| request.input = None);
+        update
+            .request
+            .iter_mut()
+            .for_each(|request| request.input = None);
         let updated = match self.update(name, &update, limit).await {
             Err(error) if error.code == ApiCode::NotFound => {
                 let aborted = || multi_operation_error(1, aborted_by_close());
-                let outcome = failed(rejection(changes.take(), update_id(&update)).ok_or_else(aborted)?);
+                let outcome =
+                    failed(rejection(changes.take(), update_id(&update)).ok_or_else(aborted)?);
                 let run = update.workflow_execution.take();
                 let response = update_response(run, update_id(&update), Stage::Completed, outcome);
                 UpdateWorkflowExecutionResponse {
@@ -235,8 +295,10 @@ impl WorkflowEngine {
             }
             updated => updated?,
         };
-        let responses =
-            [response::Response::StartWorkflow(started), response::Response::UpdateWorkflow(updated)];
+        let responses = [
+            response::Response::StartWorkflow(started),
+            response::Response::UpdateWorkflow(updated),
+        ];
         Ok(ExecuteMultiOperationResponse {
             responses: responses.map(|it| Response { response: Some(it) }).into(),
         })

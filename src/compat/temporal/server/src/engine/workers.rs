@@ -41,7 +41,9 @@ pub fn is_sticky(queue_key: &str) -> bool {
 /// Returns the labels for the backlog of a queue. The empty key stands for many queues.
 pub fn queue_labels(queue_key: &str) -> MetricLabels {
     let kinds = [QueueKind::Workflow, QueueKind::Activity, QueueKind::Nexus];
-    let kind = kinds.into_iter().find(|kind| queue_key.starts_with(char::from(b'0' + *kind as u8)));
+    let kind = kinds
+        .into_iter()
+        .find(|kind| queue_key.starts_with(char::from(b'0' + *kind as u8)));
     let names = queue_key.get(1..).and_then(|names| names.split_once('\0'));
     let (namespace, queue) = names.unwrap_or((OTHER_LABEL, OTHER_LABEL));
     MetricLabels {
@@ -72,9 +74,15 @@ impl RecentWorkers {
         if !queues.contains_key(key) && !self.add_entry(key, MAX_RECENT_BYTES) {
             return;
         }
-        let new = || PolledQueue { active_until: now, rate_per_s: None, workers: HashMap::new() };
+        let new = || PolledQueue {
+            active_until: now,
+            rate_per_s: None,
+            workers: HashMap::new(),
+        };
         let queue = queues.entry(key.to_owned()).or_insert_with(new);
-        queue.active_until = queue.active_until.max(now + Duration::from_millis(poll.wait_ms) + GRACE);
+        queue.active_until = queue
+            .active_until
+            .max(now + Duration::from_millis(poll.wait_ms) + GRACE);
         queue.rate_per_s = poll.rate_per_s.map(|rate| (rate, now)).or(queue.rate_per_s);
         for identity in &poll.identities {
             if queue.workers.contains_key(identity)
@@ -90,13 +98,17 @@ impl RecentWorkers {
     fn add_entry(&self, name: &str, max_bytes: usize) -> bool {
         let has_capacity = self.size_bytes.load(Ordering::Relaxed) < max_bytes;
         if has_capacity {
-            self.size_bytes.fetch_add(name.len() + ENTRY_OVERHEAD_BYTES, Ordering::Relaxed);
+            self.size_bytes
+                .fetch_add(name.len() + ENTRY_OVERHEAD_BYTES, Ordering::Relaxed);
         }
         has_capacity
     }
 
     pub fn is_active(&self, key: &str) -> bool {
-        self.queues.lock().get(key).is_some_and(|queue| Instant::now() < queue.active_until)
+        self.queues
+            .lock()
+            .get(key)
+            .is_some_and(|queue| Instant::now() < queue.active_until)
     }
 
     /// Returns the latest rate limit that a worker has asked for.
@@ -110,7 +122,13 @@ impl RecentWorkers {
         let prefix = queue_key(namespace, kind, "");
         let queues = self.queues.lock();
         let names = queues.keys().filter_map(|key| key.strip_prefix(&prefix));
-        names.map(|name| QueueName { namespace: namespace.to_owned(), kind, name: name.to_owned() }).collect()
+        names
+            .map(|name| QueueName {
+                namespace: namespace.to_owned(),
+                kind,
+                name: name.to_owned(),
+            })
+            .collect()
     }
 
     pub fn forget(&self, key: &str) {
@@ -122,20 +140,29 @@ impl RecentWorkers {
         let queues = self.queues.lock();
         let workers = queues.get(key).into_iter().flat_map(|queue| &queue.workers);
         let unix_ms = |at: &Instant| now_ms.saturating_sub(at.elapsed().as_millis() as u64);
-        workers.map(|(identity, polled_at)| (identity.clone(), unix_ms(polled_at))).collect()
+        workers
+            .map(|(identity, polled_at)| (identity.clone(), unix_ms(polled_at)))
+            .collect()
     }
 
     /// Forgets workers that have stopped. Returns the queues that have no workers left.
     pub fn sweep(&self) -> Vec<String> {
         let mut queues = self.queues.lock();
         for queue in queues.values_mut() {
-            queue.workers.retain(|_, polled_at| polled_at.elapsed() < LISTED);
+            queue
+                .workers
+                .retain(|_, polled_at| polled_at.elapsed() < LISTED);
         }
-        let unused =
-            queues.extract_if(|_, queue| queue.workers.is_empty() && queue.active_until < Instant::now());
+        let unused = queues
+            .extract_if(|_, queue| queue.workers.is_empty() && queue.active_until < Instant::now());
         let unused = unused.map(|(key, _)| key).collect();
-        let names = queues.iter().flat_map(|(key, queue)| queue.workers.keys().chain([key]));
-        self.size_bytes.store(names.map(|name| name.len() + ENTRY_OVERHEAD_BYTES).sum(), Ordering::Relaxed);
+        let names = queues
+            .iter()
+            .flat_map(|(key, queue)| queue.workers.keys().chain([key]));
+        self.size_bytes.store(
+            names.map(|name| name.len() + ENTRY_OVERHEAD_BYTES).sum(),
+            Ordering::Relaxed,
+        );
         unused
     }
 }

@@ -43,7 +43,11 @@ impl PortHandler for TemporalPort {
         Some(&self.0.node)
     }
 
-    fn handle(self: Arc<Self>, head: Box<CallHead>, body: Body) -> BoxFuture<'static, Response<Body>> {
+    fn handle(
+        self: Arc<Self>,
+        head: Box<CallHead>,
+        body: Body,
+    ) -> BoxFuture<'static, Response<Body>> {
         if head.is_grpc() && !head.http.headers.contains_key(header::ORIGIN) {
             return self.0.clone().handle(head, body);
         }
@@ -57,7 +61,10 @@ impl PortHandler for TemporalPort {
             };
             let mut response = Response::new(Body::new(Full::new(json)));
             *response.status_mut() = code;
-            response.headers_mut().insert(header::CONTENT_TYPE, HeaderValue::from_static("application/json"));
+            response.headers_mut().insert(
+                header::CONTENT_TYPE,
+                HeaderValue::from_static("application/json"),
+            );
             response
         })
     }
@@ -75,21 +82,37 @@ impl TemporalPort {
         let url = std::mem::replace(&mut head.http.uri, Uri::from_static(route.grpc_path));
         // The gateway reads this stream after it has admitted the call.
         let request = futures::stream::once(read_request(route, url, body).map_ok(Frame::data));
-        let GrpcReplies::One(reply) = self.0.call(head, Body::new(StreamBody::new(request))).await? else {
-            return Err(Status::internal("the call has returned a stream: report this"));
+        let GrpcReplies::One(reply) = self
+            .0
+            .call(head, Body::new(StreamBody::new(request)))
+            .await?
+        else {
+            return Err(Status::internal(
+                "the call has returned a stream: report this",
+            ));
         };
         let call = CallMemory::current();
         let output = route.method()?.output();
-        let mut text = ReservedText { text: Vec::new(), memory: call.reservation(Purpose::Responses) };
+        let mut text = ReservedText {
+            text: Vec::new(),
+            memory: call.reservation(Purpose::Responses),
+        };
         let converted = run_work(&call, JSON_EXPANSION * reply.len(), move || {
             let message = response_json(output, &reply[FRAME_HEADER_BYTES..], style.has_shorthand);
             style.write(&message, &mut text).map(|()| text)
         });
-        let converted = converted.await.map_err(|error| Status::unavailable(error.message))?;
+        let converted = converted
+            .await
+            .map_err(|error| Status::unavailable(error.message))?;
         let ReservedText { text, memory } = converted.map_err(|error| {
-            let message =
-                format!("the call has succeeded, but its response can't be converted to JSON: {error}");
-            if error.is_io() { Status::resource_exhausted(message) } else { Status::internal(message) }
+            let message = format!(
+                "the call has succeeded, but its response can't be converted to JSON: {error}"
+            );
+            if error.is_io() {
+                Status::resource_exhausted(message)
+            } else {
+                Status::internal(message)
+            }
         })?;
         call.charge_reserved(memory);
         Ok(text.into())
@@ -98,15 +121,26 @@ impl TemporalPort {
     /// No web page may use a node on the machine of its visitor, not even by pointing its own host name there.
     fn refuse_web_pages(&self, head: &CallHead) -> Result<(), Status> {
         if head.http.headers.contains_key(header::ORIGIN) {
-            return Err(Status::permission_denied("web pages may not call this API: omit the header Origin"));
+            return Err(Status::permission_denied(
+                "web pages may not call this API: omit the header Origin",
+            ));
         }
-        let is_local =
-            |name: &str| name == "localhost" || name.trim_matches(['[', ']']).parse::<IpAddr>().is_ok();
+        let is_local = |name: &str| {
+            name == "localhost" || name.trim_matches(['[', ']']).parse::<IpAddr>().is_ok()
+        };
         if !self.0.node.uses_tls()
-            && head.connection.peer.addr().ip().to_canonical().is_loopback()
             && head
-                .header(header::HOST)
-                .is_some_and(|host| !host.parse::<Authority>().is_ok_and(|it| is_local(it.host())))
+                .connection
+                .peer
+                .addr()
+                .ip()
+                .to_canonical()
+                .is_loopback()
+            && head.header(header::HOST).is_some_and(|host| {
+                !host
+                    .parse::<Authority>()
+                    .is_ok_and(|it| is_local(it.host()))
+            })
         {
             return Err(Status::permission_denied(
                 "without TLS, a request from the node's own machine must have localhost or an IP address as its host",
@@ -121,7 +155,11 @@ fn exhausted(error: Error) -> Status {
 }
 
 /// Returns the request as a gRPC frame.
-async fn read_request(route: &'static JsonRoute, url: Uri, mut body: Body) -> Result<Bytes, Status> {
+async fn read_request(
+    route: &'static JsonRoute,
+    url: Uri,
+    mut body: Body,
+) -> Result<Bytes, Status> {
     let call = CallMemory::current();
     let mut json = Vec::new();
     let mut memory = call.reservation(Purpose::Requests);
@@ -130,7 +168,8 @@ async fn read_request(route: &'static JsonRoute, url: Uri, mut body: Body) -> Re
     {
         let data = part?.into_data().unwrap_or_default();
         if json.len() + data.len() > MAX_REQUEST_BYTES {
-            let message = format!("the body has more than {MAX_REQUEST_BYTES} bytes. Nothing was done");
+            let message =
+                format!("the body has more than {MAX_REQUEST_BYTES} bytes. Nothing was done");
             return Err(Status::invalid_argument(message));
         }
         // The buffer grows by doubling.
@@ -153,9 +192,12 @@ async fn read_request(route: &'static JsonRoute, url: Uri, mut body: Body) -> Re
     reserve(size_bytes)?;
     let convert = move || {
         let parameters = route.parameters(url.path(), url.query().unwrap_or_default())?;
-        to_protobuf(&route.method()?.input(), &json, parameters, &mut reserve).map(|request| frame(&request))
+        to_protobuf(&route.method()?.input(), &json, parameters, &mut reserve)
+            .map(|request| frame(&request))
     };
-    run_work(&call, size_bytes, convert).await.map_err(|error| Status::unavailable(error.message))?
+    run_work(&call, size_bytes, convert)
+        .await
+        .map_err(|error| Status::unavailable(error.message))?
 }
 
 #[derive(Clone, Copy)]
@@ -169,7 +211,9 @@ impl JsonStyle {
         let has = |parameter: &str, suffix: &str| {
             let mut parameters = head.http.uri.query().unwrap_or_default().split('&');
             parameters.any(|it| it.split('=').next() == Some(parameter))
-                || head.header(header::ACCEPT).is_some_and(|accepted| accepted.contains(suffix))
+                || head
+                    .header(header::ACCEPT)
+                    .is_some_and(|accepted| accepted.contains(suffix))
         };
         Self {
             is_pretty: has("pretty", "+pretty"),
@@ -189,12 +233,21 @@ impl JsonStyle {
         let mut text = Vec::new();
         if !status.details().is_empty()
             && let Some(message) = message_type("google.rpc.Status")
-            && self.write(&response_json(message, status.details(), self.has_shorthand), &mut text).is_ok()
+            && self
+                .write(
+                    &response_json(message, status.details(), self.has_shorthand),
+                    &mut text,
+                )
+                .is_ok()
         {
             return text.into();
         }
         let json = serde_json::json!({ "code": status.code() as i32, "message": status.message() });
-        Bytes::from(if self.is_pretty { format!("{json:#}") } else { json.to_string() })
+        Bytes::from(if self.is_pretty {
+            format!("{json:#}")
+        } else {
+            json.to_string()
+        })
     }
 }
 

@@ -31,9 +31,15 @@ pub fn to_protobuf(
     reserve: ReserveMemory,
 ) -> Result<Vec<u8>, Status> {
     let invalid = |error: serde_json::Error| {
-        Status::invalid_argument(format!("invalid {}: {:.500}", input.name(), error.to_string()))
+        Status::invalid_argument(format!(
+            "invalid {}: {:.500}",
+            input.name(),
+            error.to_string()
+        ))
     };
-    let body = Some(body.trim_ascii()).filter(|body| !body.is_empty()).unwrap_or(b"{}");
+    let body = Some(body.trim_ascii())
+        .filter(|body| !body.is_empty())
+        .unwrap_or(b"{}");
     check_names(body).map_err(invalid)?;
     let mut json = serde_json::Deserializer::from_slice(body);
     let mut reserved = Ok(());
@@ -50,30 +56,47 @@ pub fn to_protobuf(
     reserved?;
     let mut request = parsed.map_err(invalid)?;
     json.end().map_err(invalid)?;
-    for (name, text) in
-        parameters.into_iter().filter(|(name, _)| name.split('.').count() <= MAX_PARAMETER_DEPTH)
+    for (name, text) in parameters
+        .into_iter()
+        .filter(|(name, _)| name.split('.').count() <= MAX_PARAMETER_DEPTH)
     {
         // As in Temporal, unknown parameters are ignored.
         set_parameter(input, &mut request, &name, text);
     }
-    Ok(DynamicMessage::deserialize(input.clone(), request).map_err(invalid)?.encode_to_vec())
+    Ok(DynamicMessage::deserialize(input.clone(), request)
+        .map_err(invalid)?
+        .encode_to_vec())
 }
 
 fn field_named(message: &MessageDescriptor, name: &str) -> Option<FieldDescriptor> {
-    message.get_field_by_json_name(name).or_else(|| message.get_field_by_name(name))
+    message
+        .get_field_by_json_name(name)
+        .or_else(|| message.get_field_by_name(name))
 }
 
-fn set_parameter(message: &MessageDescriptor, object: &mut Value, path: &str, text: String) -> Option<()> {
+fn set_parameter(
+    message: &MessageDescriptor,
+    object: &mut Value,
+    path: &str,
+    text: String,
+) -> Option<()> {
     let (name, rest) = path.split_once('.').unwrap_or((path, ""));
     let field = field_named(message, name)?;
     if object.is_null() {
         *object = json!({});
     }
-    let slot = object.as_object_mut()?.entry(field.json_name()).or_insert(Value::Null);
+    let slot = object
+        .as_object_mut()?
+        .entry(field.json_name())
+        .or_insert(Value::Null);
     let value = match field.kind() {
         kind if !rest.is_empty() => return set_parameter(kind.as_message()?, slot, rest, text),
-        Kind::Bool if ["1", "t", "true"].contains(&text.to_lowercase().as_str()) => Value::Bool(true),
-        Kind::Bool if ["0", "f", "false"].contains(&text.to_lowercase().as_str()) => Value::Bool(false),
+        Kind::Bool if ["1", "t", "true"].contains(&text.to_lowercase().as_str()) => {
+            Value::Bool(true)
+        }
+        Kind::Bool if ["0", "f", "false"].contains(&text.to_lowercase().as_str()) => {
+            Value::Bool(false)
+        }
         Kind::Enum(_) => text.parse::<i32>().map_or(Value::String(text), Value::from),
         _ => Value::String(text),
     };
@@ -106,7 +129,11 @@ struct ShorthandParser<'r> {
 
 impl ShorthandParser<'_> {
     fn nested(&mut self, kind: Kind, shape: SlotShape) -> ShorthandParser<'_> {
-        ShorthandParser { kind, shape, reserve: &mut *self.reserve }
+        ShorthandParser {
+            kind,
+            shape,
+            reserve: &mut *self.reserve,
+        }
     }
 
     fn for_field(&mut self, field: &FieldDescriptor) -> ShorthandParser<'_> {
@@ -125,7 +152,9 @@ impl<'de> DeserializeSeed<'de> for ShorthandParser<'_> {
 
     fn deserialize<D: Deserializer<'de>>(self, json: D) -> Result<Value, D::Error> {
         match self.kind.clone() {
-            _ if matches!(self.shape, SlotShape::List | SlotShape::Map) => json.deserialize_any(self),
+            _ if matches!(self.shape, SlotShape::List | SlotShape::Map) => {
+                json.deserialize_any(self)
+            }
             Kind::Message(message) if message.full_name() == PAYLOAD => {
                 let text = <&RawValue>::deserialize(json)?.get();
                 if self.shape == SlotShape::Field && text == "null" {
@@ -139,7 +168,9 @@ impl<'de> DeserializeSeed<'de> for ShorthandParser<'_> {
             Kind::Message(message) if !is_well_known(&message) => json.deserialize_any(self),
             Kind::Enum(values) => {
                 let value = Value::deserialize(json)?;
-                let number = value.as_str().and_then(|name| short_enum_value(&values, name));
+                let number = value
+                    .as_str()
+                    .and_then(|name| short_enum_value(&values, name));
                 Ok(number.map_or(value, Value::from))
             }
             _ => Value::deserialize(json),
@@ -151,7 +182,11 @@ impl<'de> Visitor<'de> for ShorthandParser<'_> {
     type Value = Value;
 
     fn expecting(&self, formatter: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        formatter.write_str(if self.shape == SlotShape::List { "a list" } else { "an object" })
+        formatter.write_str(if self.shape == SlotShape::List {
+            "a list"
+        } else {
+            "an object"
+        })
     }
 
     fn visit_unit<E: Error>(self) -> Result<Value, E> {
@@ -161,14 +196,20 @@ impl<'de> Visitor<'de> for ShorthandParser<'_> {
     fn visit_seq<A: SeqAccess<'de>>(mut self, mut list: A) -> Result<Value, A::Error> {
         let kind = self.kind.clone();
         if self.shape != SlotShape::List {
-            let field =
-                kind.as_message().filter(|it| it.full_name() == PAYLOADS).and_then(|it| it.get_field(1));
-            let Some(field) = field else { return Err(A::Error::invalid_type(Unexpected::Seq, &self)) };
+            let field = kind
+                .as_message()
+                .filter(|it| it.full_name() == PAYLOADS)
+                .and_then(|it| it.get_field(1));
+            let Some(field) = field else {
+                return Err(A::Error::invalid_type(Unexpected::Seq, &self));
+            };
             let payloads = self.for_field(&field).visit_seq(list)?;
             return Ok(Value::from_iter([("payloads", payloads)]));
         }
         let mut values = Vec::new();
-        while let Some(value) = list.next_element_seed(self.nested(kind.clone(), SlotShape::Element))? {
+        while let Some(value) =
+            list.next_element_seed(self.nested(kind.clone(), SlotShape::Element))?
+        {
             values.push(value);
         }
         Ok(Value::Array(values))
@@ -180,7 +221,10 @@ impl<'de> Visitor<'de> for ShorthandParser<'_> {
         while let Some(mut name) = object.next_key::<String>()? {
             let value = if self.shape == SlotShape::Map {
                 object.next_value_seed(self.nested(kind.clone(), SlotShape::Element))?
-            } else if let Some(field) = kind.as_message().and_then(|message| field_named(message, &name)) {
+            } else if let Some(field) = kind
+                .as_message()
+                .and_then(|message| field_named(message, &name))
+            {
                 name = field.json_name().to_owned();
                 object.next_value_seed(self.for_field(&field))?
             } else {
@@ -195,17 +239,30 @@ impl<'de> Visitor<'de> for ShorthandParser<'_> {
 /// Returns the long form of a payload that is written in either form.
 fn parse_payload(payload: MessageDescriptor, text: &str) -> serde_json::Result<Value> {
     let value: Value = serde_json::from_str(text)?;
-    let has_metadata = value["metadata"].as_object().is_some_and(|metadata| !metadata.is_empty());
+    let has_metadata = value["metadata"]
+        .as_object()
+        .is_some_and(|metadata| !metadata.is_empty());
     let is_long = has_metadata && DynamicMessage::deserialize(payload, value.clone()).is_ok();
-    Ok(if is_long { value } else { long_payload(value, text) })
+    Ok(if is_long {
+        value
+    } else {
+        long_payload(value, text)
+    })
 }
 
 /// Temporal also accepts `AllowDuplicate` for `WORKFLOW_ID_REUSE_POLICY_ALLOW_DUPLICATE`.
 fn short_enum_value(values: &EnumDescriptor, name: &str) -> Option<i32> {
     let first = values.default_value();
     let prefix = first.name().strip_suffix("UNSPECIFIED")?;
-    let has_name = |full: &str| full.trim_start_matches(prefix).replace('_', "").eq_ignore_ascii_case(name);
-    values.values().find(|value| has_name(value.name())).map(|value| value.number())
+    let has_name = |full: &str| {
+        full.trim_start_matches(prefix)
+            .replace('_', "")
+            .eq_ignore_ascii_case(name)
+    };
+    values
+        .values()
+        .find(|value| has_name(value.name()))
+        .map(|value| value.number())
 }
 
 /// `original` is the text from which `value` was parsed.
@@ -214,10 +271,15 @@ fn long_payload(mut value: Value, original: &str) -> Value {
     let metadata = match value[MESSAGE_TYPE].as_str().map(encode) {
         _ if value.is_null() => return json!({ "metadata": { "encoding": encode("binary/null") } }),
         Some(message_type) => {
-            value.as_object_mut().and_then(|fields| fields.remove(MESSAGE_TYPE));
+            value
+                .as_object_mut()
+                .and_then(|fields| fields.remove(MESSAGE_TYPE));
             json!({ "encoding": encode("json/protobuf"), "messageType": message_type })
         }
-        None if original.split(|it: char| !it.is_ascii_digit()).any(|it| it.len() > MAX_EXACT_DIGITS) => {
+        None if original
+            .split(|it: char| !it.is_ascii_digit())
+            .any(|it| it.len() > MAX_EXACT_DIGITS) =>
+        {
             return json!({ "metadata": { "encoding": encode("json/plain") }, "data": encode(original) });
         }
         None => json!({ "encoding": encode("json/plain") }),

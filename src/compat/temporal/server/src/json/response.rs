@@ -8,15 +8,26 @@ use serde_json::value::RawValue;
 use super::routes::{MESSAGE_TYPE, PAYLOAD, PAYLOADS};
 use kvorum_protobuf_json::{FieldNames, Shorthand, WireJson, value_of, values_of};
 
-pub fn response_json(message: MessageDescriptor, encoded: &[u8], has_shorthand: bool) -> WireJson<'_> {
+pub fn response_json(
+    message: MessageDescriptor,
+    encoded: &[u8],
+    has_shorthand: bool,
+) -> WireJson<'_> {
     let json = WireJson::new(message, encoded, FieldNames::CamelCase);
-    if has_shorthand { json.with_shorthand(find_shorthand) } else { json }
+    if has_shorthand {
+        json.with_shorthand(find_shorthand)
+    } else {
+        json
+    }
 }
 
 fn find_shorthand<'m>(message: &MessageDescriptor, encoded: &'m [u8]) -> Option<Shorthand<'m>> {
     match message.full_name() {
         PAYLOAD => shorthand(encoded).map(Shorthand::Json),
-        PAYLOADS if values_of(encoded, 1).all(|it| is_null(it.bytes) || shorthand(it.bytes).is_some()) => {
+        PAYLOADS
+            if values_of(encoded, 1)
+                .all(|it| is_null(it.bytes) || shorthand(it.bytes).is_some()) =>
+        {
             message.get_field(1).map(Shorthand::Field)
         }
         _ => None,
@@ -25,8 +36,9 @@ fn find_shorthand<'m>(message: &MessageDescriptor, encoded: &'m [u8]) -> Option<
 
 /// Returns the first entries of a payload's metadata, sorted by name.
 fn metadata(payload: &[u8]) -> Vec<[&[u8]; 2]> {
-    let entries =
-        values_of(payload, 1).take(3).map(|entry| [1, 2].map(|tag| value_of(entry.bytes, tag).bytes));
+    let entries = values_of(payload, 1)
+        .take(3)
+        .map(|entry| [1, 2].map(|tag| value_of(entry.bytes, tag).bytes));
     let mut metadata: Vec<[&[u8]; 2]> = entries.collect();
     metadata.sort_unstable();
     metadata

@@ -29,10 +29,18 @@ fn example(kind: &Kind, depth: usize) -> Option<Value> {
         let value = match field.kind() {
             Kind::Message(entry) if field.is_map() => {
                 example(&entry.map_entry_value_field().kind(), depth - 1).map(|value| {
-                    Value::Map([(MapKey::default_value(&entry.map_entry_key_field().kind()), value)].into())
+                    Value::Map(
+                        [(
+                            MapKey::default_value(&entry.map_entry_key_field().kind()),
+                            value,
+                        )]
+                        .into(),
+                    )
                 })
             }
-            kind if field.is_list() => example(&kind, depth - 1).map(|value| Value::List(vec![value; 2])),
+            kind if field.is_list() => {
+                example(&kind, depth - 1).map(|value| Value::List(vec![value; 2]))
+            }
             kind => example(&kind, depth - 1),
         };
         if let Some(value) = value {
@@ -55,17 +63,32 @@ fn each_route_is_found_sets_its_fields_and_has_standard_json() {
     for route in ROUTES.iter() {
         let path = route.segments.join("/");
         let method = route.method().unwrap();
-        assert_eq!(JsonRoute::find(route.verb, &path).unwrap().grpc_path, route.grpc_path);
-        let request =
-            to_protobuf(&method.input(), b"", route.parameters(&path, "").unwrap(), &mut |_| Ok(())).unwrap();
+        assert_eq!(
+            JsonRoute::find(route.verb, &path).unwrap().grpc_path,
+            route.grpc_path
+        );
+        let request = to_protobuf(
+            &method.input(),
+            b"",
+            route.parameters(&path, "").unwrap(),
+            &mut |_| Ok(()),
+        )
+        .unwrap();
         let request = to_json(&method.input(), &request, false).to_string();
         assert!(
-            route.segments.iter().all(|it| !it.starts_with('{') || request.contains(it)),
+            route
+                .segments
+                .iter()
+                .all(|it| !it.starts_with('{') || request.contains(it)),
             "{path}: {request}"
         );
         let response = example(&Kind::Message(method.output()), 5).unwrap();
         let response = response.as_message().unwrap();
-        assert_eq!(to_json(&method.output(), &response.encode_to_vec(), false), json!(response), "{path}");
+        assert_eq!(
+            to_json(&method.output(), &response.encode_to_vec(), false),
+            json!(response),
+            "{path}"
+        );
     }
 }
 
@@ -73,10 +96,18 @@ fn each_route_is_found_sets_its_fields_and_has_standard_json() {
 fn payloads_keep_their_shorthand() {
     let short = json!([1, "a", { "data": 1 }, { "_protoMessageType": "x.Y" }, { "_protoMessageType": "x.Y", "f": [] }]);
     let mixed = json!({ "payloads": [1, { "metadata": { "encoding": "YQ==" }, "data": "YQ==" }] });
-    for (request, expected) in [(json!({ "payloads": short }), short), (mixed.clone(), mixed)] {
+    for (request, expected) in [
+        (json!({ "payloads": short }), short),
+        (mixed.clone(), mixed),
+    ] {
         let payloads = message_type(PAYLOADS).unwrap();
-        let encoded =
-            to_protobuf(&payloads, request.to_string().as_bytes(), Vec::new(), &mut |_| Ok(())).unwrap();
+        let encoded = to_protobuf(
+            &payloads,
+            request.to_string().as_bytes(),
+            Vec::new(),
+            &mut |_| Ok(()),
+        )
+        .unwrap();
         assert_eq!(to_json(&payloads, &encoded, true), expected);
     }
 }
@@ -84,14 +115,25 @@ fn payloads_keep_their_shorthand() {
 #[test]
 fn reserved_names_are_rejected() {
     let body = br#"{"payloads": [{"$serde_json_example": 1}]}"#;
-    let converted = to_protobuf(&message_type(PAYLOADS).unwrap(), body, Vec::new(), &mut |_| Ok(()));
+    let converted = to_protobuf(
+        &message_type(PAYLOADS).unwrap(),
+        body,
+        Vec::new(),
+        &mut |_| Ok(()),
+    );
     assert!(converted.unwrap_err().message().contains("are reserved"));
 }
 
 #[test]
 fn a_payload_keeps_integers_beyond_64_bits() {
     let short = r#"[18446744073709551617,{"a":[-9223372036854775809]}]"#;
-    let (payloads, body) = (message_type(PAYLOADS).unwrap(), format!(r#"{{"payloads": {short}}}"#));
+    let (payloads, body) = (
+        message_type(PAYLOADS).unwrap(),
+        format!(r#"{{"payloads": {short}}}"#),
+    );
     let encoded = to_protobuf(&payloads, body.as_bytes(), Vec::new(), &mut |_| Ok(())).unwrap();
-    assert_eq!(serde_json::to_string(&response_json(payloads, &encoded, true)).unwrap(), short);
+    assert_eq!(
+        serde_json::to_string(&response_json(payloads, &encoded, true)).unwrap(),
+        short
+    );
 }

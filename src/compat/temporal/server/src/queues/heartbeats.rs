@@ -44,14 +44,25 @@ impl WorkerRegistry {
     pub async fn serve(&self, namespace: RegisteredName, call: HeartbeatCall) -> ApiResult<Bytes> {
         let reply = match call {
             HeartbeatCall::Record(heartbeats) => {
-                self.record(namespace, heartbeats.into_iter().map(|heartbeat| heartbeat.0))?;
+                self.record(
+                    namespace,
+                    heartbeats.into_iter().map(|heartbeat| heartbeat.0),
+                )?;
                 codec::encode_message(&())
             }
-            HeartbeatCall::List(scan) => codec::encode_message(&self.list(&namespace, &scan).await?),
+            HeartbeatCall::List(scan) => {
+                codec::encode_message(&self.list(&namespace, &scan).await?)
+            }
             HeartbeatCall::Describe(key) => {
-                let found = self.0.lock().get(&namespace).and_then(|it| it.workers.get(&key).cloned());
+                let found = self
+                    .0
+                    .lock()
+                    .get(&namespace)
+                    .and_then(|it| it.workers.get(&key).cloned());
                 codec::encode_message(
-                    &found.ok_or_else(|| ApiError::not_found(format!("Worker {key} not found")))?.0,
+                    &found
+                        .ok_or_else(|| ApiError::not_found(format!("Worker {key} not found")))?
+                        .0,
                 )
             }
         };
@@ -72,7 +83,10 @@ impl WorkerRegistry {
         for heartbeat in heartbeats {
             let key = &heartbeat.worker_instance_key;
             let encoded = heartbeat.encode_to_vec();
-            own.size_bytes -= own.workers.remove(key).map_or(0, |(old, _)| entry_bytes(key, &old));
+            own.size_bytes -= own
+                .workers
+                .remove(key)
+                .map_or(0, |(old, _)| entry_bytes(key, &old));
             if heartbeat.status() == WorkerStatus::Shutdown {
                 continue;
             }
@@ -81,7 +95,8 @@ impl WorkerRegistry {
                 continue;
             }
             own.size_bytes += entry_bytes(key, &encoded);
-            own.workers.insert(key.clone(), (encoded.into(), Instant::now()));
+            own.workers
+                .insert(key.clone(), (encoded.into(), Instant::now()));
         }
         if refused == 0 {
             return Ok(());
@@ -94,15 +109,23 @@ impl WorkerRegistry {
     }
 
     /// Returns a page, and the number of matching workers on all pages.
-    async fn list(&self, namespace: &RegisteredName, scan: &WorkerScan) -> ApiResult<(ListPage, i64)> {
+    async fn list(
+        &self,
+        namespace: &RegisteredName,
+        scan: &WorkerScan,
+    ) -> ApiResult<(ListPage, i64)> {
         let query = ListQuery::for_workers(&scan.query)?;
-        let all = self.0.lock().get(namespace).map(|it| Vec::from_iter(it.workers.values().cloned()));
+        let all = self
+            .0
+            .lock()
+            .get(namespace)
+            .map(|it| Vec::from_iter(it.workers.values().cloned()));
         let mut page = ListPage::new(scan.max_entries);
         let mut count = 0;
         for (encoded, _) in all.unwrap_or_default() {
             tokio::task::coop::consume_budget().await;
-            let worker =
-                WorkerHeartbeat::decode(&encoded[..]).map_err(|error| Error::corrupt(error.to_string()))?;
+            let worker = WorkerHeartbeat::decode(&encoded[..])
+                .map_err(|error| Error::corrupt(error.to_string()))?;
             if (scan.includes_system || !worker.task_queue.starts_with(SYSTEM_QUEUE_PREFIX))
                 && query.matches(&worker)
             {
@@ -120,9 +143,13 @@ impl WorkerRegistry {
     /// Forgets the workers that have stopped sending heartbeats.
     pub fn sweep(&self, now: Instant) {
         self.0.lock().retain(|_, own| {
-            own.workers.retain(|_, (_, arrived_at)| now < *arrived_at + LISTED);
-            own.size_bytes =
-                own.workers.iter().map(|(key, (heartbeat, _))| entry_bytes(key, heartbeat)).sum();
+            own.workers
+                .retain(|_, (_, arrived_at)| now < *arrived_at + LISTED);
+            own.size_bytes = own
+                .workers
+                .iter()
+                .map(|(key, (heartbeat, _))| entry_bytes(key, heartbeat))
+                .sum();
             own.size_bytes > 0
         });
     }
@@ -138,8 +165,14 @@ mod tests {
         let record = |namespace: &str, key: usize| {
             let worker_instance_key = key.to_string();
             let worker_identity = "x".repeat(MAX_NAMESPACE_BYTES / 8);
-            let heartbeat = WorkerHeartbeat { worker_instance_key, worker_identity, ..Default::default() };
-            registry.record((namespace.to_owned(), 0), [heartbeat].into_iter()).is_ok()
+            let heartbeat = WorkerHeartbeat {
+                worker_instance_key,
+                worker_identity,
+                ..Default::default()
+            };
+            registry
+                .record((namespace.to_owned(), 0), [heartbeat].into_iter())
+                .is_ok()
         };
         let fill = |namespace| (0..9).filter(|key| record(namespace, *key)).count();
         assert_eq!(["a", "a", "b", "c", "d", "e"].map(fill), [7, 7, 7, 7, 7, 3]);

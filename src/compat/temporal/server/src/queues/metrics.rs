@@ -60,8 +60,17 @@ struct TaskSeries {
 }
 
 impl TaskSeries {
-    fn register(MetricLabels { namespace, queue, kind, type_name }: &MetricLabels) -> Self {
-        let statuses = CLOSE_STATUSES.into_iter().filter(|_| *kind == TaskQueueType::Workflow);
+    fn register(
+        MetricLabels {
+            namespace,
+            queue,
+            kind,
+            type_name,
+        }: &MetricLabels,
+    ) -> Self {
+        let statuses = CLOSE_STATUSES
+            .into_iter()
+            .filter(|_| *kind == TaskQueueType::Workflow);
         let closed = |status| {
             metrics::counter!("kvorum_workflow_runs_closed_total", "namespace" => namespace.clone(),
                 "queue" => queue.clone(), "type" => type_name.clone(), "status" => status_name(status))
@@ -84,7 +93,14 @@ struct BacklogSeries {
 }
 
 impl BacklogSeries {
-    fn register(MetricLabels { namespace, queue, kind, .. }: &MetricLabels) -> Self {
+    fn register(
+        MetricLabels {
+            namespace,
+            queue,
+            kind,
+            ..
+        }: &MetricLabels,
+    ) -> Self {
         Self {
             tasks: metrics::gauge!("kvorum_workflow_backlog_tasks", "namespace" => namespace.clone(),
                 "queue" => queue.clone(), "kind" => kind_name(*kind)),
@@ -109,7 +125,9 @@ impl WorkflowMetrics {
             let series = series_of(&mut work, labels, TaskSeries::register);
             match observation {
                 MetricEvent::TaskStarted { wait_ms } => series.wait.record(wait_ms as f64 / 1000.0),
-                MetricEvent::TimerFired { delay_ms } => series.timer_delay.record(delay_ms as f64 / 1000.0),
+                MetricEvent::TimerFired { delay_ms } => {
+                    series.timer_delay.record(delay_ms as f64 / 1000.0)
+                }
                 MetricEvent::TaskFailed => series.failures.increment(1),
                 MetricEvent::RunClosed(status) => {
                     if let Some((_, runs)) = series.closed.iter().find(|(own, _)| *own == status) {
@@ -126,14 +144,21 @@ impl WorkflowMetrics {
         for (labels, stats) in backlogs {
             // Queues that never have a backlog must not use up the series.
             if stats.count > 0 || all.contains_key(&labels) {
-                series_of(&mut all, labels, BacklogSeries::register).sum.get_or_insert_default().add(stats);
+                series_of(&mut all, labels, BacklogSeries::register)
+                    .sum
+                    .get_or_insert_default()
+                    .add(stats);
             }
         }
         for series in all.values_mut() {
             // A gauge with the value NaN is not exported.
             let sum = series.sum.take();
-            series.tasks.set(sum.map_or(f64::NAN, |sum| sum.count as f64));
-            series.age.set(sum.map_or(f64::NAN, |sum| sum.age_ms(now_ms) as f64 / 1000.0));
+            series
+                .tasks
+                .set(sum.map_or(f64::NAN, |sum| sum.count as f64));
+            series
+                .age
+                .set(sum.map_or(f64::NAN, |sum| sum.age_ms(now_ms) as f64 / 1000.0));
         }
     }
 }
@@ -154,8 +179,8 @@ mod tests {
         for number in (0..1_000).chain(0..1_000) {
             *series_of(&mut all, labels(&number.to_string(), "q"), |_| 0) += 1;
         }
-        let counts =
-            [("0", "q"), ("500", OTHER_LABEL), (OTHER_LABEL, OTHER_LABEL)].map(|it| all[&labels(it.0, it.1)]);
+        let counts = [("0", "q"), ("500", OTHER_LABEL), (OTHER_LABEL, OTHER_LABEL)]
+            .map(|it| all[&labels(it.0, it.1)]);
         assert_eq!((all.len(), counts), (601, [2, 2, 800]));
     }
 }

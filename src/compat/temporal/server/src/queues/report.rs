@@ -38,17 +38,31 @@ impl QueueReport {
 
     /// As in Temporal, the default priority is always listed.
     pub fn stats_by_priority(&self) -> HashMap<i32, TaskQueueStats> {
-        let used = self.stats.0.iter().map(|(priority, stats)| (u8::MAX - priority, *stats));
-        let all = [(DEFAULT_PRIORITY_KEY, TaskStats::default())].into_iter().chain(used);
-        all.map(|(key, stats)| (i32::from(key), self.stats_of(stats))).collect()
+        let used = self
+            .stats
+            .0
+            .iter()
+            .map(|(priority, stats)| (u8::MAX - priority, *stats));
+        let all = [(DEFAULT_PRIORITY_KEY, TaskStats::default())]
+            .into_iter()
+            .chain(used);
+        all.map(|(key, stats)| (i32::from(key), self.stats_of(stats)))
+            .collect()
     }
 }
 
 impl EngineRouter {
     /// Describes one version of a queue. Without `has_stats`, no shard counts its backlog.
-    pub(crate) async fn describe_queue(&self, queue: QueueName, has_stats: bool) -> ApiResult<QueueReport> {
+    pub(crate) async fn describe_queue(
+        &self,
+        queue: QueueName,
+        has_stats: bool,
+    ) -> ApiResult<QueueReport> {
         let mut total = QueueReport::default();
-        for report in self.call_all(&ShardCall::DescribeQueue(queue, has_stats)).await? {
+        for report in self
+            .call_all(&ShardCall::DescribeQueue(queue, has_stats))
+            .await?
+        {
             total.merge(report);
         }
         Ok(total)

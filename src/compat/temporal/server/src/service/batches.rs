@@ -16,7 +16,11 @@ async fn check(call: &TemporalCall, namespace: &str, job_id: &str) -> ApiResult<
 pub async fn start(call: &TemporalCall, request: rpc::StartBatchOperationRequest) -> ApiResult<()> {
     let name = check(call, &request.namespace, &request.job_id).await?;
     let namespace = Namespace::clone(&*call.current_namespace(&request.namespace).await?);
-    let start = BatchOperationCall::Start(Box::new(Proto(request)), Box::new(namespace), rand::random());
+    let start = BatchOperationCall::Start(
+        Box::new(Proto(request)),
+        Box::new(namespace),
+        rand::random(),
+    );
     call.router.batch(name, start).await
 }
 
@@ -38,8 +42,17 @@ pub async fn list(
     call: &TemporalCall,
     request: rpc::ListBatchOperationsRequest,
 ) -> ApiResult<rpc::ListBatchOperationsResponse> {
-    let scan = ListScan::new(ListKind::Batches, &*call.namespace(&request.namespace).await?, "");
-    let (operation_info, next_page_token) =
-        call.router.list(scan.page(request.next_page_token, page_entries(request.page_size))).await?;
-    Ok(rpc::ListBatchOperationsResponse { operation_info, next_page_token })
+    let scan = ListScan::new(
+        ListKind::Batches,
+        &*call.namespace(&request.namespace).await?,
+        "",
+    );
+    let (operation_info, next_page_token) = call
+        .router
+        .list(scan.page(request.next_page_token, page_entries(request.page_size)))
+        .await?;
+    Ok(rpc::ListBatchOperationsResponse {
+        operation_info,
+        next_page_token,
+    })
 }

@@ -43,11 +43,17 @@ pub struct TemporalApi {
 impl TemporalApi {
     /// Creates the API. Waiting calls end when the node stops.
     pub fn new(node: Arc<dyn GatewayNode>) -> Arc<Self> {
-        Arc::new(Self { node, matcher: Arc::default(), router: OnceCell::new() })
+        Arc::new(Self {
+            node,
+            matcher: Arc::default(),
+            router: OnceCell::new(),
+        })
     }
 
     pub(crate) async fn router(&self) -> ApiResult<&EngineRouter> {
-        self.router.get_or_try_init(|| async { Ok(EngineRouter::new(self.node.client().await?)) }).await
+        self.router
+            .get_or_try_init(|| async { Ok(EngineRouter::new(self.node.client().await?)) })
+            .await
     }
 }
 
@@ -75,20 +81,32 @@ impl TemporalCall {
                 NamespaceAccess::Write => AccessLevel::Write,
                 NamespaceAccess::Admin => AccessLevel::Admin,
                 NamespaceAccess::Cluster => {
-                    return CallRoute::ADMIN.rule.check(&self.admitted.caller.principal, user);
+                    return CallRoute::ADMIN
+                        .rule
+                        .check(&self.admitted.caller.principal, user);
                 }
             };
-            if user.permissions.allows(level, GrantScope::Namespace, namespace) {
+            if user
+                .permissions
+                .allows(level, GrantScope::Namespace, namespace)
+            {
                 return Ok(());
             }
-            Err(lacks(user, level, &format!("the namespace {}", printable(namespace.as_bytes()))))
+            Err(lacks(
+                user,
+                level,
+                &format!("the namespace {}", printable(namespace.as_bytes())),
+            ))
         };
         Ok(self.admitted.check(&check).await.map_err(Error::from)?)
     }
 
     /// Whether the caller may read a namespace. Writes nothing to the audit log.
     pub fn may_read(&self, namespace: &str) -> bool {
-        self.admitted.user.permissions.allows(AccessLevel::Read, GrantScope::Namespace, namespace)
+        self.admitted
+            .user
+            .permissions
+            .allows(AccessLevel::Read, GrantScope::Namespace, namespace)
     }
 
     /// Checks that the caller may make this call for a namespace, which doesn't have to exist.
@@ -118,7 +136,9 @@ impl TemporalCall {
     ) -> ApiResult<ObjectName> {
         self.namespace(namespace).await?;
         require!(execution.is_some(), "Execution is not set on request.")?;
-        let (id, run_id) = execution.as_ref().map_or(("", ""), |it| (&it.workflow_id, &it.run_id));
+        let (id, run_id) = execution
+            .as_ref()
+            .map_or(("", ""), |it| (&it.workflow_id, &it.run_id));
         checks::id("WorkflowId", id)?;
         checks::run_id(run_id)?;
         Ok(ObjectName::new(namespace, id))
@@ -134,13 +154,20 @@ impl TemporalCall {
         checks::id("ActivityId", activity_id)?;
         checks::run_id(run_id)?;
         if workflow_id.is_empty() {
-            return Ok(ObjectName::new(namespace, &ExecutionKind::Activity.stored_id(activity_id)));
+            return Ok(ObjectName::new(
+                namespace,
+                &ExecutionKind::Activity.stored_id(activity_id),
+            ));
         }
         checks::id("WorkflowId", workflow_id).map(|()| ObjectName::new(namespace, workflow_id))
     }
 
     /// Like [`namespace`](Self::namespace), for a call with a task token. `namespace` may be empty.
-    pub async fn token(&self, namespace: &str, token: &[u8]) -> ApiResult<(WorkerToken, Arc<Namespace>)> {
+    pub async fn token(
+        &self,
+        namespace: &str,
+        token: &[u8],
+    ) -> ApiResult<(WorkerToken, Arc<Namespace>)> {
         if !namespace.is_empty() {
             self.authorize(namespace).await?;
         }
@@ -149,20 +176,32 @@ impl TemporalCall {
         Ok((token, namespace))
     }
 
-    pub async fn send<R: DeserializeOwned>(&self, name: &ObjectName, call: WorkflowCall) -> ApiResult<R> {
-        self.router.workflow(name, call).await.map_err(|error| match (error.code, name.kind()) {
-            (ApiCode::NotFound, ExecutionKind::Activity) => no_activity(name),
-            _ => error,
-        })
+    pub async fn send<R: DeserializeOwned>(
+        &self,
+        name: &ObjectName,
+        call: WorkflowCall,
+    ) -> ApiResult<R> {
+        self.router
+            .workflow(name, call)
+            .await
+            .map_err(|error| match (error.code, name.kind()) {
+                (ApiCode::NotFound, ExecutionKind::Activity) => no_activity(name),
+                _ => error,
+            })
     }
 
     /// Returns how long the call may wait for something, in milliseconds.
     pub fn wait_ms(&self, max: Duration) -> u64 {
         let deadline = self.admitted.head.deadline;
-        let left =
-            deadline.map_or(Duration::MAX, |deadline| deadline.saturating_duration_since(Instant::now()));
+        let left = deadline.map_or(Duration::MAX, |deadline| {
+            deadline.saturating_duration_since(Instant::now())
+        });
         // With a short deadline, wait until the client gives up. It would otherwise repeat the call without a pause.
-        let wait = if left > 2 * DEADLINE_MARGIN { left - DEADLINE_MARGIN } else { left + DEADLINE_MARGIN };
+        let wait = if left > 2 * DEADLINE_MARGIN {
+            left - DEADLINE_MARGIN
+        } else {
+            left + DEADLINE_MARGIN
+        };
         wait.min(max).as_millis() as u64
     }
 }

@@ -43,7 +43,12 @@ pub async fn cluster_info(
     let store = concat!("kvorum ", env!("CARGO_PKG_VERSION"));
     Ok(rpc::GetClusterInfoResponse {
         server_version: SERVER_VERSION.to_owned(),
-        cluster_id: call.api.node.cluster().map(|id| id.to_string()).unwrap_or_default(),
+        cluster_id: call
+            .api
+            .node
+            .cluster()
+            .map(|id| id.to_string())
+            .unwrap_or_default(),
         cluster_name: CLUSTER_NAME.to_owned(),
         history_shard_count: kvorum_types::codec::keyspace::SAGA_PARTITIONS as i32,
         persistence_store: store.to_owned(),
@@ -52,7 +57,10 @@ pub async fn cluster_info(
     })
 }
 
-pub async fn health(call: &TemporalCall, request: HealthCheckRequest) -> ApiResult<HealthCheckResponse> {
+pub async fn health(
+    call: &TemporalCall,
+    request: HealthCheckRequest,
+) -> ApiResult<HealthCheckResponse> {
     let services = [
         "temporal.api.workflowservice.v1.WorkflowService",
         "temporal.api.operatorservice.v1.OperatorService",
@@ -60,6 +68,12 @@ pub async fn health(call: &TemporalCall, request: HealthCheckRequest) -> ApiResu
     if !request.service.is_empty() && !services.contains(&&*request.service) {
         return Err(ApiError::new(ApiCode::NotFound, "unknown service"));
     }
-    let status = if call.api.node.is_ready() { ServingStatus::Serving } else { ServingStatus::NotServing };
-    Ok(HealthCheckResponse { status: status.into() })
+    let status = if call.api.node.is_ready() {
+        ServingStatus::Serving
+    } else {
+        ServingStatus::NotServing
+    };
+    Ok(HealthCheckResponse {
+        status: status.into(),
+    })
 }

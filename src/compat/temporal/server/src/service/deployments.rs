@@ -1,6 +1,9 @@
 //! The calls that manage worker deployments and versioning overrides.
 
-#![expect(deprecated, reason = "SDKs still use the fields that contain a version as text")]
+#![expect(
+    deprecated,
+    reason = "SDKs still use the fields that contain a version as text"
+)]
 
 use std::time::Duration;
 
@@ -24,9 +27,17 @@ use kvorum_temporal_workflow::{ApiError, ApiResult, ExecutionKind, Proto, checks
 const PROPAGATION_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The call must be authorized.
-async fn change(call: &TemporalCall, namespace: &str, request: DeploymentRequest) -> ApiResult<Deployments> {
+async fn change(
+    call: &TemporalCall,
+    namespace: &str,
+    request: DeploymentRequest,
+) -> ApiResult<Deployments> {
     check_request(&request)?;
-    Ok(call.router.change_namespace(namespace, NamespaceChange::Deployment(request)).await?.deployments)
+    Ok(call
+        .router
+        .change_namespace(namespace, NamespaceChange::Deployment(request))
+        .await?
+        .deployments)
 }
 
 fn check_request(request: &DeploymentRequest) -> ApiResult<()> {
@@ -34,8 +45,17 @@ fn check_request(request: &DeploymentRequest) -> ApiResult<()> {
     checks::length("Identity", &request.identity)
 }
 
-fn for_deployment(deployment: &str, identity: String, change: DeploymentChange) -> DeploymentRequest {
-    DeploymentRequest { deployment: deployment.to_owned(), build_id: String::new(), identity, change }
+fn for_deployment(
+    deployment: &str,
+    identity: String,
+    change: DeploymentChange,
+) -> DeploymentRequest {
+    DeploymentRequest {
+        deployment: deployment.to_owned(),
+        build_id: String::new(),
+        identity,
+        change,
+    }
 }
 
 async fn report(
@@ -44,16 +64,31 @@ async fn report(
     name: String,
     kind: TaskQueueType,
 ) -> ApiResult<QueueReport> {
-    let queue = QueueName { namespace: namespace.to_owned(), kind: kind.into(), name };
+    let queue = QueueName {
+        namespace: namespace.to_owned(),
+        kind: kind.into(),
+        name,
+    };
     call.router.describe_queue(queue, true).await
 }
 
-async fn has_pollers(call: &TemporalCall, namespace: &Namespace, version: &WorkerVersion) -> ApiResult<bool> {
-    let queues =
-        namespace.deployments.version(version).map(|it| Vec::from_iter(it.queues())).unwrap_or_default();
+async fn has_pollers(
+    call: &TemporalCall,
+    namespace: &Namespace,
+    version: &WorkerVersion,
+) -> ApiResult<bool> {
+    let queues = namespace
+        .deployments
+        .version(version)
+        .map(|it| Vec::from_iter(it.queues()))
+        .unwrap_or_default();
     for (name, kind) in queues {
         let queue = versioned_queue(name, Some(version));
-        if !report(call, &namespace.name, queue, kind).await?.workers.is_empty() {
+        if !report(call, &namespace.name, queue, kind)
+            .await?
+            .workers
+            .is_empty()
+        {
             return Ok(true);
         }
     }
@@ -66,11 +101,21 @@ async fn has_unrecorded_runs(
     namespace: &Namespace,
     version: &WorkerVersion,
 ) -> ApiResult<bool> {
-    if namespace.deployments.version(version).is_none_or(|it| it.is_in_use() || it.is_drained()) {
+    if namespace
+        .deployments
+        .version(version)
+        .is_none_or(|it| it.is_in_use() || it.is_drained())
+    {
         return Ok(false);
     }
     let query = pinned_runs_query(version);
-    Ok(Box::pin(call.router.count(ExecutionKind::Workflow, namespace, &query)).await?.total() > 0)
+    Ok(Box::pin(
+        call.router
+            .count(ExecutionKind::Workflow, namespace, &query),
+    )
+    .await?
+    .total()
+        > 0)
 }
 
 /// Applies a request that may create its version. If the deployment is full, the new version replaces an unused one.
@@ -79,11 +124,20 @@ async fn add_version(
     namespace: &Namespace,
     request: DeploymentRequest,
 ) -> ApiResult<Deployments> {
-    for old in namespace.deployments.replaceable_versions(&request.version()) {
-        if !has_pollers(call, namespace, &old).await? && !has_unrecorded_runs(call, namespace, &old).await? {
+    for old in namespace
+        .deployments
+        .replaceable_versions(&request.version())
+    {
+        if !has_pollers(call, namespace, &old).await?
+            && !has_unrecorded_runs(call, namespace, &old).await?
+        {
             check_request(&request)?;
             let replacement = NamespaceChange::ReplaceVersion(old, request);
-            return Ok(call.router.change_namespace(&namespace.name, replacement).await?.deployments);
+            return Ok(call
+                .router
+                .change_namespace(&namespace.name, replacement)
+                .await?
+                .deployments);
         }
     }
     change(call, &namespace.name, request).await
@@ -100,13 +154,21 @@ pub(super) async fn join_version(
         return Ok(());
     }
     let kind = TaskQueueType::from(queue.kind);
-    let is_member = |namespace: &Namespace| namespace.deployments.has_queue(version, &queue.name, kind);
+    let is_member =
+        |namespace: &Namespace| namespace.deployments.has_queue(version, &queue.name, kind);
     if !is_member(&*call.namespace(&queue.namespace).await?) {
         let namespace = call.current_namespace(&queue.namespace).await?;
         if !is_member(&namespace) {
-            let addition = DeploymentChange::AddQueue { name: queue.name.clone(), kind: kind.into() };
-            add_version(call, &namespace, DeploymentRequest::for_version(version, identity, addition))
-                .await?;
+            let addition = DeploymentChange::AddQueue {
+                name: queue.name.clone(),
+                kind: kind.into(),
+            };
+            add_version(
+                call,
+                &namespace,
+                DeploymentRequest::for_version(version, identity, addition),
+            )
+            .await?;
         }
     }
     queue.name = versioned_queue(&queue.name, Some(version));
@@ -120,9 +182,18 @@ pub async fn create(
     call.namespace(&request.namespace).await?;
     ensure_id("RequestId", &mut request.request_id)?;
     let name = &request.deployment_name;
-    let creation = DeploymentChange::Create { request_id: request.request_id };
-    let all = change(call, &request.namespace, for_deployment(name, request.identity, creation)).await?;
-    Ok(rpc::CreateWorkerDeploymentResponse { conflict_token: all.get(name)?.conflict_token() })
+    let creation = DeploymentChange::Create {
+        request_id: request.request_id,
+    };
+    let all = change(
+        call,
+        &request.namespace,
+        for_deployment(name, request.identity, creation),
+    )
+    .await?;
+    Ok(rpc::CreateWorkerDeploymentResponse {
+        conflict_token: all.get(name)?.conflict_token(),
+    })
 }
 
 pub async fn create_version(
@@ -131,14 +202,25 @@ pub async fn create_version(
 ) -> ApiResult<()> {
     let namespace = call.current_namespace(&request.namespace).await?;
     let version = WorkerVersion::requested(request.deployment_version.as_ref(), "")?;
-    if request.compute_config.is_some_and(|config| config.encoded_len() > 0) {
-        return Err(ApiError::unimplemented("starting workers at a compute provider"));
+    if request
+        .compute_config
+        .is_some_and(|config| config.encoded_len() > 0)
+    {
+        return Err(ApiError::unimplemented(
+            "starting workers at a compute provider",
+        ));
     }
     ensure_id("RequestId", &mut request.request_id)?;
-    let creation = DeploymentChange::CreateVersion { request_id: request.request_id };
-    add_version(call, &namespace, DeploymentRequest::for_version(&version, &request.identity, creation))
-        .await
-        .map(drop)
+    let creation = DeploymentChange::CreateVersion {
+        request_id: request.request_id,
+    };
+    add_version(
+        call,
+        &namespace,
+        DeploymentRequest::for_version(&version, &request.identity, creation),
+    )
+    .await
+    .map(drop)
 }
 
 pub async fn describe(
@@ -160,13 +242,21 @@ pub async fn describe_version(
     let info = namespace.deployments.describe_version(&version)?;
     let mut version_task_queues = Vec::new();
     for queue in &info.task_queue_infos {
-        let mut entry =
-            VersionTaskQueue { name: queue.name.clone(), r#type: queue.r#type, ..Default::default() };
+        let mut entry = VersionTaskQueue {
+            name: queue.name.clone(),
+            r#type: queue.r#type,
+            ..Default::default()
+        };
         if request.report_task_queue_stats {
-            let report =
-                report(call, &namespace.name, versioned_queue(&queue.name, Some(&version)), queue.r#type())
-                    .await?;
-            (entry.stats, entry.stats_by_priority_key) = (Some(report.stats()), report.stats_by_priority());
+            let report = report(
+                call,
+                &namespace.name,
+                versioned_queue(&queue.name, Some(&version)),
+                queue.r#type(),
+            )
+            .await?;
+            (entry.stats, entry.stats_by_priority_key) =
+                (Some(report.stats()), report.stats_by_priority());
         }
         version_task_queues.push(entry);
     }
@@ -180,12 +270,20 @@ pub async fn list(
     call: &TemporalCall,
     request: rpc::ListWorkerDeploymentsRequest,
 ) -> ApiResult<rpc::ListWorkerDeploymentsResponse> {
-    let mut page =
-        call.current_namespace(&request.namespace).await?.deployments.list(&request.next_page_token);
+    let mut page = call
+        .current_namespace(&request.namespace)
+        .await?
+        .deployments
+        .list(&request.next_page_token);
     let rest = page.split_off(page_entries(request.page_size).min(page.len()));
     let last = page.last().filter(|_| !rest.is_empty());
-    let next_page_token = last.map(|it| it.name.clone().into_bytes()).unwrap_or_default();
-    Ok(rpc::ListWorkerDeploymentsResponse { next_page_token, worker_deployments: page })
+    let next_page_token = last
+        .map(|it| it.name.clone().into_bytes())
+        .unwrap_or_default();
+    Ok(rpc::ListWorkerDeploymentsResponse {
+        next_page_token,
+        worker_deployments: page,
+    })
 }
 
 /// Returns the new conflict token, and the previous routing.
@@ -218,20 +316,35 @@ async fn route(
     }
     let conflict_token = request.conflict_token;
     let allows_no_pollers = request.allow_no_pollers;
-    let routing = RoutingChange { ramp_percent, conflict_token, allows_no_pollers, lacks_queues };
+    let routing = RoutingChange {
+        ramp_percent,
+        conflict_token,
+        allows_no_pollers,
+        lacks_queues,
+    };
     let routing = DeploymentChange::Route(routing);
-    let routing = DeploymentRequest { build_id, ..for_deployment(name, request.identity, routing) };
+    let routing = DeploymentRequest {
+        build_id,
+        ..for_deployment(name, request.identity, routing)
+    };
     let all = if may_add_version {
         add_version(call, &namespace, routing).await?
     } else {
         change(call, &namespace.name, routing).await?
     };
-    let sent =
-        tokio::time::timeout(PROPAGATION_TIMEOUT, call.router.reroute(&namespace.name, all.revision)).await;
+    let sent = tokio::time::timeout(
+        PROPAGATION_TIMEOUT,
+        call.router.reroute(&namespace.name, all.revision),
+    )
+    .await;
     if !matches!(sent, Ok(Ok(_))) {
         tracing::debug!(?sent, "not all shards have received a new routing yet");
     }
-    let previous = namespace.deployments.get(name).map(|it| it.routing_config()).unwrap_or_default();
+    let previous = namespace
+        .deployments
+        .get(name)
+        .map(|it| it.routing_config())
+        .unwrap_or_default();
     Ok((all.get(name)?.conflict_token(), previous))
 }
 
@@ -280,11 +393,23 @@ pub async fn set_manager(
     let manager = match request.new_manager_identity {
         Some(NewManagerIdentity::ManagerIdentity(manager)) => manager,
         Some(NewManagerIdentity::Self_(true)) => request.identity.clone(),
-        _ => return Err(ApiError::invalid("NewManagerIdentity is not set on request.")),
+        _ => {
+            return Err(ApiError::invalid(
+                "NewManagerIdentity is not set on request.",
+            ));
+        }
     };
     checks::length("ManagerIdentity", &manager)?;
-    let update = DeploymentChange::SetManager { manager, conflict_token: request.conflict_token };
-    let all = change(call, &namespace.name, for_deployment(name, request.identity, update)).await?;
+    let update = DeploymentChange::SetManager {
+        manager,
+        conflict_token: request.conflict_token,
+    };
+    let all = change(
+        call,
+        &namespace.name,
+        for_deployment(name, request.identity, update),
+    )
+    .await?;
     let previous = namespace.deployments.get(name).map(|it| it.manager.clone());
     Ok(rpc::SetWorkerDeploymentManagerResponse {
         conflict_token: all.get(name)?.conflict_token(),
@@ -299,11 +424,19 @@ pub async fn set_metadata(
     call.namespace(&request.namespace).await?;
     let version = WorkerVersion::requested(request.deployment_version.as_ref(), &request.version)?;
     let entries = request.upsert_entries.into_iter();
-    let upserts = entries.map(|(name, value)| (name, value.encode_to_vec().into())).collect();
-    let update = DeploymentChange::SetMetadata { upserts, removals: request.remove_entries };
-    let all =
-        change(call, &request.namespace, DeploymentRequest::for_version(&version, &request.identity, update))
-            .await?;
+    let upserts = entries
+        .map(|(name, value)| (name, value.encode_to_vec().into()))
+        .collect();
+    let update = DeploymentChange::SetMetadata {
+        upserts,
+        removals: request.remove_entries,
+    };
+    let all = change(
+        call,
+        &request.namespace,
+        DeploymentRequest::for_version(&version, &request.identity, update),
+    )
+    .await?;
     Ok(rpc::UpdateWorkerDeploymentVersionMetadataResponse {
         metadata: Some(all.describe_version(&version)?.metadata.unwrap_or_default()),
     })
@@ -315,7 +448,8 @@ pub async fn delete_version(
 ) -> ApiResult<()> {
     let namespace = call.current_namespace(&request.namespace).await?;
     let version = WorkerVersion::requested(request.deployment_version.as_ref(), &request.version)?;
-    let is_unused = request.skip_drainage || !has_unrecorded_runs(call, &namespace, &version).await?;
+    let is_unused =
+        request.skip_drainage || !has_unrecorded_runs(call, &namespace, &version).await?;
     require!(
         is_unused,
         precondition,
@@ -327,14 +461,25 @@ pub async fn delete_version(
         has_pollers,
         is_automatic: false,
     };
-    change(call, &namespace.name, DeploymentRequest::for_version(&version, &request.identity, deletion))
-        .await
-        .map(drop)
+    change(
+        call,
+        &namespace.name,
+        DeploymentRequest::for_version(&version, &request.identity, deletion),
+    )
+    .await
+    .map(drop)
 }
 
-pub async fn delete(call: &TemporalCall, request: rpc::DeleteWorkerDeploymentRequest) -> ApiResult<()> {
+pub async fn delete(
+    call: &TemporalCall,
+    request: rpc::DeleteWorkerDeploymentRequest,
+) -> ApiResult<()> {
     call.namespace(&request.namespace).await?;
-    let deletion = for_deployment(&request.deployment_name, request.identity, DeploymentChange::Delete);
+    let deletion = for_deployment(
+        &request.deployment_name,
+        request.identity,
+        DeploymentChange::Delete,
+    );
     change(call, &request.namespace, deletion).await.map(drop)
 }
 
@@ -342,7 +487,10 @@ pub async fn update_options(
     call: &TemporalCall,
     request: rpc::UpdateWorkflowExecutionOptionsRequest,
 ) -> ApiResult<Encoded> {
-    let name = call.workflow(&request.namespace, &request.workflow_execution).await?;
+    let name = call
+        .workflow(&request.namespace, &request.workflow_execution)
+        .await?;
     check_options(&request)?;
-    call.send(&name, WorkflowCall::UpdateOptions(Proto(request))).await
+    call.send(&name, WorkflowCall::UpdateOptions(Proto(request)))
+        .await
 }

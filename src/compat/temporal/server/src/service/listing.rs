@@ -35,10 +35,21 @@ async fn check_query(
     ListQuery::for_kind(kind, query, &current).map(|query| (current, query))
 }
 
-pub async fn list(call: &TemporalCall, request: rpc::ListWorkflowExecutionsRequest) -> ApiResult<RunPage> {
+pub async fn list(
+    call: &TemporalCall,
+    request: rpc::ListWorkflowExecutionsRequest,
+) -> ApiResult<RunPage> {
     let token = request.next_page_token;
     let size = request.page_size;
-    page(call, ExecutionKind::Workflow, &request.namespace, &request.query, token, size).await
+    page(
+        call,
+        ExecutionKind::Workflow,
+        &request.namespace,
+        &request.query,
+        token,
+        size,
+    )
+    .await
 }
 
 pub async fn page(
@@ -52,14 +63,23 @@ pub async fn page(
     let (namespace, _) = check_query(call, kind, namespace, query).await?;
     let scan = ListScan::new(ListKind::of(kind), &namespace, query).page(token, page_entries(size));
     let (executions, next_page_token) = call.router.list(scan).await?;
-    Ok(RunPage { executions, next_page_token })
+    Ok(RunPage {
+        executions,
+        next_page_token,
+    })
 }
 
 pub async fn count(
     call: &TemporalCall,
     request: rpc::CountWorkflowExecutionsRequest,
 ) -> ApiResult<rpc::CountWorkflowExecutionsResponse> {
-    count_kind(call, ExecutionKind::Workflow, &request.namespace, &request.query).await
+    count_kind(
+        call,
+        ExecutionKind::Workflow,
+        &request.namespace,
+        &request.query,
+    )
+    .await
 }
 
 pub async fn count_kind(
@@ -69,7 +89,11 @@ pub async fn count_kind(
     query: &str,
 ) -> ApiResult<rpc::CountWorkflowExecutionsResponse> {
     let (namespace, checked) = check_query(call, kind, namespace, query).await?;
-    Ok(call.router.count(kind, &namespace, query).await?.response(&checked))
+    Ok(call
+        .router
+        .count(kind, &namespace, query)
+        .await?
+        .response(&checked))
 }
 
 pub async fn list_open(
@@ -82,10 +106,21 @@ pub async fn list_open(
         Some(OpenFilter::ExecutionFilter(filter)) => and_equals("WorkflowId", &filter.workflow_id),
         Some(OpenFilter::TypeFilter(filter)) => and_equals("WorkflowType", &filter.name),
     };
-    let query = format!("CloseTime IS NULL{filter}{}", and_between("StartTime", request.start_time_filter)?);
+    let query = format!(
+        "CloseTime IS NULL{filter}{}",
+        and_between("StartTime", request.start_time_filter)?
+    );
     let token = request.next_page_token;
     let size = request.maximum_page_size;
-    page(call, ExecutionKind::Workflow, &request.namespace, &query, token, size).await
+    page(
+        call,
+        ExecutionKind::Workflow,
+        &request.namespace,
+        &query,
+        token,
+        size,
+    )
+    .await
 }
 
 pub async fn list_closed(
@@ -95,35 +130,58 @@ pub async fn list_closed(
     call.authorize(&request.namespace).await?;
     let filter = match &request.filters {
         None => String::new(),
-        Some(ClosedFilter::ExecutionFilter(filter)) => and_equals("WorkflowId", &filter.workflow_id),
+        Some(ClosedFilter::ExecutionFilter(filter)) => {
+            and_equals("WorkflowId", &filter.workflow_id)
+        }
         Some(ClosedFilter::TypeFilter(filter)) => and_equals("WorkflowType", &filter.name),
         Some(ClosedFilter::StatusFilter(filter)) => {
             let is_closed = !matches!(filter.status(), Status::Unspecified | Status::Running);
-            require!(is_closed, "StatusFilter must be specified and must be not Running.")?;
+            require!(
+                is_closed,
+                "StatusFilter must be specified and must be not Running."
+            )?;
             format!(" AND ExecutionStatus = {}", filter.status)
         }
     };
     // Despite its name, the filter applies to the close time.
-    let query =
-        format!("CloseTime IS NOT NULL{filter}{}", and_between("CloseTime", request.start_time_filter)?);
+    let query = format!(
+        "CloseTime IS NOT NULL{filter}{}",
+        and_between("CloseTime", request.start_time_filter)?
+    );
     let token = request.next_page_token;
     let size = request.maximum_page_size;
-    page(call, ExecutionKind::Workflow, &request.namespace, &query, token, size).await
+    page(
+        call,
+        ExecutionKind::Workflow,
+        &request.namespace,
+        &query,
+        token,
+        size,
+    )
+    .await
 }
 
 fn and_equals(attribute: &str, value: &str) -> String {
-    format!(" AND {attribute} = '{}'", value.replace('\\', "\\\\").replace('\'', "''"))
+    format!(
+        " AND {attribute} = '{}'",
+        value.replace('\\', "\\\\").replace('\'', "''")
+    )
 }
 
 fn and_between(attribute: &str, filter: Option<StartTimeFilter>) -> ApiResult<String> {
-    let StartTimeFilter { earliest_time, latest_time } = filter.unwrap_or_default();
+    let StartTimeFilter {
+        earliest_time,
+        latest_time,
+    } = filter.unwrap_or_default();
     let earliest_ms = unix_ms(&earliest_time);
     let latest_ms = optional_unix_ms(&latest_time).unwrap_or(u64::MAX);
     require!(
         earliest_ms <= latest_ms,
         "EarliestTime in StartTimeFilter should not be larger than LatestTime.",
     )?;
-    let [earliest_ns, latest_ns] =
-        [earliest_ms, latest_ms].map(|ms| i64::try_from(ms.saturating_mul(1_000_000)).unwrap_or(i64::MAX));
-    Ok(format!(" AND {attribute} BETWEEN {earliest_ns} AND {latest_ns}"))
+    let [earliest_ns, latest_ns] = [earliest_ms, latest_ms]
+        .map(|ms| i64::try_from(ms.saturating_mul(1_000_000)).unwrap_or(i64::MAX));
+    Ok(format!(
+        " AND {attribute} BETWEEN {earliest_ns} AND {latest_ns}"
+    ))
 }

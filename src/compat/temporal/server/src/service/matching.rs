@@ -60,7 +60,13 @@ impl TaskMatcher {
         until: Instant,
     ) -> ApiResult<Option<DispatchedTask>> {
         let (caller, result) = oneshot::channel();
-        let search = PendingPoll { matcher: self.clone(), router: router.clone(), poll, until, caller };
+        let search = PendingPoll {
+            matcher: self.clone(),
+            router: router.clone(),
+            poll,
+            until,
+            caller,
+        };
         kvorum_process_driver::spawn(search.run());
         result.await.unwrap_or(Ok(None))
     }
@@ -88,10 +94,14 @@ impl TaskMatcher {
 
 impl WatchedQueue {
     fn next_shard(&mut self) -> Option<u8> {
-        let ready = self.shards.iter_mut().filter(|(_, tasks)| tasks.backlog > 0);
+        let ready = self
+            .shards
+            .iter_mut()
+            .filter(|(_, tasks)| tasks.backlog > 0);
         let (shard, tasks) =
             ready.min_by_key(|(shard, _)| shard.wrapping_sub(self.last_shard).wrapping_sub(1))?;
-        (tasks.backlog, tasks.calls, self.last_shard) = (tasks.backlog - 1, tasks.calls + 1, *shard);
+        (tasks.backlog, tasks.calls, self.last_shard) =
+            (tasks.backlog - 1, tasks.calls + 1, *shard);
         Some(*shard)
     }
 }
@@ -99,7 +109,9 @@ impl WatchedQueue {
 impl PendingPoll {
     async fn run(mut self) {
         let task = self.find_task().await;
-        self.matcher.change(&self.poll.queue, |queue| queue.workers.remove(&self.poll.id));
+        self.matcher.change(&self.poll.queue, |queue| {
+            queue.workers.remove(&self.poll.id)
+        });
         if let Err(Ok(Some(task))) = self.caller.send(task)
             && let Err(error) = return_task(&self.router, &task).await
         {
@@ -128,9 +140,15 @@ impl PendingPoll {
     /// Takes a task from the next shard that has one. If there is no such shard, waits for a change.
     async fn poll_next_shard(&mut self) -> ApiResult<Option<DispatchedTask>> {
         let shards = self.router.shards();
-        let poll = TaskPoll { wait_ms: 0, ..self.poll.clone() };
+        let poll = TaskPoll {
+            wait_ms: 0,
+            ..self.poll.clone()
+        };
         let (next_shard, changed) = self.matcher.change(&poll.queue, |queue| {
-            queue.workers.entry(poll.id).or_insert_with(|| poll.identities.concat());
+            queue
+                .workers
+                .entry(poll.id)
+                .or_insert_with(|| poll.identities.concat());
             self.start_peeks(queue, &shards);
             (queue.next_shard(), queue.changed.clone().notified_owned())
         });
@@ -141,16 +159,25 @@ impl PendingPoll {
             }
             return Ok(None);
         };
-        let reply = self.router.call::<PollReply>(shard, &ShardCall::Poll(poll.clone())).await;
+        let reply = self
+            .router
+            .call::<PollReply>(shard, &ShardCall::Poll(poll.clone()))
+            .await;
         // A shard that has tasks but returned none is rate-limited. A peek waits until it can dispatch again.
-        let backlog = reply.as_ref().ok().filter(|it| it.task.is_some()).map_or(0, |it| it.backlog);
+        let backlog = reply
+            .as_ref()
+            .ok()
+            .filter(|it| it.task.is_some())
+            .map_or(0, |it| it.backlog);
         self.matcher.end_call(&poll.queue, shard, backlog);
         Ok(reply?.task)
     }
 
     fn start_peeks(&self, queue: &mut WatchedQueue, shards: &[u8]) {
         for (index, &shard) in shards.iter().enumerate() {
-            let end = shards.get(index + 1).map_or(SAGA_PARTITIONS as u16, |next| u16::from(*next));
+            let end = shards
+                .get(index + 1)
+                .map_or(SAGA_PARTITIONS as u16, |next| u16::from(*next));
             let tasks = queue.shards.entry(shard).or_default();
             if tasks.backlog > 0 || tasks.calls > 0 {
                 continue;
@@ -159,7 +186,11 @@ impl PendingPoll {
             let mut identities = Vec::from_iter(queue.workers.values().cloned());
             identities.sort_unstable();
             identities.dedup();
-            let peek = TaskPoll { identities, wait_ms: SHARD_WAIT.as_millis() as u64, ..self.poll.clone() };
+            let peek = TaskPoll {
+                identities,
+                wait_ms: SHARD_WAIT.as_millis() as u64,
+                ..self.poll.clone()
+            };
             let matcher = self.matcher.clone();
             let router = self.router.clone();
             let name = self.poll.queue.clone();
@@ -175,12 +206,22 @@ impl PendingPoll {
     }
 
     async fn wait_at_shard(&mut self, shard: u8) -> ApiResult<Option<DispatchedTask>> {
-        let wait = self.until.saturating_duration_since(Instant::now()).min(SHARD_WAIT);
+        let wait = self
+            .until
+            .saturating_duration_since(Instant::now())
+            .min(SHARD_WAIT);
         let wait_ms = wait.as_micros().div_ceil(1000) as u64;
-        let call = ShardCall::Poll(TaskPoll { wait_ms, ..self.poll.clone() });
+        let call = ShardCall::Poll(TaskPoll {
+            wait_ms,
+            ..self.poll.clone()
+        });
         let cancel = async {
             self.caller.closed().await;
-            if let Err(error) = self.router.call::<()>(shard, &ShardCall::CancelPoll(self.poll.id)).await {
+            if let Err(error) = self
+                .router
+                .call::<()>(shard, &ShardCall::CancelPoll(self.poll.id))
+                .await
+            {
                 tracing::debug!(%error, "can't cancel a poll");
             }
             std::future::pending().await
@@ -194,5 +235,7 @@ impl PendingPoll {
 
 async fn return_task(router: &EngineRouter, task: &DispatchedTask) -> ApiResult<()> {
     let token = WorkerToken::decode(task.token(), "")?;
-    router.workflow(&token.workflow.clone(), WorkflowCall::ReturnTask(token)).await
+    router
+        .workflow(&token.workflow.clone(), WorkflowCall::ReturnTask(token))
+        .await
 }

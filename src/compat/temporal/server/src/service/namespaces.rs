@@ -19,15 +19,23 @@ use kvorum_types::codec;
 const MAX_CHANGELOG_PREFIX_BYTES: usize = 256;
 
 /// The caller must have been authorized.
-pub(super) async fn change(call: &TemporalCall, name: &str, change: NamespaceChange) -> ApiResult<Namespace> {
+pub(super) async fn change(
+    call: &TemporalCall,
+    name: &str,
+    change: NamespaceChange,
+) -> ApiResult<Namespace> {
     check_namespace_name(name)?;
-    let affects_engines = matches!(change, NamespaceChange::Update(_) | NamespaceChange::ConfigureQueue(_));
+    let affects_engines = matches!(
+        change,
+        NamespaceChange::Update(_) | NamespaceChange::ConfigureQueue(_)
+    );
     let namespace = call.router.change_namespace(name, change).await?;
     call.router.namespaces.forget(name);
     if affects_engines {
         let refresh = ShardCall::RefreshNamespace(name.to_owned());
         // A shard that misses this call sees the change when its cache expires.
-        let _is_refreshed = tokio::time::timeout(MAX_AGE, call.router.call_all::<()>(&refresh)).await;
+        let _is_refreshed =
+            tokio::time::timeout(MAX_AGE, call.router.call_all::<()>(&refresh)).await;
     }
     Ok(namespace)
 }
@@ -41,7 +49,10 @@ async fn check_changelog_prefix(
     let Some(prefix) = prefix else { return Ok(()) };
     call.check(NamespaceAccess::Cluster, namespace).await?;
     let fits = prefix.len() <= MAX_CHANGELOG_PREFIX_BYTES;
-    require!(fits, "{CHANGELOG_PREFIX} can have at most {MAX_CHANGELOG_PREFIX_BYTES} bytes")
+    require!(
+        fits,
+        "{CHANGELOG_PREFIX} can have at most {MAX_CHANGELOG_PREFIX_BYTES} bytes"
+    )
 }
 
 /// Returns the namespaces of one page that the caller may read, and the token for the next page.
@@ -54,8 +65,13 @@ async fn readable_page(
     let mut namespaces = Vec::new();
     let mut token = token;
     loop {
-        let page: ListPage =
-            call.router.call(0, &ShardCall::ListNamespaces(token.into(), page_entries(page_size))).await?;
+        let page: ListPage = call
+            .router
+            .call(
+                0,
+                &ShardCall::ListNamespaces(token.into(), page_entries(page_size)),
+            )
+            .await?;
         for entry in page.entries() {
             let namespace: Namespace = codec::decode(entry, "a namespace")?;
             namespaces.extend(call.may_read(&namespace.name).then_some(namespace));
@@ -73,14 +89,20 @@ async fn readable_page(
 
 /// Returns the name of the namespace that a request gives by name or by id.
 async fn resolve(call: &TemporalCall, name: String, id: &str) -> ApiResult<String> {
-    require!(!name.is_empty() || !id.is_empty(), "Namespace not set on request.")?;
+    require!(
+        !name.is_empty() || !id.is_empty(),
+        "Namespace not set on request."
+    )?;
     if !name.is_empty() {
         return Ok(name);
     }
     let mut token = Vec::new();
     loop {
         let (namespaces, next_token) = readable_page(call, token, 0).await?;
-        match namespaces.into_iter().find(|namespace| namespace_id(&namespace.name) == id) {
+        match namespaces
+            .into_iter()
+            .find(|namespace| namespace_id(&namespace.name) == id)
+        {
             Some(namespace) => return Ok(namespace.name),
             None if next_token.is_empty() => return Err(namespace_not_found(id)),
             None => token = next_token,
@@ -88,12 +110,21 @@ async fn resolve(call: &TemporalCall, name: String, id: &str) -> ApiResult<Strin
     }
 }
 
-pub async fn register(call: &TemporalCall, request: rpc::RegisterNamespaceRequest) -> ApiResult<()> {
+pub async fn register(
+    call: &TemporalCall,
+    request: rpc::RegisterNamespaceRequest,
+) -> ApiResult<()> {
     call.authorize(&request.namespace).await?;
     check_changelog_prefix(call, &request.namespace, request.data.get(CHANGELOG_PREFIX)).await?;
     let mut namespace = Namespace::register(&request)?;
     namespace.registration_id = rand::random();
-    change(call, &request.namespace, NamespaceChange::Register(namespace)).await.map(drop)
+    change(
+        call,
+        &request.namespace,
+        NamespaceChange::Register(namespace),
+    )
+    .await
+    .map(drop)
 }
 
 pub async fn describe(
@@ -122,11 +153,29 @@ pub async fn update(
 ) -> ApiResult<rpc::UpdateNamespaceResponse> {
     let name = request.namespace.clone();
     call.authorize(&name).await?;
-    let prefix = request.update_info.as_ref().and_then(|info| info.data.get(CHANGELOG_PREFIX));
+    let prefix = request
+        .update_info
+        .as_ref()
+        .and_then(|info| info.data.get(CHANGELOG_PREFIX));
     check_changelog_prefix(call, &name, prefix).await?;
-    let rpc::DescribeNamespaceResponse { namespace_info, config, replication_config, .. } =
-        change(call, &name, NamespaceChange::Update(Box::new(Proto(request)))).await?.describe();
-    Ok(rpc::UpdateNamespaceResponse { namespace_info, config, replication_config, ..Default::default() })
+    let rpc::DescribeNamespaceResponse {
+        namespace_info,
+        config,
+        replication_config,
+        ..
+    } = change(
+        call,
+        &name,
+        NamespaceChange::Update(Box::new(Proto(request))),
+    )
+    .await?
+    .describe();
+    Ok(rpc::UpdateNamespaceResponse {
+        namespace_info,
+        config,
+        replication_config,
+        ..Default::default()
+    })
 }
 
 pub async fn delete(
@@ -136,11 +185,15 @@ pub async fn delete(
     let name = resolve(call, request.namespace, &request.namespace_id).await?;
     call.current_namespace(&name).await?;
     if name == DEFAULT_NAMESPACE {
-        return Err(ApiError::precondition("the namespace default can't be deleted"));
+        return Err(ApiError::precondition(
+            "the namespace default can't be deleted",
+        ));
     }
     check_not_target(call, &name).await?;
     change(call, &name, NamespaceChange::Delete).await?;
-    Ok(operator::DeleteNamespaceResponse { deleted_namespace: name })
+    Ok(operator::DeleteNamespaceResponse {
+        deleted_namespace: name,
+    })
 }
 
 pub async fn add_attributes(
@@ -148,9 +201,13 @@ pub async fn add_attributes(
     request: operator::AddSearchAttributesRequest,
 ) -> ApiResult<()> {
     call.authorize(&request.namespace).await?;
-    change(call, &request.namespace, NamespaceChange::AddAttributes(request.search_attributes))
-        .await
-        .map(drop)
+    change(
+        call,
+        &request.namespace,
+        NamespaceChange::AddAttributes(request.search_attributes),
+    )
+    .await
+    .map(drop)
 }
 
 pub async fn remove_attributes(
@@ -158,16 +215,23 @@ pub async fn remove_attributes(
     request: operator::RemoveSearchAttributesRequest,
 ) -> ApiResult<()> {
     call.authorize(&request.namespace).await?;
-    change(call, &request.namespace, NamespaceChange::RemoveAttributes(request.search_attributes))
-        .await
-        .map(drop)
+    change(
+        call,
+        &request.namespace,
+        NamespaceChange::RemoveAttributes(request.search_attributes),
+    )
+    .await
+    .map(drop)
 }
 
 pub async fn list_attributes(
     call: &TemporalCall,
     request: operator::ListSearchAttributesRequest,
 ) -> ApiResult<operator::ListSearchAttributesResponse> {
-    Ok(call.current_namespace(&request.namespace).await?.list_search_attributes())
+    Ok(call
+        .current_namespace(&request.namespace)
+        .await?
+        .list_search_attributes())
 }
 
 /// The request has no namespace, so the response has no custom attributes.
@@ -176,5 +240,7 @@ pub async fn built_in(
     _: rpc::GetSearchAttributesRequest,
 ) -> ApiResult<rpc::GetSearchAttributesResponse> {
     let keys = built_in_attributes().map(|(name, value_type)| (name.to_owned(), value_type.into()));
-    Ok(rpc::GetSearchAttributesResponse { keys: keys.collect() })
+    Ok(rpc::GetSearchAttributesResponse {
+        keys: keys.collect(),
+    })
 }

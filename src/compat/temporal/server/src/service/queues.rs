@@ -27,16 +27,27 @@ async fn reports(
     kind: TaskQueueType,
 ) -> ApiResult<Vec<(Option<WorkerVersion>, QueueReport)>> {
     let name = checks::queue(&request.task_queue)?;
-    let is_sticky = request.task_queue.as_ref().is_some_and(|queue| queue.kind() == TaskQueueKind::Sticky);
+    let is_sticky = request
+        .task_queue
+        .as_ref()
+        .is_some_and(|queue| queue.kind() == TaskQueueKind::Sticky);
     let mut versions = vec![None];
     let mut reports = Vec::new();
     versions.extend(
-        namespace.deployments.versions().filter(|(_, it)| it.has_queue(name, kind)).map(|it| Some(it.0)),
+        namespace
+            .deployments
+            .versions()
+            .filter(|(_, it)| it.has_queue(name, kind))
+            .map(|it| Some(it.0)),
     );
     for version in versions {
         let queue = QueueName {
             namespace: namespace.name.clone(),
-            kind: if is_sticky { QueueKind::Sticky } else { kind.into() },
+            kind: if is_sticky {
+                QueueKind::Sticky
+            } else {
+                kind.into()
+            },
             name: versioned_queue(name, version.as_ref()),
         };
         let has_stats = request.report_stats || request.include_task_queue_status;
@@ -46,13 +57,16 @@ async fn reports(
 }
 
 fn pollers(version: Option<&WorkerVersion>, report: &QueueReport) -> Vec<PollerInfo> {
-    let pollers = report.workers.iter().map(|(identity, polled_ms)| PollerInfo {
-        identity: identity.clone(),
-        last_access_time: timestamp(*polled_ms),
-        rate_per_second: report.worker_rate_per_s.unwrap_or(UNLIMITED_PER_S),
-        deployment_options: version.map(WorkerVersion::worker_options),
-        ..Default::default()
-    });
+    let pollers = report
+        .workers
+        .iter()
+        .map(|(identity, polled_ms)| PollerInfo {
+            identity: identity.clone(),
+            last_access_time: timestamp(*polled_ms),
+            rate_per_second: report.worker_rate_per_s.unwrap_or(UNLIMITED_PER_S),
+            deployment_options: version.map(WorkerVersion::worker_options),
+            ..Default::default()
+        });
     pollers.collect()
 }
 
@@ -73,11 +87,18 @@ pub async fn describe(
         response.pollers.extend(pollers(version.as_ref(), &report));
         total.merge(report);
     }
-    let configured = namespace.queues.rate_per_s(name, kind).map(|rate| (rate, RateLimitSource::Api));
-    let limit = configured.or(total.worker_rate_per_s.map(|rate| (rate, RateLimitSource::Worker)));
+    let configured = namespace
+        .queues
+        .rate_per_s(name, kind)
+        .map(|rate| (rate, RateLimitSource::Api));
+    let limit = configured.or(total
+        .worker_rate_per_s
+        .map(|rate| (rate, RateLimitSource::Worker)));
     let (rate, source) = limit.unwrap_or((UNLIMITED_PER_S, RateLimitSource::System));
-    response.effective_rate_limit =
-        Some(EffectiveRateLimit { requests_per_second: rate as f32, rate_limit_source: source.into() });
+    response.effective_rate_limit = Some(EffectiveRateLimit {
+        requests_per_second: rate as f32,
+        rate_limit_source: source.into(),
+    });
     response.task_queue_status = request.include_task_queue_status.then(|| TaskQueueStatus {
         backlog_count_hint: total.stats().approximate_backlog_count,
         rate_per_second: rate,
@@ -85,9 +106,14 @@ pub async fn describe(
         ..Default::default()
     });
     if request.report_stats {
-        (response.stats, response.stats_by_priority_key) = (Some(total.stats()), total.stats_by_priority());
+        (response.stats, response.stats_by_priority_key) =
+            (Some(total.stats()), total.stats_by_priority());
     }
-    response.config = namespace.queues.get(name, kind).filter(|_| request.report_config).cloned();
+    response.config = namespace
+        .queues
+        .get(name, kind)
+        .filter(|_| request.report_config)
+        .cloned();
     response.versioning_info = Some(namespace.deployments.routing(name, kind).describe());
     Ok(response)
 }
@@ -99,14 +125,21 @@ async fn describe_by_version(
     request: &rpc::DescribeTaskQueueRequest,
 ) -> ApiResult<rpc::DescribeTaskQueueResponse> {
     let mut response = rpc::DescribeTaskQueueResponse::default();
-    for kind in [TaskQueueType::Workflow, TaskQueueType::Activity, TaskQueueType::Nexus] {
+    for kind in [
+        TaskQueueType::Workflow,
+        TaskQueueType::Activity,
+        TaskQueueType::Nexus,
+    ] {
         let is_default = request.task_queue_types.is_empty() && kind != TaskQueueType::Nexus;
         if !is_default && !request.task_queue_types.contains(&kind.into()) {
             continue;
         }
         for (version, report) in reports(call, namespace, request, kind).await? {
             // The empty build id stands for workers without versioning.
-            let id = version.as_ref().map(WorkerVersion::dotted).unwrap_or_default();
+            let id = version
+                .as_ref()
+                .map(WorkerVersion::dotted)
+                .unwrap_or_default();
             let is_selected = request.versions.as_ref().is_none_or(|it| {
                 it.all_active
                     || it.build_ids.contains(&id)
@@ -114,10 +147,18 @@ async fn describe_by_version(
             });
             if is_selected {
                 let stats = request.report_stats.then(|| report.stats());
-                let pollers =
-                    if request.report_pollers { pollers(version.as_ref(), &report) } else { Vec::new() };
+                let pollers = if request.report_pollers {
+                    pollers(version.as_ref(), &report)
+                } else {
+                    Vec::new()
+                };
                 let info = TaskQueueTypeInfo { pollers, stats };
-                response.versions_info.entry(id).or_default().types_info.insert(kind.into(), info);
+                response
+                    .versions_info
+                    .entry(id)
+                    .or_default()
+                    .types_info
+                    .insert(kind.into(), info);
             }
         }
     }
@@ -132,8 +173,13 @@ pub async fn configure(
     check_queue_update(&request)?;
     let update = NamespaceChange::ConfigureQueue(Box::new(Proto(request.clone())));
     let namespace = change(call, &request.namespace, update).await?;
-    let config = namespace.queues.get(&request.task_queue, request.task_queue_type()).cloned();
-    Ok(rpc::UpdateTaskQueueConfigResponse { config: Some(config.unwrap_or_default()) })
+    let config = namespace
+        .queues
+        .get(&request.task_queue, request.task_queue_type())
+        .cloned();
+    Ok(rpc::UpdateTaskQueueConfigResponse {
+        config: Some(config.unwrap_or_default()),
+    })
 }
 
 /// Every node serves a queue as a whole, so it has one partition, and no owner.
@@ -143,7 +189,10 @@ pub async fn list_partitions(
 ) -> ApiResult<rpc::ListTaskQueuePartitionsResponse> {
     call.namespace(&request.namespace).await?;
     let key = checks::queue(&request.task_queue)?.to_owned();
-    let partitions = vec![TaskQueuePartitionMetadata { key, owner_host_name: String::new() }];
+    let partitions = vec![TaskQueuePartitionMetadata {
+        key,
+        owner_host_name: String::new(),
+    }];
     Ok(rpc::ListTaskQueuePartitionsResponse {
         activity_task_queue_partitions: partitions.clone(),
         workflow_task_queue_partitions: partitions,

@@ -22,7 +22,10 @@ pub async fn create(
     let name = check(call, &request.namespace, &request.schedule_id).await?;
     let namespace = Namespace::clone(&*call.current_namespace(&request.namespace).await?);
     Ok(rpc::CreateScheduleResponse {
-        conflict_token: call.router.schedule(name, ScheduleCall::Create(Proto(request), namespace)).await?,
+        conflict_token: call
+            .router
+            .schedule(name, ScheduleCall::Create(Proto(request), namespace))
+            .await?,
     })
 }
 
@@ -30,16 +33,23 @@ pub async fn update(call: &TemporalCall, mut request: rpc::UpdateScheduleRequest
     let name = check(call, &request.namespace, &request.schedule_id).await?;
     let namespace = Namespace::clone(&*call.current_namespace(&request.namespace).await?);
     ensure_id("RequestId", &mut request.request_id)?;
-    call.router.schedule(name, ScheduleCall::Update(Proto(request), namespace)).await
+    call.router
+        .schedule(name, ScheduleCall::Update(Proto(request), namespace))
+        .await
 }
 
 pub async fn patch(call: &TemporalCall, mut request: rpc::PatchScheduleRequest) -> ApiResult<()> {
     let name = check(call, &request.namespace, &request.schedule_id).await?;
     ensure_id("RequestId", &mut request.request_id)?;
-    call.router.schedule(name, ScheduleCall::Patch(Proto(request))).await
+    call.router
+        .schedule(name, ScheduleCall::Patch(Proto(request)))
+        .await
 }
 
-pub async fn describe(call: &TemporalCall, request: rpc::DescribeScheduleRequest) -> ApiResult<Encoded> {
+pub async fn describe(
+    call: &TemporalCall,
+    request: rpc::DescribeScheduleRequest,
+) -> ApiResult<Encoded> {
     let name = check(call, &request.namespace, &request.schedule_id).await?;
     call.router.schedule(name, ScheduleCall::Describe).await
 }
@@ -49,7 +59,9 @@ pub async fn matching_times(
     request: rpc::ListScheduleMatchingTimesRequest,
 ) -> ApiResult<Encoded> {
     let name = check(call, &request.namespace, &request.schedule_id).await?;
-    call.router.schedule(name, ScheduleCall::MatchingTimes(Proto(request))).await
+    call.router
+        .schedule(name, ScheduleCall::MatchingTimes(Proto(request)))
+        .await
 }
 
 pub async fn delete(call: &TemporalCall, request: rpc::DeleteScheduleRequest) -> ApiResult<()> {
@@ -63,9 +75,17 @@ pub async fn list(
 ) -> ApiResult<rpc::ListSchedulesResponse> {
     let namespace = call.current_namespace(&request.namespace).await?;
     let scan = ListScan::new(ListKind::Schedules, &namespace, &request.query);
-    let (schedules, next_page_token) =
-        call.router.list(scan.page(request.next_page_token, page_entries(request.maximum_page_size))).await?;
-    Ok(rpc::ListSchedulesResponse { schedules, next_page_token })
+    let (schedules, next_page_token) = call
+        .router
+        .list(scan.page(
+            request.next_page_token,
+            page_entries(request.maximum_page_size),
+        ))
+        .await?;
+    Ok(rpc::ListSchedulesResponse {
+        schedules,
+        next_page_token,
+    })
 }
 
 pub async fn count(
@@ -79,7 +99,10 @@ pub async fn count(
         let (schedules, next_token) = call.router.list::<ScheduleListEntry>(scan.clone()).await?;
         count += schedules.len() as i64;
         if next_token.is_empty() {
-            return Ok(rpc::CountSchedulesResponse { count, groups: Vec::new() });
+            return Ok(rpc::CountSchedulesResponse {
+                count,
+                groups: Vec::new(),
+            });
         }
         scan.after = next_token.into();
     }

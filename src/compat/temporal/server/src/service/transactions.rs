@@ -36,8 +36,13 @@ pub async fn add_to_commit(router: &EngineRouter, builder: &mut CommitBuilder) -
     }
     for (number, (name, operations)) in (0_u128..).zip(by_workflow) {
         let seed = id.unique ^ (u128::from(id.seen_ts.0) << 64) ^ (number << 120);
-        let call = WorkflowCall::Prepare(TxnOperations { start_ts: id.seen_ts, seed, operations });
-        let PreparedWrites { reads, writes } = router.workflow(&name, call).await.map_err(to_error)?;
+        let call = WorkflowCall::Prepare(TxnOperations {
+            start_ts: id.seen_ts,
+            seed,
+            operations,
+        });
+        let PreparedWrites { reads, writes } =
+            router.workflow(&name, call).await.map_err(to_error)?;
         part.reads.extend(reads);
         part.writes.extend(writes);
     }
@@ -56,23 +61,31 @@ async fn convert(
         data: it.data.into(),
         ..Payload::default()
     };
-    let input = Payloads { payloads: operation.payloads.into_iter().map(payload).collect() };
+    let input = Payloads {
+        payloads: operation.payloads.into_iter().map(payload).collect(),
+    };
     let empty = "a workflow operation is empty: set one of start, signal, complete_activity";
     let operation = match operation.what.ok_or_else(|| ApiError::invalid(empty))? {
         What::Start(start) => {
             let options = rpc::StartWorkflowExecutionRequest::decode(start.options);
             let mut request = rpc::StartWorkflowExecutionRequest {
                 workflow_id: name.id.clone(),
-                workflow_type: Some(WorkflowType { name: start.workflow_type }),
+                workflow_type: Some(WorkflowType {
+                    name: start.workflow_type,
+                }),
                 task_queue: normal_queue(&start.task_queue),
                 input: Some(input),
                 request_eager_execution: false,
                 ..options.map_err(|error| {
-                    ApiError::invalid(format!("the options of the workflow are malformed: {error}"))
+                    ApiError::invalid(format!(
+                        "the options of the workflow are malformed: {error}"
+                    ))
                 })?
             };
             checks::start(&mut request)?;
-            router.check_attributes(&namespace, &mut request.search_attributes).await?;
+            router
+                .check_attributes(&namespace, &mut request.search_attributes)
+                .await?;
             TxnOperation::Start(Box::new(Proto(request)))
         }
         What::Signal(signal_name) => {
@@ -99,12 +112,20 @@ async fn convert(
 }
 
 fn to_error(error: ApiError) -> Error {
-    let message = format!("{}; nothing was committed", error.message.trim_end_matches('.'));
+    let message = format!(
+        "{}; nothing was committed",
+        error.message.trim_end_matches('.')
+    );
     match error.code {
         // The operations are invalid at the start timestamp, so no attempt with this id can have been committed.
         ApiCode::Aborted => Error::conflict(
             message,
-            Conflict { reason: ConflictReason::Changed, key: None, ts: None, is_final: true },
+            Conflict {
+                reason: ConflictReason::Changed,
+                key: None,
+                ts: None,
+                is_final: true,
+            },
         ),
         // An earlier attempt with the same id may have committed the transaction.
         _ if error.is_temporary() => Error::unavailable(error.message),

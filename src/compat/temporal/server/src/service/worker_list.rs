@@ -22,8 +22,11 @@ async fn send<R: DeserializeOwned>(
     namespace: &Namespace,
     request: HeartbeatCall,
 ) -> ApiResult<R> {
-    let request = ShardCall::Heartbeats((namespace.name.clone(), namespace.registration_id), request);
-    call.router.call(saga_partition(&namespace.name), &request).await
+    let request =
+        ShardCall::Heartbeats((namespace.name.clone(), namespace.registration_id), request);
+    call.router
+        .call(saga_partition(&namespace.name), &request)
+        .await
 }
 
 async fn record_all(
@@ -40,11 +43,20 @@ async fn record_all(
             )));
         }
     }
-    send(call, namespace, HeartbeatCall::Record(heartbeats.into_iter().map(Proto).collect())).await
+    send(
+        call,
+        namespace,
+        HeartbeatCall::Record(heartbeats.into_iter().map(Proto).collect()),
+    )
+    .await
 }
 
 /// Records heartbeats that are attached to another request. That request continues even if they are refused.
-pub async fn record_attached(call: &TemporalCall, namespace: &Namespace, heartbeats: Vec<WorkerHeartbeat>) {
+pub async fn record_attached(
+    call: &TemporalCall,
+    namespace: &Namespace,
+    heartbeats: Vec<WorkerHeartbeat>,
+) {
     if !heartbeats.is_empty()
         && let Err(error) = record_all(call, namespace, heartbeats).await
     {
@@ -52,7 +64,10 @@ pub async fn record_attached(call: &TemporalCall, namespace: &Namespace, heartbe
     }
 }
 
-pub async fn record(call: &TemporalCall, request: rpc::RecordWorkerHeartbeatRequest) -> ApiResult<()> {
+pub async fn record(
+    call: &TemporalCall,
+    request: rpc::RecordWorkerHeartbeatRequest,
+) -> ApiResult<()> {
     let namespace = call.namespace(&request.namespace).await?;
     record_all(call, &namespace, request.worker_heartbeat).await
 }
@@ -71,12 +86,17 @@ pub async fn list(
         max_entries: page_entries(request.page_size),
     };
     let (page, _): (ListPage, i64) = send(call, &namespace, HeartbeatCall::List(scan)).await?;
-    let mut response = rpc::ListWorkersResponse { next_page_token: page.next_token(), ..Default::default() };
+    let mut response = rpc::ListWorkersResponse {
+        next_page_token: page.next_token(),
+        ..Default::default()
+    };
     for entry in page.entries() {
-        let heartbeat =
-            WorkerHeartbeat::decode(&entry[..]).map_err(|error| Error::corrupt(error.to_string()))?;
+        let heartbeat = WorkerHeartbeat::decode(&entry[..])
+            .map_err(|error| Error::corrupt(error.to_string()))?;
         response.workers.push(summary(heartbeat.clone()));
-        response.workers_info.push(WorkerInfo { worker_heartbeat: Some(heartbeat) });
+        response.workers_info.push(WorkerInfo {
+            worker_heartbeat: Some(heartbeat),
+        });
     }
     Ok(response)
 }
@@ -106,7 +126,12 @@ pub async fn count(
 ) -> ApiResult<rpc::CountWorkersResponse> {
     let namespace = call.namespace(&request.namespace).await?;
     let includes_system = request.include_system_workers;
-    let scan = WorkerScan { query: request.query, includes_system, after: Bytes::new(), max_entries: 1 };
+    let scan = WorkerScan {
+        query: request.query,
+        includes_system,
+        after: Bytes::new(),
+        max_entries: 1,
+    };
     let (_, count): (ListPage, i64) = send(call, &namespace, HeartbeatCall::List(scan)).await?;
     Ok(rpc::CountWorkersResponse { count })
 }
@@ -117,7 +142,15 @@ pub async fn describe(
 ) -> ApiResult<rpc::DescribeWorkerResponse> {
     let namespace = call.namespace(&request.namespace).await?;
     checks::length("WorkerInstanceKey", &request.worker_instance_key)?;
-    let Proto::<WorkerHeartbeat>(heartbeat) =
-        send(call, &namespace, HeartbeatCall::Describe(request.worker_instance_key)).await?;
-    Ok(rpc::DescribeWorkerResponse { worker_info: Some(WorkerInfo { worker_heartbeat: Some(heartbeat) }) })
+    let Proto::<WorkerHeartbeat>(heartbeat) = send(
+        call,
+        &namespace,
+        HeartbeatCall::Describe(request.worker_instance_key),
+    )
+    .await?;
+    Ok(rpc::DescribeWorkerResponse {
+        worker_info: Some(WorkerInfo {
+            worker_heartbeat: Some(heartbeat),
+        }),
+    })
 }

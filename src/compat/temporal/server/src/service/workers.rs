@@ -17,7 +17,9 @@ use kvorum_temporal_workflow::api::failure::Failure;
 use kvorum_temporal_workflow::api::queue::TaskQueue;
 use kvorum_temporal_workflow::api::service as rpc;
 use kvorum_temporal_workflow::deployment::WorkerVersion;
-use kvorum_temporal_workflow::machine::{ActivityReport, ActivityStatus, CommandRejection, run_id_in};
+use kvorum_temporal_workflow::machine::{
+    ActivityReport, ActivityStatus, CommandRejection, run_id_in,
+};
 use kvorum_temporal_workflow::token::{self, TokenTask, WorkerToken};
 use kvorum_temporal_workflow::{ApiError, ApiResult, Proto, checks, require};
 
@@ -31,16 +33,31 @@ async fn poll(
     rate_per_s: Option<f64>,
 ) -> ApiResult<Option<DispatchedTask>> {
     call.namespace(&namespace).await?;
-    if call.admitted.head.deadline.is_some_and(|deadline| deadline < Instant::now() + MIN_POLL) {
+    if call
+        .admitted
+        .head
+        .deadline
+        .is_some_and(|deadline| deadline < Instant::now() + MIN_POLL)
+    {
         return Err(ApiError::precondition("Context timeout is too short."));
     }
     checks::length("Identity", &identity)?;
-    let mut queue = QueueName { namespace, kind, name: checks::queue(queue)?.to_owned() };
+    let mut queue = QueueName {
+        namespace,
+        kind,
+        name: checks::queue(queue)?.to_owned(),
+    };
     if let Some(version) = &version {
         Box::pin(join_version(call, &mut queue, version, &identity)).await?;
     }
     let until = Instant::now() + Duration::from_millis(call.wait_ms(LONG_POLL));
-    let poll = TaskPoll { id: rand::random(), queue, identities: vec![identity], wait_ms: 0, rate_per_s };
+    let poll = TaskPoll {
+        id: rand::random(),
+        queue,
+        identities: vec![identity],
+        wait_ms: 0,
+        rate_per_s,
+    };
     call.api.matcher.poll(&call.router, poll, until).await
 }
 
@@ -57,14 +74,27 @@ fn worker_version(
     }
 }
 
-#[expect(deprecated, reason = "workers with a build id still send `worker_version_capabilities`")]
+#[expect(
+    deprecated,
+    reason = "workers with a build id still send `worker_version_capabilities`"
+)]
 pub async fn poll_workflow_task(
     call: &TemporalCall,
     request: rpc::PollWorkflowTaskQueueRequest,
 ) -> ApiResult<rpc::PollWorkflowTaskQueueResponse> {
-    let version = worker_version(&request.worker_version_capabilities, &request.deployment_options)?;
-    let is_sticky = request.task_queue.as_ref().is_some_and(|queue| queue.kind() == TaskQueueKind::Sticky);
-    let kind = if is_sticky { QueueKind::Sticky } else { QueueKind::Workflow };
+    let version = worker_version(
+        &request.worker_version_capabilities,
+        &request.deployment_options,
+    )?;
+    let is_sticky = request
+        .task_queue
+        .as_ref()
+        .is_some_and(|queue| queue.kind() == TaskQueueKind::Sticky);
+    let kind = if is_sticky {
+        QueueKind::Sticky
+    } else {
+        QueueKind::Workflow
+    };
     let queue = (request.namespace, kind, &request.task_queue);
     match poll(call, queue, (request.identity, version), None).await? {
         Some(DispatchedTask::Workflow(task)) => Ok(task.0),
@@ -72,12 +102,18 @@ pub async fn poll_workflow_task(
     }
 }
 
-#[expect(deprecated, reason = "workers with a build id still send `worker_version_capabilities`")]
+#[expect(
+    deprecated,
+    reason = "workers with a build id still send `worker_version_capabilities`"
+)]
 pub async fn poll_activity_task(
     call: &TemporalCall,
     request: rpc::PollActivityTaskQueueRequest,
 ) -> ApiResult<rpc::PollActivityTaskQueueResponse> {
-    let version = worker_version(&request.worker_version_capabilities, &request.deployment_options)?;
+    let version = worker_version(
+        &request.worker_version_capabilities,
+        &request.deployment_options,
+    )?;
     let rate_per_s = request
         .task_queue_metadata
         .and_then(|it| it.max_tasks_per_second)
@@ -89,14 +125,20 @@ pub async fn poll_activity_task(
     }
 }
 
-#[expect(deprecated, reason = "workers with a build id still send `worker_version_capabilities`")]
+#[expect(
+    deprecated,
+    reason = "workers with a build id still send `worker_version_capabilities`"
+)]
 pub async fn poll_nexus_task(
     call: &TemporalCall,
     request: rpc::PollNexusTaskQueueRequest,
 ) -> ApiResult<rpc::PollNexusTaskQueueResponse> {
     let namespace = call.namespace(&request.namespace).await?;
     record_attached(call, &namespace, request.worker_heartbeat).await;
-    let version = worker_version(&request.worker_version_capabilities, &request.deployment_options)?;
+    let version = worker_version(
+        &request.worker_version_capabilities,
+        &request.deployment_options,
+    )?;
     let queue = (request.namespace, QueueKind::Nexus, &request.task_queue);
     match poll(call, queue, (request.identity, version), None).await? {
         Some(DispatchedTask::Nexus(task)) => Ok(task.0),
@@ -112,15 +154,25 @@ pub async fn complete_task(
     checks::length("Identity", &request.identity)?;
     WorkerVersion::of_worker(&request.deployment_options)?;
     if request.intermediate_page || request.page_number > 0 {
-        return Err(ApiError::unimplemented("the completion of a workflow task in several pages"));
+        return Err(ApiError::unimplemented(
+            "the completion of a workflow task in several pages",
+        ));
     }
     resolve_endpoints(call, &mut request.commands).await?;
     let mut rejection = None;
-    for command in request.commands.iter_mut().filter_map(|command| command.attributes.as_mut()) {
+    for command in request
+        .commands
+        .iter_mut()
+        .filter_map(|command| command.attributes.as_mut())
+    {
         let attributes = match command {
-            Command::UpsertWorkflowSearchAttributesCommandAttributes(it) => &mut it.search_attributes,
+            Command::UpsertWorkflowSearchAttributesCommandAttributes(it) => {
+                &mut it.search_attributes
+            }
             Command::StartChildWorkflowExecutionCommandAttributes(it) => &mut it.search_attributes,
-            Command::ContinueAsNewWorkflowExecutionCommandAttributes(it) => &mut it.search_attributes,
+            Command::ContinueAsNewWorkflowExecutionCommandAttributes(it) => {
+                &mut it.search_attributes
+            }
             _ => continue,
         };
         match call.router.check_attributes(&namespace, attributes).await {
@@ -132,13 +184,24 @@ pub async fn complete_task(
         }
     }
     let name = token.workflow.clone();
-    call.send(&name, WorkflowCall::CompleteTask(token, Proto(request), rejection)).await
+    call.send(
+        &name,
+        WorkflowCall::CompleteTask(token, Proto(request), rejection),
+    )
+    .await
 }
 
-pub async fn fail_task(call: &TemporalCall, request: rpc::RespondWorkflowTaskFailedRequest) -> ApiResult<()> {
+pub async fn fail_task(
+    call: &TemporalCall,
+    request: rpc::RespondWorkflowTaskFailedRequest,
+) -> ApiResult<()> {
     let (token, _) = call.token(&request.namespace, &request.task_token).await?;
     checks::length("Identity", &request.identity)?;
-    call.send(&token.workflow.clone(), WorkflowCall::FailTask(token, Proto(request))).await
+    call.send(
+        &token.workflow.clone(),
+        WorkflowCall::FailTask(token, Proto(request)),
+    )
+    .await
 }
 
 pub async fn answer_query(
@@ -146,12 +209,18 @@ pub async fn answer_query(
     mut request: rpc::RespondQueryTaskCompletedRequest,
 ) -> ApiResult<()> {
     let (token, _) = call.token(&request.namespace, &request.task_token).await?;
-    let TokenTask::Query(id) = token.task else { return Err(token::malformed()) };
+    let TokenTask::Query(id) = token.task else {
+        return Err(token::malformed());
+    };
     if let Err(error) = checks::payloads(&request.query_result) {
         request.set_completed_type(QueryResultType::Failed);
         (request.query_result, request.error_message) = (None, error.message);
     }
-    call.send(&token.workflow, WorkflowCall::AnswerQuery(id, Proto(request))).await
+    call.send(
+        &token.workflow,
+        WorkflowCall::AnswerQuery(id, Proto(request)),
+    )
+    .await
 }
 
 async fn report(
@@ -161,16 +230,26 @@ async fn report(
     report: ApiResult<ActivityReport>,
 ) -> ApiResult<ActivityStatus> {
     checks::length("Identity", &identity)?;
-    call.send(&token.workflow.clone(), WorkflowCall::ReportActivity(token, identity, report?)).await
+    call.send(
+        &token.workflow.clone(),
+        WorkflowCall::ReportActivity(token, identity, report?),
+    )
+    .await
 }
 
-fn failure_report(failure: Option<Failure>, details: Option<Payloads>) -> ApiResult<ActivityReport> {
+fn failure_report(
+    failure: Option<Failure>,
+    details: Option<Payloads>,
+) -> ApiResult<ActivityReport> {
     use kvorum_temporal_workflow::api::failure::failure::FailureInfo::ApplicationFailureInfo;
     let is_valid = failure
         .as_ref()
         .is_none_or(|failure| matches!(failure.failure_info, Some(ApplicationFailureInfo(_))));
     require!(is_valid, "Failure must have ApplicationFailureInfo.")?;
-    Ok(ActivityReport::Failed(Box::new(Proto(failure.unwrap_or_default())), details.map(Proto)))
+    Ok(ActivityReport::Failed(
+        Box::new(Proto(failure.unwrap_or_default())),
+        details.map(Proto),
+    ))
 }
 
 /// Defines the two handlers of a report about an activity: one takes a task token, and the other takes ids.
@@ -228,14 +307,26 @@ pub async fn reset_sticky_queue(
     call: &TemporalCall,
     request: rpc::ResetStickyTaskQueueRequest,
 ) -> ApiResult<()> {
-    let name = call.workflow(&request.namespace, &request.execution).await?;
-    call.send(&name, WorkflowCall::ForgetStickyQueue(run_id_in(&request.execution).to_owned())).await
+    let name = call
+        .workflow(&request.namespace, &request.execution)
+        .await?;
+    call.send(
+        &name,
+        WorkflowCall::ForgetStickyQueue(run_id_in(&request.execution).to_owned()),
+    )
+    .await
 }
 
 pub async fn shut_down(call: &TemporalCall, request: rpc::ShutdownWorkerRequest) -> ApiResult<()> {
     let namespace = call.namespace(&request.namespace).await?;
     record_attached(call, &namespace, Vec::from_iter(request.worker_heartbeat)).await;
-    let queue =
-        QueueName { namespace: request.namespace, kind: QueueKind::Sticky, name: request.sticky_task_queue };
-    call.router.call_all::<()>(&ShardCall::CloseQueue(queue)).await.map(drop)
+    let queue = QueueName {
+        namespace: request.namespace,
+        kind: QueueKind::Sticky,
+        name: request.sticky_task_queue,
+    };
+    call.router
+        .call_all::<()>(&ShardCall::CloseQueue(queue))
+        .await
+        .map(drop)
 }

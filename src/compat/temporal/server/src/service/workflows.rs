@@ -6,7 +6,9 @@ use super::call::{Encoded, TemporalCall, ensure_id};
 use crate::calls::WorkflowCall;
 use crate::engine::multi_operation_error;
 use kvorum_temporal_workflow::api::details::PermissionDeniedFailure;
-use kvorum_temporal_workflow::api::enums::{EventType, UpdateWorkflowExecutionLifecycleStage as Stage};
+use kvorum_temporal_workflow::api::enums::{
+    EventType, UpdateWorkflowExecutionLifecycleStage as Stage,
+};
 use kvorum_temporal_workflow::api::service::{
     self as rpc, execute_multi_operation_request::operation::Operation,
 };
@@ -27,7 +29,9 @@ pub(super) async fn check_start(
     let namespace = call.namespace(&request.namespace).await?;
     checks::start(request)?;
     ensure_id("RequestId", &mut request.request_id)?;
-    call.router.check_attributes(&namespace, &mut request.search_attributes).await?;
+    call.router
+        .check_attributes(&namespace, &mut request.search_attributes)
+        .await?;
     Ok(ObjectName::new(&request.namespace, &request.workflow_id))
 }
 
@@ -36,19 +40,29 @@ pub async fn start(
     mut request: rpc::StartWorkflowExecutionRequest,
 ) -> ApiResult<Encoded> {
     let name = check_start(call, &mut request).await?;
-    call.send(&name, WorkflowCall::Start(Proto(request), None)).await
+    call.send(&name, WorkflowCall::Start(Proto(request), None))
+        .await
 }
 
 pub async fn signal(
     call: &TemporalCall,
     mut request: rpc::SignalWorkflowExecutionRequest,
 ) -> ApiResult<rpc::SignalWorkflowExecutionResponse> {
-    let name = call.workflow(&request.namespace, &request.workflow_execution).await?;
+    let name = call
+        .workflow(&request.namespace, &request.workflow_execution)
+        .await?;
     checks::signal(&request)?;
     ensure_id("RequestId", &mut request.request_id)?;
     let request_id = request.request_id.clone();
-    let run_id: String = call.send(&name, WorkflowCall::Signal(Proto(request))).await?;
-    let link = request_link(&name, &run_id, &request_id, EventType::WorkflowExecutionSignaled);
+    let run_id: String = call
+        .send(&name, WorkflowCall::Signal(Proto(request)))
+        .await?;
+    let link = request_link(
+        &name,
+        &run_id,
+        &request_id,
+        EventType::WorkflowExecutionSignaled,
+    );
     Ok(rpc::SignalWorkflowExecutionResponse { link: Some(link) })
 }
 
@@ -67,7 +81,9 @@ pub async fn cancel(
     call: &TemporalCall,
     request: rpc::RequestCancelWorkflowExecutionRequest,
 ) -> ApiResult<()> {
-    let name = call.workflow(&request.namespace, &request.workflow_execution).await?;
+    let name = call
+        .workflow(&request.namespace, &request.workflow_execution)
+        .await?;
     check_callbacks(&mut [], &request.links)?;
     call.send(&name, WorkflowCall::Cancel(Proto(request))).await
 }
@@ -76,7 +92,9 @@ pub async fn terminate(
     call: &TemporalCall,
     mut request: rpc::TerminateWorkflowExecutionRequest,
 ) -> ApiResult<()> {
-    let name = call.workflow(&request.namespace, &request.workflow_execution).await?;
+    let name = call
+        .workflow(&request.namespace, &request.workflow_execution)
+        .await?;
     checks::payloads(&request.details)?;
     check_callbacks(&mut [], &request.links)?;
     if request.reason.is_empty() {
@@ -85,7 +103,8 @@ pub async fn terminate(
     if request.identity.is_empty() {
         request.identity.push_str("frontend-service");
     }
-    call.send(&name, WorkflowCall::Terminate(Proto(request))).await
+    call.send(&name, WorkflowCall::Terminate(Proto(request)))
+        .await
 }
 
 /// The requests to pause and to unpause a workflow have the same encoding.
@@ -93,69 +112,118 @@ pub async fn set_paused<const IS_PAUSED: bool>(
     call: &TemporalCall,
     mut request: rpc::PauseWorkflowExecutionRequest,
 ) -> ApiResult<()> {
-    let name = call.workflow(&request.namespace, &execution(&request.workflow_id, &request.run_id)).await?;
+    let name = call
+        .workflow(
+            &request.namespace,
+            &execution(&request.workflow_id, &request.run_id),
+        )
+        .await?;
     checks::length("Identity", &request.identity)?;
     checks::length("Reason", &request.reason)?;
     ensure_id("RequestId", &mut request.request_id)?;
-    call.send(&name, WorkflowCall::SetPaused(IS_PAUSED, Proto(request))).await
+    call.send(&name, WorkflowCall::SetPaused(IS_PAUSED, Proto(request)))
+        .await
 }
 
 pub async fn reset(
     call: &TemporalCall,
     request: rpc::ResetWorkflowExecutionRequest,
 ) -> ApiResult<rpc::ResetWorkflowExecutionResponse> {
-    let name = call.workflow(&request.namespace, &request.workflow_execution).await?;
+    let name = call
+        .workflow(&request.namespace, &request.workflow_execution)
+        .await?;
     checks::id("RequestId", &request.request_id)?;
     Ok(rpc::ResetWorkflowExecutionResponse {
-        run_id: call.send(&name, WorkflowCall::Reset(Proto(request))).await?,
+        run_id: call
+            .send(&name, WorkflowCall::Reset(Proto(request)))
+            .await?,
     })
 }
 
-pub async fn delete(call: &TemporalCall, request: rpc::DeleteWorkflowExecutionRequest) -> ApiResult<()> {
-    let name = call.workflow(&request.namespace, &request.workflow_execution).await?;
-    call.send(&name, WorkflowCall::Delete(run_id_in(&request.workflow_execution).to_owned())).await
+pub async fn delete(
+    call: &TemporalCall,
+    request: rpc::DeleteWorkflowExecutionRequest,
+) -> ApiResult<()> {
+    let name = call
+        .workflow(&request.namespace, &request.workflow_execution)
+        .await?;
+    call.send(
+        &name,
+        WorkflowCall::Delete(run_id_in(&request.workflow_execution).to_owned()),
+    )
+    .await
 }
 
 pub async fn describe(
     call: &TemporalCall,
     request: rpc::DescribeWorkflowExecutionRequest,
 ) -> ApiResult<Encoded> {
-    let name = call.workflow(&request.namespace, &request.execution).await?;
-    call.send(&name, WorkflowCall::Describe(run_id_in(&request.execution).to_owned())).await
+    let name = call
+        .workflow(&request.namespace, &request.execution)
+        .await?;
+    call.send(
+        &name,
+        WorkflowCall::Describe(run_id_in(&request.execution).to_owned()),
+    )
+    .await
 }
 
 pub async fn history(
     call: &TemporalCall,
     request: rpc::GetWorkflowExecutionHistoryRequest,
 ) -> ApiResult<Encoded> {
-    let name = call.workflow(&request.namespace, &request.execution).await?;
-    call.send(&name, WorkflowCall::History(Proto(request), call.wait_ms(LONG_POLL))).await
+    let name = call
+        .workflow(&request.namespace, &request.execution)
+        .await?;
+    call.send(
+        &name,
+        WorkflowCall::History(Proto(request), call.wait_ms(LONG_POLL)),
+    )
+    .await
 }
 
 pub async fn reverse_history(
     call: &TemporalCall,
     request: rpc::GetWorkflowExecutionHistoryReverseRequest,
 ) -> ApiResult<Encoded> {
-    let name = call.workflow(&request.namespace, &request.execution).await?;
-    call.send(&name, WorkflowCall::ReverseHistory(Proto(request))).await
+    let name = call
+        .workflow(&request.namespace, &request.execution)
+        .await?;
+    call.send(&name, WorkflowCall::ReverseHistory(Proto(request)))
+        .await
 }
 
 pub async fn query(call: &TemporalCall, request: rpc::QueryWorkflowRequest) -> ApiResult<Encoded> {
-    let name = call.workflow(&request.namespace, &request.execution).await?;
-    let query =
-        request.query.as_ref().ok_or_else(|| ApiError::invalid("WorkflowQuery is not set on request."))?;
+    let name = call
+        .workflow(&request.namespace, &request.execution)
+        .await?;
+    let query = request
+        .query
+        .as_ref()
+        .ok_or_else(|| ApiError::invalid("WorkflowQuery is not set on request."))?;
     checks::id("QueryType", &query.query_type)?;
     checks::payloads(&query.query_args)?;
-    call.send(&name, WorkflowCall::Query(Proto(request), call.wait_ms(QUERY_TIMEOUT))).await
+    call.send(
+        &name,
+        WorkflowCall::Query(Proto(request), call.wait_ms(QUERY_TIMEOUT)),
+    )
+    .await
 }
 
 fn check_update(request: &mut rpc::UpdateWorkflowExecutionRequest) -> ApiResult<()> {
-    let update =
-        request.request.as_mut().ok_or_else(|| ApiError::invalid("Update meta is not set on request."))?;
-    let meta = update.meta.as_mut().ok_or_else(|| ApiError::invalid("Update meta is not set on request."))?;
+    let update = request
+        .request
+        .as_mut()
+        .ok_or_else(|| ApiError::invalid("Update meta is not set on request."))?;
+    let meta = update
+        .meta
+        .as_mut()
+        .ok_or_else(|| ApiError::invalid("Update meta is not set on request."))?;
     ensure_id("UpdateId", &mut meta.update_id)?;
-    let input =
-        update.input.as_ref().ok_or_else(|| ApiError::invalid("Update input is not set on request."))?;
+    let input = update
+        .input
+        .as_ref()
+        .ok_or_else(|| ApiError::invalid("Update input is not set on request."))?;
     checks::id("Update name", &input.name)?;
     checks::payloads(&input.args)?;
     checks::length("RequestId", &update.request_id)?;
@@ -177,9 +245,15 @@ pub async fn update(
     call: &TemporalCall,
     mut request: rpc::UpdateWorkflowExecutionRequest,
 ) -> ApiResult<Encoded> {
-    let name = call.workflow(&request.namespace, &request.workflow_execution).await?;
+    let name = call
+        .workflow(&request.namespace, &request.workflow_execution)
+        .await?;
     check_update(&mut request)?;
-    call.send(&name, WorkflowCall::Update(Proto(request), update_wait_ms(call))).await
+    call.send(
+        &name,
+        WorkflowCall::Update(Proto(request), update_wait_ms(call)),
+    )
+    .await
 }
 
 /// As in Temporal, waits past a short deadline, so that the caller times out instead of retrying forever.
@@ -191,10 +265,18 @@ pub async fn poll_update(
     call: &TemporalCall,
     request: rpc::PollWorkflowExecutionUpdateRequest,
 ) -> ApiResult<rpc::PollWorkflowExecutionUpdateResponse> {
-    let update::UpdateRef { workflow_execution, update_id } = request.update_ref.unwrap_or_default();
-    let name = call.workflow(&request.namespace, &workflow_execution).await?;
+    let update::UpdateRef {
+        workflow_execution,
+        update_id,
+    } = request.update_ref.unwrap_or_default();
+    let name = call
+        .workflow(&request.namespace, &workflow_execution)
+        .await?;
     let update = update::Request {
-        meta: Some(update::Meta { update_id, identity: request.identity }),
+        meta: Some(update::Meta {
+            update_id,
+            identity: request.identity,
+        }),
         ..Default::default()
     };
     let poll = rpc::UpdateWorkflowExecutionRequest {
@@ -203,9 +285,23 @@ pub async fn poll_update(
         request: Some(update),
         ..Default::default()
     };
-    let Proto(rpc::UpdateWorkflowExecutionResponse { update_ref, outcome, stage, .. }) =
-        call.send(&name, WorkflowCall::Update(Proto(poll), update_wait_ms(call))).await?;
-    Ok(rpc::PollWorkflowExecutionUpdateResponse { update_ref, outcome, stage, ..Default::default() })
+    let Proto(rpc::UpdateWorkflowExecutionResponse {
+        update_ref,
+        outcome,
+        stage,
+        ..
+    }) = call
+        .send(
+            &name,
+            WorkflowCall::Update(Proto(poll), update_wait_ms(call)),
+        )
+        .await?;
+    Ok(rpc::PollWorkflowExecutionUpdateResponse {
+        update_ref,
+        outcome,
+        stage,
+        ..Default::default()
+    })
 }
 
 pub async fn update_with_start(
@@ -214,25 +310,49 @@ pub async fn update_with_start(
 ) -> ApiResult<Encoded> {
     call.namespace(&request.namespace).await?;
     let operations = <[_; 2]>::try_from(request.operations).map(|both| both.map(|it| it.operation));
-    let Ok([Some(Operation::StartWorkflow(mut start)), Some(Operation::UpdateWorkflow(mut update))]) =
-        operations
+    let Ok(
+        [
+            Some(Operation::StartWorkflow(mut start)),
+            Some(Operation::UpdateWorkflow(mut update)),
+        ],
+    ) = operations
     else {
-        return Err(ApiError::invalid("Operations have to be exactly [Start, Update]."));
+        return Err(ApiError::invalid(
+            "Operations have to be exactly [Start, Update].",
+        ));
     };
     start.namespace = request.namespace;
     let checked = async {
-        require!(start.cron_schedule.is_empty(), "CronSchedule is not allowed.")?;
-        require!(!start.request_eager_execution, "RequestEagerExecution is not supported.")?;
-        require!(duration_ms(&start.workflow_start_delay) == 0, "WorkflowStartDelay is not supported.")?;
+        require!(
+            start.cron_schedule.is_empty(),
+            "CronSchedule is not allowed."
+        )?;
+        require!(
+            !start.request_eager_execution,
+            "RequestEagerExecution is not supported."
+        )?;
+        require!(
+            duration_ms(&start.workflow_start_delay) == 0,
+            "WorkflowStartDelay is not supported."
+        )?;
         check_start(call, &mut start).await
     };
-    let name = checked.await.map_err(|error| multi_operation_error(0, error))?;
+    let name = checked
+        .await
+        .map_err(|error| multi_operation_error(0, error))?;
     let checked = require!(
         update.workflow_execution == execution(&name.id, ""),
         "WorkflowId is not consistent with previous operation(s).",
     )
-    .and(require!(update.first_execution_run_id.is_empty(), "FirstExecutionRunId is not allowed."))
+    .and(require!(
+        update.first_execution_run_id.is_empty(),
+        "FirstExecutionRunId is not allowed."
+    ))
     .and(check_update(&mut update));
     checked.map_err(|error| multi_operation_error(1, error))?;
-    call.send(&name, WorkflowCall::UpdateWithStart(Proto(start), Proto(update), update_wait_ms(call))).await
+    call.send(
+        &name,
+        WorkflowCall::UpdateWithStart(Proto(start), Proto(update), update_wait_ms(call)),
+    )
+    .await
 }

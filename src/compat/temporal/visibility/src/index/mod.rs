@@ -23,6 +23,8 @@ mod scanner;
 mod tests;
 
 pub use plan::ListPlan;
-pub use rows::{ListRows, ListSnapshot, decode_listing, is_mark, mark_buckets, marks_range, unshare_marks};
+pub use rows::{
+    ListRows, ListSnapshot, decode_listing, is_mark, mark_buckets, marks_range, unshare_marks,
+};
 pub use scanner::{ListCandidates, ListScanner};
 pub use update::{ListUpdate, update_index};

@@ -7,8 +7,8 @@ use bytes::Bytes;
 
 use super::rows::{ALL_SORT_KEYS, ListTotals, PostedRun, SortKey, sort_key, split_sort_key};
 use super::terms::{
-    ALL_RUNS, ID_FIELDS, NAME_FIELDS, attribute_prefix, has_own_term, is_indexed, max_age_ms, sortable,
-    status_group, value_terms,
+    ALL_RUNS, ID_FIELDS, NAME_FIELDS, attribute_prefix, has_own_term, is_indexed, max_age_ms,
+    sortable, status_group, value_terms,
 };
 use crate::entries::{EXECUTION_STATUS, all_statuses, status_name};
 use crate::filter::{AttributePredicate, ListFilter};
@@ -61,23 +61,33 @@ impl<'q> ListPlan<'q> {
         let filter = &query.filter;
         let tests = query.filter.tests();
         let closed_ms = time_bounds(filter, "CloseTime");
-        let possible = all_statuses().skip(1).filter(|status| closed_ms == ANY_TIME || !is_open(*status));
+        let possible = all_statuses()
+            .skip(1)
+            .filter(|status| closed_ms == ANY_TIME || !is_open(*status));
         let statuses = possible.filter_map(|status| {
             let result = filter.evaluate(&|test| evaluate_for_status(test, status));
             (result != Some(false)).then_some((status.into(), result.is_some()))
         });
-        let started_ms = Some(time_bounds(filter, "StartTime")).filter(|bounds| *bounds != ANY_TIME);
+        let started_ms =
+            Some(time_bounds(filter, "StartTime")).filter(|bounds| *bounds != ANY_TIME);
         let posted = [EXECUTION_STATUS, "StartTime", "ExecutionTime", "CloseTime"];
         Self {
             query,
             namespace,
-            lookups: lookups(filter).map(|(_, lookups)| lookups).unwrap_or_default(),
+            lookups: lookups(filter)
+                .map(|(_, lookups)| lookups)
+                .unwrap_or_default(),
             statuses: statuses.collect(),
             closed_ms,
             began_ms: started_ms.unwrap_or_else(|| time_bounds(filter, "ExecutionTime")),
-            is_cheap: tests.iter().map(|test| test.operands.len().max(1)).sum::<usize>()
+            is_cheap: tests
+                .iter()
+                .map(|test| test.operands.len().max(1))
+                .sum::<usize>()
                 <= MAX_CHEAP_OPERANDS,
-            is_covered: tests.iter().all(|test| posted.contains(&test.name.as_str())),
+            is_covered: tests
+                .iter()
+                .all(|test| posted.contains(&test.name.as_str())),
         }
     }
 
@@ -85,10 +95,18 @@ impl<'q> ListPlan<'q> {
     pub(super) fn spans(&self, within: Range<SortKey>, max_age_ms: u64) -> Vec<Range<SortKey>> {
         let mut spans: Vec<Range<SortKey>> = Vec::new();
         for is_closed in [false, true] {
-            let can_match =
-                all_statuses().any(|it| is_open(it) != is_closed && self.statuses.contains_key(&it.into()));
-            let oldest_ms = self.began_ms.start().saturating_sub(max_age_ms).max(*self.closed_ms.start());
-            let newest_ms = self.began_ms.end().saturating_add(max_age_ms).min(*self.closed_ms.end());
+            let can_match = all_statuses()
+                .any(|it| is_open(it) != is_closed && self.statuses.contains_key(&it.into()));
+            let oldest_ms = self
+                .began_ms
+                .start()
+                .saturating_sub(max_age_ms)
+                .max(*self.closed_ms.start());
+            let newest_ms = self
+                .began_ms
+                .end()
+                .saturating_add(max_age_ms)
+                .min(*self.closed_ms.end());
             let span = sort_key(is_closed, newest_ms).max(within.start)
                 ..(sort_key(is_closed, oldest_ms) + 1).min(within.end);
             match spans.last_mut() {
@@ -102,16 +120,28 @@ impl<'q> ListPlan<'q> {
 
     /// Considers the open runs and the closed runs separately. If at most one in `rarity` of them has a possible status,
     /// returns the groups of these statuses. Also returns the part of the list for which this is not the case.
-    pub(super) fn rare_statuses(&self, totals: &ListTotals, rarity: i64) -> (Vec<u8>, Range<SortKey>) {
+    pub(super) fn rare_statuses(
+        &self,
+        totals: &ListTotals,
+        rarity: i64,
+    ) -> (Vec<u8>, Range<SortKey>) {
         let mut groups = Vec::new();
         let mut rest = ALL_SORT_KEYS;
         let runs = |status: &i32| totals.of(status_group(*status));
         for (is_closed, bound) in [(false, &mut rest.start), (true, &mut rest.end)] {
-            let mut statuses: Vec<i32> =
-                all_statuses().filter(|it| is_open(*it) != is_closed).map(i32::from).collect();
+            let mut statuses: Vec<i32> = all_statuses()
+                .filter(|it| is_open(*it) != is_closed)
+                .map(i32::from)
+                .collect();
             let all: i64 = statuses.iter().map(runs).sum();
             statuses.retain(|status| self.statuses.contains_key(status) && runs(status) > 0);
-            if statuses.iter().map(runs).sum::<i64>().saturating_mul(rarity) <= all {
+            if statuses
+                .iter()
+                .map(runs)
+                .sum::<i64>()
+                .saturating_mul(rarity)
+                <= all
+            {
                 groups.extend(statuses.into_iter().map(status_group));
                 *bound = sort_key(true, u64::MAX);
             }
@@ -129,7 +159,14 @@ impl<'q> ListPlan<'q> {
         if self.began_ms == ANY_TIME {
             return self.is_covered.then(|| vec![ALL_RUNS]);
         }
-        Some(totals.0.keys().copied().filter(|group| max_age_ms(*group).is_some()).collect())
+        Some(
+            totals
+                .0
+                .keys()
+                .copied()
+                .filter(|group| max_age_ms(*group).is_some())
+                .collect(),
+        )
     }
 
     /// Returns whether a run matches, or `None` if only its listing row can tell. `holds` is true for the run.
@@ -142,7 +179,9 @@ impl<'q> ListPlan<'q> {
         let status = match self.statuses.get(&run.status) {
             None => return Some(false),
             Some(true) => return Some(true),
-            Some(false) => WorkflowExecutionStatus::try_from(run.status).ok().filter(|_| self.is_cheap)?,
+            Some(false) => WorkflowExecutionStatus::try_from(run.status)
+                .ok()
+                .filter(|_| self.is_cheap)?,
         };
         let (is_closed, time_ms) = split_sort_key(at);
         self.query.filter.evaluate(&|test| {
@@ -161,7 +200,9 @@ impl<'q> ListPlan<'q> {
 
 fn evaluate_for_status(test: &AttributePredicate, status: WorkflowExecutionStatus) -> Option<bool> {
     match test.name.as_str() {
-        EXECUTION_STATUS => Some(test.accepts(&AttributeValue::String(status_name(status).to_owned()))),
+        EXECUTION_STATUS => {
+            Some(test.accepts(&AttributeValue::String(status_name(status).to_owned())))
+        }
         "CloseTime" if test.operator == QueryOperator::IsNull => Some(is_open(status)),
         _ => None,
     }
@@ -184,7 +225,9 @@ fn time_bounds(filter: &ListFilter, name: &str) -> RangeInclusive<u64> {
         ListFilter::And(parts) => parts
             .iter()
             .map(|part| time_bounds(part, name))
-            .fold(ANY_TIME, |all, part| *all.start().max(part.start())..=*all.end().min(part.end())),
+            .fold(ANY_TIME, |all, part| {
+                *all.start().max(part.start())..=*all.end().min(part.end())
+            }),
         ListFilter::Test(test) if test.name == name => {
             let [first_ms, last_ms] = operand_bounds(test).map(|bound| match bound {
                 Some(AttributeValue::Integer(ns)) => u64::try_from((ns / NS_PER_MS).max(0)).ok(),
@@ -199,7 +242,10 @@ fn time_bounds(filter: &ListFilter, name: &str) -> RangeInclusive<u64> {
 fn lookups(filter: &ListFilter) -> Option<(Selectivity, Vec<TermLookup<'_>>)> {
     let found = match filter {
         ListFilter::And(parts) => {
-            let ranges = parts.iter().filter_map(ListFilter::as_test).filter(|test| is_range(test));
+            let ranges = parts
+                .iter()
+                .filter_map(ListFilter::as_test)
+                .filter(|test| is_range(test));
             let ranges = Vec::from_iter(ranges);
             // The combined range comes first, so that it is preferred to its halves.
             between(&ranges)
@@ -209,12 +255,16 @@ fn lookups(filter: &ListFilter) -> Option<(Selectivity, Vec<TermLookup<'_>>)> {
         }
         ListFilter::Or(parts) => {
             let parts: Vec<_> = parts.iter().map(lookups).collect::<Option<_>>()?;
-            (parts.iter().map(|part| part.0).max()?, parts.into_iter().flat_map(|part| part.1).collect())
+            (
+                parts.iter().map(|part| part.0).max()?,
+                parts.into_iter().flat_map(|part| part.1).collect(),
+            )
         }
         ListFilter::Not(inner) => {
             // A text without words has no terms.
-            let test =
-                inner.as_test().filter(|it| it.value_type != IndexedValueType::Text && is_indexed(&it.name));
+            let test = inner
+                .as_test()
+                .filter(|it| it.value_type != IndexedValueType::Text && is_indexed(&it.name));
             between(&[test.filter(|test| test.operator == QueryOperator::IsNull)?])?
         }
         ListFilter::Test(test) if is_range(test) => between(&[test])?,
@@ -224,16 +274,26 @@ fn lookups(filter: &ListFilter) -> Option<(Selectivity, Vec<TermLookup<'_>>)> {
 }
 
 fn is_range(test: &AttributePredicate) -> bool {
-    is_indexed(&test.name) && test.operator != QueryOperator::Equal && operand_bounds(test) != [None, None]
+    is_indexed(&test.name)
+        && test.operator != QueryOperator::Equal
+        && operand_bounds(test) != [None, None]
 }
 
 /// Returns a range of terms for the attribute of the first comparison, given that all comparisons are true.
 fn between<'q>(tests: &[&AttributePredicate]) -> Option<(Selectivity, Vec<TermLookup<'q>>)> {
-    let AttributePredicate { name, value_type, .. } = tests.first()?;
+    let AttributePredicate {
+        name, value_type, ..
+    } = tests.first()?;
     let [first, last] = [0, 1].map(|side| {
-        let bound =
-            tests.iter().filter(|test| test.name == *name).find_map(|test| operand_bounds(test)[side]);
-        [attribute_prefix(name, *value_type), bound.map(sortable).unwrap_or_default()].concat()
+        let bound = tests
+            .iter()
+            .filter(|test| test.name == *name)
+            .find_map(|test| operand_bounds(test)[side]);
+        [
+            attribute_prefix(name, *value_type),
+            bound.map(sortable).unwrap_or_default(),
+        ]
+        .concat()
     });
     Some((Selectivity::Range, vec![TermLookup::Between(first, last)]))
 }
@@ -251,7 +311,9 @@ fn equal_values(test: &AttributePredicate) -> Option<(Selectivity, Vec<TermLooku
     };
     let lookups = test.operands.iter().flat_map(|value| {
         let holds = Some(test).filter(|_| breadth != Selectivity::Id && has_own_term(value));
-        value_terms(name, test.value_type, value).into_iter().map(move |term| TermLookup::One(term, holds))
+        value_terms(name, test.value_type, value)
+            .into_iter()
+            .map(move |term| TermLookup::One(term, holds))
     });
     Some((breadth, lookups.take(MAX_LOOKUPS + 1).collect()))
 }

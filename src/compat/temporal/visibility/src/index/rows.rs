@@ -34,8 +34,11 @@ pub const ALL_SORT_KEYS: Range<SortKey> = 0..2 << 64;
 const HEADS: u8 = 0;
 const SUMMARIES: u8 = 1;
 const POSTINGS: u8 = 2;
-const KINDS: [ExecutionKind; 3] =
-    [ExecutionKind::Workflow, ExecutionKind::Activity, ExecutionKind::NexusOperation];
+const KINDS: [ExecutionKind; 3] = [
+    ExecutionKind::Workflow,
+    ExecutionKind::Activity,
+    ExecutionKind::NexusOperation,
+];
 
 pub fn sort_key(is_closed: bool, time_ms: u64) -> SortKey {
     (SortKey::from(is_closed) << 64) | SortKey::from(!time_ms)
@@ -48,7 +51,11 @@ pub fn split_sort_key(sort_key: SortKey) -> (bool, u64) {
 
 /// Reads the sort key that follows a prefix. Missing bytes count as zero.
 pub fn sort_key_in(key: &[u8], prefix_bytes: usize) -> SortKey {
-    let bytes = key.iter().skip(prefix_bytes).chain(std::iter::repeat(&0)).take(SORT_KEY_BYTES);
+    let bytes = key
+        .iter()
+        .skip(prefix_bytes)
+        .chain(std::iter::repeat(&0))
+        .take(SORT_KEY_BYTES);
     bytes.fold(0, |sort_key, byte| (sort_key << 8) | SortKey::from(*byte))
 }
 
@@ -57,7 +64,12 @@ pub fn bucket_of(sort_key: SortKey) -> SortKey {
 }
 
 pub fn key_at(prefix: &[u8], sort_key: SortKey) -> Bytes {
-    [prefix, &sort_key.to_be_bytes()[size_of::<SortKey>() - SORT_KEY_BYTES..]].concat().into()
+    [
+        prefix,
+        &sort_key.to_be_bytes()[size_of::<SortKey>() - SORT_KEY_BYTES..],
+    ]
+    .concat()
+    .into()
 }
 
 pub fn keys_in(prefix: &[u8], span: Range<SortKey>) -> KeyRange {
@@ -129,7 +141,10 @@ pub async fn read_or_default<T: codec::Stored + Default>(
     snapshot: &impl ListSnapshot,
     key: Bytes,
 ) -> Result<T> {
-    snapshot.get(key).await?.map_or_else(|| Ok(T::default()), |value| decode_index_row(&value))
+    snapshot
+        .get(key)
+        .await?
+        .map_or_else(|| Ok(T::default()), |value| decode_index_row(&value))
 }
 
 pub fn decode_listing(row: &[u8]) -> Result<WorkflowExecutionInfo> {
@@ -137,7 +152,11 @@ pub fn decode_listing(row: &[u8]) -> Result<WorkflowExecutionInfo> {
         .map_err(|error| Error::corrupt(format!("the listing row of a run is damaged: {error}")))?;
     if run.close_time.is_none() {
         // The row of an open run is not updated for each event.
-        (run.history_length, run.history_size_bytes, run.state_transition_count) = (0, 0, 0);
+        (
+            run.history_length,
+            run.history_size_bytes,
+            run.state_transition_count,
+        ) = (0, 0, 0);
     }
     Ok(run)
 }
@@ -152,26 +171,49 @@ pub struct ListPartition<'n> {
 
 impl<'n> ListPartition<'n> {
     pub fn of_listing(key: &'n [u8]) -> Option<(Self, SortKey)> {
-        let [SAGA, partition, WORKFLOW_LISTING, rest @ ..] = key else { return None };
+        let [SAGA, partition, WORKFLOW_LISTING, rest @ ..] = key else {
+            return None;
+        };
         let (namespace, position) = split_namespace(rest)?;
         let (length, ids) = position.get(SORT_KEY_BYTES..)?.split_first_chunk()?;
         let id = str::from_utf8(ids.get(..usize::from(u16::from_be_bytes(*length)))?).ok()?;
         Some((
-            Self { partition: *partition, kind: ExecutionKind::split(id).0, namespace },
+            Self {
+                partition: *partition,
+                kind: ExecutionKind::split(id).0,
+                namespace,
+            },
             sort_key_in(position, 0),
         ))
     }
 
     pub fn of_mark(key: &'n [u8]) -> Option<(Self, SortKey)> {
-        let [SAGA, partition, WORKFLOW_LIST_INDEX, HEADS, kind, rest @ ..] = key else { return None };
+        let [SAGA, partition, WORKFLOW_LIST_INDEX, HEADS, kind, rest @ ..] = key else {
+            return None;
+        };
         let (namespace, bucket) = split_namespace(rest).filter(|(_, bucket)| !bucket.is_empty())?;
         let kind = KINDS.into_iter().find(|known| *known as u8 == *kind)?;
-        Some((Self { partition: *partition, kind, namespace }, sort_key_in(bucket, 0)))
+        Some((
+            Self {
+                partition: *partition,
+                kind,
+                namespace,
+            },
+            sort_key_in(bucket, 0),
+        ))
     }
 
     fn prefix(&self, table: u8, rest: &[u8]) -> Bytes {
-        let header = [SAGA, self.partition, WORKFLOW_LIST_INDEX, table, self.kind as u8];
-        [&header[..], self.namespace.as_bytes(), &[0], rest].concat().into()
+        let header = [
+            SAGA,
+            self.partition,
+            WORKFLOW_LIST_INDEX,
+            table,
+            self.kind as u8,
+        ];
+        [&header[..], self.namespace.as_bytes(), &[0], rest]
+            .concat()
+            .into()
     }
 
     /// Returns the key of the totals. It is also the prefix of the marks, so one read finds both.
@@ -213,14 +255,20 @@ pub fn marks_range(partition: u8) -> KeyRange {
 
 /// Adds the marks for the listing rows that a transaction changes. Returns whether it changes any.
 pub fn mark_buckets(writes: &mut Vec<TxnWrite>) -> bool {
-    let changed = writes.iter().filter_map(|write| ListPartition::of_listing(write.key()));
-    let marks: BTreeSet<Bytes> =
-        changed.map(|(part, sort_key)| key_at(&part.head(), bucket_of(sort_key))).collect();
+    let changed = writes
+        .iter()
+        .filter_map(|write| ListPartition::of_listing(write.key()));
+    let marks: BTreeSet<Bytes> = changed
+        .map(|(part, sort_key)| key_at(&part.head(), bucket_of(sort_key)))
+        .collect();
     if marks.is_empty() {
         return false;
     }
     writes.retain(|write| !marks.contains(write.key()));
-    writes.extend(marks.into_iter().map(|key| TxnWrite::Put { key, value: Bytes::new() }));
+    writes.extend(marks.into_iter().map(|key| TxnWrite::Put {
+        key,
+        value: Bytes::new(),
+    }));
     true
 }
 
@@ -230,7 +278,9 @@ pub fn unshare_marks(writes: &mut [TxnWrite], workflow_id: &str) {
         if let TxnWrite::Put { key, .. } = write
             && is_mark(key)
         {
-            *key = [&key[..], &xxh3_128(workflow_id.as_bytes()).to_be_bytes()].concat().into();
+            *key = [&key[..], &xxh3_128(workflow_id.as_bytes()).to_be_bytes()]
+                .concat()
+                .into();
         }
     }
 }

@@ -18,8 +18,9 @@ use bytes::Bytes;
 
 use super::plan::{ListPlan, TermLookup};
 use super::rows::{
-    ALL_SORT_KEYS, BUCKET_MS, ListPartition, ListPosting, ListRows, ListSnapshot, ListTotals, SORT_KEY_BYTES,
-    SortKey, bucket_of, decode_index_row, decode_listing, key_at, keys_in, read_or_default, sort_key_in,
+    ALL_SORT_KEYS, BUCKET_MS, ListPartition, ListPosting, ListRows, ListSnapshot, ListTotals,
+    SORT_KEY_BYTES, SortKey, bucket_of, decode_index_row, decode_listing, key_at, keys_in,
+    read_or_default, sort_key_in,
 };
 use super::terms::{ALL_RUNS, UNINDEXED_RUNS, group_term, max_age_ms, status_group};
 use crate::filter::AttributePredicate;
@@ -118,7 +119,10 @@ impl<'q, S: ListSnapshot> ListScanner<'q, S> {
 
     /// Returns a position up to which all runs have been returned, or `None` if the scan has ended.
     pub fn position(&self) -> Option<Bytes> {
-        self.steps.keys().next().map(|(sort_key, ..)| key_at(&[], *sort_key))
+        self.steps
+            .keys()
+            .next()
+            .map(|(sort_key, ..)| key_at(&[], *sort_key))
     }
 
     /// Returns the average number of reads that [`open`](Self::open) has queued for a partition, if no step has been taken.
@@ -127,7 +131,11 @@ impl<'q, S: ListSnapshot> ListScanner<'q, S> {
     }
 
     fn part(&self, partition: u8) -> ListPartition<'q> {
-        ListPartition { partition, kind: self.plan.query.kind, namespace: self.plan.namespace }
+        ListPartition {
+            partition,
+            kind: self.plan.query.kind,
+            namespace: self.plan.namespace,
+        }
     }
 
     fn first_read_rows(&self) -> usize {
@@ -150,9 +158,16 @@ impl<'q, S: ListSnapshot> ListScanner<'q, S> {
         if !plan.query.includes(partition) {
             return Ok(RunCounts::default());
         }
-        let (mut marks, rest) = self.snapshot.page(KeyRange::prefix(part.head()), FIRST_MARKS).await?;
+        let (mut marks, rest) = self
+            .snapshot
+            .page(KeyRange::prefix(part.head()), FIRST_MARKS)
+            .await?;
         let has_totals = marks.first().is_some_and(|(key, _)| *key == part.head());
-        let totals = if has_totals { decode_index_row(&marks.remove(0).1)? } else { ListTotals::default() };
+        let totals = if has_totals {
+            decode_index_row(&marks.remove(0).1)?
+        } else {
+            ListTotals::default()
+        };
         self.marked.extend((!marks.is_empty()).then_some(partition));
         if self.is_count
             && after.is_empty()
@@ -164,7 +179,13 @@ impl<'q, S: ListSnapshot> ListScanner<'q, S> {
         }
         self.first = sort_key_in(after, 0);
         let next_key = [&part.listing()[..], after, &[0]].concat().into();
-        self.partitions.insert(partition, PartitionCursor { next_key, visits: 0 });
+        self.partitions.insert(
+            partition,
+            PartitionCursor {
+                next_key,
+                visits: 0,
+            },
+        );
         self.add_index(part, &totals).await?;
         self.add_marks(part, &marks, rest);
         Ok(RunCounts::default())
@@ -187,7 +208,11 @@ impl<'q, S: ListSnapshot> ListScanner<'q, S> {
         for status in self.plan.statuses.keys() {
             add(*status, totals.of(status_group(*status)));
         }
-        let buckets = BTreeSet::from_iter(marks.iter().map(|(key, _)| sort_key_in(key, part.head().len())));
+        let buckets = BTreeSet::from_iter(
+            marks
+                .iter()
+                .map(|(key, _)| sort_key_in(key, part.head().len())),
+        );
         for bucket in buckets {
             let key = key_at(&part.postings(&group_term(ALL_RUNS)), bucket);
             for outdated in read_or_default::<ListPosting>(self.snapshot, key).await?.0 {
@@ -210,25 +235,40 @@ impl<'q, S: ListSnapshot> ListScanner<'q, S> {
     }
 
     fn spans(&self, within: &Range<SortKey>, max_age_ms: u64) -> Vec<Range<SortKey>> {
-        self.plan.spans(self.first.max(within.start)..within.end, max_age_ms)
+        self.plan
+            .spans(self.first.max(within.start)..within.end, max_age_ms)
     }
 
     /// Adds the steps for the buckets without a mark.
     async fn add_index(&mut self, part: ListPartition<'_>, totals: &ListTotals) -> Result<()> {
-        let oldest_ms = totals.0.keys().copied().filter_map(max_age_ms).max().unwrap_or(0);
+        let oldest_ms = totals
+            .0
+            .keys()
+            .copied()
+            .filter_map(max_age_ms)
+            .max()
+            .unwrap_or(0);
         // A count prefers the terms of attributes, because it then needs no listing rows.
-        let (mut statuses, mut rest) =
-            self.plan.rare_statuses(totals, if self.is_count { i64::MAX } else { VERY_RARE });
+        let (mut statuses, mut rest) = self
+            .plan
+            .rare_statuses(totals, if self.is_count { i64::MAX } else { VERY_RARE });
         if self.uses_lookups && !rest.is_empty() {
-            self.uses_lookups = self.add_lookups(part, &self.spans(&rest, oldest_ms)).await?;
+            self.uses_lookups = self
+                .add_lookups(part, &self.spans(&rest, oldest_ms))
+                .await?;
         }
         let groups = if self.uses_lookups {
-            Some(Vec::from_iter(Some(UNINDEXED_RUNS).filter(|group| totals.of(*group) > 0)))
+            Some(Vec::from_iter(
+                Some(UNINDEXED_RUNS).filter(|group| totals.of(*group) > 0),
+            ))
         } else {
             (statuses, rest) = self.plan.rare_statuses(totals, self.plan.useful_rarity());
             self.plan.groups(totals)
         };
-        for (groups, within) in [(statuses, &ALL_SORT_KEYS), (groups.clone().unwrap_or_default(), &rest)] {
+        for (groups, within) in [
+            (statuses, &ALL_SORT_KEYS),
+            (groups.clone().unwrap_or_default(), &rest),
+        ] {
             for group in groups {
                 let spans = self.spans(within, max_age_ms(group).unwrap_or(oldest_ms));
                 self.add_term(part, &group_term(group), &spans, None);
@@ -241,18 +281,29 @@ impl<'q, S: ListSnapshot> ListScanner<'q, S> {
     }
 
     /// Returns false, and adds nothing, if the ranges of values have too many runs.
-    async fn add_lookups(&mut self, part: ListPartition<'_>, spans: &[Range<SortKey>]) -> Result<bool> {
+    async fn add_lookups(
+        &mut self,
+        part: ListPartition<'_>,
+        spans: &[Range<SortKey>],
+    ) -> Result<bool> {
         let plan = self.plan;
         let mut found = Vec::new();
         for lookup in &plan.lookups {
-            let TermLookup::Between(first, last) = lookup else { continue };
-            let keys = KeyRange::new(part.postings(first), KeyRange::prefix(part.postings(last)).end);
+            let TermLookup::Between(first, last) = lookup else {
+                continue;
+            };
+            let keys = KeyRange::new(
+                part.postings(first),
+                KeyRange::prefix(part.postings(last)).end,
+            );
             if keys.is_empty() {
                 continue;
             }
             let (rows, rest) = self.snapshot.page(keys, MAX_RANGE_POSTINGS).await?;
             found.extend(decode_postings(&rows)?);
-            if rest.is_some() || found.iter().map(|(_, runs)| runs.0.len()).sum::<usize>() > MAX_RANGE_RUNS {
+            if rest.is_some()
+                || found.iter().map(|(_, runs)| runs.0.len()).sum::<usize>() > MAX_RANGE_RUNS
+            {
                 return Ok(false);
             }
         }
@@ -278,8 +329,18 @@ impl<'q, S: ListSnapshot> ListScanner<'q, S> {
         let max_rows = self.first_read_rows();
         for span in spans.iter().cloned() {
             let keys = keys_in(&prefix, bucket_of(span.start)..span.end);
-            let cursor = PostingCursor { keys, prefix_bytes: prefix.len(), span, holds, max_rows };
-            self.add(part.partition, cursor.span.start, ScanStep::Postings(cursor));
+            let cursor = PostingCursor {
+                keys,
+                prefix_bytes: prefix.len(),
+                span,
+                holds,
+                max_rows,
+            };
+            self.add(
+                part.partition,
+                cursor.span.start,
+                ScanStep::Postings(cursor),
+            );
         }
     }
 
@@ -290,12 +351,16 @@ impl<'q, S: ListSnapshot> ListScanner<'q, S> {
         span: &Range<SortKey>,
         holds: Option<&AttributePredicate>,
     ) {
-        for (bucket, run) in
-            postings.iter().flat_map(|(bucket, runs)| runs.0.iter().map(move |run| (bucket, run)))
+        for (bucket, run) in postings
+            .iter()
+            .flat_map(|(bucket, runs)| runs.0.iter().map(move |run| (bucket, run)))
         {
             let sort_key = bucket + SortKey::from(run.offset_ms);
-            let matches =
-                if span.contains(&sort_key) { self.plan.evaluate(sort_key, run, holds) } else { Some(false) };
+            let matches = if span.contains(&sort_key) {
+                self.plan.evaluate(sort_key, run, holds)
+            } else {
+                Some(false)
+            };
             if matches == Some(false) {
                 continue;
             }
@@ -317,20 +382,30 @@ impl<'q, S: ListSnapshot> ListScanner<'q, S> {
         if let (Some(rest), Some(first), Some(last)) = (rest, spans.first(), spans.last())
             && let Some(rest) = rest.intersect(&keys_in(&prefix, bucket_of(first.start)..last.end))
         {
-            self.add(part.partition, sort_key_in(&rest.start, prefix.len()), ScanStep::Marks(rest));
+            self.add(
+                part.partition,
+                sort_key_in(&rest.start, prefix.len()),
+                ScanStep::Marks(rest),
+            );
         }
     }
 
     fn add_listing(&mut self, partition: u8, within: Range<SortKey>) {
         for span in self.spans(&within, u64::MAX) {
-            self.add(partition, span.start, ScanStep::Listing(span.end, self.first_read_rows()));
+            self.add(
+                partition,
+                span.start,
+                ScanStep::Listing(span.end, self.first_read_rows()),
+            );
         }
     }
 
     /// Takes the next step, which makes at most one read.
     pub async fn step(&mut self) -> Result<ListCandidates> {
         let mut found = ListCandidates::default();
-        let Some(((sort_key, _, partition), step)) = self.steps.pop_first() else { return Ok(found) };
+        let Some(((sort_key, _, partition), step)) = self.steps.pop_first() else {
+            return Ok(found);
+        };
         let part = self.part(partition);
         match step {
             ScanStep::Marks(keys) => {
@@ -338,27 +413,52 @@ impl<'q, S: ListSnapshot> ListScanner<'q, S> {
                 self.add_marks(part, &marks, rest);
             }
             ScanStep::Postings(cursor) => {
-                let (rows, rest) = self.snapshot.page(cursor.keys.clone(), cursor.max_rows).await?;
-                self.add_visits(partition, &decode_postings(&rows)?, &cursor.span, cursor.holds);
+                let (rows, rest) = self
+                    .snapshot
+                    .page(cursor.keys.clone(), cursor.max_rows)
+                    .await?;
+                self.add_visits(
+                    partition,
+                    &decode_postings(&rows)?,
+                    &cursor.span,
+                    cursor.holds,
+                );
                 if let Some(keys) = rest {
                     let next = sort_key_in(&keys.start, cursor.prefix_bytes).max(sort_key);
                     let max_rows = (2 * cursor.max_rows).min(MAX_READ_POSTINGS);
-                    self.add(partition, next, ScanStep::Postings(PostingCursor { keys, max_rows, ..cursor }));
+                    self.add(
+                        partition,
+                        next,
+                        ScanStep::Postings(PostingCursor {
+                            keys,
+                            max_rows,
+                            ..cursor
+                        }),
+                    );
                 }
             }
             ScanStep::Listing(end, max_rows) => {
-                found.rows = self.read_listing(part, sort_key..end, end, max_rows).await?
+                found.rows = self
+                    .read_listing(part, sort_key..end, end, max_rows)
+                    .await?
             }
             ScanStep::Visit(runs) => {
                 let scanned = self.partitions.entry(partition).or_default();
                 let is_known = self.is_count && runs.values().all(Option::is_some);
                 if is_known && scanned.next_key <= key_at(&part.listing(), sort_key) {
-                    runs.into_values().flatten().for_each(|status| found.counted.add(status, 1));
+                    runs.into_values()
+                        .flatten()
+                        .for_each(|status| found.counted.add(status, 1));
                 } else {
                     scanned.visits += usize::from(!is_known);
-                    let limit = if scanned.visits > MANY_VISITS { ALL_SORT_KEYS.end } else { sort_key + 1 };
-                    found.rows =
-                        self.read_listing(part, sort_key..sort_key + 1, limit, READ_AHEAD_ROWS).await?;
+                    let limit = if scanned.visits > MANY_VISITS {
+                        ALL_SORT_KEYS.end
+                    } else {
+                        sort_key + 1
+                    };
+                    found.rows = self
+                        .read_listing(part, sort_key..sort_key + 1, limit, READ_AHEAD_ROWS)
+                        .await?;
                 }
             }
         }
@@ -380,18 +480,29 @@ impl<'q, S: ListSnapshot> ListScanner<'q, S> {
         if start >= key_at(&prefix, span.end) {
             return Ok(Vec::new());
         }
-        let (rows, rest) = self.snapshot.page(KeyRange::new(start, Some(end.clone())), max_rows).await?;
+        let (rows, rest) = self
+            .snapshot
+            .page(KeyRange::new(start, Some(end.clone())), max_rows)
+            .await?;
         scanned.next_key = rest.map_or(end, |rest| rest.start);
         let next = sort_key_in(&scanned.next_key, prefix.len());
         if next < span.end {
-            self.add(part.partition, next, ScanStep::Listing(span.end, (2 * max_rows).min(MAX_READ_ROWS)));
+            self.add(
+                part.partition,
+                next,
+                ScanStep::Listing(span.end, (2 * max_rows).min(MAX_READ_ROWS)),
+            );
         }
         let own = rows.into_iter().filter(|(key, _)| part.owns(key));
-        Ok(own.map(|(key, row)| (key.slice(prefix.len()..), row)).collect())
+        Ok(own
+            .map(|(key, row)| (key.slice(prefix.len()..), row))
+            .collect())
     }
 }
 
 fn decode_postings(rows: &ListRows) -> Result<Vec<(SortKey, ListPosting)>> {
     let bucket = |key: &Bytes| sort_key_in(key, key.len().saturating_sub(SORT_KEY_BYTES));
-    rows.iter().map(|(key, row)| Ok((bucket(key), decode_index_row(row)?))).collect()
+    rows.iter()
+        .map(|(key, row)| Ok((bucket(key), decode_index_row(row)?)))
+        .collect()
 }

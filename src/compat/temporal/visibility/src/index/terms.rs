@@ -28,8 +28,14 @@ const MAX_RUN_TERMS: usize = 128;
 /// The rest of a longer string is replaced with a hash.
 const MAX_STRING_BYTES: usize = 64;
 
-pub const ID_FIELDS: [&str; 6] =
-    ["WorkflowId", "RunId", "RootWorkflowId", "RootRunId", "ParentWorkflowId", "ParentRunId"];
+pub const ID_FIELDS: [&str; 6] = [
+    "WorkflowId",
+    "RunId",
+    "RootWorkflowId",
+    "RootRunId",
+    "ParentWorkflowId",
+    "ParentRunId",
+];
 pub const NAME_FIELDS: [&str; 2] = ["WorkflowType", "TaskQueue"];
 
 pub fn group_term(group: u8) -> Bytes {
@@ -42,7 +48,11 @@ pub fn status_group(status: i32) -> u8 {
 
 /// Closed runs are sorted by close time. Within an age group, the start time is never far from it.
 pub fn age_group((first_ms, second_ms): (i64, i64)) -> u8 {
-    let bits = u64::BITS - first_ms.unsigned_abs().max(second_ms.unsigned_abs()).leading_zeros();
+    let bits = u64::BITS
+        - first_ms
+            .unsigned_abs()
+            .max(second_ms.unsigned_abs())
+            .leading_zeros();
     FIRST_AGE + bits.saturating_sub(FIRST_AGE_BITS).div_ceil(2) as u8
 }
 
@@ -64,21 +74,33 @@ pub fn attribute_prefix(name: &str, value_type: IndexedValueType) -> Vec<u8> {
         "RootRunId" | "ParentRunId" => "RunId",
         _ => name,
     };
-    [&[1][..], &xxh3_64_with_seed(shared.as_bytes(), value_type as u64).to_be_bytes()].concat()
+    [
+        &[1][..],
+        &xxh3_64_with_seed(shared.as_bytes(), value_type as u64).to_be_bytes(),
+    ]
+    .concat()
 }
 
 /// Encodes a value so that a larger value never sorts before it. Different values can have the same encoding.
 pub fn sortable(value: &AttributeValue) -> Vec<u8> {
     let number = match value {
         AttributeValue::String(text) => {
-            return text.bytes().take(MAX_STRING_BYTES).take_while(|byte| *byte != 0).collect();
+            return text
+                .bytes()
+                .take(MAX_STRING_BYTES)
+                .take_while(|byte| *byte != 0)
+                .collect();
         }
         AttributeValue::Boolean(value) => return vec![u8::from(*value)],
         AttributeValue::Integer(number) => *number as f64,
         // The addition turns -0 into 0.
         AttributeValue::Float(number) => number + 0.0,
     };
-    let bits = if number.is_sign_negative() { !number.to_bits() } else { number.to_bits() | (1 << 63) };
+    let bits = if number.is_sign_negative() {
+        !number.to_bits()
+    } else {
+        number.to_bits() | (1 << 63)
+    };
     bits.to_be_bytes().into()
 }
 
@@ -104,23 +126,34 @@ pub fn value_terms(name: &str, value_type: IndexedValueType, value: &AttributeVa
         Bytes::from(term)
     };
     match value {
-        AttributeValue::String(text) if value_type == Text => {
-            words(text).map(|word| term(&AttributeValue::String(word))).collect()
-        }
+        AttributeValue::String(text) if value_type == Text => words(text)
+            .map(|word| term(&AttributeValue::String(word)))
+            .collect(),
         _ => vec![term(value)],
     }
 }
 
 /// Returns the terms of all attributes of a run, or `None` if there are too many.
 pub fn run_terms(run: &WorkflowExecutionInfo) -> Option<BTreeSet<Bytes>> {
-    let mut attributes = Vec::from_iter(ID_FIELDS.into_iter().chain(NAME_FIELDS).map(|name| (name, Keyword)));
-    for (name, payload) in run.search_attributes.iter().flat_map(|stored| &stored.indexed_fields) {
+    let mut attributes = Vec::from_iter(
+        ID_FIELDS
+            .into_iter()
+            .chain(NAME_FIELDS)
+            .map(|name| (name, Keyword)),
+    );
+    for (name, payload) in run
+        .search_attributes
+        .iter()
+        .flat_map(|stored| &stored.indexed_fields)
+    {
         attributes.extend(stored_types(payload).map(|value_type| (name.as_str(), value_type)));
     }
     let mut terms = BTreeSet::new();
     for (name, value_type) in attributes {
         terms.extend(
-            run.values(name, value_type).iter().flat_map(|value| value_terms(name, value_type, value)),
+            run.values(name, value_type)
+                .iter()
+                .flat_map(|value| value_terms(name, value_type, value)),
         );
         if terms.len() > MAX_RUN_TERMS {
             return None;

@@ -13,7 +13,9 @@ use super::rows::ListPartition;
 use super::*;
 use crate::{ListPage, ListQuery, RunCounts};
 use kvorum_temporal_workflow::api::common::{SearchAttributes, WorkflowType};
-use kvorum_temporal_workflow::api::enums::IndexedValueType::{Double, Int, Keyword, KeywordList, Text};
+use kvorum_temporal_workflow::api::enums::IndexedValueType::{
+    Double, Int, Keyword, KeywordList, Text,
+};
 use kvorum_temporal_workflow::api::execution;
 use kvorum_temporal_workflow::api::workflow::WorkflowExecutionInfo;
 use kvorum_temporal_workflow::attributes::attribute_payload;
@@ -35,10 +37,17 @@ impl ListSnapshot for ModelRows {
     async fn page(&self, range: KeyRange, max_rows: usize) -> Result<(ListRows, Option<KeyRange>)> {
         assert!(!range.is_empty(), "shards reject empty ranges");
         let mut rows = self.rows.range(range.start..range.end.clone().unwrap());
-        let page = rows.by_ref().take(max_rows).filter_map(|(key, row)| Some((key.clone(), row.clone()?)));
+        let page = rows
+            .by_ref()
+            .take(max_rows)
+            .filter_map(|(key, row)| Some((key.clone(), row.clone()?)));
         let page = Vec::from_iter(page);
         self.rows_read.fetch_add(page.len(), Ordering::Relaxed);
-        Ok((page, rows.next().map(|(key, _)| KeyRange::new(key.clone(), range.end))))
+        Ok((
+            page,
+            rows.next()
+                .map(|(key, _)| KeyRange::new(key.clone(), range.end)),
+        ))
     }
 
     async fn get(&self, key: Bytes) -> Result<Option<Bytes>> {
@@ -61,19 +70,26 @@ impl ModelRows {
         if mark_buckets(&mut writes) && has_own_marks {
             unshare_marks(&mut writes, "id");
         }
-        self.rows.extend(writes.into_iter().map(|write| match write {
-            TxnWrite::Put { key, value } => (key, Some(value)),
-            other => (other.key().clone(), None),
-        }));
+        self.rows
+            .extend(writes.into_iter().map(|write| match write {
+                TxnWrite::Put { key, value } => (key, Some(value)),
+                other => (other.key().clone(), None),
+            }));
     }
 
     fn live(&self) -> impl Iterator<Item = (&Bytes, &Bytes)> {
-        self.rows.iter().filter_map(|(key, row)| Some((key, row.as_ref()?)))
+        self.rows
+            .iter()
+            .filter_map(|(key, row)| Some((key, row.as_ref()?)))
     }
 
     fn index(&mut self, every: usize) {
-        let mut marks =
-            Vec::from_iter(self.live().map(|it| it.0.clone()).filter(|key| is_mark(key)).step_by(every));
+        let mut marks = Vec::from_iter(
+            self.live()
+                .map(|it| it.0.clone())
+                .filter(|key| is_mark(key))
+                .step_by(every),
+        );
         while !marks.is_empty() {
             let update = ready(update_index(self, &marks));
             marks.retain(|mark| update.next_mark.as_ref().is_some_and(|next| mark >= next));
@@ -88,7 +104,10 @@ impl ModelRows {
         for partition in partitions(query.kind) {
             ready(scanner.open(partition, after));
         }
-        while scanner.position().is_some_and(|position| page.covers(&position)) {
+        while scanner
+            .position()
+            .is_some_and(|position| page.covers(&position))
+        {
             for (position, row) in ready(scanner.step()).rows {
                 if query.matches(&decode_listing(&row).unwrap()) {
                     page.insert(position, row);
@@ -102,7 +121,8 @@ impl ModelRows {
     fn count(&self, query: &ListQuery, max_steps: usize) -> RunCounts {
         let plan = ListPlan::new(query, "default");
         let mut counts = RunCounts::default();
-        let mut rest = Vec::from_iter(partitions(query.kind).map(|partition| (partition, Bytes::new())));
+        let mut rest =
+            Vec::from_iter(partitions(query.kind).map(|partition| (partition, Bytes::new())));
         while let Some((partition, after)) = rest.pop() {
             let mut scanner = ListScanner::new(&plan, self, true);
             let mut last = Bytes::new();
@@ -128,14 +148,28 @@ impl ModelRows {
 }
 
 fn query(kind: ExecutionKind, text: &str) -> ListQuery {
-    let types = [("K", Keyword), ("I", Int), ("D", Double), ("T", Text), ("L", KeywordList)];
-    let types = types.into_iter().map(|(name, value_type)| (name.to_owned(), value_type.into())).collect();
-    let namespace = Namespace::default_namespace().with_search_attributes(&types).unwrap();
+    let types = [
+        ("K", Keyword),
+        ("I", Int),
+        ("D", Double),
+        ("T", Text),
+        ("L", KeywordList),
+    ];
+    let types = types
+        .into_iter()
+        .map(|(name, value_type)| (name.to_owned(), value_type.into()))
+        .collect();
+    let namespace = Namespace::default_namespace()
+        .with_search_attributes(&types)
+        .unwrap();
     ListQuery::for_kind(kind, text, &namespace).unwrap_or_else(|error| panic!("{text}: {error}"))
 }
 
 fn keyword(value: u64) -> String {
-    format!("{}{value}", ["k", "k\0", &"k".repeat(70)][value as usize % 3])
+    format!(
+        "{}{value}",
+        ["k", "k\0", &"k".repeat(70)][value as usize % 3]
+    )
 }
 
 /// Returns the listing row of a run. All its attributes depend on `value`.
@@ -148,19 +182,27 @@ fn listed(
 ) -> TxnWrite {
     let name = ObjectName::new("default", &kind.stored_id(IDS[number as usize % 2]));
     let closed_ms = Some(1000 * (started_s + age_s)).filter(|_| !matches!(status, 1 | 8));
-    let list = Vec::from_iter((value..value + if value == 7 { 150 } else { 2 }).map(|it| it.to_string()));
+    let list =
+        Vec::from_iter((value..value + if value == 7 { 150 } else { 2 }).map(|it| it.to_string()));
     let attributes = [
         ("K", attribute_payload(Keyword, keyword(value))),
         ("I", attribute_payload(Int, (1 << 53) - 4 + value)),
         ("D", attribute_payload(Double, (value as f64 - 4.0) * -0.5)),
-        ("T", attribute_payload(Text, format!("Word{value} word{}", value / 2))),
+        (
+            "T",
+            attribute_payload(Text, format!("Word{value} word{}", value / 2)),
+        ),
         ("L", attribute_payload(KeywordList, json!(list))),
     ];
-    let indexed_fields = attributes.map(|(name, payload)| (name.to_owned(), payload)).into();
+    let indexed_fields = attributes
+        .map(|(name, payload)| (name.to_owned(), payload))
+        .into();
     let run = WorkflowExecutionInfo {
         execution: execution(&name.id, &number.to_string()),
         root_execution: execution("a", "1").filter(|_| value == 3),
-        r#type: Some(WorkflowType { name: format!("type{}", value % 2) }),
+        r#type: Some(WorkflowType {
+            name: format!("type{}", value % 2),
+        }),
         status,
         start_time: timestamp(1000 * started_s),
         execution_time: timestamp(1000 * (started_s + value % 10)),
@@ -168,32 +210,46 @@ fn listed(
         search_attributes: Some(SearchAttributes { indexed_fields }).filter(|_| value > 0),
         ..Default::default()
     };
-    let key =
-        name.listing_key(&number.to_string(), closed_ms.is_some(), closed_ms.unwrap_or(1000 * started_s));
-    TxnWrite::Put { key, value: run.encode_to_vec().into() }
+    let key = name.listing_key(
+        &number.to_string(),
+        closed_ms.is_some(),
+        closed_ms.unwrap_or(1000 * started_s),
+    );
+    TxnWrite::Put {
+        key,
+        value: run.encode_to_vec().into(),
+    }
 }
 
 fn conditions() -> impl Strategy<Value = String> {
     let operators = prop::sample::select(vec!["=", "=", "=", "!=", "<", "<=", ">", ">="]);
-    let comparison = (0..16, operators, 1..9_u64).prop_map(|(attribute, operator, value)| match attribute {
-        0 | 1 => format!("ExecutionStatus {operator} {value}"),
-        2 => format!("StartTime {operator} {}000000000", value * 30),
-        3 => format!("CloseTime {operator} {}000000000", value * 30),
-        4 => format!("ExecutionTime {operator} {}000000001", value * 30),
-        5 => format!("WorkflowType {operator} 'type{}'", value % 2),
-        6 => format!("K {operator} '{}'", keyword(value)),
-        7 => format!("I {operator} {}", (1 << 53) - 4 + value),
-        8 => format!("D {operator} {}", value as f64 / 2.0 - 2.0),
-        9 => format!("T = 'word{value} WORD1'"),
-        10 => format!("L IN ('{value}', '3')"),
-        11 => format!("RootWorkflowId {operator} 'a'"),
-        12 => format!("WorkflowId {operator} 'a'"),
-        13 => format!("RunId {operator} '{value}'"),
-        14 => format!("K STARTS_WITH '{}'", &keyword(value)[..2]),
-        _ => format!("{} IS NOT NULL", ["K", "CloseTime", "L"][value as usize % 3]),
-    });
+    let comparison =
+        (0..16, operators, 1..9_u64).prop_map(|(attribute, operator, value)| match attribute {
+            0 | 1 => format!("ExecutionStatus {operator} {value}"),
+            2 => format!("StartTime {operator} {}000000000", value * 30),
+            3 => format!("CloseTime {operator} {}000000000", value * 30),
+            4 => format!("ExecutionTime {operator} {}000000001", value * 30),
+            5 => format!("WorkflowType {operator} 'type{}'", value % 2),
+            6 => format!("K {operator} '{}'", keyword(value)),
+            7 => format!("I {operator} {}", (1 << 53) - 4 + value),
+            8 => format!("D {operator} {}", value as f64 / 2.0 - 2.0),
+            9 => format!("T = 'word{value} WORD1'"),
+            10 => format!("L IN ('{value}', '3')"),
+            11 => format!("RootWorkflowId {operator} 'a'"),
+            12 => format!("WorkflowId {operator} 'a'"),
+            13 => format!("RunId {operator} '{value}'"),
+            14 => format!("K STARTS_WITH '{}'", &keyword(value)[..2]),
+            _ => format!(
+                "{} IS NOT NULL",
+                ["K", "CloseTime", "L"][value as usize % 3]
+            ),
+        });
     comparison.prop_recursive(2, 4, 2, |inner| {
-        (inner.clone(), prop::sample::select(vec!["AND", "AND", "OR", "AND NOT"]), inner)
+        (
+            inner.clone(),
+            prop::sample::select(vec!["AND", "AND", "OR", "AND NOT"]),
+            inner,
+        )
             .prop_map(|(left, operator, right)| format!("({left} {operator} {right})"))
     })
 }
@@ -258,9 +314,22 @@ fn the_rows_that_are_read_do_not_depend_on_the_number_of_runs() {
     let [small, large] = [200, 10_000].map(|runs| {
         let mut store = ModelRows::default();
         // The rare values belong to the oldest runs, which a scan would find last.
-        let status = |number: u64| if number < 6 { 3 } else { 1 + i32::from(number % 4 > 1) };
-        let run =
-            |number| listed(ExecutionKind::Workflow, number, status(number), [number + 1, 2], number + 8);
+        let status = |number: u64| {
+            if number < 6 {
+                3
+            } else {
+                1 + i32::from(number % 4 > 1)
+            }
+        };
+        let run = |number| {
+            listed(
+                ExecutionKind::Workflow,
+                number,
+                status(number),
+                [number + 1, 2],
+                number + 8,
+            )
+        };
         store.commit((0..runs).map(run).collect(), false);
         store.index(1);
         store.rows.retain(|_, row| row.is_some());
@@ -290,7 +359,10 @@ fn the_rows_that_are_read_do_not_depend_on_the_number_of_runs() {
             }
             store.rows_read.load(Ordering::Relaxed)
         });
-        assert!(many <= 2 * few, "{text}: {few} rows with 200 runs, but {many} with 10,000");
+        assert!(
+            many <= 2 * few,
+            "{text}: {few} rows with 200 runs, but {many} with 10,000"
+        );
     }
 }
 
@@ -302,7 +374,12 @@ fn the_count_of_a_large_marked_bucket_can_be_interrupted() {
     let run = |number: u64, started_s: u64| listed(kind, 2 * number, 1, [started_s, 0], 0);
     store.commit(vec![run(0, 100), run(1, 1)], false);
     store.index(1);
-    store.commit((2..4_000).map(|number| run(number, 1 + number % 10)).collect(), false);
+    store.commit(
+        (2..4_000)
+            .map(|number| run(number, 1 + number % 10))
+            .collect(),
+        false,
+    );
     let query = query(kind, "");
     let plan = ListPlan::new(&query, "default");
     for partition in partitions(kind) {

@@ -6,8 +6,8 @@ use bytes::Bytes;
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::rows::{
-    BUCKET_MS, BucketSummary, ListPartition, ListPosting, ListSnapshot, ListTotals, PostedRun, SortKey,
-    decode_listing, key_at, keys_in, read_or_default, sort_key_in, split_sort_key,
+    BUCKET_MS, BucketSummary, ListPartition, ListPosting, ListSnapshot, ListTotals, PostedRun,
+    SortKey, decode_listing, key_at, keys_in, read_or_default, sort_key_in, split_sort_key,
 };
 use super::terms::{ALL_RUNS, UNINDEXED_RUNS, age_group, group_term, run_terms, status_group};
 use kvorum_temporal_workflow::api::workflow::WorkflowExecutionInfo;
@@ -41,8 +41,9 @@ pub async fn update_index(snapshot: &impl ListSnapshot, marks: &[Bytes]) -> Resu
     let stored: ListTotals = read_or_default(snapshot, part.head()).await?;
     let mut totals = stored.clone();
     let mut runs = 0;
-    let buckets: Vec<&[Bytes]> =
-        marks.chunk_by(|a, b| ListPartition::of_mark(a) == ListPartition::of_mark(b)).collect();
+    let buckets: Vec<&[Bytes]> = marks
+        .chunk_by(|a, b| ListPartition::of_mark(a) == ListPartition::of_mark(b))
+        .collect();
     for marks in buckets {
         let has_capacity = update.writes.len().max(runs) < ENOUGH_ROWS;
         let Some((_, bucket)) =
@@ -51,14 +52,22 @@ pub async fn update_index(snapshot: &impl ListSnapshot, marks: &[Bytes]) -> Resu
             update.next_mark = Some(marks[0].clone());
             break;
         };
-        let Some(new) = BucketPostings::read(snapshot, part, bucket).await? else { continue };
+        let Some(new) = BucketPostings::read(snapshot, part, bucket).await? else {
+            continue;
+        };
         let old: BucketSummary = read_or_default(snapshot, part.summary(bucket)).await?;
         totals.add(&old.totals, -1);
         totals.add(&new.totals, 1);
         runs += new.totals.of(ALL_RUNS) as usize;
         new.replace(&old, part, bucket, &mut update.writes);
-        update.reads.extend(marks.iter().cloned().chain([part.summary(bucket)]));
-        update.writes.extend(marks.iter().map(|mark| TxnWrite::Delete { key: mark.clone() }));
+        update
+            .reads
+            .extend(marks.iter().cloned().chain([part.summary(bucket)]));
+        update.writes.extend(
+            marks
+                .iter()
+                .map(|mark| TxnWrite::Delete { key: mark.clone() }),
+        );
     }
     if totals != stored {
         update.reads.push(part.head());
@@ -71,7 +80,10 @@ fn put_or_delete<T: codec::Stored + Default + PartialEq>(key: Bytes, value: &T) 
     if *value == T::default() {
         TxnWrite::Delete { key }
     } else {
-        TxnWrite::Put { key, value: codec::encode(value).into() }
+        TxnWrite::Put {
+            key,
+            value: codec::encode(value).into(),
+        }
     }
 }
 
@@ -110,21 +122,38 @@ impl BucketPostings {
 
     fn add(&mut self, sort_key: SortKey, run: &WorkflowExecutionInfo) {
         let offset_ms = (sort_key % BUCKET_MS) as u16;
-        let age_ms = |time| split_sort_key(sort_key).1.wrapping_sub(unix_ms(time)).cast_signed();
+        let age_ms = |time| {
+            split_sort_key(sort_key)
+                .1
+                .wrapping_sub(unix_ms(time))
+                .cast_signed()
+        };
         let posted = PostedRun {
             offset_ms,
-            ordinal: self.previous.filter(|it| it.offset_ms == offset_ms).map_or(0, |it| it.ordinal + 1),
+            ordinal: self
+                .previous
+                .filter(|it| it.offset_ms == offset_ms)
+                .map_or(0, |it| it.ordinal + 1),
             status: run.status,
             ages_ms: (age_ms(&run.start_time), age_ms(&run.execution_time)),
         };
-        let has_capacity = self.postings.len() < MAX_BUCKET_TERMS && self.entries < MAX_BUCKET_ENTRIES;
+        let has_capacity =
+            self.postings.len() < MAX_BUCKET_TERMS && self.entries < MAX_BUCKET_ENTRIES;
         let terms = Some(run).filter(|_| has_capacity).and_then(run_terms);
-        let mut groups = vec![ALL_RUNS, status_group(run.status), age_group(posted.ages_ms)];
+        let mut groups = vec![
+            ALL_RUNS,
+            status_group(run.status),
+            age_group(posted.ages_ms),
+        ];
         groups.extend(terms.is_none().then_some(UNINDEXED_RUNS));
         for group in &groups {
             *self.totals.0.entry(*group).or_default() += 1;
         }
-        for term in groups.into_iter().map(group_term).chain(terms.unwrap_or_default()) {
+        for term in groups
+            .into_iter()
+            .map(group_term)
+            .chain(terms.unwrap_or_default())
+        {
             self.postings.entry(term).or_default().0.push(posted);
             self.entries += 1;
         }
@@ -140,14 +169,23 @@ impl BucketPostings {
         writes: &mut Vec<TxnWrite>,
     ) {
         let key = |term: &Bytes| key_at(&part.postings(term), bucket);
-        let gone = old.postings.keys().filter(|term| !self.postings.contains_key(*term));
+        let gone = old
+            .postings
+            .keys()
+            .filter(|term| !self.postings.contains_key(*term));
         writes.extend(gone.map(|term| TxnWrite::Delete { key: key(term) }));
-        let mut new = BucketSummary { totals: self.totals, postings: BTreeMap::new() };
+        let mut new = BucketSummary {
+            totals: self.totals,
+            postings: BTreeMap::new(),
+        };
         for (term, posting) in self.postings {
             let value = Bytes::from(codec::encode(&posting));
             let hash = xxh3_64(&value);
             if old.postings.get(&term) != Some(&hash) {
-                writes.push(TxnWrite::Put { key: key(&term), value });
+                writes.push(TxnWrite::Put {
+                    key: key(&term),
+                    value,
+                });
             }
             new.postings.insert(term, hash);
         }

@@ -51,8 +51,15 @@ impl CompiledSpec {
             phase_s: seconds(duration_ms(&interval.phase)),
         });
         Self {
-            sources: calendars.map(TimeSource::Calendar).chain(intervals).collect(),
-            exclusions: spec.exclude_structured_calendar.iter().map(compile).collect(),
+            sources: calendars
+                .map(TimeSource::Calendar)
+                .chain(intervals)
+                .collect(),
+            exclusions: spec
+                .exclude_structured_calendar
+                .iter()
+                .map(compile)
+                .collect(),
             // The name was checked when the schedule was stored, and the IANA database never drops names.
             zone: time_zone(&spec.timezone_name).unwrap_or(Tz::UTC),
             first_s: unix_ms(&spec.start_time).div_ceil(1000).cast_signed(),
@@ -66,22 +73,33 @@ impl CompiledSpec {
     pub fn after(&self, after_ms: u64) -> ActionTimes<'_> {
         let from_s = ((after_ms / 1000).cast_signed() + 1).max(self.first_s);
         let candidates_s = vec![Some(i64::MIN); self.sources.len()];
-        ActionTimes { compiled_spec: self, from_s, candidates_s, steps: 0 }
+        ActionTimes {
+            compiled_spec: self,
+            from_s,
+            candidates_s,
+            steps: 0,
+        }
     }
 
     fn first_from(&self, source: &TimeSource, from_s: i64) -> Option<i64> {
         match source {
-            TimeSource::Calendar(pattern) => pattern.first_from(self.zone, ClockChanges::Temporal, from_s),
-            TimeSource::Interval { interval_s, phase_s } => {
-                Some(from_s + (phase_s - from_s).rem_euclid(*interval_s))
+            TimeSource::Calendar(pattern) => {
+                pattern.first_from(self.zone, ClockChanges::Temporal, from_s)
             }
+            TimeSource::Interval {
+                interval_s,
+                phase_s,
+            } => Some(from_s + (phase_s - from_s).rem_euclid(*interval_s)),
         }
     }
 
     /// If `at_s` is excluded, returns the next instant that might not be.
     fn excluded_until(&self, at_s: i64) -> Option<i64> {
         let local = local_time(self.zone, at_s)?;
-        self.exclusions.iter().filter_map(|pattern| pattern.matches_until(at_s, local)).max()
+        self.exclusions
+            .iter()
+            .filter_map(|pattern| pattern.matches_until(at_s, local))
+            .max()
     }
 }
 
@@ -104,7 +122,12 @@ impl ActionTimes<'_> {
 
     /// Returns the next time of any source, even if it is excluded.
     fn next_candidate_s(&mut self) -> Option<i64> {
-        for (source, candidate_s) in self.compiled_spec.sources.iter().zip(&mut self.candidates_s) {
+        for (source, candidate_s) in self
+            .compiled_spec
+            .sources
+            .iter()
+            .zip(&mut self.candidates_s)
+        {
             if candidate_s.is_some_and(|candidate_s| candidate_s < self.from_s) {
                 *candidate_s = self.compiled_spec.first_from(source, self.from_s);
             }
@@ -113,11 +136,20 @@ impl ActionTimes<'_> {
     }
 
     fn with_jitter(&mut self, nominal_s: i64) -> ActionTime {
-        let CompiledSpec { jitter_ms, jitter_seed, .. } = *self.compiled_spec;
-        let gap_ms = self.next_candidate_s().map_or(u64::MAX, |next_s| next_s.abs_diff(nominal_s) * 1000);
+        let CompiledSpec {
+            jitter_ms,
+            jitter_seed,
+            ..
+        } = *self.compiled_spec;
+        let gap_ms = self
+            .next_candidate_s()
+            .map_or(u64::MAX, |next_s| next_s.abs_diff(nominal_s) * 1000);
         let random = xxh3_64_with_seed(&nominal_s.to_be_bytes(), jitter_seed);
         let nominal_ms = nominal_s.cast_unsigned() * 1000;
-        ActionTime { nominal_ms, due_ms: nominal_ms + random.checked_rem(jitter_ms.min(gap_ms)).unwrap_or(0) }
+        ActionTime {
+            nominal_ms,
+            due_ms: nominal_ms + random.checked_rem(jitter_ms.min(gap_ms)).unwrap_or(0),
+        }
     }
 }
 
@@ -126,7 +158,9 @@ impl Iterator for ActionTimes<'_> {
 
     fn next(&mut self) -> Option<ActionTime> {
         while self.steps < MAX_SEARCH_STEPS {
-            let at_s = self.next_candidate_s().filter(|at_s| *at_s <= self.compiled_spec.last_s)?;
+            let at_s = self
+                .next_candidate_s()
+                .filter(|at_s| *at_s <= self.compiled_spec.last_s)?;
             self.steps += self.compiled_spec.sources.len() + self.compiled_spec.exclusions.len();
             let excluded_until_s = self.compiled_spec.excluded_until(at_s);
             self.from_s = excluded_until_s.unwrap_or(at_s + 1);

@@ -25,20 +25,35 @@ impl WorkflowCron {
         let (zone, text) = split_time_zone(expression).ok()?;
         let zone = time_zone(zone).ok()?;
         if let Some(interval) = text.strip_prefix("@every ") {
-            return Some(Self::Every { interval_s: (duration_ns(interval.trim())? / 1_000_000_000).max(1) });
+            return Some(Self::Every {
+                interval_s: (duration_ns(interval.trim())? / 1_000_000_000).max(1),
+            });
         }
         let text = expand_shorthand(text).replace('?', "*");
-        let fields: [&str; 5] = text.split_whitespace().collect::<Vec<_>>().try_into().ok()?;
+        let fields: [&str; 5] = text
+            .split_whitespace()
+            .collect::<Vec<_>>()
+            .try_into()
+            .ok()?;
         let is_restricted = |field: &str| !field.split(',').any(|item| matches!(item, "*" | "*/1"));
-        let days = if is_restricted(fields[2]) && is_restricted(fields[4]) { Either } else { Both };
-        Some(Self::Calendar(Box::new(compile(&cron_calendar(&fields).ok()?, days)), zone))
+        let days = if is_restricted(fields[2]) && is_restricted(fields[4]) {
+            Either
+        } else {
+            Both
+        };
+        Some(Self::Calendar(
+            Box::new(compile(&cron_calendar(&fields).ok()?, days)),
+            zone,
+        ))
     }
 
     fn next_ms(&self, after_ms: u64) -> Option<u64> {
         let after_s = (after_ms / 1000).cast_signed();
         let next_s = match self {
             Self::Every { interval_s } => after_s + interval_s,
-            Self::Calendar(pattern, zone) => pattern.first_from(*zone, ClockChanges::Literal, after_s + 1)?,
+            Self::Calendar(pattern, zone) => {
+                pattern.first_from(*zone, ClockChanges::Literal, after_s + 1)?
+            }
         };
         next_s.cast_unsigned().checked_mul(1000)
     }
@@ -49,8 +64,12 @@ pub fn check_cron(expression: &str) -> ApiResult<()> {
     if expression.is_empty() {
         return Ok(());
     }
-    let cron = WorkflowCron::parse(expression).ok_or_else(|| ApiError::invalid("invalid CronSchedule."))?;
-    require!(cron.next_ms(0).is_some(), "invalid CronSchedule, no time can be found to satisfy the schedule")
+    let cron = WorkflowCron::parse(expression)
+        .ok_or_else(|| ApiError::invalid("invalid CronSchedule."))?;
+    require!(
+        cron.next_ms(0).is_some(),
+        "invalid CronSchedule, no time can be found to satisfy the schedule"
+    )
 }
 
 /// Returns the first time after `after_ms` at which a cron workflow runs. It is always a whole second.

@@ -19,34 +19,66 @@ const MONTH_NAMES: [&str; 12] = [
     "january", "february", "march", "april", "may", "june", "july", "august", "september", "october",
     "november", "december",
 ];
-const DAY_NAMES: [&str; 7] = ["sunday", "monday", "tuesday", "wednesday", "thursday", "friday", "saturday"];
+const DAY_NAMES: [&str; 7] = [
+    "sunday",
+    "monday",
+    "tuesday",
+    "wednesday",
+    "thursday",
+    "friday",
+    "saturday",
+];
 
 pub(super) const SECOND: CalendarField = CalendarField::numeric("Second", 0, 59);
 pub(super) const MINUTE: CalendarField = CalendarField::numeric("Minute", 0, 59);
 pub(super) const HOUR: CalendarField = CalendarField::numeric("Hour", 0, 23);
 pub(super) const DAY_OF_MONTH: CalendarField = CalendarField::numeric("DayOfMonth", 1, 31);
-pub(super) const MONTH: CalendarField =
-    CalendarField { name: "Month", min: 1, max: 12, value_names: &MONTH_NAMES, min_abbreviation_bytes: 3 };
+pub(super) const MONTH: CalendarField = CalendarField {
+    name: "Month",
+    min: 1,
+    max: 12,
+    value_names: &MONTH_NAMES,
+    min_abbreviation_bytes: 3,
+};
 pub(super) const YEAR: CalendarField = CalendarField::numeric("Year", 2000, 2100);
 /// Both 0 and 7 are Sunday.
-pub(super) const DAY_OF_WEEK: CalendarField =
-    CalendarField { name: "DayOfWeek", min: 0, max: 7, value_names: &DAY_NAMES, min_abbreviation_bytes: 2 };
+pub(super) const DAY_OF_WEEK: CalendarField = CalendarField {
+    name: "DayOfWeek",
+    min: 0,
+    max: 7,
+    value_names: &DAY_NAMES,
+    min_abbreviation_bytes: 2,
+};
 
 impl CalendarField {
     const fn numeric(name: &'static str, min: i32, max: i32) -> Self {
-        Self { name, min, max, value_names: &[], min_abbreviation_bytes: 0 }
+        Self {
+            name,
+            min,
+            max,
+            value_names: &[],
+            min_abbreviation_bytes: 0,
+        }
     }
 
     /// Parses a list of ranges. An empty text stands for `default`.
     pub(super) fn parse(&self, text: &str, default: &str) -> Result<Vec<Range>, String> {
-        let text = if text.trim().is_empty() { default } else { text.trim() };
+        let text = if text.trim().is_empty() {
+            default
+        } else {
+            text.trim()
+        };
         let mut ranges = Vec::new();
         for item in text.split(',').filter(|item| !item.is_empty()) {
             let mut range = self.parse_range(item)?;
             // Structured calendars only know Sunday as 0.
             if self.name == DAY_OF_WEEK.name && range.end == 7 {
                 if (7 - range.start) % range.step == 0 && range.start > 0 {
-                    ranges.push(Range { start: 0, end: 0, step: 1 });
+                    ranges.push(Range {
+                        start: 0,
+                        end: 0,
+                        step: 1,
+                    });
                 }
                 range.end = 6;
             }
@@ -61,7 +93,9 @@ impl CalendarField {
         let Self { name, min, max, .. } = *self;
         let (bounds, step) = match item.split_once('/') {
             None => (item, None),
-            Some((_, step)) if step.contains('/') => return Err(format!("{name} has too many slashes")),
+            Some((_, step)) if step.contains('/') => {
+                return Err(format!("{name} has too many slashes"));
+            }
             Some((bounds, step)) => {
                 let step = step.parse().ok().filter(|step| *step > 0);
                 (bounds, Some(step.ok_or_else(|| self.invalid_step())?))
@@ -70,30 +104,49 @@ impl CalendarField {
         let (start, end) = match bounds.split_once('-') {
             None if bounds == "*" => (min, max),
             None => {
-                let start =
-                    self.value(bounds).ok_or_else(|| format!("{name} is not in range [{min}-{max}]"))?;
+                let start = self
+                    .value(bounds)
+                    .ok_or_else(|| format!("{name} is not in range [{min}-{max}]"))?;
                 (start, if step.is_some() { max } else { start })
             }
-            Some((_, end)) if end.contains('-') => return Err(format!("{name} has too many dashes")),
+            Some((_, end)) if end.contains('-') => {
+                return Err(format!("{name} has too many dashes"));
+            }
             Some((start, end)) => {
                 let start = self.value(start).ok_or_else(|| self.invalid_start(max))?;
-                (start, self.value(end).filter(|end| *end >= start).ok_or_else(|| self.invalid_end(max))?)
+                (
+                    start,
+                    self.value(end)
+                        .filter(|end| *end >= start)
+                        .ok_or_else(|| self.invalid_end(max))?,
+                )
             }
         };
-        Ok(Range { start, end, step: step.unwrap_or(1) })
+        Ok(Range {
+            start,
+            end,
+            step: step.unwrap_or(1),
+        })
     }
 
     fn value(&self, text: &str) -> Option<i32> {
         let text = text.to_ascii_lowercase();
-        let abbreviates = |name: &str| text.len() >= self.min_abbreviation_bytes && name.starts_with(&text);
-        let named = (self.min..).zip(self.value_names).find(|(_, name)| abbreviates(name));
+        let abbreviates =
+            |name: &str| text.len() >= self.min_abbreviation_bytes && name.starts_with(&text);
+        let named = (self.min..)
+            .zip(self.value_names)
+            .find(|(_, name)| abbreviates(name));
         let value = named.map(|(value, _)| value).or_else(|| text.parse().ok());
         value.filter(|value| (self.min..=self.max).contains(value))
     }
 
     /// Fills in the default end and step of each range. Appends a message to `errors` for each invalid part.
     fn complete(&self, ranges: &mut [Range], errors: &mut Vec<String>) {
-        let max = if self.name == DAY_OF_WEEK.name { 6 } else { self.max };
+        let max = if self.name == DAY_OF_WEEK.name {
+            6
+        } else {
+            self.max
+        };
         for range in ranges {
             if !(self.min..=max).contains(&range.start) {
                 errors.push(self.invalid_start(max));
@@ -104,7 +157,11 @@ impl CalendarField {
             if range.step < 0 {
                 errors.push(self.invalid_step());
             }
-            *range = Range { start: range.start, end: range.end.max(range.start), step: range.step.max(1) };
+            *range = Range {
+                start: range.start,
+                end: range.end.max(range.start),
+                step: range.step.max(1),
+            };
         }
     }
 
@@ -114,7 +171,8 @@ impl CalendarField {
             (range.start..=range.end.max(range.start)).contains(&value)
                 && (value - range.start) % range.step.max(1) == 0
         };
-        let values = (self.min..=self.max).filter(|value| ranges.iter().any(|range| contains(range, *value)));
+        let values = (self.min..=self.max)
+            .filter(|value| ranges.iter().any(|range| contains(range, *value)));
         values.map(|value| value as u16).collect()
     }
 
@@ -123,7 +181,10 @@ impl CalendarField {
     }
 
     fn invalid_end(&self, max: i32) -> String {
-        format!("{} End is before Start or not in range [{}-{max}]", self.name, self.min)
+        format!(
+            "{} End is before Start or not in range [{}-{max}]",
+            self.name, self.min
+        )
     }
 
     fn invalid_step(&self) -> String {
@@ -140,7 +201,10 @@ pub(super) fn compile(
         seconds: SECOND.values(&spec.second),
         minutes: MINUTE.values(&spec.minute),
         hours: HOUR.values(&spec.hour),
-        days: days(DAY_OF_MONTH.values(&spec.day_of_month), DAY_OF_WEEK.values(&spec.day_of_week)),
+        days: days(
+            DAY_OF_MONTH.values(&spec.day_of_month),
+            DAY_OF_WEEK.values(&spec.day_of_week),
+        ),
         months: MONTH.values(&spec.month),
         years: if spec.year.is_empty() {
             (1970..=YEAR.max as u16).collect()
@@ -167,5 +231,9 @@ pub(super) fn complete_calendar(calendar: &mut StructuredCalendarSpec) -> Result
         errors.push("comment is too long".to_owned());
     }
     errors.truncate(MAX_REPORTED_ERRORS);
-    if errors.is_empty() { Ok(()) } else { Err(format!("invalid calendar spec: {}", errors.join(", "))) }
+    if errors.is_empty() {
+        Ok(())
+    } else {
+        Err(format!("invalid calendar spec: {}", errors.join(", ")))
+    }
 }

@@ -16,7 +16,9 @@ const MAX_SPEC_ENTRIES: usize = 500;
 /// Returns an equivalent specification that consists only of structured calendars and intervals.
 pub fn canonical_spec(mut spec: ScheduleSpec) -> ApiResult<ScheduleSpec> {
     let result = convert_texts(&mut spec).and_then(|()| check(&mut spec));
-    result.map(|()| spec).map_err(|reason| ApiError::invalid(format!("Invalid schedule spec: {reason}")))
+    result
+        .map(|()| spec)
+        .map_err(|reason| ApiError::invalid(format!("Invalid schedule spec: {reason}")))
 }
 
 #[expect(deprecated, reason = "old clients still send `exclude_calendar`")]
@@ -30,16 +32,19 @@ fn convert_texts(spec: &mut ScheduleSpec) -> Result<(), String> {
         ));
     }
     for calendar in take(&mut spec.calendar) {
-        spec.structured_calendar.push(structured_calendar(&calendar)?);
+        spec.structured_calendar
+            .push(structured_calendar(&calendar)?);
     }
     for calendar in take(&mut spec.exclude_calendar) {
-        spec.exclude_structured_calendar.push(structured_calendar(&calendar)?);
+        spec.exclude_structured_calendar
+            .push(structured_calendar(&calendar)?);
     }
     let cron_strings = take(&mut spec.cron_string);
     let mut common_zone = None;
     for text in &cron_strings {
         let (zone, text) = split_time_zone(text)?;
-        let differs_from_spec = !zone.is_empty() && !["", zone].contains(&spec.timezone_name.as_str());
+        let differs_from_spec =
+            !zone.is_empty() && !["", zone].contains(&spec.timezone_name.as_str());
         if *common_zone.get_or_insert(zone) != zone || differs_from_spec {
             return Err("conflicting timezone names".to_owned());
         }
@@ -55,12 +60,19 @@ fn add_cron_string(spec: &mut ScheduleSpec, text: &str) -> Result<(), String> {
     let (text, comment) = text.split_once('#').unwrap_or((text, ""));
     if let Some(interval) = text.strip_prefix("@every") {
         let parse = |text: &str| {
-            let ns = duration_ns(text.trim()).ok_or("CronString does not have interval after @every")?;
+            let ns =
+                duration_ns(text.trim()).ok_or("CronString does not have interval after @every")?;
             Ok::<_, String>(duration(ns.unsigned_abs() / 1_000_000))
         };
         spec.interval.push(match interval.split_once('/') {
-            Some((interval, phase)) => IntervalSpec { interval: parse(interval)?, phase: parse(phase)? },
-            None => IntervalSpec { interval: parse(interval)?, phase: None },
+            Some((interval, phase)) => IntervalSpec {
+                interval: parse(interval)?,
+                phase: parse(phase)?,
+            },
+            None => IntervalSpec {
+                interval: parse(interval)?,
+                phase: None,
+            },
         });
         return Ok(());
     }
@@ -72,7 +84,11 @@ fn add_cron_string(spec: &mut ScheduleSpec, text: &str) -> Result<(), String> {
 }
 
 fn check(spec: &mut ScheduleSpec) -> Result<(), String> {
-    for calendar in spec.structured_calendar.iter_mut().chain(&mut spec.exclude_structured_calendar) {
+    for calendar in spec
+        .structured_calendar
+        .iter_mut()
+        .chain(&mut spec.exclude_structured_calendar)
+    {
         complete_calendar(calendar)?;
     }
     for IntervalSpec { interval, phase } in &spec.interval {

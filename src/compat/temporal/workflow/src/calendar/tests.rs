@@ -10,11 +10,17 @@ use crate::attributes::format_second;
 use crate::time::{duration, timestamp};
 
 fn ms(time: &str) -> u64 {
-    DateTime::parse_from_rfc3339(time).unwrap().timestamp_millis().cast_unsigned()
+    DateTime::parse_from_rfc3339(time)
+        .unwrap()
+        .timestamp_millis()
+        .cast_unsigned()
 }
 
 fn spec(cron: &str) -> ScheduleSpec {
-    ScheduleSpec { cron_string: vec![cron.to_owned()], ..Default::default() }
+    ScheduleSpec {
+        cron_string: vec![cron.to_owned()],
+        ..Default::default()
+    }
 }
 
 fn compiled_spec(spec: ScheduleSpec) -> CompiledSpec {
@@ -22,27 +28,65 @@ fn compiled_spec(spec: ScheduleSpec) -> CompiledSpec {
 }
 
 fn times(spec: ScheduleSpec, after: &str, count: usize) -> Vec<String> {
-    compiled_spec(spec).after(ms(after)).take(count).map(|time| format_second(time.nominal_ms)).collect()
+    compiled_spec(spec)
+        .after(ms(after))
+        .take(count)
+        .map(|time| format_second(time.nominal_ms))
+        .collect()
 }
 
-#[expect(deprecated, reason = "the text form is shorter than the structured one")]
+#[expect(
+    deprecated,
+    reason = "the text form is shorter than the structured one"
+)]
 fn excluding(cron: &str, day_of_week: &str) -> ScheduleSpec {
     let [second, minute, hour, day_of_week] = ["*", "*", "*", day_of_week].map(str::to_owned);
-    let days = CalendarSpec { second, minute, hour, day_of_week, ..Default::default() };
-    ScheduleSpec { exclude_calendar: vec![days], ..spec(cron) }
+    let days = CalendarSpec {
+        second,
+        minute,
+        hour,
+        day_of_week,
+        ..Default::default()
+    };
+    ScheduleSpec {
+        exclude_calendar: vec![days],
+        ..spec(cron)
+    }
 }
 
 #[test]
 fn cron_strings_match_the_expected_times() {
     for (cron, expected) in [
-        ("30 2 * * 6-7 # weekend", ["2027-03-06T02:30:00Z", "2027-03-07T02:30:00Z"]),
-        ("0 0 29 feb mon", ["2044-02-29T00:00:00Z", "2072-02-29T00:00:00Z"]),
-        ("10/40 0 0 1 1 * 2030", ["2030-01-01T00:00:10Z", "2030-01-01T00:00:50Z"]),
-        ("@every 90m/5m", ["2027-03-01T00:05:00Z", "2027-03-01T01:35:00Z"]),
-        ("TZ=Asia/Kolkata @monthly", ["2027-03-31T18:30:00Z", "2027-04-30T18:30:00Z"]),
-        ("CRON_TZ=Europe/Berlin 30 2 28,29 3 *", ["2027-03-29T00:30:00Z", "2028-03-28T00:30:00Z"]),
+        (
+            "30 2 * * 6-7 # weekend",
+            ["2027-03-06T02:30:00Z", "2027-03-07T02:30:00Z"],
+        ),
+        (
+            "0 0 29 feb mon",
+            ["2044-02-29T00:00:00Z", "2072-02-29T00:00:00Z"],
+        ),
+        (
+            "10/40 0 0 1 1 * 2030",
+            ["2030-01-01T00:00:10Z", "2030-01-01T00:00:50Z"],
+        ),
+        (
+            "@every 90m/5m",
+            ["2027-03-01T00:05:00Z", "2027-03-01T01:35:00Z"],
+        ),
+        (
+            "TZ=Asia/Kolkata @monthly",
+            ["2027-03-31T18:30:00Z", "2027-04-30T18:30:00Z"],
+        ),
+        (
+            "CRON_TZ=Europe/Berlin 30 2 28,29 3 *",
+            ["2027-03-29T00:30:00Z", "2028-03-28T00:30:00Z"],
+        ),
     ] {
-        assert_eq!(times(spec(cron), "2027-03-01T00:00:00Z", 2), expected, "{cron}");
+        assert_eq!(
+            times(spec(cron), "2027-03-01T00:00:00Z", 2),
+            expected,
+            "{cron}"
+        );
     }
     assert!(times(spec("0 0 30 2 *"), "2027-03-01T00:00:00Z", 1).is_empty());
 }
@@ -51,21 +95,55 @@ fn cron_strings_match_the_expected_times() {
 #[test]
 fn schedules_follow_temporal_when_the_clocks_change() {
     for (cron, expected) in [
-        ("Europe/Berlin 30 2 31 10 *", "2027-10-31T01:30 2028-10-31T01:30"),
-        ("Europe/Berlin 30 * 31 10 *", "2027-10-30T22:30 2027-10-30T23:30 2027-10-31T00:30 2027-10-31T02:30"),
+        (
+            "Europe/Berlin 30 2 31 10 *",
+            "2027-10-31T01:30 2028-10-31T01:30",
+        ),
+        (
+            "Europe/Berlin 30 * 31 10 *",
+            "2027-10-30T22:30 2027-10-30T23:30 2027-10-31T00:30 2027-10-31T02:30",
+        ),
         ("Europe/Berlin 30 2 28 3 *", "2028-03-28T00:30"),
-        ("Europe/London 30 1 31 10 *", "2027-10-31T01:30 2028-10-31T01:30"),
-        ("Australia/Sydney 30 2 4 4 *", "2027-04-03T16:30 2028-04-03T16:30"),
-        ("Australia/Lord_Howe 45 1 4 4 *", "2027-04-03T15:15 2028-04-03T15:15"),
-        ("Atlantic/Azores 30 0 31 10 *", "2027-10-31T00:30 2027-10-31T01:30"),
-        ("America/Santiago 30 23 3 4 *", "2027-04-04T02:30 2027-04-04T03:30"),
-        ("America/New_York 30 1 7 11 *", "2027-11-07T05:30 2027-11-07T06:30"),
-        ("America/New_York 30 * 7 11 *", "2027-11-07T04:30 2027-11-07T05:30 2027-11-07T06:30"),
+        (
+            "Europe/London 30 1 31 10 *",
+            "2027-10-31T01:30 2028-10-31T01:30",
+        ),
+        (
+            "Australia/Sydney 30 2 4 4 *",
+            "2027-04-03T16:30 2028-04-03T16:30",
+        ),
+        (
+            "Australia/Lord_Howe 45 1 4 4 *",
+            "2027-04-03T15:15 2028-04-03T15:15",
+        ),
+        (
+            "Atlantic/Azores 30 0 31 10 *",
+            "2027-10-31T00:30 2027-10-31T01:30",
+        ),
+        (
+            "America/Santiago 30 23 3 4 *",
+            "2027-04-04T02:30 2027-04-04T03:30",
+        ),
+        (
+            "America/New_York 30 1 7 11 *",
+            "2027-11-07T05:30 2027-11-07T06:30",
+        ),
+        (
+            "America/New_York 30 * 7 11 *",
+            "2027-11-07T04:30 2027-11-07T05:30 2027-11-07T06:30",
+        ),
         ("America/New_York 30 2 14 3 *", "2028-03-14T06:30"),
     ] {
-        let expected: Vec<String> = expected.split(' ').map(|minute| format!("{minute}:00Z")).collect();
+        let expected: Vec<String> = expected
+            .split(' ')
+            .map(|minute| format!("{minute}:00Z"))
+            .collect();
         assert_eq!(
-            times(spec(&format!("TZ={cron}")), "2027-01-01T00:00:00Z", expected.len()),
+            times(
+                spec(&format!("TZ={cron}")),
+                "2027-01-01T00:00:00Z",
+                expected.len()
+            ),
             expected,
             "{cron}"
         );
@@ -78,7 +156,10 @@ fn invalid_cron_strings_are_rejected() {
         ("* *", "CronString does not have 5-7 fields"),
         ("61 * * * *", "Minute is not in range [0-59]"),
         ("*/0 * * * *", "Minute has invalid Step"),
-        ("5-1 * * * *", "Minute End is before Start or not in range [0-59]"),
+        (
+            "5-1 * * * *",
+            "Minute End is before Start or not in range [0-59]",
+        ),
         ("TZ=Nope * * * * *", "unknown time zone Nope"),
         ("@every 500ms", "interval is too small"),
         ("@every 5s/5s", "phase cannot be greater than Interval"),
@@ -94,8 +175,11 @@ fn invalid_cron_strings_are_rejected() {
 fn the_start_and_the_end_are_included() {
     let first = "2027-03-01T01:00:00Z";
     let last = "2027-03-01T02:00:00Z";
-    let spec =
-        ScheduleSpec { start_time: timestamp(ms(first)), end_time: timestamp(ms(last)), ..spec("@hourly") };
+    let spec = ScheduleSpec {
+        start_time: timestamp(ms(first)),
+        end_time: timestamp(ms(last)),
+        ..spec("@hourly")
+    };
     assert_eq!(times(spec, "2020-01-01T00:00:00Z", 5), [first, last]);
 }
 
@@ -114,11 +198,25 @@ fn exclusions_are_skipped_with_a_limited_amount_of_work() {
 
 #[test]
 fn jitter_is_repeatable_and_ends_before_the_next_time() {
-    let compiled_spec = compiled_spec(ScheduleSpec { jitter: duration(3_600_000), ..spec("@every 1m") });
+    let compiled_spec = compiled_spec(ScheduleSpec {
+        jitter: duration(3_600_000),
+        ..spec("@every 1m")
+    });
     let times: Vec<_> = compiled_spec.after(0).take(50).collect();
-    assert!(times.iter().all(|time| time.due_ms - time.nominal_ms < 60_000));
-    assert!(times.iter().any(|time| time.due_ms - time.nominal_ms > 30_000));
-    assert_eq!(compiled_spec.after(times[9].nominal_ms).next(), Some(times[10]));
+    assert!(
+        times
+            .iter()
+            .all(|time| time.due_ms - time.nominal_ms < 60_000)
+    );
+    assert!(
+        times
+            .iter()
+            .any(|time| time.due_ms - time.nominal_ms > 30_000)
+    );
+    assert_eq!(
+        compiled_spec.after(times[9].nominal_ms).next(),
+        Some(times[10])
+    );
 }
 
 #[test]
@@ -128,10 +226,21 @@ fn cron_workflows_follow_the_traditional_rules() {
     assert_eq!(next("0 0 13 * ?"), "2027-03-13T00:00:00Z");
     let repeated = "TZ=Europe/Berlin 30 2 31 10 *";
     assert_eq!(next(repeated), "2027-10-31T00:30:00Z");
-    assert_eq!(next_cron_ms(repeated, ms("2027-10-31T00:30:00Z")), Some(ms("2027-10-31T01:30:00Z")));
+    assert_eq!(
+        next_cron_ms(repeated, ms("2027-10-31T00:30:00Z")),
+        Some(ms("2027-10-31T01:30:00Z"))
+    );
     assert_eq!(next("@every 1m30s"), "2027-03-01T00:01:37Z");
-    assert_eq!(check_cron("* * * * * *").unwrap_err().message, "invalid CronSchedule.");
-    assert!(check_cron("0 0 30 2 *").unwrap_err().message.contains("no time can be found"));
+    assert_eq!(
+        check_cron("* * * * * *").unwrap_err().message,
+        "invalid CronSchedule."
+    );
+    assert!(
+        check_cron("0 0 30 2 *")
+            .unwrap_err()
+            .message
+            .contains("no time can be found")
+    );
 }
 
 proptest! {

@@ -9,17 +9,24 @@ use crate::api::schedule::{CalendarSpec, StructuredCalendarSpec};
 pub(super) fn time_zone(name: &str) -> Result<Tz, String> {
     match name {
         "" | "Local" => Ok(Tz::UTC),
-        name => name.parse().map_err(|_| format!("unknown time zone {name}")),
+        name => name
+            .parse()
+            .map_err(|_| format!("unknown time zone {name}")),
     }
 }
 
 /// Splits a cron string into the name of its time zone, which may be empty, and the rest.
 pub(super) fn split_time_zone(text: &str) -> Result<(&str, &str), String> {
     let text = text.trim();
-    let Some(rest) = text.strip_prefix("CRON_TZ=").or_else(|| text.strip_prefix("TZ=")) else {
+    let Some(rest) = text
+        .strip_prefix("CRON_TZ=")
+        .or_else(|| text.strip_prefix("TZ="))
+    else {
         return Ok(("", text));
     };
-    let (zone, rest) = rest.split_once(' ').ok_or("CronString has time zone but missing fields")?;
+    let (zone, rest) = rest
+        .split_once(' ')
+        .ok_or("CronString has time zone but missing fields")?;
     Ok((zone, rest.trim()))
 }
 
@@ -47,9 +54,23 @@ pub(super) fn cron_calendar(fields: &[&str]) -> Result<StructuredCalendarSpec, S
     parse_fields(all, "")
 }
 
-pub(super) fn structured_calendar(calendar: &CalendarSpec) -> Result<StructuredCalendarSpec, String> {
-    let CalendarSpec { second, minute, hour, day_of_month, month, year, day_of_week, comment } = calendar;
-    parse_fields([second, minute, hour, day_of_month, month, day_of_week, year].map(String::as_str), comment)
+pub(super) fn structured_calendar(
+    calendar: &CalendarSpec,
+) -> Result<StructuredCalendarSpec, String> {
+    let CalendarSpec {
+        second,
+        minute,
+        hour,
+        day_of_month,
+        month,
+        year,
+        day_of_week,
+        comment,
+    } = calendar;
+    parse_fields(
+        [second, minute, hour, day_of_month, month, day_of_week, year].map(String::as_str),
+        comment,
+    )
 }
 
 fn parse_fields(fields: [&str; 7], comment: &str) -> Result<StructuredCalendarSpec, String> {
@@ -61,7 +82,11 @@ fn parse_fields(fields: [&str; 7], comment: &str) -> Result<StructuredCalendarSp
         hour: HOUR.parse(hour, "0")?,
         day_of_month: DAY_OF_MONTH.parse(day_of_month, "*")?,
         month: MONTH.parse(month, "*")?,
-        year: if has_all_years { Vec::new() } else { YEAR.parse(year, "*")? },
+        year: if has_all_years {
+            Vec::new()
+        } else {
+            YEAR.parse(year, "*")?
+        },
         day_of_week: DAY_OF_WEEK.parse(day_of_week, "*")?,
         comment: comment.to_owned(),
     })

@@ -73,18 +73,34 @@ pub struct RoutingChange {
 
 impl DeploymentRequest {
     pub fn for_version(version: &WorkerVersion, identity: &str, change: DeploymentChange) -> Self {
-        let WorkerVersion { deployment, build_id } = version.clone();
-        Self { deployment, build_id, identity: identity.to_owned(), change }
+        let WorkerVersion {
+            deployment,
+            build_id,
+        } = version.clone();
+        Self {
+            deployment,
+            build_id,
+            identity: identity.to_owned(),
+            change,
+        }
     }
 
     pub fn for_import(imported: Deployment) -> Self {
         let deployment = imported.name.clone();
         let change = DeploymentChange::Import(Box::new(imported));
-        Self { deployment, build_id: String::new(), identity: String::new(), change }
+        Self {
+            deployment,
+            build_id: String::new(),
+            identity: String::new(),
+            change,
+        }
     }
 
     pub fn version(&self) -> WorkerVersion {
-        WorkerVersion { deployment: self.deployment.clone(), build_id: self.build_id.clone() }
+        WorkerVersion {
+            deployment: self.deployment.clone(),
+            build_id: self.build_id.clone(),
+        }
     }
 }
 
@@ -102,13 +118,20 @@ fn check_repeated(stored_id: &str, request_id: &str, what: &str) -> ApiResult<()
     if stored_id == request_id {
         Ok(())
     } else {
-        Err(ApiError::new(ApiCode::AlreadyExists, format!("{what} already exists")))
+        Err(ApiError::new(
+            ApiCode::AlreadyExists,
+            format!("{what} already exists"),
+        ))
     }
 }
 
 impl VersionState {
     pub(super) fn check_limits(&self) -> ApiResult<()> {
-        check_limit("number of the version's task queues", self.queues.len(), MAX_ENTRIES)?;
+        check_limit(
+            "number of the version's task queues",
+            self.queues.len(),
+            MAX_ENTRIES,
+        )?;
         let size_bytes = codec::encode_message(&self.metadata).len();
         require!(
             size_bytes <= MAX_METADATA_BYTES,
@@ -134,9 +157,14 @@ impl Deployments {
         let mut deployment = match (self.get(name).cloned(), &request.change) {
             (Ok(deployment), _) => deployment,
             (_, Change::Create { request_id }) => new(request_id),
-            (_, Change::AddQueue { .. } | Change::Route(RoutingChange { allows_no_pollers: true, .. })) => {
-                new("")
-            }
+            (
+                _,
+                Change::AddQueue { .. }
+                | Change::Route(RoutingChange {
+                    allows_no_pollers: true,
+                    ..
+                }),
+            ) => new(""),
             (_, Change::Import(_)) => new(""),
             (_, Change::Delete | Change::DeleteVersion { .. } | Change::RecordRuns { .. }) => {
                 return Ok(self);
@@ -151,11 +179,15 @@ impl Deployments {
             }
             _ if self.by_name.get(name) == Some(&deployment) => return Ok(self),
             // The shards only look for misplaced tasks in the queues of versions that are in use.
-            Change::DeleteVersion { skips_drainage: true, .. }
-            | Change::RecordRuns { has_runs: false, .. }
-                if deployment.revision > self.propagated_revision =>
-            {
-                let message = "waiting tasks are still moving between versions. Nothing was changed: retry";
+            Change::DeleteVersion {
+                skips_drainage: true,
+                ..
+            }
+            | Change::RecordRuns {
+                has_runs: false, ..
+            } if deployment.revision > self.propagated_revision => {
+                let message =
+                    "waiting tasks are still moving between versions. Nothing was changed: retry";
                 return Err(ApiError::new(ApiCode::Unavailable, message));
             }
             Change::AddQueue { .. } | Change::Route(_) | Change::Import(_) => {
@@ -164,18 +196,32 @@ impl Deployments {
             }
             _ => {}
         }
-        let has_grown =
-            matches!(
-                request.change,
-                Change::AddQueue { .. } | Change::SetMetadata { .. } | Change::Import(_)
-            ) || self.by_name.get(name).is_none_or(|old| old.versions.len() < deployment.versions.len());
-        check_limit("number of the deployment's versions", deployment.versions.len(), MAX_ENTRIES)?;
+        let has_grown = matches!(
+            request.change,
+            Change::AddQueue { .. } | Change::SetMetadata { .. } | Change::Import(_)
+        ) || self
+            .by_name
+            .get(name)
+            .is_none_or(|old| old.versions.len() < deployment.versions.len());
+        check_limit(
+            "number of the deployment's versions",
+            deployment.versions.len(),
+            MAX_ENTRIES,
+        )?;
         self.by_name.insert(name.clone(), deployment);
-        check_limit("number of the namespace's deployments", self.by_name.len(), MAX_ENTRIES)?;
+        check_limit(
+            "number of the namespace's deployments",
+            self.by_name.len(),
+            MAX_ENTRIES,
+        )?;
         // A rollback must also work at the limit.
         if has_grown {
             let size_bytes = codec::encode_message(&self).len();
-            check_limit("size of the namespace's versions in bytes", size_bytes, MAX_BYTES.max(old_bytes))?;
+            check_limit(
+                "size of the namespace's versions in bytes",
+                size_bytes,
+                MAX_BYTES.max(old_bytes),
+            )?;
         }
         Ok(self)
     }
@@ -200,9 +246,14 @@ impl Deployments {
 
     /// If there is no room for a new version, returns the versions that may be deleted for it, the oldest first.
     pub fn replaceable_versions(&self, new: &WorkerVersion) -> Vec<WorkerVersion> {
-        let is_full = |it: &&Deployment| it.versions.len() >= MAX_ENTRIES && self.version(new).is_none();
-        let versions =
-            self.by_name.get(&new.deployment).filter(is_full).into_iter().flat_map(Deployment::versions);
+        let is_full =
+            |it: &&Deployment| it.versions.len() >= MAX_ENTRIES && self.version(new).is_none();
+        let versions = self
+            .by_name
+            .get(&new.deployment)
+            .filter(is_full)
+            .into_iter()
+            .flat_map(Deployment::versions);
         let mut unused = Vec::from_iter(versions.filter(|(_, state)| !state.is_in_use()));
         unused.sort_by_key(|(_, state)| state.created_ms);
         unused.into_iter().map(|(version, _)| version).collect()
@@ -211,7 +262,12 @@ impl Deployments {
 
 impl Deployment {
     fn apply(&mut self, request: &DeploymentRequest, now_ms: u64) -> ApiResult<()> {
-        let DeploymentRequest { deployment, build_id, identity, change } = request;
+        let DeploymentRequest {
+            deployment,
+            build_id,
+            identity,
+            change,
+        } = request;
         match change {
             DeploymentChange::Create { request_id } => {
                 let what = format!("Worker Deployment with name {deployment:?}");
@@ -225,16 +281,26 @@ impl Deployment {
             }
             DeploymentChange::AddQueue { name, kind } => {
                 let version = self.add_version(build_id, "", now_ms);
-                version.queues.entry(name.clone()).or_default().insert(*kind);
+                version
+                    .queues
+                    .entry(name.clone())
+                    .or_default()
+                    .insert(*kind);
                 version.check_limits()?;
             }
             DeploymentChange::Route(routing) => self.route(request, routing, now_ms)?,
-            DeploymentChange::SetManager { manager, conflict_token } if *manager != self.manager => {
+            DeploymentChange::SetManager {
+                manager,
+                conflict_token,
+            } if *manager != self.manager => {
                 self.use_token(conflict_token, identity)?;
                 self.manager.clone_from(manager);
             }
             DeploymentChange::SetMetadata { upserts, removals } => {
-                let version = self.versions.get_mut(build_id).ok_or_else(VersionState::not_found)?;
+                let version = self
+                    .versions
+                    .get_mut(build_id)
+                    .ok_or_else(VersionState::not_found)?;
                 version.metadata.extend(upserts.iter().cloned());
                 for name in removals {
                     version.metadata.remove(name);
@@ -246,7 +312,11 @@ impl Deployment {
                 self.record_runs(build_id, *has_runs, *at_ms, now_ms)
             }
             DeploymentChange::Import(imported) => self.adopt(imported)?,
-            DeploymentChange::DeleteVersion { skips_drainage, has_pollers, is_automatic } => {
+            DeploymentChange::DeleteVersion {
+                skips_drainage,
+                has_pollers,
+                is_automatic,
+            } => {
                 if !is_automatic && self.versions.contains_key(build_id) {
                     self.check_manager(identity)?;
                     self.modifier.clone_from(identity);
@@ -254,7 +324,9 @@ impl Deployment {
                 self.delete_version(build_id, *skips_drainage, *has_pollers)?;
             }
             DeploymentChange::Delete if !self.versions.is_empty() => {
-                return Err(ApiError::precondition("deployment has versions, can't be deleted"));
+                return Err(ApiError::precondition(
+                    "deployment has versions, can't be deleted",
+                ));
             }
             DeploymentChange::Delete | DeploymentChange::SetManager { .. } => {}
         }
@@ -266,14 +338,28 @@ impl Deployment {
             && let Some(VersionState { drainage, .. }) = self.versions.get_mut(build_id)
             && (has_runs || drainage.is_some_and(|it| it.due_ms() <= at_ms))
         {
-            let changed_ms =
-                drainage.filter(|it| it.is_drained != has_runs).map_or(now_ms, |it| it.changed_ms);
-            *drainage = Some(Drainage { is_drained: !has_runs, changed_ms, checked_ms: now_ms });
+            let changed_ms = drainage
+                .filter(|it| it.is_drained != has_runs)
+                .map_or(now_ms, |it| it.changed_ms);
+            *drainage = Some(Drainage {
+                is_drained: !has_runs,
+                changed_ms,
+                checked_ms: now_ms,
+            });
         }
     }
 
-    fn add_version(&mut self, build_id: &str, request_id: &str, created_ms: u64) -> &mut VersionState {
-        let new = VersionState { request_id: request_id.to_owned(), created_ms, ..VersionState::default() };
+    fn add_version(
+        &mut self,
+        build_id: &str,
+        request_id: &str,
+        created_ms: u64,
+    ) -> &mut VersionState {
+        let new = VersionState {
+            request_id: request_id.to_owned(),
+            created_ms,
+            ..VersionState::default()
+        };
         self.versions.entry(build_id.to_owned()).or_insert(new)
     }
 
@@ -295,7 +381,12 @@ impl Deployment {
         )
     }
 
-    fn route(&mut self, request: &DeploymentRequest, change: &RoutingChange, now_ms: u64) -> ApiResult<()> {
+    fn route(
+        &mut self,
+        request: &DeploymentRequest,
+        change: &RoutingChange,
+        now_ms: u64,
+    ) -> ApiResult<()> {
         let build_id = &*request.build_id;
         let identity = &*request.identity;
         let old_current = self.current.clone();
@@ -303,9 +394,11 @@ impl Deployment {
         let (current, ramping, percent) = match change.ramp_percent {
             None if self.is_ramping(build_id) => (build_id, None, 0.0),
             None => (build_id, old_ramping.as_deref(), self.ramp_percent),
-            Some(percent) => {
-                (&*old_current, (!build_id.is_empty() || percent > 0.0).then_some(build_id), percent)
-            }
+            Some(percent) => (
+                &*old_current,
+                (!build_id.is_empty() || percent > 0.0).then_some(build_id),
+                percent,
+            ),
         };
         let is_same_ramp = (ramping, percent) == (old_ramping.as_deref(), self.ramp_percent);
         if current == old_current && is_same_ramp {
@@ -314,7 +407,11 @@ impl Deployment {
         self.use_token(&change.conflict_token, identity)?;
         let name = dotted_or_unversioned(&self.named(current));
         let is_distinct = ramping != Some(current);
-        require!(is_distinct, precondition, "requested ramping version {name} is already current")?;
+        require!(
+            is_distinct,
+            precondition,
+            "requested ramping version {name} is already current"
+        )?;
         self.check_manager(identity)?;
         if !build_id.is_empty() {
             self.activate(build_id, change, now_ms)?;
@@ -323,8 +420,11 @@ impl Deployment {
             let is_routed = old == current || Some(old.as_str()) == ramping;
             if !is_routed && let Some(version) = self.versions.get_mut(old) {
                 (version.routed_ms, version.deactivated_ms) = (Some(now_ms), Some(now_ms));
-                version.drainage =
-                    Some(Drainage { is_drained: false, changed_ms: now_ms, checked_ms: now_ms });
+                version.drainage = Some(Drainage {
+                    is_drained: false,
+                    changed_ms: now_ms,
+                    checked_ms: now_ms,
+                });
             }
         }
         if current != old_current {
@@ -344,7 +444,11 @@ impl Deployment {
         let name = &self.name;
         let is_current = change.ramp_percent.is_none();
         let is_usable = change.allows_no_pollers || self.versions.contains_key(build_id);
-        require!(is_usable, not_found, "build ID '{build_id}' not found in Worker Deployment '{name}'")?;
+        require!(
+            is_usable,
+            not_found,
+            "build ID '{build_id}' not found in Worker Deployment '{name}'"
+        )?;
         if change.lacks_queues && (is_current || !self.is_ramping(build_id)) {
             let role = if is_current { "current" } else { "ramping" };
             return Err(ApiError::precondition(format!(
@@ -361,7 +465,12 @@ impl Deployment {
         Ok(())
     }
 
-    fn delete_version(&mut self, build_id: &str, skips_drainage: bool, has_pollers: bool) -> ApiResult<()> {
+    fn delete_version(
+        &mut self,
+        build_id: &str,
+        skips_drainage: bool,
+        has_pollers: bool,
+    ) -> ApiResult<()> {
         let reason = match self.versions.remove(build_id) {
             Some(_) if self.is_routed(build_id) => "is current or ramping",
             Some(version) if version.is_in_use() && !skips_drainage => "is draining",

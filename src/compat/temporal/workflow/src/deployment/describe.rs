@@ -1,6 +1,9 @@
 //! Describes deployments in the messages of Temporal's API.
 
-#![expect(deprecated, reason = "SDKs still read the fields that contain a version as text")]
+#![expect(
+    deprecated,
+    reason = "SDKs still read the fields that contain a version as text"
+)]
 
 use prost::Message;
 
@@ -10,10 +13,12 @@ use crate::api::common::Payload;
 use crate::api::deployment::worker_deployment_info::WorkerDeploymentVersionSummary;
 use crate::api::deployment::worker_deployment_version_info::VersionTaskQueueInfo;
 use crate::api::deployment::{
-    RoutingConfig, VersionDrainageInfo, VersionMetadata, WorkerDeploymentInfo, WorkerDeploymentVersionInfo,
+    RoutingConfig, VersionDrainageInfo, VersionMetadata, WorkerDeploymentInfo,
+    WorkerDeploymentVersionInfo,
 };
 use crate::api::enums::{
-    RoutingConfigUpdateState as UpdateState, VersionDrainageStatus, WorkerDeploymentVersionStatus as Status,
+    RoutingConfigUpdateState as UpdateState, VersionDrainageStatus,
+    WorkerDeploymentVersionStatus as Status,
 };
 use crate::api::queue::TaskQueueVersioningInfo;
 use crate::api::service::DescribeWorkerDeploymentResponse;
@@ -29,7 +34,11 @@ impl QueueRouting {
             current_deployment_version: self.current.as_ref().map(WorkerVersion::message),
             current_version: dotted_or_unversioned(&self.current),
             ramping_deployment_version: self.ramping.as_ref().map(WorkerVersion::message),
-            ramping_version: if has_ramp { dotted_or_unversioned(&self.ramping) } else { String::new() },
+            ramping_version: if has_ramp {
+                dotted_or_unversioned(&self.ramping)
+            } else {
+                String::new()
+            },
             ramping_version_percentage: self.ramp_percent,
             update_time: timestamp(self.changed_ms),
         }
@@ -40,8 +49,13 @@ impl Deployment {
     pub fn routing_config(&self) -> RoutingConfig {
         let current = self.named(&self.current);
         let ramping = self.ramping.as_ref().and_then(|it| self.named(it));
-        let info = QueueRouting { current, ramping, ramp_percent: self.ramp_percent, ..Default::default() }
-            .describe();
+        let info = QueueRouting {
+            current,
+            ramping,
+            ramp_percent: self.ramp_percent,
+            ..Default::default()
+        }
+        .describe();
         RoutingConfig {
             current_deployment_version: info.current_deployment_version,
             current_version: info.current_version,
@@ -55,16 +69,24 @@ impl Deployment {
         }
     }
 
-    fn summary(&self, version: &WorkerVersion, state: &VersionState) -> WorkerDeploymentVersionSummary {
+    fn summary(
+        &self,
+        version: &WorkerVersion,
+        state: &VersionState,
+    ) -> WorkerDeploymentVersionSummary {
         let (status, drainage_status) = match state.drainage {
-            Some(drainage) if drainage.is_drained => (Status::Drained, VersionDrainageStatus::Drained.into()),
+            Some(drainage) if drainage.is_drained => {
+                (Status::Drained, VersionDrainageStatus::Drained.into())
+            }
             Some(_) => (Status::Draining, VersionDrainageStatus::Draining.into()),
             None if self.current == version.build_id => (Status::Current, 0),
             None if self.is_ramping(&version.build_id) => (Status::Ramping, 0),
             None if state.queues.is_empty() => (Status::Created, 0),
             None => (Status::Inactive, 0),
         };
-        let since = |role, changed_ms: Option<u64>| changed_ms.filter(|_| status == role).and_then(timestamp);
+        let since = |role, changed_ms: Option<u64>| {
+            changed_ms.filter(|_| status == role).and_then(timestamp)
+        };
         WorkerDeploymentVersionSummary {
             version: version.dotted(),
             deployment_version: Some(version.message()),
@@ -90,7 +112,11 @@ impl Deployment {
     fn summaries(&self) -> Vec<WorkerDeploymentVersionSummary> {
         let mut versions = Vec::from_iter(self.versions());
         versions.sort_by_key(|(_, state)| state.created_ms);
-        versions.iter().rev().map(|(version, state)| self.summary(version, state)).collect()
+        versions
+            .iter()
+            .rev()
+            .map(|(version, state)| self.summary(version, state))
+            .collect()
     }
 
     fn list_entry(&self) -> WorkerDeploymentSummary {
@@ -130,7 +156,10 @@ impl Deployments {
         })
     }
 
-    pub fn describe_version(&self, version: &WorkerVersion) -> ApiResult<WorkerDeploymentVersionInfo> {
+    pub fn describe_version(
+        &self,
+        version: &WorkerVersion,
+    ) -> ApiResult<WorkerDeploymentVersionInfo> {
         let state = self.version(version).ok_or_else(VersionState::not_found)?;
         let deployment = self.get(&version.deployment)?;
         let summary = deployment.summary(version, state);
@@ -139,11 +168,14 @@ impl Deployments {
             let damaged = |error: prost::DecodeError| {
                 Error::corrupt(format!("the metadata of {version} is damaged: {error}"))
             };
-            metadata.entries.insert(name.clone(), Payload::decode(&value[..]).map_err(damaged)?);
+            metadata
+                .entries
+                .insert(name.clone(), Payload::decode(&value[..]).map_err(damaged)?);
         }
-        let queues = state
-            .queues()
-            .map(|(name, kind)| VersionTaskQueueInfo { name: name.to_owned(), r#type: kind.into() });
+        let queues = state.queues().map(|(name, kind)| VersionTaskQueueInfo {
+            name: name.to_owned(),
+            r#type: kind.into(),
+        });
         Ok(WorkerDeploymentVersionInfo {
             version: summary.version,
             status: summary.status,
@@ -152,7 +184,9 @@ impl Deployments {
             routing_changed_time: summary.routing_update_time,
             current_since_time: summary.current_since_time,
             ramping_since_time: summary.ramping_since_time,
-            ramp_percentage: summary.ramping_since_time.map_or(0.0, |_| deployment.ramp_percent),
+            ramp_percentage: summary
+                .ramping_since_time
+                .map_or(0.0, |_| deployment.ramp_percent),
             task_queue_infos: queues.collect(),
             drainage_info: summary.drainage_info,
             metadata: (!state.metadata.is_empty()).then_some(metadata),
@@ -163,6 +197,10 @@ impl Deployments {
 
     /// Lists the deployments whose names follow `after`.
     pub fn list(&self, after: &[u8]) -> Vec<WorkerDeploymentSummary> {
-        self.by_name.values().filter(|it| it.name.as_bytes() > after).map(Deployment::list_entry).collect()
+        self.by_name
+            .values()
+            .filter(|it| it.name.as_bytes() > after)
+            .map(Deployment::list_entry)
+            .collect()
     }
 }

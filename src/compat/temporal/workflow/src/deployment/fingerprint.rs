@@ -31,7 +31,11 @@ fn finalize(state: HashWord) -> HashWord {
 }
 
 pub fn fingerprint32(bytes: &[u8]) -> u32 {
-    let at = |start: usize| Wrapping(u32::from_le_bytes(std::array::from_fn(|index| bytes[start + index])));
+    let at = |start: usize| {
+        Wrapping(u32::from_le_bytes(std::array::from_fn(|index| {
+            bytes[start + index]
+        })))
+    };
     let end = bytes.len();
     let length = Wrapping(bytes.len() as u32);
     let nine = Wrapping(9_u32);
@@ -69,7 +73,9 @@ pub fn fingerprint32(bytes: &[u8]) -> u32 {
                 g += f;
             }
             let lanes = [g, f].map(|lane| rotate(rotate(lane, 11) * C1, 17) * C1);
-            lanes.into_iter().fold(h, |state, lane| rotate(step(state + lane), 17) * C1)
+            lanes
+                .into_iter()
+                .fold(h, |state, lane| rotate(step(state + lane), 17) * C1)
         }
     };
     hash.0
@@ -82,11 +88,20 @@ mod tests {
     /// The values come from the PyPI package `pyfarmhash`.
     #[test]
     fn each_range_of_lengths_agrees_with_googles_code() {
-        assert_eq!(["é1", "abcd"].map(|text| fingerprint32(text.as_bytes())), [591_456_158, 2_562_006_677]);
+        assert_eq!(
+            ["é1", "abcd"].map(|text| fingerprint32(text.as_bytes())),
+            [591_456_158, 2_562_006_677]
+        );
         let text = b"order-0123456789".repeat(4);
         let hash = |length: usize| fingerprint32(&text[..length]);
-        assert_eq!([0, 5, 8, 12].map(hash), [3_696_677_242, 1_747_953_151, 3_597_042_592, 3_495_465_483]);
+        assert_eq!(
+            [0, 5, 8, 12].map(hash),
+            [3_696_677_242, 1_747_953_151, 3_597_042_592, 3_495_465_483]
+        );
         assert_eq!([13, 24].map(hash), [1_704_955_349, 1_716_364_859]);
-        assert_eq!([25, 40, 41, 64].map(hash), [453_488_014, 903_865_603, 414_219_187, 1_838_768_733]);
+        assert_eq!(
+            [25, 40, 41, 64].map(hash),
+            [453_488_014, 903_865_603, 414_219_187, 1_838_768_733]
+        );
     }
 }

@@ -27,12 +27,19 @@ impl Deployment {
     pub fn import(original: &WorkerDeploymentInfo) -> ApiResult<Self> {
         check_deployment_name(&original.name)?;
         let routing = original.routing_config.clone().unwrap_or_default();
-        let ramping = build_id(&routing.ramping_deployment_version, &routing.ramping_version)?;
+        let ramping = build_id(
+            &routing.ramping_deployment_version,
+            &routing.ramping_version,
+        )?;
         Ok(Self {
             name: original.name.clone(),
             created_ms: unix_ms(&original.create_time),
-            current: build_id(&routing.current_deployment_version, &routing.current_version)?,
-            ramping: Some(ramping).filter(|it| !it.is_empty() || routing.ramping_version_percentage > 0.0),
+            current: build_id(
+                &routing.current_deployment_version,
+                &routing.current_version,
+            )?,
+            ramping: Some(ramping)
+                .filter(|it| !it.is_empty() || routing.ramping_version_percentage > 0.0),
             ramp_percent: routing.ramping_version_percentage,
             current_changed_ms: optional_unix_ms(&routing.current_version_changed_time),
             ramping_changed_ms: optional_unix_ms(&routing.ramping_version_changed_time),
@@ -49,14 +56,17 @@ impl Deployment {
         summary: &WorkerDeploymentVersionSummary,
         original: DescribeWorkerDeploymentVersionResponse,
     ) -> ApiResult<()> {
-        let version = WorkerVersion::requested(summary.deployment_version.as_ref(), &summary.version)?;
+        let version =
+            WorkerVersion::requested(summary.deployment_version.as_ref(), &summary.version)?;
         let info = original.worker_deployment_version_info.unwrap_or_default();
         let is_routed = self.is_routed(&version.build_id);
         let created_ms = unix_ms(&info.create_time);
         let metadata = info.metadata.unwrap_or_default().entries.into_iter();
         let mut state = VersionState {
             created_ms,
-            metadata: metadata.map(|(name, value)| (name, value.encode_to_vec().into())).collect(),
+            metadata: metadata
+                .map(|(name, value)| (name, value.encode_to_vec().into()))
+                .collect(),
             modifier: info.last_modifier_identity,
             routed_ms: optional_unix_ms(&info.routing_changed_time),
             activated_ms: optional_unix_ms(&summary.first_activation_time)
@@ -74,9 +84,15 @@ impl Deployment {
                 checked_ms: unix_ms(&drainage.last_checked_time),
             });
         }
-        let older_queues = info.task_queue_infos.into_iter().map(|it| (it.name, it.r#type));
-        for (name, kind) in
-            original.version_task_queues.into_iter().map(|it| (it.name, it.r#type)).chain(older_queues)
+        let older_queues = info
+            .task_queue_infos
+            .into_iter()
+            .map(|it| (it.name, it.r#type));
+        for (name, kind) in original
+            .version_task_queues
+            .into_iter()
+            .map(|it| (it.name, it.r#type))
+            .chain(older_queues)
         {
             state.queues.entry(name).or_default().insert(kind);
         }
@@ -96,7 +112,10 @@ impl Deployment {
         (self.conflict_token, self.revision) = (own.conflict_token, own.revision);
         self.routing_changes = self.routing_changes.max(own.routing_changes);
         for (build_id, state) in own.versions {
-            let merged = self.versions.entry(build_id).or_insert_with(|| state.clone());
+            let merged = self
+                .versions
+                .entry(build_id)
+                .or_insert_with(|| state.clone());
             if state.is_in_use() && !merged.is_in_use() {
                 merged.drainage = state.drainage;
             }

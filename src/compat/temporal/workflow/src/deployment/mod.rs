@@ -25,6 +25,6 @@ pub use changes::{DeploymentChange, DeploymentRequest, RoutingChange};
 pub use run::{InheritedVersions, RunVersions, TaskRoute};
 pub use state::{Deployment, Deployments, QueueRouting, VersionState};
 pub use version::{
-    UNVERSIONED, WorkerVersion, base_queue, check_deployment_name, check_override, override_version,
-    versioned_queue,
+    UNVERSIONED, WorkerVersion, base_queue, check_deployment_name, check_override,
+    override_version, versioned_queue,
 };

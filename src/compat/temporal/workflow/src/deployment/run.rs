@@ -58,14 +58,19 @@ pub struct InheritedVersions {
 
 impl InheritedVersions {
     pub(crate) fn without_version(self) -> Self {
-        Self { overridden: self.overridden, ..Self::default() }
+        Self {
+            overridden: self.overridden,
+            ..Self::default()
+        }
     }
 
     pub(crate) fn add_to(&self, started: &mut StartedAttributes) {
         started.inherited_pinned_version = self.pinned.as_ref().map(WorkerVersion::message);
         started.inherited_auto_upgrade_info = unwrapped(&self.upgrading);
-        started.versioning_override =
-            started.versioning_override.take().or_else(|| unwrapped(&self.overridden));
+        started.versioning_override = started
+            .versioning_override
+            .take()
+            .or_else(|| unwrapped(&self.overridden));
     }
 }
 
@@ -81,7 +86,11 @@ impl RunVersions {
             overridden: started.versioning_override.clone().map(Proto).map(Box::new),
             revision_number: upgrading.map_or(0, |it| it.source_deployment_revision_number),
             upgrade: upgrading.map_or(0, |it| it.continue_as_new_initial_versioning_behavior),
-            declined: started.declined_target_version_upgrade.clone().map(Proto).map(Box::new),
+            declined: started
+                .declined_target_version_upgrade
+                .clone()
+                .map(Proto)
+                .map(Box::new),
             ..Self::default()
         }
     }
@@ -89,7 +98,11 @@ impl RunVersions {
     pub(crate) fn pinned(&self) -> Option<WorkerVersion> {
         match &self.overridden {
             Some(overridden) => override_version(overridden),
-            None => self.reported.as_ref().filter(|_| self.is_reported_as_pinned).cloned(),
+            None => self
+                .reported
+                .as_ref()
+                .filter(|_| self.is_reported_as_pinned)
+                .cloned(),
         }
     }
 
@@ -120,7 +133,9 @@ impl RunVersions {
         let has_queue = |it: &WorkerVersion| {
             other_queue.is_none_or(|queue| all.has_queue(it, queue, TaskQueueType::Workflow))
         };
-        let Some(version) = self.effective().filter(has_queue) else { return InheritedVersions::default() };
+        let Some(version) = self.effective().filter(has_queue) else {
+            return InheritedVersions::default();
+        };
         let pinned = self.pinned().filter(|_| upgrade == Upgrade::Unspecified);
         let is_upgrading =
             pinned.is_none() && (self.revision_number > 0 || upgrade == Upgrade::UseRampingVersion);
@@ -129,8 +144,10 @@ impl RunVersions {
             source_deployment_revision_number: self.revision_number,
             continue_as_new_initial_versioning_behavior: upgrade.into(),
         };
-        let overridden =
-            self.overridden.as_deref().filter(|it| matches!(it.r#override, Some(Override::Pinned(_))));
+        let overridden = self
+            .overridden
+            .as_deref()
+            .filter(|it| matches!(it.r#override, Some(Override::Pinned(_))));
         InheritedVersions {
             pinned,
             upgrading: is_upgrading.then_some(Proto(upgrading)),
@@ -138,30 +155,49 @@ impl RunVersions {
         }
     }
 
-    #[expect(deprecated, reason = "SDKs still read the fields that contain a version as text")]
-    pub(crate) fn describe(&self, is_task_running: bool) -> Option<WorkflowExecutionVersioningInfo> {
+    #[expect(
+        deprecated,
+        reason = "SDKs still read the fields that contain a version as text"
+    )]
+    pub(crate) fn describe(
+        &self,
+        is_task_running: bool,
+    ) -> Option<WorkflowExecutionVersioningInfo> {
         let is_moving = is_task_running && self.route != self.reported && self.pinned().is_none();
-        let behavior = if self.is_reported_as_pinned { Behavior::Pinned } else { Behavior::AutoUpgrade };
+        let behavior = if self.is_reported_as_pinned {
+            Behavior::Pinned
+        } else {
+            Behavior::AutoUpgrade
+        };
         let with_older_fields = |it: &Proto<VersioningOverride>| match it.r#override {
             Some(Override::OneTime(_)) => it.0.clone(),
             _ => VersioningOverride {
                 behavior: self.behavior().into(),
-                pinned_version: self.pinned().map(|pinned| pinned.dotted()).unwrap_or_default(),
+                pinned_version: self
+                    .pinned()
+                    .map(|pinned| pinned.dotted())
+                    .unwrap_or_default(),
                 ..it.0.clone()
             },
         };
-        (is_moving || self.behavior() != Behavior::Unspecified).then(|| WorkflowExecutionVersioningInfo {
-            behavior: self.reported.as_ref().map_or(0, |_| behavior.into()),
-            version: self.reported.as_ref().map(WorkerVersion::dotted).unwrap_or_default(),
-            deployment_version: self.reported.as_ref().map(WorkerVersion::message),
-            versioning_override: self.overridden.as_deref().map(with_older_fields),
-            version_transition: is_moving.then(|| DeploymentVersionTransition {
-                version: dotted_or_unversioned(&self.route),
-                deployment_version: self.route.as_ref().map(WorkerVersion::message),
-            }),
-            revision_number: self.revision_number,
-            continue_as_new_initial_versioning_behavior: self.upgrade,
-            ..Default::default()
+        (is_moving || self.behavior() != Behavior::Unspecified).then(|| {
+            WorkflowExecutionVersioningInfo {
+                behavior: self.reported.as_ref().map_or(0, |_| behavior.into()),
+                version: self
+                    .reported
+                    .as_ref()
+                    .map(WorkerVersion::dotted)
+                    .unwrap_or_default(),
+                deployment_version: self.reported.as_ref().map(WorkerVersion::message),
+                versioning_override: self.overridden.as_deref().map(with_older_fields),
+                version_transition: is_moving.then(|| DeploymentVersionTransition {
+                    version: dotted_or_unversioned(&self.route),
+                    deployment_version: self.route.as_ref().map(WorkerVersion::message),
+                }),
+                revision_number: self.revision_number,
+                continue_as_new_initial_versioning_behavior: self.upgrade,
+                ..Default::default()
+            }
         })
     }
 }

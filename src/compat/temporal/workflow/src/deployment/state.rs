@@ -91,8 +91,13 @@ impl QueueRouting {
     /// All runs of a workflow id get the same version, and a higher percentage only adds ids to the ramp.
     /// Temporal selects the same ids, so an import moves no run to another version.
     pub fn target(self, workflow_id: &str) -> Option<WorkerVersion> {
-        let position_percent = f64::from(fingerprint32(workflow_id.as_bytes())) / 2_f64.powi(32) * 100.0;
-        if position_percent < f64::from(self.ramp_percent) { self.ramping } else { self.current }
+        let position_percent =
+            f64::from(fingerprint32(workflow_id.as_bytes())) / 2_f64.powi(32) * 100.0;
+        if position_percent < f64::from(self.ramp_percent) {
+            self.ramping
+        } else {
+            self.current
+        }
     }
 }
 
@@ -102,12 +107,19 @@ impl VersionState {
     }
 
     pub fn has_queue(&self, name: &str, kind: TaskQueueType) -> bool {
-        self.queues.get(name).is_some_and(|kinds| kinds.contains(&i32::from(kind)))
+        self.queues
+            .get(name)
+            .is_some_and(|kinds| kinds.contains(&i32::from(kind)))
     }
 
     pub fn queues(&self) -> impl Iterator<Item = (&str, TaskQueueType)> {
         self.queues.iter().flat_map(|(name, kinds)| {
-            kinds.iter().map(move |kind| (name.as_str(), TaskQueueType::try_from(*kind).unwrap_or_default()))
+            kinds.iter().map(move |kind| {
+                (
+                    name.as_str(),
+                    TaskQueueType::try_from(*kind).unwrap_or_default(),
+                )
+            })
         })
     }
 
@@ -117,20 +129,26 @@ impl VersionState {
 
     /// Whether the version is unused, or could be drained by a count that misses a run which is pinned now.
     fn may_miss_pin(&self, now_ms: u64) -> bool {
-        !self.is_in_use() || self.drainage.is_some_and(|it| it.due_ms() < now_ms + PIN_GRACE_MS)
+        !self.is_in_use()
+            || self
+                .drainage
+                .is_some_and(|it| it.due_ms() < now_ms + PIN_GRACE_MS)
     }
 
     /// Whether the version is current, ramping or draining.
     pub fn is_in_use(&self) -> bool {
-        self.drainage.map_or(self.activated_ms.is_some(), |it| !it.is_drained)
+        self.drainage
+            .map_or(self.activated_ms.is_some(), |it| !it.is_drained)
     }
 }
 
 impl Deployment {
     /// Returns `None` for the empty build id.
     pub(super) fn named(&self, build_id: &str) -> Option<WorkerVersion> {
-        (!build_id.is_empty())
-            .then(|| WorkerVersion { deployment: self.name.clone(), build_id: build_id.to_owned() })
+        (!build_id.is_empty()).then(|| WorkerVersion {
+            deployment: self.name.clone(),
+            build_id: build_id.to_owned(),
+        })
     }
 
     pub(super) fn is_routed(&self, build_id: &str) -> bool {
@@ -142,7 +160,9 @@ impl Deployment {
     }
 
     pub fn versions(&self) -> impl Iterator<Item = (WorkerVersion, &VersionState)> {
-        self.versions.iter().filter_map(|(build_id, state)| Some((self.named(build_id)?, state)))
+        self.versions
+            .iter()
+            .filter_map(|(build_id, state)| Some((self.named(build_id)?, state)))
     }
 
     pub fn conflict_token(&self) -> Vec<u8> {
@@ -151,7 +171,9 @@ impl Deployment {
 
     fn routing(&self, queue: &str, kind: TaskQueueType) -> Option<QueueRouting> {
         let member = |build_id: &str| {
-            self.versions.get(build_id).filter(|it| it.has_queue(queue, kind))?;
+            self.versions
+                .get(build_id)
+                .filter(|it| it.has_queue(queue, kind))?;
             self.named(build_id)
         };
         let current = member(&self.current);
@@ -161,7 +183,10 @@ impl Deployment {
             ramping,
             ramp_percent: self.ramp_percent,
             revision_number: self.routing_changes,
-            changed_ms: self.current_changed_ms.max(self.percent_changed_ms).unwrap_or(0),
+            changed_ms: self
+                .current_changed_ms
+                .max(self.percent_changed_ms)
+                .unwrap_or(0),
         })
     }
 }
@@ -176,11 +201,15 @@ impl Deployments {
     }
 
     pub fn version(&self, version: &WorkerVersion) -> Option<&VersionState> {
-        self.by_name.get(&version.deployment)?.versions.get(&version.build_id)
+        self.by_name
+            .get(&version.deployment)?
+            .versions
+            .get(&version.build_id)
     }
 
     pub fn has_queue(&self, version: &WorkerVersion, queue: &str, kind: TaskQueueType) -> bool {
-        self.version(version).is_some_and(|state| state.has_queue(queue, kind))
+        self.version(version)
+            .is_some_and(|state| state.has_queue(queue, kind))
     }
 
     pub fn versions(&self) -> impl Iterator<Item = (WorkerVersion, &VersionState)> {
@@ -189,7 +218,11 @@ impl Deployments {
 
     /// If a queue is moving from one deployment to another, the more recent change decides.
     pub fn routing(&self, queue: &str, kind: TaskQueueType) -> QueueRouting {
-        let mut all = Vec::from_iter(self.by_name.values().filter_map(|it| it.routing(queue, kind)));
+        let mut all = Vec::from_iter(
+            self.by_name
+                .values()
+                .filter_map(|it| it.routing(queue, kind)),
+        );
         all.sort_by_key(|routing| routing.changed_ms);
         let merge = |older: QueueRouting, newer: QueueRouting| QueueRouting {
             current: newer.current.or(older.current),
@@ -201,24 +234,40 @@ impl Deployments {
     /// Returns the internal queues whose tasks may have to move because of the changes after `revision`.
     pub fn changed_queues(&self, revision: u64) -> BTreeSet<(String, TaskQueueType)> {
         let changed = self.by_name.values().filter(|it| it.revision > revision);
-        let queues =
-            BTreeSet::from_iter(changed.flat_map(|it| it.versions.values()).flat_map(VersionState::queues));
-        let mut internal = BTreeSet::from_iter(queues.iter().map(|(name, kind)| ((*name).to_owned(), *kind)));
+        let queues = BTreeSet::from_iter(
+            changed
+                .flat_map(|it| it.versions.values())
+                .flat_map(VersionState::queues),
+        );
+        let mut internal = BTreeSet::from_iter(
+            queues
+                .iter()
+                .map(|(name, kind)| ((*name).to_owned(), *kind)),
+        );
         for (version, state) in self.versions().filter(|(_, state)| state.is_in_use()) {
             let affected = state.queues().filter(|queue| queues.contains(queue));
-            internal.extend(affected.map(|(name, kind)| (versioned_queue(name, Some(&version)), kind)));
+            internal
+                .extend(affected.map(|(name, kind)| (versioned_queue(name, Some(&version)), kind)));
         }
         internal
     }
 
     /// Returns the internal queues of the current version that would lose their workers if `build_id` replaced it.
     pub fn missing_queues(&self, deployment: &str, build_id: &str) -> Vec<(String, TaskQueueType)> {
-        let Some(it) = self.by_name.get(deployment).filter(|_| !build_id.is_empty()) else {
+        let Some(it) = self
+            .by_name
+            .get(deployment)
+            .filter(|_| !build_id.is_empty())
+        else {
             return Vec::new();
         };
         let current = it.named(&it.current);
         let proposed = it.versions.get(build_id);
-        let queues = it.versions.get(&it.current).into_iter().flat_map(VersionState::queues);
+        let queues = it
+            .versions
+            .get(&it.current)
+            .into_iter()
+            .flat_map(VersionState::queues);
         queues
             .filter(|(name, kind)| proposed.is_none_or(|proposed| !proposed.has_queue(name, *kind)))
             .filter(|(name, kind)| self.routing(name, *kind).current == current)
@@ -228,13 +277,17 @@ impl Deployments {
 
     /// Whether a run must be recorded for a version before it is pinned to this version.
     pub fn may_miss_pin(&self, version: &WorkerVersion, now_ms: u64) -> bool {
-        self.version(version).is_some_and(|state| state.may_miss_pin(now_ms))
+        self.version(version)
+            .is_some_and(|state| state.may_miss_pin(now_ms))
     }
 
     /// Records that all shards follow a revision.
     pub fn confirm_propagation(&mut self, revision: u64, now_ms: u64) {
         // Until now, a shard may have treated a replaced version as current, and pinned runs without recording them.
-        let changed = self.by_name.values_mut().filter(|it| it.revision > self.propagated_revision);
+        let changed = self
+            .by_name
+            .values_mut()
+            .filter(|it| it.revision > self.propagated_revision);
         for state in changed.flat_map(|it| it.versions.values_mut()) {
             if state.may_miss_pin(now_ms)
                 && let Some(drainage) = &mut state.drainage
@@ -248,7 +301,10 @@ impl Deployments {
 
     /// Returns the draining version whose runs must be counted next, and when.
     pub fn next_drainage_check(&self) -> Option<(u64, WorkerVersion)> {
-        let due_ms = |state: &VersionState| Some(state.drainage.filter(|it| !it.is_drained)?.due_ms());
-        self.versions().filter_map(|(version, state)| Some((due_ms(state)?, version))).min()
+        let due_ms =
+            |state: &VersionState| Some(state.drainage.filter(|it| !it.is_drained)?.due_ms());
+        self.versions()
+            .filter_map(|(version, state)| Some((due_ms(state)?, version)))
+            .min()
     }
 }

@@ -25,21 +25,31 @@ impl WorkerVersion {
     pub fn new(deployment: &str, build_id: &str) -> ApiResult<Self> {
         check_deployment_name(deployment)?;
         check_name("build id", build_id)?;
-        Ok(Self { deployment: deployment.to_owned(), build_id: build_id.to_owned() })
+        Ok(Self {
+            deployment: deployment.to_owned(),
+            build_id: build_id.to_owned(),
+        })
     }
 
     /// Returns the version that a request names, either as a message or in its older text field.
     pub fn requested(message: Option<&WorkerDeploymentVersion>, text: &str) -> ApiResult<Self> {
-        let parts = message.map(|it| (&*it.deployment_name, &*it.build_id)).or(text.split_once(['.', ':']));
+        let parts = message
+            .map(|it| (&*it.deployment_name, &*it.build_id))
+            .or(text.split_once(['.', ':']));
         let missing = || ApiError::invalid("a version needs a deployment name and a build id");
-        parts.ok_or_else(missing).and_then(|(deployment, build_id)| Self::new(deployment, build_id))
+        parts
+            .ok_or_else(missing)
+            .and_then(|(deployment, build_id)| Self::new(deployment, build_id))
     }
 
     /// Returns `None` for a worker without versioning.
     pub fn of_worker(options: &Option<WorkerDeploymentOptions>) -> ApiResult<Option<Self>> {
-        let options =
-            options.as_ref().filter(|it| it.worker_versioning_mode() == WorkerVersioningMode::Versioned);
-        options.map(|it| Self::new(&it.deployment_name, &it.build_id)).transpose()
+        let options = options
+            .as_ref()
+            .filter(|it| it.worker_versioning_mode() == WorkerVersioningMode::Versioned);
+        options
+            .map(|it| Self::new(&it.deployment_name, &it.build_id))
+            .transpose()
     }
 
     pub fn worker_options(&self) -> WorkerDeploymentOptions {
@@ -51,7 +61,10 @@ impl WorkerVersion {
     }
 
     pub fn message(&self) -> WorkerDeploymentVersion {
-        WorkerDeploymentVersion { deployment_name: self.deployment.clone(), build_id: self.build_id.clone() }
+        WorkerDeploymentVersion {
+            deployment_name: self.deployment.clone(),
+            build_id: self.build_id.clone(),
+        }
     }
 
     /// The spelling in the API's older fields.
@@ -62,24 +75,37 @@ impl WorkerVersion {
 
 impl From<&WorkerDeploymentVersion> for WorkerVersion {
     fn from(message: &WorkerDeploymentVersion) -> Self {
-        Self { deployment: message.deployment_name.clone(), build_id: message.build_id.clone() }
+        Self {
+            deployment: message.deployment_name.clone(),
+            build_id: message.build_id.clone(),
+        }
     }
 }
 
 pub fn dotted_or_unversioned(version: &Option<WorkerVersion>) -> String {
-    version.as_ref().map_or(UNVERSIONED.to_owned(), WorkerVersion::dotted)
+    version
+        .as_ref()
+        .map_or(UNVERSIONED.to_owned(), WorkerVersion::dotted)
 }
 
 fn check_name(what: &str, name: &str) -> ApiResult<()> {
     require!(
-        (1..=MAX_NAME_BYTES).contains(&name.len()) && !name.starts_with("__") && !name.contains('\0'),
+        (1..=MAX_NAME_BYTES).contains(&name.len())
+            && !name.starts_with("__")
+            && !name.contains('\0'),
         "the {what} must have 1 to {MAX_NAME_BYTES} bytes, contain no zero byte, and not start with '__'"
     )
 }
 
 pub fn check_deployment_name(name: &str) -> ApiResult<()> {
-    require!(!name.contains('.'), "worker deployment name cannot contain '.'")?;
-    require!(!name.contains(':'), "worker deployment name cannot contain ':'")?;
+    require!(
+        !name.contains('.'),
+        "worker deployment name cannot contain '.'"
+    )?;
+    require!(
+        !name.contains(':'),
+        "worker deployment name cannot contain ':'"
+    )?;
     check_name("worker deployment name", name)
 }
 
@@ -98,8 +124,14 @@ pub fn base_queue(name: &str) -> &str {
 pub fn check_override(it: &mut VersioningOverride) -> ApiResult<()> {
     let checked = match (it.r#override.take(), it.behavior()) {
         (Some(Override::Pinned(pinned)), _) => {
-            require!(pinned.version.is_some(), "must provide version if override is pinned.")?;
-            require!(pinned.behavior != 0, "must specify pinned override behavior if override is pinned.")?;
+            require!(
+                pinned.version.is_some(),
+                "must provide version if override is pinned."
+            )?;
+            require!(
+                pinned.behavior != 0,
+                "must specify pinned override behavior if override is pinned."
+            )?;
             WorkerVersion::requested(pinned.version.as_ref(), "")?;
             Override::Pinned(pinned)
         }
@@ -118,7 +150,10 @@ pub fn check_override(it: &mut VersioningOverride) -> ApiResult<()> {
             return Err(ApiError::invalid("override behavior is required"));
         }
     };
-    *it = VersioningOverride { r#override: Some(checked), ..Default::default() };
+    *it = VersioningOverride {
+        r#override: Some(checked),
+        ..Default::default()
+    };
     Ok(())
 }
 

@@ -11,14 +11,18 @@ use super::transition::WorkflowTransition;
 use crate::api::Duration;
 use crate::api::common::{Payload, Payloads};
 use crate::api::enums::{
-    ContinueAsNewInitiator as Initiator, ContinueAsNewVersioningBehavior as Upgrade, ParentClosePolicy,
-    RetryState, TimeoutType, WorkflowExecutionStatus as Status,
+    ContinueAsNewInitiator as Initiator, ContinueAsNewVersioningBehavior as Upgrade,
+    ParentClosePolicy, RetryState, TimeoutType, WorkflowExecutionStatus as Status,
 };
 use crate::api::failure::Failure;
-use crate::api::history::{self, HistoryEvent, WorkflowExecutionStartedEventAttributes as StartedAttributes};
+use crate::api::history::{
+    self, HistoryEvent, WorkflowExecutionStartedEventAttributes as StartedAttributes,
+};
 use crate::calendar::next_cron_ms;
 use crate::error::ApiError;
-use crate::limits::{DEFAULT_TASK_TIMEOUT_MS, MAX_BUFFERED_BYTES, MAX_BUFFERED_EVENTS, MAX_TASK_TIMEOUT_MS};
+use crate::limits::{
+    DEFAULT_TASK_TIMEOUT_MS, MAX_BUFFERED_BYTES, MAX_BUFFERED_EVENTS, MAX_TASK_TIMEOUT_MS,
+};
 use crate::namespace::namespace_id;
 use crate::observation::MetricEvent;
 use crate::proto::{Proto, unwrapped};
@@ -26,22 +30,35 @@ use crate::time::{duration, timestamp};
 use kvorum_types::codec;
 
 /// Returns the timeouts of a run and of its workflow tasks. Each is capped by its enclosing timeout.
-pub fn run_timeouts(execution_ms: u64, run_ms: u64, task_ms: u64) -> (Option<Duration>, Option<Duration>) {
+pub fn run_timeouts(
+    execution_ms: u64,
+    run_ms: u64,
+    task_ms: u64,
+) -> (Option<Duration>, Option<Duration>) {
     let run_ms = capped(run_ms, execution_ms);
-    let task_ms = if task_ms == 0 { DEFAULT_TASK_TIMEOUT_MS } else { task_ms.min(MAX_TASK_TIMEOUT_MS) };
+    let task_ms = if task_ms == 0 {
+        DEFAULT_TASK_TIMEOUT_MS
+    } else {
+        task_ms.min(MAX_TASK_TIMEOUT_MS)
+    };
     (duration(run_ms), duration(capped(task_ms, run_ms)))
 }
 
 /// Returns the shorter of two timeouts, where 0 means that there is none.
 pub fn capped(timeout_ms: u64, limit_ms: u64) -> u64 {
-    if timeout_ms == 0 || limit_ms == 0 { timeout_ms.max(limit_ms) } else { timeout_ms.min(limit_ms) }
+    if timeout_ms == 0 || limit_ms == 0 {
+        timeout_ms.max(limit_ms)
+    } else {
+        timeout_ms.min(limit_ms)
+    }
 }
 
 impl WorkflowTransition<'_> {
     /// Sets the fields of a run's first event that name its parent.
     pub(super) fn set_parent(&self, started: &mut StartedAttributes, parent: Option<&ParentRun>) {
         let namespace = parent.map(|_| self.workflow.name.namespace.clone());
-        started.parent_workflow_namespace_id = namespace.as_deref().map(namespace_id).unwrap_or_default();
+        started.parent_workflow_namespace_id =
+            namespace.as_deref().map(namespace_id).unwrap_or_default();
         started.parent_workflow_namespace = namespace.unwrap_or_default();
         started.parent_workflow_execution = parent.and_then(ParentRun::execution);
         started.parent_initiated_event_id = parent.map_or(0, |parent| parent.initiated_id);
@@ -50,7 +67,11 @@ impl WorkflowTransition<'_> {
     pub(super) fn terminated_event(&self, reason: &str, identity: &str) -> HistoryEvent {
         let reason = reason.to_owned();
         let identity = identity.to_owned();
-        self.event(history::WorkflowExecutionTerminatedEventAttributes { reason, identity, details: None })
+        self.event(history::WorkflowExecutionTerminatedEventAttributes {
+            reason,
+            identity,
+            details: None,
+        })
     }
 
     /// Removes the latest run, and the state that it has kept after closing.
@@ -59,7 +80,10 @@ impl WorkflowTransition<'_> {
         workflow.updates.clear();
         workflow.callbacks.clear();
         workflow.request_events.clear();
-        ClosedRun { run: std::mem::take(&mut workflow.head.run), details: workflow.details.remove(&()) }
+        ClosedRun {
+            run: std::mem::take(&mut workflow.head.run),
+            details: workflow.details.remove(&()),
+        }
     }
 
     /// Replaces the latest run, which must be closed, with one that has no events yet.
@@ -67,9 +91,16 @@ impl WorkflowTransition<'_> {
         self.store_events();
         let closed = self.take_run();
         if !closed.run.id.is_empty() {
-            self.rows.insert(self.workflow.name.run_key(&closed.run.id), Some(codec::encode(&closed).into()));
+            self.rows.insert(
+                self.workflow.name.run_key(&closed.run.id),
+                Some(codec::encode(&closed).into()),
+            );
         }
-        self.workflow.head.run = WorkflowRun { id, request_id, ..WorkflowRun::default() };
+        self.workflow.head.run = WorkflowRun {
+            id,
+            request_id,
+            ..WorkflowRun::default()
+        };
         self.workflow.head.runs += 1;
     }
 
@@ -83,10 +114,23 @@ impl WorkflowTransition<'_> {
         if let (Some(parent), None) = (self.run().parent.clone(), &successor) {
             let first_run_id = self.run().first_id.clone();
             let event = Box::new(Proto(event.clone()));
-            let closed = MessageBody::ChildClosed { parent_run_id: parent.run_id, first_run_id, event };
-            self.workflow.send(self.run().last_event_id + 1, parent.workflow_id, parent.initiated_id, closed);
+            let closed = MessageBody::ChildClosed {
+                parent_run_id: parent.run_id,
+                first_run_id,
+                event,
+            };
+            self.workflow.send(
+                self.run().last_event_id + 1,
+                parent.workflow_id,
+                parent.initiated_id,
+                closed,
+            );
         }
-        let metadata = self.workflow.details.get(&()).and_then(|details| unwrapped(&details.metadata));
+        let metadata = self
+            .workflow
+            .details
+            .get(&())
+            .and_then(|details| unwrapped(&details.metadata));
         self.close_callbacks(successor.is_none().then_some(&event));
         self.observe(WorkflowTaskId::Workflow, MetricEvent::RunClosed(status));
         self.end_run(status, event, &[]);
@@ -94,15 +138,37 @@ impl WorkflowTransition<'_> {
         // Keep the request ids of the closed run. A retry of its last signal could otherwise take effect again.
         let closed = self.workflow.head.runs;
         self.workflow.request_ids.retain(|run| *run == closed);
-        self.replace_run(successor.original_execution_run_id.clone(), self.run().request_id.clone());
-        self.append(HistoryEvent { user_metadata: metadata, ..self.event(successor) });
+        self.replace_run(
+            successor.original_execution_run_id.clone(),
+            self.run().request_id.clone(),
+        );
+        self.append(HistoryEvent {
+            user_metadata: metadata,
+            ..self.event(successor)
+        });
         self.schedule_task();
     }
 
     /// Closes the run of a standalone activity or operation. A marker keeps its encoded `description`.
-    pub(super) fn close_standalone(&mut self, status: Status, event: HistoryEvent, description: Vec<u8>) {
-        let details = [(String::new(), Payload { data: description, ..Payload::default() }.into())].into();
-        self.record(history::MarkerRecordedEventAttributes { details, ..Default::default() });
+    pub(super) fn close_standalone(
+        &mut self,
+        status: Status,
+        event: HistoryEvent,
+        description: Vec<u8>,
+    ) {
+        let details = [(
+            String::new(),
+            Payload {
+                data: description,
+                ..Payload::default()
+            }
+            .into(),
+        )]
+        .into();
+        self.record(history::MarkerRecordedEventAttributes {
+            details,
+            ..Default::default()
+        });
         self.close(status, event, None);
     }
 
@@ -111,12 +177,18 @@ impl WorkflowTransition<'_> {
     pub(super) fn end_run(&mut self, status: Status, event: HistoryEvent, kept_runs: &[&str]) {
         let close_id = self.append(event);
         let workflow = &mut *self.workflow;
-        let children = workflow.children.iter().filter(|(_, child)| !kept_runs.contains(&&*child.run_id));
+        let children = workflow
+            .children
+            .iter()
+            .filter(|(_, child)| !kept_runs.contains(&&*child.run_id));
         let children = Vec::from_iter(children.map(|(id, child)| (*id, child.clone())));
         for (position, (initiated_id, child)) in (close_id + 1..).zip(children) {
             if child.close_policy != ParentClosePolicy::Abandon as i32 {
                 let terminates = child.close_policy != ParentClosePolicy::RequestCancel as i32;
-                let closed = MessageBody::ParentClosed { first_run_id: child.run_id, terminates };
+                let closed = MessageBody::ParentClosed {
+                    first_run_id: child.run_id,
+                    terminates,
+                };
                 workflow.send(position, child.workflow_id, initiated_id, closed);
             }
         }
@@ -129,10 +201,14 @@ impl WorkflowTransition<'_> {
         workflow.children.clear();
         workflow.buffered.clear();
         workflow.restart.clear();
-        workflow.updates.retain(|update| !matches!(update, UpdateProgress::Admitted { .. }));
-        self.rows.insert(workflow.run().listing_key(&workflow.name), None);
+        workflow
+            .updates
+            .retain(|update| !matches!(update, UpdateProgress::Admitted { .. }));
+        self.rows
+            .insert(workflow.run().listing_key(&workflow.name), None);
         let run = &mut workflow.head.run;
-        (run.status, run.closed_ms, run.task, run.is_delayed) = (status.into(), self.now_ms, None, false);
+        (run.status, run.closed_ms, run.task, run.is_delayed) =
+            (status.into(), self.now_ms, None, false);
         self.store_listing();
         self.change.has_closed_run = true;
     }
@@ -165,7 +241,8 @@ impl WorkflowTransition<'_> {
             ..base
         };
         self.set_parent(&mut next, run.parent.as_ref());
-        self.workflow.pass_on_versions(&mut next, upgrade, self.now_ms);
+        self.workflow
+            .pass_on_versions(&mut next, upgrade, self.now_ms);
         next
     }
 
@@ -174,27 +251,54 @@ impl WorkflowTransition<'_> {
         &mut self,
         outcome: Result<&Option<Payloads>, &Option<Failure>>,
     ) -> Option<StartedAttributes> {
-        let mut base =
-            self.workflow.restart.get(&()).filter(|start| !start.cron_schedule.is_empty())?.0.clone();
+        let mut base = self
+            .workflow
+            .restart
+            .get(&())
+            .filter(|start| !start.cron_schedule.is_empty())?
+            .0
+            .clone();
         let delay_ms = next_cron_ms(&base.cron_schedule, self.now_ms)?.saturating_sub(self.now_ms);
         match outcome {
-            Ok(result) => (base.last_completion_result, base.continued_failure) = (result.clone(), None),
+            Ok(result) => {
+                (base.last_completion_result, base.continued_failure) = (result.clone(), None)
+            }
             Err(failure) => base.continued_failure.clone_from(failure),
         }
         base.attempt = 1;
-        Some(self.successor(Initiator::CronSchedule, Upgrade::Unspecified, delay_ms, base))
+        Some(self.successor(
+            Initiator::CronSchedule,
+            Upgrade::Unspecified,
+            delay_ms,
+            base,
+        ))
     }
 
     /// Returns the run that follows a failure: another attempt, or else the next run of the cron schedule.
-    fn successor_of_failure(&mut self, failure: &Option<Failure>) -> (RetryState, Option<StartedAttributes>) {
+    fn successor_of_failure(
+        &mut self,
+        failure: &Option<Failure>,
+    ) -> (RetryState, Option<StartedAttributes>) {
         let Some(Proto(base)) = self.workflow.restart.get(&()).cloned() else {
             return (RetryState::RetryPolicyNotSet, None);
         };
-        let left_ms = self.run().expires_ms.map(|expires_ms| expires_ms.saturating_sub(self.now_ms));
-        match retry::delay_ms(base.retry_policy.as_ref(), base.attempt, failure.as_ref(), left_ms) {
+        let left_ms = self
+            .run()
+            .expires_ms
+            .map(|expires_ms| expires_ms.saturating_sub(self.now_ms));
+        match retry::delay_ms(
+            base.retry_policy.as_ref(),
+            base.attempt,
+            failure.as_ref(),
+            left_ms,
+        ) {
             Ok(delay_ms) => {
                 let attempt = base.attempt.saturating_add(1);
-                let base = StartedAttributes { attempt, continued_failure: failure.clone(), ..base };
+                let base = StartedAttributes {
+                    attempt,
+                    continued_failure: failure.clone(),
+                    ..base
+                };
                 let next = self.successor(Initiator::Retry, Upgrade::Unspecified, delay_ms, base);
                 (RetryState::InProgress, Some(next))
             }
@@ -202,7 +306,11 @@ impl WorkflowTransition<'_> {
         }
     }
 
-    pub(super) fn complete_run(&mut self, result: Option<Payloads>, workflow_task_completed_event_id: i64) {
+    pub(super) fn complete_run(
+        &mut self,
+        result: Option<Payloads>,
+        workflow_task_completed_event_id: i64,
+    ) {
         let successor = self.cron_successor(Ok(&result));
         let completed = history::WorkflowExecutionCompletedEventAttributes {
             result,
@@ -212,7 +320,11 @@ impl WorkflowTransition<'_> {
         self.close(Status::Completed, self.event(completed), successor);
     }
 
-    pub(super) fn fail_run(&mut self, failure: Option<Failure>, workflow_task_completed_event_id: i64) {
+    pub(super) fn fail_run(
+        &mut self,
+        failure: Option<Failure>,
+        workflow_task_completed_event_id: i64,
+    ) {
         let (state, successor) = self.successor_of_failure(&failure);
         let failed = history::WorkflowExecutionFailedEventAttributes {
             failure,
@@ -225,10 +337,20 @@ impl WorkflowTransition<'_> {
 
     pub(super) fn time_out_run(&mut self) {
         self.interrupt_task();
-        let failure = Some(retry::timeout_failure("workflow timeout", TimeoutType::StartToClose, None));
-        let has_expired = self.run().expires_ms.is_some_and(|expires_ms| expires_ms <= self.now_ms);
-        let (state, successor) =
-            if has_expired { (RetryState::Timeout, None) } else { self.successor_of_failure(&failure) };
+        let failure = Some(retry::timeout_failure(
+            "workflow timeout",
+            TimeoutType::StartToClose,
+            None,
+        ));
+        let has_expired = self
+            .run()
+            .expires_ms
+            .is_some_and(|expires_ms| expires_ms <= self.now_ms);
+        let (state, successor) = if has_expired {
+            (RetryState::Timeout, None)
+        } else {
+            self.successor_of_failure(&failure)
+        };
         let timed_out = history::WorkflowExecutionTimedOutEventAttributes {
             retry_state: state.into(),
             new_execution_run_id: run_id_of(&successor),
@@ -239,7 +361,11 @@ impl WorkflowTransition<'_> {
     /// Terminates the run on behalf of the server.
     pub(super) fn force_terminate(&mut self, reason: &str) {
         self.interrupt_task();
-        self.close(Status::Terminated, self.terminated_event(reason, SERVER_IDENTITY), None);
+        self.close(
+            Status::Terminated,
+            self.terminated_event(reason, SERVER_IDENTITY),
+            None,
+        );
     }
 
     /// Applies the limits of the history and of the buffered events. Call this after each request.
@@ -252,7 +378,9 @@ impl WorkflowTransition<'_> {
         } else if run.history_bytes > self.workflow.limits.history_bytes as u64 {
             "Workflow history size exceeds limit."
         } else {
-            if run.buffered_bytes > MAX_BUFFERED_BYTES || self.workflow.buffered.len() > MAX_BUFFERED_EVENTS {
+            if run.buffered_bytes > MAX_BUFFERED_BYTES
+                || self.workflow.buffered.len() > MAX_BUFFERED_EVENTS
+            {
                 self.interrupt_task();
                 self.schedule_task();
             }
@@ -272,7 +400,8 @@ impl WorkflowTransition<'_> {
         let workflow = &mut *self.workflow;
         let is_latest = workflow.run().id == run_id && !workflow.run().is_running();
         if is_latest {
-            self.rows.insert(workflow.run().listing_key(&workflow.name), None);
+            self.rows
+                .insert(workflow.run().listing_key(&workflow.name), None);
             workflow.request_ids.clear();
             self.take_run();
         }
@@ -281,5 +410,8 @@ impl WorkflowTransition<'_> {
 }
 
 fn run_id_of(successor: &Option<StartedAttributes>) -> String {
-    successor.as_ref().map(|started| started.original_execution_run_id.clone()).unwrap_or_default()
+    successor
+        .as_ref()
+        .map(|started| started.original_execution_run_id.clone())
+        .unwrap_or_default()
 }

@@ -10,8 +10,8 @@ use super::transition::WorkflowTransition;
 use crate::api::activity::ActivityOptions;
 use crate::api::command::{self, command::Attributes as Command};
 use crate::api::enums::{
-    ContinueAsNewInitiator, ParentClosePolicy, WorkflowExecutionStatus as Status, WorkflowIdReusePolicy,
-    WorkflowTaskFailedCause as Cause,
+    ContinueAsNewInitiator, ParentClosePolicy, WorkflowExecutionStatus as Status,
+    WorkflowIdReusePolicy, WorkflowTaskFailedCause as Cause,
 };
 use crate::api::history::{self, history_event::Attributes as Event};
 use crate::api::queue::TaskQueue;
@@ -35,7 +35,11 @@ pub struct BadCommand {
 
 impl BadCommand {
     pub fn new(cause: Cause, message: impl Into<String>) -> Self {
-        Self { cause, message: message.into(), is_fatal: false }
+        Self {
+            cause,
+            message: message.into(),
+            is_fatal: false,
+        }
     }
 }
 
@@ -49,7 +53,11 @@ fn check_size(cause: Cause, field: &str, size_bytes: usize) -> CommandCheck<()> 
     if size_bytes <= MAX_PAYLOAD_BYTES {
         return Ok(());
     }
-    Err(BadCommand { cause, message: format!("{field} exceeds size limit."), is_fatal: true })
+    Err(BadCommand {
+        cause,
+        message: format!("{field} exceeds size limit."),
+        is_fatal: true,
+    })
 }
 
 fn check_field(cause: Cause, field: &str, value: &Option<impl Message>) -> CommandCheck<()> {
@@ -60,8 +68,9 @@ fn check_count(cause: Cause, what: &str, count: usize, limit: usize) -> CommandC
     if count < limit {
         return Ok(());
     }
-    let message =
-        format!("the number of pending {what}, {count}, has reached the per-workflow limit of {limit}");
+    let message = format!(
+        "the number of pending {what}, {count}, has reached the per-workflow limit of {limit}"
+    );
     Err(BadCommand::new(cause, message))
 }
 
@@ -84,15 +93,29 @@ impl WorkflowTransition<'_> {
         identity: &str,
     ) -> CommandCheck<Event> {
         let limits = &self.workflow.limits;
-        let check_outbox = |cause| check_count(cause, "messages", self.workflow.outbox.len(), MAX_OUTBOX);
+        let check_outbox =
+            |cause| check_count(cause, "messages", self.workflow.outbox.len(), MAX_OUTBOX);
         match command {
             Command::ScheduleActivityTaskCommandAttributes(it) => {
                 let cause = Cause::BadScheduleActivityAttributes;
-                check_field(cause, "ScheduleActivityTaskCommandAttributes.Input", &it.input)?;
+                check_field(
+                    cause,
+                    "ScheduleActivityTaskCommandAttributes.Input",
+                    &it.input,
+                )?;
                 let count = self.workflow.activities.len();
                 let limit = limits.pending_activities;
-                check_count(Cause::PendingActivitiesLimitExceeded, "activities", count, limit)?;
-                let is_new = self.workflow.activities.values().all(|activity| activity.id != it.activity_id);
+                check_count(
+                    Cause::PendingActivitiesLimitExceeded,
+                    "activities",
+                    count,
+                    limit,
+                )?;
+                let is_new = self
+                    .workflow
+                    .activities
+                    .values()
+                    .all(|activity| activity.id != it.activity_id);
                 require!(is_new, "an activity with this id is pending")
                     .map_err(bad(Cause::ScheduleActivityDuplicateId))?;
                 self.schedule_activity(it, task_id).map_err(bad(cause))
@@ -107,24 +130,42 @@ impl WorkflowTransition<'_> {
             Command::RecordMarkerCommandAttributes(it) => marker(it, task_id),
             Command::StartChildWorkflowExecutionCommandAttributes(it) => {
                 let cause = Cause::BadStartChildExecutionAttributes;
-                check_field(cause, "StartChildWorkflowExecutionCommandAttributes.Input", &it.input)?;
-                check_field(cause, "StartChildWorkflowExecutionCommandAttributes.Memo", &it.memo)?;
+                check_field(
+                    cause,
+                    "StartChildWorkflowExecutionCommandAttributes.Input",
+                    &it.input,
+                )?;
+                check_field(
+                    cause,
+                    "StartChildWorkflowExecutionCommandAttributes.Memo",
+                    &it.memo,
+                )?;
                 let count = self.workflow.children.len();
                 let limit = limits.pending_children;
                 let what = "child workflow executions";
-                check_count(Cause::PendingChildWorkflowsLimitExceeded, what, count, limit)?;
+                check_count(
+                    Cause::PendingChildWorkflowsLimitExceeded,
+                    what,
+                    count,
+                    limit,
+                )?;
                 self.start_child(it, task_id).map_err(bad(cause))
             }
             Command::SignalExternalWorkflowExecutionCommandAttributes(it) => {
                 let cause = Cause::BadSignalWorkflowExecutionAttributes;
-                check_field(cause, "SignalExternalWorkflowExecutionCommandAttributes.Input", &it.input)?;
+                check_field(
+                    cause,
+                    "SignalExternalWorkflowExecutionCommandAttributes.Input",
+                    &it.input,
+                )?;
                 check_outbox(Cause::PendingSignalsLimitExceeded)?;
                 self.signal_external(it, task_id).map_err(bad(cause))
             }
             Command::RequestCancelExternalWorkflowExecutionCommandAttributes(it) => {
                 check_outbox(Cause::PendingRequestCancelLimitExceeded)?;
-                self.cancel_external(it, task_id)
-                    .map_err(bad(Cause::BadRequestCancelExternalWorkflowExecutionAttributes))
+                self.cancel_external(it, task_id).map_err(bad(
+                    Cause::BadRequestCancelExternalWorkflowExecutionAttributes,
+                ))
             }
             Command::UpsertWorkflowSearchAttributesCommandAttributes(it) => {
                 Ok(history::UpsertWorkflowSearchAttributesEventAttributes {
@@ -142,36 +183,62 @@ impl WorkflowTransition<'_> {
             }
             Command::ScheduleNexusOperationCommandAttributes(it) => {
                 let cause = Cause::BadScheduleNexusOperationAttributes;
-                check_field(cause, "ScheduleNexusOperationCommandAttributes.Input", &it.input)?;
+                check_field(
+                    cause,
+                    "ScheduleNexusOperationCommandAttributes.Input",
+                    &it.input,
+                )?;
                 let count = self.workflow.operations.len();
                 let limit = limits.pending_nexus_operations;
-                check_count(Cause::PendingNexusOperationsLimitExceeded, "nexus operations", count, limit)?;
+                check_count(
+                    Cause::PendingNexusOperationsLimitExceeded,
+                    "nexus operations",
+                    count,
+                    limit,
+                )?;
                 self.schedule_operation(it, task_id).map_err(bad(cause))
             }
             Command::RequestCancelNexusOperationCommandAttributes(it) => self
                 .cancel_operation(it.scheduled_event_id, task_id)
                 .map_err(bad(Cause::BadRequestCancelNexusOperationAttributes)),
-            _ => Err(bad(Cause::FeatureDisabled)(ApiError::unimplemented("this command"))),
+            _ => Err(bad(Cause::FeatureDisabled)(ApiError::unimplemented(
+                "this command",
+            ))),
         }
     }
 
     /// Checks the size of the memo and the search attributes after an upsert.
     pub(super) fn check_details(&self) -> CommandCheck<()> {
-        let Some(details) = self.workflow.details.get(&()) else { return Ok(()) };
-        check_size(Cause::BadModifyWorkflowPropertiesAttributes, "Memo", details.memo.encoded_len())?;
-        check_size(Cause::BadSearchAttributes, "SearchAttributes", details.search_attributes.encoded_len())
+        let Some(details) = self.workflow.details.get(&()) else {
+            return Ok(());
+        };
+        check_size(
+            Cause::BadModifyWorkflowPropertiesAttributes,
+            "Memo",
+            details.memo.encoded_len(),
+        )?;
+        check_size(
+            Cause::BadSearchAttributes,
+            "SearchAttributes",
+            details.search_attributes.encoded_len(),
+        )
     }
 
     /// Returns the queue that a command names. The default is the queue of the run.
     fn queue_of_command(&self, queue: Option<TaskQueue>) -> ApiResult<Option<TaskQueue>> {
-        let queue = queue.filter(|queue| !queue.name.is_empty()).or_else(|| normal_queue(&self.run().queue));
+        let queue = queue
+            .filter(|queue| !queue.name.is_empty())
+            .or_else(|| normal_queue(&self.run().queue));
         checks::queue(&queue).map(normal_queue)
     }
 
     /// Returns the name and the id of the workflow's namespace. Commands can't reach other namespaces.
     fn own_namespace(&self, requested: &str) -> ApiResult<(String, String)> {
         let own = &self.workflow.name.namespace;
-        require!(requested.is_empty() || requested == own, "cross namespace commands are not allowed")?;
+        require!(
+            requested.is_empty() || requested == own,
+            "cross namespace commands are not allowed"
+        )?;
         Ok((own.clone(), namespace_id(own)))
     }
 
@@ -204,8 +271,18 @@ impl WorkflowTransition<'_> {
         Ok(scheduled.into())
     }
 
-    fn cancel_activity(&mut self, scheduled_event_id: i64, task_id: i64, identity: &str) -> ApiResult<Event> {
-        match self.workflow.activities.get(&scheduled_event_id).map(|activity| activity.phase) {
+    fn cancel_activity(
+        &mut self,
+        scheduled_event_id: i64,
+        task_id: i64,
+        identity: &str,
+    ) -> ApiResult<Event> {
+        match self
+            .workflow
+            .activities
+            .get(&scheduled_event_id)
+            .map(|activity| activity.phase)
+        {
             Some(ActivityPhase::Running(_)) => {}
             // No worker has the activity, so it is cancelled at once.
             Some(ActivityPhase::Ready | ActivityPhase::BackingOff) => {
@@ -233,14 +310,22 @@ impl WorkflowTransition<'_> {
         .into())
     }
 
-    fn start_timer(&self, it: command::StartTimerCommandAttributes, task_id: i64) -> CommandCheck<Event> {
+    fn start_timer(
+        &self,
+        it: command::StartTimerCommandAttributes,
+        task_id: i64,
+    ) -> CommandCheck<Event> {
         let cause = Cause::BadStartTimerAttributes;
         let timers = &self.workflow.timers;
         checks::id("TimerId", &it.timer_id).map_err(bad(cause))?;
-        checks::not_negative("StartToFireTimeout", &it.start_to_fire_timeout).map_err(bad(cause))?;
+        checks::not_negative("StartToFireTimeout", &it.start_to_fire_timeout)
+            .map_err(bad(cause))?;
         check_count(cause, "timers", timers.len(), MAX_PENDING_TIMERS)?;
-        require!(!timers.contains_key(&it.timer_id), "a timer with this id is pending")
-            .map_err(bad(Cause::StartTimerDuplicateId))?;
+        require!(
+            !timers.contains_key(&it.timer_id),
+            "a timer with this id is pending"
+        )
+        .map_err(bad(Cause::StartTimerDuplicateId))?;
         Ok(history::TimerStartedEventAttributes {
             timer_id: it.timer_id,
             start_to_fire_timeout: it.start_to_fire_timeout.or(duration(0)),
@@ -251,16 +336,27 @@ impl WorkflowTransition<'_> {
 
     fn cancel_timer(&mut self, timer_id: String, task_id: i64, identity: &str) -> ApiResult<Event> {
         // If the timer has fired during the task, the workflow never learns of it.
-        let fired = self.workflow.buffered.iter().find_map(|(key, event)| match &event.attributes {
-            Some(Event::TimerFiredEventAttributes(fired)) if fired.timer_id == timer_id => {
-                Some((*key, fired.started_event_id))
-            }
-            _ => None,
-        });
-        let pending = self.workflow.timers.get(&timer_id).map(|timer| timer.started_id);
-        let unknown =
-            || ApiError::invalid("invalid history builder state for action: add-timer-canceled-event");
-        let started_event_id = pending.or(fired.map(|(_, started_id)| started_id)).ok_or_else(unknown)?;
+        let fired =
+            self.workflow
+                .buffered
+                .iter()
+                .find_map(|(key, event)| match &event.attributes {
+                    Some(Event::TimerFiredEventAttributes(fired)) if fired.timer_id == timer_id => {
+                        Some((*key, fired.started_event_id))
+                    }
+                    _ => None,
+                });
+        let pending = self
+            .workflow
+            .timers
+            .get(&timer_id)
+            .map(|timer| timer.started_id);
+        let unknown = || {
+            ApiError::invalid("invalid history builder state for action: add-timer-canceled-event")
+        };
+        let started_event_id = pending
+            .or(fired.map(|(_, started_id)| started_id))
+            .ok_or_else(unknown)?;
         if let Some((key, _)) = fired {
             self.workflow.buffered.remove(&key);
         }
@@ -282,13 +378,24 @@ impl WorkflowTransition<'_> {
         checks::id("WorkflowId", &it.workflow_id)?;
         checks::workflow_type(&it.workflow_type)?;
         checks::priority(&it.priority)?;
-        it.retry_policy.iter_mut().try_for_each(checks::retry_policy)?;
+        it.retry_policy
+            .iter_mut()
+            .try_for_each(checks::retry_policy)?;
         check_cron(&it.cron_schedule)?;
-        it.versioning_override.iter_mut().try_for_each(check_override)?;
-        let timeouts = [it.workflow_execution_timeout, it.workflow_run_timeout, it.workflow_task_timeout];
-        timeouts.iter().try_for_each(|timeout| checks::not_negative("workflow timeout", timeout))?;
+        it.versioning_override
+            .iter_mut()
+            .try_for_each(check_override)?;
+        let timeouts = [
+            it.workflow_execution_timeout,
+            it.workflow_run_timeout,
+            it.workflow_task_timeout,
+        ];
+        timeouts
+            .iter()
+            .try_for_each(|timeout| checks::not_negative("workflow timeout", timeout))?;
         let [execution_ms, run_ms, task_ms] = timeouts.map(|timeout| duration_ms(&timeout));
-        let (workflow_run_timeout, workflow_task_timeout) = run_timeouts(execution_ms, run_ms, task_ms);
+        let (workflow_run_timeout, workflow_task_timeout) =
+            run_timeouts(execution_ms, run_ms, task_ms);
         let (namespace, namespace_id) = self.own_namespace(&it.namespace)?;
         let initiated = history::StartChildWorkflowExecutionInitiatedEventAttributes {
             namespace,
@@ -300,7 +407,9 @@ impl WorkflowTransition<'_> {
             workflow_execution_timeout: it.workflow_execution_timeout,
             workflow_run_timeout,
             workflow_task_timeout,
-            parent_close_policy: it.parent_close_policy.max(ParentClosePolicy::Terminate.into()),
+            parent_close_policy: it
+                .parent_close_policy
+                .max(ParentClosePolicy::Terminate.into()),
             control: it.control,
             workflow_task_completed_event_id: task_id,
             workflow_id_reuse_policy: it
@@ -370,14 +479,25 @@ impl WorkflowTransition<'_> {
             Command::CompleteWorkflowExecutionCommandAttributes(it) => {
                 // Temporal reports this cause too, although no activity is involved.
                 let cause = Cause::BadScheduleActivityAttributes;
-                check_field(cause, "CompleteWorkflowExecutionCommandAttributes.Result", &it.result)?;
+                check_field(
+                    cause,
+                    "CompleteWorkflowExecutionCommandAttributes.Result",
+                    &it.result,
+                )?;
                 self.complete_run(it.result, task_id);
             }
             Command::FailWorkflowExecutionCommandAttributes(it) => {
                 let cause = Cause::BadFailWorkflowExecutionAttributes;
-                require!(it.failure.is_some(), "Failure is not set on FailWorkflowExecutionCommand.")
-                    .map_err(bad(cause))?;
-                check_field(cause, "FailWorkflowExecutionCommandAttributes.Failure", &it.failure)?;
+                require!(
+                    it.failure.is_some(),
+                    "Failure is not set on FailWorkflowExecutionCommand."
+                )
+                .map_err(bad(cause))?;
+                check_field(
+                    cause,
+                    "FailWorkflowExecutionCommandAttributes.Failure",
+                    &it.failure,
+                )?;
                 self.fail_run(it.failure, task_id);
             }
             Command::CancelWorkflowExecutionCommandAttributes(it) => {
@@ -389,8 +509,16 @@ impl WorkflowTransition<'_> {
             }
             Command::ContinueAsNewWorkflowExecutionCommandAttributes(it) => {
                 let cause = Cause::BadContinueAsNewAttributes;
-                check_field(cause, "ContinueAsNewWorkflowExecutionCommandAttributes.Input", &it.input)?;
-                check_field(cause, "ContinueAsNewWorkflowExecutionCommandAttributes.Memo", &it.memo)?;
+                check_field(
+                    cause,
+                    "ContinueAsNewWorkflowExecutionCommandAttributes.Input",
+                    &it.input,
+                )?;
+                check_field(
+                    cause,
+                    "ContinueAsNewWorkflowExecutionCommandAttributes.Memo",
+                    &it.memo,
+                )?;
                 self.continue_as_new(it, task_id).map_err(bad(cause))?;
             }
             _ => {}
@@ -405,14 +533,23 @@ impl WorkflowTransition<'_> {
     ) -> ApiResult<()> {
         let run = self.run();
         let upgrade = it.initial_versioning_behavior();
-        let workflow_type =
-            it.workflow_type.filter(|kind| !kind.name.is_empty()).or_else(|| run.workflow_type());
-        checks::length("WorkflowType", workflow_type.as_ref().map_or("", |kind| &kind.name))?;
-        it.retry_policy.iter_mut().try_for_each(checks::retry_policy)?;
+        let workflow_type = it
+            .workflow_type
+            .filter(|kind| !kind.name.is_empty())
+            .or_else(|| run.workflow_type());
+        checks::length(
+            "WorkflowType",
+            workflow_type.as_ref().map_or("", |kind| &kind.name),
+        )?;
+        it.retry_policy
+            .iter_mut()
+            .try_for_each(checks::retry_policy)?;
         check_cron(&it.cron_schedule)?;
         let (workflow_run_timeout, workflow_task_timeout) = run_timeouts(
             run.execution_timeout_ms.unwrap_or(0),
-            optional_ms(&it.workflow_run_timeout).or(run.run_timeout_ms).unwrap_or(0),
+            optional_ms(&it.workflow_run_timeout)
+                .or(run.run_timeout_ms)
+                .unwrap_or(0),
             optional_ms(&it.workflow_task_timeout).unwrap_or(run.task_timeout_ms),
         );
         let delay_ms = duration_ms(&it.backoff_start_interval)
@@ -460,7 +597,11 @@ fn marker(it: command::RecordMarkerCommandAttributes, task_id: i64) -> CommandCh
     let cause = Cause::BadRecordMarkerAttributes;
     checks::id("MarkerName", &it.marker_name).map_err(bad(cause))?;
     let details_bytes = it.details.values().map(Message::encoded_len).sum();
-    check_size(cause, "RecordMarkerCommandAttributes.Details", details_bytes)?;
+    check_size(
+        cause,
+        "RecordMarkerCommandAttributes.Details",
+        details_bytes,
+    )?;
     Ok(history::MarkerRecordedEventAttributes {
         marker_name: it.marker_name,
         details: it.details,

@@ -47,27 +47,43 @@ impl WorkflowTransition<'_> {
         rejection: Option<&CommandRejection>,
     ) -> ApiResult<TaskCompletion> {
         let (task, start) = self.task_of(token)?;
-        let is_early_close = |command: &command::Command| command.attributes.as_ref().is_some_and(closes_run);
+        let is_early_close =
+            |command: &command::Command| command.attributes.as_ref().is_some_and(closes_run);
         let is_ordered = !request.commands.iter().rev().skip(1).any(is_early_close);
         require!(
             is_ordered,
             "invalid command sequence: a command that closes the workflow must be the last command.",
         )?;
         let completed = match rejection {
-            Some(CommandRejection(message)) => Err(BadCommand::new(Cause::BadSearchAttributes, message)),
+            Some(CommandRejection(message)) => {
+                Err(BadCommand::new(Cause::BadSearchAttributes, message))
+            }
             None => self.apply_result(&task, &start, request),
         };
-        Ok(completed.map_err(|BadCommand { cause, message, is_fatal }| {
-            self.undo();
-            let message =
-                if message.is_empty() { format!("{cause:?}") } else { format!("{cause:?}: {message}") };
-            self.fail_task(cause.into(), &request.identity, Some(server_failure(&message, false)));
-            if is_fatal {
-                self.force_terminate(&message);
-            }
-            self.schedule_task();
-            ApiError::invalid(message)
-        }))
+        Ok(completed.map_err(
+            |BadCommand {
+                 cause,
+                 message,
+                 is_fatal,
+             }| {
+                self.undo();
+                let message = if message.is_empty() {
+                    format!("{cause:?}")
+                } else {
+                    format!("{cause:?}: {message}")
+                };
+                self.fail_task(
+                    cause.into(),
+                    &request.identity,
+                    Some(server_failure(&message, false)),
+                );
+                if is_fatal {
+                    self.force_terminate(&message);
+                }
+                self.schedule_task();
+                ApiError::invalid(message)
+            },
+        ))
     }
 
     fn apply_result(
@@ -97,7 +113,8 @@ impl WorkflowTransition<'_> {
         if !request.force_create_new_workflow_task {
             self.reject_ignored_updates(&start.update_ids);
         }
-        let needs_task = self.workflow.has_buffered_events() || request.force_create_new_workflow_task;
+        let needs_task =
+            self.workflow.has_buffered_events() || request.force_create_new_workflow_task;
         self.flush_buffered();
         if needs_task {
             self.schedule_task();
@@ -105,12 +122,19 @@ impl WorkflowTransition<'_> {
             self.schedule_task_of_kind(WorkflowTaskKind::Speculative);
         }
         let eager_ids = Vec::from_iter(
-            eager_ids.into_iter().take(MAX_EAGER_ACTIVITIES).filter(|id| self.workflow.may_run_eagerly(*id)),
+            eager_ids
+                .into_iter()
+                .take(MAX_EAGER_ACTIVITIES)
+                .filter(|id| self.workflow.may_run_eagerly(*id)),
         );
-        response.activity_tasks =
-            eager_ids.into_iter().filter_map(|id| self.start_activity(id, &request.identity)).collect();
+        response.activity_tasks = eager_ids
+            .into_iter()
+            .filter_map(|id| self.start_activity(id, &request.identity))
+            .collect();
         if request.return_new_workflow_task
-            && self.workflow.may_keep_worker(request.force_create_new_workflow_task)
+            && self
+                .workflow
+                .may_keep_worker(request.force_create_new_workflow_task)
         {
             response.workflow_task = self.start_task(&request.identity, true);
         }
@@ -118,21 +142,32 @@ impl WorkflowTransition<'_> {
     }
 
     /// Whether the task is speculative, and has had no effect except for rejections of updates.
-    fn can_drop(&self, task: &PendingWorkflowTask, request: &RespondWorkflowTaskCompletedRequest) -> bool {
+    fn can_drop(
+        &self,
+        task: &PendingWorkflowTask,
+        request: &RespondWorkflowTaskCompletedRequest,
+    ) -> bool {
         let is_rejection = |body| unpack::<update::Rejection>(body).is_some();
         // Older SDKs can't receive the events between the previous task and this one a second time.
-        let can_repeat_events =
-            request.capabilities.is_some_and(|it| it.discard_speculative_workflow_task_with_events);
+        let can_repeat_events = request
+            .capabilities
+            .is_some_and(|it| it.discard_speculative_workflow_task_with_events);
         task.kind == WorkflowTaskKind::Speculative
             && request.commands.is_empty()
             && !request.force_create_new_workflow_task
             && !self.workflow.has_buffered_events()
-            && request.messages.iter().all(|message| message.body.as_ref().is_some_and(is_rejection))
+            && request
+                .messages
+                .iter()
+                .all(|message| message.body.as_ref().is_some_and(is_rejection))
             && task.scheduled_id - self.run().previous_started_id - 2
                 <= if can_repeat_events { 10 } else { 0 }
     }
 
-    #[expect(deprecated, reason = "SDKs read the build id of a task from these fields")]
+    #[expect(
+        deprecated,
+        reason = "SDKs read the build id of a task from these fields"
+    )]
     fn record_completion(
         &mut self,
         task: &PendingWorkflowTask,
@@ -143,17 +178,23 @@ impl WorkflowTransition<'_> {
         let version = WorkerVersion::of_worker(&request.deployment_options).unwrap_or_default();
         let options = request.deployment_options.as_ref();
         let id = self.record(WorkflowTaskCompletedEventAttributes {
-            versioning_behavior: version.as_ref().map_or(0, |_| request.versioning_behavior().into()),
+            versioning_behavior: version
+                .as_ref()
+                .map_or(0, |_| request.versioning_behavior().into()),
             deployment_version: version.as_ref().map(WorkerVersion::message),
-            worker_deployment_name: options.map(|it| it.deployment_name.clone()).unwrap_or_default(),
+            worker_deployment_name: options
+                .map(|it| it.deployment_name.clone())
+                .unwrap_or_default(),
             scheduled_event_id: task.scheduled_id,
             started_event_id: start.event_id,
             identity: request.identity.clone(),
             binary_checksum: request.binary_checksum.clone(),
             worker_version: request.worker_version_stamp.clone().or_else(|| {
                 let build_id = options?.build_id.clone();
-                (!build_id.is_empty())
-                    .then_some(WorkerVersionStamp { build_id, use_versioning: version.is_some() })
+                (!build_id.is_empty()).then_some(WorkerVersionStamp {
+                    build_id,
+                    use_versioning: version.is_some(),
+                })
             }),
             sdk_metadata: request.sdk_metadata.clone(),
             metering_metadata: request.metering_metadata,
@@ -177,15 +218,25 @@ impl WorkflowTransition<'_> {
         let mut closing = None;
         for command in &request.commands {
             match command.attributes.clone() {
-                None => return Err(BadCommand::new(Cause::Unspecified, "a command has no attributes")),
+                None => {
+                    return Err(BadCommand::new(
+                        Cause::Unspecified,
+                        "a command has no attributes",
+                    ));
+                }
                 Some(Command::ProtocolMessageCommandAttributes(it)) => {
-                    let Some(position) = messages.iter().position(|message| message.id == it.message_id)
+                    let Some(position) = messages
+                        .iter()
+                        .position(|message| message.id == it.message_id)
                     else {
-                        let message =
-                            format!("ProtocolMessageCommand referenced absent message ID {}", it.message_id);
+                        let message = format!(
+                            "ProtocolMessageCommand referenced absent message ID {}",
+                            it.message_id
+                        );
                         return Err(bad_message(ApiError::invalid(message)));
                     };
-                    self.apply_update_message(messages.remove(position)).map_err(&bad_message)?;
+                    self.apply_update_message(messages.remove(position))
+                        .map_err(&bad_message)?;
                 }
                 Some(attributes) if closes_run(&attributes) => closing = Some(attributes),
                 Some(attributes) => {
@@ -193,8 +244,11 @@ impl WorkflowTransition<'_> {
                     let event = self.event_of_command(attributes, task_id, &request.identity)?;
                     let user_metadata = command.user_metadata.clone();
                     let event_group_markers = command.event_group_markers.clone();
-                    let id =
-                        self.append(HistoryEvent { user_metadata, event_group_markers, ..self.event(event) });
+                    let id = self.append(HistoryEvent {
+                        user_metadata,
+                        event_group_markers,
+                        ..self.event(event)
+                    });
                     eager_ids.extend(is_eager.then_some(id));
                 }
             }
@@ -217,7 +271,10 @@ impl WorkflowTransition<'_> {
         request: &RespondWorkflowTaskFailedRequest,
     ) -> ApiResult<()> {
         self.task_of(token)?;
-        let failure = request.failure.as_ref().map(|failure| retry::limited(failure, MAX_PAYLOAD_BYTES));
+        let failure = request
+            .failure
+            .as_ref()
+            .map(|failure| retry::limited(failure, MAX_PAYLOAD_BYTES));
         self.fail_task(request.cause, &request.identity, failure);
         if request.cause() == Cause::GrpcMessageTooLarge {
             self.force_terminate("GrpcMessageTooLarge");
@@ -231,5 +288,8 @@ fn sticky_queue(request: &RespondWorkflowTaskCompletedRequest) -> Option<StickyQ
     let sticky = request.sticky_attributes.as_ref()?;
     let name = checks::queue(&sticky.worker_task_queue).ok()?.to_owned();
     let timeout_ms = optional_ms(&sticky.schedule_to_start_timeout);
-    Some(StickyQueue { name, timeout_ms: timeout_ms.unwrap_or(DEFAULT_STICKY_TIMEOUT_MS) })
+    Some(StickyQueue {
+        name,
+        timeout_ms: timeout_ms.unwrap_or(DEFAULT_STICKY_TIMEOUT_MS),
+    })
 }

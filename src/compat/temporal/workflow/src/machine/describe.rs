@@ -18,11 +18,16 @@ use crate::proto::unwrapped;
 use crate::time::{duration, timestamp};
 
 /// The time that Temporal reports for a run without a timeout: the beginning of the year 1, which is Go's zero time.
-const NO_EXPIRATION: Timestamp = Timestamp { seconds: -62_135_596_800, nanos: 0 };
+const NO_EXPIRATION: Timestamp = Timestamp {
+    seconds: -62_135_596_800,
+    nanos: 0,
+};
 
 impl WorkflowRun {
     pub fn workflow_type(&self) -> Option<WorkflowType> {
-        Some(WorkflowType { name: self.type_name.clone() })
+        Some(WorkflowType {
+            name: self.type_name.clone(),
+        })
     }
 
     /// Returns a link to the first event.
@@ -30,7 +35,11 @@ impl WorkflowRun {
         event_link(name, &self.id, 1, EventType::WorkflowExecutionStarted)
     }
 
-    pub(super) fn info(&self, name: &ObjectName, details: Option<&RunDetails>) -> WorkflowExecutionInfo {
+    pub(super) fn info(
+        &self,
+        name: &ObjectName,
+        details: Option<&RunDetails>,
+    ) -> WorkflowExecutionInfo {
         let is_closed = !self.is_running();
         let parent = self.parent.as_ref();
         WorkflowExecutionInfo {
@@ -47,17 +56,29 @@ impl WorkflowRun {
             history_length: self.last_event_id,
             history_size_bytes: self.history_bytes.cast_signed(),
             state_transition_count: self.transitions.cast_signed(),
-            parent_namespace_id: parent.map(|_| namespace_id(&name.namespace)).unwrap_or_default(),
+            parent_namespace_id: parent
+                .map(|_| namespace_id(&name.namespace))
+                .unwrap_or_default(),
             parent_execution: parent.and_then(|parent| parent.execution()),
             root_execution: unwrapped(&self.root).or_else(|| execution(&name.id, &self.id)),
-            memo: Some(details.map(|details| details.memo.0.clone()).unwrap_or_default()),
+            memo: Some(
+                details
+                    .map(|details| details.memo.0.clone())
+                    .unwrap_or_default(),
+            ),
             search_attributes: Some(
-                details.map(|details| details.search_attributes.0.clone()).unwrap_or_default(),
+                details
+                    .map(|details| details.search_attributes.0.clone())
+                    .unwrap_or_default(),
             ),
             task_queue: self.queue.clone(),
             first_run_id: self.first_id.clone(),
             versioning_info: self.versions.describe(false),
-            worker_deployment_name: self.versions.effective().map(|it| it.deployment).unwrap_or_default(),
+            worker_deployment_name: self
+                .versions
+                .effective()
+                .map(|it| it.deployment)
+                .unwrap_or_default(),
             priority: unwrapped(&self.priority),
             ..Default::default()
         }
@@ -91,18 +112,24 @@ impl WorkflowRun {
             cancel_requested: self.is_cancel_requested,
             pause_info: self.extras.pause.as_ref().map(|pause| pause.0.clone()),
             original_start_time: timestamp(self.original_started_ms),
-            last_reset_time: timestamp(self.started_ms).filter(|_| !self.reset_request_id.is_empty()),
+            last_reset_time: timestamp(self.started_ms)
+                .filter(|_| !self.reset_request_id.is_empty()),
             ..Default::default()
         };
         let task = self.task.as_ref().map(|task| PendingWorkflowTaskInfo {
             state: task
                 .started
                 .as_ref()
-                .map_or(PendingWorkflowTaskState::Scheduled, |_| PendingWorkflowTaskState::Started)
+                .map_or(PendingWorkflowTaskState::Scheduled, |_| {
+                    PendingWorkflowTaskState::Started
+                })
                 .into(),
             scheduled_time: timestamp(task.scheduled_ms),
             original_scheduled_time: timestamp(task.scheduled_ms),
-            started_time: task.started.as_ref().and_then(|started| timestamp(started.at_ms)),
+            started_time: task
+                .started
+                .as_ref()
+                .and_then(|started| timestamp(started.at_ms)),
             attempt: task.attempt,
         });
         DescribeWorkflowExecutionResponse {
@@ -121,25 +148,46 @@ impl WorkflowRun {
 
 impl Workflow {
     pub fn describe(&self) -> DescribeWorkflowExecutionResponse {
-        let children = self.children.iter().map(|(initiated_id, child)| PendingChildExecutionInfo {
-            workflow_id: child.workflow_id.clone(),
-            run_id: child.run_id.clone(),
-            workflow_type_name: child.type_name.clone(),
-            initiated_id: *initiated_id,
-            parent_close_policy: child.close_policy,
-        });
-        let activities = self.activities.iter().map(|(id, activity)| self.activity_info(*id, activity));
+        let children =
+            self.children
+                .iter()
+                .map(|(initiated_id, child)| PendingChildExecutionInfo {
+                    workflow_id: child.workflow_id.clone(),
+                    run_id: child.run_id.clone(),
+                    workflow_type_name: child.type_name.clone(),
+                    initiated_id: *initiated_id,
+                    parent_close_policy: child.close_policy,
+                });
+        let activities = self
+            .activities
+            .iter()
+            .map(|(id, activity)| self.activity_info(*id, activity));
         let mut description = self.run().describe(&self.name, self.details.get(&()));
-        let requests = &mut description.workflow_extended_info.get_or_insert_default().request_id_infos;
+        let requests = &mut description
+            .workflow_extended_info
+            .get_or_insert_default()
+            .request_id_infos;
         for (request_id, &(kind, event_id)) in self.request_events.iter() {
-            let info = RequestIdInfo { event_type: kind as i32, event_id, buffered: event_id == 0 };
+            let info = RequestIdInfo {
+                event_type: kind as i32,
+                event_id,
+                buffered: event_id == 0,
+            };
             requests.entry(request_id.clone()).or_insert(info);
         }
         DescribeWorkflowExecutionResponse {
             pending_activities: activities.collect(),
             pending_children: children.collect(),
-            pending_nexus_operations: self.operations.iter().map(|(id, it)| it.info(*id)).collect(),
-            callbacks: self.callbacks.values().map(|callback| callback.info.0.clone()).collect(),
+            pending_nexus_operations: self
+                .operations
+                .iter()
+                .map(|(id, it)| it.info(*id))
+                .collect(),
+            callbacks: self
+                .callbacks
+                .values()
+                .map(|callback| callback.info.0.clone())
+                .collect(),
             ..description
         }
     }
@@ -153,23 +201,38 @@ impl Workflow {
             _ if activity.cancel_event_id > 0 => PendingActivityState::CancelRequested,
             (Some(_), true) => PendingActivityState::PauseRequested,
             (Some(_), false) => PendingActivityState::Started,
-            (None, true) if activity.phase == ActivityPhase::BackingOff => PendingActivityState::Paused,
+            (None, true) if activity.phase == ActivityPhase::BackingOff => {
+                PendingActivityState::Paused
+            }
             (None, _) => PendingActivityState::Scheduled,
         };
         let has_failed = activity.failed_ms > 0;
         let is_backing_off = activity.phase == ActivityPhase::BackingOff && !activity.is_paused;
-        let queue = TaskQueue { name: activity.queue.clone(), kind: 0, normal_name: activity.queue.clone() };
+        let queue = TaskQueue {
+            name: activity.queue.clone(),
+            kind: 0,
+            normal_name: activity.queue.clone(),
+        };
         PendingActivityInfo {
             activity_id: activity.id.clone(),
-            activity_type: Some(ActivityType { name: activity.type_name.clone() }),
+            activity_type: Some(ActivityType {
+                name: activity.type_name.clone(),
+            }),
             state: state.into(),
             heartbeat_details: unwrapped(&activity.heartbeat_details),
-            last_heartbeat_time: timestamp(activity.heartbeat_ms).filter(|_| activity.heartbeat_ms > 0),
+            last_heartbeat_time: timestamp(activity.heartbeat_ms)
+                .filter(|_| activity.heartbeat_ms > 0),
             last_started_time: activity.started_ms().and_then(timestamp),
             attempt: activity.attempt,
             paused: activity.is_paused,
-            pause_info: self.activity_extras.get(&id).and_then(|extras| unwrapped(&extras.pause)),
-            activity_options: Some(ActivityOptions { task_queue: Some(queue), ..activity.options() }),
+            pause_info: self
+                .activity_extras
+                .get(&id)
+                .and_then(|extras| unwrapped(&extras.pause)),
+            activity_options: Some(ActivityOptions {
+                task_queue: Some(queue),
+                ..activity.options()
+            }),
             maximum_attempts: activity.retry_policy.maximum_attempts,
             scheduled_time: timestamp(activity.ready_ms),
             expiration_time: activity.expires_ms().and_then(timestamp),

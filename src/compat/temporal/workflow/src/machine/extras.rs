@@ -48,8 +48,13 @@ impl RunExtras {
             Event::MarkerRecordedEventAttributes(it) => Some(it.details.values()),
             _ => None,
         };
-        let lists = data_of(event).into_iter().chain(marker_details.into_iter().flatten());
-        for external in lists.flat_map(|list| &list.payloads).flat_map(|it| &it.external_payloads) {
+        let lists = data_of(event)
+            .into_iter()
+            .chain(marker_details.into_iter().flatten());
+        for external in lists
+            .flat_map(|list| &list.payloads)
+            .flat_map(|it| &it.external_payloads)
+        {
             self.external_payloads += 1;
             self.external_bytes = self.external_bytes.saturating_add(external.size_bytes);
         }
@@ -71,7 +76,9 @@ fn data_of(event: &Event) -> Option<&Payloads> {
         Event::StartChildWorkflowExecutionInitiatedEventAttributes(it) => it.input.as_ref(),
         Event::ChildWorkflowExecutionCompletedEventAttributes(it) => it.result.as_ref(),
         Event::WorkflowExecutionUpdateAdmittedEventAttributes(it) => arguments(&it.request),
-        Event::WorkflowExecutionUpdateAcceptedEventAttributes(it) => arguments(&it.accepted_request),
+        Event::WorkflowExecutionUpdateAcceptedEventAttributes(it) => {
+            arguments(&it.accepted_request)
+        }
         Event::WorkflowExecutionUpdateCompletedEventAttributes(it) => {
             match it.outcome.as_ref()?.value.as_ref()? {
                 outcome::Value::Success(result) => Some(result),

@@ -33,33 +33,58 @@ pub type MessageReceipt = ApiResult<String>;
 impl OutboxMessage {
     /// Returns the body of a Nexus message. Each kind has its own function for its result, and `confirm` ignores them.
     pub fn nexus(&self) -> Option<&NexusMessage> {
-        if let MessageBody::Nexus(message) = &self.body { Some(message) } else { None }
+        if let MessageBody::Nexus(message) = &self.body {
+            Some(message)
+        } else {
+            None
+        }
     }
 
     /// If the message asks for the result of a child, returns the child's first run and the earliest time of a result.
     /// The engine answers such a message, because the result is in a history.
     pub fn asked_child(&self) -> Option<(&str, u64)> {
-        let MessageBody::AskChild { first_run_id, since_ms } = &self.body else { return None };
+        let MessageBody::AskChild {
+            first_run_id,
+            since_ms,
+        } = &self.body
+        else {
+            return None;
+        };
         Some((first_run_id.as_str(), *since_ms))
     }
 
     /// If the message starts a child, returns the child's header.
     fn child_header(&self) -> Option<Header> {
         match &self.body {
-            MessageBody::StartChild { request, .. } | MessageBody::StartVersionedChild { request, .. } => {
-                request.header.clone()
-            }
+            MessageBody::StartChild { request, .. }
+            | MessageBody::StartVersionedChild { request, .. } => request.header.clone(),
             _ => None,
         }
     }
 
     /// Returns the answer to this message for a child whose last run `run_id` has closed with `event`.
     pub fn child_result(&self, first_run_id: &str, run_id: String, event: HistoryEvent) -> Self {
-        let ParentRun { workflow_id: to, run_id: parent_run_id, initiated_id } = self.from.clone();
+        let ParentRun {
+            workflow_id: to,
+            run_id: parent_run_id,
+            initiated_id,
+        } = self.from.clone();
         let first_run_id = first_run_id.to_owned();
         let event = Box::new(Proto(event));
-        let from = ParentRun { workflow_id: self.to.clone(), run_id, initiated_id };
-        Self { to, from, body: MessageBody::ChildClosed { parent_run_id, first_run_id, event } }
+        let from = ParentRun {
+            workflow_id: self.to.clone(),
+            run_id,
+            initiated_id,
+        };
+        Self {
+            to,
+            from,
+            body: MessageBody::ChildClosed {
+                parent_run_id,
+                first_run_id,
+                event,
+            },
+        }
     }
 }
 
@@ -79,7 +104,11 @@ impl WorkflowTransition<'_> {
                 }
                 return Ok(self.run().first_id.clone());
             }
-            MessageBody::Signal { run_id, child_only, signal } => {
+            MessageBody::Signal {
+                run_id,
+                child_only,
+                signal,
+            } => {
                 self.check_sender(from, *child_only)?;
                 let signal = history::WorkflowExecutionSignaledEventAttributes {
                     identity: SERVER_IDENTITY.to_owned(),
@@ -89,21 +118,34 @@ impl WorkflowTransition<'_> {
                 };
                 self.add_signal(run_id, signal, Vec::new())?;
             }
-            MessageBody::Cancel { run_id, child_only, reason } => {
+            MessageBody::Cancel {
+                run_id,
+                child_only,
+                reason,
+            } => {
                 self.check_sender(from, *child_only)?;
                 self.add_cancel_request(run_id, "", self.cancel_event(from, reason))?;
             }
-            MessageBody::ParentClosed { first_run_id, terminates } => {
+            MessageBody::ParentClosed {
+                first_run_id,
+                terminates,
+            } => {
                 let run = self.run();
-                let is_child =
-                    run.is_running() && (run.parent.as_ref() == Some(from) || run.first_id == *first_run_id);
+                let is_child = run.is_running()
+                    && (run.parent.as_ref() == Some(from) || run.first_id == *first_run_id);
                 match (is_child, terminates) {
                     (true, true) => self.force_terminate("by parent close policy"),
-                    (true, false) => self.add_cancel_request("", "", self.cancel_event(from, ""))?,
+                    (true, false) => {
+                        self.add_cancel_request("", "", self.cancel_event(from, ""))?
+                    }
                     (false, _) => {}
                 }
             }
-            MessageBody::ChildClosed { parent_run_id, first_run_id, event } => {
+            MessageBody::ChildClosed {
+                parent_run_id,
+                first_run_id,
+                event,
+            } => {
                 self.close_child(from, parent_run_id, first_run_id, event);
             }
             MessageBody::AskChild { .. } | MessageBody::Nexus(_) => {}
@@ -113,8 +155,11 @@ impl WorkflowTransition<'_> {
 
     /// A workflow can't send messages to itself, and a message for a child must not reach another workflow with its id.
     fn check_sender(&self, from: &ParentRun, child_only: bool) -> ApiResult<()> {
-        let is_parent =
-            self.run().parent.as_ref().is_some_and(|parent| parent.workflow_id == from.workflow_id);
+        let is_parent = self
+            .run()
+            .parent
+            .as_ref()
+            .is_some_and(|parent| parent.workflow_id == from.workflow_id);
         let is_allowed = from.workflow_id != self.workflow.name.id && (is_parent || !child_only);
         require!(is_allowed, not_found, "workflow execution not found")
     }
@@ -129,21 +174,33 @@ impl WorkflowTransition<'_> {
     }
 
     /// Records the start of a child, unless it is known already.
-    fn record_child_start(&mut self, initiated_event_id: i64, run_id: &str, header: Option<Header>) {
-        let Some(child) =
-            self.workflow.children.get(&initiated_event_id).filter(|child| child.run_id.is_empty())
+    fn record_child_start(
+        &mut self,
+        initiated_event_id: i64,
+        run_id: &str,
+        header: Option<Header>,
+    ) {
+        let Some(child) = self
+            .workflow
+            .children
+            .get(&initiated_event_id)
+            .filter(|child| child.run_id.is_empty())
         else {
             return;
         };
         let namespace = self.workflow.name.namespace.clone();
-        self.deliver(self.event(history::ChildWorkflowExecutionStartedEventAttributes {
-            namespace_id: namespace_id(&namespace),
-            namespace,
-            initiated_event_id,
-            workflow_execution: execution(&child.workflow_id, run_id),
-            workflow_type: Some(WorkflowType { name: child.type_name.clone() }),
-            header,
-        }));
+        self.deliver(
+            self.event(history::ChildWorkflowExecutionStartedEventAttributes {
+                namespace_id: namespace_id(&namespace),
+                namespace,
+                initiated_event_id,
+                workflow_execution: execution(&child.workflow_id, run_id),
+                workflow_type: Some(WorkflowType {
+                    name: child.type_name.clone(),
+                }),
+                header,
+            }),
+        );
     }
 
     fn close_child(
@@ -155,22 +212,34 @@ impl WorkflowTransition<'_> {
     ) {
         let initiated_event_id = from.initiated_id;
         // After a reset, the child still names the previous run as its parent.
-        let is_expected = self.workflow.children.get(&initiated_event_id).is_some_and(|child| {
-            child.run_id == first_run_id || (child.run_id.is_empty() && self.run().id == parent_run_id)
-        });
+        let is_expected = self
+            .workflow
+            .children
+            .get(&initiated_event_id)
+            .is_some_and(|child| {
+                child.run_id == first_run_id
+                    || (child.run_id.is_empty() && self.run().id == parent_run_id)
+            });
         if !is_expected {
             return;
         }
         // This message can arrive before the reply to the message that started the child.
-        let start = self.workflow.outbox.get(&(self.workflow.head.runs, initiated_event_id));
+        let start = self
+            .workflow
+            .outbox
+            .get(&(self.workflow.head.runs, initiated_event_id));
         let header = start.and_then(OutboxMessage::child_header);
         self.record_child_start(initiated_event_id, first_run_id, header);
-        let Some(child) = self.workflow.children.get(&initiated_event_id) else { return };
+        let Some(child) = self.workflow.children.get(&initiated_event_id) else {
+            return;
+        };
         let namespace = self.workflow.name.namespace.clone();
         let started_event_id = child.started_id;
         let namespace_id = namespace_id(&namespace);
         let workflow_execution = from.execution();
-        let workflow_type = Some(WorkflowType { name: child.type_name.clone() });
+        let workflow_type = Some(WorkflowType {
+            name: child.type_name.clone(),
+        });
         macro_rules! closed {
             ($kind:ident { $($field:ident: $value:expr),* }) => {
                 Event::from(history::$kind {
@@ -190,10 +259,14 @@ impl WorkflowTransition<'_> {
                 })
             }
             Some(Event::WorkflowExecutionCanceledEventAttributes(it)) => {
-                closed!(ChildWorkflowExecutionCanceledEventAttributes { details: it.details })
+                closed!(ChildWorkflowExecutionCanceledEventAttributes {
+                    details: it.details
+                })
             }
             Some(Event::WorkflowExecutionTimedOutEventAttributes(it)) => {
-                closed!(ChildWorkflowExecutionTimedOutEventAttributes { retry_state: it.retry_state })
+                closed!(ChildWorkflowExecutionTimedOutEventAttributes {
+                    retry_state: it.retry_state
+                })
             }
             _ => closed!(ChildWorkflowExecutionTerminatedEventAttributes {}),
         };
@@ -210,20 +283,28 @@ impl WorkflowTransition<'_> {
         if message.from.run_id != self.run().id || !self.run().is_running() {
             return;
         }
-        if let (MessageBody::StartChild { .. } | MessageBody::StartVersionedChild { .. }, Ok(run_id)) =
-            (&message.body, receipt)
+        if let (
+            MessageBody::StartChild { .. } | MessageBody::StartVersionedChild { .. },
+            Ok(run_id),
+        ) = (&message.body, receipt)
         {
             self.record_child_start(message.from.initiated_id, run_id, message.child_header());
             self.schedule_task();
-        } else if let Some(outcome) = outcome(&self.workflow.name.namespace, message, receipt.as_ref().err())
-        {
+        } else if let Some(outcome) = outcome(
+            &self.workflow.name.namespace,
+            message,
+            receipt.as_ref().err(),
+        ) {
             self.notify(self.event(outcome));
         }
     }
 }
 
 /// Returns the event that tells the sender's code about the outcome of a message.
-#[allow(clippy::needless_update, reason = "only some of the events have further fields")]
+#[allow(
+    clippy::needless_update,
+    reason = "only some of the events have further fields"
+)]
 fn outcome(namespace: &str, message: &OutboxMessage, error: Option<&ApiError>) -> Option<Event> {
     let namespace_id = namespace_id(namespace);
     let namespace = namespace.to_owned();
@@ -235,7 +316,11 @@ fn outcome(namespace: &str, message: &OutboxMessage, error: Option<&ApiError>) -
     }
     let target = |run_id| execution(&message.to, run_id);
     match (&message.body, error) {
-        (MessageBody::StartChild { request, .. } | MessageBody::StartVersionedChild { request, .. }, _) => {
+        (
+            MessageBody::StartChild { request, .. }
+            | MessageBody::StartVersionedChild { request, .. },
+            _,
+        ) => {
             let is_unknown_version = request.versioning_override.is_some()
                 && error.is_some_and(|error| error.code == ApiCode::FailedPrecondition);
             let cause = if is_unknown_version {
@@ -250,7 +335,9 @@ fn outcome(namespace: &str, message: &OutboxMessage, error: Option<&ApiError>) -
             })
         }
         (MessageBody::Signal { run_id, .. }, None) => {
-            event!(ExternalWorkflowExecutionSignaledEventAttributes { workflow_execution: target(run_id) })
+            event!(ExternalWorkflowExecutionSignaledEventAttributes {
+                workflow_execution: target(run_id)
+            })
         }
         (MessageBody::Signal { run_id, .. }, Some(error)) => {
             let is_full = error.code == ApiCode::InvalidArgument;
@@ -270,10 +357,12 @@ fn outcome(namespace: &str, message: &OutboxMessage, error: Option<&ApiError>) -
             })
         }
         (MessageBody::Cancel { run_id, .. }, Some(_)) => {
-            event!(RequestCancelExternalWorkflowExecutionFailedEventAttributes {
-                workflow_execution: target(run_id),
-                cause: CancelCause::ExternalWorkflowExecutionNotFound.into()
-            })
+            event!(
+                RequestCancelExternalWorkflowExecutionFailedEventAttributes {
+                    workflow_execution: target(run_id),
+                    cause: CancelCause::ExternalWorkflowExecutionNotFound.into()
+                }
+            )
         }
         (MessageBody::ParentClosed { .. } | MessageBody::ChildClosed { .. }, _) => None,
         (MessageBody::AskChild { .. } | MessageBody::Nexus(_), _) => None,

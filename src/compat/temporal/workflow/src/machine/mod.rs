@@ -47,8 +47,9 @@ mod completion;
 mod tests;
 
 pub use activity::{
-    ActivityAction, ActivityControl, ActivityReport, ActivityRestart, ActivitySelector, ActivityStatus,
-    OptionsUpdate, add_to_description, listed_activity, no_activity, scheduled_event,
+    ActivityAction, ActivityControl, ActivityReport, ActivityRestart, ActivitySelector,
+    ActivityStatus, OptionsUpdate, add_to_description, listed_activity, no_activity,
+    scheduled_event,
 };
 pub use completion::{CommandRejection, TaskCompletion};
 pub use messages::MessageReceipt;

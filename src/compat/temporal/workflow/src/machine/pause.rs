@@ -10,8 +10,18 @@ use crate::error::{ApiError, ApiResult};
 
 impl WorkflowTransition<'_> {
     /// Pauses or unpauses the run. Tasks that workers already have can still complete.
-    pub fn set_paused(&mut self, is_paused: bool, request: &PauseWorkflowExecutionRequest) -> ApiResult<()> {
-        let PauseWorkflowExecutionRequest { run_id, identity, reason, request_id, .. } = request.clone();
+    pub fn set_paused(
+        &mut self,
+        is_paused: bool,
+        request: &PauseWorkflowExecutionRequest,
+    ) -> ApiResult<()> {
+        let PauseWorkflowExecutionRequest {
+            run_id,
+            identity,
+            reason,
+            request_id,
+            ..
+        } = request.clone();
         let unique_id = format!("paused {is_paused} {request_id}");
         if self.knows_request(&unique_id) {
             return Ok(());
@@ -20,20 +30,31 @@ impl WorkflowTransition<'_> {
         let event: Event = match (self.run().is_paused(), is_paused) {
             (true, true) => return Err(ApiError::precondition("workflow is already paused.")),
             (false, false) => return Err(ApiError::precondition("workflow is not paused.")),
-            (false, true) => {
-                history::WorkflowExecutionPausedEventAttributes { identity, reason, request_id }.into()
+            (false, true) => history::WorkflowExecutionPausedEventAttributes {
+                identity,
+                reason,
+                request_id,
             }
-            (true, false) => {
-                history::WorkflowExecutionUnpausedEventAttributes { identity, reason, request_id }.into()
+            .into(),
+            (true, false) => history::WorkflowExecutionUnpausedEventAttributes {
+                identity,
+                reason,
+                request_id,
             }
+            .into(),
         };
         self.record_request(&unique_id)?;
         if !self.run().is_task_running() {
             let cause = WorkflowTaskFailedCause::WorkflowPauseRequestedBeforeTaskStarted;
             self.fail_task(cause.into(), SERVER_IDENTITY, None);
         }
-        self.notify(HistoryEvent { worker_may_ignore: true, ..self.event(event) });
-        self.workflow.activities.touch(|activity| activity.phase == ActivityPhase::Ready);
+        self.notify(HistoryEvent {
+            worker_may_ignore: true,
+            ..self.event(event)
+        });
+        self.workflow
+            .activities
+            .touch(|activity| activity.phase == ActivityPhase::Ready);
         Ok(())
     }
 }

@@ -29,8 +29,16 @@ impl WorkflowRun {
             (own, base) => return own.or(base),
         };
         Some(Priority {
-            priority_key: if own.priority_key > 0 { own.priority_key } else { base.priority_key },
-            fairness_key: if own.fairness_key.is_empty() { base.fairness_key } else { own.fairness_key },
+            priority_key: if own.priority_key > 0 {
+                own.priority_key
+            } else {
+                base.priority_key
+            },
+            fairness_key: if own.fairness_key.is_empty() {
+                base.fairness_key
+            } else {
+                own.fairness_key
+            },
             fairness_weight: if own.fairness_weight > 0.0 {
                 own.fairness_weight
             } else {
@@ -53,28 +61,55 @@ impl Workflow {
     /// Returns `None` unless the task is ready and has a fairness key.
     pub fn fairness(&self, task: WorkflowTaskId) -> Option<TaskFairness> {
         let key = finish_tag_key(task)?;
-        let own = self.activities.get(&key).and_then(|activity| unwrapped(&activity.priority));
-        let priority = self.run().inherited_priority(own).filter(|it| !it.fairness_key.is_empty())?;
+        let own = self
+            .activities
+            .get(&key)
+            .and_then(|activity| unwrapped(&activity.priority));
+        let priority = self
+            .run()
+            .inherited_priority(own)
+            .filter(|it| !it.fairness_key.is_empty())?;
         let ready = self.ready(task)?;
         let key_hash = xxh3_64(priority.fairness_key.as_bytes());
-        let placement =
-            format!("{} {} {}", ready.priority_key, ready.ready_ms, self.routed_queue(task, ready.queue)?);
+        let placement = format!(
+            "{} {} {}",
+            ready.priority_key,
+            ready.ready_ms,
+            self.routed_queue(task, ready.queue)?
+        );
         let placement = xxh3_64_with_seed(placement.as_bytes(), key_hash);
-        let kind =
-            if task == WorkflowTaskId::Workflow { TaskQueueType::Workflow } else { TaskQueueType::Activity };
-        let weight = self.settings.queues.weight(ready.queue, kind, &priority.fairness_key);
-        let weight = weight.or(Some(priority.fairness_weight)).filter(|weight| *weight > 0.0).unwrap_or(1.0);
+        let kind = if task == WorkflowTaskId::Workflow {
+            TaskQueueType::Workflow
+        } else {
+            TaskQueueType::Activity
+        };
+        let weight = self
+            .settings
+            .queues
+            .weight(ready.queue, kind, &priority.fairness_key);
+        let weight = weight
+            .or(Some(priority.fairness_weight))
+            .filter(|weight| *weight > 0.0)
+            .unwrap_or(1.0);
         let finish_tag = self
             .finish_tags
             .get(&key)
             .filter(|finish_tag| finish_tag.placement == placement)
             .map(|finish_tag| finish_tag.number);
-        Some(TaskFairness { key_hash, weight, finish_tag, placement })
+        Some(TaskFairness {
+            key_hash,
+            weight,
+            finish_tag,
+            placement,
+        })
     }
 
     pub(super) fn set_finish_tag(&mut self, task: WorkflowTaskId, number: u64) {
-        if let Some((key, TaskFairness { placement, .. })) = finish_tag_key(task).zip(self.fairness(task)) {
-            self.finish_tags.insert(key, StoredFinishTag { number, placement });
+        if let Some((key, TaskFairness { placement, .. })) =
+            finish_tag_key(task).zip(self.fairness(task))
+        {
+            self.finish_tags
+                .insert(key, StoredFinishTag { number, placement });
         }
     }
 
@@ -102,10 +137,20 @@ impl Workflow {
             }
             WorkflowTaskId::Nexus(id) => {
                 let it = self.operations.get(&id)?;
-                (&it.target.namespace, &it.target.queue, TaskQueueType::Nexus, &it.scheduled.operation)
+                (
+                    &it.target.namespace,
+                    &it.target.queue,
+                    TaskQueueType::Nexus,
+                    &it.scheduled.operation,
+                )
             }
         };
         let queue = base_queue(queue).to_owned();
-        Some(MetricLabels { namespace: namespace.clone(), queue, kind, type_name: type_name.clone() })
+        Some(MetricLabels {
+            namespace: namespace.clone(),
+            queue,
+            kind,
+            type_name: type_name.clone(),
+        })
     }
 }

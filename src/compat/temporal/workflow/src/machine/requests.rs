@@ -12,8 +12,9 @@ use crate::api::enums::{
 };
 use crate::api::history::{self, HistoryEvent};
 use crate::api::service::{
-    RequestCancelWorkflowExecutionRequest, SignalWorkflowExecutionRequest, StartWorkflowExecutionRequest,
-    StartWorkflowExecutionResponse, TerminateWorkflowExecutionRequest,
+    RequestCancelWorkflowExecutionRequest, SignalWorkflowExecutionRequest,
+    StartWorkflowExecutionRequest, StartWorkflowExecutionResponse,
+    TerminateWorkflowExecutionRequest,
 };
 use crate::api::{details, normal_queue};
 use crate::calendar::next_cron_ms;
@@ -41,21 +42,31 @@ impl WorkflowTransition<'_> {
         if request.on_conflict_options.is_some() && self.knows_request(&request.request_id) {
             return self.attach(request);
         }
-        if self.run().is_running() && request.workflow_id_conflict_policy() == Conflict::UseExisting {
-            let Some(signal) = signal else { return self.attach(request) };
+        if self.run().is_running() && request.workflow_id_conflict_policy() == Conflict::UseExisting
+        {
+            let Some(signal) = signal else {
+                return self.attach(request);
+            };
             self.signal(signal)?;
             self.schedule_task_of_kind(WorkflowTaskKind::Recorded);
             return Ok(self.start_response(false));
         }
         self.begin_chain(request, None)?;
-        signal.into_iter().try_for_each(|signal| self.signal(signal))?;
+        signal
+            .into_iter()
+            .try_for_each(|signal| self.signal(signal))?;
         self.schedule_task();
         let is_eager = self.workflow.accepts_eager_start(request);
         if is_eager {
             self.route_workflow_task();
         }
-        let eager_workflow_task = is_eager.then(|| self.start_task(&request.identity, false)).flatten();
-        Ok(StartWorkflowExecutionResponse { eager_workflow_task, ..self.start_response(true) })
+        let eager_workflow_task = is_eager
+            .then(|| self.start_task(&request.identity, false))
+            .flatten();
+        Ok(StartWorkflowExecutionResponse {
+            eager_workflow_task,
+            ..self.start_response(true)
+        })
     }
 
     pub(super) fn is_repeated_start(&self, request: &StartWorkflowExecutionRequest) -> bool {
@@ -79,7 +90,9 @@ impl WorkflowTransition<'_> {
         &mut self,
         request: &StartWorkflowExecutionRequest,
     ) -> ApiResult<StartWorkflowExecutionResponse> {
-        let Some(options) = request.on_conflict_options else { return Ok(self.start_response(false)) };
+        let Some(options) = request.on_conflict_options else {
+            return Ok(self.start_response(false));
+        };
         if !self.knows_request(&request.request_id) {
             self.record_request(&request.request_id)?;
             let mut updated = history::WorkflowExecutionOptionsUpdatedEventAttributes::default();
@@ -88,16 +101,30 @@ impl WorkflowTransition<'_> {
             }
             if options.attach_completion_callbacks {
                 self.check_callback_limit(&request.completion_callbacks)?;
-                updated.attached_completion_callbacks.clone_from(&request.completion_callbacks);
+                updated
+                    .attached_completion_callbacks
+                    .clone_from(&request.completion_callbacks);
             }
-            let links = if options.attach_links { request.links.clone() } else { Vec::new() };
-            self.deliver(HistoryEvent { worker_may_ignore: true, links, ..self.event(updated) });
+            let links = if options.attach_links {
+                request.links.clone()
+            } else {
+                Vec::new()
+            };
+            self.deliver(HistoryEvent {
+                worker_may_ignore: true,
+                links,
+                ..self.event(updated)
+            });
         }
         let mut response = self.start_response(false);
         if options.attach_request_id {
             let kind = EventType::WorkflowExecutionOptionsUpdated;
-            response.link =
-                Some(request_link(&self.workflow.name, &response.run_id, &request.request_id, kind));
+            response.link = Some(request_link(
+                &self.workflow.name,
+                &response.run_id,
+                &request.request_id,
+                kind,
+            ));
         }
         Ok(response)
     }
@@ -113,7 +140,10 @@ impl WorkflowTransition<'_> {
         let is_eager = self.workflow.accepts_eager_start(request);
         let run_id = self.new_uuid();
         let mut request = request.clone();
-        request.versioning_override.iter_mut().try_for_each(check_override)?;
+        request
+            .versioning_override
+            .iter_mut()
+            .try_for_each(check_override)?;
         let queue = request.task_queue.unwrap_or_default().name;
         self.check_overriding_version(&request.versioning_override, &queue)?;
         let execution_ms = duration_ms(&request.workflow_execution_timeout);
@@ -123,7 +153,9 @@ impl WorkflowTransition<'_> {
             duration_ms(&request.workflow_task_timeout),
         );
         let delay_ms = next_cron_ms(&request.cron_schedule, self.now_ms)
-            .map_or(duration_ms(&request.workflow_start_delay), |next_ms| next_ms - self.now_ms);
+            .map_or(duration_ms(&request.workflow_start_delay), |next_ms| {
+                next_ms - self.now_ms
+            });
         let has_cron = !request.cron_schedule.is_empty();
         let mut started = history::WorkflowExecutionStartedEventAttributes {
             workflow_id: self.workflow.name.id.clone(),
@@ -144,7 +176,11 @@ impl WorkflowTransition<'_> {
             first_workflow_task_backoff: duration(delay_ms),
             attempt: 1,
             retry_policy: request.retry_policy,
-            initiator: if has_cron { ContinueAsNewInitiator::CronSchedule.into() } else { 0 },
+            initiator: if has_cron {
+                ContinueAsNewInitiator::CronSchedule.into()
+            } else {
+                0
+            },
             cron_schedule: request.cron_schedule,
             continued_failure: request.continued_failure,
             last_completion_result: request.last_completion_result,
@@ -181,9 +217,10 @@ impl WorkflowTransition<'_> {
             }
             (Status::Running | Status::Paused, _) => ("is already running", ""),
             (Status::Unspecified, _) => return Ok(()),
-            (_, Reuse::RejectDuplicate) => {
-                ("already finished", " Workflow Id reuse policy: reject duplicate workflow Id.")
-            }
+            (_, Reuse::RejectDuplicate) => (
+                "already finished",
+                " Workflow Id reuse policy: reject duplicate workflow Id.",
+            ),
             (Status::Completed, Reuse::AllowDuplicateFailedOnly) => (
                 "already finished successfully",
                 " Workflow Id reuse policy: allow duplicate workflow Id if last run failed.",
@@ -205,25 +242,38 @@ impl WorkflowTransition<'_> {
             ),
             ExecutionKind::Activity => ApiError::already_exists(
                 "activity execution already started",
-                &details::ActivityExecutionAlreadyStartedFailure { start_request_id, run_id },
+                &details::ActivityExecutionAlreadyStartedFailure {
+                    start_request_id,
+                    run_id,
+                },
             ),
             ExecutionKind::NexusOperation => ApiError::already_exists(
                 "nexus operation execution already started",
-                &details::NexusOperationExecutionAlreadyStartedFailure { start_request_id, run_id },
+                &details::NexusOperationExecutionAlreadyStartedFailure {
+                    start_request_id,
+                    run_id,
+                },
             ),
         })
     }
 
     pub(super) fn knows_request(&self, request_id: &str) -> bool {
-        self.workflow.request_ids.contains_key(&xxh3_128(request_id.as_bytes()))
+        self.workflow
+            .request_ids
+            .contains_key(&xxh3_128(request_id.as_bytes()))
     }
 
     pub(super) fn record_request(&mut self, request_id: &str) -> ApiResult<()> {
         // The map also contains the ids of the previous run.
         let has_capacity = self.workflow.request_ids.len() < self.workflow.limits.signals + 10_000;
-        require!(has_capacity, "exceeded workflow execution limit for request ids")?;
+        require!(
+            has_capacity,
+            "exceeded workflow execution limit for request ids"
+        )?;
         if !request_id.is_empty() {
-            self.workflow.request_ids.insert(xxh3_128(request_id.as_bytes()), self.workflow.head.runs);
+            self.workflow
+                .request_ids
+                .insert(xxh3_128(request_id.as_bytes()), self.workflow.head.runs);
         }
         Ok(())
     }
@@ -237,7 +287,11 @@ impl WorkflowTransition<'_> {
             request_id: request.request_id.clone(),
             ..Default::default()
         };
-        self.add_signal(run_id_in(&request.workflow_execution), signal, request.links.clone())
+        self.add_signal(
+            run_id_in(&request.workflow_execution),
+            signal,
+            request.links.clone(),
+        )
     }
 
     pub(super) fn add_signal(
@@ -255,7 +309,10 @@ impl WorkflowTransition<'_> {
             "exceeded workflow execution limit for signal events",
         )?;
         self.record_request(&signal.request_id)?;
-        self.notify(HistoryEvent { links, ..self.event(signal) });
+        self.notify(HistoryEvent {
+            links,
+            ..self.event(signal)
+        });
         Ok(())
     }
 
@@ -265,7 +322,10 @@ impl WorkflowTransition<'_> {
             identity: request.identity.clone(),
             ..Default::default()
         };
-        let event = HistoryEvent { links: request.links.clone(), ..self.event(cancel) };
+        let event = HistoryEvent {
+            links: request.links.clone(),
+            ..self.event(cancel)
+        };
         let run_id = run_id_in(&request.workflow_execution);
         self.add_cancel_request(run_id, &request.first_execution_run_id, event)
     }
@@ -289,18 +349,27 @@ impl WorkflowTransition<'_> {
 
     /// Like `check_running`, but a first run id selects the latest run of its chain.
     fn check_chain(&self, run_id: &str, first_run_id: &str) -> ApiResult<()> {
-        self.check_running(if first_run_id.is_empty() { run_id } else { "" }, first_run_id)
+        self.check_running(
+            if first_run_id.is_empty() { run_id } else { "" },
+            first_run_id,
+        )
     }
 
     pub fn terminate(&mut self, request: &TerminateWorkflowExecutionRequest) -> ApiResult<()> {
-        self.check_chain(run_id_in(&request.workflow_execution), &request.first_execution_run_id)?;
+        self.check_chain(
+            run_id_in(&request.workflow_execution),
+            &request.first_execution_run_id,
+        )?;
         self.interrupt_task();
         let terminated = history::WorkflowExecutionTerminatedEventAttributes {
             reason: request.reason.clone(),
             details: request.details.clone(),
             identity: request.identity.clone(),
         };
-        let event = HistoryEvent { links: request.links.clone(), ..self.event(terminated) };
+        let event = HistoryEvent {
+            links: request.links.clone(),
+            ..self.event(terminated)
+        };
         self.close(Status::Terminated, event, None);
         Ok(())
     }

@@ -26,7 +26,11 @@ pub fn delay_ms(
         return Err(RetryState::MaximumAttemptsReached);
     }
     let delay_ms = backoff_ms(policy, attempt, failure);
-    if left_ms.is_some_and(|left_ms| delay_ms >= left_ms) { Err(RetryState::Timeout) } else { Ok(delay_ms) }
+    if left_ms.is_some_and(|left_ms| delay_ms >= left_ms) {
+        Err(RetryState::Timeout)
+    } else {
+        Ok(delay_ms)
+    }
 }
 
 /// Returns the delay after the attempt with the number `attempt`.
@@ -64,23 +68,42 @@ pub fn timeout_failure(
     kind: TimeoutType,
     last_heartbeat_details: Option<Payloads>,
 ) -> Failure {
-    let info = TimeoutFailureInfo { timeout_type: kind.into(), last_heartbeat_details };
-    Failure { source: "Server".to_owned(), ..failure(message, FailureInfo::TimeoutFailureInfo(info)) }
+    let info = TimeoutFailureInfo {
+        timeout_type: kind.into(),
+        last_heartbeat_details,
+    };
+    Failure {
+        source: "Server".to_owned(),
+        ..failure(message, FailureInfo::TimeoutFailureInfo(info))
+    }
 }
 
 pub fn server_failure(message: &str, non_retryable: bool) -> Failure {
-    failure(message, FailureInfo::ServerFailureInfo(ServerFailureInfo { non_retryable }))
+    failure(
+        message,
+        FailureInfo::ServerFailureInfo(ServerFailureInfo { non_retryable }),
+    )
 }
 
 /// Replaces an oversized failure with a size-limit failure whose cause is the truncated original message.
 pub fn shortened(failure: &Failure, non_retryable: bool) -> Failure {
-    let cause = Failure { message: failure.message.chars().take(512).collect(), ..Failure::default() };
-    Failure { cause: Some(Box::new(cause)), ..server_failure("Failure exceeds size limit.", non_retryable) }
+    let cause = Failure {
+        message: failure.message.chars().take(512).collect(),
+        ..Failure::default()
+    };
+    Failure {
+        cause: Some(Box::new(cause)),
+        ..server_failure("Failure exceeds size limit.", non_retryable)
+    }
 }
 
 /// Returns a copy of a failure, which is [`shortened`] if it has more than `max_bytes`.
 pub fn limited(failure: &Failure, max_bytes: usize) -> Failure {
-    if prost::Message::encoded_len(failure) > max_bytes { shortened(failure, false) } else { failure.clone() }
+    if prost::Message::encoded_len(failure) > max_bytes {
+        shortened(failure, false)
+    } else {
+        failure.clone()
+    }
 }
 
 /// Drops the deepest causes of a failure. Protobuf decoders reject messages that are nested more than 100 levels deep, and an

@@ -54,7 +54,9 @@ impl ClosedRun {
 
     /// Returns the writes that delete the run, except for its history.
     pub fn deletion(&self, name: &ObjectName) -> Vec<TxnWrite> {
-        [name.run_key(&self.run.id), self.run.listing_key(name)].map(|key| TxnWrite::Delete { key }).into()
+        [name.run_key(&self.run.id), self.run.listing_key(name)]
+            .map(|key| TxnWrite::Delete { key })
+            .into()
     }
 }
 
@@ -86,10 +88,15 @@ impl Workflow {
     }
 
     pub fn load_part(&mut self, key: &[u8], value: &[u8]) -> Result<()> {
-        let unknown = || Error::corrupt(format!("the key {key:?} belongs to no part of a workflow"));
+        let unknown =
+            || Error::corrupt(format!("the key {key:?} belongs to no part of a workflow"));
         let rest = key.get(self.name.prefix(WORKFLOW_PART).len()..);
         let (map, key) = rest.and_then(<[u8]>::split_first).ok_or_else(unknown)?;
-        self.maps().into_iter().nth(usize::from(*map)).ok_or_else(unknown)?.load(key, value)
+        self.maps()
+            .into_iter()
+            .nth(usize::from(*map))
+            .ok_or_else(unknown)?
+            .load(key, value)
     }
 
     /// Returns the key under which the head belongs, or `None` if nothing has to be stored.
@@ -113,7 +120,12 @@ impl Workflow {
 pub type RowChanges = BTreeMap<Bytes, Option<Bytes>>;
 
 /// Each row has the encoding of a `History` message.
-pub fn add_history(rows: &mut RowChanges, name: &ObjectName, run_id: &str, events: &[HistoryEvent]) {
+pub fn add_history(
+    rows: &mut RowChanges,
+    name: &ObjectName,
+    run_id: &str,
+    events: &[HistoryEvent],
+) {
     let mut row = Vec::new();
     let mut count = 0;
     for (index, event) in events.iter().enumerate() {
@@ -123,7 +135,10 @@ pub fn add_history(rows: &mut RowChanges, name: &ObjectName, run_id: &str, event
         if count == MAX_ROW_EVENTS
             || next_bytes.is_none_or(|next_bytes| row.len() + next_bytes > MAX_ROW_BYTES)
         {
-            rows.insert(name.history_key(run_id, event.event_id), Some(std::mem::take(&mut row).into()));
+            rows.insert(
+                name.history_key(run_id, event.event_id),
+                Some(std::mem::take(&mut row).into()),
+            );
             count = 0;
         }
     }

@@ -6,12 +6,14 @@ use serde::{Deserialize, Serialize};
 
 use super::extras::{ActivityExtras, RunExtras};
 use super::table::{StoredMap, TrackedMap};
-use crate::api::common::{Memo, Payloads, Priority, RetryPolicy, SearchAttributes, WorkflowExecution};
+use crate::api::common::{
+    Memo, Payloads, Priority, RetryPolicy, SearchAttributes, WorkflowExecution,
+};
 use crate::api::enums::{TimeoutType, WorkflowExecutionStatus};
 use crate::api::failure::Failure;
 use crate::api::history::{
-    HistoryEvent, WorkflowExecutionSignaledEventAttributes, WorkflowExecutionStartedEventAttributes,
-    history_event::Attributes as Event,
+    HistoryEvent, WorkflowExecutionSignaledEventAttributes,
+    WorkflowExecutionStartedEventAttributes, history_event::Attributes as Event,
 };
 use crate::api::sdk::UserMetadata;
 use crate::api::service::StartWorkflowExecutionRequest;
@@ -266,7 +268,10 @@ pub struct PendingChild {
 pub enum UpdateProgress {
     /// Waits for a worker. `order` increases with each update. After a reset, the worker finds the request in the
     /// history, and `request` is `None`.
-    Admitted { order: u64, request: Option<Box<Proto<update::Request>>> },
+    Admitted {
+        order: u64,
+        request: Option<Box<Proto<update::Request>>>,
+    },
     /// Contains the id of the event.
     Accepted(i64),
     /// Contains the id of the event with the outcome.
@@ -312,10 +317,7 @@ pub enum MessageBody {
         event: Box<Proto<HistoryEvent>>,
     },
     /// If the child has closed at `since_ms` or later, it answers with `ChildClosed`.
-    AskChild {
-        first_run_id: String,
-        since_ms: u64,
-    },
+    AskChild { first_run_id: String, since_ms: u64 },
     /// The engine finds the receivers, which may be in other namespaces.
     Nexus(Box<NexusMessage>),
     StartVersionedChild {
@@ -380,18 +382,27 @@ impl WorkflowRun {
 
     /// Whether a worker is executing a workflow task.
     pub fn is_task_running(&self) -> bool {
-        self.task.as_ref().is_some_and(|task| task.started.is_some())
+        self.task
+            .as_ref()
+            .is_some_and(|task| task.started.is_some())
     }
 
     pub(super) fn run_expires_ms(&self) -> Option<u64> {
-        let own_ms = self.run_timeout_ms.filter(|ms| *ms > 0).map(|ms| self.execution_ms + ms);
+        let own_ms = self
+            .run_timeout_ms
+            .filter(|ms| *ms > 0)
+            .map(|ms| self.execution_ms + ms);
         own_ms.into_iter().chain(self.expires_ms).min()
     }
 
     /// Returns the timeout of a workflow task. It grows from the fourth attempt on. SDKs let a task time out if it
     /// fails repeatedly, so this is its backoff.
     pub(super) fn attempt_timeout_ms(&self, attempt: i32) -> u64 {
-        let backoff_ms: u64 = if attempt < 4 { 0 } else { 5_000 << (attempt - 4).min(7) };
+        let backoff_ms: u64 = if attempt < 4 {
+            0
+        } else {
+            5_000 << (attempt - 4).min(7)
+        };
         self.task_timeout_ms + backoff_ms.min(600_000)
     }
 
@@ -400,7 +411,10 @@ impl WorkflowRun {
         let task = self.task.as_ref()?;
         match &task.started {
             Some(started) => Some(started.at_ms + self.attempt_timeout_ms(task.attempt)),
-            None => task.sticky.as_ref().map(|sticky| task.scheduled_ms + sticky.timeout_ms),
+            None => task
+                .sticky
+                .as_ref()
+                .map(|sticky| task.scheduled_ms + sticky.timeout_ms),
         }
     }
 }
@@ -408,7 +422,11 @@ impl WorkflowRun {
 impl PendingActivity {
     /// Returns when the running attempt has started, if there is one.
     pub fn started_ms(&self) -> Option<u64> {
-        if let ActivityPhase::Running(started_ms) = self.phase { Some(started_ms) } else { None }
+        if let ActivityPhase::Running(started_ms) = self.phase {
+            Some(started_ms)
+        } else {
+            None
+        }
     }
 
     pub fn expires_ms(&self) -> Option<u64> {
@@ -420,34 +438,61 @@ impl PendingActivity {
     pub fn timeout(&self) -> Option<(u64, TimeoutType)> {
         // Temporal needs about a second to notice a shorter timeout. Activities that succeed there must not fail here.
         const MIN_TIMEOUT_MS: u64 = 1_000;
-        let after =
-            |from_ms: u64, timeout_ms: u64, kind| (timeout_ms > 0).then_some((from_ms, timeout_ms, kind));
-        let total = after(self.scheduled_ms, self.schedule_to_close_ms, TimeoutType::ScheduleToClose);
-        let waiting = after(self.ready_ms, self.schedule_to_start_ms, TimeoutType::ScheduleToStart);
+        let after = |from_ms: u64, timeout_ms: u64, kind| {
+            (timeout_ms > 0).then_some((from_ms, timeout_ms, kind))
+        };
+        let total = after(
+            self.scheduled_ms,
+            self.schedule_to_close_ms,
+            TimeoutType::ScheduleToClose,
+        );
+        let waiting = after(
+            self.ready_ms,
+            self.schedule_to_start_ms,
+            TimeoutType::ScheduleToStart,
+        );
         let timeouts = match self.phase {
             ActivityPhase::Running(started_ms) => [
                 total,
-                after(started_ms, self.start_to_close_ms, TimeoutType::StartToClose),
-                after(started_ms.max(self.heartbeat_ms), self.heartbeat_timeout_ms, TimeoutType::Heartbeat),
+                after(
+                    started_ms,
+                    self.start_to_close_ms,
+                    TimeoutType::StartToClose,
+                ),
+                after(
+                    started_ms.max(self.heartbeat_ms),
+                    self.heartbeat_timeout_ms,
+                    TimeoutType::Heartbeat,
+                ),
             ],
             _ if self.is_paused => [total, None, None],
             _ if self.attempt == 1 => [waiting, total, None],
             _ => [total, waiting, None],
         };
-        let (from_ms, timeout_ms, kind) =
-            timeouts.into_iter().flatten().min_by_key(|(from_ms, timeout_ms, _)| from_ms + timeout_ms)?;
+        let (from_ms, timeout_ms, kind) = timeouts
+            .into_iter()
+            .flatten()
+            .min_by_key(|(from_ms, timeout_ms, _)| from_ms + timeout_ms)?;
         Some((from_ms + timeout_ms.max(MIN_TIMEOUT_MS), kind))
     }
 
     pub fn due_ms(&self) -> Option<u64> {
-        let retry_ms = (self.phase == ActivityPhase::BackingOff && !self.is_paused).then_some(self.ready_ms);
-        self.timeout().map(|(due_ms, _)| due_ms).into_iter().chain(retry_ms).min()
+        let retry_ms =
+            (self.phase == ActivityPhase::BackingOff && !self.is_paused).then_some(self.ready_ms);
+        self.timeout()
+            .map(|(due_ms, _)| due_ms)
+            .into_iter()
+            .chain(retry_ms)
+            .min()
     }
 }
 
 impl Workflow {
     pub fn new(name: ObjectName) -> Self {
-        Self { name, ..Self::default() }
+        Self {
+            name,
+            ..Self::default()
+        }
     }
 
     pub fn run(&self) -> &WorkflowRun {
@@ -495,25 +540,39 @@ impl Workflow {
     }
 
     pub(super) fn buffered_events(&self) -> impl Iterator<Item = &Event> {
-        self.buffered.values().filter_map(|event| event.attributes.as_ref())
+        self.buffered
+            .values()
+            .filter_map(|event| event.attributes.as_ref())
     }
 
     /// Whether a worker has a task of the workflow, or should take one.
     pub fn is_busy(&self) -> bool {
         self.run().has_task()
             || !self.outbox.is_empty()
-            || self.operations.values().any(|it| matches!(it.phase, NexusPhase::Ready | NexusPhase::Running))
-            || self.activities.values().any(|activity| match activity.phase {
-                ActivityPhase::Ready => !self.run().is_paused(),
-                phase => phase != ActivityPhase::BackingOff,
-            })
+            || self
+                .operations
+                .values()
+                .any(|it| matches!(it.phase, NexusPhase::Ready | NexusPhase::Running))
+            || self
+                .activities
+                .values()
+                .any(|activity| match activity.phase {
+                    ActivityPhase::Ready => !self.run().is_paused(),
+                    phase => phase != ActivityPhase::BackingOff,
+                })
     }
 
     /// Whether a worker is running a task of the workflow.
     pub fn has_running_task(&self) -> bool {
         self.run().is_task_running()
-            || self.operations.values().any(|it| it.phase == NexusPhase::Running)
-            || self.activities.values().any(|activity| matches!(activity.phase, ActivityPhase::Running(_)))
+            || self
+                .operations
+                .values()
+                .any(|it| it.phase == NexusPhase::Running)
+            || self
+                .activities
+                .values()
+                .any(|activity| matches!(activity.phase, ActivityPhase::Running(_)))
     }
 
     pub fn outbox(&self) -> impl Iterator<Item = (&MessageKey, &OutboxMessage)> {
@@ -528,7 +587,12 @@ impl Workflow {
     pub fn task_ids(&self) -> impl Iterator<Item = WorkflowTaskId> {
         [WorkflowTaskId::Workflow]
             .into_iter()
-            .chain(self.activities.keys().copied().map(WorkflowTaskId::Activity))
+            .chain(
+                self.activities
+                    .keys()
+                    .copied()
+                    .map(WorkflowTaskId::Activity),
+            )
             .chain(self.operations.keys().copied().map(WorkflowTaskId::Nexus))
     }
 
@@ -536,28 +600,56 @@ impl Workflow {
     pub fn ready(&self, task: WorkflowTaskId) -> Option<DispatchableTask<'_>> {
         let run = Some(self.run()).filter(|_| !self.is_held())?;
         let key = |priority: &Option<Proto<Priority>>| {
-            priority.as_ref().map(|it| it.priority_key).filter(|key| *key > 0)
+            priority
+                .as_ref()
+                .map(|it| it.priority_key)
+                .filter(|key| *key > 0)
         };
         let mut namespace = &self.name.namespace;
         let (queue, sticky_queue, own_key, ready_ms) = match task {
             WorkflowTaskId::Workflow => {
                 let task = run.task.as_ref().filter(|task| task.started.is_none())?;
-                (&run.queue, task.sticky.as_ref().map(|sticky| &*sticky.name), None, task.scheduled_ms)
+                (
+                    &run.queue,
+                    task.sticky.as_ref().map(|sticky| &*sticky.name),
+                    None,
+                    task.scheduled_ms,
+                )
             }
             WorkflowTaskId::Activity(_) if run.is_paused() => return None,
             WorkflowTaskId::Activity(id) => {
-                let activity = self.activities.get(&id).filter(|it| it.phase == ActivityPhase::Ready)?;
-                (&activity.queue, None, key(&activity.priority), activity.ready_ms)
+                let activity = self
+                    .activities
+                    .get(&id)
+                    .filter(|it| it.phase == ActivityPhase::Ready)?;
+                (
+                    &activity.queue,
+                    None,
+                    key(&activity.priority),
+                    activity.ready_ms,
+                )
             }
             WorkflowTaskId::Nexus(id) => {
-                let operation = self.operations.get(&id).filter(|it| it.phase == NexusPhase::Ready)?;
+                let operation = self
+                    .operations
+                    .get(&id)
+                    .filter(|it| it.phase == NexusPhase::Ready)?;
                 namespace = &operation.target.namespace;
                 (&operation.target.queue, None, None, operation.phase_ms)
             }
             WorkflowTaskId::Query(_) => return None,
         };
-        let priority_key = own_key.or(key(&run.priority)).unwrap_or(DEFAULT_PRIORITY_KEY.into()).min(5) as u8;
-        Some(DispatchableTask { namespace, queue, sticky_queue, priority_key, ready_ms })
+        let priority_key = own_key
+            .or(key(&run.priority))
+            .unwrap_or(DEFAULT_PRIORITY_KEY.into())
+            .min(5) as u8;
+        Some(DispatchableTask {
+            namespace,
+            queue,
+            sticky_queue,
+            priority_key,
+            ready_ms,
+        })
     }
 
     /// Returns when the next timer fires, or the next timeout expires.
@@ -568,9 +660,22 @@ impl Workflow {
             run.task_due_ms(),
             (run.is_delayed && !run.is_paused()).then_some(run.execution_ms),
         ];
-        let operations = self.operations.values().filter_map(PendingOperation::due_ms);
-        let timers = self.timers.values().map(|timer| timer.due_ms).chain(operations);
+        let operations = self
+            .operations
+            .values()
+            .filter_map(PendingOperation::due_ms);
+        let timers = self
+            .timers
+            .values()
+            .map(|timer| timer.due_ms)
+            .chain(operations);
         let activities = self.activities.values().filter_map(PendingActivity::due_ms);
-        of_run.into_iter().flatten().chain(timers).chain(activities).min().filter(|_| run.is_running())
+        of_run
+            .into_iter()
+            .flatten()
+            .chain(timers)
+            .chain(activities)
+            .min()
+            .filter(|_| run.is_running())
     }
 }

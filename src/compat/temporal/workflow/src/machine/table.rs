@@ -19,7 +19,10 @@ pub struct TrackedMap<K, V> {
 
 impl<K, V> Default for TrackedMap<K, V> {
     fn default() -> Self {
-        Self { entries: BTreeMap::new(), before: BTreeMap::new() }
+        Self {
+            entries: BTreeMap::new(),
+            before: BTreeMap::new(),
+        }
     }
 }
 
@@ -31,7 +34,9 @@ impl<K: Ord + Clone, V: Clone> TrackedMap<K, V> {
 
     pub fn get_mut(&mut self, key: &K) -> Option<&mut V> {
         let value = self.entries.get_mut(key)?;
-        self.before.entry(key.clone()).or_insert_with(|| Some(value.clone()));
+        self.before
+            .entry(key.clone())
+            .or_insert_with(|| Some(value.clone()));
         Some(value)
     }
 
@@ -50,7 +55,9 @@ impl<K: Ord + Clone, V: Clone> TrackedMap<K, V> {
     /// Marks the selected entries as changed. Only changed tasks enter, leave or move in their queues.
     pub fn touch(&mut self, is_selected: impl Fn(&V) -> bool) {
         for (key, value) in self.entries.iter().filter(|(_, value)| is_selected(value)) {
-            self.before.entry(key.clone()).or_insert_with(|| Some(value.clone()));
+            self.before
+                .entry(key.clone())
+                .or_insert_with(|| Some(value.clone()));
         }
     }
 
@@ -59,7 +66,9 @@ impl<K: Ord + Clone, V: Clone> TrackedMap<K, V> {
         K: Borrow<Q>,
     {
         let (key, value) = self.entries.remove_entry(key)?;
-        self.before.entry(key).or_insert_with(|| Some(value.clone()));
+        self.before
+            .entry(key)
+            .or_insert_with(|| Some(value.clone()));
         Some(value)
     }
 
@@ -115,9 +124,10 @@ where
             let mut row = prefix();
             codec::encode_into(&key, &mut row);
             match (self.entries.get(&key), before) {
-                (Some(value), _) => {
-                    writes.push(TxnWrite::Put { key: row.into(), value: Bytes::from(codec::encode(value)) })
-                }
+                (Some(value), _) => writes.push(TxnWrite::Put {
+                    key: row.into(),
+                    value: Bytes::from(codec::encode(value)),
+                }),
                 (None, Some(_)) => writes.push(TxnWrite::Delete { key: row.into() }),
                 (None, None) => {}
             }

@@ -6,7 +6,9 @@ use super::state::{
     PendingWorkflowTask, UpdateProgress, WorkflowTaskId, WorkflowTaskKind, WorkflowTaskStart,
 };
 use super::transition::{WorkflowTransition, started_event};
-use crate::api::enums::{SuggestContinueAsNewReason as Reason, TimeoutType, WorkflowTaskFailedCause};
+use crate::api::enums::{
+    SuggestContinueAsNewReason as Reason, TimeoutType, WorkflowTaskFailedCause,
+};
 use crate::api::failure::Failure;
 use crate::api::history::history_event::Attributes as Event;
 use crate::api::history::{
@@ -42,7 +44,11 @@ impl WorkflowTransition<'_> {
         run.is_delayed = false;
         let is_retry = run.failed_tasks > 0;
         run.task = Some(PendingWorkflowTask {
-            kind: if is_retry { WorkflowTaskKind::Transient } else { WorkflowTaskKind::Speculative },
+            kind: if is_retry {
+                WorkflowTaskKind::Transient
+            } else {
+                WorkflowTaskKind::Speculative
+            },
             scheduled_id: run.last_event_id + 1,
             scheduled_ms: now_ms,
             attempt: run.failed_tasks.saturating_add(1),
@@ -57,9 +63,19 @@ impl WorkflowTransition<'_> {
     /// Gives the pending workflow task to a worker. Returns `None` if no task is ready.
     ///
     /// The response's history contains only the unrecorded events. The caller must insert the recorded ones.
-    pub fn start_task(&mut self, identity: &str, is_sticky: bool) -> Option<PollWorkflowTaskQueueResponse> {
-        let task = self.run().task.as_ref().filter(|task| task.started.is_none())?;
-        if task.kind == WorkflowTaskKind::Transient && task.scheduled_id != self.run().last_event_id + 1 {
+    pub fn start_task(
+        &mut self,
+        identity: &str,
+        is_sticky: bool,
+    ) -> Option<PollWorkflowTaskQueueResponse> {
+        let task = self
+            .run()
+            .task
+            .as_ref()
+            .filter(|task| task.started.is_none())?;
+        if task.kind == WorkflowTaskKind::Transient
+            && task.scheduled_id != self.run().last_event_id + 1
+        {
             // New events have arrived, so this is no longer a repetition of the failed task.
             (self.run_mut().task, self.run_mut().failed_tasks) = (None, 0);
             self.schedule_task();
@@ -81,7 +97,10 @@ impl WorkflowTransition<'_> {
             // One transition can complete a task and start the next, but never starts two.
             number: self.run().transitions,
             history_bytes: self.run().history_bytes,
-            update_ids: messages.iter().map(|message| message.protocol_instance_id.clone()).collect(),
+            update_ids: messages
+                .iter()
+                .map(|message| message.protocol_instance_id.clone())
+                .collect(),
         };
         if is_recorded {
             self.append(started_event(self.run(), task.scheduled_id, &start));
@@ -102,7 +121,9 @@ impl WorkflowTransition<'_> {
             attempt,
             scheduled_time,
             started_time: timestamp(self.now_ms),
-            history: Some(History { events: run.unrecorded_events() }),
+            history: Some(History {
+                events: run.unrecorded_events(),
+            }),
             messages,
             ..Default::default()
         })
@@ -121,10 +142,17 @@ impl WorkflowTransition<'_> {
 
     /// Returns a message for each update that waits for a worker. The worker handles them after the event `after_id`.
     fn update_messages(&self, after_id: i64) -> Vec<Message> {
-        let waiting = self.workflow.updates.iter().filter_map(|(id, progress)| match progress {
-            UpdateProgress::Admitted { order, request: Some(request) } => Some((*order, id, request)),
-            _ => None,
-        });
+        let waiting = self
+            .workflow
+            .updates
+            .iter()
+            .filter_map(|(id, progress)| match progress {
+                UpdateProgress::Admitted {
+                    order,
+                    request: Some(request),
+                } => Some((*order, id, request)),
+                _ => None,
+            });
         let mut waiting: Vec<_> = waiting.collect();
         waiting.sort_by_key(|(order, ..)| *order);
         let messages = waiting.into_iter().map(|(_, id, request)| Message {
@@ -137,18 +165,35 @@ impl WorkflowTransition<'_> {
     }
 
     /// Returns the running workflow task to which a token belongs.
-    pub(super) fn task_of(&self, token: &WorkerToken) -> ApiResult<(PendingWorkflowTask, WorkflowTaskStart)> {
-        let TokenTask::Workflow(number) = token.task else { return Err(token::malformed()) };
-        let task = self.run().task.clone().filter(|_| token.run_id == self.run().id);
-        let started =
-            task.as_ref().and_then(|task| task.started.clone()).filter(|started| started.number == number);
-        task.zip(started).ok_or_else(|| ApiError::not_found("Workflow task not found."))
+    pub(super) fn task_of(
+        &self,
+        token: &WorkerToken,
+    ) -> ApiResult<(PendingWorkflowTask, WorkflowTaskStart)> {
+        let TokenTask::Workflow(number) = token.task else {
+            return Err(token::malformed());
+        };
+        let task = self
+            .run()
+            .task
+            .clone()
+            .filter(|_| token.run_id == self.run().id);
+        let started = task
+            .as_ref()
+            .and_then(|task| task.started.clone())
+            .filter(|started| started.number == number);
+        task.zip(started)
+            .ok_or_else(|| ApiError::not_found("Workflow task not found."))
     }
 
     /// Ends the pending workflow task without a result. Doesn't schedule the next task.
     pub(super) fn fail_task(&mut self, cause: i32, identity: &str, failure: Option<Failure>) {
         let identity = identity.to_owned();
-        let failed = WorkflowTaskFailedEventAttributes { cause, identity, failure, ..Default::default() };
+        let failed = WorkflowTaskFailedEventAttributes {
+            cause,
+            identity,
+            failure,
+            ..Default::default()
+        };
         if failed.identity != SERVER_IDENTITY {
             self.report_problem("WorkflowTaskFailed", failed.cause());
             // With this cause, new events have only arrived while the workflow was about to close.
@@ -157,14 +202,23 @@ impl WorkflowTransition<'_> {
             }
         }
         self.abort_task(|scheduled_event_id, started_event_id| {
-            WorkflowTaskFailedEventAttributes { scheduled_event_id, started_event_id, ..failed }.into()
+            WorkflowTaskFailedEventAttributes {
+                scheduled_event_id,
+                started_event_id,
+                ..failed
+            }
+            .into()
         });
     }
 
     /// Ends the running workflow task, if there is one, because the run is closing or has too many buffered events.
     pub(super) fn interrupt_task(&mut self) {
         if self.run().is_task_running() {
-            self.fail_task(WorkflowTaskFailedCause::ForceCloseCommand.into(), SERVER_IDENTITY, None);
+            self.fail_task(
+                WorkflowTaskFailedCause::ForceCloseCommand.into(),
+                SERVER_IDENTITY,
+                None,
+            );
         }
     }
 
@@ -174,10 +228,19 @@ impl WorkflowTransition<'_> {
         if was_started {
             self.observe(WorkflowTaskId::Workflow, MetricEvent::TaskFailed);
         }
-        let timeout_type =
-            if was_started { TimeoutType::StartToClose } else { TimeoutType::ScheduleToStart }.into();
+        let timeout_type = if was_started {
+            TimeoutType::StartToClose
+        } else {
+            TimeoutType::ScheduleToStart
+        }
+        .into();
         self.abort_task(|scheduled_event_id, started_event_id| {
-            WorkflowTaskTimedOutEventAttributes { scheduled_event_id, started_event_id, timeout_type }.into()
+            WorkflowTaskTimedOutEventAttributes {
+                scheduled_event_id,
+                started_event_id,
+                timeout_type,
+            }
+            .into()
         });
         self.schedule_task();
     }
@@ -191,7 +254,10 @@ impl WorkflowTransition<'_> {
         }
         run.extras.task_problems = run.extras.task_problems.saturating_add(1);
         if run.extras.task_problems >= MIN_REPORTED_FAILURES {
-            let problems = vec![format!("category={category}"), format!("cause={category}Cause{cause:?}")];
+            let problems = vec![
+                format!("category={category}"),
+                format!("cause={category}Cause{cause:?}"),
+            ];
             self.workflow.set_keywords(REPORTED_PROBLEMS, problems);
         }
     }
@@ -202,10 +268,17 @@ impl WorkflowTransition<'_> {
     }
 
     fn abort_task(&mut self, event: impl FnOnce(i64, i64) -> Event) {
-        if self.run().task.as_ref().is_some_and(|task| task.kind == WorkflowTaskKind::Speculative) {
+        if self
+            .run()
+            .task
+            .as_ref()
+            .is_some_and(|task| task.kind == WorkflowTaskKind::Speculative)
+        {
             self.record_task();
         }
-        let Some(task) = self.run_mut().task.take() else { return };
+        let Some(task) = self.run_mut().task.take() else {
+            return;
+        };
         if task.kind == WorkflowTaskKind::Recorded {
             let started_id = task.started.as_ref().map_or(0, |started| started.event_id);
             self.record(event(task.scheduled_id, started_id));
@@ -213,7 +286,11 @@ impl WorkflowTransition<'_> {
         let is_repeated = task.started.is_some() && !self.workflow.has_buffered_events();
         let run = self.run_mut();
         // A failure on a sticky queue doesn't count, because the worker's cache may be its cause.
-        run.failed_tasks = if is_repeated && run.sticky.is_none() { task.attempt } else { 0 };
+        run.failed_tasks = if is_repeated && run.sticky.is_none() {
+            task.attempt
+        } else {
+            0
+        };
         run.sticky = None;
         self.flush_buffered();
     }

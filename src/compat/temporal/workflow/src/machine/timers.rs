@@ -24,8 +24,15 @@ impl WorkflowTransition<'_> {
         if !self.run().is_running() {
             return;
         }
-        if let Some(delay_ms) = self.workflow.due_ms().and_then(|due_ms| now_ms.checked_sub(due_ms)) {
-            self.observe(WorkflowTaskId::Workflow, MetricEvent::TimerFired { delay_ms });
+        if let Some(delay_ms) = self
+            .workflow
+            .due_ms()
+            .and_then(|due_ms| now_ms.checked_sub(due_ms))
+        {
+            self.observe(
+                WorkflowTaskId::Workflow,
+                MetricEvent::TimerFired { delay_ms },
+            );
         }
         if is_due(self.run().run_expires_ms()) {
             return self.time_out_run();
@@ -41,9 +48,10 @@ impl WorkflowTransition<'_> {
                     self.time_out_task();
                 }
                 RunDeadline::Timer(timer_id) => {
-                    self.deliver(
-                        self.event(TimerFiredEventAttributes { timer_id, started_event_id: event_id }),
-                    );
+                    self.deliver(self.event(TimerFiredEventAttributes {
+                        timer_id,
+                        started_event_id: event_id,
+                    }));
                     needs_task = true;
                 }
                 RunDeadline::Operation => self.tick_operation(event_id),
@@ -64,18 +72,42 @@ impl WorkflowTransition<'_> {
         let activities = &self.workflow.activities;
         let operations = &self.workflow.operations;
         let task = run.task_due_ms().zip(run.task.as_ref());
-        let timers = self.workflow.timers.iter().filter(|(_, timer)| timer.due_ms <= self.now_ms);
+        let timers = self
+            .workflow
+            .timers
+            .iter()
+            .filter(|(_, timer)| timer.due_ms <= self.now_ms);
         let mut expired: Vec<_> = timers
-            .map(|(id, timer)| (timer.due_ms, timer.started_id, RunDeadline::Timer(id.clone())))
+            .map(|(id, timer)| {
+                (
+                    timer.due_ms,
+                    timer.started_id,
+                    RunDeadline::Timer(id.clone()),
+                )
+            })
             .chain(task.map(|(due_ms, task)| (due_ms, task.scheduled_id, RunDeadline::Task)))
-            .chain(activities.iter().filter_map(|(id, it)| Some((it.due_ms()?, *id, RunDeadline::Activity))))
-            .chain(operations.iter().filter_map(|(id, it)| Some((it.due_ms()?, *id, RunDeadline::Operation))))
+            .chain(
+                activities
+                    .iter()
+                    .filter_map(|(id, it)| Some((it.due_ms()?, *id, RunDeadline::Activity))),
+            )
+            .chain(
+                operations
+                    .iter()
+                    .filter_map(|(id, it)| Some((it.due_ms()?, *id, RunDeadline::Operation))),
+            )
             .filter(|(due_ms, ..)| *due_ms <= self.now_ms)
             .collect();
         expired.sort_by_key(|(due_ms, event_id, _)| (*due_ms, *event_id));
         // Only the details of heartbeats can make an activity large.
-        let is_large = |id| activities.get(&id).is_some_and(|activity| activity.heartbeat_details.is_some());
-        let end = (0..expired.len()).filter(|index| is_large(expired[*index].1)).nth(MAX_DUE_ACTIVITIES);
+        let is_large = |id| {
+            activities
+                .get(&id)
+                .is_some_and(|activity| activity.heartbeat_details.is_some())
+        };
+        let end = (0..expired.len())
+            .filter(|index| is_large(expired[*index].1))
+            .nth(MAX_DUE_ACTIVITIES);
         expired.truncate(end.unwrap_or(usize::MAX));
         expired
     }

@@ -23,13 +23,19 @@ use crate::time::{duration_ms, unix_ms};
 impl Workflow {
     /// Updates the state for an event. The id of a buffered event is 0.
     pub(super) fn track(&mut self, event: &HistoryEvent) {
-        let Some(attributes) = &event.attributes else { return };
+        let Some(attributes) = &event.attributes else {
+            return;
+        };
         let id = event.event_id;
         let at_ms = unix_ms(&event.event_time);
         self.track_nexus(event, attributes);
         if let Some(scheduled_id) = closed_activity(attributes) {
             self.activity_extras.remove(&scheduled_id);
-            if self.activities.remove(&scheduled_id).is_some_and(|activity| activity.is_paused) {
+            if self
+                .activities
+                .remove(&scheduled_id)
+                .is_some_and(|activity| activity.is_paused)
+            {
                 self.update_pause_attribute();
             }
         }
@@ -41,7 +47,9 @@ impl Workflow {
             self.outbox.remove(&(self.head.runs, initiated_id));
         }
         match attributes {
-            Event::WorkflowExecutionStartedEventAttributes(started) => self.track_start(event, started),
+            Event::WorkflowExecutionStartedEventAttributes(started) => {
+                self.track_start(event, started)
+            }
             Event::WorkflowTaskCompletedEventAttributes(task) => {
                 self.head.run.previous_started_id = task.started_event_id
             }
@@ -69,16 +77,29 @@ impl Workflow {
             }
             Event::TimerStartedEventAttributes(timer) => {
                 let due_ms = at_ms + duration_ms(&timer.start_to_fire_timeout);
-                self.timers.insert(timer.timer_id.clone(), PendingTimer { started_id: id, due_ms });
+                self.timers.insert(
+                    timer.timer_id.clone(),
+                    PendingTimer {
+                        started_id: id,
+                        due_ms,
+                    },
+                );
             }
             Event::TimerFiredEventAttributes(timer) => self.track_fired_timer(timer),
             Event::TimerCanceledEventAttributes(timer) => _ = self.timers.remove(&timer.timer_id),
             Event::UpsertWorkflowSearchAttributesEventAttributes(upsert) => {
-                self.details.change((), |details| details.upsert_attributes(&upsert.search_attributes));
+                self.details.change((), |details| {
+                    details.upsert_attributes(&upsert.search_attributes)
+                });
             }
-            Event::WorkflowPropertiesModifiedEventAttributes(upsert) => self.details.change((), |details| {
-                merge(&mut details.memo.fields, upsert.upserted_memo.iter().flat_map(|it| &it.fields));
-            }),
+            Event::WorkflowPropertiesModifiedEventAttributes(upsert) => {
+                self.details.change((), |details| {
+                    merge(
+                        &mut details.memo.fields,
+                        upsert.upserted_memo.iter().flat_map(|it| &it.fields),
+                    );
+                })
+            }
             _ => {
                 self.track_messages(event, attributes);
                 self.track_updates(id, attributes);
@@ -97,20 +118,34 @@ impl Workflow {
         run.first_id.clone_from(&started.first_execution_run_id);
         run.type_name = started.workflow_type.clone().unwrap_or_default().name;
         run.queue = started.task_queue.clone().unwrap_or_default().name;
-        run.parent =
-            started.parent_workflow_execution.clone().map(|WorkflowExecution { workflow_id, run_id }| {
-                ParentRun { workflow_id, run_id, initiated_id: started.parent_initiated_event_id }
-            });
+        run.parent = started.parent_workflow_execution.clone().map(
+            |WorkflowExecution {
+                 workflow_id,
+                 run_id,
+             }| {
+                ParentRun {
+                    workflow_id,
+                    run_id,
+                    initiated_id: started.parent_initiated_event_id,
+                }
+            },
+        );
         run.root = started.root_workflow_execution.clone().map(Proto);
         run.priority = started.priority.clone().map(Proto);
         run.started_ms = unix_ms(&event.event_time);
         run.original_started_ms = run.started_ms;
         run.execution_ms = run.started_ms + duration_ms(&started.first_workflow_task_backoff);
         run.is_delayed = run.execution_ms > run.started_ms;
-        run.execution_timeout_ms = started.workflow_execution_timeout.map(|it| duration_ms(&Some(it)));
-        run.run_timeout_ms = started.workflow_run_timeout.map(|it| duration_ms(&Some(it)));
+        run.execution_timeout_ms = started
+            .workflow_execution_timeout
+            .map(|it| duration_ms(&Some(it)));
+        run.run_timeout_ms = started
+            .workflow_run_timeout
+            .map(|it| duration_ms(&Some(it)));
         run.task_timeout_ms = duration_ms(&started.workflow_task_timeout);
-        run.expires_ms = started.workflow_execution_expiration_time.map(|time| unix_ms(&Some(time)));
+        run.expires_ms = started
+            .workflow_execution_expiration_time
+            .map(|time| unix_ms(&Some(time)));
         if started.retry_policy.is_some() || !started.cron_schedule.is_empty() {
             self.restart.insert((), Proto(started.clone()));
         }
@@ -124,15 +159,23 @@ impl Workflow {
     /// If a timer fires during a workflow task, this task can start another timer with the same id. The history then
     /// has the start of the second timer before the end of the first one.
     fn track_fired_timer(&mut self, fired: &history::TimerFiredEventAttributes) {
-        if self.timers.get(&fired.timer_id).is_some_and(|timer| timer.started_id == fired.started_event_id) {
+        if self
+            .timers
+            .get(&fired.timer_id)
+            .is_some_and(|timer| timer.started_id == fired.started_event_id)
+        {
             self.timers.remove(&fired.timer_id);
         }
     }
 
     fn track_pause(&mut self, pause: Option<WorkflowExecutionPauseInfo>) {
-        let status =
-            if pause.is_some() { WorkflowExecutionStatus::Paused } else { WorkflowExecutionStatus::Running };
-        (self.head.run.status, self.head.run.extras.pause) = (status.into(), pause.map(Proto).map(Box::new));
+        let status = if pause.is_some() {
+            WorkflowExecutionStatus::Paused
+        } else {
+            WorkflowExecutionStatus::Running
+        };
+        (self.head.run.status, self.head.run.extras.pause) =
+            (status.into(), pause.map(Proto).map(Box::new));
         self.update_pause_attribute();
     }
 
@@ -147,9 +190,18 @@ impl Workflow {
             entries.push(format!("Workflow:{}", self.name.id));
             entries.extend((!pause.reason.is_empty()).then(|| format!("Reason:{}", pause.reason)));
         }
-        let types =
-            BTreeSet::from_iter(self.activities.values().filter(|it| it.is_paused).map(|it| &it.type_name));
-        entries.extend(types.into_iter().take(MAX_TYPES).map(|name| format!("property:activityType={name}")));
+        let types = BTreeSet::from_iter(
+            self.activities
+                .values()
+                .filter(|it| it.is_paused)
+                .map(|it| &it.type_name),
+        );
+        entries.extend(
+            types
+                .into_iter()
+                .take(MAX_TYPES)
+                .map(|name| format!("property:activityType={name}")),
+        );
         self.set_keywords("TemporalPauseInfo", entries);
     }
 
@@ -158,28 +210,52 @@ impl Workflow {
         let count = self.run().extras.external_payloads;
         let bytes = self.run().extras.external_bytes;
         if count > 0 {
-            self.set_attribute("TemporalExternalPayloadCount", IndexedValueType::Int, Some(count.into()));
-            self.set_attribute("TemporalExternalPayloadSizeBytes", IndexedValueType::Int, Some(bytes.into()));
+            self.set_attribute(
+                "TemporalExternalPayloadCount",
+                IndexedValueType::Int,
+                Some(count.into()),
+            );
+            self.set_attribute(
+                "TemporalExternalPayloadSizeBytes",
+                IndexedValueType::Int,
+                Some(bytes.into()),
+            );
         }
     }
 
     pub(super) fn attribute(&self, name: &str) -> Option<&Payload> {
-        self.details.get(&())?.search_attributes.indexed_fields.get(name)
+        self.details
+            .get(&())?
+            .search_attributes
+            .indexed_fields
+            .get(name)
     }
 
     /// Sets a keyword list that the server maintains. An empty list removes the search attribute.
     pub(super) fn set_keywords(&mut self, name: &str, values: Vec<String>) {
-        self.set_attribute(name, IndexedValueType::KeywordList, (!values.is_empty()).then(|| values.into()));
+        self.set_attribute(
+            name,
+            IndexedValueType::KeywordList,
+            (!values.is_empty()).then(|| values.into()),
+        );
     }
 
     /// Sets or removes a search attribute that the server maintains. Writes nothing unless the value changes, because
     /// each change also rewrites the run's entry in the lists.
-    pub(super) fn set_attribute(&mut self, name: &str, kind: IndexedValueType, value: Option<Value>) {
+    pub(super) fn set_attribute(
+        &mut self,
+        name: &str,
+        kind: IndexedValueType,
+        value: Option<Value>,
+    ) {
         let value = value.map(|value| attribute_payload(kind, value));
         if self.attribute(name) != value.as_ref() {
             self.details.change((), |details| {
                 details.search_attributes.indexed_fields.remove(name);
-                details.search_attributes.indexed_fields.extend(value.map(|value| (name.to_owned(), value)));
+                details
+                    .search_attributes
+                    .indexed_fields
+                    .extend(value.map(|value| (name.to_owned(), value)));
             });
         }
     }
@@ -192,13 +268,19 @@ impl Workflow {
             }
             Event::ChildWorkflowExecutionStartedEventAttributes(started) => {
                 if let Some(child) = self.children.get_mut(&started.initiated_event_id) {
-                    child.run_id = started.workflow_execution.clone().unwrap_or_default().run_id;
+                    child.run_id = started
+                        .workflow_execution
+                        .clone()
+                        .unwrap_or_default()
+                        .run_id;
                     child.started_id = id;
                 }
             }
             Event::SignalExternalWorkflowExecutionInitiatedEventAttributes(initiated) => {
-                let WorkflowExecution { workflow_id, run_id } =
-                    initiated.workflow_execution.clone().unwrap_or_default();
+                let WorkflowExecution {
+                    workflow_id,
+                    run_id,
+                } = initiated.workflow_execution.clone().unwrap_or_default();
                 let signal = Box::new(Proto(history::WorkflowExecutionSignaledEventAttributes {
                     signal_name: initiated.signal_name.clone(),
                     input: initiated.input.clone(),
@@ -206,14 +288,34 @@ impl Workflow {
                     ..Default::default()
                 }));
                 let child_only = initiated.child_workflow_only;
-                self.send(id, workflow_id, id, MessageBody::Signal { run_id, child_only, signal });
+                self.send(
+                    id,
+                    workflow_id,
+                    id,
+                    MessageBody::Signal {
+                        run_id,
+                        child_only,
+                        signal,
+                    },
+                );
             }
             Event::RequestCancelExternalWorkflowExecutionInitiatedEventAttributes(initiated) => {
-                let WorkflowExecution { workflow_id, run_id } =
-                    initiated.workflow_execution.clone().unwrap_or_default();
+                let WorkflowExecution {
+                    workflow_id,
+                    run_id,
+                } = initiated.workflow_execution.clone().unwrap_or_default();
                 let child_only = initiated.child_workflow_only;
                 let reason = initiated.reason.clone();
-                self.send(id, workflow_id, id, MessageBody::Cancel { run_id, child_only, reason });
+                self.send(
+                    id,
+                    workflow_id,
+                    id,
+                    MessageBody::Cancel {
+                        run_id,
+                        child_only,
+                        reason,
+                    },
+                );
             }
             _ => {}
         }
@@ -255,37 +357,61 @@ impl Workflow {
             priority: run.inherited_priority(child.priority),
             ..Default::default()
         };
-        let own = || Proto(WorkflowExecution { workflow_id: self.name.id.clone(), run_id: run.id.clone() });
+        let own = || {
+            Proto(WorkflowExecution {
+                workflow_id: self.name.id.clone(),
+                run_id: run.id.clone(),
+            })
+        };
         let root = run.root.clone().unwrap_or_else(own);
         let versions = self.inherited_versions(&request.task_queue, Default::default());
         let request = Box::new(Proto(request));
         let start = if versions == Default::default() {
             MessageBody::StartChild { request, root }
         } else {
-            MessageBody::StartVersionedChild { request, root, versions: Box::new(versions) }
+            MessageBody::StartVersionedChild {
+                request,
+                root,
+                versions: Box::new(versions),
+            }
         };
         self.send(id, child.workflow_id, id, start);
     }
 
     /// Adds a message to the outbox. `position` orders the messages of a run.
     pub(super) fn send(&mut self, position: i64, to: String, initiated_id: i64, body: MessageBody) {
-        let from =
-            ParentRun { workflow_id: self.name.id.clone(), run_id: self.run().id.clone(), initiated_id };
-        self.outbox.insert((self.head.runs, position), OutboxMessage { to, from, body });
+        let from = ParentRun {
+            workflow_id: self.name.id.clone(),
+            run_id: self.run().id.clone(),
+            initiated_id,
+        };
+        self.outbox
+            .insert((self.head.runs, position), OutboxMessage { to, from, body });
     }
 
     fn track_updates(&mut self, event_id: i64, attributes: &Event) {
         let (id, progress) = match attributes {
             Event::WorkflowExecutionUpdateAdmittedEventAttributes(admitted) => {
-                let meta = admitted.request.as_ref().and_then(|request| request.meta.clone());
-                (meta.unwrap_or_default().update_id, UpdateProgress::Admitted { order: 0, request: None })
+                let meta = admitted
+                    .request
+                    .as_ref()
+                    .and_then(|request| request.meta.clone());
+                (
+                    meta.unwrap_or_default().update_id,
+                    UpdateProgress::Admitted {
+                        order: 0,
+                        request: None,
+                    },
+                )
             }
-            Event::WorkflowExecutionUpdateAcceptedEventAttributes(accepted) => {
-                (accepted.protocol_instance_id.clone(), UpdateProgress::Accepted(event_id))
-            }
-            Event::WorkflowExecutionUpdateCompletedEventAttributes(completed) => {
-                (completed.meta.clone().unwrap_or_default().update_id, UpdateProgress::Completed(event_id))
-            }
+            Event::WorkflowExecutionUpdateAcceptedEventAttributes(accepted) => (
+                accepted.protocol_instance_id.clone(),
+                UpdateProgress::Accepted(event_id),
+            ),
+            Event::WorkflowExecutionUpdateCompletedEventAttributes(completed) => (
+                completed.meta.clone().unwrap_or_default().update_id,
+                UpdateProgress::Completed(event_id),
+            ),
             _ => return,
         };
         self.updates.insert(id, progress);
@@ -294,11 +420,17 @@ impl Workflow {
 
 impl RunDetails {
     fn upsert_attributes(&mut self, upsert: &Option<SearchAttributes>) {
-        merge(&mut self.search_attributes.indexed_fields, upsert.iter().flat_map(|it| &it.indexed_fields));
+        merge(
+            &mut self.search_attributes.indexed_fields,
+            upsert.iter().flat_map(|it| &it.indexed_fields),
+        );
     }
 }
 
-fn activity(scheduled: &history::ActivityTaskScheduledEventAttributes, at_ms: u64) -> PendingActivity {
+fn activity(
+    scheduled: &history::ActivityTaskScheduledEventAttributes,
+    at_ms: u64,
+) -> PendingActivity {
     PendingActivity {
         id: scheduled.activity_id.clone(),
         type_name: scheduled.activity_type.clone().unwrap_or_default().name,
@@ -317,9 +449,15 @@ fn activity(scheduled: &history::ActivityTaskScheduledEventAttributes, at_ms: u6
 }
 
 /// Applies an upsert. The values `null` and `[]` remove a field.
-fn merge<'a>(fields: &mut HashMap<String, Payload>, upsert: impl Iterator<Item = (&'a String, &'a Payload)>) {
+fn merge<'a>(
+    fields: &mut HashMap<String, Payload>,
+    upsert: impl Iterator<Item = (&'a String, &'a Payload)>,
+) {
     for (name, value) in upsert {
-        let is_null = value.metadata.get("encoding").is_some_and(|encoding| encoding == b"binary/null");
+        let is_null = value
+            .metadata
+            .get("encoding")
+            .is_some_and(|encoding| encoding == b"binary/null");
         if is_null || matches!(&value.data[..], b"null" | b"[]") {
             fields.remove(name);
         } else {
@@ -358,9 +496,15 @@ pub fn delivered_message(event: &Event) -> Option<i64> {
         Event::ChildWorkflowExecutionStartedEventAttributes(it) => Some(it.initiated_event_id),
         Event::StartChildWorkflowExecutionFailedEventAttributes(it) => Some(it.initiated_event_id),
         Event::ExternalWorkflowExecutionSignaledEventAttributes(it) => Some(it.initiated_event_id),
-        Event::SignalExternalWorkflowExecutionFailedEventAttributes(it) => Some(it.initiated_event_id),
-        Event::ExternalWorkflowExecutionCancelRequestedEventAttributes(it) => Some(it.initiated_event_id),
-        Event::RequestCancelExternalWorkflowExecutionFailedEventAttributes(it) => Some(it.initiated_event_id),
+        Event::SignalExternalWorkflowExecutionFailedEventAttributes(it) => {
+            Some(it.initiated_event_id)
+        }
+        Event::ExternalWorkflowExecutionCancelRequestedEventAttributes(it) => {
+            Some(it.initiated_event_id)
+        }
+        Event::RequestCancelExternalWorkflowExecutionFailedEventAttributes(it) => {
+            Some(it.initiated_event_id)
+        }
         _ => None,
     }
 }
@@ -369,10 +513,18 @@ pub fn delivered_message(event: &Event) -> Option<i64> {
 /// the field for the id of its start.
 pub fn start_reference(event: &mut Event) -> Option<(i64, &mut i64)> {
     Some(match event {
-        Event::ActivityTaskCompletedEventAttributes(it) => (it.scheduled_event_id, &mut it.started_event_id),
-        Event::ActivityTaskFailedEventAttributes(it) => (it.scheduled_event_id, &mut it.started_event_id),
-        Event::ActivityTaskTimedOutEventAttributes(it) => (it.scheduled_event_id, &mut it.started_event_id),
-        Event::ActivityTaskCanceledEventAttributes(it) => (it.scheduled_event_id, &mut it.started_event_id),
+        Event::ActivityTaskCompletedEventAttributes(it) => {
+            (it.scheduled_event_id, &mut it.started_event_id)
+        }
+        Event::ActivityTaskFailedEventAttributes(it) => {
+            (it.scheduled_event_id, &mut it.started_event_id)
+        }
+        Event::ActivityTaskTimedOutEventAttributes(it) => {
+            (it.scheduled_event_id, &mut it.started_event_id)
+        }
+        Event::ActivityTaskCanceledEventAttributes(it) => {
+            (it.scheduled_event_id, &mut it.started_event_id)
+        }
         Event::ChildWorkflowExecutionCompletedEventAttributes(it) => {
             (it.initiated_event_id, &mut it.started_event_id)
         }

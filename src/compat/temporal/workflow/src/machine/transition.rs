@@ -83,18 +83,24 @@ impl WorkflowTransition<'_> {
 
     pub(super) fn new_uuid(&mut self) -> String {
         let [bytes @ .., _, _, _, _, _, _] = self.random().to_be_bytes();
-        uuid::Builder::from_unix_timestamp_millis(self.now_ms, &bytes).into_uuid().to_string()
+        uuid::Builder::from_unix_timestamp_millis(self.now_ms, &bytes)
+            .into_uuid()
+            .to_string()
     }
 
     /// Returns to the state at the beginning of the transition.
     pub(super) fn undo(&mut self) {
         self.workflow.head.clone_from(&self.stored_head);
-        self.workflow.maps().into_iter().for_each(|map| map.roll_back());
+        self.workflow
+            .maps()
+            .into_iter()
+            .for_each(|map| map.roll_back());
         (self.rows, self.change) = Default::default();
     }
 
     pub(super) fn has_changes(&mut self) -> bool {
-        self.workflow.head != self.stored_head || self.workflow.maps().iter().any(|map| map.has_changes())
+        self.workflow.head != self.stored_head
+            || self.workflow.maps().iter().any(|map| map.has_changes())
     }
 
     /// Checks that a request is for the latest run, and that this run is running. Empty ids match any run.
@@ -139,7 +145,12 @@ impl WorkflowTransition<'_> {
             self.buffer(event);
             return 0;
         }
-        if self.run().task.as_ref().is_some_and(|task| task.kind == WorkflowTaskKind::Speculative) {
+        if self
+            .run()
+            .task
+            .as_ref()
+            .is_some_and(|task| task.kind == WorkflowTaskKind::Speculative)
+        {
             self.record_task();
         }
         self.append(event)
@@ -148,7 +159,12 @@ impl WorkflowTransition<'_> {
     pub(super) fn buffer(&mut self, event: HistoryEvent) {
         self.workflow.track(&event);
         self.run_mut().buffered_bytes += event.encoded_len();
-        let next = self.workflow.buffered.keys().next_back().map_or(0, |last| last + 1);
+        let next = self
+            .workflow
+            .buffered
+            .keys()
+            .next_back()
+            .map_or(0, |last| last + 1);
         self.workflow.buffered.insert(next, Proto(event));
     }
 
@@ -157,7 +173,11 @@ impl WorkflowTransition<'_> {
         let mut events = Vec::new();
         let mut results = Vec::new();
         for Proto(mut event) in self.workflow.buffered.values().cloned() {
-            let is_result = event.attributes.as_mut().and_then(start_reference).is_some();
+            let is_result = event
+                .attributes
+                .as_mut()
+                .and_then(start_reference)
+                .is_some();
             if is_result { &mut results } else { &mut events }.push(event);
         }
         self.workflow.buffered.clear();
@@ -192,18 +212,31 @@ impl WorkflowTransition<'_> {
         for event in self.run().unrecorded_events() {
             self.push(event);
         }
-        self.run_mut().task.iter_mut().for_each(|task| task.kind = WorkflowTaskKind::Recorded);
+        self.run_mut()
+            .task
+            .iter_mut()
+            .for_each(|task| task.kind = WorkflowTaskKind::Recorded);
     }
 
     /// Returns the token with which a worker reports the result of a task.
     pub(super) fn token(&self, task: TokenTask) -> Vec<u8> {
-        WorkerToken { workflow: self.workflow.name.clone(), run_id: self.run().id.clone(), task }.encode()
+        WorkerToken {
+            workflow: self.workflow.name.clone(),
+            run_id: self.run().id.clone(),
+            task,
+        }
+        .encode()
     }
 
     /// Converts the new events to rows, and returns them.
     pub(super) fn store_events(&mut self) -> Vec<HistoryEvent> {
         let events = std::mem::take(&mut self.change.events);
-        add_history(&mut self.rows, &self.workflow.name, &self.workflow.head.run.id, &events);
+        add_history(
+            &mut self.rows,
+            &self.workflow.name,
+            &self.workflow.head.run.id,
+            &events,
+        );
         events
     }
 
@@ -212,17 +245,35 @@ impl WorkflowTransition<'_> {
         let run = self.workflow.run();
         let name = &self.workflow.name;
         let info = run.info(name, self.workflow.details.get(&()));
-        self.rows.insert(run.listing_key(name), Some(info.encode_to_vec().into()));
+        self.rows
+            .insert(run.listing_key(name), Some(info.encode_to_vec().into()));
     }
 
     /// Returns the tasks that may have become ready, or may no longer be ready.
     pub fn changed_tasks(&self) -> Vec<WorkflowTaskId> {
-        let Workflow { activities, routes, operations, .. } = &*self.workflow;
-        let only_rerouted = routes.changed_keys().filter(|id| !activities.has_changed(id));
-        let activities =
-            activities.changed_keys().chain(only_rerouted).copied().map(WorkflowTaskId::Activity);
-        let operations = operations.changed_keys().copied().map(WorkflowTaskId::Nexus);
-        [WorkflowTaskId::Workflow].into_iter().chain(activities).chain(operations).collect()
+        let Workflow {
+            activities,
+            routes,
+            operations,
+            ..
+        } = &*self.workflow;
+        let only_rerouted = routes
+            .changed_keys()
+            .filter(|id| !activities.has_changed(id));
+        let activities = activities
+            .changed_keys()
+            .chain(only_rerouted)
+            .copied()
+            .map(WorkflowTaskId::Activity);
+        let operations = operations
+            .changed_keys()
+            .copied()
+            .map(WorkflowTaskId::Nexus);
+        [WorkflowTaskId::Workflow]
+            .into_iter()
+            .chain(activities)
+            .chain(operations)
+            .collect()
     }
 
     /// Stores the finish tag that its queue has assigned to one of the [`changed_tasks`](Self::changed_tasks).
@@ -232,8 +283,13 @@ impl WorkflowTransition<'_> {
 
     /// Reports something about a task. Observations about the run itself have the labels of its workflow tasks.
     pub(super) fn observe(&mut self, task: WorkflowTaskId, observation: MetricEvent) {
-        if task != WorkflowTaskId::Workflow || self.workflow.name.kind() == ExecutionKind::Workflow {
-            self.change.observations.extend(self.workflow.labels(task).map(|labels| (labels, observation)));
+        if task != WorkflowTaskId::Workflow || self.workflow.name.kind() == ExecutionKind::Workflow
+        {
+            self.change.observations.extend(
+                self.workflow
+                    .labels(task)
+                    .map(|labels| (labels, observation)),
+            );
         }
     }
 
@@ -277,17 +333,30 @@ impl WorkflowTransition<'_> {
         if must_store || !writes.is_empty() || self.workflow.head != self.stored_head {
             self.store_head(&mut writes);
         }
-        WorkflowChange { writes, events, tasks, ..std::mem::take(&mut self.change) }
+        WorkflowChange {
+            writes,
+            events,
+            tasks,
+            ..std::mem::take(&mut self.change)
+        }
     }
 
     fn store_head(&mut self, writes: &mut Vec<TxnWrite>) {
         let workflow = &mut *self.workflow;
-        workflow.head.run.transitions += u64::from(workflow.run().is_running() || self.change.has_closed_run);
+        workflow.head.run.transitions +=
+            u64::from(workflow.run().is_running() || self.change.has_closed_run);
         let key = workflow.head_key();
-        if let Some(old) = self.stored_head_key.take().filter(|old| Some(old) != key.as_ref()) {
+        if let Some(old) = self
+            .stored_head_key
+            .take()
+            .filter(|old| Some(old) != key.as_ref())
+        {
             writes.push(TxnWrite::Delete { key: old });
         }
-        writes.extend(key.map(|key| TxnWrite::Put { key, value: codec::encode(&workflow.head).into() }));
+        writes.extend(key.map(|key| TxnWrite::Put {
+            key,
+            value: codec::encode(&workflow.head).into(),
+        }));
         self.stored_head.clone_from(&workflow.head);
     }
 }
@@ -297,7 +366,10 @@ impl ApiError {
     pub fn no_run(name: &ObjectName, run_id: &str) -> Self {
         Self::not_found(match run_id {
             "" => format!("workflow not found for ID: {}", name.id),
-            _ => format!("workflow execution not found for workflow ID {:?} and run ID {run_id:?}", name.id),
+            _ => format!(
+                "workflow execution not found for workflow ID {:?} and run ID {run_id:?}",
+                name.id
+            ),
         })
     }
 }
@@ -317,13 +389,22 @@ pub fn event_at(event_id: i64, at_ms: u64, mut attributes: Event) -> HistoryEven
 impl WorkflowRun {
     /// Returns the events of a transient or speculative workflow task. Workers see them after the history.
     pub fn unrecorded_events(&self) -> Vec<HistoryEvent> {
-        let task = self.task.as_ref().filter(|task| task.kind != WorkflowTaskKind::Recorded);
+        let task = self
+            .task
+            .as_ref()
+            .filter(|task| task.kind != WorkflowTaskKind::Recorded);
         // Events may have arrived since a transient task was scheduled. The task then gets new ids when it starts.
         let Some(task) = task.filter(|task| task.scheduled_id == self.last_event_id + 1) else {
             return Vec::new();
         };
-        let started = task.started.as_ref().map(|started| started_event(self, task.scheduled_id, started));
-        [self.scheduled_event(task)].into_iter().chain(started).collect()
+        let started = task
+            .started
+            .as_ref()
+            .map(|started| started_event(self, task.scheduled_id, started));
+        [self.scheduled_event(task)]
+            .into_iter()
+            .chain(started)
+            .collect()
     }
 
     fn scheduled_event(&self, task: &PendingWorkflowTask) -> HistoryEvent {
@@ -341,7 +422,11 @@ impl WorkflowRun {
     }
 }
 
-pub fn started_event(run: &WorkflowRun, scheduled_event_id: i64, start: &WorkflowTaskStart) -> HistoryEvent {
+pub fn started_event(
+    run: &WorkflowRun,
+    scheduled_event_id: i64,
+    start: &WorkflowTaskStart,
+) -> HistoryEvent {
     let started = WorkflowTaskStartedEventAttributes {
         scheduled_event_id,
         identity: start.identity.clone(),

@@ -23,12 +23,23 @@ use crate::nexus::failures::failure;
 use crate::proto::Proto;
 
 pub fn update_id(request: &UpdateWorkflowExecutionRequest) -> &str {
-    request.request.as_ref().and_then(|request| request.meta.as_ref()).map_or("", |meta| &meta.update_id)
+    request
+        .request
+        .as_ref()
+        .and_then(|request| request.meta.as_ref())
+        .map_or("", |meta| &meta.update_id)
 }
 
 fn update_failure(kind: &str, message: &str) -> Failure {
-    let info = ApplicationFailureInfo { r#type: kind.to_owned(), non_retryable: true, ..Default::default() };
-    Failure { source: "Server".to_owned(), ..failure(message, FailureInfo::ApplicationFailureInfo(info)) }
+    let info = ApplicationFailureInfo {
+        r#type: kind.to_owned(),
+        non_retryable: true,
+        ..Default::default()
+    };
+    Failure {
+        source: "Server".to_owned(),
+        ..failure(message, FailureInfo::ApplicationFailureInfo(info))
+    }
 }
 
 /// The outcome of an update whose run has closed while the handler was running.
@@ -44,19 +55,32 @@ impl WorkflowTransition<'_> {
     pub fn admit_update(&mut self, request: &UpdateWorkflowExecutionRequest) -> ApiResult<()> {
         let id = update_id(request);
         let updates = &self.workflow.updates;
-        match self.check_running(run_id_in(&request.workflow_execution), &request.first_execution_run_id) {
+        match self.check_running(
+            run_id_in(&request.workflow_execution),
+            &request.first_execution_run_id,
+        ) {
             Err(error) if error != ApiError::completed() => return Err(error),
-            _ if updates.contains_key(id) => return self.attach_to_update(id, request.request.as_ref()),
+            _ if updates.contains_key(id) => {
+                return self.attach_to_update(id, request.request.as_ref());
+            }
             checked => checked?,
         }
-        require!(!self.run().is_paused(), precondition, "Workflow is paused. Cannot update the workflow.")?;
+        require!(
+            !self.run().is_paused(),
+            precondition,
+            "Workflow is paused. Cannot update the workflow."
+        )?;
         if self.run().failed_tasks >= 2 {
             let error = ApiError::precondition(
                 "Unable to perform workflow execution update due to Workflow Task in failed state.",
             );
             return Err(error.with_detail(&WorkflowNotReadyFailure {}));
         }
-        let WorkflowLimits { updates: max_updates, pending_updates, .. } = self.workflow.limits;
+        let WorkflowLimits {
+            updates: max_updates,
+            pending_updates,
+            ..
+        } = self.workflow.limits;
         if updates.len() >= max_updates {
             return Err(ApiError::precondition(format!(
                 "The limit on the total number of distinct updates in this workflow has been reached ({max_updates}). Make \
@@ -65,11 +89,16 @@ impl WorkflowTransition<'_> {
             )));
         }
         let waiting_bytes = updates.values().map(|update| match update {
-            UpdateProgress::Admitted { request: Some(request), .. } => request.encoded_len(),
+            UpdateProgress::Admitted {
+                request: Some(request),
+                ..
+            } => request.encoded_len(),
             _ => 0,
         });
         let is_full = waiting_bytes.sum::<usize>() + request.encoded_len() > MAX_PENDING_BYTES;
-        let pending = updates.values().filter(|update| !matches!(update, UpdateProgress::Completed(_)));
+        let pending = updates
+            .values()
+            .filter(|update| !matches!(update, UpdateProgress::Completed(_)));
         if is_full || pending.count() >= pending_updates {
             let message = format!(
                 "limit on number of concurrent in-flight updates has been reached ({pending_updates} updates, or {MAX_PENDING_BYTES} bytes)"
@@ -90,10 +119,15 @@ impl WorkflowTransition<'_> {
     }
 
     pub(super) fn has_waiting_updates(&self) -> bool {
-        self.workflow
-            .updates
-            .values()
-            .any(|update| matches!(update, UpdateProgress::Admitted { request: Some(_), .. }))
+        self.workflow.updates.values().any(|update| {
+            matches!(
+                update,
+                UpdateProgress::Admitted {
+                    request: Some(_),
+                    ..
+                }
+            )
+        })
     }
 
     /// Applies a worker's message about an update.
@@ -101,7 +135,10 @@ impl WorkflowTransition<'_> {
         let id = &message.protocol_instance_id;
         let body = message.body.clone().unwrap_or_default();
         let wrong_state = || {
-            ApiError::invalid(format!("update {id} doesn't expect a message of the type {:?}", body.type_url))
+            ApiError::invalid(format!(
+                "update {id} doesn't expect a message of the type {:?}",
+                body.type_url
+            ))
         };
         match self.workflow.updates.get(id).cloned() {
             Some(UpdateProgress::Admitted { request, .. }) => {
@@ -110,19 +147,29 @@ impl WorkflowTransition<'_> {
                     return Ok(());
                 }
                 let acceptance: update::Acceptance = unpack(&body).ok_or_else(wrong_state)?;
-                let links = request.as_ref().map(|request| request.links.clone()).unwrap_or_default();
-                let accepted = self.event(history::WorkflowExecutionUpdateAcceptedEventAttributes {
-                    protocol_instance_id: id.clone(),
-                    accepted_request_message_id: acceptance.accepted_request_message_id,
-                    accepted_request_sequencing_event_id: acceptance.accepted_request_sequencing_event_id,
-                    accepted_request: request.map(|request| request.0),
-                });
+                let links = request
+                    .as_ref()
+                    .map(|request| request.links.clone())
+                    .unwrap_or_default();
+                let accepted =
+                    self.event(history::WorkflowExecutionUpdateAcceptedEventAttributes {
+                        protocol_instance_id: id.clone(),
+                        accepted_request_message_id: acceptance.accepted_request_message_id,
+                        accepted_request_sequencing_event_id: acceptance
+                            .accepted_request_sequencing_event_id,
+                        accepted_request: request.map(|request| request.0),
+                    });
                 self.append(history::HistoryEvent { links, ..accepted });
             }
             Some(UpdateProgress::Accepted(accepted_event_id)) => {
                 let response: update::Response = unpack(&body).ok_or_else(wrong_state)?;
-                self.end_update_callbacks(id, || NexusOutcome::of_update(response.outcome.as_ref()));
-                let meta = Some(update::Meta { update_id: id.clone(), ..response.meta.unwrap_or_default() });
+                self.end_update_callbacks(id, || {
+                    NexusOutcome::of_update(response.outcome.as_ref())
+                });
+                let meta = Some(update::Meta {
+                    update_id: id.clone(),
+                    ..response.meta.unwrap_or_default()
+                });
                 self.record(history::WorkflowExecutionUpdateCompletedEventAttributes {
                     meta,
                     accepted_event_id,
@@ -130,7 +177,11 @@ impl WorkflowTransition<'_> {
                 });
             }
             Some(UpdateProgress::Completed(_)) => return Err(wrong_state()),
-            None => return Err(ApiError::invalid(format!("update {id} wasn't found on the server"))),
+            None => {
+                return Err(ApiError::invalid(format!(
+                    "update {id} wasn't found on the server"
+                )));
+            }
         }
         Ok(())
     }

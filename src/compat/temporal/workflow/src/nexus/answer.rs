@@ -6,7 +6,9 @@ use serde::{Deserialize, Serialize};
 use super::failures::{canceled_failure, failure, from_nexus, handler_failure, terminated_failure};
 use super::links::from_urls;
 use crate::api::common::{Link, Payload, Payloads};
-use crate::api::failure::{ApplicationFailureInfo, Failure, NexusHandlerFailureInfo, failure::FailureInfo};
+use crate::api::failure::{
+    ApplicationFailureInfo, Failure, NexusHandlerFailureInfo, failure::FailureInfo,
+};
 use crate::api::history::history_event::Attributes as Event;
 use crate::api::nexus::{self, response, start_operation_response::Variant};
 use crate::api::service::RespondNexusTaskFailedRequest;
@@ -26,7 +28,12 @@ pub enum NexusOutcome {
 impl NexusOutcome {
     /// An operation has only one result, so further payloads are dropped.
     fn completed(result: Option<&Payloads>) -> Self {
-        Self::Completed(result.and_then(|result| result.payloads.first()).cloned().map(Proto))
+        Self::Completed(
+            result
+                .and_then(|result| result.payloads.first())
+                .cloned()
+                .map(Proto),
+        )
     }
 
     pub fn failed(failure: Failure) -> Self {
@@ -36,13 +43,15 @@ impl NexusOutcome {
     /// Returns the outcome of an operation whose run has closed with this event.
     pub fn of_run(close_event: Option<&Event>) -> Self {
         match close_event {
-            Some(Event::WorkflowExecutionCompletedEventAttributes(it)) => Self::completed(it.result.as_ref()),
+            Some(Event::WorkflowExecutionCompletedEventAttributes(it)) => {
+                Self::completed(it.result.as_ref())
+            }
             Some(Event::WorkflowExecutionFailedEventAttributes(it)) => {
                 Self::failed(it.failure.clone().unwrap_or_default())
             }
-            Some(Event::WorkflowExecutionCanceledEventAttributes(it)) => {
-                Self::unsuccessful(canceled_failure("operation canceled", it.details.clone(), String::new()))
-            }
+            Some(Event::WorkflowExecutionCanceledEventAttributes(it)) => Self::unsuccessful(
+                canceled_failure("operation canceled", it.details.clone(), String::new()),
+            ),
             Some(Event::WorkflowExecutionTimedOutEventAttributes(_)) => Self::failed(failure(
                 "operation exceeded internal timeout",
                 FailureInfo::TimeoutFailureInfo(Default::default()),
@@ -83,7 +92,10 @@ impl NexusAnswer {
         Self::HandlerFailed(Box::new(handler_failure(kind, message)))
     }
 
-    #[expect(deprecated, reason = "older SDKs send `operation_id` and `operation_error`")]
+    #[expect(
+        deprecated,
+        reason = "older SDKs send `operation_id` and `operation_error`"
+    )]
     pub fn of_response(response: nexus::Response) -> ApiResult<Self> {
         if response.encoded_len() > MAX_PAYLOAD_BYTES {
             return Ok(Self::oversized());
@@ -100,7 +112,11 @@ impl NexusAnswer {
                 return Ok(Self::Finished(outcome, from_urls(&it.links)));
             }
             Some(Variant::AsyncSuccess(it)) => {
-                let token = if it.operation_token.is_empty() { it.operation_id } else { it.operation_token };
+                let token = if it.operation_token.is_empty() {
+                    it.operation_id
+                } else {
+                    it.operation_token
+                };
                 return match token.len() {
                     0 => Err(ApiError::invalid("missing operation token in response")),
                     1..=MAX_OPERATION_TOKEN_BYTES => Ok(Self::Started(token, from_urls(&it.links))),
@@ -112,13 +128,24 @@ impl NexusAnswer {
             Some(Variant::Failure(failure)) => failure,
             Some(Variant::OperationError(it)) => operation_error(it),
         };
-        Ok(Self::Finished(NexusOutcome::unsuccessful(failure), Vec::new()))
+        Ok(Self::Finished(
+            NexusOutcome::unsuccessful(failure),
+            Vec::new(),
+        ))
     }
 
     #[expect(deprecated, reason = "older SDKs send `error`")]
     pub fn of_failure(request: RespondNexusTaskFailedRequest) -> ApiResult<Self> {
         let failure = match (request.failure, request.error) {
-            (Some(it @ Failure { failure_info: Some(FailureInfo::NexusHandlerFailureInfo(_)), .. }), _) => it,
+            (
+                Some(
+                    it @ Failure {
+                        failure_info: Some(FailureInfo::NexusHandlerFailureInfo(_)),
+                        ..
+                    },
+                ),
+                _,
+            ) => it,
             (None, Some(error)) => {
                 let info = NexusHandlerFailureInfo {
                     r#type: error.error_type,
@@ -126,7 +153,10 @@ impl NexusAnswer {
                 };
                 let cause = from_nexus(error.failure.unwrap_or_default());
                 let outer = failure(&cause.message, FailureInfo::NexusHandlerFailureInfo(info));
-                Failure { cause: Some(Box::new(cause)), ..outer }
+                Failure {
+                    cause: Some(Box::new(cause)),
+                    ..outer
+                }
             }
             _ => {
                 return Err(ApiError::invalid(
@@ -135,11 +165,16 @@ impl NexusAnswer {
             }
         };
         let fits = failure.encoded_len() <= MAX_PAYLOAD_BYTES;
-        Ok(if fits { Self::HandlerFailed(Box::new(failure)) } else { Self::oversized() })
+        Ok(if fits {
+            Self::HandlerFailed(Box::new(failure))
+        } else {
+            Self::oversized()
+        })
     }
 
     fn oversized() -> Self {
-        let message = format!("the handler's response exceeds the size limit of {MAX_PAYLOAD_BYTES} bytes");
+        let message =
+            format!("the handler's response exceeds the size limit of {MAX_PAYLOAD_BYTES} bytes");
         Self::handler_failed("BAD_REQUEST", &message)
     }
 }
@@ -150,7 +185,11 @@ fn operation_error(error: nexus::UnsuccessfulOperationError) -> Failure {
         failure.failure_info = Some(FailureInfo::CanceledFailureInfo(Default::default()));
     } else if failure.failure_info.is_none() {
         let r#type = "OperationError".to_owned();
-        let info = ApplicationFailureInfo { r#type, non_retryable: true, ..Default::default() };
+        let info = ApplicationFailureInfo {
+            r#type,
+            non_retryable: true,
+            ..Default::default()
+        };
         failure.failure_info = Some(FailureInfo::ApplicationFailureInfo(info));
     }
     failure

@@ -30,12 +30,18 @@ kvorum_types::stored!(CallbackAddress);
 
 impl CallbackAddress {
     pub fn header(&self) -> HashMap<String, String> {
-        [(ADDRESS_HEADER.to_owned(), BASE64_URL_SAFE_NO_PAD.encode(codec::encode(self)))].into()
+        [(
+            ADDRESS_HEADER.to_owned(),
+            BASE64_URL_SAFE_NO_PAD.encode(codec::encode(self)),
+        )]
+        .into()
     }
 
     /// Returns `None` if the callback has no valid address.
     pub fn of(callback: &Callback) -> Option<Self> {
-        let bytes = BASE64_URL_SAFE_NO_PAD.decode(header(callback, ADDRESS_HEADER)?).ok()?;
+        let bytes = BASE64_URL_SAFE_NO_PAD
+            .decode(header(callback, ADDRESS_HEADER)?)
+            .ok()?;
         let address: Self = codec::decode(&bytes, "the address of a callback").ok()?;
         let is_valid = (1..=MAX_ID_BYTES).contains(&address.caller.namespace.len())
             && !address.caller.namespace.contains('\0')
@@ -50,14 +56,19 @@ pub fn operation_token(callback: &Callback) -> &str {
 }
 
 fn header<'c>(callback: &'c Callback, name: &str) -> Option<&'c str> {
-    let Some(Variant::Nexus(nexus)) = &callback.variant else { return None };
+    let Some(Variant::Nexus(nexus)) = &callback.variant else {
+        return None;
+    };
     nexus.header.get(name).map(String::as_str)
 }
 
 /// Converts the names of headers to lower case. Of names that differ only in case, the last in byte order is kept:
 /// `name` replaces `Name`.
 pub fn lowercase(header: HashMap<String, String>) -> HashMap<String, String> {
-    BTreeMap::from_iter(header).into_iter().map(|(name, value)| (name.to_lowercase(), value)).collect()
+    BTreeMap::from_iter(header)
+        .into_iter()
+        .map(|(name, value)| (name.to_lowercase(), value))
+        .collect()
 }
 
 /// Checks the callbacks and the links of a request, and normalizes the callbacks' headers.
@@ -80,10 +91,19 @@ pub fn check_callbacks(callbacks: &mut [Callback], links: &[Link]) -> ApiResult<
         }
     }
     let count = links.len();
-    require!(count <= MAX_LINKS, "cannot attach more than {MAX_LINKS} links per request, got {count}")?;
-    links.iter().map(Message::encoded_len).try_for_each(|bytes| {
-        require!(bytes <= MAX_LINK_BYTES, "link exceeds allowed size of {MAX_LINK_BYTES}, got {bytes}")
-    })
+    require!(
+        count <= MAX_LINKS,
+        "cannot attach more than {MAX_LINKS} links per request, got {count}"
+    )?;
+    links
+        .iter()
+        .map(Message::encoded_len)
+        .try_for_each(|bytes| {
+            require!(
+                bytes <= MAX_LINK_BYTES,
+                "link exceeds allowed size of {MAX_LINK_BYTES}, got {bytes}"
+            )
+        })
 }
 
 #[cfg(test)]
@@ -94,9 +114,13 @@ mod tests {
     fn of_names_that_differ_only_in_case_the_last_in_byte_order_is_kept() {
         // Each map has its own iteration order.
         for _ in 0..64 {
-            let header = ["ID", "id", "Id", "Key", "KEY"].map(|name| (name.to_owned(), name.to_owned()));
+            let header =
+                ["ID", "id", "Id", "Key", "KEY"].map(|name| (name.to_owned(), name.to_owned()));
             let header = lowercase(header.into());
-            assert_eq!((header.len(), &*header["id"], &*header["key"]), (2, "id", "Key"));
+            assert_eq!(
+                (header.len(), &*header["id"], &*header["key"]),
+                (2, "id", "Key")
+            );
         }
     }
 }

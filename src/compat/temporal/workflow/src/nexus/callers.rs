@@ -23,15 +23,28 @@ pub fn refusing_list<'d>(
     endpoint: &str,
     caller: &str,
 ) -> Option<&'d str> {
-    let lists = [data.get_key_value(&format!("{CALLERS_KEY}.{endpoint}")), data.get_key_value(CALLERS_KEY)];
-    let (key, list) = lists.into_iter().flatten().find(|(_, list)| !list.is_empty())?;
-    names(list).all(|name| name != "*" && name != caller).then_some(key.as_str())
+    let lists = [
+        data.get_key_value(&format!("{CALLERS_KEY}.{endpoint}")),
+        data.get_key_value(CALLERS_KEY),
+    ];
+    let (key, list) = lists
+        .into_iter()
+        .flatten()
+        .find(|(_, list)| !list.is_empty())?;
+    names(list)
+        .all(|name| name != "*" && name != caller)
+        .then_some(key.as_str())
 }
 
 /// Checks the lists in a namespace's data. A misspelled key is an error, because it would leave its endpoints open.
 pub fn check_caller_lists(data: &BTreeMap<String, String>) -> ApiResult<()> {
-    for (key, list) in data.iter().filter(|(key, list)| key.starts_with("kvorum.nexus") && !list.is_empty()) {
-        let endpoint = key.strip_prefix(CALLERS_KEY).and_then(|rest| rest.strip_prefix('.'));
+    for (key, list) in data
+        .iter()
+        .filter(|(key, list)| key.starts_with("kvorum.nexus") && !list.is_empty())
+    {
+        let endpoint = key
+            .strip_prefix(CALLERS_KEY)
+            .and_then(|rest| rest.strip_prefix('.'));
         require!(
             key == CALLERS_KEY || endpoint.is_some_and(is_valid_name),
             "unknown setting {key:.300}; expected {CALLERS_KEY} or {CALLERS_KEY}.ENDPOINT. Nothing was changed"
@@ -50,25 +63,34 @@ mod tests {
 
     #[test]
     fn the_list_of_an_endpoint_replaces_that_of_its_namespace() {
-        for (shared, own, allowed) in
-            [("", "", "a b ab"), ("a, b", "", "a b"), ("a", "ab", "ab"), ("", "b", "b"), ("a", "*", "a b ab")]
-        {
+        for (shared, own, allowed) in [
+            ("", "", "a b ab"),
+            ("a, b", "", "a b"),
+            ("a", "ab", "ab"),
+            ("", "b", "b"),
+            ("a", "*", "a b ab"),
+        ] {
             let lists = [("", shared), (".shop", own), (".other", "*")];
             let data = BTreeMap::from(
                 lists.map(|(suffix, list)| (format!("{CALLERS_KEY}{suffix}"), list.to_owned())),
             );
             assert_eq!(check_caller_lists(&data), Ok(()));
-            let callers =
-                ["a", "b", "ab"].into_iter().filter(|caller| refusing_list(&data, "shop", caller).is_none());
+            let callers = ["a", "b", "ab"]
+                .into_iter()
+                .filter(|caller| refusing_list(&data, "shop", caller).is_none());
             assert_eq!(Vec::from_iter(callers).join(" "), allowed);
         }
     }
 
     #[test]
     fn malformed_lists_are_rejected() {
-        for (key, list) in
-            [("caller", "a"), ("callers.", "a"), ("callers.a_b", "a"), ("callers", "a,,b"), ("callers", " ")]
-        {
+        for (key, list) in [
+            ("caller", "a"),
+            ("callers.", "a"),
+            ("callers.a_b", "a"),
+            ("callers", "a,,b"),
+            ("callers", " "),
+        ] {
             let data = BTreeMap::from([(format!("kvorum.nexus_{key}"), list.to_owned())]);
             assert!(check_caller_lists(&data).is_err(), "{key}={list}");
         }

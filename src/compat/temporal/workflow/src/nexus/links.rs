@@ -15,7 +15,11 @@ use crate::keys::{ExecutionKind, ObjectName};
 use crate::limits::{MAX_LINK_BYTES, MAX_LINKS};
 
 const URL_PREFIX: &str = "temporal:///namespaces/";
-const ESCAPED: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'_').remove(b'.').remove(b'~');
+const ESCAPED: &AsciiSet = &NON_ALPHANUMERIC
+    .remove(b'-')
+    .remove(b'_')
+    .remove(b'.')
+    .remove(b'~');
 
 /// Standalone executions have no visible history, so their links ignore `reference`.
 fn link_to(name: &ObjectName, run_id: &str, reference: Reference) -> Link {
@@ -29,21 +33,39 @@ fn link_to(name: &ObjectName, run_id: &str, reference: Reference) -> Link {
             run_id,
             reference: Some(reference),
         }),
-        ExecutionKind::Activity => Variant::Activity(link::Activity { namespace, activity_id: id, run_id }),
-        ExecutionKind::NexusOperation => {
-            Variant::NexusOperation(link::NexusOperation { namespace, operation_id: id, run_id })
-        }
+        ExecutionKind::Activity => Variant::Activity(link::Activity {
+            namespace,
+            activity_id: id,
+            run_id,
+        }),
+        ExecutionKind::NexusOperation => Variant::NexusOperation(link::NexusOperation {
+            namespace,
+            operation_id: id,
+            run_id,
+        }),
     };
-    Link { variant: Some(variant) }
+    Link {
+        variant: Some(variant),
+    }
 }
 
 pub fn event_link(name: &ObjectName, run_id: &str, event_id: i64, kind: EventType) -> Link {
-    link_to(name, run_id, Reference::EventRef(EventReference { event_id, event_type: kind.into() }))
+    link_to(
+        name,
+        run_id,
+        Reference::EventRef(EventReference {
+            event_id,
+            event_type: kind.into(),
+        }),
+    )
 }
 
 /// Returns a link to the event that a request has caused. The event may be buffered, and have no id yet.
 pub fn request_link(name: &ObjectName, run_id: &str, request_id: &str, kind: EventType) -> Link {
-    let reference = RequestIdReference { request_id: request_id.to_owned(), event_type: kind.into() };
+    let reference = RequestIdReference {
+        request_id: request_id.to_owned(),
+        event_type: kind.into(),
+    };
     link_to(name, run_id, Reference::RequestIdRef(reference))
 }
 
@@ -55,7 +77,9 @@ pub fn rejection_link(name: &ObjectName, run_id: &str) -> Link {
         run_id: run_id.to_owned(),
         reason: "Update rejected".to_owned(),
     };
-    Link { variant: Some(Variant::Workflow(run)) }
+    Link {
+        variant: Some(Variant::Workflow(run)),
+    }
 }
 
 pub fn namespace_of(link: &Link) -> Option<&str> {
@@ -68,12 +92,19 @@ pub fn namespace_of(link: &Link) -> Option<&str> {
 
 /// Returns the link with which a handler refers to its caller.
 pub fn caller_url(caller: &ObjectName, run_id: &str, scheduled_id: i64) -> nexus::Link {
-    let [namespace, id] = [&*caller.namespace, caller.public_id()].map(|it| utf8_percent_encode(it, ESCAPED));
+    let [namespace, id] =
+        [&*caller.namespace, caller.public_id()].map(|it| utf8_percent_encode(it, ESCAPED));
     let (kind, path) = if caller.kind() == ExecutionKind::Workflow {
         let query = "eventType=NexusOperationScheduled&referenceType=EventReference";
-        ("WorkflowEvent", format!("workflows/{id}/{run_id}/history?eventID={scheduled_id}&{query}"))
+        (
+            "WorkflowEvent",
+            format!("workflows/{id}/{run_id}/history?eventID={scheduled_id}&{query}"),
+        )
     } else {
-        ("NexusOperation", format!("nexus-operations/{id}/{run_id}/details"))
+        (
+            "NexusOperation",
+            format!("nexus-operations/{id}/{run_id}/details"),
+        )
     };
     nexus::Link {
         url: format!("{URL_PREFIX}{namespace}/{path}"),
@@ -83,7 +114,10 @@ pub fn caller_url(caller: &ObjectName, run_id: &str, scheduled_id: i64) -> nexus
 
 /// Converts a handler's links. Skips those that are too large or don't refer to an execution.
 pub fn from_urls(links: &[nexus::Link]) -> Vec<Link> {
-    let urls = links.iter().map(|link| &*link.url).filter(|url| url.len() <= MAX_LINK_BYTES);
+    let urls = links
+        .iter()
+        .map(|link| &*link.url)
+        .filter(|url| url.len() <= MAX_LINK_BYTES);
     urls.filter_map(parse).take(MAX_LINKS).collect()
 }
 
@@ -92,7 +126,9 @@ fn unescape(text: &str) -> String {
 }
 
 fn parameter(query: &str, name: &str) -> String {
-    let value = query.split('&').find_map(|pair| pair.strip_prefix(name)?.strip_prefix('='));
+    let value = query
+        .split('&')
+        .find_map(|pair| pair.strip_prefix(name)?.strip_prefix('='));
     unescape(&value.unwrap_or_default().replace('+', " "))
 }
 
@@ -107,21 +143,37 @@ fn parse(url: &str) -> Option<Link> {
     let variant = match (&*kind, parts.next().as_deref()) {
         ("workflows", Some("history")) => {
             let reference = Some(parse_reference(query)?);
-            Variant::WorkflowEvent(link::WorkflowEvent { namespace, workflow_id: id, run_id, reference })
+            Variant::WorkflowEvent(link::WorkflowEvent {
+                namespace,
+                workflow_id: id,
+                run_id,
+                reference,
+            })
         }
         ("workflows", None) => {
             let reason = parameter(query, "reason");
-            Variant::Workflow(link::Workflow { namespace, workflow_id: id, run_id, reason })
+            Variant::Workflow(link::Workflow {
+                namespace,
+                workflow_id: id,
+                run_id,
+                reason,
+            })
         }
-        ("activities", Some("details")) => {
-            Variant::Activity(link::Activity { namespace, activity_id: id, run_id })
-        }
-        ("nexus-operations", Some("details")) => {
-            Variant::NexusOperation(link::NexusOperation { namespace, operation_id: id, run_id })
-        }
+        ("activities", Some("details")) => Variant::Activity(link::Activity {
+            namespace,
+            activity_id: id,
+            run_id,
+        }),
+        ("nexus-operations", Some("details")) => Variant::NexusOperation(link::NexusOperation {
+            namespace,
+            operation_id: id,
+            run_id,
+        }),
         _ => return None,
     };
-    Some(Link { variant: Some(variant) })
+    Some(Link {
+        variant: Some(variant),
+    })
 }
 
 fn parse_reference(query: &str) -> Option<Reference> {
@@ -132,15 +184,23 @@ fn parse_reference(query: &str) -> Option<Reference> {
         long_name.extend(letter.is_ascii_uppercase().then_some('_'));
         long_name.push(letter.to_ascii_uppercase());
     }
-    let event_type = EventType::from_str_name(&name).or(EventType::from_str_name(&long_name))?.into();
+    let event_type = EventType::from_str_name(&name)
+        .or(EventType::from_str_name(&long_name))?
+        .into();
     match &*parameter(query, "referenceType") {
         "EventReference" => {
             let event_id = parameter(query, "eventID").parse().unwrap_or(0);
-            Some(Reference::EventRef(EventReference { event_id, event_type }))
+            Some(Reference::EventRef(EventReference {
+                event_id,
+                event_type,
+            }))
         }
         "RequestIdReference" => {
             let request_id = parameter(query, "requestID");
-            Some(Reference::RequestIdRef(RequestIdReference { request_id, event_type }))
+            Some(Reference::RequestIdRef(RequestIdReference {
+                request_id,
+                event_type,
+            }))
         }
         _ => None,
     }
@@ -155,7 +215,10 @@ mod tests {
         for kind in [ExecutionKind::Workflow, ExecutionKind::NexusOperation] {
             let caller = ObjectName::new("a b", &kind.stored_id("/?&+%2F ä#"));
             let expected = event_link(&caller, "run", 5, EventType::NexusOperationScheduled);
-            assert_eq!(from_urls(&[caller_url(&caller, "run", 5), nexus::Link::default()]), [expected]);
+            assert_eq!(
+                from_urls(&[caller_url(&caller, "run", 5), nexus::Link::default()]),
+                [expected]
+            );
         }
     }
 }

@@ -16,7 +16,9 @@ use crate::api::common::{Link, Payload};
 use crate::api::enums::{NexusOperationCancellationState, PendingNexusOperationState, TimeoutType};
 use crate::api::failure::Failure;
 use crate::api::history::NexusOperationScheduledEventAttributes;
-use crate::api::workflow::{CallbackInfo, NexusOperationCancellationInfo, PendingNexusOperationInfo};
+use crate::api::workflow::{
+    CallbackInfo, NexusOperationCancellationInfo, PendingNexusOperationInfo,
+};
 use crate::proto::{Proto, unwrapped};
 use crate::time::{optional_ms, timestamp};
 
@@ -89,9 +91,16 @@ pub enum NexusMessage {
     /// The name is used if no endpoint has the id any more.
     FindEndpoint { id: String, name: String },
     /// The only operation of the system endpoint.
-    SignalWithStart { request_id: String, link: Proto<Link>, input: Proto<Payload> },
+    SignalWithStart {
+        request_id: String,
+        link: Proto<Link>,
+        input: Proto<Payload>,
+    },
     /// One message serves all callbacks, so that a large outcome is stored once.
-    Callbacks { outcome: NexusOutcome, receivers: Vec<CallbackReceiver> },
+    Callbacks {
+        outcome: NexusOutcome,
+        receivers: Vec<CallbackReceiver>,
+    },
 }
 
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
@@ -108,11 +117,19 @@ pub struct CallbackReceiver {
 impl PendingOperation {
     /// Returns the attempts of the current request.
     pub fn attempts_mut(&mut self) -> &mut NexusAttempts {
-        if self.started_ms.is_some() { &mut self.cancel_attempts } else { &mut self.start_attempts }
+        if self.started_ms.is_some() {
+            &mut self.cancel_attempts
+        } else {
+            &mut self.start_attempts
+        }
     }
 
     pub fn allow_namespace(&mut self, namespace: &str) {
-        if !self.handler_namespaces.iter().any(|known| known == namespace) {
+        if !self
+            .handler_namespaces
+            .iter()
+            .any(|known| known == namespace)
+        {
             self.handler_namespaces.push(namespace.to_owned());
         }
     }
@@ -121,18 +138,37 @@ impl PendingOperation {
     pub fn timeout(&self) -> Option<(u64, TimeoutType)> {
         let it = &self.scheduled;
         let of_step = match self.started_ms {
-            Some(started_ms) => (started_ms, it.start_to_close_timeout, TimeoutType::StartToClose),
-            None => (self.scheduled_ms, it.schedule_to_start_timeout, TimeoutType::ScheduleToStart),
+            Some(started_ms) => (
+                started_ms,
+                it.start_to_close_timeout,
+                TimeoutType::StartToClose,
+            ),
+            None => (
+                self.scheduled_ms,
+                it.schedule_to_start_timeout,
+                TimeoutType::ScheduleToStart,
+            ),
         };
-        [(self.scheduled_ms, it.schedule_to_close_timeout, TimeoutType::ScheduleToClose), of_step]
-            .into_iter()
-            .filter_map(|(from_ms, timeout, kind)| Some((from_ms + optional_ms(&timeout)?, kind)))
-            .min_by_key(|(due_ms, _)| *due_ms)
+        [
+            (
+                self.scheduled_ms,
+                it.schedule_to_close_timeout,
+                TimeoutType::ScheduleToClose,
+            ),
+            of_step,
+        ]
+        .into_iter()
+        .filter_map(|(from_ms, timeout, kind)| Some((from_ms + optional_ms(&timeout)?, kind)))
+        .min_by_key(|(due_ms, _)| *due_ms)
     }
 
     /// Returns when the current phase ends by itself.
     pub fn phase_due_ms(&self) -> Option<u64> {
-        let attempts = if self.started_ms.is_some() { &self.cancel_attempts } else { &self.start_attempts };
+        let attempts = if self.started_ms.is_some() {
+            &self.cancel_attempts
+        } else {
+            &self.start_attempts
+        };
         let backoff_ms = (500_u64 << attempts.count.clamp(0, 20)).min(MAX_BACKOFF_MS);
         match self.phase {
             // A request stays in its queue instead of backing off, so a returning worker receives it at once.
@@ -144,11 +180,16 @@ impl PendingOperation {
     }
 
     pub fn due_ms(&self) -> Option<u64> {
-        self.timeout().map(|(due_ms, _)| due_ms).into_iter().chain(self.phase_due_ms()).min()
+        self.timeout()
+            .map(|(due_ms, _)| due_ms)
+            .into_iter()
+            .chain(self.phase_due_ms())
+            .min()
     }
 
     fn retry_ms(&self) -> Option<u64> {
-        self.phase_due_ms().filter(|_| self.phase == NexusPhase::BackingOff)
+        self.phase_due_ms()
+            .filter(|_| self.phase == NexusPhase::BackingOff)
     }
 
     #[expect(deprecated, reason = "older clients read `operation_id`")]

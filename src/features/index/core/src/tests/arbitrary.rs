@@ -65,7 +65,8 @@ fn words() -> impl Strategy<Value = String> {
         "string",
     ];
     prop_oneof![
-        proptest::collection::vec(proptest::sample::select(words), 0..14).prop_map(|words| words.concat()),
+        proptest::collection::vec(proptest::sample::select(words), 0..14)
+            .prop_map(|words| words.concat()),
         any::<String>(),
     ]
 }
@@ -153,19 +154,41 @@ fn a_reader_rejects_rows_in_the_wrong_order() {
     let text = r#"{"name":"x","prefix":[],"kind":"value","on":[{"name":"a","source":"$.a"}]}"#;
     let spec = serde_json::from_str(text).expect("JSON");
     let definition = IndexDefinition::new(1, 1, spec).expect("a definition");
-    let rows = from_scan(&definition, [(&b"1"[..], &b"{\"a\":1}"[..]), (&b"2"[..], &b"{\"a\":2}"[..])])
-        .expect("scans");
+    let rows = from_scan(
+        &definition,
+        [
+            (&b"1"[..], &b"{\"a\":1}"[..]),
+            (&b"2"[..], &b"{\"a\":2}"[..]),
+        ],
+    )
+    .expect("scans");
     let rows: Vec<_> = rows.into_iter().collect();
-    let planned = plan(&definition, &Query { limit: 2, ..Query::default() }).expect("a plan");
+    let planned = plan(
+        &definition,
+        &Query {
+            limit: 2,
+            ..Query::default()
+        },
+    )
+    .expect("a plan");
     let (mut reader, next) = IndexReader::start(planned);
     assert!(matches!(next, ScanAction::SeekTo(_)));
-    assert_eq!(reader.push(&rows[1].0, &rows[1].1), Ok(ScanAction::Continue));
+    assert_eq!(
+        reader.push(&rows[1].0, &rows[1].1),
+        Ok(ScanAction::Continue)
+    );
     for (key, value) in &rows {
-        assert_eq!(reader.push(key, value).expect_err("wrong order").kind, ErrorKind::Invalid);
+        assert_eq!(
+            reader.push(key, value).expect_err("wrong order").kind,
+            ErrorKind::Invalid
+        );
     }
     assert_eq!(reader.end_of_range(), ScanAction::Done);
     assert_eq!(reader.take_items().len(), 1);
-    assert_eq!(reader.page_token(kvorum_types::Timestamp(2), kvorum_types::Timestamp(1)), None);
+    assert_eq!(
+        reader.page_token(kvorum_types::Timestamp(2), kvorum_types::Timestamp(1)),
+        None
+    );
     assert_eq!(reader.end_of_range(), ScanAction::Done);
 }
 
@@ -173,15 +196,19 @@ fn a_reader_rejects_rows_in_the_wrong_order() {
 /// nested values are rejected too, so they can't exhaust the stack.
 #[test]
 fn expensive_paths_are_rejected() {
-    for expensive in ["$[*,*][*,*]", "$..*..*", "$[?((((@.a))))]", &format!("$.{}", "a".repeat(300))] {
+    for expensive in [
+        "$[*,*][*,*]",
+        "$..*..*",
+        "$[?((((@.a))))]",
+        &format!("$.{}", "a".repeat(300)),
+    ] {
         assert!(FieldPath::parse(expensive).is_err(), "{expensive}");
     }
     assert!(FieldPath::parse(&format!("${}", "[*]".repeat(80))).is_ok());
     let deep = format!("{{\"a\":{}1{}}}", "[".repeat(200), "]".repeat(200));
     let field: Field = "x=$..b".parse().expect("a field");
     assert!(field.source.to_string().contains(".."));
-    let text =
-        r#"{"name":"x","prefix":[],"kind":"value","on":[{"name":"x","source":"$..b"}],"on_error":"halt"}"#;
+    let text = r#"{"name":"x","prefix":[],"kind":"value","on":[{"name":"x","source":"$..b"}],"on_error":"halt"}"#;
     let spec = serde_json::from_str(text).expect("JSON");
     let definition = IndexDefinition::new(1, 1, spec).expect("a definition");
     let error = CombinedDeltas::default()

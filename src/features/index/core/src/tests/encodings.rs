@@ -10,17 +10,42 @@ use crate::{Datum, FixedDecimal, Number, SortOrder};
 
 /// Generates 64-bit integers, often close to the limits of 64 bits and of f64 precision.
 fn integer() -> impl Strategy<Value = i128> {
-    let limits = vec![0, 1, 1 << 53, (1 << 53) + 1, 1 << 62, i128::from(i64::MAX), i128::from(u64::MAX)];
-    let near = (proptest::sample::select(limits), -1100..=1100_i128, any::<bool>())
-        .prop_map(|(limit, offset, negative)| if negative { offset - limit } else { limit + offset });
+    let limits = vec![
+        0,
+        1,
+        1 << 53,
+        (1 << 53) + 1,
+        1 << 62,
+        i128::from(i64::MAX),
+        i128::from(u64::MAX),
+    ];
+    let near = (
+        proptest::sample::select(limits),
+        -1100..=1100_i128,
+        any::<bool>(),
+    )
+        .prop_map(|(limit, offset, negative)| {
+            if negative {
+                offset - limit
+            } else {
+                limit + offset
+            }
+        });
     prop_oneof![near, i128::from(i64::MIN)..=i128::from(u64::MAX)]
         .prop_map(|n| n.clamp(i128::from(i64::MIN), i128::from(u64::MAX)))
 }
 
 fn float() -> impl Strategy<Value = f64> {
     let near = integer().prop_map(|n| n as f64);
-    prop_oneof![near, -3.0..3.0, any::<f64>(), Just(-0.0), Just(f64::MAX), Just(f64::MIN_POSITIVE)]
-        .prop_filter("JSON has only finite numbers", |number| number.is_finite())
+    prop_oneof![
+        near,
+        -3.0..3.0,
+        any::<f64>(),
+        Just(-0.0),
+        Just(f64::MAX),
+        Just(f64::MIN_POSITIVE)
+    ]
+    .prop_filter("JSON has only finite numbers", |number| number.is_finite())
 }
 
 fn number() -> impl Strategy<Value = Value> {
@@ -33,7 +58,14 @@ fn number() -> impl Strategy<Value = Value> {
 
 pub(super) fn scalar() -> impl Strategy<Value = Value> {
     let text = proptest::collection::vec(
-        prop_oneof![Just('\0'), Just('\u{1}'), Just('a'), Just('é'), Just('\u{10ffff}'), any::<char>()],
+        prop_oneof![
+            Just('\0'),
+            Just('\u{1}'),
+            Just('a'),
+            Just('é'),
+            Just('\u{10ffff}'),
+            any::<char>()
+        ],
         0..6,
     );
     prop_oneof![
@@ -46,9 +78,13 @@ pub(super) fn scalar() -> impl Strategy<Value = Value> {
 
 /// Generates JSON numbers, many of which an f64 can't represent exactly.
 fn literal() -> impl Strategy<Value = String> {
-    ("-?(0|[1-9][0-9]{0,30})(\\.[0-9]{1,30})?", proptest::option::of(-350..350_i32)).prop_map(
-        |(number, exponent)| exponent.map_or(number.clone(), |exponent| format!("{number}e{exponent}")),
+    (
+        "-?(0|[1-9][0-9]{0,30})(\\.[0-9]{1,30})?",
+        proptest::option::of(-350..350_i32),
     )
+        .prop_map(|(number, exponent)| {
+            exponent.map_or(number.clone(), |exponent| format!("{number}e{exponent}"))
+        })
 }
 
 /// Compares two values without using [`Datum`]. Numbers are compared digit by digit.
@@ -76,18 +112,32 @@ fn compare_numbers(a: &str, b: &str) -> Ordering {
         (false, true) => -1,
         (false, false) => 1,
     };
-    sign(&a).cmp(&sign(&b)).then_with(|| if sign(&a) < 0 { b.1.cmp(&a.1) } else { a.1.cmp(&b.1) })
+    sign(&a).cmp(&sign(&b)).then_with(|| {
+        if sign(&a) < 0 {
+            b.1.cmp(&a.1)
+        } else {
+            a.1.cmp(&b.1)
+        }
+    })
 }
 
 /// Returns whether the number is negative, and its digits, padded with zeros to 500 digits before the decimal
 /// point and 500 digits after it.
 fn to_digits(text: &str) -> (bool, String) {
-    let (is_negative, text) = text.strip_prefix('-').map_or((false, text), |text| (true, text));
+    let (is_negative, text) = text
+        .strip_prefix('-')
+        .map_or((false, text), |text| (true, text));
     let (number, exponent) = text.split_once('e').unwrap_or((text, "0"));
     let (integer, fraction) = number.split_once('.').unwrap_or((number, ""));
     let before_point = integer.len() as i32 + exponent.parse::<i32>().expect("an exponent");
     let zeros = usize::try_from(500 - before_point).expect("not too large");
-    (is_negative, format!("{:0<1000}", format!("{}{integer}{fraction}", "0".repeat(zeros))))
+    (
+        is_negative,
+        format!(
+            "{:0<1000}",
+            format!("{}{integer}{fraction}", "0".repeat(zeros))
+        ),
+    )
 }
 
 fn datum(value: &Value) -> Datum {
@@ -221,12 +271,21 @@ fn summands_are_limited_and_not_rounded() {
     ] {
         assert_eq!(shown(text).as_deref(), Some(sum), "{text}");
     }
-    for text in ["1e-37", "1e27", "-1e27", "1e300", "0.1234567890123456789012345678901234567"] {
+    for text in [
+        "1e-37",
+        "1e27",
+        "-1e27",
+        "1e300",
+        "0.1234567890123456789012345678901234567",
+    ] {
         assert_eq!(shown(text), None, "{text}");
     }
-    let tenths = ["0.1", "0.2", "-0.30000000000000004"].map(|text| fixed(text).expect("a valid summand"));
-    let sum =
-        tenths.into_iter().try_fold(FixedDecimal::ZERO, FixedDecimal::checked_add).expect("a valid summand");
+    let tenths =
+        ["0.1", "0.2", "-0.30000000000000004"].map(|text| fixed(text).expect("a valid summand"));
+    let sum = tenths
+        .into_iter()
+        .try_fold(FixedDecimal::ZERO, FixedDecimal::checked_add)
+        .expect("a valid summand");
     assert_eq!(sum.to_string(), "-0.00000000000000004");
 }
 
@@ -235,7 +294,10 @@ fn sums_become_json_numbers_if_those_are_exact() {
     let json = |text: &str| fixed(text).expect("a valid summand").to_json().to_string();
     assert_eq!(json("1.50"), "1.5");
     assert_eq!(json("-2"), "-2");
-    assert_eq!(json("1000000000000000000.000000001"), "1000000000000000000.000000001");
+    assert_eq!(
+        json("1000000000000000000.000000001"),
+        "1000000000000000000.000000001"
+    );
     assert_eq!(json("-1e-9"), "-1e-9");
 }
 
@@ -262,11 +324,25 @@ fn numbers_are_equal_if_their_values_are() {
         ["0", "1e-400"],
     ] {
         assert!(parsed(a) < parsed(b), "{a} and {b}");
-        assert!(encoded(&parsed(a), SortOrder::Asc) < encoded(&parsed(b), SortOrder::Asc), "{a} and {b}");
+        assert!(
+            encoded(&parsed(a), SortOrder::Asc) < encoded(&parsed(b), SortOrder::Asc),
+            "{a} and {b}"
+        );
     }
-    for invalid in
-        ["1e32767", "1e-32769", "1e99999999999999999999", "01", "1.", ".5", "+1", "", "-", "1 ", "0x1", "NaN"]
-    {
+    for invalid in [
+        "1e32767",
+        "1e-32769",
+        "1e99999999999999999999",
+        "01",
+        "1.",
+        ".5",
+        "+1",
+        "",
+        "-",
+        "1 ",
+        "0x1",
+        "NaN",
+    ] {
         assert_eq!(Number::parse(invalid), None, "{invalid}");
     }
 }
@@ -276,7 +352,12 @@ fn numbers_keep_all_digits_in_json() {
     let json = |text: &str| parsed(text).to_json().to_string();
     assert_eq!(json("1.0"), "1");
     assert_eq!(json("3e38"), (3 * 10_u128.pow(38)).to_string());
-    for text in ["18446744073709551616", "89490200001234567890", "0.1000000000000000055", "1e400"] {
+    for text in [
+        "18446744073709551616",
+        "89490200001234567890",
+        "0.1000000000000000055",
+        "1e400",
+    ] {
         assert_eq!(json(text), text);
     }
 }

@@ -8,7 +8,8 @@ use serde_json::Value;
 use super::encodings::scalar;
 use super::store::Store;
 use crate::{
-    CombinedDeltas, Field, IndexDefinition, IndexKind, MissingFieldPolicy, ParsedIndexSpec, RowErrorPolicy,
+    CombinedDeltas, Field, IndexDefinition, IndexKind, MissingFieldPolicy, ParsedIndexSpec,
+    RowErrorPolicy,
 };
 use kvorum_types::codec::keyspace::index_version_range;
 
@@ -39,8 +40,21 @@ pub(super) fn row_value() -> impl Strategy<Value = Bytes> {
 }
 
 pub(super) fn row_key() -> impl Strategy<Value = Bytes> {
-    let parts = ["p/", "p/x", "p/x/1", "p/x/2", "p/y/1", "p/y/\0", "p/y/\u{ff}", "p", "q/1"];
-    let keys: Vec<Bytes> = parts.iter().map(|key| Bytes::from_static(key.as_bytes())).collect();
+    let parts = [
+        "p/",
+        "p/x",
+        "p/x/1",
+        "p/x/2",
+        "p/y/1",
+        "p/y/\0",
+        "p/y/\u{ff}",
+        "p",
+        "q/1",
+    ];
+    let keys: Vec<Bytes> = parts
+        .iter()
+        .map(|key| Bytes::from_static(key.as_bytes()))
+        .collect();
     prop_oneof![9 => proptest::sample::select(keys), 1 => Just(Bytes::from_static(b"p/\xff/1"))]
 }
 
@@ -54,17 +68,33 @@ pub(super) fn definition() -> impl Strategy<Value = IndexDefinition> {
         IndexKind::Max,
     ];
     let on = proptest::sample::subsequence(
-        vec!["$.a", "b=$.b desc", "part=key-part:0", "typed=$.a:number desc", "whole=key"],
+        vec![
+            "$.a",
+            "b=$.b desc",
+            "part=key-part:0",
+            "typed=$.a:number desc",
+            "whole=key",
+        ],
         1..=4,
     )
     .prop_shuffle();
     let covering = proptest::sample::subsequence(vec!["c=$.m", "d=$.b", "e=key-part:1"], 0..=3);
-    let missing = proptest::sample::select(vec![MissingFieldPolicy::Skip, MissingFieldPolicy::Null]);
+    let missing =
+        proptest::sample::select(vec![MissingFieldPolicy::Skip, MissingFieldPolicy::Null]);
     let on_error = proptest::sample::select(vec![RowErrorPolicy::Halt, RowErrorPolicy::DeadLetter]);
-    (proptest::sample::select(kinds), on, covering, missing, on_error).prop_map(
-        |(kind, on, covering, missing, on_error)| {
+    (
+        proptest::sample::select(kinds),
+        on,
+        covering,
+        missing,
+        on_error,
+    )
+        .prop_map(|(kind, on, covering, missing, on_error)| {
             let fields = |texts: Vec<&str>| -> Vec<Field> {
-                texts.into_iter().map(|text| text.parse().expect("a field")).collect()
+                texts
+                    .into_iter()
+                    .map(|text| text.parse().expect("a field"))
+                    .collect()
             };
             let spec = ParsedIndexSpec {
                 name: "x".into(),
@@ -72,16 +102,21 @@ pub(super) fn definition() -> impl Strategy<Value = IndexDefinition> {
                 prefix: Bytes::from_static(b"p/"),
                 kind,
                 on: fields(on),
-                measure: kind.has_measure().then(|| "m=$.m".parse().expect("a field")),
-                covering: if kind.has_entries() { fields(covering) } else { Vec::new() },
+                measure: kind
+                    .has_measure()
+                    .then(|| "m=$.m".parse().expect("a field")),
+                covering: if kind.has_entries() {
+                    fields(covering)
+                } else {
+                    Vec::new()
+                },
                 prefix_is_tuple: false,
                 stemming: None,
                 missing,
                 on_error,
             };
             IndexDefinition::new(3, 2, spec).expect("a definition")
-        },
-    )
+        })
 }
 
 proptest! {

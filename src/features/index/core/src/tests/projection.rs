@@ -29,10 +29,18 @@ enum Input {
 
 /// Computes a delta as another node does, without knowing the projector's batch.
 fn helper_delta(definition: &IndexDefinition, change: &Change) -> Option<(Bytes, crate::Delta)> {
-    let before = if let BeforeImage::Value(value) = &change.before { Some(&value[..]) } else { None };
-    let delta =
-        CombinedDeltas::default().delta(definition, &change.key, before, change.value.as_deref()).ok()?;
-    Some(codec::decode_message(&codec::encode_message(&(&change.key, delta)), "a delta").expect("decoded"))
+    let before = if let BeforeImage::Value(value) = &change.before {
+        Some(&value[..])
+    } else {
+        None
+    };
+    let delta = CombinedDeltas::default()
+        .delta(definition, &change.key, before, change.value.as_deref())
+        .ok()?;
+    Some(
+        codec::decode_message(&codec::encode_message(&(&change.key, delta)), "a delta")
+            .expect("decoded"),
+    )
 }
 
 const SCANNED_AT: Timestamp = Timestamp(100);
@@ -40,8 +48,10 @@ const SCANNED_AT: Timestamp = Timestamp(100);
 /// Returns the inputs of a projector, and the user rows that exist at the end. The inputs are the rows in
 /// `first`, followed by the transactions in `history`.
 fn inputs(first: &Rows, history: &[Writes]) -> (Vec<Input>, Rows) {
-    let mut events: Vec<Input> =
-        first.iter().map(|(key, value)| Input::Row(key.clone(), value.clone())).collect();
+    let mut events: Vec<Input> = first
+        .iter()
+        .map(|(key, value)| Input::Row(key.clone(), value.clone()))
+        .collect();
     events.push(Input::Watermark(SCANNED_AT));
     let mut rows = first.clone();
     for (number, writes) in history.iter().enumerate() {
@@ -64,7 +74,10 @@ fn inputs(first: &Rows, history: &[Writes]) -> (Vec<Input>, Rows) {
                 expiry: Expiry::Never,
             }
         };
-        events.push(Input::Changes(Changes { commit_ts, changes: writes.iter().map(change).collect() }));
+        events.push(Input::Changes(Changes {
+            commit_ts,
+            changes: writes.iter().map(change).collect(),
+        }));
         if number % 3 == 0 {
             events.push(Input::Watermark(commit_ts.plus(5)));
         }
@@ -83,7 +96,9 @@ struct World {
 
 impl World {
     fn checkpoint(&self) -> IndexCheckpoint {
-        let stored = self.stored.get(&checkpoint_key(self.definition.version_id()));
+        let stored = self
+            .stored
+            .get(&checkpoint_key(self.definition.version_id()));
         stored.map_or_else(IndexCheckpoint::default, |stored| {
             IndexCheckpoint::decode(stored).expect("a checkpoint")
         })
@@ -96,7 +111,9 @@ impl World {
         let mut batches = batches.iter().copied().chain(std::iter::repeat((3, true)));
         loop {
             let checkpoint = self.checkpoint();
-            let begin = checkpoint.cursor[..].try_into().map_or(0, u64::from_be_bytes) as usize;
+            let begin = checkpoint.cursor[..]
+                .try_into()
+                .map_or(0, u64::from_be_bytes) as usize;
             if begin == events.len() || matches!(checkpoint.state, IndexState::Halted { .. }) {
                 return Ok(());
             }
@@ -157,12 +174,19 @@ impl World {
     /// Separates the dead letters from the entries and groups of the index. Returns the dead letters by the
     /// user keys of their rows.
     fn split(mut self) -> (Rows, BTreeMap<Bytes, DeadLetter>) {
-        self.stored.remove(&checkpoint_key(self.definition.version_id()));
+        self.stored
+            .remove(&checkpoint_key(self.definition.version_id()));
         let range = dead_letter_range(self.definition.version_id());
-        let (dead, rows): (Rows, Rows) = self.stored.into_iter().partition(|(key, _)| range.contains(key));
+        let (dead, rows): (Rows, Rows) = self
+            .stored
+            .into_iter()
+            .partition(|(key, _)| range.contains(key));
         let dead = dead.into_iter().map(|(key, value)| {
             assert_eq!(key[range.start.len() - 1], INDEX_DEAD_LETTER);
-            (key.slice(range.start.len()..), DeadLetter::decode(&value).expect("a dead letter"))
+            (
+                key.slice(range.start.len()..),
+                DeadLetter::decode(&value).expect("a dead letter"),
+            )
         });
         (rows, dead.collect())
     }
@@ -178,15 +202,24 @@ fn invalid_rows(definition: &IndexDefinition, rows: &Rows) -> Vec<Bytes> {
         Ok(delta) => delta.rejected.is_some(),
         Err(_) => true,
     };
-    rows.iter().filter(is_invalid).map(|(key, _)| key.clone()).collect()
+    rows.iter()
+        .filter(is_invalid)
+        .map(|(key, _)| key.clone())
+        .collect()
 }
 
 fn scanned(definition: &IndexDefinition, rows: &Rows) -> Result<Rows> {
-    from_scan(definition, rows.iter().map(|(key, value)| (&key[..], &value[..])))
+    from_scan(
+        definition,
+        rows.iter().map(|(key, value)| (&key[..], &value[..])),
+    )
 }
 
 fn with_policy(definition: &IndexDefinition, on_error: RowErrorPolicy) -> IndexDefinition {
-    let spec = ParsedIndexSpec { on_error, ..definition.spec().clone() };
+    let spec = ParsedIndexSpec {
+        on_error,
+        ..definition.spec().clone()
+    };
     IndexDefinition::new(definition.id(), definition.version(), spec).expect("a definition")
 }
 
@@ -194,7 +227,10 @@ fn histories() -> impl Strategy<Value = (Rows, Vec<Writes>)> {
     let value = || proptest::option::weighted(0.75, row_value());
     (
         proptest::collection::btree_map(row_key(), row_value(), 0..8),
-        proptest::collection::vec(proptest::collection::btree_map(row_key(), value(), 1..4), 0..25),
+        proptest::collection::vec(
+            proptest::collection::btree_map(row_key(), value(), 1..4),
+            0..25,
+        ),
     )
 }
 
@@ -308,7 +344,10 @@ fn changes_need_previous_values() {
             original_ts: None,
             expiry: Expiry::Never,
         };
-        let changes = Changes { commit_ts: Timestamp(5), changes: vec![change] };
+        let changes = Changes {
+            commit_ts: Timestamp(5),
+            changes: vec![change],
+        };
         let error: Error = add_changes(&mut batch, &changes).expect_err("no previous value");
         assert!(error.message.contains("previous value"), "{error}");
         assert!(
@@ -346,15 +385,31 @@ fn invalid_rows_of_a_transaction_are_skipped_one_by_one() {
         expiry: Expiry::Never,
     };
     let bad = r#"{"a":1}"#;
-    let changes = vec![change("k1", bad), change("k2", r#"{"a":"x"}"#), change("k3", bad), change("k4", bad)];
-    let changes = Changes { commit_ts: Timestamp(5), changes };
-    let mut checkpoint =
-        IndexCheckpoint { state: IndexState::Ready, watermark: Timestamp(1), ..IndexCheckpoint::default() };
+    let changes = vec![
+        change("k1", bad),
+        change("k2", r#"{"a":"x"}"#),
+        change("k3", bad),
+        change("k4", bad),
+    ];
+    let changes = Changes {
+        commit_ts: Timestamp(5),
+        changes,
+    };
+    let mut checkpoint = IndexCheckpoint {
+        state: IndexState::Ready,
+        watermark: Timestamp(1),
+        ..IndexCheckpoint::default()
+    };
     for halted_at in ["k1", "k3", "k4"] {
         let mut batch = ProjectionBatch::new(definition.clone(), checkpoint);
         add_changes(&mut batch, &changes).expect("previous values");
-        let (_, halted) = batch.into_writes(&BTreeMap::new()).expect("only the checkpoint");
-        assert!(matches!(&halted.state, IndexState::Halted { key, .. } if key == halted_at), "{halted:?}");
+        let (_, halted) = batch
+            .into_writes(&BTreeMap::new())
+            .expect("only the checkpoint");
+        assert!(
+            matches!(&halted.state, IndexState::Halted { key, .. } if key == halted_at),
+            "{halted:?}"
+        );
         checkpoint = halted;
         assert!(checkpoint.resume(true));
     }
@@ -386,9 +441,15 @@ fn repeated_changes_of_a_row_are_written_once() {
     };
     let definition = IndexDefinition::new(1, 1, spec).expect("a definition");
     let rows = |round: u32| {
-        (0..3_000).map(move |row| (Bytes::from(row.to_string()), Bytes::from(format!(r#"{{"a":{round}}}"#))))
+        (0..3_000).map(move |row| {
+            (
+                Bytes::from(row.to_string()),
+                Bytes::from(format!(r#"{{"a":{round}}}"#)),
+            )
+        })
     };
-    let history = [1, 2, 3].map(|round| rows(round).map(|(key, value)| (key, Some(value))).collect());
+    let history =
+        [1, 2, 3].map(|round| rows(round).map(|(key, value)| (key, Some(value))).collect());
     let mut batch = ProjectionBatch::new(definition, IndexCheckpoint::default());
     let mut states = Vec::new();
     for event in inputs(&rows(0).collect(), &history).0 {
@@ -398,14 +459,24 @@ fn repeated_changes_of_a_row_are_written_once() {
         }
     }
     assert_eq!(states, [(false, true), (true, false), (true, false)]);
-    assert_eq!(batch.needed_keys(), Ok(Vec::new()), "nothing has to be read");
-    assert_eq!(batch.into_writes(&BTreeMap::new()).expect("writes").0.len(), 2 * 3_000 + 1);
+    assert_eq!(
+        batch.needed_keys(),
+        Ok(Vec::new()),
+        "nothing has to be read"
+    );
+    assert_eq!(
+        batch.into_writes(&BTreeMap::new()).expect("writes").0.len(),
+        2 * 3_000 + 1
+    );
 }
 
 fn add_changes(batch: &mut ProjectionBatch, changes: &Changes) -> Result<(), Error> {
     batch.stage_until_full(&changes.changes)?;
     let is_complete = batch.next_change() == changes.changes.len();
     batch.add_staged(changes.commit_ts);
-    assert!(is_complete || batch.is_halted(), "the transaction must fit into the batch");
+    assert!(
+        is_complete || batch.is_halted(),
+        "the transaction must fit into the batch"
+    );
     Ok(())
 }

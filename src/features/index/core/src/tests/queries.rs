@@ -13,8 +13,9 @@ use serde_json::Value;
 use super::histories::{definition, row_key, row_value};
 use super::store::{READ_TS, Store, WATERMARK};
 use crate::{
-    Aggregate, CombinedDeltas, Datum, EntryItem, FilterCondition, FilterExpr, FixedDecimal, GroupItem,
-    IndexDefinition, IndexKind, MissingFieldPolicy, OrderBy, Predicate, Query, ResultItem, SortOrder, plan,
+    Aggregate, CombinedDeltas, Datum, EntryItem, FilterCondition, FilterExpr, FixedDecimal,
+    GroupItem, IndexDefinition, IndexKind, MissingFieldPolicy, OrderBy, Predicate, Query,
+    ResultItem, SortOrder, plan,
 };
 use kvorum_types::ErrorKind;
 use kvorum_types::json::JsonObject;
@@ -30,19 +31,32 @@ struct ModelRow {
 /// Extracts the value of a field. Returns `None` if the field is missing, and an error if its value can't be
 /// indexed.
 fn field(text: &str, key_suffix: &[u8], value: Option<&Value>) -> Result<Option<Datum>, ()> {
-    let string =
-        |bytes: &[u8]| std::str::from_utf8(bytes).map(|text| Datum::String(text.into())).map_err(|_| ());
-    let source =
-        text.split_once('=').map_or(text, |(_, source)| source).split([' ', ':']).next().unwrap_or_default();
+    let string = |bytes: &[u8]| {
+        std::str::from_utf8(bytes)
+            .map(|text| Datum::String(text.into()))
+            .map_err(|_| ())
+    };
+    let source = text
+        .split_once('=')
+        .map_or(text, |(_, source)| source)
+        .split([' ', ':'])
+        .next()
+        .unwrap_or_default();
     match source {
         "key" => string(key_suffix).map(Some),
         "key-part" => {
             let part = usize::from(text.contains("key-part:1"));
-            key_suffix.split(|byte| *byte == b'/').nth(part).map(string).transpose()
+            key_suffix
+                .split(|byte| *byte == b'/')
+                .nth(part)
+                .map(string)
+                .transpose()
         }
         path => {
             let found = value.ok_or(())?.get(path.trim_start_matches("$."));
-            let datum = found.map(|value| Datum::from_json(value).ok_or(())).transpose()?;
+            let datum = found
+                .map(|value| Datum::from_json(value).ok_or(()))
+                .transpose()?;
             match datum {
                 Some(Datum::Bool(_) | Datum::String(_)) if text.contains(":number") => Err(()),
                 datum => Ok(datum),
@@ -56,29 +70,50 @@ fn is_asked(definition: &IndexDefinition, query: &Query, field: &crate::Field) -
     let spec = definition.spec();
     let conditions = query.filter.conditions();
     let mut fields = spec.on.iter().chain(&spec.measure).chain(&spec.covering);
-    fields.any(|other| other.source == field.source && conditions.iter().any(|one| one.field == other.name))
+    fields.any(|other| {
+        other.source == field.source && conditions.iter().any(|one| one.field == other.name)
+    })
 }
 
 /// Extracts the fields of a row. Returns `None` if the row can't be indexed, or if the index leaves it out because of a
 /// field about which the query says nothing. For all other rows, only the query decides.
-fn read(definition: &IndexDefinition, query: &Query, key: &Bytes, value: &Bytes) -> Option<ModelRow> {
+fn read(
+    definition: &IndexDefinition,
+    query: &Query,
+    key: &Bytes,
+    value: &Bytes,
+) -> Option<ModelRow> {
     let spec = definition.spec();
     let is_asked = |field: &crate::Field| is_asked(definition, query, field);
     let key_suffix = key.strip_prefix(b"p/")?;
     let value: Option<Value> = serde_json::from_slice(value).ok();
     let get = |field: &crate::Field| self::field(&field.to_string(), key_suffix, value.as_ref());
     let partial = definition.partial();
-    let partial_field = |one: &FilterCondition| partial.field(&one.field).expect("a field of the filter");
+    let partial_field =
+        |one: &FilterCondition| partial.field(&one.field).expect("a field of the filter");
     for required in partial.filter.conjuncts() {
         let is_met = required.matches(|one| {
-            let datum = get(partial_field(one)).expect("the field is a scalar").unwrap_or(Datum::Null);
+            let datum = get(partial_field(one))
+                .expect("the field is a scalar")
+                .unwrap_or(Datum::Null);
             matches(&one.predicate, &datum) != one.is_negated
         });
-        if !is_met && !required.conditions().into_iter().map(partial_field).any(is_asked) {
+        if !is_met
+            && !required
+                .conditions()
+                .into_iter()
+                .map(partial_field)
+                .any(is_asked)
+        {
             return None;
         }
     }
-    let mut row = ModelRow { key: key.clone(), on: Vec::new(), measure: None, covering: Vec::new() };
+    let mut row = ModelRow {
+        key: key.clone(),
+        on: Vec::new(),
+        measure: None,
+        covering: Vec::new(),
+    };
     for field in &spec.on {
         row.on.push(match (get(field).ok()?, spec.missing) {
             (Some(datum), _) => datum,
@@ -91,7 +126,9 @@ fn read(definition: &IndexDefinition, query: &Query, key: &Bytes, value: &Bytes)
         match &measure {
             Datum::Null if is_asked(field) => {}
             Datum::Null => return None,
-            Datum::Number(number) if spec.kind == IndexKind::Sum => drop(FixedDecimal::from_number(number)?),
+            Datum::Number(number) if spec.kind == IndexKind::Sum => {
+                drop(FixedDecimal::from_number(number)?)
+            }
             _ if spec.kind == IndexKind::Sum => return None,
             _ => {}
         }
@@ -129,31 +166,47 @@ fn matches(predicate: &Predicate, datum: &Datum) -> bool {
 }
 
 fn object<'d>(fields: impl Iterator<Item = (&'d crate::Field, &'d Datum)>) -> JsonObject {
-    fields.map(|(field, datum)| (field.name.clone(), datum.to_json())).collect()
+    fields
+        .map(|(field, datum)| (field.name.clone(), datum.to_json()))
+        .collect()
 }
 
 fn sort_like_index(definition: &IndexDefinition, rows: &mut [ModelRow]) {
     let spec = definition.spec();
     let by_entry = spec.kind.has_entries();
     rows.sort_by(|a, b| {
-        let fields = spec.on.iter().zip(a.on.iter().zip(&b.on)).map(|(field, (a, b))| match field.order {
-            SortOrder::Asc => a.cmp(b),
-            SortOrder::Desc => b.cmp(a),
-        });
-        let measure = if by_entry { a.measure.cmp(&b.measure) } else { Ordering::Equal };
-        fields.fold(Ordering::Equal, Ordering::then).then(measure).then(a.key.cmp(&b.key))
+        let fields = spec
+            .on
+            .iter()
+            .zip(a.on.iter().zip(&b.on))
+            .map(|(field, (a, b))| match field.order {
+                SortOrder::Asc => a.cmp(b),
+                SortOrder::Desc => b.cmp(a),
+            });
+        let measure = if by_entry {
+            a.measure.cmp(&b.measure)
+        } else {
+            Ordering::Equal
+        };
+        fields
+            .fold(Ordering::Equal, Ordering::then)
+            .then(measure)
+            .then(a.key.cmp(&b.key))
     });
 }
 
 fn expected_results(store: &Store, query: &Query, reversed: bool) -> Vec<ResultItem> {
     let definition = &store.definition;
     let spec = definition.spec();
-    let mut rows: Vec<ModelRow> =
-        store.users.iter().filter_map(|(key, value)| read(definition, query, key, value)).collect();
+    let mut rows: Vec<ModelRow> = store
+        .users
+        .iter()
+        .filter_map(|(key, value)| read(definition, query, key, value))
+        .collect();
     rows.retain(|row| {
-        query
-            .filter
-            .matches(|one| matches(&one.predicate, value(definition, row, &one.field)) != one.is_negated)
+        query.filter.matches(|one| {
+            matches(&one.predicate, value(definition, row, &one.field)) != one.is_negated
+        })
     });
     sort_like_index(definition, &mut rows);
     if reversed {
@@ -170,18 +223,30 @@ fn expected_results(store: &Store, query: &Query, reversed: bool) -> Vec<ResultI
             measure: row.measure.as_ref().map(Datum::to_json),
             covering: object(spec.covering.iter().zip(&row.covering)),
         };
-        return rows.iter().map(|row| ResultItem::Entry(entry(row))).collect();
+        return rows
+            .iter()
+            .map(|row| ResultItem::Entry(entry(row)))
+            .collect();
     }
     groups(definition, query, &rows)
 }
 
 fn groups(definition: &IndexDefinition, query: &Query, rows: &[ModelRow]) -> Vec<ResultItem> {
     let spec = definition.spec();
-    let shown = |name: &String| query.group_by.as_ref().is_none_or(|group_by| group_by.contains(name));
+    let shown = |name: &String| {
+        query
+            .group_by
+            .as_ref()
+            .is_none_or(|group_by| group_by.contains(name))
+    };
     let mut order: Vec<Vec<Datum>> = Vec::new();
     let mut groups: BTreeMap<Vec<Datum>, Vec<&ModelRow>> = BTreeMap::new();
     for row in rows {
-        let fields = spec.on.iter().zip(&row.on).filter(|(field, _)| shown(&field.name));
+        let fields = spec
+            .on
+            .iter()
+            .zip(&row.on)
+            .filter(|(field, _)| shown(&field.name));
         let group: Vec<Datum> = fields.map(|(_, datum)| datum.clone()).collect();
         if !order.contains(&group) {
             order.push(group.clone());
@@ -194,16 +259,20 @@ fn groups(definition: &IndexDefinition, query: &Query, rows: &[ModelRow]) -> Vec
         IndexKind::Max => vec![Aggregate::Max],
         _ => vec![Aggregate::Count],
     };
-    let aggregates = if query.aggregates.is_empty() { default } else { query.aggregates.clone() };
+    let aggregates = if query.aggregates.is_empty() {
+        default
+    } else {
+        query.aggregates.clone()
+    };
     let asked = |aggregate| aggregates.contains(&aggregate);
     let item = |group: &Vec<Datum>| {
         let rows = &groups[group];
         let measures = || rows.iter().filter_map(|row| row.measure.as_ref());
         let sum = || {
             measures().fold(FixedDecimal::ZERO, |sum, measure| match measure {
-                Datum::Number(number) => {
-                    sum.checked_add(FixedDecimal::from_number(number).expect("a summand")).expect("it fits")
-                }
+                Datum::Number(number) => sum
+                    .checked_add(FixedDecimal::from_number(number).expect("a summand"))
+                    .expect("it fits"),
                 _ => sum,
             })
         };
@@ -212,13 +281,24 @@ fn groups(definition: &IndexDefinition, query: &Query, rows: &[ModelRow]) -> Vec
             fields: object(fields),
             count: asked(Aggregate::Count).then_some(rows.len() as u64),
             sum: asked(Aggregate::Sum).then(sum),
-            min: measures().min().filter(|_| asked(Aggregate::Min)).map(Datum::to_json),
-            max: measures().max().filter(|_| asked(Aggregate::Max)).map(Datum::to_json),
+            min: measures()
+                .min()
+                .filter(|_| asked(Aggregate::Min))
+                .map(Datum::to_json),
+            max: measures()
+                .max()
+                .filter(|_| asked(Aggregate::Max))
+                .map(Datum::to_json),
         }
     };
-    let is_result =
-        |group: &&Vec<Datum>| !query.duplicates || groups[*group].len() >= 2 && !group.contains(&Datum::Null);
-    order.iter().filter(is_result).map(|group| ResultItem::Group(item(group))).collect()
+    let is_result = |group: &&Vec<Datum>| {
+        !query.duplicates || groups[*group].len() >= 2 && !group.contains(&Datum::Null)
+    };
+    order
+        .iter()
+        .filter(is_result)
+        .map(|group| ResultItem::Group(item(group)))
+        .collect()
 }
 
 fn predicate() -> impl Strategy<Value = Predicate> {
@@ -268,37 +348,50 @@ struct QueryDraft {
 }
 
 fn draft() -> impl Strategy<Value = QueryDraft> {
-    let order = (0..4_usize, any::<bool>(), proptest::option::weighted(0.2, any::<Index>()));
+    let order = (
+        0..4_usize,
+        any::<bool>(),
+        proptest::option::weighted(0.2, any::<Index>()),
+    );
     (
         proptest::collection::vec((any::<Index>(), predicate(), 0..6_u8), 0..4),
         order,
         proptest::option::of(0..4_usize),
         proptest::sample::subsequence(
-            vec![Aggregate::Count, Aggregate::Sum, Aggregate::Min, Aggregate::Max],
+            vec![
+                Aggregate::Count,
+                Aggregate::Sum,
+                Aggregate::Min,
+                Aggregate::Max,
+            ],
             0..=2,
         ),
         proptest::bool::weighted(0.2),
         1..5_usize,
     )
-        .prop_map(|(conditions, order, group, aggregates, duplicates, limit)| QueryDraft {
-            conditions,
-            order,
-            group,
-            aggregates,
-            duplicates,
-            limit,
-        })
+        .prop_map(
+            |(conditions, order, group, aggregates, duplicates, limit)| QueryDraft {
+                conditions,
+                order,
+                group,
+                aggregates,
+                duplicates,
+                limit,
+            },
+        )
 }
 
 fn filter(fields: &[String], conditions: &[(Index, Predicate, u8)]) -> FilterExpr {
-    conditions.iter().fold(FilterExpr::default(), |filter, (at, predicate, join)| {
-        let condition = FilterExpr::condition(at.get(fields).clone(), predicate.clone());
-        match join {
-            0 | 1 if !filter.is_empty() => FilterExpr::any([filter, condition]),
-            2 => FilterExpr::all([filter, condition]).negated(),
-            _ => FilterExpr::all([filter, condition]),
-        }
-    })
+    conditions
+        .iter()
+        .fold(FilterExpr::default(), |filter, (at, predicate, join)| {
+            let condition = FilterExpr::condition(at.get(fields).clone(), predicate.clone());
+            match join {
+                0 | 1 if !filter.is_empty() => FilterExpr::any([filter, condition]),
+                2 => FilterExpr::all([filter, condition]).negated(),
+                _ => FilterExpr::all([filter, condition]),
+            }
+        })
 }
 
 /// Builds a query that the index may be able to serve. Groups and aggregates are left out if indexes of this
@@ -320,10 +413,18 @@ fn query(definition: &IndexDefinition, draft: &QueryDraft) -> Query {
         .filter(|aggregate| allowed.contains(aggregate) && is_grouping)
         .collect();
     let names: Vec<String> = spec.on.iter().map(|field| field.name.clone()).collect();
-    let group_by = draft.group.filter(|_| is_grouping).map(|group| names[..group.min(names.len())].to_vec());
+    let group_by = draft
+        .group
+        .filter(|_| is_grouping)
+        .map(|group| names[..group.min(names.len())].to_vec());
     let mut fields = names.clone();
     if spec.kind.has_entries() {
-        fields.extend(spec.measure.iter().chain(&spec.covering).map(|field| field.name.clone()));
+        fields.extend(
+            spec.measure
+                .iter()
+                .chain(&spec.covering)
+                .map(|field| field.name.clone()),
+        );
     }
     let filter = filter(&fields, &draft.conditions);
     let (length, is_reversed, other) = draft.order;
@@ -332,11 +433,21 @@ fn query(definition: &IndexDefinition, draft: &QueryDraft) -> Query {
         .iter()
         .map(|field| OrderBy {
             field: field.name.clone(),
-            order: if is_reversed { field.order.reversed() } else { field.order },
+            order: if is_reversed {
+                field.order.reversed()
+            } else {
+                field.order
+            },
         })
         .collect();
     if let Some(other) = other {
-        order.insert(0, OrderBy { field: other.get(&names).clone(), order: SortOrder::Asc });
+        order.insert(
+            0,
+            OrderBy {
+                field: other.get(&names).clone(),
+                order: SortOrder::Asc,
+            },
+        );
     }
     Query {
         search: String::new(),
@@ -358,12 +469,17 @@ fn is_in_order(items: &[ResultItem], query: &Query) -> bool {
         ResultItem::Entry(entry) => entry.fields.clone(),
         ResultItem::Group(group) => group.fields.clone(),
     };
-    let key =
-        |item: &ResultItem, name: &str| Datum::from_json(&fields(item).get(name)?.decode().expect("JSON"));
+    let key = |item: &ResultItem, name: &str| {
+        Datum::from_json(&fields(item).get(name)?.decode().expect("JSON"))
+    };
     items.windows(2).all(|pair| {
         let compared = query.order.iter().map(|by| {
             let ordering = key(&pair[0], &by.field).cmp(&key(&pair[1], &by.field));
-            if by.order == SortOrder::Asc { ordering } else { ordering.reverse() }
+            if by.order == SortOrder::Asc {
+                ordering
+            } else {
+                ordering.reverse()
+            }
         });
         compared.fold(Ordering::Equal, Ordering::then) != Ordering::Greater
     })
@@ -387,7 +503,10 @@ fn all_pages(store: &Store, query: &Query, max_rows: usize) -> Vec<ResultItem> {
     let mut items = Vec::new();
     for page_number in 0..1000 {
         let plan = plan(&store.definition, &query).expect("every page can be planned");
-        assert_eq!(plan.snapshot(), (page_number > 0).then_some((READ_TS, WATERMARK)));
+        assert_eq!(
+            plan.snapshot(),
+            (page_number > 0).then_some((READ_TS, WATERMARK))
+        );
         let page = store.read(plan, max_rows);
         assert!(page.items.len() <= query.limit);
         items.extend(page.items);
@@ -456,16 +575,27 @@ fn compare_with_model(store: &Store, draft: &QueryDraft) -> Result<(), TestCaseE
         }
     };
     prop_assert_eq!(
-        &query.filter.to_string().parse::<FilterExpr>().expect("a formatted filter"),
+        &query
+            .filter
+            .to_string()
+            .parse::<FilterExpr>()
+            .expect("a formatted filter"),
         &query.filter
     );
     let reversed = planned.direction() == kvorum_types::Direction::Reverse;
     let expected = expected_results(store, &query, reversed);
     prop_assert!(is_in_order(&expected, &query), "{:?}", expected);
     prop_assert_eq!(&all_pages(store, &query, usize::MAX), &expected);
-    let single_page = Query { limit: 1000, ..query.clone() };
+    let single_page = Query {
+        limit: 1000,
+        ..query.clone()
+    };
     prop_assert_eq!(&all_pages(store, &single_page, usize::MAX), &expected);
-    if planned.explain().iter().all(|line| !line.starts_with("groups")) {
+    if planned
+        .explain()
+        .iter()
+        .all(|line| !line.starts_with("groups"))
+    {
         prop_assert_eq!(&all_pages(store, &query, 1 + draft.limit / 2), &expected);
     }
     Ok(())
@@ -478,11 +608,17 @@ fn many_random_queries_can_be_planned() {
     let mut runner = proptest::test_runner::TestRunner::deterministic();
     let mut planned = 0;
     for _ in 0..500 {
-        let drawn = (definition(), draft()).new_tree(&mut runner).expect("a value").current();
+        let drawn = (definition(), draft())
+            .new_tree(&mut runner)
+            .expect("a value")
+            .current();
         let query = query(&drawn.0, &drawn.1);
         planned += usize::from(plan(&drawn.0, &query).is_ok());
     }
-    assert!(planned > 200, "only {planned} of 500 queries can be planned");
+    assert!(
+        planned > 200,
+        "only {planned} of 500 queries can be planned"
+    );
 }
 
 #[test]
@@ -493,7 +629,10 @@ fn an_incomplete_group_is_read_again_on_the_next_page() {
         filter: String::new(),
         prefix: Bytes::from_static(b"p/"),
         kind: IndexKind::Count,
-        on: vec!["$.a".parse().expect("a field"), "whole=key".parse().expect("a field")],
+        on: vec![
+            "$.a".parse().expect("a field"),
+            "whole=key".parse().expect("a field"),
+        ],
         measure: None,
         covering: Vec::new(),
         prefix_is_tuple: false,
@@ -502,18 +641,29 @@ fn an_incomplete_group_is_read_again_on_the_next_page() {
         on_error: RowErrorPolicy::Halt,
     };
     let definition = IndexDefinition::new(1, 1, spec).expect("a definition");
-    let rows = (0..6).map(|n| (Bytes::from(format!("p/{n}")), Bytes::from(format!("{{\"a\":{}}}", n / 3))));
+    let rows = (0..6).map(|n| {
+        (
+            Bytes::from(format!("p/{n}")),
+            Bytes::from(format!("{{\"a\":{}}}", n / 3)),
+        )
+    });
     let store = filled(definition, rows.collect());
     for order in [SortOrder::Asc, SortOrder::Desc] {
         let query = Query {
             group_by: Some(vec!["a".into()]),
-            order: vec![OrderBy { field: "a".into(), order }],
+            order: vec![OrderBy {
+                field: "a".into(),
+                order,
+            }],
             limit: 10,
             ..Query::default()
         };
         // The first four rows contain one complete group and the start of the next group.
         let page = store.read(plan(&store.definition, &query).expect("a plan"), 4);
         assert_eq!(page.items.len(), 1);
-        assert_eq!(all_pages(&store, &query, 4), expected_results(&store, &query, order == SortOrder::Desc));
+        assert_eq!(
+            all_pages(&store, &query, 4),
+            expected_results(&store, &query, order == SortOrder::Desc)
+        );
     }
 }

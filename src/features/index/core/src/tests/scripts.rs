@@ -8,8 +8,8 @@ use goldenscript::{ArgumentConsumer, Command, Context, Runner};
 
 use super::store::{Page, Store};
 use crate::{
-    CombinedDeltas, DatumType, Field, IndexDefinition, IndexKind, MissingFieldPolicy, ParsedIndexSpec, Query,
-    QueryText, ResultItem, RowErrorPolicy, SortOrder, plan,
+    CombinedDeltas, DatumType, Field, IndexDefinition, IndexKind, MissingFieldPolicy,
+    ParsedIndexSpec, Query, QueryText, ResultItem, RowErrorPolicy, SortOrder, plan,
 };
 use kvorum_test_support::{self as testing, ScriptResult};
 use kvorum_types::json::JsonValue;
@@ -24,7 +24,11 @@ struct Script {
 }
 
 fn fields(text: Option<&str>) -> ScriptResult<Vec<Field>> {
-    Ok(text.into_iter().flat_map(|text| text.split(';')).map(str::parse).collect::<Result<_, _>>()?)
+    Ok(text
+        .into_iter()
+        .flat_map(|text| text.split(';'))
+        .map(str::parse)
+        .collect::<Result<_, _>>()?)
 }
 
 /// Parses `define NAME KIND FIELD... prefix= measure= covering= where= missing= on_error= id= version=`.
@@ -43,8 +47,12 @@ fn define(args: &mut ArgumentConsumer<'_>) -> ScriptResult<IndexDefinition> {
         covering: fields(args.take_key("covering"))?,
         prefix_is_tuple: false,
         stemming: None,
-        missing: args.take_key("missing").map_or(Ok(MissingFieldPolicy::Skip), str::parse)?,
-        on_error: args.take_key("on_error").map_or(Ok(RowErrorPolicy::Halt), str::parse)?,
+        missing: args
+            .take_key("missing")
+            .map_or(Ok(MissingFieldPolicy::Skip), str::parse)?,
+        on_error: args
+            .take_key("on_error")
+            .map_or(Ok(RowErrorPolicy::Halt), str::parse)?,
     };
     while let Some(field) = args.next_pos() {
         spec.on.push(field.parse()?);
@@ -61,9 +69,11 @@ fn define(args: &mut ArgumentConsumer<'_>) -> ScriptResult<IndexDefinition> {
 fn show_definition(definition: &IndexDefinition) -> String {
     let spec = definition.spec();
     let mut out = format!("{} {}", spec.kind.name(), spec.name);
-    for (what, fields) in
-        [("on", &spec.on), ("measure", &spec.measure.iter().cloned().collect()), ("covering", &spec.covering)]
-    {
+    for (what, fields) in [
+        ("on", &spec.on),
+        ("measure", &spec.measure.iter().cloned().collect()),
+        ("covering", &spec.covering),
+    ] {
         for field in fields {
             write!(out, "\n{what} {field}").expect("writes to a string");
         }
@@ -81,9 +91,16 @@ fn show_batch(store: &Store, batch: &CombinedDeltas) -> String {
         writeln!(out, "{line}").expect("writes to a string");
     }
     for (key, change) in &batch.groups().expect("small sums") {
-        let sum = change.sum.map_or(String::new(), |sum| format!(", sum {sum}"));
-        writeln!(out, "group {} count {:+}{sum}", testing::show(key), change.count)
-            .expect("writes to a string");
+        let sum = change
+            .sum
+            .map_or(String::new(), |sum| format!(", sum {sum}"));
+        writeln!(
+            out,
+            "group {} count {:+}{sum}",
+            testing::show(key),
+            change.count
+        )
+        .expect("writes to a string");
     }
     for error in &store.rejected {
         writeln!(out, "rejected: {error}").expect("writes to a string");
@@ -97,8 +114,10 @@ fn show_page(page: &Page) -> String {
         let line = match item {
             ResultItem::Entry(entry) => {
                 let fields = JsonValue::from(entry.fields.clone());
-                let measure =
-                    entry.measure.as_ref().map_or(String::new(), |measure| format!(" measure {measure}"));
+                let measure = entry
+                    .measure
+                    .as_ref()
+                    .map_or(String::new(), |measure| format!(" measure {measure}"));
                 let covering = if entry.covering.is_empty() {
                     String::new()
                 } else {
@@ -110,7 +129,11 @@ fn show_page(page: &Page) -> String {
         };
         writeln!(out, "{line}").expect("writes to a string");
     }
-    let more = if page.token.is_some() { ", and more" } else { "" };
+    let more = if page.token.is_some() {
+        ", and more"
+    } else {
+        ""
+    };
     writeln!(out, "{} index rows read{more}", page.examined).expect("writes to a string");
     out
 }
@@ -125,7 +148,9 @@ impl Script {
     fn write(&mut self, args: &mut ArgumentConsumer<'_>, is_put: bool) -> ScriptResult<String> {
         let key = testing::bytes(args.next_pos().ok_or("no key")?);
         let value = if is_put {
-            Some(Bytes::copy_from_slice(args.next_pos().ok_or("no value")?.as_bytes()))
+            Some(Bytes::copy_from_slice(
+                args.next_pos().ok_or("no value")?.as_bytes(),
+            ))
         } else {
             None
         };
@@ -144,7 +169,11 @@ impl Script {
         let store = self.store()?;
         let out = show_batch(store, &batch);
         store.apply(batch)?;
-        assert_eq!(store.index, store.scanned()?, "the index equals one computed from all rows");
+        assert_eq!(
+            store.index,
+            store.scanned()?,
+            "the index equals one computed from all rows"
+        );
         Ok(out)
     }
 
@@ -182,7 +211,10 @@ impl Script {
 
     fn page(&mut self, query: Query) -> ScriptResult<String> {
         let page = self.store()?.page(&query)?;
-        self.query = Some(Query { page_token: page.token.clone(), ..query });
+        self.query = Some(Query {
+            page_token: page.token.clone(),
+            ..query
+        });
         Ok(show_page(&page))
     }
 
@@ -192,7 +224,11 @@ impl Script {
         let mut query = self.query.clone().ok_or("no query")?;
         assert!(query.page_token.is_some(), "the last page had no token");
         if let Some(filter) = args.take_key("filter") {
-            query.filter = Query::parse(&QueryText { filter, ..QueryText::default() })?.filter;
+            query.filter = Query::parse(&QueryText {
+                filter,
+                ..QueryText::default()
+            })?
+            .filter;
         }
         if let Some(byte) = args.take_key("damage") {
             let mut token = query.page_token.as_deref().unwrap_or_default().to_vec();
@@ -278,7 +314,10 @@ fn names_are_the_same_in_text_and_json() {
 fn errors_suggest_quotes_for_names() {
     for (wrong, right) in [
         ("$.first-name", "$['first-name']"),
-        ("$.a.first-name.b_2[0].c d", "$.a['first-name'].b_2[0]['c d']"),
+        (
+            "$.a.first-name.b_2[0].c d",
+            "$.a['first-name'].b_2[0]['c d']",
+        ),
         ("$[first-name]", "$['first-name']"),
         ("$['a.b'].c-d", "$['a.b']['c-d']"),
         ("$..first-name", "$..['first-name']"),
@@ -289,22 +328,54 @@ fn errors_suggest_quotes_for_names() {
         ("$.it's", "$['it\\'s']"),
     ] {
         let error = wrong.parse::<Field>().expect_err(wrong);
-        assert!(error.message.ends_with(&format!(": {right}")), "{wrong}: {error}");
-        format!("x={right}").parse::<Field>().unwrap_or_else(|error| panic!("{right}: {error}"));
+        assert!(
+            error.message.ends_with(&format!(": {right}")),
+            "{wrong}: {error}"
+        );
+        format!("x={right}")
+            .parse::<Field>()
+            .unwrap_or_else(|error| panic!("{right}: {error}"));
     }
     for invalid in ["$.", "$[", "$[?@.a]", "$.a..b..c", "$[0,1]"] {
         let error = invalid.parse::<Field>().expect_err(invalid);
-        assert!(!error.message.contains("must be quoted"), "{invalid}: {error}");
+        assert!(
+            !error.message.contains("must be quoted"),
+            "{invalid}: {error}"
+        );
     }
 }
 
 #[test]
 fn fields_are_parsed_and_formatted() {
     let texts = [
-        ("$.country", "country=$.country", "country", SortOrder::Asc, None),
-        ("c=$.a.b:string", "c=$.a.b:string", "c", SortOrder::Asc, Some(DatumType::String)),
-        (" s = $['a b'] desc", "s=$['a b'] desc", "s", SortOrder::Desc, None),
-        ("$[\"x\"]:number asc", "x=$[\"x\"]:number", "x", SortOrder::Asc, Some(DatumType::Number)),
+        (
+            "$.country",
+            "country=$.country",
+            "country",
+            SortOrder::Asc,
+            None,
+        ),
+        (
+            "c=$.a.b:string",
+            "c=$.a.b:string",
+            "c",
+            SortOrder::Asc,
+            Some(DatumType::String),
+        ),
+        (
+            " s = $['a b'] desc",
+            "s=$['a b'] desc",
+            "s",
+            SortOrder::Desc,
+            None,
+        ),
+        (
+            "$[\"x\"]:number asc",
+            "x=$[\"x\"]:number",
+            "x",
+            SortOrder::Asc,
+            Some(DatumType::Number),
+        ),
         ("q=$['=,?..(']", "q=$['=,?..(']", "q", SortOrder::Asc, None),
         ("q=$['\\',?']", "q=$['\\',?']", "q", SortOrder::Asc, None),
         (
@@ -315,15 +386,49 @@ fn fields_are_parsed_and_formatted() {
             Some(DatumType::String),
         ),
         ("$..deep", "deep=$..deep", "deep", SortOrder::Asc, None),
-        ("key-part:1", "key_part_1=key-part:1", "key_part_1", SortOrder::Asc, None),
-        ("p=key-part:0(-) desc", "p=key-part:0(-) desc", "p", SortOrder::Desc, None),
-        ("p=key-part:0(\\x1F)", "p=key-part:0(\\x1f)", "p", SortOrder::Asc, None),
-        ("key:string", "key=key:string", "key", SortOrder::Asc, Some(DatumType::String)),
+        (
+            "key-part:1",
+            "key_part_1=key-part:1",
+            "key_part_1",
+            SortOrder::Asc,
+            None,
+        ),
+        (
+            "p=key-part:0(-) desc",
+            "p=key-part:0(-) desc",
+            "p",
+            SortOrder::Desc,
+            None,
+        ),
+        (
+            "p=key-part:0(\\x1F)",
+            "p=key-part:0(\\x1f)",
+            "p",
+            SortOrder::Asc,
+            None,
+        ),
+        (
+            "key:string",
+            "key=key:string",
+            "key",
+            SortOrder::Asc,
+            Some(DatumType::String),
+        ),
     ];
     for (text, shown, name, order, datum_type) in texts {
-        let field: Field = text.parse().unwrap_or_else(|error| panic!("{text}: {error}"));
-        assert_eq!((field.to_string().as_str(), field.name.as_str()), (shown, name), "{text}");
-        assert_eq!((field.order, field.datum_type), (order, datum_type), "{text}");
+        let field: Field = text
+            .parse()
+            .unwrap_or_else(|error| panic!("{text}: {error}"));
+        assert_eq!(
+            (field.to_string().as_str(), field.name.as_str()),
+            (shown, name),
+            "{text}"
+        );
+        assert_eq!(
+            (field.order, field.datum_type),
+            (order, datum_type),
+            "{text}"
+        );
         assert_eq!(shown.parse::<Field>().expect("a formatted field"), field);
     }
 }

@@ -6,8 +6,8 @@ use std::ops::Bound;
 use bytes::Bytes;
 
 use crate::{
-    CombinedDeltas, IndexDefinition, IndexReader, Query, QueryPlan, ResultItem, RowError, ScanAction,
-    from_scan, plan,
+    CombinedDeltas, IndexDefinition, IndexReader, Query, QueryPlan, ResultItem, RowError,
+    ScanAction, from_scan, plan,
 };
 use kvorum_types::{Direction, KeyRange, Result, Timestamp, key_after};
 
@@ -84,11 +84,16 @@ impl Store {
     }
 
     pub(super) fn values(&self, keys: &[Bytes]) -> BTreeMap<Bytes, Bytes> {
-        keys.iter().filter_map(|key| Some((key.clone(), self.index.get(key)?.clone()))).collect()
+        keys.iter()
+            .filter_map(|key| Some((key.clone(), self.index.get(key)?.clone())))
+            .collect()
     }
 
     pub(super) fn scanned(&self) -> Result<BTreeMap<Bytes, Bytes>> {
-        from_scan(&self.definition, self.users.iter().map(|(key, value)| (&key[..], &value[..])))
+        from_scan(
+            &self.definition,
+            self.users.iter().map(|(key, value)| (&key[..], &value[..])),
+        )
     }
 
     /// Reads a page several times, with scans of different lengths, and checks that the results are the same.
@@ -110,19 +115,28 @@ impl Store {
     fn read_in_parts(&self, plan: QueryPlan, scan_rows: usize) -> Page {
         let direction = plan.direction();
         let (mut reader, mut next) = IndexReader::start(plan);
-        let mut page = Page { items: Vec::new(), token: None, examined: 0 };
+        let mut page = Page {
+            items: Vec::new(),
+            token: None,
+            examined: 0,
+        };
         let mut scans = 0;
         while let ScanAction::SeekTo(range) = next {
             scans += 1;
             let found = self.scan(&range, direction);
-            let rows: Vec<_> =
-                if scans % 3 == 0 { Vec::new() } else { found.iter().take(scan_rows).cloned().collect() };
+            let rows: Vec<_> = if scans % 3 == 0 {
+                Vec::new()
+            } else {
+                found.iter().take(scan_rows).cloned().collect()
+            };
             page.examined += rows.len();
             let rest = found.get(rows.len()).map(|(key, _)| match direction {
                 Direction::Forward => key.clone(),
                 Direction::Reverse => key_after(key),
             });
-            next = reader.push_page(range, rows, rest).expect("rows of the index");
+            next = reader
+                .push_page(range, rows, rest)
+                .expect("rows of the index");
             page.items.extend(reader.take_items());
         }
         page.token = reader.page_token(READ_TS, WATERMARK);
@@ -133,7 +147,11 @@ impl Store {
     pub(super) fn read(&self, plan: QueryPlan, max_rows: usize) -> Page {
         let direction = plan.direction();
         let (mut reader, mut next) = IndexReader::start(plan);
-        let mut page = Page { items: Vec::new(), token: None, examined: 0 };
+        let mut page = Page {
+            items: Vec::new(),
+            token: None,
+            examined: 0,
+        };
         let mut rows = Vec::new().into_iter();
         loop {
             next = match next {
@@ -162,7 +180,9 @@ impl Store {
 
     pub(super) fn scan(&self, range: &KeyRange, direction: Direction) -> Vec<(Bytes, Bytes)> {
         let end = range.end.clone().map_or(Bound::Unbounded, Bound::Excluded);
-        let rows = self.index.range((Bound::Included(range.start.clone()), end));
+        let rows = self
+            .index
+            .range((Bound::Included(range.start.clone()), end));
         let rows = rows.map(|(key, value)| (key.clone(), value.clone()));
         match direction {
             Direction::Forward => rows.collect(),

@@ -11,9 +11,9 @@ use serde_json::{Value, json};
 use super::limits::definition;
 use super::store::{READ_TS, Store, WATERMARK};
 use crate::{
-    CombinedDeltas, IndexCheckpoint, IndexDefinition, IndexKind, IndexState, Language, MissingFieldPolicy,
-    ParsedIndexSpec, ProjectionBatch, Query, QueryText, RowError, SearchHit, SearchReader, checkpoint_key,
-    manifest_key, normalise_dump, plan, text_format_mismatch,
+    CombinedDeltas, IndexCheckpoint, IndexDefinition, IndexKind, IndexState, Language,
+    MissingFieldPolicy, ParsedIndexSpec, ProjectionBatch, Query, QueryText, RowError, SearchHit,
+    SearchReader, checkpoint_key, manifest_key, normalise_dump, plan, text_format_mismatch,
 };
 use kvorum_types::limits::MAX_INTERNAL_TXN_KEYS;
 use kvorum_types::{BeforeImage, Change, ErrorKind, Expiry, Result, Timestamp, TxnWrite};
@@ -24,17 +24,29 @@ fn store() -> Store {
 
 fn put(store: &mut Store, key: &str, row: Value) -> Result<(), RowError> {
     let mut batch = CombinedDeltas::default();
-    store.write(&key.to_owned().into(), Some(row.to_string().into()), &mut batch)?;
+    store.write(
+        &key.to_owned().into(),
+        Some(row.to_string().into()),
+        &mut batch,
+    )?;
     store.apply(batch).unwrap();
     Ok(())
 }
 
 fn query(search: &str, filter: &str, limit: usize) -> Query {
-    Query::parse(&QueryText { search, filter, limit: Some(limit), ..QueryText::default() }).unwrap()
+    Query::parse(&QueryText {
+        search,
+        filter,
+        limit: Some(limit),
+        ..QueryText::default()
+    })
+    .unwrap()
 }
 
 fn store_with_list(stemming: Option<Language>) -> Store {
-    let spec = definition(IndexKind::Text, &["$.a", "$.b[*]"], &["$.n"], None).spec().clone();
+    let spec = definition(IndexKind::Text, &["$.a", "$.b[*]"], &["$.n"], None)
+        .spec()
+        .clone();
     Store::new(IndexDefinition::new(1, 1, ParsedIndexSpec { stemming, ..spec }).unwrap())
 }
 
@@ -55,7 +67,9 @@ fn search(store: &Store, mut query: Query) -> Result<(Vec<SearchHit>, usize)> {
             reader.highlight(hit, value)?;
         }
         assert!(hits.len() <= query.limit);
-        query.page_token = hits.last().and_then(|hit| reader.page_token(hit, READ_TS, WATERMARK));
+        query.page_token = hits
+            .last()
+            .and_then(|hit| reader.page_token(hit, READ_TS, WATERMARK));
         found.extend(hits);
         if query.page_token.is_none() {
             assert_eq!(reader.total_hits(), found.len() as u64);
@@ -66,7 +80,9 @@ fn search(store: &Store, mut query: Query) -> Result<(Vec<SearchHit>, usize)> {
 
 fn equals_a_scan(store: &Store) -> bool {
     let dump = |rows: &BTreeMap<Bytes, Bytes>| -> BTreeMap<Bytes, Bytes> {
-        rows.iter().map(|(key, value)| (key.slice(1..), value.clone())).collect()
+        rows.iter()
+            .map(|(key, value)| (key.slice(1..), value.clone()))
+            .collect()
     };
     normalise_dump(&store.definition, &dump(&store.index)) == Ok(dump(&store.scanned().unwrap()))
 }
@@ -87,7 +103,9 @@ fn frequency((a, b, _): &ModelRow, (phrase, is_prefix, _): &ModelPhrase) -> f64 
     let last = phrase.len() - 1;
     let is_match = |window: &&[String]| {
         *window == &phrase[..]
-            || *is_prefix && window[..last] == phrase[..last] && window[last].starts_with(&phrase[last])
+            || *is_prefix
+                && window[..last] == phrase[..last]
+                && window[last].starts_with(&phrase[last])
     };
     let count = |words: &Vec<String>| words.windows(phrase.len()).filter(is_match).count() as f64;
     count(a) + 3.0 * b.iter().map(count).sum::<f64>()
@@ -96,9 +114,15 @@ fn frequency((a, b, _): &ModelRow, (phrase, is_prefix, _): &ModelPhrase) -> f64 
 fn bm25(row: &ModelRow, all: &[&ModelRow], phrase: &ModelPhrase) -> f64 {
     let length = |(a, b, _): &ModelRow| (a.len() + b.concat().len()) as f64;
     let mean = all.iter().copied().map(length).sum::<f64>() / all.len() as f64;
-    let with_phrase = all.iter().filter(|row| frequency(row, phrase) > 0.0).count() as f64;
-    let idf = ((all.len() as f64 - with_phrase + 0.5) / (with_phrase + 0.5)).ln().max(1e-6);
-    idf * frequency(row, phrase) * 2.2 / (frequency(row, phrase) + 1.2 * (0.25 + 0.75 * length(row) / mean))
+    let with_phrase = all
+        .iter()
+        .filter(|row| frequency(row, phrase) > 0.0)
+        .count() as f64;
+    let idf = ((all.len() as f64 - with_phrase + 0.5) / (with_phrase + 0.5))
+        .ln()
+        .max(1e-6);
+    idf * frequency(row, phrase) * 2.2
+        / (frequency(row, phrase) + 1.2 * (0.25 + 0.75 * length(row) / mean))
 }
 
 proptest! {
@@ -162,12 +186,31 @@ fn excerpts_are_escaped_and_show_the_most_phrases() {
     let row = json!({ "a": "Lamps for running: one <b>red</b> Lamp™ & more words.", "b": ["x", "Crème ½!"] });
     put(&mut store, "k", row).unwrap();
     for (text, field, html) in [
-        ("red lamp -blue", "a", "…b&gt;<mark>red</mark>&lt;/b&gt; <mark>Lamp</mark>™ &amp; more…"),
-        ("\"for running*\"", "a", "Lamps <mark>for</mark> <mark>running</mark>: one &lt;b…"),
+        (
+            "red lamp -blue",
+            "a",
+            "…b&gt;<mark>red</mark>&lt;/b&gt; <mark>Lamp</mark>™ &amp; more…",
+        ),
+        (
+            "\"for running*\"",
+            "a",
+            "Lamps <mark>for</mark> <mark>running</mark>: one &lt;b…",
+        ),
         ("--cre* ½", "b", "<mark>Crème</mark> <mark>½</mark>!"),
     ] {
-        let (hits, _) = search(&store, Query { highlight_words: 5, ..query(text, "", 1) }).unwrap();
-        assert_eq!(hits[0].highlights, Some([(field.to_owned(), html.into())].into()), "{text}");
+        let (hits, _) = search(
+            &store,
+            Query {
+                highlight_words: 5,
+                ..query(text, "", 1)
+            },
+        )
+        .unwrap();
+        assert_eq!(
+            hits[0].highlights,
+            Some([(field.to_owned(), html.into())].into()),
+            "{text}"
+        );
     }
 }
 
@@ -178,28 +221,50 @@ fn merges_limit_the_cost_of_reads_and_writes_and_remove_deleted_rows() {
     for n in 0..1_500 {
         put(&mut store, &(n % 500).to_string(), row(n)).unwrap();
     }
-    assert!(store.written_text_bytes < 1_500 * 1_000, "{} bytes", store.written_text_bytes);
+    assert!(
+        store.written_text_bytes < 1_500 * 1_000,
+        "{} bytes",
+        store.written_text_bytes
+    );
     let (hits, rows_read) = search(&store, query("common w1007", "", 10)).unwrap();
     assert!(hits.len() == 1 && rows_read < 50, "{rows_read} rows");
-    assert_eq!(search(&store, query("w* common", "", 300)).unwrap().0.len(), 500);
-    assert_eq!(store.page(&query("", "n < 3", 10)).unwrap().items.len(), 3, "a filter needs no search");
+    assert_eq!(
+        search(&store, query("w* common", "", 300)).unwrap().0.len(),
+        500
+    );
+    assert_eq!(
+        store.page(&query("", "n < 3", 10)).unwrap().items.len(),
+        3,
+        "a filter needs no search"
+    );
     assert!(equals_a_scan(&store));
     for n in 0..500 {
         put(&mut store, &n.to_string(), json!({})).unwrap();
     }
-    assert_eq!(store.index.keys().collect_vec(), [&manifest_key(&store.definition)]);
+    assert_eq!(
+        store.index.keys().collect_vec(),
+        [&manifest_key(&store.definition)]
+    );
 }
 
 #[test]
 fn an_expensive_search_is_rejected() {
     let mut store = store();
     for n in 0..5 {
-        put(&mut store, &n.to_string(), json!({ "a": "a ".repeat(1_000) })).unwrap();
+        put(
+            &mut store,
+            &n.to_string(),
+            json!({ "a": "a ".repeat(1_000) }),
+        )
+        .unwrap();
     }
     let phrase = |words: usize| query(&"a.".repeat(words), "", 10);
     assert_eq!(search(&store, phrase(10)).unwrap().0.len(), 5);
     let error = search(&store, phrase(801)).unwrap_err();
-    assert!(error.kind == ErrorKind::Invalid && error.message.contains("limit of 4000000"), "{error}");
+    assert!(
+        error.kind == ErrorKind::Invalid && error.message.contains("limit of 4000000"),
+        "{error}"
+    );
 }
 
 #[test]
@@ -212,7 +277,10 @@ fn damaged_rows_are_detected_without_a_panic() {
             damaged[at] ^= bit;
             store.index.insert(key.clone(), damaged.into());
             let hits = search(&store, query("x-y", "", 1)).map(|(hits, _)| hits.len());
-            assert!(hits == Ok(1) || !equals_a_scan(&store), "byte {at} of {key:?}");
+            assert!(
+                hits == Ok(1) || !equals_a_scan(&store),
+                "byte {at} of {key:?}"
+            );
         }
         store.index.insert(key, value);
     }
@@ -225,7 +293,12 @@ fn an_index_from_other_libraries_is_neither_searched_nor_updated() {
     let manifest = store.index[&manifest_key(&store.definition)].clone();
     assert_eq!(text_format_mismatch(&store.definition, &manifest), Ok(None));
     store.definition = store_with_list(Some(Language::English)).definition;
-    assert!(search(&store, query("x", "", 1)).unwrap_err().message.contains("frostem"));
+    assert!(
+        search(&store, query("x", "", 1))
+            .unwrap_err()
+            .message
+            .contains("frostem")
+    );
     let mut batch = CombinedDeltas::default();
     store.write(&"k".into(), None, &mut batch).unwrap();
     assert_eq!(store.apply(batch).unwrap_err().kind, ErrorKind::Unavailable);
@@ -237,22 +310,36 @@ fn a_search_fails_once_it_has_read_too_much() {
     let planned = plan(&store.definition, &query("x", "", 1)).unwrap();
     let page = Bytes::from(vec![0; 1 << 20]);
     let read = |size_mib: u32| {
-        let rows = (0..size_mib).map(|n| (n.to_string().into(), page.clone())).collect();
+        let rows = (0..size_mib)
+            .map(|n| (n.to_string().into(), page.clone()))
+            .collect();
         SearchReader::start(&planned).unwrap().push(&rows)
     };
     assert_eq!(read(256), Ok(Vec::new()));
-    assert!(read(257).unwrap_err().message.contains("over the limit of 268435456"));
+    assert!(
+        read(257)
+            .unwrap_err()
+            .message
+            .contains("over the limit of 268435456")
+    );
 }
 
 fn distinct_words(count: usize) -> String {
-    (0..count).map(|n| format!("w{n}")).collect::<Vec<_>>().join(" ")
+    (0..count)
+        .map(|n| format!("w{n}"))
+        .collect::<Vec<_>>()
+        .join(" ")
 }
 
 #[test]
 fn unsuitable_rows_and_queries_are_rejected() {
     let mut store = store();
     for (key_bytes, text, reason) in [
-        (1, json!(7), "the field b is the number 7, but must be a string"),
+        (
+            1,
+            json!(7),
+            "the field b is the number 7, but must be a string",
+        ),
         (1, json!("x".repeat(300_000)), "300000 bytes of text"),
         (4_083, json!("x"), "4083 bytes in its key"),
     ] {
@@ -262,11 +349,40 @@ fn unsuitable_rows_and_queries_are_rejected() {
     let by_value = definition(IndexKind::Value, &["$.a"], &[], None);
     for (index, query, reason) in [
         (&by_value, query("x", "", 1), "create a text index"),
-        (&store.definition, query("x", "a = 1", 1), "no covering field \"a\""),
-        (&store.definition, query(&distinct_words(33), "", 1), "33 terms"),
-        (&store.definition, Query { weights: "n=2".into(), ..query("x", "", 1) }, "one of the fields a, b"),
-        (&store.definition, Query { weights: "a=NaN".into(), ..query("x", "", 1) }, "from 0 to 1000000"),
-        (&store.definition, Query { highlight_words: 1_001, ..query("x", "", 1) }, "limit of 1000"),
+        (
+            &store.definition,
+            query("x", "a = 1", 1),
+            "no covering field \"a\"",
+        ),
+        (
+            &store.definition,
+            query(&distinct_words(33), "", 1),
+            "33 terms",
+        ),
+        (
+            &store.definition,
+            Query {
+                weights: "n=2".into(),
+                ..query("x", "", 1)
+            },
+            "one of the fields a, b",
+        ),
+        (
+            &store.definition,
+            Query {
+                weights: "a=NaN".into(),
+                ..query("x", "", 1)
+            },
+            "from 0 to 1000000",
+        ),
+        (
+            &store.definition,
+            Query {
+                highlight_words: 1_001,
+                ..query("x", "", 1)
+            },
+            "limit of 1000",
+        ),
     ] {
         let error = plan(index, &query).unwrap_err();
         assert!(error.message.contains(reason), "{error}");
@@ -277,9 +393,18 @@ fn unsuitable_rows_and_queries_are_rejected() {
 fn a_large_transaction_is_written_in_parts_and_halts_only_before_the_first() {
     let mut store = store();
     for n in 0..7 {
-        put(&mut store, &n.to_string(), json!({ "a": "x".repeat(25_000) })).unwrap();
+        put(
+            &mut store,
+            &n.to_string(),
+            json!({ "a": "x".repeat(25_000) }),
+        )
+        .unwrap();
     }
-    let rows = store.users.clone().into_iter().chain([(Bytes::from("bad"), Bytes::from("not JSON"))]);
+    let rows = store
+        .users
+        .clone()
+        .into_iter()
+        .chain([(Bytes::from("bad"), Bytes::from("not JSON"))]);
     let change = |(key, value)| Change {
         key,
         value: Some(value),
@@ -292,14 +417,19 @@ fn a_large_transaction_is_written_in_parts_and_halts_only_before_the_first() {
         expiry: Expiry::Never,
     };
     let changes: Vec<Change> = rows.map(change).collect();
-    let mut checkpoint =
-        IndexCheckpoint { state: IndexState::Ready, watermark: Timestamp(1), ..IndexCheckpoint::default() };
+    let mut checkpoint = IndexCheckpoint {
+        state: IndexState::Ready,
+        watermark: Timestamp(1),
+        ..IndexCheckpoint::default()
+    };
     let mut states = Vec::new();
     store.index.clear();
     while checkpoint.watermark < WATERMARK {
         let mut batch = ProjectionBatch::new(store.definition.clone(), checkpoint);
         batch.halve_limits(6);
-        batch.stage_until_full(&changes[batch.next_change()..]).unwrap();
+        batch
+            .stage_until_full(&changes[batch.next_change()..])
+            .unwrap();
         let rest = &changes[batch.next_change()..];
         if rest.is_empty() {
             batch.add_staged(WATERMARK);
@@ -311,26 +441,44 @@ fn a_large_transaction_is_written_in_parts_and_halts_only_before_the_first() {
         }
         let (writes, next) = batch.into_writes(&store.index).unwrap();
         checkpoint = next;
-        let max_writes = if checkpoint.resume(true) { 1 } else { MAX_INTERNAL_TXN_KEYS - 1 };
+        let max_writes = if checkpoint.resume(true) {
+            1
+        } else {
+            MAX_INTERNAL_TXN_KEYS - 1
+        };
         assert!(writes.len() <= max_writes);
         for write in writes {
-            let TxnWrite::Put { key, value } = write else { panic!("nothing is deleted") };
+            let TxnWrite::Put { key, value } = write else {
+                panic!("nothing is deleted")
+            };
             store.index.insert(key, value);
         }
         states.push(checkpoint.state.clone());
     }
-    let partial = |done_changes| IndexState::Partial { done_changes, read_ts: Timestamp(101) };
-    assert_eq!(states, [IndexState::Ready, partial(3), partial(6), IndexState::Ready]);
-    store.index.retain(|key, _| *key != checkpoint_key((1, 1)) && !key.ends_with(b"bad"));
+    let partial = |done_changes| IndexState::Partial {
+        done_changes,
+        read_ts: Timestamp(101),
+    };
+    assert_eq!(
+        states,
+        [IndexState::Ready, partial(3), partial(6), IndexState::Ready]
+    );
+    store
+        .index
+        .retain(|key, _| *key != checkpoint_key((1, 1)) && !key.ends_with(b"bad"));
     assert!(equals_a_scan(&store));
     assert_eq!((checkpoint.changed_rows, checkpoint.dead_letters), (8, 1));
 }
 
 #[test]
 fn rows_without_words_match_filters_and_exclusions() {
-    let spec = ParsedIndexSpec { missing: MissingFieldPolicy::Null, ..store().definition.spec().clone() };
+    let spec = ParsedIndexSpec {
+        missing: MissingFieldPolicy::Null,
+        ..store().definition.spec().clone()
+    };
     let mut store = Store::new(IndexDefinition::new(1, 1, spec).unwrap());
-    let count = |store: &Store, text: &str| search(store, query(text, "n = 1", 10)).unwrap().0.len();
+    let count =
+        |store: &Store, text: &str| search(store, query(text, "n = 1", 10)).unwrap().0.len();
     put(&mut store, "missing", json!({ "n": 1 })).unwrap();
     put(&mut store, "signs", json!({ "a": "???", "n": 1 })).unwrap();
     assert_eq!(count(&store, "red"), 0);

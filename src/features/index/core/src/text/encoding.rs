@@ -80,8 +80,14 @@ impl<'v> TextDecoder<'v> {
         let mut numbers = vec![0; count];
         let (blocks, rest) = numbers.as_chunks_mut::<BLOCK_NUMBERS>();
         for block in blocks {
-            let &[bits @ 0..=32] = self.take(1)? else { return Err(malformed()) };
-            BitPacker1x::new().decompress(self.take(BitPacker1x::compressed_block_size(bits))?, block, bits);
+            let &[bits @ 0..=32] = self.take(1)? else {
+                return Err(malformed());
+            };
+            BitPacker1x::new().decompress(
+                self.take(BitPacker1x::compressed_block_size(bits))?,
+                block,
+                bits,
+            );
         }
         for number in rest {
             *number = self.number()?;

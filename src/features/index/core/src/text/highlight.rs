@@ -14,7 +14,9 @@ pub(super) fn excerpt(analyser: Analyser, search: &SearchPlan, texts: &[String])
         let (phrases, window) = best_window(&marks, search.highlight_words)?;
         Some((phrases, html(text, &ranges, &marks, window)))
     });
-    excerpts.min_by_key(|(phrases, _)| Reverse(*phrases)).map(|(_, html)| html)
+    excerpts
+        .min_by_key(|(phrases, _)| Reverse(*phrases))
+        .map(|(_, html)| html)
 }
 
 /// Returns, for each word, a bit set of the phrases that it belongs to.
@@ -22,7 +24,12 @@ fn marks(search: &SearchPlan, words: &[String]) -> Vec<u32> {
     let mut marks = vec![0; words.len()];
     for (bit, phrase) in search.required.iter().enumerate() {
         for (start, window) in words.windows(phrase.0.len()).enumerate() {
-            if phrase.0.iter().zip(window).all(|(wanted, word)| wanted.matches(word)) {
+            if phrase
+                .0
+                .iter()
+                .zip(window)
+                .all(|(wanted, word)| wanted.matches(word))
+            {
                 for mark in &mut marks[start..start + window.len()] {
                     *mark |= 1 << bit;
                 }
@@ -36,21 +43,40 @@ fn marks(search: &SearchPlan, words: &[String]) -> Vec<u32> {
 fn best_window(marks: &[u32], max_words: usize) -> Option<(u32, Range<usize>)> {
     let size = max_words.min(marks.len());
     let from = |start: usize| &marks[start..marks.len().min(start + size)];
-    let phrases = |start: usize| from(start).iter().fold(0_u32, |all, mark| all | mark).count_ones();
-    let first = (0..marks.len()).filter(|at| marks[*at] != 0).min_by_key(|at| Reverse(phrases(*at)))?;
+    let phrases = |start: usize| {
+        from(start)
+            .iter()
+            .fold(0_u32, |all, mark| all | mark)
+            .count_ones()
+    };
+    let first = (0..marks.len())
+        .filter(|at| marks[*at] != 0)
+        .min_by_key(|at| Reverse(phrases(*at)))?;
     let spare = size - 1 - from(first).iter().rposition(|mark| *mark != 0)?;
     let start = first.saturating_sub(spare / 2).min(marks.len() - size);
     Some((phrases(first), start..start + size))
 }
 
 fn html(text: &str, ranges: &[Range<usize>], marks: &[u32], window: Range<usize>) -> String {
-    let (mut done, before) = if window.start == 0 { (0, "") } else { (ranges[window.start].start, "…") };
-    let (end, after) =
-        if window.end == ranges.len() { (text.len(), "") } else { (ranges[window.end - 1].end, "…") };
+    let (mut done, before) = if window.start == 0 {
+        (0, "")
+    } else {
+        (ranges[window.start].start, "…")
+    };
+    let (end, after) = if window.end == ranges.len() {
+        (text.len(), "")
+    } else {
+        (ranges[window.end - 1].end, "…")
+    };
     let mut html = before.to_owned();
-    for range in window.filter(|at| marks[*at] != 0).map(|at| ranges[at].clone()) {
+    for range in window
+        .filter(|at| marks[*at] != 0)
+        .map(|at| ranges[at].clone())
+    {
         // Several words can share a range.
-        let Some(between) = text.get(done..range.start) else { continue };
+        let Some(between) = text.get(done..range.start) else {
+            continue;
+        };
         done = range.end;
         html += &format!("{}<mark>{}</mark>", escape(between), &text[range]);
     }

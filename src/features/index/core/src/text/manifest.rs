@@ -46,17 +46,26 @@ pub fn manifest_key(definition: &IndexDefinition) -> Bytes {
 }
 
 /// Describes the difference if a stored manifest has another [`text_format`] than this node. Fails with `Corrupt`.
-pub fn text_format_mismatch(definition: &IndexDefinition, manifest: &[u8]) -> Result<Option<String>> {
+pub fn text_format_mismatch(
+    definition: &IndexDefinition,
+    manifest: &[u8],
+) -> Result<Option<String>> {
     let stored = String::from_utf8_lossy(TextDecoder(manifest).bytes()?);
     let own = text_format(definition);
-    Ok((stored != own)
-        .then(|| format!("index {} was built with {stored}, but this program has {own}", definition.name())))
+    Ok((stored != own).then(|| {
+        format!(
+            "index {} was built with {stored}, but this program has {own}",
+            definition.name()
+        )
+    }))
 }
 
 impl TextManifest {
     /// Fails with `Unavailable` if the index has another format, since this node could then find other words in a text.
     pub(super) fn read(definition: &IndexDefinition, stored: &StoredRows) -> Result<Self> {
-        let Some(value) = stored.get(&manifest_key(definition)) else { return Ok(Self::default()) };
+        let Some(value) = stored.get(&manifest_key(definition)) else {
+            return Ok(Self::default());
+        };
         if let Some(mismatch) = text_format_mismatch(definition, value)? {
             return Err(Error::unavailable(format!(
                 "{mismatch}; after an upgrade, the index is rebuilt automatically: see `kvorum index status`"
@@ -86,7 +95,12 @@ impl TextManifest {
     pub(super) fn encode(&self, definition: &IndexDefinition) -> Bytes {
         let mut output = TextEncoder::default();
         output.bytes(text_format(definition).as_bytes());
-        for number in [self.next_segment, self.next_document, self.documents, self.words] {
+        for number in [
+            self.next_segment,
+            self.next_document,
+            self.documents,
+            self.words,
+        ] {
             output.number(number);
         }
         for segment in &self.segments {
@@ -108,8 +122,13 @@ impl TextManifest {
         let mut left_bytes = max_bytes;
         while start < self.segments.len() {
             let run = start..start + mergeable(&self.segments[start..], max_bytes);
-            let cost_bytes = self.segments[run.clone()].iter().map(merge_cost_bytes).sum();
-            let Some(left) = left_bytes.checked_sub(cost_bytes) else { break };
+            let cost_bytes = self.segments[run.clone()]
+                .iter()
+                .map(merge_cost_bytes)
+                .sum();
+            let Some(left) = left_bytes.checked_sub(cost_bytes) else {
+                break;
+            };
             (left_bytes, start) = (left, run.end.max(start + 1));
             runs.extend((!run.is_empty()).then_some(run));
         }
@@ -119,7 +138,9 @@ impl TextManifest {
 
 /// Deleted documents are not written again, but their rows must be read and removed.
 fn merge_cost_bytes(segment: &TextSegment) -> u64 {
-    segment.live_bytes.max((segment.total_bytes / 2).min(MAX_MERGED_BYTES))
+    segment
+        .live_bytes
+        .max((segment.total_bytes / 2).min(MAX_MERGED_BYTES))
 }
 
 /// Returns how many of the first segments to merge. A single one is rewritten if more than half of it is deleted.
@@ -128,7 +149,9 @@ fn mergeable(segments: &[TextSegment], max_bytes: u64) -> usize {
     let mut cost_bytes = 0;
     let mut count = 0;
     for segment in segments {
-        let last_offset = segment.document_id(segment.last_offset).wrapping_sub(first.first_document);
+        let last_offset = segment
+            .document_id(segment.last_offset)
+            .wrapping_sub(first.first_document);
         if merge_cost_bytes(segment) > max_bytes - cost_bytes || last_offset > u64::from(u32::MAX) {
             break;
         }

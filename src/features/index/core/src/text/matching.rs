@@ -47,17 +47,27 @@ fn check(count: usize, unit: &str, max: usize) -> Result<()> {
 
 /// Returns the sorted pages that can contain the terms of a search.
 pub(super) fn term_pages(search: &SearchPlan, directory: &[&[u8]]) -> Vec<u32> {
-    let prefixes = search.phrases().flat_map(|phrase| &phrase.0).flat_map(SearchWord::term_prefixes);
+    let prefixes = search
+        .phrases()
+        .flat_map(|phrase| &phrase.0)
+        .flat_map(SearchWord::term_prefixes);
     let pages = prefixes.flat_map(|prefix| {
-        let first = directory.partition_point(|bound| **bound <= prefix[..]).saturating_sub(1);
-        let end = directory.partition_point(|bound| **bound < prefix[..] || bound.starts_with(&prefix));
+        let first = directory
+            .partition_point(|bound| **bound <= prefix[..])
+            .saturating_sub(1);
+        let end =
+            directory.partition_point(|bound| **bound < prefix[..] || bound.starts_with(&prefix));
         first as u32..end as u32
     });
     pages.sorted_unstable().dedup().collect()
 }
 
 /// Advances `rest` to the item with a key, and returns this item. The items and the keys of all calls must ascend.
-pub(super) fn seek<'s, T, K: Ord>(rest: &mut &'s [T], key: K, key_of: impl Fn(&T) -> K) -> Option<&'s T> {
+pub(super) fn seek<'s, T, K: Ord>(
+    rest: &mut &'s [T],
+    key: K,
+    key_of: impl Fn(&T) -> K,
+) -> Option<&'s T> {
     *rest = &rest[rest.iter().take_while(|item| key_of(item) < key).count()..];
     rest.first().filter(|item| key_of(item) == key)
 }
@@ -76,13 +86,18 @@ impl<'m> PhraseMatcher<'m> {
         if let [word] = &phrase.0[..] {
             for (field, postings) in self.postings(word)? {
                 let weight = self.weights[usize::from(field)];
-                let weighted = postings.repeats.iter().map(|repeats| (f64::from(*repeats) + 1.0) * weight);
+                let weighted = postings
+                    .repeats
+                    .iter()
+                    .map(|repeats| (f64::from(*repeats) + 1.0) * weight);
                 found.extend(postings.offsets.iter().copied().zip(weighted));
             }
             found.sort_by_key(|(offset, _)| *offset);
         } else {
             let starts = self.phrase_starts(phrase)?.into_iter();
-            found.extend(starts.map(|(offset, field, _)| (offset, self.weights[usize::from(field)])));
+            found.extend(
+                starts.map(|(offset, field, _)| (offset, self.weights[usize::from(field)])),
+            );
         }
         found.dedup_by(|next, kept| {
             if next.0 == kept.0 {
@@ -112,9 +127,13 @@ impl<'m> PhraseMatcher<'m> {
     fn occurrences(&mut self, word: &SearchWord) -> Result<Vec<Occurrence>> {
         let mut found = Vec::new();
         for (field, postings) in self.postings(word)? {
-            self.cost.add_postings(postings.occurrences() - postings.offsets.len())?;
+            self.cost
+                .add_postings(postings.occurrences() - postings.offsets.len())?;
             found.extend(
-                postings.positions()?.into_iter().map(|(offset, position)| (offset, field, position)),
+                postings
+                    .positions()?
+                    .into_iter()
+                    .map(|(offset, position)| (offset, field, position)),
             );
         }
         found.sort();
@@ -126,8 +145,13 @@ impl<'m> PhraseMatcher<'m> {
         let mut found = Vec::new();
         for prefix in word.term_prefixes() {
             let rest = &self.terms[self.terms.partition_point(|(term, _)| **term < prefix[..])..];
-            for &(term, postings) in rest.iter().take_while(|(term, _)| term.starts_with(&prefix)) {
-                let field = term.last().filter(|field| usize::from(**field) < self.weights.len());
+            for &(term, postings) in rest
+                .iter()
+                .take_while(|(term, _)| term.starts_with(&prefix))
+            {
+                let field = term
+                    .last()
+                    .filter(|field| usize::from(**field) < self.weights.len());
                 self.cost.add_postings(TextDecoder(postings).number()?)?;
                 found.push((*field.ok_or_else(malformed)?, Postings::decode(postings)?));
             }

@@ -42,19 +42,31 @@ pub(super) struct SearchWord {
 impl SearchWord {
     pub(super) fn matches(&self, word: &str) -> bool {
         self.whole.as_deref() == Some(word)
-            || self.prefix.as_deref().is_some_and(|prefix| word.starts_with(prefix))
+            || self
+                .prefix
+                .as_deref()
+                .is_some_and(|prefix| word.starts_with(prefix))
     }
 
     /// Returns the prefixes of the stored terms that match.
     pub(super) fn term_prefixes(&self) -> impl Iterator<Item = Vec<u8>> {
-        self.whole.iter().map(|word| format!("{word}\0")).chain(self.prefix.clone()).map(String::into_bytes)
+        self.whole
+            .iter()
+            .map(|word| format!("{word}\0"))
+            .chain(self.prefix.clone())
+            .map(String::into_bytes)
     }
 }
 
 impl fmt::Display for SearchWord {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(
-            &self.prefix.iter().map(|prefix| format!("{prefix}*")).chain(self.whole.clone()).join("|"),
+            &self
+                .prefix
+                .iter()
+                .map(|prefix| format!("{prefix}*"))
+                .chain(self.whole.clone())
+                .join("|"),
         )
     }
 }
@@ -67,7 +79,12 @@ impl SearchPlan {
             return Ok(None);
         }
         check_limit("the search", query.search.len(), "bytes", MAX_SEARCH_BYTES)?;
-        check_limit("each highlight", query.highlight_words, "words", MAX_HIGHLIGHT_WORDS)?;
+        check_limit(
+            "each highlight",
+            query.highlight_words,
+            "words",
+            MAX_HIGHLIGHT_WORDS,
+        )?;
         let mut plan = Self {
             required: Vec::new(),
             excluded: Vec::new(),
@@ -76,24 +93,45 @@ impl SearchPlan {
             resume_at: Bytes::new(),
         };
         plan.add_phrases(Analyser::of(definition), &query.search);
-        check_limit("the search", plan.phrases().count(), "terms and phrases", MAX_PHRASES)?;
+        check_limit(
+            "the search",
+            plan.phrases().count(),
+            "terms and phrases",
+            MAX_PHRASES,
+        )?;
         Ok(Some(plan))
     }
 
     /// Parses a search. Every text is valid.
     fn add_phrases(&mut self, analyser: Analyser, search: &str) {
         let mut add = |text: &str, is_excluded: bool, star_follows: bool| {
-            let phrases = if is_excluded { &mut self.excluded } else { &mut self.required };
-            phrases.extend(phrase(analyser, text, star_follows || text.trim_end().ends_with('*')));
+            let phrases = if is_excluded {
+                &mut self.excluded
+            } else {
+                &mut self.required
+            };
+            phrases.extend(phrase(
+                analyser,
+                text,
+                star_follows || text.trim_end().ends_with('*'),
+            ));
         };
         let mut parts = search.split(['"', '“', '”', '„']).peekable();
         while let Some(unquoted) = parts.next() {
             for term in unquoted.split_whitespace() {
-                add(term, term.starts_with('-') && !term.starts_with("--"), false);
+                add(
+                    term,
+                    term.starts_with('-') && !term.starts_with("--"),
+                    false,
+                );
             }
             if let Some(quoted) = parts.next() {
                 let is_excluded = unquoted.rsplit(char::is_whitespace).next() == Some("-");
-                add(quoted, is_excluded, parts.peek().is_some_and(|rest| rest.starts_with('*')));
+                add(
+                    quoted,
+                    is_excluded,
+                    parts.peek().is_some_and(|rest| rest.starts_with('*')),
+                );
             }
         }
     }
@@ -107,9 +145,15 @@ impl SearchPlan {
             return vec!["range: none, since the search has no words".into()];
         }
         let show = |phrase: &Phrase| format!("\"{}\"", phrase.0.iter().join(" "));
-        let excluded = self.excluded.iter().map(|phrase| format!("not {}", show(phrase)));
+        let excluded = self
+            .excluded
+            .iter()
+            .map(|phrase| format!("not {}", show(phrase)));
         vec![
-            format!("search: {}", self.required.iter().map(show).chain(excluded).join(" and ")),
+            format!(
+                "search: {}",
+                self.required.iter().map(show).chain(excluded).join(" and ")
+            ),
             format!("weights of the fields: {}", self.weights.iter().join(", ")),
         ]
     }
@@ -119,7 +163,10 @@ fn phrase(analyser: Analyser, text: &str, is_prefix: bool) -> Option<Phrase> {
     let mut words: Vec<_> = analyser
         .words(text)
         .into_iter()
-        .map(|(_, word)| SearchWord { whole: Some(word), prefix: None })
+        .map(|(_, word)| SearchWord {
+            whole: Some(word),
+            prefix: None,
+        })
         .collect();
     let last = words.last_mut()?;
     if is_prefix {
@@ -135,11 +182,21 @@ fn weights(definition: &IndexDefinition, text: &str) -> Result<Vec<f64>> {
     check_limit("the list of weights", text.len(), "bytes", MAX_SEARCH_BYTES)?;
     let fields = &definition.spec().on;
     let mut weights = vec![1.0; fields.len()];
-    for item in text.split(',').map(str::trim).filter(|item| !item.is_empty()) {
+    for item in text
+        .split(',')
+        .map(str::trim)
+        .filter(|item| !item.is_empty())
+    {
         let parsed = item.split_once('=').and_then(|(name, weight)| {
-            let weight =
-                weight.trim().parse::<f64>().ok().filter(|weight| (0.0..=MAX_WEIGHT).contains(weight));
-            fields.iter().position(|field| field.name == name.trim()).zip(weight)
+            let weight = weight
+                .trim()
+                .parse::<f64>()
+                .ok()
+                .filter(|weight| (0.0..=MAX_WEIGHT).contains(weight));
+            fields
+                .iter()
+                .position(|field| field.name == name.trim())
+                .zip(weight)
         });
         let Some((at, weight)) = parsed else {
             return Err(Error::invalid(format!(
@@ -155,7 +212,11 @@ fn weights(definition: &IndexDefinition, text: &str) -> Result<Vec<f64>> {
 
 fn check_kind(definition: &IndexDefinition, query: &Query) -> Result<()> {
     let spec = definition.spec();
-    let mut filtered = query.filter.conditions().into_iter().map(|condition| &condition.field);
+    let mut filtered = query
+        .filter
+        .conditions()
+        .into_iter()
+        .map(|condition| &condition.field);
     let problem = if spec.kind != IndexKind::Text {
         (!query.search.is_empty()).then(|| "can't search for words: create a text index".to_owned())
     } else if !query.order.is_empty() {
@@ -165,9 +226,15 @@ fn check_kind(definition: &IndexDefinition, query: &Query) -> Result<()> {
             definition.partial().field(name).is_none()
                 && !spec.covering.iter().any(|field| field.is_called(name))
         });
-        unknown.map(|name| format!("has no covering field {name:?} to filter by: use a search to find words"))
+        unknown.map(|name| {
+            format!("has no covering field {name:?} to filter by: use a search to find words")
+        })
     };
     problem.map_or(Ok(()), |problem| {
-        Err(Error::invalid(format!("index {} is a {} index and {problem}", spec.name, spec.kind.name())))
+        Err(Error::invalid(format!(
+            "index {} is a {} index and {problem}",
+            spec.name,
+            spec.kind.name()
+        )))
     })
 }

@@ -36,7 +36,11 @@ const B: f64 = 0.75;
 /// The inverse document frequency of a phrase that is in at least half of the documents.
 const MIN_IDF: f64 = 1e-6;
 /// The uncompressed size of the segments that are searched at a time. Tests need several windows.
-const WINDOW_BYTES: u64 = if cfg!(test) { 8 * 1024 } else { 64 * 1024 * 1024 };
+const WINDOW_BYTES: u64 = if cfg!(test) {
+    8 * 1024
+} else {
+    64 * 1024 * 1024
+};
 const HITS_PER_READ: usize = 100;
 
 /// The bits of a score, which is never negative, and the id of a document. The best hit has the smallest rank.
@@ -61,7 +65,11 @@ impl SearchHit {
         let mut json = self.entry.to_json();
         if let JsonValue::Object(members) = &mut json {
             members.insert("score".into(), self.score.into());
-            members.extend(self.highlights.clone().map(|fields| ("highlights".to_owned(), fields.into())));
+            members.extend(
+                self.highlights
+                    .clone()
+                    .map(|fields| ("highlights".to_owned(), fields.into())),
+            );
         }
         json
     }
@@ -125,7 +133,11 @@ impl<'p> SearchReader<'p> {
         Some(Self {
             plan,
             search,
-            stage: if search.phrases().next().is_some() { SearchStage::Manifest } else { SearchStage::Hits },
+            stage: if search.phrases().next().is_some() {
+                SearchStage::Manifest
+            } else {
+                SearchStage::Hits
+            },
             manifest: TextManifest::default(),
             window: Vec::new(),
             searched: Vec::new(),
@@ -149,19 +161,38 @@ impl<'p> SearchReader<'p> {
         for part in &self.window {
             let rows = match self.stage {
                 SearchStage::Manifest | SearchStage::Hits => Vec::new(),
-                SearchStage::Directories => {
-                    part.segment.deletions_row().into_iter().chain([SegmentRow::Directory]).collect()
-                }
-                SearchStage::Terms => part.term_pages.iter().copied().map(SegmentRow::Terms).collect(),
+                SearchStage::Directories => part
+                    .segment
+                    .deletions_row()
+                    .into_iter()
+                    .chain([SegmentRow::Directory])
+                    .collect(),
+                SearchStage::Terms => part
+                    .term_pages
+                    .iter()
+                    .copied()
+                    .map(SegmentRow::Terms)
+                    .collect(),
                 SearchStage::Lengths => vec![SegmentRow::Lengths],
-                SearchStage::Filter => {
-                    part.matches.iter().map(|found| found.page).dedup().map(SegmentRow::Documents).collect()
-                }
+                SearchStage::Filter => part
+                    .matches
+                    .iter()
+                    .map(|found| found.page)
+                    .dedup()
+                    .map(SegmentRow::Documents)
+                    .collect(),
             };
-            keys.extend(rows.into_iter().map(|row| part.segment.key(definition, row)));
+            keys.extend(
+                rows.into_iter()
+                    .map(|row| part.segment.key(definition, row)),
+            );
         }
         for (_, at, found) in self.ranked.iter().take(HITS_PER_READ) {
-            keys.push(self.searched[*at].segment.key(definition, SegmentRow::Documents(found.page)));
+            keys.push(
+                self.searched[*at]
+                    .segment
+                    .key(definition, SegmentRow::Documents(found.page)),
+            );
         }
         keys.into_iter().sorted_unstable().dedup().collect()
     }
@@ -176,13 +207,18 @@ impl<'p> SearchReader<'p> {
         if self.stage == SearchStage::Hits {
             return self.take_hits(stored);
         }
-        self.cost.add_read_bytes(stored.values().map(Bytes::len).sum())?;
+        self.cost
+            .add_read_bytes(stored.values().map(Bytes::len).sum())?;
         let definition = &self.plan.definition;
         if self.stage == SearchStage::Manifest {
             self.manifest = TextManifest::read(definition, stored)?;
         }
         for mut part in std::mem::take(&mut self.window) {
-            let view = SegmentView { definition, segment: part.segment, stored };
+            let view = SegmentView {
+                definition,
+                segment: part.segment,
+                stored,
+            };
             match self.stage {
                 SearchStage::Manifest | SearchStage::Hits => {}
                 SearchStage::Directories => {
@@ -203,7 +239,9 @@ impl<'p> SearchReader<'p> {
         self.stage = match self.stage {
             SearchStage::Directories => SearchStage::Terms,
             SearchStage::Terms => SearchStage::Lengths,
-            SearchStage::Lengths if self.plan.filter != FilterExpr::default() => SearchStage::Filter,
+            SearchStage::Lengths if self.plan.filter != FilterExpr::default() => {
+                SearchStage::Filter
+            }
             _ => self.next_window(),
         };
         Ok(Vec::new())
@@ -214,7 +252,10 @@ impl<'p> SearchReader<'p> {
         let mut left_bytes = WINDOW_BYTES;
         while let Some(segment) = self.manifest.segments.pop_if(|_| left_bytes > 0) {
             left_bytes = left_bytes.saturating_sub(segment.total_bytes);
-            self.window.push(SegmentSearch { segment, ..SegmentSearch::default() });
+            self.window.push(SegmentSearch {
+                segment,
+                ..SegmentSearch::default()
+            });
         }
         if !self.window.is_empty() {
             return SearchStage::Directories;
@@ -227,24 +268,48 @@ impl<'p> SearchReader<'p> {
 
     fn match_phrases(&mut self, part: &mut SegmentSearch, view: &SegmentView<'_>) -> Result<()> {
         let search = self.search;
-        let terms =
-            part.term_pages.iter().map(|page| view.terms(*page)).flatten_ok().collect::<Result<_>>()?;
-        let mut matcher =
-            PhraseMatcher { terms, deleted: &part.skipped, weights: &search.weights, cost: &mut self.cost };
-        let all: Vec<Frequencies> =
-            search.phrases().map(|phrase| matcher.frequencies(phrase)).collect::<Result<_>>()?;
+        let terms = part
+            .term_pages
+            .iter()
+            .map(|page| view.terms(*page))
+            .flatten_ok()
+            .collect::<Result<_>>()?;
+        let mut matcher = PhraseMatcher {
+            terms,
+            deleted: &part.skipped,
+            weights: &search.weights,
+            cost: &mut self.cost,
+        };
+        let all: Vec<Frequencies> = search
+            .phrases()
+            .map(|phrase| matcher.frequencies(phrase))
+            .collect::<Result<_>>()?;
         let (required, excluded) = all.split_at(search.required.len());
         for (total, documents) in self.phrase_documents.iter_mut().zip(required) {
             *total += documents.len();
         }
-        part.skipped.extend(excluded.iter().flatten().map(|(offset, _)| *offset));
+        part.skipped
+            .extend(excluded.iter().flatten().map(|(offset, _)| *offset));
         part.skipped.sort();
         let mut cursors = required.iter().map(Vec::as_slice).collect_vec();
-        for &(offset, _) in required.iter().min_by_key(|documents| documents.len()).into_iter().flatten() {
-            if cursors.iter_mut().all(|rest| seek(rest, offset, |document| document.0).is_some()) {
+        for &(offset, _) in required
+            .iter()
+            .min_by_key(|documents| documents.len())
+            .into_iter()
+            .flatten()
+        {
+            if cursors
+                .iter_mut()
+                .all(|rest| seek(rest, offset, |document| document.0).is_some())
+            {
                 let frequencies_at = part.frequencies.len() as u32;
-                part.matches.push(MatchedDocument { offset, frequencies_at, ..MatchedDocument::default() });
-                part.frequencies.extend(cursors.iter().map(|rest| rest[0].1));
+                part.matches.push(MatchedDocument {
+                    offset,
+                    frequencies_at,
+                    ..MatchedDocument::default()
+                });
+                part.frequencies
+                    .extend(cursors.iter().map(|rest| rest[0].1));
             }
         }
         Ok(())
@@ -255,30 +320,42 @@ impl<'p> SearchReader<'p> {
         let lengths = view.lengths()?;
         if self.search.required.is_empty() {
             self.cost.add_postings(lengths.offsets.len())?;
-            let all = lengths
-                .offsets
-                .iter()
-                .map(|&offset| MatchedDocument { offset, ..MatchedDocument::default() });
+            let all = lengths.offsets.iter().map(|&offset| MatchedDocument {
+                offset,
+                ..MatchedDocument::default()
+            });
             part.matches = all.collect();
         }
         let mut skipped = &std::mem::take(&mut part.skipped)[..];
-        part.matches.retain(|found| seek(&mut skipped, found.offset, |offset| *offset).is_none());
+        part.matches
+            .retain(|found| seek(&mut skipped, found.offset, |offset| *offset).is_none());
         for found in &mut part.matches {
-            found.words =
-                lengths.words[lengths.offsets.binary_search(&found.offset).map_err(|_| malformed())?];
-            found.page =
-                lengths.page_starts.partition_point(|start| *start <= found.offset).saturating_sub(1) as u32;
+            found.words = lengths.words[lengths
+                .offsets
+                .binary_search(&found.offset)
+                .map_err(|_| malformed())?];
+            found.page = lengths
+                .page_starts
+                .partition_point(|start| *start <= found.offset)
+                .saturating_sub(1) as u32;
         }
         Ok(())
     }
 
-    fn filter(&self, matches: &[MatchedDocument], view: &SegmentView<'_>) -> Result<Vec<MatchedDocument>> {
+    fn filter(
+        &self,
+        matches: &[MatchedDocument],
+        view: &SegmentView<'_>,
+    ) -> Result<Vec<MatchedDocument>> {
         let mut kept = Vec::new();
         for in_page in matches.chunk_by(|a, b| a.page == b.page) {
             let page = view.documents(in_page[0].page)?;
             for found in in_page {
                 let (_, _, covering) = find(&page, found.offset)?;
-                if self.plan.matches(&[], &layout::read_entry_value(view.definition, covering)?) {
+                if self
+                    .plan
+                    .matches(&[], &layout::read_entry_value(view.definition, covering)?)
+                {
                     kept.push(*found);
                 }
             }
@@ -291,22 +368,37 @@ impl<'p> SearchReader<'p> {
         let documents = self.manifest.documents as f64;
         let mean_words = self.manifest.words as f64 / documents;
         // Unlike `f64::ln`, `libm` has the same result on all platforms.
-        let idfs =
-            self.phrase_documents.iter().map(|&n| libm::log((documents - n as f64 + 0.5) / (n as f64 + 0.5)));
-        let idfs = idfs.map(|idf| if idf > 0.0 { idf } else { MIN_IDF }).collect_vec();
+        let idfs = self
+            .phrase_documents
+            .iter()
+            .map(|&n| libm::log((documents - n as f64 + 0.5) / (n as f64 + 0.5)));
+        let idfs = idfs
+            .map(|idf| if idf > 0.0 { idf } else { MIN_IDF })
+            .collect_vec();
         let rank = &|part: &SegmentSearch, found: &MatchedDocument| -> Rank {
             let saturation = K1 * (1.0 - B + B * f64::from(found.words) / mean_words);
-            let phrases = idfs.iter().zip(&part.frequencies[found.frequencies_at as usize..]);
-            let score = phrases
-                .fold(0.0_f64, |sum, (idf, times)| sum + idf * (times * (K1 + 1.0) / (times + saturation)));
-            (Reverse(score.to_bits()), part.segment.document_id(found.offset))
+            let phrases = idfs
+                .iter()
+                .zip(&part.frequencies[found.frequencies_at as usize..]);
+            let score = phrases.fold(0.0_f64, |sum, (idf, times)| {
+                sum + idf * (times * (K1 + 1.0) / (times + saturation))
+            });
+            (
+                Reverse(score.to_bits()),
+                part.segment.document_id(found.offset),
+            )
         };
         let mut token = &self.search.resume_at[..];
         let after: Option<Rank> = take_u64(&mut token).map(Reverse).zip(take_u64(&mut token));
         let parts = self.searched.iter().enumerate();
-        let all = parts
-            .flat_map(|(at, part)| part.matches.iter().map(move |found| (rank(part, found), at, *found)));
-        all.filter(|hit| Some(hit.0) > after).k_smallest_by_key(count, |hit| hit.0).collect()
+        let all = parts.flat_map(|(at, part)| {
+            part.matches
+                .iter()
+                .map(move |found| (rank(part, found), at, *found))
+        });
+        all.filter(|hit| Some(hit.0) > after)
+            .k_smallest_by_key(count, |hit| hit.0)
+            .collect()
     }
 
     fn take_hits(&mut self, stored: &StoredRows) -> Result<Vec<SearchHit>> {
@@ -315,21 +407,40 @@ impl<'p> SearchReader<'p> {
         while hits.len() < HITS_PER_READ
             && let Some(((Reverse(score), id), at, found)) = self.ranked.pop_front()
         {
-            let page = SegmentView { definition, segment: self.searched[at].segment, stored }
-                .documents(found.page)?;
+            let page = SegmentView {
+                definition,
+                segment: self.searched[at].segment,
+                stored,
+            }
+            .documents(found.page)?;
             let (_, key, covering) = find(&page, found.offset)?;
-            let covering =
-                named_fields(&definition.spec().covering, &layout::read_entry_value(definition, covering)?);
-            let entry = EntryItem { key: Bytes::copy_from_slice(key), covering, ..EntryItem::default() };
+            let covering = named_fields(
+                &definition.spec().covering,
+                &layout::read_entry_value(definition, covering)?,
+            );
+            let entry = EntryItem {
+                key: Bytes::copy_from_slice(key),
+                covering,
+                ..EntryItem::default()
+            };
             let is_last = self.ranked.is_empty() && !self.has_next_page;
-            hits.push(SearchHit { entry, score: f64::from_bits(score), highlights: None, id, is_last });
+            hits.push(SearchHit {
+                entry,
+                score: f64::from_bits(score),
+                highlights: None,
+                id,
+                is_last,
+            });
         }
         Ok(hits)
     }
 
     /// Returns the number of hits on all pages. It is final once there is a hit, or the reader is done.
     pub fn total_hits(&self) -> u64 {
-        self.searched.iter().map(|part| part.matches.len() as u64).sum()
+        self.searched
+            .iter()
+            .map(|part| part.matches.len() as u64)
+            .sum()
     }
 
     /// Returns the size of the rows and of the uncompressed postings that the search has processed so far.
@@ -345,7 +456,12 @@ impl<'p> SearchReader<'p> {
     /// Adds the excerpts to a hit. `value` is its user row at the watermark. Fails if that can't be indexed.
     pub fn highlight(&self, hit: &mut SearchHit, value: &[u8]) -> Result<()> {
         let definition = &self.plan.definition;
-        let fields = definition.spec().on.iter().zip(extract::texts(definition, &hit.entry.key, value)?);
+        let fields =
+            definition
+                .spec()
+                .on
+                .iter()
+                .zip(extract::texts(definition, &hit.entry.key, value)?);
         let excerpts = fields.filter_map(|(field, texts)| {
             Some((
                 field.name.clone(),
@@ -357,13 +473,28 @@ impl<'p> SearchReader<'p> {
     }
 
     /// Returns the token for the page that begins after a hit, or `None` if there are no further hits.
-    pub fn page_token(&self, after: &SearchHit, read_ts: Timestamp, watermark: Timestamp) -> Option<Bytes> {
-        let bound = [after.score.to_be_bytes(), after.id.to_be_bytes()].concat().into();
-        (!after.is_last)
-            .then(|| PageToken { read_ts, watermark, bound }.encode(&self.plan.definition, self.plan.digest))
+    pub fn page_token(
+        &self,
+        after: &SearchHit,
+        read_ts: Timestamp,
+        watermark: Timestamp,
+    ) -> Option<Bytes> {
+        let bound = [after.score.to_be_bytes(), after.id.to_be_bytes()]
+            .concat()
+            .into();
+        (!after.is_last).then(|| {
+            PageToken {
+                read_ts,
+                watermark,
+                bound,
+            }
+            .encode(&self.plan.definition, self.plan.digest)
+        })
     }
 }
 
 fn find<'v>(page: &[StoredDocument<'v>], offset: u32) -> Result<StoredDocument<'v>> {
-    Ok(page[page.binary_search_by_key(&offset, |document| document.0).map_err(|_| malformed())?])
+    Ok(page[page
+        .binary_search_by_key(&offset, |document| document.0)
+        .map_err(|_| malformed())?])
 }

@@ -74,8 +74,15 @@ impl TextSegment {
     pub(super) fn keys(&self, definition: &IndexDefinition) -> Vec<Bytes> {
         let terms = 0..self.term_pages;
         let documents = 0..self.document_pages;
-        let pages = terms.map(SegmentRow::Terms).chain(documents.map(SegmentRow::Documents));
-        let rows = chain!([SegmentRow::Directory], self.deletions_row(), [SegmentRow::Lengths], pages);
+        let pages = terms
+            .map(SegmentRow::Terms)
+            .chain(documents.map(SegmentRow::Documents));
+        let rows = chain!(
+            [SegmentRow::Directory],
+            self.deletions_row(),
+            [SegmentRow::Lengths],
+            pages
+        );
         rows.map(|row| self.key(definition, row)).collect()
     }
 }
@@ -89,7 +96,11 @@ pub(super) struct SegmentView<'v> {
 
 impl<'v> SegmentView<'v> {
     fn row(&self, row: SegmentRow) -> Result<TextDecoder<'v>> {
-        Ok(TextDecoder(self.stored.get(&self.segment.key(self.definition, row)).ok_or_else(malformed)?))
+        Ok(TextDecoder(
+            self.stored
+                .get(&self.segment.key(self.definition, row))
+                .ok_or_else(malformed)?,
+        ))
     }
 
     pub(super) fn directory(&self) -> Result<Vec<&'v [u8]>> {
@@ -97,17 +108,24 @@ impl<'v> SegmentView<'v> {
     }
 
     pub(super) fn deletions(&self) -> Result<Vec<u32>> {
-        self.segment.deletions_row().map_or(Ok(Vec::new()), |row| self.row(row)?.sorted())
+        self.segment
+            .deletions_row()
+            .map_or(Ok(Vec::new()), |row| self.row(row)?.sorted())
     }
 
     pub(super) fn lengths(&self) -> Result<DocumentLengths> {
         let mut input = self.row(SegmentRow::Lengths)?;
         let offsets = input.sorted()?;
-        Ok(DocumentLengths { words: input.numbers(offsets.len())?, page_starts: input.sorted()?, offsets })
+        Ok(DocumentLengths {
+            words: input.numbers(offsets.len())?,
+            page_starts: input.sorted()?,
+            offsets,
+        })
     }
 
     pub(super) fn terms(&self, page: u32) -> Result<Vec<StoredTerm<'v>>> {
-        self.row(SegmentRow::Terms(page))?.all(|input| Ok((input.bytes()?, input.bytes()?)))
+        self.row(SegmentRow::Terms(page))?
+            .all(|input| Ok((input.bytes()?, input.bytes()?)))
     }
 
     pub(super) fn documents(&self, page: u32) -> Result<Vec<StoredDocument<'v>>> {
@@ -122,22 +140,36 @@ impl<'v> SegmentView<'v> {
         documents.retain(|(offset, ..)| deleted.binary_search(offset).is_err());
         let offsets: Vec<u32> = documents.iter().map(|(offset, ..)| *offset).collect();
         let mut texts = vec![vec![Vec::new(); self.definition.spec().on.len()]; documents.len()];
-        for term in (0..self.segment.term_pages).map(|page| self.terms(page)).flatten_ok() {
-            let ([word @ .., 0, field], postings) = term? else { return Err(malformed()) };
+        for term in (0..self.segment.term_pages)
+            .map(|page| self.terms(page))
+            .flatten_ok()
+        {
+            let ([word @ .., 0, field], postings) = term? else {
+                return Err(malformed());
+            };
             let word = str::from_utf8(word).map_err(|_| malformed())?;
             for (offset, position) in Postings::decode(postings)?.positions()? {
-                let Ok(at) = offsets.binary_search(&offset) else { continue };
-                let words = texts[at].get_mut(usize::from(*field)).ok_or_else(malformed)?;
+                let Ok(at) = offsets.binary_search(&offset) else {
+                    continue;
+                };
+                let words = texts[at]
+                    .get_mut(usize::from(*field))
+                    .ok_or_else(malformed)?;
                 words.resize(words.len().max(position as usize + 1), "");
                 words[position as usize] = word;
             }
         }
-        let restored = documents.into_iter().zip(texts).map(|((offset, key, covering), fields)| {
-            let lines =
-                fields.iter().flat_map(|words| words.iter().flat_map(|word| [*word, " "]).chain(["\n"]));
-            let document = TextDocument::new(key, Bytes::copy_from_slice(covering), lines.collect());
-            (self.segment.document_id(offset), document)
-        });
+        let restored = documents
+            .into_iter()
+            .zip(texts)
+            .map(|((offset, key, covering), fields)| {
+                let lines = fields
+                    .iter()
+                    .flat_map(|words| words.iter().flat_map(|word| [*word, " "]).chain(["\n"]));
+                let document =
+                    TextDocument::new(key, Bytes::copy_from_slice(covering), lines.collect());
+                (self.segment.document_id(offset), document)
+            });
         Ok(restored.collect())
     }
 }
@@ -153,11 +185,18 @@ impl<'v> Postings<'v> {
     pub(super) fn decode(stored: &'v [u8]) -> Result<Self> {
         let mut input = TextDecoder(stored);
         let offsets = input.sorted()?;
-        Ok(Self { repeats: input.numbers(offsets.len())?, offsets, positions: input })
+        Ok(Self {
+            repeats: input.numbers(offsets.len())?,
+            offsets,
+            positions: input,
+        })
     }
 
     pub(super) fn occurrences(&self) -> usize {
-        self.repeats.iter().map(|repeats| *repeats as usize + 1).sum()
+        self.repeats
+            .iter()
+            .map(|repeats| *repeats as usize + 1)
+            .sum()
     }
 
     /// Returns the offset and the position of each occurrence, in ascending order.
@@ -201,11 +240,16 @@ pub(super) fn build(
     documents: &[(u64, &TextDocument)],
 ) -> Option<(TextSegment, Vec<(Bytes, Bytes)>)> {
     let first_document = documents.first()?.0;
-    let documents: Vec<_> =
-        documents.iter().map(|(id, document)| ((id - first_document) as u32, *document)).collect();
+    let documents: Vec<_> = documents
+        .iter()
+        .map(|(id, document)| ((id - first_document) as u32, *document))
+        .collect();
     let (directory, term_pages) = encode_terms(definition.spec().on.len(), &documents);
     let (lengths, document_pages) = encode_documents(&documents);
-    let total_bytes = documents.iter().map(|(_, document)| document.uncompressed_bytes()).sum();
+    let total_bytes = documents
+        .iter()
+        .map(|(_, document)| document.uncompressed_bytes())
+        .sum();
     let segment = TextSegment {
         number,
         first_document,
@@ -216,7 +260,10 @@ pub(super) fn build(
         live_bytes: total_bytes,
     };
     let values = chain!([directory, lengths], term_pages, document_pages).map(Bytes::from);
-    Some((segment, segment.keys(definition).into_iter().zip(values).collect()))
+    Some((
+        segment,
+        segment.keys(definition).into_iter().zip(values).collect(),
+    ))
 }
 
 /// Returns the directory and the pages.
@@ -231,7 +278,9 @@ fn encode_terms(fields: usize, documents: &[(u32, &TextDocument)]) -> (Vec<u8>, 
         }
     }
     let terms = by_field.into_iter().zip(0_u8..).flat_map(|(words, field)| {
-        words.into_iter().map(move |(word, occurrences)| ([word, &[0, field]].concat(), occurrences))
+        words
+            .into_iter()
+            .map(move |(word, occurrences)| ([word, &[0, field]].concat(), occurrences))
     });
     let [mut directory, mut item, mut postings] = <[TextEncoder; 3]>::default();
     let mut pages = Vec::new();
@@ -242,7 +291,13 @@ fn encode_terms(fields: usize, documents: &[(u32, &TextDocument)]) -> (Vec<u8>, 
         item.bytes(&term);
         item.bytes(&postings.0);
         if move_to_page(&mut item, &mut pages) {
-            directory.bytes(&term[..=term.iter().zip(&previous).take_while(|(a, b)| a == b).count()]);
+            directory.bytes(
+                &term[..=term
+                    .iter()
+                    .zip(&previous)
+                    .take_while(|(a, b)| a == b)
+                    .count()],
+            );
         }
         previous = term;
     }
@@ -264,14 +319,22 @@ fn encode_documents(documents: &[(u32, &TextDocument)]) -> (Vec<u8>, Vec<Vec<u8>
     }
     let mut lengths = TextEncoder::default();
     lengths.sorted(documents.iter().map(|(offset, _)| *offset).collect());
-    lengths.numbers(&documents.iter().map(|(_, document)| document.word_count).collect_vec());
+    lengths.numbers(
+        &documents
+            .iter()
+            .map(|(_, document)| document.word_count)
+            .collect_vec(),
+    );
     lengths.sorted(page_starts);
     (lengths.0, pages)
 }
 
 /// Returns whether the item starts a new page.
 fn move_to_page(item: &mut TextEncoder, pages: &mut Vec<Vec<u8>>) -> bool {
-    if let Some(page) = pages.last_mut().filter(|page| page.len() + item.0.len() <= PAGE_BYTES) {
+    if let Some(page) = pages
+        .last_mut()
+        .filter(|page| page.len() + item.0.len() <= PAGE_BYTES)
+    {
         page.append(&mut item.0);
         return false;
     }

@@ -39,7 +39,12 @@ pub(crate) struct TextDocument {
 impl TextDocument {
     pub(crate) fn new(key: &[u8], covering: Bytes, words: String) -> Self {
         let word_count = words.split_ascii_whitespace().count() as u32;
-        Self { key: Bytes::copy_from_slice(key), covering, words, word_count }
+        Self {
+            key: Bytes::copy_from_slice(key),
+            covering,
+            words,
+            word_count,
+        }
     }
 
     pub(crate) fn size_bytes(&self) -> usize {
@@ -61,7 +66,10 @@ impl TextDocument {
 
     /// Returns the entry with the words in place of the id. It doesn't depend on the history of the index.
     pub(crate) fn normalised_entry(&self, definition: &IndexDefinition) -> (Bytes, Bytes) {
-        (self.entry_key(definition), [&self.covering[..], self.words.as_bytes()].concat().into())
+        (
+            self.entry_key(definition),
+            [&self.covering[..], self.words.as_bytes()].concat().into(),
+        )
     }
 }
 
@@ -77,7 +85,10 @@ pub(crate) struct TextChanges<'b> {
 impl TextChanges<'_> {
     /// Returns the keys for the first round of reads.
     pub(crate) fn first_keys(&self) -> Vec<Bytes> {
-        let entries = self.removed.iter().map(|document| document.entry_key(self.definition));
+        let entries = self
+            .removed
+            .iter()
+            .map(|document| document.entry_key(self.definition));
         entries.chain([manifest_key(self.definition)]).collect()
     }
 
@@ -85,9 +96,13 @@ impl TextChanges<'_> {
     pub(crate) fn segment_keys(&self, stored: &StoredRows) -> Result<Vec<Bytes>> {
         let mut manifest = TextManifest::read(self.definition, stored)?;
         let deletions = self.remove_from(&mut manifest, stored)?;
-        let extended =
-            deletions.keys().map(|at| manifest.segments[*at].key(self.definition, SegmentRow::Deletions));
-        let merged = manifest.merges(MAX_MERGED_BYTES >> self.halvings).into_iter().flatten();
+        let extended = deletions
+            .keys()
+            .map(|at| manifest.segments[*at].key(self.definition, SegmentRow::Deletions));
+        let merged = manifest
+            .merges(MAX_MERGED_BYTES >> self.halvings)
+            .into_iter()
+            .flatten();
         let merged = merged.flat_map(|at| manifest.segments[at].keys(self.definition));
         Ok(extended.chain(merged).sorted_unstable().dedup().collect())
     }
@@ -95,28 +110,44 @@ impl TextChanges<'_> {
     /// Returns the writes, given the rows from both rounds.
     pub(crate) fn writes(&self, stored: &StoredRows) -> Result<TextWrites> {
         let mut manifest = TextManifest::read(self.definition, stored)?;
-        let mut writes: TextWrites =
-            self.removed.iter().map(|old| (old.entry_key(self.definition), None)).collect();
+        let mut writes: TextWrites = self
+            .removed
+            .iter()
+            .map(|old| (old.entry_key(self.definition), None))
+            .collect();
         self.delete_and_merge(&mut manifest, stored, &mut writes)?;
-        let added: Vec<_> = (manifest.next_document..).zip(self.added.iter().copied()).collect();
+        let added: Vec<_> = (manifest.next_document..)
+            .zip(self.added.iter().copied())
+            .collect();
         for (id, document) in &added {
-            writes.insert(document.entry_key(self.definition), Some(document.entry_value(*id)));
+            writes.insert(
+                document.entry_key(self.definition),
+                Some(document.entry_value(*id)),
+            );
             manifest.next_document += 1;
             manifest.documents += 1;
             manifest.words += u64::from(document.word_count);
         }
         self.add_segment(&mut manifest, &added, &mut writes);
-        writes.insert(manifest_key(self.definition), Some(manifest.encode(self.definition)));
+        writes.insert(
+            manifest_key(self.definition),
+            Some(manifest.encode(self.definition)),
+        );
         Ok(writes)
     }
 
     /// Subtracts the removed documents from the statistics in the manifest.
-    fn remove_from(&self, manifest: &mut TextManifest, stored: &StoredRows) -> Result<NewDeletions> {
+    fn remove_from(
+        &self,
+        manifest: &mut TextManifest,
+        stored: &StoredRows,
+    ) -> Result<NewDeletions> {
         let mut deletions = NewDeletions::new();
         for document in &self.removed {
             let entry = stored.get(&document.entry_key(self.definition));
-            let id =
-                entry.and_then(|entry| entry.strip_prefix(&document.covering[..])).ok_or_else(malformed)?;
+            let id = entry
+                .and_then(|entry| entry.strip_prefix(&document.covering[..]))
+                .ok_or_else(malformed)?;
             let id: u64 = TextDecoder(id).number()?;
             let mut remove = || {
                 let at = manifest
@@ -124,10 +155,15 @@ impl TextChanges<'_> {
                     .partition_point(|segment| segment.first_document <= id)
                     .checked_sub(1)?;
                 let segment = &mut manifest.segments[at];
-                segment.live_bytes = segment.live_bytes.checked_sub(document.uncompressed_bytes())?;
+                segment.live_bytes = segment
+                    .live_bytes
+                    .checked_sub(document.uncompressed_bytes())?;
                 manifest.documents = manifest.documents.checked_sub(1)?;
                 manifest.words = manifest.words.checked_sub(document.word_count.into())?;
-                Some((at, u32::try_from(id.checked_sub(segment.first_document)?).ok()?))
+                Some((
+                    at,
+                    u32::try_from(id.checked_sub(segment.first_document)?).ok()?,
+                ))
             };
             let (at, offset) = remove().ok_or_else(malformed)?;
             deletions.entry(at).or_default().push(offset);
@@ -143,32 +179,60 @@ impl TextChanges<'_> {
     ) -> Result<()> {
         let definition = self.definition;
         let before = manifest.segments.clone();
-        let view = |at: usize| SegmentView { definition, segment: before[at], stored };
+        let view = |at: usize| SegmentView {
+            definition,
+            segment: before[at],
+            stored,
+        };
         let all_deletions = |at: usize, new: Vec<u32>| -> Result<Vec<u32>> {
-            Ok(view(at).deletions()?.into_iter().chain(new).sorted().collect())
+            Ok(view(at)
+                .deletions()?
+                .into_iter()
+                .chain(new)
+                .sorted()
+                .collect())
         };
         let mut deletions = self.remove_from(manifest, stored)?;
         // In reverse, so that the positions of the remaining runs stay valid.
-        for run in manifest.merges(MAX_MERGED_BYTES >> self.halvings).into_iter().rev() {
+        for run in manifest
+            .merges(MAX_MERGED_BYTES >> self.halvings)
+            .into_iter()
+            .rev()
+        {
             let mut documents = Vec::new();
             for at in run.clone() {
-                documents.extend(
-                    view(at).restore(&all_deletions(at, deletions.remove(&at).unwrap_or_default())?)?,
+                documents.extend(view(at).restore(&all_deletions(
+                    at,
+                    deletions.remove(&at).unwrap_or_default(),
+                )?)?);
+                writes.extend(
+                    view(at)
+                        .segment
+                        .keys(definition)
+                        .into_iter()
+                        .map(|key| (key, None)),
                 );
-                writes.extend(view(at).segment.keys(definition).into_iter().map(|key| (key, None)));
             }
             manifest.segments.drain(run);
             self.add_segment(
                 manifest,
-                &documents.iter().map(|(id, document)| (*id, document)).collect_vec(),
+                &documents
+                    .iter()
+                    .map(|(id, document)| (*id, document))
+                    .collect_vec(),
                 writes,
             );
         }
-        manifest.segments.sort_by_key(|segment| segment.first_document);
+        manifest
+            .segments
+            .sort_by_key(|segment| segment.first_document);
         for (at, new) in deletions {
             let mut value = TextEncoder::default();
             value.sorted(all_deletions(at, new)?);
-            writes.insert(before[at].key(definition, SegmentRow::Deletions), Some(value.0.into()));
+            writes.insert(
+                before[at].key(definition, SegmentRow::Deletions),
+                Some(value.0.into()),
+            );
         }
         Ok(())
     }
@@ -179,7 +243,9 @@ impl TextChanges<'_> {
         documents: &[(u64, &TextDocument)],
         writes: &mut TextWrites,
     ) {
-        if let Some((segment, rows)) = segment::build(self.definition, manifest.next_segment, documents) {
+        if let Some((segment, rows)) =
+            segment::build(self.definition, manifest.next_segment, documents)
+        {
             manifest.next_segment += 1;
             manifest.segments.push(segment);
             writes.extend(rows.into_iter().map(|(key, value)| (key, Some(value))));

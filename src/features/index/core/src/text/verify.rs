@@ -28,14 +28,20 @@ pub fn normalise_dump(
     if definition.spec().kind != IndexKind::Text {
         return Ok(dump.clone());
     }
-    let mut rows: StoredRows =
-        dump.iter().map(|(key, value)| ([&[INDEX], &key[..]].concat().into(), value.clone())).collect();
+    let mut rows: StoredRows = dump
+        .iter()
+        .map(|(key, value)| ([&[INDEX], &key[..]].concat().into(), value.clone()))
+        .collect();
     let manifest = TextManifest::read(definition, &rows)?;
     let mut documents = 0;
     let mut words = 0;
     rows.remove(&manifest_key(definition));
     for segment in manifest.segments {
-        for (id, document) in live_documents(&SegmentView { definition, segment, stored: &rows })? {
+        for (id, document) in live_documents(&SegmentView {
+            definition,
+            segment,
+            stored: &rows,
+        })? {
             let (key, value) = document.normalised_entry(definition);
             if rows.insert(key, value) != Some(document.entry_value(id)) {
                 return Err(malformed());
@@ -50,7 +56,10 @@ pub fn normalise_dump(
     if (manifest.documents, manifest.words) != (documents, words) {
         return Err(malformed());
     }
-    Ok(rows.into_iter().map(|(key, value)| (key.slice(1..), value)).collect())
+    Ok(rows
+        .into_iter()
+        .map(|(key, value)| (key.slice(1..), value))
+        .collect())
 }
 
 /// Also builds the segment again, to check its directory and its lengths.
@@ -59,9 +68,16 @@ fn live_documents(view: &SegmentView<'_>) -> Result<Vec<(u64, TextDocument)>> {
     if !all.is_sorted_by(|a, b| a.0 < b.0) {
         return Err(malformed());
     }
-    let all = all.iter().map(|(id, document)| (*id, document)).collect_vec();
-    let (_, rows) = segment::build(view.definition, view.segment.number, &all).ok_or_else(malformed)?;
-    if rows.iter().any(|(key, value)| view.stored.get(key) != Some(value)) {
+    let all = all
+        .iter()
+        .map(|(id, document)| (*id, document))
+        .collect_vec();
+    let (_, rows) =
+        segment::build(view.definition, view.segment.number, &all).ok_or_else(malformed)?;
+    if rows
+        .iter()
+        .any(|(key, value)| view.stored.get(key) != Some(value))
+    {
         return Err(malformed());
     }
     view.restore(&view.deletions()?)

@@ -41,8 +41,12 @@ const STEMMING_LIBRARY: (&str, &str) = ("frostem", "3.20261223");
 
 /// Returns the versions of the rules and libraries with which this node would build a `text` index.
 pub fn text_format(definition: &IndexDefinition) -> String {
-    let libraries = LIBRARIES.into_iter().chain(definition.spec().stemming.map(|_| STEMMING_LIBRARY));
-    let libraries = libraries.map(|(name, version)| format!("{name} {version}")).join(", ");
+    let libraries = LIBRARIES
+        .into_iter()
+        .chain(definition.spec().stemming.map(|_| STEMMING_LIBRARY));
+    let libraries = libraries
+        .map(|(name, version)| format!("{name} {version}"))
+        .join(", ");
     let (major, minor, _) = char::UNICODE_VERSION;
     format!("format {FORMAT}, Unicode {major}.{minor}, {libraries}")
 }
@@ -53,7 +57,12 @@ pub(crate) struct Analyser(Option<Stemmer>);
 
 impl Analyser {
     pub(crate) fn of(definition: &IndexDefinition) -> Self {
-        Self(definition.spec().stemming.map(|language| Stemmer::new(algorithm(language))))
+        Self(
+            definition
+                .spec()
+                .stemming
+                .map(|language| Stemmer::new(algorithm(language))),
+        )
     }
 
     /// Returns the words of a row, with one line for each field, and a space after each word. A second space separates
@@ -94,7 +103,9 @@ impl Analyser {
         let mut lower = String::new();
         while let Some(skipped) = text[end..].find(is_in_word) {
             let start = end + skipped;
-            end = text[start..].find(|letter| !is_in_word(letter)).map_or(text.len(), |size| start + size);
+            end = text[start..]
+                .find(|letter| !is_in_word(letter))
+                .map_or(text.len(), |size| start + size);
             let run = &text[start..end];
             if run.is_ascii() {
                 run.clone_into(&mut lower);
@@ -104,8 +115,9 @@ impl Analyser {
             }
             for (at, piece) in run.split_word_bound_indices() {
                 let lower = lower_case(piece);
-                let words =
-                    lower.split(|letter| !is_in_word(letter)).map(|word| without_accents(&self.stem(word)));
+                let words = lower
+                    .split(|letter| !is_in_word(letter))
+                    .map(|word| without_accents(&self.stem(word)));
                 for word in words.filter(|word| !word.is_empty()) {
                     found(start + at..start + at + piece.len(), &word);
                 }
@@ -114,8 +126,12 @@ impl Analyser {
     }
 
     fn stem(self, word: &str) -> Cow<'_, str> {
-        let stem = self.0.filter(|_| word.len() <= MAX_STEMMED_BYTES).map(|stemmer| stemmer.stem(word));
-        stem.filter(|stem| !stem.is_empty()).unwrap_or(Cow::Borrowed(word))
+        let stem = self
+            .0
+            .filter(|_| word.len() <= MAX_STEMMED_BYTES)
+            .map(|stemmer| stemmer.stem(word));
+        stem.filter(|stem| !stem.is_empty())
+            .unwrap_or(Cow::Borrowed(word))
     }
 }
 
@@ -126,7 +142,10 @@ fn is_in_word(letter: char) -> bool {
     let category = CodePointMapData::<GeneralCategory>::new().get(letter);
     GeneralCategoryGroup::Letter.contains(category)
         || GeneralCategoryGroup::Number.contains(category)
-        || matches!(category, GeneralCategory::NonspacingMark | GeneralCategory::SpacingMark)
+        || matches!(
+            category,
+            GeneralCategory::NonspacingMark | GeneralCategory::SpacingMark
+        )
         || letter == SOFT_HYPHEN
 }
 
@@ -134,7 +153,10 @@ fn is_in_word(letter: char) -> bool {
 fn lower_case(word: &str) -> String {
     let invisible = CodePointSetData::new::<DefaultIgnorableCodePoint>();
     let visible = word.chars().filter(|letter| !invisible.contains(*letter));
-    ComposingNormalizerBorrowed::new_nfkc().normalize_iter(visible).flat_map(char::to_lowercase).collect()
+    ComposingNormalizerBorrowed::new_nfkc()
+        .normalize_iter(visible)
+        .flat_map(char::to_lowercase)
+        .collect()
 }
 
 fn without_accents(word: &str) -> String {
@@ -186,17 +208,27 @@ mod tests {
     use super::*;
 
     fn words(analyser: Analyser, text: &str) -> String {
-        analyser.words(text).into_iter().map(|(_, word)| word).join(" ")
+        analyser
+            .words(text)
+            .into_iter()
+            .map(|(_, word)| word)
+            .join(" ")
     }
 
     #[test]
     fn words_ignore_case_accents_and_punctuation() {
         for (text, expected) in [
             ("Crème bru\u{302}lée, 2 PCS.", "creme brulee 2 pcs"),
-            ("Ada’s wi-fi: ada@example.org", "ada s wi fi ada example org"),
+            (
+                "Ada’s wi-fi: ada@example.org",
+                "ada s wi fi ada example org",
+            ),
             ("STRAẞE İzmir οδός ﬁne ＡＢ", "strasse izmir οδοσ fine ab"),
             ("東京 a\0b\nc", "東 京 a b c"),
-            ("Java™ run\u{ad}time\u{200e} note¹ ½ 1\u{fe0f}\u{20e3}", "java runtime note 1 1 2 1"),
+            (
+                "Java™ run\u{ad}time\u{200e} note¹ ½ 1\u{fe0f}\u{20e3}",
+                "java runtime note 1 1 2 1",
+            ),
         ] {
             assert_eq!(words(Analyser::default(), text), expected);
         }
@@ -206,8 +238,16 @@ mod tests {
     fn no_symbol_or_invisible_character_hides_an_adjacent_word() {
         use GeneralCategoryGroup as Group;
         let categories = CodePointMapData::<GeneralCategory>::new();
-        let groups = [Group::Symbol, Group::Punctuation, Group::Separator, Group::Control, Group::Format];
-        let ranges = groups.into_iter().flat_map(|group| categories.iter_ranges_for_group(group));
+        let groups = [
+            Group::Symbol,
+            Group::Punctuation,
+            Group::Separator,
+            Group::Control,
+            Group::Format,
+        ];
+        let ranges = groups
+            .into_iter()
+            .flat_map(|group| categories.iter_ranges_for_group(group));
         let invisible = CodePointSetData::new::<DefaultIgnorableCodePoint>().iter_ranges();
         for other in ranges.chain(invisible).flatten().filter_map(char::from_u32) {
             assert_eq!(

@@ -24,7 +24,9 @@ use serde_json::Value;
 use xxhash_rust::xxh3::xxh3_128;
 
 use super::json::JsonDocument;
-use super::{Datum, Field, IndexDefinition, IndexKind, IndexVersionId, RowError, coverage, extract, layout};
+use super::{
+    Datum, Field, IndexDefinition, IndexKind, IndexVersionId, RowError, coverage, extract, layout,
+};
 use kvorum_types::codec::keyspace::{self, INDEX_OWNER, INDEX_UNIQUE_STATE, index_prefix};
 use kvorum_types::json::JsonValue;
 use kvorum_types::limits::MAX_LOOKUP_VALUE_BYTES;
@@ -67,7 +69,10 @@ impl UniqueState {
     /// Returns the index version in a [`key`](Self::key).
     pub fn parse_key(key: &[u8]) -> Option<IndexVersionId> {
         let (id, rest) = key.get(1..)?.split_first_chunk()?;
-        Some((u64::from_be_bytes(*id), u32::from_be_bytes(*rest.first_chunk()?)))
+        Some((
+            u64::from_be_bytes(*id),
+            u32::from_be_bytes(*rest.first_chunk()?),
+        ))
     }
 }
 
@@ -121,16 +126,28 @@ impl<'d> UniqueValue<'d> {
     ///
     /// If the value looks like a JSON object or array, but a field can't be indexed. A more
     /// lenient parser might find a duplicate in it.
-    pub fn of(definition: &'d IndexDefinition, key: &[u8], value: &[u8]) -> Result<Vec<Self>, RowError> {
-        let Some(key) = key.strip_prefix(&[keyspace::USER]) else { return Ok(Vec::new()) };
+    pub fn of(
+        definition: &'d IndexDefinition,
+        key: &[u8],
+        value: &[u8],
+    ) -> Result<Vec<Self>, RowError> {
+        let Some(key) = key.strip_prefix(&[keyspace::USER]) else {
+            return Ok(Vec::new());
+        };
         let is_structured = || {
             matches!(
-                value.strip_prefix("\u{feff}".as_bytes()).unwrap_or(value).trim_ascii_start(),
+                value
+                    .strip_prefix("\u{feff}".as_bytes())
+                    .unwrap_or(value)
+                    .trim_ascii_start(),
                 [b'{' | b'[', ..]
             )
         };
         match extract::unique_fields(definition, key, value) {
-            Ok(values) => Ok(values.into_iter().map(|fields| Self(definition, fields)).collect()),
+            Ok(values) => Ok(values
+                .into_iter()
+                .map(|fields| Self(definition, fields))
+                .collect()),
             Err(error) if is_structured() => Err(error),
             Err(_) => Ok(Vec::new()),
         }
@@ -144,7 +161,8 @@ impl<'d> UniqueValue<'d> {
     pub fn parse(definition: &'d IndexDefinition, json: &str) -> Result<Self, Error> {
         let name = definition.name();
         let on = &definition.spec().on;
-        let invalid = |why: String| Error::invalid(format!("can't look up the value in index {name}: {why}"));
+        let invalid =
+            |why: String| Error::invalid(format!("can't look up the value in index {name}: {why}"));
         if definition.spec().kind != IndexKind::Unique {
             return Err(invalid("the index is not unique; use a query".into()));
         }
@@ -156,7 +174,10 @@ impl<'d> UniqueValue<'d> {
         }
         let document = JsonDocument::parse(json.as_bytes())
             .map_err(|error| invalid(format!("it is not JSON ({error})")))?;
-        let parts = document.value().as_array().map_or(std::slice::from_ref(document.value()), Vec::as_slice);
+        let parts = document
+            .value()
+            .as_array()
+            .map_or(std::slice::from_ref(document.value()), Vec::as_slice);
         if parts.len() != on.len() {
             let names = on.iter().map(|field| &field.name).join(", ");
             return Err(invalid(format!(
@@ -167,17 +188,25 @@ impl<'d> UniqueValue<'d> {
         let datum = |(field, part): (&Field, &Value)| {
             let (found, expected) = match (document.datum(part), field.datum_type) {
                 (Err((found, expected)), _) => (found, expected.to_owned()),
-                (Ok(Datum::Null), _) => {
-                    ("null".into(), "a value that only one row can have; use a query".into())
-                }
+                (Ok(Datum::Null), _) => (
+                    "null".into(),
+                    "a value that only one row can have; use a query".into(),
+                ),
                 (Ok(datum), Some(wanted)) if !datum.fits(wanted) => {
                     (datum.describe(), format!("a {}", wanted.name()))
                 }
                 (Ok(datum), _) => return Ok(field.comparable(&datum).into_owned()),
             };
-            Err(invalid(format!("the field {} is {found}, but must be {expected}", field.name)))
+            Err(invalid(format!(
+                "the field {} is {found}, but must be {expected}",
+                field.name
+            )))
         };
-        let fields = on.iter().zip(parts).map(datum).collect::<Result<Vec<_>, Error>>()?;
+        let fields = on
+            .iter()
+            .zip(parts)
+            .map(datum)
+            .collect::<Result<Vec<_>, Error>>()?;
         if coverage::leaves_out(definition, &fields) {
             return Err(invalid(format!(
                 "the index only contains rows with {}, so it would miss rows with this value; use an index without \
@@ -195,7 +224,11 @@ impl<'d> UniqueValue<'d> {
 
     /// Returns the value in the form that [`parse`](Self::parse) accepts.
     pub fn to_json(&self) -> JsonValue {
-        if let [only] = &self.1[..] { only.to_json() } else { self.1.iter().map(Datum::to_json).collect() }
+        if let [only] = &self.1[..] {
+            only.to_json()
+        } else {
+            self.1.iter().map(Datum::to_json).collect()
+        }
     }
 
     /// Returns the key of the value's owner row. It ends with a hash, so values of any length are checked, and
@@ -210,7 +243,11 @@ impl<'d> UniqueValue<'d> {
         let mut fields = self.0.spec().on.iter().zip(&self.1).map(|(field, datum)| {
             let text = datum.to_string();
             let shown: String = text.chars().take(MAX_SHOWN_CHARS).collect();
-            format!("{} = {shown}{}", field.name, if shown.len() < text.len() { "..." } else { "" })
+            format!(
+                "{} = {shown}{}",
+                field.name,
+                if shown.len() < text.len() { "..." } else { "" }
+            )
         });
         fields.join(" and ")
     }
@@ -230,13 +267,26 @@ pub struct OwnerAssignment {
 impl OwnerAssignment {
     /// Returns the owner rows of the written values, sorted.
     pub fn owner_rows(&self) -> Vec<Bytes> {
-        self.written.values().flatten().sorted().dedup().cloned().collect()
+        self.written
+            .values()
+            .flatten()
+            .sorted()
+            .dedup()
+            .cloned()
+            .collect()
     }
 
     /// Returns the owners that the transaction neither writes nor deletes, sorted.
     pub fn other_owners(&self, deletions: &[KeyRange]) -> Vec<Bytes> {
-        let is_deleted = |key: &Bytes| !KeyRange::single(key.clone()).overlapping(deletions).is_empty();
-        let others = self.owners.values().filter(|key| !self.written.contains_key(*key) && !is_deleted(key));
+        let is_deleted = |key: &Bytes| {
+            !KeyRange::single(key.clone())
+                .overlapping(deletions)
+                .is_empty()
+        };
+        let others = self
+            .owners
+            .values()
+            .filter(|key| !self.written.contains_key(*key) && !is_deleted(key));
         others.sorted().dedup().cloned().collect()
     }
 
@@ -244,12 +294,19 @@ impl OwnerAssignment {
     /// impossible. `others` contains the values of the [`other_owners`](Self::other_owners).
     pub fn assign(&self, others: &ValuesByKey) -> (TxnPart, Vec<DuplicateKeys>) {
         let has = |key: &Bytes, row: &Bytes| {
-            self.written.get(key).or(others.get(key)).is_some_and(|rows| rows.contains(row))
+            self.written
+                .get(key)
+                .or(others.get(key))
+                .is_some_and(|rows| rows.contains(row))
         };
         let mut taken = BTreeMap::new();
         let mut duplicates = Vec::new();
         let mut reads: BTreeSet<&Bytes> = self.written.values().flatten().collect();
-        for (key, row) in self.written.iter().flat_map(|(key, rows)| rows.iter().map(move |row| (key, row))) {
+        for (key, row) in self
+            .written
+            .iter()
+            .flat_map(|(key, rows)| rows.iter().map(move |row| (key, row)))
+        {
             match taken.get(row).copied().or(self.owners.get(row)) {
                 Some(owner) if owner == key => {}
                 Some(owner) if has(owner, row) => duplicates.push(DuplicateKeys {
@@ -266,8 +323,18 @@ impl OwnerAssignment {
         }
         let writes = taken
             .into_iter()
-            .map(|(row, key)| TxnWrite::Put { key: row.clone(), value: key.clone() })
+            .map(|(row, key)| TxnWrite::Put {
+                key: row.clone(),
+                value: key.clone(),
+            })
             .collect();
-        (TxnPart { reads: reads.into_iter().cloned().collect(), writes, ..TxnPart::default() }, duplicates)
+        (
+            TxnPart {
+                reads: reads.into_iter().cloned().collect(),
+                writes,
+                ..TxnPart::default()
+            },
+            duplicates,
+        )
     }
 }

@@ -10,7 +10,10 @@ type ModelRows = BTreeMap<Bytes, (usize, BTreeSet<Bytes>)>;
 
 fn has_duplicates(rows: &ModelRows) -> bool {
     let mut seen = BTreeSet::new();
-    rows.iter().filter(|(key, _)| key[0] == b'k').flat_map(|(_, row)| &row.1).any(|value| !seen.insert(value))
+    rows.iter()
+        .filter(|(key, _)| key[0] == b'k')
+        .flat_map(|(_, row)| &row.1)
+        .any(|value| !seen.insert(value))
 }
 
 proptest! {

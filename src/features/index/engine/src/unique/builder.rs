@@ -19,8 +19,8 @@ use crate::store::IndexStore;
 use crate::wire::version_ref;
 use kvorum_client::Client;
 use kvorum_index_core::{
-    FoundDuplicates, IndexCheckpoint, IndexDefinition, IndexKind, IndexState, IndexVersionId, UniqueState,
-    ValuesByKey, checkpoint_key, definition_key, unique_constraint,
+    FoundDuplicates, IndexCheckpoint, IndexDefinition, IndexKind, IndexState, IndexVersionId,
+    UniqueState, ValuesByKey, checkpoint_key, definition_key, unique_constraint,
 };
 use kvorum_pacing::Backoff;
 use kvorum_protocol::convert::printable_internal;
@@ -56,7 +56,16 @@ impl UniqueIndexBuilder {
     pub fn new(store: IndexStore, client: Client, definition: IndexDefinition) -> Self {
         let id = definition.version_id();
         let step_rows = MAX_STEP_ROWS;
-        Self { store, client, definition, id, step_rows, is_enforced: false, is_reported: false, sweep: None }
+        Self {
+            store,
+            client,
+            definition,
+            id,
+            step_rows,
+            is_enforced: false,
+            is_reported: false,
+            sweep: None,
+        }
     }
 
     /// Runs until the task is aborted.
@@ -93,12 +102,17 @@ impl UniqueIndexBuilder {
         let checkpoint = IndexCheckpoint::decode(&checkpoint)?;
         match read_state(&store, self.id, snapshot.at, snapshot.deadline).await? {
             None => {
-                store.set_constraint(&unique_constraint(&definition, ConstraintStage::Announced)).await;
-                self.commit(snapshot, TxnPart::default(), Some(self.new_scan())).await?;
+                store
+                    .set_constraint(&unique_constraint(&definition, ConstraintStage::Announced))
+                    .await;
+                self.commit(snapshot, TxnPart::default(), Some(self.new_scan()))
+                    .await?;
             }
             // The scan needs a snapshot from after this step.
             Some(UniqueState::Scanning { .. }) if !self.is_enforced => {
-                store.set_constraint(&unique_constraint(&definition, ConstraintStage::Enforced)).await;
+                store
+                    .set_constraint(&unique_constraint(&definition, ConstraintStage::Enforced))
+                    .await;
                 self.is_enforced = true;
             }
             Some(UniqueState::Scanning { next, found }) => self.scan(snapshot, next, found).await?,
@@ -106,11 +120,16 @@ impl UniqueIndexBuilder {
                 if !remaining(snapshot, &found).await?.is_empty() {
                     return Ok(BLOCKED_WAIT);
                 }
-                self.commit(snapshot, TxnPart::default(), Some(self.new_scan())).await?;
+                self.commit(snapshot, TxnPart::default(), Some(self.new_scan()))
+                    .await?;
             }
             Some(UniqueState::Complete { .. }) if checkpoint.watermark == Timestamp::ZERO => {
                 let is_building = checkpoint.state == IndexState::Building;
-                return Ok(if is_building { PROJECTOR_WAIT } else { BLOCKED_WAIT });
+                return Ok(if is_building {
+                    PROJECTOR_WAIT
+                } else {
+                    BLOCKED_WAIT
+                });
             }
             Some(UniqueState::Complete { .. }) if !self.is_reported => self.report_built().await?,
             Some(UniqueState::Complete { sweep_at_changes })
@@ -128,13 +147,24 @@ impl UniqueIndexBuilder {
     }
 
     fn new_scan(&self) -> UniqueState {
-        UniqueState::Scanning { next: self.indexed_keys().start, found: FoundDuplicates::default() }
+        UniqueState::Scanning {
+            next: self.indexed_keys().start,
+            found: FoundDuplicates::default(),
+        }
     }
 
     async fn page(&self, snapshot: &UniqueSnapshot<'_>, range: KeyRange) -> Result<ScanPage> {
         let at = ReadAt::Snapshot(snapshot.at);
-        let mut page =
-            self.store.page(range.clone(), Direction::Forward, at, self.step_rows, snapshot.deadline).await?;
+        let mut page = self
+            .store
+            .page(
+                range.clone(),
+                Direction::Forward,
+                at,
+                self.step_rows,
+                snapshot.deadline,
+            )
+            .await?;
         page.next = page.next.filter(|next| range.contains(next));
         Ok(page)
     }
@@ -146,7 +176,9 @@ impl UniqueIndexBuilder {
         next: Bytes,
         mut found: FoundDuplicates,
     ) -> Result<()> {
-        let mut page = self.page(snapshot, KeyRange::new(next, self.indexed_keys().end)).await?;
+        let mut page = self
+            .page(snapshot, KeyRange::new(next, self.indexed_keys().end))
+            .await?;
         let mut values = ValuesByKey::new();
         let mut count = 0;
         for (key, record) in page.rows {
@@ -167,14 +199,19 @@ impl UniqueIndexBuilder {
         let state = match page.next {
             Some(next) => UniqueState::Scanning { next, found },
             None if found.count > 0 => UniqueState::Blocked(found),
-            None => UniqueState::Complete { sweep_at_changes: MIN_CHANGES_PER_SWEEP },
+            None => UniqueState::Complete {
+                sweep_at_changes: MIN_CHANGES_PER_SWEEP,
+            },
         };
         self.commit(snapshot, part, Some(state)).await
     }
 
     async fn report_built(&mut self) -> Result<()> {
         let built = What::Built(version_ref(self.definition.name(), self.id));
-        self.client.connection().index_catalogue_request(built).await?;
+        self.client
+            .connection()
+            .index_catalogue_request(built)
+            .await?;
         self.is_reported = true;
         Ok(())
     }
@@ -182,15 +219,32 @@ impl UniqueIndexBuilder {
     /// Deletes the outdated rows in a page of owner rows. The next sweep is due after half as many changes as there
     /// are rows, so the cost per change is constant.
     async fn sweep(&mut self, snapshot: &UniqueSnapshot<'_>, changed_rows: u64) -> Result<()> {
-        let all = KeyRange::prefix(keyspace::index_prefix(self.id.0, self.id.1, keyspace::INDEX_OWNER));
+        let all = KeyRange::prefix(keyspace::index_prefix(
+            self.id.0,
+            self.id.1,
+            keyspace::INDEX_OWNER,
+        ));
         let (next, mut kept) = self.sweep.clone().unwrap_or((all.start, 0));
         let page = self.page(snapshot, KeyRange::new(next, all.end)).await?;
-        let owners = page.rows.iter().map(|(_, record)| record.value.clone()).sorted().dedup().collect_vec();
-        let by_row = page.rows.iter().map(|(row, record)| (row.clone(), record.value.clone())).collect();
+        let owners = page
+            .rows
+            .iter()
+            .map(|(_, record)| record.value.clone())
+            .sorted()
+            .dedup()
+            .collect_vec();
+        let by_row = page
+            .rows
+            .iter()
+            .map(|(row, record)| (row.clone(), record.value.clone()))
+            .collect();
         let values = snapshot.values(&owners, &by_row).await?;
         let mut part = TxnPart::default();
         for (row, record) in page.rows {
-            if values.get(&record.value).is_some_and(|rows| rows.contains(&row)) {
+            if values
+                .get(&record.value)
+                .is_some_and(|rows| rows.contains(&row))
+            {
                 kept += 1;
             } else {
                 part.reads.extend([row.clone(), record.value]);
@@ -199,7 +253,10 @@ impl UniqueIndexBuilder {
         }
         let outdated = part.writes.len() as u64;
         let sweep_at_changes = changed_rows + MIN_CHANGES_PER_SWEEP.max(kept / 2);
-        let state = page.next.is_none().then_some(UniqueState::Complete { sweep_at_changes });
+        let state = page
+            .next
+            .is_none()
+            .then_some(UniqueState::Complete { sweep_at_changes });
         match self.commit(snapshot, part, state).await {
             // Leave the row to the next sweep, because its key changes constantly.
             Err(error) if error.kind == ErrorKind::Conflict && self.step_rows == 1 => {}
@@ -216,23 +273,38 @@ impl UniqueIndexBuilder {
         mut part: TxnPart,
         state: Option<UniqueState>,
     ) -> Result<()> {
-        part.writes.extend(state.map(|state| put_state(self.id, &state)));
+        part.writes
+            .extend(state.map(|state| put_state(self.id, &state)));
         if part.writes.is_empty() {
             return Ok(());
         }
         part.reads.push(UniqueState::key(self.id));
         part.reads.sort_unstable();
         part.reads.dedup();
-        self.store.commit_part(snapshot.at, part, Instant::now() + STEP_TIMEOUT).await.map(drop)
+        self.store
+            .commit_part(snapshot.at, part, Instant::now() + STEP_TIMEOUT)
+            .await
+            .map(drop)
     }
 }
 
-async fn latest<'a>(store: &'a IndexStore, definition: &'a IndexDefinition) -> Result<UniqueSnapshot<'a>> {
-    Ok(UniqueSnapshot { store, definition, at: store.now().await?, deadline: Instant::now() + STEP_TIMEOUT })
+async fn latest<'a>(
+    store: &'a IndexStore,
+    definition: &'a IndexDefinition,
+) -> Result<UniqueSnapshot<'a>> {
+    Ok(UniqueSnapshot {
+        store,
+        definition,
+        at: store.now().await?,
+        deadline: Instant::now() + STEP_TIMEOUT,
+    })
 }
 
 fn put_state(id: IndexVersionId, state: &UniqueState) -> TxnWrite {
-    TxnWrite::Put { key: UniqueState::key(id), value: codec::encode(state).into() }
+    TxnWrite::Put {
+        key: UniqueState::key(id),
+        value: codec::encode(state).into(),
+    }
 }
 
 /// Describes the named duplicates that still exist.
@@ -242,10 +314,16 @@ async fn remaining(snapshot: &UniqueSnapshot<'_>, found: &FoundDuplicates) -> Re
         let owner = &duplicate.owner;
         let key = &duplicate.key;
         if snapshot.has_value(owner, &duplicate.row).await?
-            && let Some(value) = snapshot.duplicate_value(duplicate, snapshot.get(key).await?).await
+            && let Some(value) = snapshot
+                .duplicate_value(duplicate, snapshot.get(key).await?)
+                .await
         {
             let value = value.describe();
-            texts.push(format!("{} and {} have {value}", printable_internal(owner), printable_internal(key)));
+            texts.push(format!(
+                "{} and {} have {value}",
+                printable_internal(owner),
+                printable_internal(key)
+            ));
         }
     }
     Ok(texts)
@@ -267,14 +345,21 @@ pub async fn add_progress(
     progress: &mut v1::IndexProgress,
     deadline: Instant,
 ) -> Result<()> {
-    let Some(definition) = unique_definition(store, id, deadline).await? else { return Ok(()) };
-    let snapshot = UniqueSnapshot { deadline, ..latest(store, &definition).await? };
+    let Some(definition) = unique_definition(store, id, deadline).await? else {
+        return Ok(());
+    };
+    let snapshot = UniqueSnapshot {
+        deadline,
+        ..latest(store, &definition).await?
+    };
     let state = read_state(store, id, snapshot.at, deadline).await?;
     if progress.state != "ready" || matches!(state, Some(UniqueState::Complete { .. })) {
         return Ok(());
     }
     progress.state = "building".into();
-    let Some(UniqueState::Blocked(found)) = state else { return Ok(()) };
+    let Some(UniqueState::Blocked(found)) = state else {
+        return Ok(());
+    };
     let texts = remaining(&snapshot, &found).await?;
     if !texts.is_empty() {
         progress.state = "halted".into();
@@ -291,12 +376,24 @@ pub async fn add_progress(
 /// Stops checking writes for a version that is being deleted. Afterwards, no transaction writes its owner rows.
 pub async fn end(store: &IndexStore, id: IndexVersionId) -> Result<()> {
     let deadline = Instant::now() + STEP_TIMEOUT;
-    let Some(definition) = unique_definition(store, id, deadline).await? else { return Ok(()) };
+    let Some(definition) = unique_definition(store, id, deadline).await? else {
+        return Ok(());
+    };
     // Transactions that depend on an absent value have read the definition, and must now conflict.
-    let fence = TxnWrite::Put { key: definition_key(id), value: definition.encode().into() };
+    let fence = TxnWrite::Put {
+        key: definition_key(id),
+        value: definition.encode().into(),
+    };
     store
-        .commit(store.now().await?, Vec::new(), vec![fence, put_state(id, &UniqueState::Ended)], deadline)
+        .commit(
+            store.now().await?,
+            Vec::new(),
+            vec![fence, put_state(id, &UniqueState::Ended)],
+            deadline,
+        )
         .await?;
-    store.set_constraint(&unique_constraint(&definition, ConstraintStage::Ended)).await;
+    store
+        .set_constraint(&unique_constraint(&definition, ConstraintStage::Ended))
+        .await;
     Ok(())
 }

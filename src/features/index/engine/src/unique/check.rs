@@ -9,7 +9,8 @@ use tokio::time::Instant;
 use super::snapshot::{UniqueSnapshot, read_state};
 use crate::store::IndexStore;
 use kvorum_index_core::{
-    DuplicateKeys, IndexVersionId, RowError, UniqueState, UniqueValue, ValuesByKey, recovery_marker_key,
+    DuplicateKeys, IndexVersionId, RowError, UniqueState, UniqueValue, ValuesByKey,
+    recovery_marker_key,
 };
 use kvorum_member::access::other_key_note;
 use kvorum_member::txn_driver::WriteCheck;
@@ -35,7 +36,8 @@ impl WriteCheck for UniqueCheck {
         Box::pin(async move {
             let store = &self.0;
             let at = commit.start_ts();
-            let corrupt = || Error::corrupt("a unique index for these keys has no definition: rebuild it");
+            let corrupt =
+                || Error::corrupt("a unique index for these keys has no definition: rebuild it");
             let id = UniqueState::parse_key(rule).ok_or_else(corrupt)?;
             let state = read_state(store, id, at, deadline).await?;
             if is_unscanned(state.as_ref()) {
@@ -45,11 +47,21 @@ impl WriteCheck for UniqueCheck {
                 None | Some(UniqueState::Ended) => return Ok(TxnPart::default()),
                 Some(state) => matches!(state, UniqueState::Complete { .. }),
             };
-            let definition =
-                &store.definition(id, ReadAt::Snapshot(at), deadline).await?.ok_or_else(corrupt)?;
-            let mut added =
-                check_part(&UniqueSnapshot { store, definition, at, deadline }, &commit.part, is_complete)
-                    .await?;
+            let definition = &store
+                .definition(id, ReadAt::Snapshot(at), deadline)
+                .await?
+                .ok_or_else(corrupt)?;
+            let mut added = check_part(
+                &UniqueSnapshot {
+                    store,
+                    definition,
+                    at,
+                    deadline,
+                },
+                &commit.part,
+                is_complete,
+            )
+            .await?;
             if bugs::on(Bug::UniqueOwnerNotValidated) {
                 added.reads.clear();
             }
@@ -78,7 +90,12 @@ async fn check_not_recovered(
     }
     Err(Error::conflict(
         "a unique index was rebuilt after the transaction started. Nothing was written: run it again",
-        Conflict { reason: ConflictReason::Other, key: None, ts: None, is_final: true },
+        Conflict {
+            reason: ConflictReason::Other,
+            key: None,
+            ts: None,
+            is_final: true,
+        },
     ))
 }
 
@@ -86,7 +103,11 @@ fn is_unscanned(state: Option<&UniqueState>) -> bool {
     matches!(state, None | Some(UniqueState::Scanning { .. }))
 }
 
-async fn check_part(snapshot: &UniqueSnapshot<'_>, part: &TxnPart, is_complete: bool) -> Result<TxnPart> {
+async fn check_part(
+    snapshot: &UniqueSnapshot<'_>,
+    part: &TxnPart,
+    is_complete: bool,
+) -> Result<TxnPart> {
     let covered = keyspace::user_range(&snapshot.definition.spec().keys());
     let mut values = BTreeMap::new();
     let mut written = ValuesByKey::new();
@@ -100,7 +121,8 @@ async fn check_part(snapshot: &UniqueSnapshot<'_>, part: &TxnPart, is_complete: 
         }
         let value = new_value(snapshot, write).await?;
         let rows = snapshot.new_owner_rows(key, value.clone()).await;
-        let mut rows = rows.map_err(|error| unreadable_error(snapshot.definition.name(), &error))?;
+        let mut rows =
+            rows.map_err(|error| unreadable_error(snapshot.definition.name(), &error))?;
         // A sink or a restore can write a row that has already expired. Another row may have its values by now.
         if write.value().is_some() && write.expiry().has_passed(snapshot.at) {
             rows.clear();
@@ -109,7 +131,9 @@ async fn check_part(snapshot: &UniqueSnapshot<'_>, part: &TxnPart, is_complete: 
         check_count(snapshot.definition.name(), count)?;
         // If this sum has no unique value, no other sum has one, unless a filter decides.
         // Concurrent additions then don't conflict.
-        if matches!(write, TxnWrite::Add { .. }) && (is_partial || !rows.is_empty() || value.is_none()) {
+        if matches!(write, TxnWrite::Add { .. })
+            && (is_partial || !rows.is_empty() || value.is_none())
+        {
             reads.push(key.clone());
         }
         values.insert(key, value);
@@ -120,13 +144,22 @@ async fn check_part(snapshot: &UniqueSnapshot<'_>, part: &TxnPart, is_complete: 
     for duplicate in duplicates {
         let key = &duplicate.key;
         if !is_complete && stored.0 != *key {
-            stored = (key.clone(), snapshot.owner_rows(key, snapshot.get(key).await?).await);
+            stored = (
+                key.clone(),
+                snapshot.owner_rows(key, snapshot.get(key).await?).await,
+            );
             reads.push(key.clone());
         }
         // A duplicate from before the index may keep its value, so that a blocked build doesn't disturb applications.
         if is_complete || !stored.1.contains(&duplicate.row) {
-            let value = snapshot.duplicate_value(&duplicate, values.get(key).cloned().flatten()).await;
-            return Err(duplicate_error(snapshot.definition.name(), value.as_ref(), &duplicate));
+            let value = snapshot
+                .duplicate_value(&duplicate, values.get(key).cloned().flatten())
+                .await;
+            return Err(duplicate_error(
+                snapshot.definition.name(),
+                value.as_ref(),
+                &duplicate,
+            ));
         }
     }
     added.reads.extend(reads);
@@ -135,8 +168,14 @@ async fn check_part(snapshot: &UniqueSnapshot<'_>, part: &TxnPart, is_complete: 
 
 /// Returns `None` for a deletion, and for an addition that the shard will refuse.
 async fn new_value(snapshot: &UniqueSnapshot<'_>, write: &TxnWrite) -> Result<Option<Bytes>> {
-    let TxnWrite::Add { key, delta, .. } = write else { return Ok(write.value().cloned()) };
-    Ok(counter::sum(key, snapshot.get(key).await?.as_deref(), *delta).ok().map(counter::text))
+    let TxnWrite::Add { key, delta, .. } = write else {
+        return Ok(write.value().cloned());
+    };
+    Ok(
+        counter::sum(key, snapshot.get(key).await?.as_deref(), *delta)
+            .ok()
+            .map(counter::text),
+    )
 }
 
 fn check_count(index: &str, values: usize) -> Result<()> {
@@ -156,11 +195,23 @@ fn unreadable_error(index: &str, error: &RowError) -> Error {
 }
 
 fn refusal(message: String) -> Error {
-    let details = Conflict { reason: ConflictReason::Other, key: None, ts: None, is_final: true };
-    Error { kind: ErrorKind::Invalid, ..Error::conflict(message, details) }
+    let details = Conflict {
+        reason: ConflictReason::Other,
+        key: None,
+        ts: None,
+        is_final: true,
+    };
+    Error {
+        kind: ErrorKind::Invalid,
+        ..Error::conflict(message, details)
+    }
 }
 
-fn duplicate_error(index: &str, value: Option<&UniqueValue<'_>>, duplicate: &DuplicateKeys) -> Error {
+fn duplicate_error(
+    index: &str,
+    value: Option<&UniqueValue<'_>>,
+    duplicate: &DuplicateKeys,
+) -> Error {
     let owner = keyspace::strip_user(&duplicate.owner).unwrap_or_default();
     let message = format!(
         "duplicate value in the unique index {index}: the key {} can't have {}. Nothing was written: use another value{}",
@@ -168,6 +219,9 @@ fn duplicate_error(index: &str, value: Option<&UniqueValue<'_>>, duplicate: &Dup
         value.map(UniqueValue::describe).unwrap_or_default(),
         other_key_note(&owner)
     );
-    let details = DuplicateValue { index: index.to_owned(), value: value.map(UniqueValue::to_json) };
+    let details = DuplicateValue {
+        index: index.to_owned(),
+        value: value.map(UniqueValue::to_json),
+    };
     Error::duplicate(message, details, Some(owner))
 }

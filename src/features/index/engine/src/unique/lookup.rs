@@ -17,7 +17,8 @@ use tokio::time::Instant;
 use super::snapshot::{UniqueSnapshot, read_state};
 use crate::store::IndexStore;
 use kvorum_index_core::{
-    IndexVersionId, UniqueState, UniqueValue, VALUE_HASH_BYTES, checkpoint_key, definition_key, owner_row,
+    IndexVersionId, UniqueState, UniqueValue, VALUE_HASH_BYTES, checkpoint_key, definition_key,
+    owner_row,
 };
 use kvorum_protocol::{convert, v1, validate};
 use kvorum_types::codec::keyspace;
@@ -37,35 +38,63 @@ pub async fn lookup(
         ReadAt::Latest | ReadAt::Bounded { .. } => store.now().await?,
     };
     let not_in_use = || {
-        let message =
-            format!("version {} of the index was not in use at {at}: retry at a later timestamp", id.1);
+        let message = format!(
+            "version {} of the index was not in use at {at}: retry at a later timestamp",
+            id.1
+        );
         Error::new(ErrorKind::TooOld, message)
     };
-    let definition = &store.definition(id, ReadAt::Snapshot(at), deadline).await?.ok_or_else(not_in_use)?;
-    let snapshot = UniqueSnapshot { store, definition, at, deadline };
+    let definition = &store
+        .definition(id, ReadAt::Snapshot(at), deadline)
+        .await?
+        .ok_or_else(not_in_use)?;
+    let snapshot = UniqueSnapshot {
+        store,
+        definition,
+        at,
+        deadline,
+    };
     // The checkpoint is deleted first. Lookups end then, so that their read locks don't delay the rest of the deletion.
-    snapshot.get(&checkpoint_key(id)).await?.ok_or_else(not_in_use)?;
+    snapshot
+        .get(&checkpoint_key(id))
+        .await?
+        .ok_or_else(not_in_use)?;
     let value = UniqueValue::parse(definition, &request.value_json)?;
-    if !matches!(read_state(store, id, at, deadline).await?, Some(UniqueState::Complete { .. })) {
+    if !matches!(
+        read_state(store, id, at, deadline).await?,
+        Some(UniqueState::Complete { .. })
+    ) {
         return Err(not_in_use());
     }
     let row = value.owner_row();
     let mut result = v1::UniqueLookupResult {
         at_ts: at.0,
-        value: Some(v1::UniqueValueRef { index_id: id.0, version: id.1, hash: hash_in(&row) }),
+        value: Some(v1::UniqueValueRef {
+            index_id: id.0,
+            version: id.1,
+            hash: hash_in(&row),
+        }),
         ..Default::default()
     };
     if let Some(owner) = snapshot.get(&row).await? {
         result.key = keyspace::strip_user(&owner).unwrap_or_default();
-        if let (_, Some(record)) = store.get(owner.clone(), ReadAt::Snapshot(at), deadline).await?
-            && store.parse(record.value.len(), || value.is_in(&owner, &record.value)).await
+        if let (_, Some(record)) = store
+            .get(owner.clone(), ReadAt::Snapshot(at), deadline)
+            .await?
+            && store
+                .parse(record.value.len(), || value.is_in(&owner, &record.value))
+                .await
         {
             result.record = Some(convert::record_to_proto(record));
         }
     }
     for v1::StoredRow { key, value } in request.uncommitted {
-        let rows = snapshot.owner_rows(&keyspace::user_key(&key), Some(value)).await;
-        result.uncommitted_hashes.push(rows.iter().flat_map(hash_in).collect());
+        let rows = snapshot
+            .owner_rows(&keyspace::user_key(&key), Some(value))
+            .await;
+        result
+            .uncommitted_hashes
+            .push(rows.iter().flat_map(hash_in).collect());
     }
     Ok(result)
 }
@@ -83,14 +112,20 @@ fn check_size(rows: &[v1::StoredRow]) -> Result<()> {
             rows.len()
         )));
     }
-    rows.iter()
-        .try_for_each(|row| validate::key(&row.key).and_then(|()| validate::value(&row.key, &row.value)))
+    rows.iter().try_for_each(|row| {
+        validate::key(&row.key).and_then(|()| validate::value(&row.key, &row.value))
+    })
 }
 
 /// Returns the internal keys that a transaction reads because it has found no row with these values.
 pub fn reads_for_absent_values(values: &[v1::UniqueValueRef]) -> Result<BTreeSet<Bytes>> {
     let mut reads = BTreeSet::new();
-    for v1::UniqueValueRef { index_id, version, hash } in values {
+    for v1::UniqueValueRef {
+        index_id,
+        version,
+        hash,
+    } in values
+    {
         let Ok(hash) = hash[..].try_into() else {
             return Err(Error::invalid(format!(
                 "the hash of an absent value has {} bytes instead of {VALUE_HASH_BYTES}. Nothing was written: use the \
@@ -98,7 +133,10 @@ pub fn reads_for_absent_values(values: &[v1::UniqueValueRef]) -> Result<BTreeSet
                 hash.len()
             )));
         };
-        reads.extend([owner_row((*index_id, *version), hash), definition_key((*index_id, *version))]);
+        reads.extend([
+            owner_row((*index_id, *version), hash),
+            definition_key((*index_id, *version)),
+        ]);
     }
     Ok(reads)
 }

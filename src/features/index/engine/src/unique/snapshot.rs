@@ -7,8 +7,8 @@ use tokio::time::Instant;
 
 use crate::store::IndexStore;
 use kvorum_index_core::{
-    DuplicateKeys, IndexDefinition, IndexVersionId, OwnerAssignment, RowError, UniqueState, UniqueValue,
-    ValuesByKey,
+    DuplicateKeys, IndexDefinition, IndexVersionId, OwnerAssignment, RowError, UniqueState,
+    UniqueValue, ValuesByKey,
 };
 use kvorum_types::{KeyRange, ReadAt, Result, Timestamp, TxnPart, codec};
 
@@ -18,8 +18,12 @@ pub async fn read_state(
     at: Timestamp,
     deadline: Instant,
 ) -> Result<Option<UniqueState>> {
-    let (_, found) = store.get(UniqueState::key(id), ReadAt::Snapshot(at), deadline).await?;
-    found.map(|record| codec::decode(&record.value, "the state of a unique index")).transpose()
+    let (_, found) = store
+        .get(UniqueState::key(id), ReadAt::Snapshot(at), deadline)
+        .await?;
+    found
+        .map(|record| codec::decode(&record.value, "the state of a unique index"))
+        .transpose()
 }
 
 pub struct UniqueSnapshot<'a> {
@@ -31,7 +35,10 @@ pub struct UniqueSnapshot<'a> {
 
 impl UniqueSnapshot<'_> {
     pub async fn get(&self, key: &Bytes) -> Result<Option<Bytes>> {
-        let (_, found) = self.store.get(key.clone(), ReadAt::Snapshot(self.at), self.deadline).await?;
+        let (_, found) = self
+            .store
+            .get(key.clone(), ReadAt::Snapshot(self.at), self.deadline)
+            .await?;
         Ok(found.map(|record| record.value))
     }
 
@@ -45,7 +52,9 @@ impl UniqueSnapshot<'_> {
         key: &Bytes,
         value: Option<Bytes>,
     ) -> Result<BTreeSet<Bytes>, RowError> {
-        let Some(value) = value else { return Ok(BTreeSet::new()) };
+        let Some(value) = value else {
+            return Ok(BTreeSet::new());
+        };
         // A transaction can have thousands of values.
         tokio::task::consume_budget().await;
         self.store
@@ -65,25 +74,43 @@ impl UniqueSnapshot<'_> {
         value: Option<Bytes>,
     ) -> Option<UniqueValue<'_>> {
         let value = value?;
-        let all =
-            self.store.parse(value.len(), || UniqueValue::of(self.definition, &duplicate.key, &value)).await;
-        all.ok()?.into_iter().find(|found| found.owner_row() == duplicate.row)
+        let all = self
+            .store
+            .parse(value.len(), || {
+                UniqueValue::of(self.definition, &duplicate.key, &value)
+            })
+            .await;
+        all.ok()?
+            .into_iter()
+            .find(|found| found.owner_row() == duplicate.row)
     }
 
     /// Whether the stored row of a user key has the value with this owner row.
     pub async fn has_value(&self, key: &Bytes, row: &Bytes) -> Result<bool> {
-        Ok(self.owner_rows(key, self.get(key).await?).await.contains(row))
+        Ok(self
+            .owner_rows(key, self.get(key).await?)
+            .await
+            .contains(row))
     }
 
     /// Returns those stored values of user keys that they own according to `owners`, with about 1 MiB of rows in memory
     /// at a time.
-    pub async fn values(&self, mut keys: &[Bytes], owners: &BTreeMap<Bytes, Bytes>) -> Result<ValuesByKey> {
+    pub async fn values(
+        &self,
+        mut keys: &[Bytes],
+        owners: &BTreeMap<Bytes, Bytes>,
+    ) -> Result<ValuesByKey> {
         let mut values = ValuesByKey::new();
         while !keys.is_empty() {
-            let (_, records) = self.store.read_first(keys, ReadAt::Snapshot(self.at), self.deadline).await?;
+            let (_, records) = self
+                .store
+                .read_first(keys, ReadAt::Snapshot(self.at), self.deadline)
+                .await?;
             let (read, rest) = keys.split_at(records.len().min(keys.len()));
             for (key, record) in read.iter().zip(records) {
-                let mut rows = self.owner_rows(key, record.map(|record| record.value)).await;
+                let mut rows = self
+                    .owner_rows(key, record.map(|record| record.value))
+                    .await;
                 rows.retain(|row| owners.get(row) == Some(key));
                 values.insert(key.clone(), rows);
             }
@@ -99,14 +126,19 @@ impl UniqueSnapshot<'_> {
         deletions: &[KeyRange],
     ) -> Result<(TxnPart, Vec<DuplicateKeys>)> {
         const ROWS_PER_READ: usize = 500;
-        let mut assignment = OwnerAssignment { written, owners: BTreeMap::new() };
+        let mut assignment = OwnerAssignment {
+            written,
+            owners: BTreeMap::new(),
+        };
         for rows in assignment.owner_rows().chunks(ROWS_PER_READ) {
             let owners = self.store.values(rows, self.at, self.deadline).await?;
             // The owners' keys can be much larger than the request.
             kvorum_memory::charge(owners.values().map(Bytes::len).sum())?;
             assignment.owners.extend(owners);
         }
-        let others = self.values(&assignment.other_owners(deletions), &assignment.owners).await?;
+        let others = self
+            .values(&assignment.other_owners(deletions), &assignment.owners)
+            .await?;
         Ok(assignment.assign(&others))
     }
 }

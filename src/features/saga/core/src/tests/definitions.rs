@@ -20,8 +20,10 @@ fn parse_step(step: &str) -> String {
 #[test]
 fn invalid_definitions() {
     let names = ["", "a b", "ä", "a/b", &"x".repeat(65)];
-    let mut shown: Vec<String> =
-        names.iter().map(|name| error_of(Saga::define(*name, 1).step(Step::activity("a")))).collect();
+    let mut shown: Vec<String> = names
+        .iter()
+        .map(|name| error_of(Saga::define(*name, 1).step(Step::activity("a"))))
+        .collect();
     let trip = || Saga::define("trip", 1);
     let a = || Step::activity("a");
     let longest = limits::MAX_SAGA_WAIT_MS;
@@ -33,11 +35,18 @@ fn invalid_definitions() {
         trip().timeout_ms(longest + 1).step(a()),
         trip().retention_ms(longest + 1).step(a()),
         trip().parallel([]),
-        (0..=limits::MAX_SAGA_STEPS).fold(trip(), |saga, n| saga.step(Step::activity(format!("s{n}")))),
+        (0..=limits::MAX_SAGA_STEPS)
+            .fold(trip(), |saga, n| saga.step(Step::activity(format!("s{n}")))),
         trip().step(a()).step(a()),
         trip().step(Step::activity("")),
-        trip().step(Step { name: "a".to_owned(), ..Step::default() }),
-        trip().step(Step { txn: Some("b".to_owned()), ..a() }),
+        trip().step(Step {
+            name: "a".to_owned(),
+            ..Step::default()
+        }),
+        trip().step(Step {
+            txn: Some("b".to_owned()),
+            ..a()
+        }),
         trip().step(a().timeout_ms(5)),
         trip().step(Step::sleep_ms("a", 1).queue("q")),
         trip().step(Step::sleep_ms("a", 1).retry(RetryPolicy::default())),
@@ -49,7 +58,10 @@ fn invalid_definitions() {
         trip().step(Step::signal("a", "b").timeout_ms(0)),
         trip().step(Step::child("a", "b c")),
         trip().step(Step {
-            child: Some(ChildSaga { saga: "b".to_owned(), version: Some(0) }),
+            child: Some(ChildSaga {
+                saga: "b".to_owned(),
+                version: Some(0),
+            }),
             ..Step::child("a", "b")
         }),
         trip().step(Step::child("a", "b").pivot()),
@@ -57,7 +69,10 @@ fn invalid_definitions() {
         trip().step(a().check_with("b")),
         trip().step(Step::txn("a").pivot().check_with("b")),
         trip().step(Step {
-            check: Some(TaskSpec { txn: Some("b".to_owned()), ..TaskSpec::default() }),
+            check: Some(TaskSpec {
+                txn: Some("b".to_owned()),
+                ..TaskSpec::default()
+            }),
             ..a().pivot()
         }),
         trip().step(a().compensation(TaskSpec::default())),
@@ -68,16 +83,39 @@ fn invalid_definitions() {
         })),
         trip().step(a().handler("b c")),
         trip().step(a().queue("b c")),
-        trip().step(a().retry(RetryPolicy { initial_ms: 0, ..RetryPolicy::default() })),
-        trip().step(a().retry(RetryPolicy { max_ms: 0, ..RetryPolicy::default() })),
-        trip().step(a().retry(RetryPolicy { factor_percent: 99, ..RetryPolicy::default() })),
-        trip().step(a().retry(RetryPolicy { factor_percent: 100_001, ..RetryPolicy::default() })),
-        trip().step(a().timeouts(Timeouts { start_to_close_ms: 0, ..Timeouts::default() })),
-        trip().step(a().timeouts(Timeouts { schedule_to_close_ms: Some(0), ..Timeouts::default() })),
-        trip().step(a().timeouts(Timeouts { heartbeat_ms: Some(0), ..Timeouts::default() })),
+        trip().step(a().retry(RetryPolicy {
+            initial_ms: 0,
+            ..RetryPolicy::default()
+        })),
+        trip().step(a().retry(RetryPolicy {
+            max_ms: 0,
+            ..RetryPolicy::default()
+        })),
+        trip().step(a().retry(RetryPolicy {
+            factor_percent: 99,
+            ..RetryPolicy::default()
+        })),
+        trip().step(a().retry(RetryPolicy {
+            factor_percent: 100_001,
+            ..RetryPolicy::default()
+        })),
+        trip().step(a().timeouts(Timeouts {
+            start_to_close_ms: 0,
+            ..Timeouts::default()
+        })),
+        trip().step(a().timeouts(Timeouts {
+            schedule_to_close_ms: Some(0),
+            ..Timeouts::default()
+        })),
+        trip().step(a().timeouts(Timeouts {
+            heartbeat_ms: Some(0),
+            ..Timeouts::default()
+        })),
         trip().step(a().pivot()).step(Step::txn("b").pivot()),
         trip().parallel([a().pivot(), Step::activity("b")]),
-        trip().step(a().pivot()).step(Step::activity("b").compensate_with("c")),
+        trip()
+            .step(a().pivot())
+            .step(Step::activity("b").compensate_with("c")),
     ];
     shown.extend(specs.into_iter().map(error_of));
     insta::assert_snapshot!(shown.join("\n"), @r##"
@@ -157,7 +195,11 @@ fn invalid_json() {
     ];
     let huge = " ".repeat(limits::MAX_SAGA_DEFINITION_BYTES + 1);
     let whole = whole.into_iter().chain([huge.as_str()]);
-    shown.extend(whole.map(|json| Definition::from_json(json).expect_err("invalid JSON").to_string()));
+    shown.extend(whole.map(|json| {
+        Definition::from_json(json)
+            .expect_err("invalid JSON")
+            .to_string()
+    }));
     insta::assert_snapshot!(shown.join("\n"), @r##"
     ok
     ok
@@ -203,11 +245,30 @@ fn json_contains_the_whole_definition() {
         .expect("a valid definition");
     let read = Definition::from_json(&definition.to_json()).expect("valid JSON");
     assert_eq!(read, definition);
-    assert_eq!((definition.steps().len(), definition.stage_count(), definition.pivot()), (7, 4, Some(5)));
+    assert_eq!(
+        (
+            definition.steps().len(),
+            definition.stage_count(),
+            definition.pivot()
+        ),
+        (7, 4, Some(5))
+    );
     assert_eq!((definition.stage(1), definition.stage(9)), (1..5, 7..7));
-    assert_eq!((definition.find("e"), definition.find("f")), (Some(4), None));
-    assert_eq!((definition.timeout_ms(), definition.retention_ms()), (Some(500), 0));
-    let plain = Saga::define("trip", 1).step(Step::activity("a")).check().expect("a valid definition");
-    assert_eq!(plain.to_json(), r#"{"name":"trip","version":1,"steps":[{"name":"a","activity":"a"}]}"#);
+    assert_eq!(
+        (definition.find("e"), definition.find("f")),
+        (Some(4), None)
+    );
+    assert_eq!(
+        (definition.timeout_ms(), definition.retention_ms()),
+        (Some(500), 0)
+    );
+    let plain = Saga::define("trip", 1)
+        .step(Step::activity("a"))
+        .check()
+        .expect("a valid definition");
+    assert_eq!(
+        plain.to_json(),
+        r#"{"name":"trip","version":1,"steps":[{"name":"a","activity":"a"}]}"#
+    );
     assert_eq!(plain.retention_ms(), 7 * 24 * 60 * 60 * 1_000);
 }

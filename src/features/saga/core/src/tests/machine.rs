@@ -1,8 +1,8 @@
 //! A saga under test. After each event, `Machine` checks the invariants that must always hold.
 
 use crate::{
-    Definition, SagaChange, SagaEvent, SagaState, StartOptions, StepKind, TaskKind, TaskRef, TaskStatus,
-    TaskToken, TransitionError, apply, start,
+    Definition, SagaChange, SagaEvent, SagaState, StartOptions, StepKind, TaskKind, TaskRef,
+    TaskStatus, TaskToken, TransitionError, apply, start,
 };
 
 pub(super) struct Machine {
@@ -12,11 +12,22 @@ pub(super) struct Machine {
 }
 
 impl Machine {
-    pub(super) fn new(definition: Definition, with: StartOptions, now_ms: u64) -> (Self, SagaChange) {
+    pub(super) fn new(
+        definition: Definition,
+        with: StartOptions,
+        now_ms: u64,
+    ) -> (Self, SagaChange) {
         let (state, change) = start(&definition, with, now_ms);
         assert_eq!(state.history_len, change.history.len() as u64);
         assert!(change.must_store, "a start is stored");
-        (Self { definition, state, now_ms }, change)
+        (
+            Self {
+                definition,
+                state,
+                now_ms,
+            },
+            change,
+        )
     }
 
     pub(super) fn attempt(
@@ -30,18 +41,37 @@ impl Machine {
             change.history.iter().all(|record| record.at_ms == now_ms),
             "history entries have the current time"
         );
-        assert_eq!(after.history_len, before.history_len + change.history.len() as u64, "{event:?}");
-        assert!(after.fence >= before.fence, "fencing tokens never decrease: {event:?}");
-        assert!(after.last_message_id >= before.last_message_id, "message ids never decrease: {event:?}");
+        assert_eq!(
+            after.history_len,
+            before.history_len + change.history.len() as u64,
+            "{event:?}"
+        );
+        assert!(
+            after.fence >= before.fence,
+            "fencing tokens never decrease: {event:?}"
+        );
+        assert!(
+            after.last_message_id >= before.last_message_id,
+            "message ids never decrease: {event:?}"
+        );
         let is_heartbeat = matches!(event, SagaEvent::Heartbeat { .. } | SagaEvent::TakenOver);
-        assert!(change.must_store || is_heartbeat || after == *before, "changes are stored: {event:?}");
-        assert!(!is_heartbeat || !change.must_store, "heartbeats are not stored");
+        assert!(
+            change.must_store || is_heartbeat || after == *before,
+            "changes are stored: {event:?}"
+        );
+        assert!(
+            !is_heartbeat || !change.must_store,
+            "heartbeats are not stored"
+        );
         assert!(
             change.must_store || (change.history.is_empty() && change.outputs.is_empty()),
             "history and outputs are stored"
         );
         let stored = serde_json::to_string(&after).expect("the state serializes");
-        assert_eq!(serde_json::from_str::<SagaState>(&stored).expect("the state deserializes"), after);
+        assert_eq!(
+            serde_json::from_str::<SagaState>(&stored).expect("the state deserializes"),
+            after
+        );
         Ok((after, change))
     }
 
@@ -58,7 +88,10 @@ impl Machine {
             change
         });
         if let (Some(task), Ok(_)) = (dispatched, &sent) {
-            assert!(self.token(task).fence > last_fence, "each attempt has a new fencing token");
+            assert!(
+                self.token(task).fence > last_fence,
+                "each attempt has a new fencing token"
+            );
         }
         if is_tick && !self.has_empty_sleep() {
             let due_ms = self.state.next_due_ms(&self.definition);
@@ -72,16 +105,26 @@ impl Machine {
 
     /// Whether the saga has a sleep of 0 ms. If a tick starts such a sleep, only the next tick ends it.
     fn has_empty_sleep(&self) -> bool {
-        self.definition.steps().iter().any(|step| step.kind == StepKind::Sleep { sleep_ms: 0 })
+        self.definition
+            .steps()
+            .iter()
+            .any(|step| step.kind == StepKind::Sleep { sleep_ms: 0 })
     }
 
     pub(super) fn token(&self, task: TaskRef) -> TaskToken {
-        TaskToken { task, fence: self.state.task(task).expect("a task").fence }
+        TaskToken {
+            task,
+            fence: self.state.task(task).expect("a task").fence,
+        }
     }
 
     pub(super) fn tasks(&self) -> impl Iterator<Item = TaskRef> + use<> {
         let steps = self.state.steps.len();
-        (0..steps).flat_map(|step| TaskKind::ALL.into_iter().map(move |kind| TaskRef { step, kind }))
+        (0..steps).flat_map(|step| {
+            TaskKind::ALL
+                .into_iter()
+                .map(move |kind| TaskRef { step, kind })
+        })
     }
 
     pub(super) fn status(&self, task: TaskRef) -> TaskStatus {
@@ -89,7 +132,9 @@ impl Machine {
     }
 
     pub(super) fn running(&self) -> Vec<TaskRef> {
-        self.tasks().filter(|task| self.status(*task) == TaskStatus::Running).collect()
+        self.tasks()
+            .filter(|task| self.status(*task) == TaskStatus::Running)
+            .collect()
     }
 
     pub(super) fn step_kind(&self, task: TaskRef) -> &StepKind {
@@ -105,15 +150,26 @@ impl Machine {
             return None;
         }
         if let Some((task, _)) = self.state.ready(&self.definition).next() {
-            return now(SagaEvent::Dispatch { task, worker: "w".to_owned() });
+            return now(SagaEvent::Dispatch {
+                task,
+                worker: "w".to_owned(),
+            });
         }
         let running = self.running();
         for task in &running {
             let token = self.token(*task);
             let task_def = crate::task_definition(&self.definition, *task);
             if let Some(task_def) = task_def {
-                let output = if task.kind == TaskKind::Check { "true".into() } else { "".into() };
-                return now(SagaEvent::Complete { token, output, is_committed: task_def.is_txn });
+                let output = if task.kind == TaskKind::Check {
+                    "true".into()
+                } else {
+                    "".into()
+                };
+                return now(SagaEvent::Complete {
+                    token,
+                    output,
+                    is_committed: task_def.is_txn,
+                });
             }
         }
         for task in &running {
@@ -129,12 +185,21 @@ impl Machine {
                         crate::SagaOutcome::Completed
                     };
                     let created_ms = self.state.created_ms;
-                    return now(SagaEvent::ChildClosed { token, created_ms, outcome, output: "".into() });
+                    return now(SagaEvent::ChildClosed {
+                        token,
+                        created_ms,
+                        outcome,
+                        output: "".into(),
+                    });
                 }
                 StepKind::Signal { signal, .. } if self.state.pause.is_none() => {
                     let id = u128::from(self.state.history_len) << 32;
                     let payload = "".into();
-                    return now(SagaEvent::Signal(crate::Signal { id, name: signal.clone(), payload }));
+                    return now(SagaEvent::Signal(crate::Signal {
+                        id,
+                        name: signal.clone(),
+                        payload,
+                    }));
                 }
                 _ => {}
             }

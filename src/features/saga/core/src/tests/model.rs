@@ -6,8 +6,8 @@ use proptest::prelude::*;
 
 use super::world::World;
 use crate::{
-    ChildSaga, CompensationOrder, Definition, Failure, RetryPolicy, Saga, SagaEvent, SagaOutcome, Signal,
-    Step, TaskKind, TaskRef, TaskSpec, TaskToken, Timeouts, task_definition,
+    ChildSaga, CompensationOrder, Definition, Failure, RetryPolicy, Saga, SagaEvent, SagaOutcome,
+    Signal, Step, TaskKind, TaskRef, TaskSpec, TaskToken, Timeouts, task_definition,
 };
 
 /// An operation on the saga. Each `usize` is a random number that selects something, for example one of the
@@ -139,7 +139,12 @@ fn step() -> impl Strategy<Value = Step> {
         timeouts: task.timeouts,
         ..Step::default()
     };
-    let child = || Some(ChildSaga { saga: "other".to_owned(), version: None });
+    let child = || {
+        Some(ChildSaga {
+            saga: "other".to_owned(),
+            version: None,
+        })
+    };
     let compensation = || proptest::option::weighted(0.7, task_spec());
     prop_oneof![
         6 => (task_spec(), compensation()).prop_map(move |(task, compensation)| Step { compensation, ..task_step(task) }),
@@ -164,7 +169,11 @@ fn definition() -> impl Strategy<Value = Definition> {
                 let is_txn = task.txn.is_some();
                 let check = check.filter(|_| !is_txn);
                 // A check must be an activity.
-                let check = check.map(|task| TaskSpec { activity: Some("c".to_owned()), txn: None, ..task });
+                let check = check.map(|task| TaskSpec {
+                    activity: Some("c".to_owned()),
+                    txn: None,
+                    ..task
+                });
                 let pivot = Step {
                     activity: task.activity,
                     txn: task.txn,
@@ -175,7 +184,11 @@ fn definition() -> impl Strategy<Value = Definition> {
                     ..Step::default()
                 };
                 stages.insert(index, vec![pivot]);
-                stages.iter_mut().skip(index + 1).flatten().for_each(|step| step.compensation = None);
+                stages
+                    .iter_mut()
+                    .skip(index + 1)
+                    .flatten()
+                    .for_each(|step| step.compensation = None);
             }
             let mut spec = Saga::define("trip", 1);
             spec.timeout_ms = timeout_ms;
@@ -202,8 +215,12 @@ fn pick<T: Copy>(all: &[T], which: usize) -> Option<T> {
 
 /// Usually returns the token of a running attempt. Sometimes returns the token of any attempt so far.
 fn token(world: &World, which: usize) -> Option<TaskToken> {
-    let running: Vec<TaskToken> =
-        world.machine.running().into_iter().map(|task| world.machine.token(task)).collect();
+    let running: Vec<TaskToken> = world
+        .machine
+        .running()
+        .into_iter()
+        .map(|task| world.machine.token(task))
+        .collect();
     match which % 4 {
         0 => pick(&world.tokens, which / 4),
         _ => pick(&running, which / 4),
@@ -216,11 +233,23 @@ fn event(world: &World, op: &Op) -> Option<SagaEvent> {
     let reason = || "why-not".to_owned();
     Some(match op {
         Op::Dispatch { which } => {
-            let ready: Vec<TaskRef> = world.machine.state.ready(definition).map(|(task, _)| task).collect();
+            let ready: Vec<TaskRef> = world
+                .machine
+                .state
+                .ready(definition)
+                .map(|(task, _)| task)
+                .collect();
             // Sometimes selects a task that is not ready.
             let any: Vec<TaskRef> = world.machine.tasks().collect();
-            let task = if which % 10 == 0 { pick(&any, which / 10)? } else { pick(&ready, which / 10)? };
-            SagaEvent::Dispatch { task, worker: "w".to_owned() }
+            let task = if which % 10 == 0 {
+                pick(&any, which / 10)?
+            } else {
+                pick(&ready, which / 10)?
+            };
+            SagaEvent::Dispatch {
+                task,
+                worker: "w".to_owned(),
+            }
         }
         Op::Complete { which, result } => {
             let token = token(world, *which)?;
@@ -232,18 +261,40 @@ fn event(world: &World, op: &Op) -> Option<SagaEvent> {
                 _ => "o",
             };
             let is_committed = task_def.is_some_and(|task_def| task_def.is_txn) && result % 5 > 0;
-            SagaEvent::Complete { token, output: output.into(), is_committed }
+            SagaEvent::Complete {
+                token,
+                output: output.into(),
+                is_committed,
+            }
         }
-        Op::Fail { which, is_final, did_nothing } => {
-            let failure = Failure { is_final: *is_final, did_nothing: *did_nothing, ..Failure::default() };
-            SagaEvent::Fail { token: token(world, *which)?, failure }
+        Op::Fail {
+            which,
+            is_final,
+            did_nothing,
+        } => {
+            let failure = Failure {
+                is_final: *is_final,
+                did_nothing: *did_nothing,
+                ..Failure::default()
+            };
+            SagaEvent::Fail {
+                token: token(world, *which)?,
+                failure,
+            }
         }
-        Op::Heartbeat { which } => SagaEvent::Heartbeat { token: token(world, *which)? },
-        Op::Return { which } => SagaEvent::Return { token: token(world, *which)? },
+        Op::Heartbeat { which } => SagaEvent::Heartbeat {
+            token: token(world, *which)?,
+        },
+        Op::Return { which } => SagaEvent::Return {
+            token: token(world, *which)?,
+        },
         Op::Child { which, outcome } => {
             let is_child = |token: &TaskToken| {
                 token.task.kind == TaskKind::Action
-                    && matches!(world.machine.step_kind(token.task), crate::StepKind::Child { .. })
+                    && matches!(
+                        world.machine.step_kind(token.task),
+                        crate::StepKind::Child { .. }
+                    )
             };
             let children: Vec<TaskToken> = world.tokens.iter().copied().filter(is_child).collect();
             let token = match which % 2 {
@@ -267,19 +318,38 @@ fn event(world: &World, op: &Op) -> Option<SagaEvent> {
         }
         Op::Signal { name, id } => {
             let name = if name % 4 == 0 { "other" } else { "go" }.to_owned();
-            SagaEvent::Signal(Signal { id: u128::from(*id % 16), name, payload: "p".into() })
+            SagaEvent::Signal(Signal {
+                id: u128::from(*id % 16),
+                name,
+                payload: "p".into(),
+            })
         }
         Op::Tick | Op::TickWhenDue | Op::Wait { .. } => SagaEvent::Tick,
         Op::Cancel => SagaEvent::Cancel { reason: reason() },
         Op::Terminate => SagaEvent::Terminate { reason: reason() },
         Op::Pause => SagaEvent::Pause { reason: reason() },
         Op::Resume => SagaEvent::Resume,
-        Op::Retry { step } => SagaEvent::Retry { step: Some(step % 10).filter(|step| *step < steps) },
-        Op::Resolve { step, is_done } => SagaEvent::Resolve { step: step % (steps + 1), is_done: *is_done },
-        Op::Reset { step } => SagaEvent::Reset { step: step % (steps + 1) },
+        Op::Retry { step } => SagaEvent::Retry {
+            step: Some(step % 10).filter(|step| *step < steps),
+        },
+        Op::Resolve { step, is_done } => SagaEvent::Resolve {
+            step: step % (steps + 1),
+            is_done: *is_done,
+        },
+        Op::Reset { step } => SagaEvent::Reset {
+            step: step % (steps + 1),
+        },
         Op::Deliver { which } => {
-            let message_ids: Vec<u64> = world.machine.state.outbox.iter().map(|entry| entry.id).collect();
-            SagaEvent::MessageDelivered { id: pick(&message_ids, *which).unwrap_or_default() }
+            let message_ids: Vec<u64> = world
+                .machine
+                .state
+                .outbox
+                .iter()
+                .map(|entry| entry.id)
+                .collect();
+            SagaEvent::MessageDelivered {
+                id: pick(&message_ids, *which).unwrap_or_default(),
+            }
         }
         Op::TakeOver => SagaEvent::TakenOver,
         Op::Crash | Op::Lose(_) => return None,
@@ -290,7 +360,10 @@ fn event(world: &World, op: &Op) -> Option<SagaEvent> {
 fn with_request_id(op: &Op, event: SagaEvent) -> SagaEvent {
     match op {
         Op::Retry { step } | Op::Resolve { step, .. } | Op::Reset { step } if step % 3 == 0 => {
-            SagaEvent::Once { request_id: 1_000 + (step / 3 % 64) as u128, event: Box::new(event) }
+            SagaEvent::Once {
+                request_id: 1_000 + (step / 3 % 64) as u128,
+                event: Box::new(event),
+            }
         }
         _ => event,
     }
@@ -306,9 +379,10 @@ fn run(world: &mut World, op: &Op) {
             }
         }
         op => {
-            if let (Op::TickWhenDue, Some(due_ms)) =
-                (op, world.machine.state.next_due_ms(&world.machine.definition))
-            {
+            if let (Op::TickWhenDue, Some(due_ms)) = (
+                op,
+                world.machine.state.next_due_ms(&world.machine.definition),
+            ) {
                 world.machine.now_ms = world.machine.now_ms.max(due_ms);
             }
             if let Some(event) = event(world, op) {

@@ -7,9 +7,9 @@ use bytes::Bytes;
 
 use super::machine::Machine;
 use crate::{
-    AfterCompensation, CompensationOrder, Definition, Failure, HistoryEntry, HistoryEntryKind, OutboxEntry,
-    PauseCause, Saga, SagaChange, SagaEvent, SagaMessage, SagaOutcome, SagaPhase, SagaSpec, SagaState,
-    Signal, Step, TaskKind, TaskRef, TaskSpec, TaskStatus, TaskToken,
+    AfterCompensation, CompensationOrder, Definition, Failure, HistoryEntry, HistoryEntryKind,
+    OutboxEntry, PauseCause, Saga, SagaChange, SagaEvent, SagaMessage, SagaOutcome, SagaPhase,
+    SagaSpec, SagaState, Signal, Step, TaskKind, TaskRef, TaskSpec, TaskStatus, TaskToken,
 };
 
 pub(super) type ParseResult<T> = Result<T, Box<dyn Error>>;
@@ -59,11 +59,22 @@ fn step(text: &str) -> ParseResult<Step> {
             "pause" => retry.get_or_insert_default().initial_ms = value.parse()?,
             "factor" => retry.get_or_insert_default().factor_percent = value.parse()?,
             "max" => retry.get_or_insert_default().max_ms = value.parse()?,
-            "final" => retry.get_or_insert_default().final_kinds.push(value.to_owned()),
+            "final" => retry
+                .get_or_insert_default()
+                .final_kinds
+                .push(value.to_owned()),
             "lease" => timeouts.get_or_insert_default().start_to_close_ms = value.parse()?,
             "heartbeat" => timeouts.get_or_insert_default().heartbeat_ms = Some(value.parse()?),
-            "within" => timeouts.get_or_insert_default().schedule_to_close_ms = Some(value.parse()?),
-            "txn" => step = Step { retry: step.retry, timeouts: step.timeouts, ..Step::txn(name) },
+            "within" => {
+                timeouts.get_or_insert_default().schedule_to_close_ms = Some(value.parse()?)
+            }
+            "txn" => {
+                step = Step {
+                    retry: step.retry,
+                    timeouts: step.timeouts,
+                    ..Step::txn(name)
+                }
+            }
             "sleep" => step = Step::sleep_ms(name, value.parse()?),
             "signal" => step = Step::signal(name, value),
             "wait" => step = step.timeout_ms(value.parse()?),
@@ -88,7 +99,10 @@ fn task(definition: &Definition, text: &str) -> ParseResult<TaskRef> {
         Some((name, "check")) => (name, TaskKind::Check),
         Some(_) => return Err(format!("{text} is not a task").into()),
     };
-    Ok(TaskRef { step: step_of(definition, name)?, kind })
+    Ok(TaskRef {
+        step: step_of(definition, name)?,
+        kind,
+    })
 }
 
 /// Returns the index of the step with the given name. The name `nowhere` stands for a step that does not
@@ -96,20 +110,29 @@ fn task(definition: &Definition, text: &str) -> ParseResult<TaskRef> {
 fn step_of(definition: &Definition, name: &str) -> ParseResult<usize> {
     match name {
         "nowhere" => Ok(99),
-        _ => Ok(definition.find(name).ok_or_else(|| format!("no step {name}"))?),
+        _ => Ok(definition
+            .find(name)
+            .ok_or_else(|| format!("no step {name}"))?),
     }
 }
 
 /// Parses a token: `TASK` for the task's last attempt, or `TASK@FENCE`.
 fn token(machine: &Machine, text: &str) -> ParseResult<TaskToken> {
-    let (name, fence) = text.split_once('@').map_or((text, None), |(name, fence)| (name, Some(fence)));
+    let (name, fence) = text
+        .split_once('@')
+        .map_or((text, None), |(name, fence)| (name, Some(fence)));
     let task = task(&machine.definition, name)?;
     let last = machine.state.task(task).map_or(0, |task| task.fence);
-    Ok(TaskToken { task, fence: fence.map_or(Ok(last), str::parse)? })
+    Ok(TaskToken {
+        task,
+        fence: fence.map_or(Ok(last), str::parse)?,
+    })
 }
 
 pub(super) fn outcome(name: &str) -> ParseResult<SagaOutcome> {
-    let found = SagaOutcome::ALL.into_iter().find(|outcome| outcome.name() == name);
+    let found = SagaOutcome::ALL
+        .into_iter()
+        .find(|outcome| outcome.name() == name);
     Ok(found.ok_or_else(|| format!("no outcome {name}"))?)
 }
 
@@ -117,11 +140,19 @@ pub(super) fn outcome(name: &str) -> ParseResult<SagaOutcome> {
 pub(super) fn event(machine: &Machine, words: &[&str]) -> ParseResult<SagaEvent> {
     let definition = &machine.definition;
     let key = |key: &str| {
-        words.iter().find_map(|word| word.strip_prefix(key).and_then(|word| word.strip_prefix('=')))
+        words.iter().find_map(|word| {
+            word.strip_prefix(key)
+                .and_then(|word| word.strip_prefix('='))
+        })
     };
     let has = |flag: &str| words.contains(&flag);
     let name = *words.first().ok_or("no event")?;
-    let subject = || words.get(1).copied().ok_or_else(|| format!("{name} needs an argument"));
+    let subject = || {
+        words
+            .get(1)
+            .copied()
+            .ok_or_else(|| format!("{name} needs an argument"))
+    };
     let text = |word: &str| key(word).unwrap_or_default();
     let reason = words.get(1).copied().unwrap_or("why-not").to_owned();
     Ok(match name {
@@ -129,7 +160,9 @@ pub(super) fn event(machine: &Machine, words: &[&str]) -> ParseResult<SagaEvent>
             task: task(definition, subject()?)?,
             worker: words.get(2).copied().unwrap_or("w").to_owned(),
         },
-        "return" => SagaEvent::Return { token: token(machine, subject()?)? },
+        "return" => SagaEvent::Return {
+            token: token(machine, subject()?)?,
+        },
         "complete" | "commit" => SagaEvent::Complete {
             token: token(machine, subject()?)?,
             output: Bytes::copy_from_slice(text("output").as_bytes()),
@@ -142,9 +175,14 @@ pub(super) fn event(machine: &Machine, words: &[&str]) -> ParseResult<SagaEvent>
                 is_final: has("final"),
                 did_nothing: has("nothing"),
             };
-            SagaEvent::Fail { token: token(machine, subject()?)?, failure }
+            SagaEvent::Fail {
+                token: token(machine, subject()?)?,
+                failure,
+            }
         }
-        "heartbeat" => SagaEvent::Heartbeat { token: token(machine, subject()?)? },
+        "heartbeat" => SagaEvent::Heartbeat {
+            token: token(machine, subject()?)?,
+        },
         "tick" => SagaEvent::Tick,
         "signal" => SagaEvent::Signal(Signal {
             id: key("id").unwrap_or("1").parse()?,
@@ -155,9 +193,19 @@ pub(super) fn event(machine: &Machine, words: &[&str]) -> ParseResult<SagaEvent>
         "terminate" => SagaEvent::Terminate { reason },
         "pause" => SagaEvent::Pause { reason },
         "resume" => SagaEvent::Resume,
-        "retry" => SagaEvent::Retry { step: words.get(1).map(|name| step_of(definition, name)).transpose()? },
-        "resolve" => SagaEvent::Resolve { step: step_of(definition, subject()?)?, is_done: !has("undone") },
-        "reset" => SagaEvent::Reset { step: step_of(definition, subject()?)? },
+        "retry" => SagaEvent::Retry {
+            step: words
+                .get(1)
+                .map(|name| step_of(definition, name))
+                .transpose()?,
+        },
+        "resolve" => SagaEvent::Resolve {
+            step: step_of(definition, subject()?)?,
+            is_done: !has("undone"),
+        },
+        "reset" => SagaEvent::Reset {
+            step: step_of(definition, subject()?)?,
+        },
         "once" => SagaEvent::Once {
             request_id: subject()?.parse()?,
             event: Box::new(event(machine, words.get(2..).unwrap_or_default())?),
@@ -168,7 +216,9 @@ pub(super) fn event(machine: &Machine, words: &[&str]) -> ParseResult<SagaEvent>
             outcome: outcome(words.get(2).copied().unwrap_or("completed"))?,
             output: Bytes::copy_from_slice(text("output").as_bytes()),
         },
-        "delivered" => SagaEvent::MessageDelivered { id: subject()?.parse()? },
+        "delivered" => SagaEvent::MessageDelivered {
+            id: subject()?.parse()?,
+        },
         "takeover" => SagaEvent::TakenOver,
         "committed" => SagaEvent::StartCommitted,
         name => return Err(format!("no event {name}").into()),
@@ -203,28 +253,54 @@ fn show_failure(failure: &Failure) -> String {
 }
 
 pub(super) fn show_record(definition: &Definition, record: &HistoryEntry) -> String {
-    let of =
-        |kind: &TaskKind| show_task(definition, TaskRef { step: record.step.unwrap_or(99), kind: *kind });
-    let step = record.step.map_or(String::new(), |step| format!("{} ", step_name(definition, step)));
+    let of = |kind: &TaskKind| {
+        show_task(
+            definition,
+            TaskRef {
+                step: record.step.unwrap_or(99),
+                kind: *kind,
+            },
+        )
+    };
+    let step = record.step.map_or(String::new(), |step| {
+        format!("{} ", step_name(definition, step))
+    });
     match &record.kind {
         HistoryEntryKind::Started => "started".to_owned(),
         HistoryEntryKind::Waiting => format!("{step}waits"),
-        HistoryEntryKind::Dispatched { kind, attempt, worker } => {
+        HistoryEntryKind::Dispatched {
+            kind,
+            attempt,
+            worker,
+        } => {
             format!("{} dispatched to {worker}, attempt {attempt}", of(kind))
         }
         HistoryEntryKind::Returned { kind } => format!("{} returned", of(kind)),
         HistoryEntryKind::Completed { kind, attempt } => {
             format!("{} completed by attempt {attempt}", of(kind))
         }
-        HistoryEntryKind::AttemptFailed { kind, attempt, failure, backoff_ms } => {
+        HistoryEntryKind::AttemptFailed {
+            kind,
+            attempt,
+            failure,
+            backoff_ms,
+        } => {
             format!(
                 "{} attempt {attempt} failed: {}; backoff {backoff_ms} ms",
                 of(kind),
                 show_failure(failure)
             )
         }
-        HistoryEntryKind::Failed { kind, attempts, failure } => {
-            format!("{} failed permanently after {attempts} attempts: {}", of(kind), show_failure(failure))
+        HistoryEntryKind::Failed {
+            kind,
+            attempts,
+            failure,
+        } => {
+            format!(
+                "{} failed permanently after {attempts} attempts: {}",
+                of(kind),
+                show_failure(failure)
+            )
         }
         HistoryEntryKind::Withdrawn { kind } => format!("{} withdrawn", of(kind)),
         HistoryEntryKind::Signalled { name } => format!("signal {name} received"),
@@ -239,13 +315,23 @@ pub(super) fn show_record(definition: &Definition, record: &HistoryEntry) -> Str
         HistoryEntryKind::ResetRequested => format!("{step}reset requested"),
         HistoryEntryKind::ResetCompleted => format!("reset to {step}completed"),
         HistoryEntryKind::ChildClosed { outcome } => format!("{step}child {}", outcome.name()),
-        HistoryEntryKind::Closed { outcome, not_compensated } => {
-            format!("closed {}, not compensated {not_compensated:?}", outcome.name())
+        HistoryEntryKind::Closed {
+            outcome,
+            not_compensated,
+        } => {
+            format!(
+                "closed {}, not compensated {not_compensated:?}",
+                outcome.name()
+            )
         }
     }
 }
 
-pub(super) fn show_tasks(definition: &Definition, state: &SagaState, old: Option<&SagaState>) -> String {
+pub(super) fn show_tasks(
+    definition: &Definition,
+    state: &SagaState,
+    old: Option<&SagaState>,
+) -> String {
     let mut out = Vec::new();
     for step in 0..state.steps.len() {
         for kind in TaskKind::ALL {
@@ -288,7 +374,9 @@ pub(super) fn show_phase(definition: &Definition, state: &SagaState) -> String {
     let pause = match &state.pause {
         None => String::new(),
         Some(PauseCause::Requested { reason }) => format!(", paused by {reason}"),
-        Some(PauseCause::TaskFailed { step }) => format!(", task failed {}", step_name(definition, *step)),
+        Some(PauseCause::TaskFailed { step }) => {
+            format!(", task failed {}", step_name(definition, *step))
+        }
         Some(PauseCause::PivotUnknown { step }) => {
             format!(", pivot unknown {}", step_name(definition, *step))
         }
@@ -303,8 +391,9 @@ fn show_message(definition: &Definition, entry: &OutboxEntry) -> String {
         SagaMessage::TerminateChild { token } => ("terminate", Some(token)),
         SagaMessage::NotifyParent => ("notify parent", None),
     };
-    let child = token
-        .map_or(String::new(), |token| format!(" {}@{}", show_task(definition, token.task), token.fence));
+    let child = token.map_or(String::new(), |token| {
+        format!(" {}@{}", show_task(definition, token.task), token.fence)
+    });
     format!("{}:{name}{child}", entry.id)
 }
 
@@ -314,13 +403,30 @@ pub(super) fn show(definition: &Definition, state: &SagaState, change: &SagaChan
         writeln!(out, "{}", show_record(definition, record)).expect("writes to a string");
     }
     for (step, output) in &change.outputs {
-        writeln!(out, "{} output \"{}\"", step_name(definition, *step), output.escape_ascii())
-            .expect("writes to a string");
-    }
-    write!(out, "= {}: {}", show_phase(definition, state), show_tasks(definition, state, None))
+        writeln!(
+            out,
+            "{} output \"{}\"",
+            step_name(definition, *step),
+            output.escape_ascii()
+        )
         .expect("writes to a string");
-    let ready: Vec<_> = state.ready(definition).map(|(at, _)| show_task(definition, at)).collect();
-    let outbox: Vec<_> = state.outbox.iter().map(|entry| show_message(definition, entry)).collect();
+    }
+    write!(
+        out,
+        "= {}: {}",
+        show_phase(definition, state),
+        show_tasks(definition, state, None)
+    )
+    .expect("writes to a string");
+    let ready: Vec<_> = state
+        .ready(definition)
+        .map(|(at, _)| show_task(definition, at))
+        .collect();
+    let outbox: Vec<_> = state
+        .outbox
+        .iter()
+        .map(|entry| show_message(definition, entry))
+        .collect();
     for (name, list) in [("ready", ready), ("outbox", outbox)] {
         if !list.is_empty() {
             write!(out, "; {name} {}", list.join(" ")).expect("writes to a string");

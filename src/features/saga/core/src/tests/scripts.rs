@@ -11,8 +11,9 @@ use goldenscript::{Argument, ArgumentConsumer, Command, Context, Runner};
 use super::machine::Machine;
 use super::notation::{self, ParseResult};
 use crate::{
-    Definition, Failure, HistoryEntry, HistoryEntryKind, ParentSaga, SagaEvent, SagaOutcome, SagaState,
-    Signal, StartOptions, TaskKind, TaskRef, TaskToken, TransitionError, task_definition,
+    Definition, Failure, HistoryEntry, HistoryEntryKind, ParentSaga, SagaEvent, SagaOutcome,
+    SagaState, Signal, StartOptions, TaskKind, TaskRef, TaskToken, TransitionError,
+    task_definition,
 };
 
 #[derive(Default)]
@@ -43,9 +44,15 @@ fn show_error(error: &TransitionError) -> String {
 fn effect_line(machine: &Machine, state: &SagaState, records: &[HistoryEntry]) -> String {
     let definition = &machine.definition;
     let tasks = notation::show_tasks(definition, state, Some(&machine.state));
-    let records: Vec<String> =
-        records.iter().map(|record| notation::show_record(definition, record)).collect();
-    format!("{} [{tasks}] {}", notation::show_phase(definition, state), records.join("; "))
+    let records: Vec<String> = records
+        .iter()
+        .map(|record| notation::show_record(definition, record))
+        .collect();
+    format!(
+        "{} [{tasks}] {}",
+        notation::show_phase(definition, state),
+        records.join("; ")
+    )
 }
 
 /// Returns events of all kinds: for each task and step, and for a step that does not exist.
@@ -54,15 +61,27 @@ fn all_events(machine: &Machine) -> Vec<(String, u64, SagaEvent)> {
     let now_ms = machine.now_ms;
     let mut events = Vec::new();
     let mut add = |name: String, event: SagaEvent| events.push((name, now_ms, event));
-    let nowhere = TaskRef { step: 99, kind: TaskKind::Action };
-    let name_of =
-        |at: TaskRef| if at == nowhere { "nowhere".to_owned() } else { notation::show_task(definition, at) };
-    let exists = |at: &TaskRef| at.kind == TaskKind::Action || task_definition(definition, *at).is_some();
+    let nowhere = TaskRef {
+        step: 99,
+        kind: TaskKind::Action,
+    };
+    let name_of = |at: TaskRef| {
+        if at == nowhere {
+            "nowhere".to_owned()
+        } else {
+            notation::show_task(definition, at)
+        }
+    };
+    let exists =
+        |at: &TaskRef| at.kind == TaskKind::Action || task_definition(definition, *at).is_some();
     let tasks: Vec<TaskRef> = machine.tasks().filter(exists).chain([nowhere]).collect();
     for task in &tasks {
         add(
             format!("dispatch {}", name_of(*task)),
-            SagaEvent::Dispatch { task: *task, worker: "w".to_owned() },
+            SagaEvent::Dispatch {
+                task: *task,
+                worker: "w".to_owned(),
+            },
         );
     }
     let complete = |token, output: &'static str, is_committed| SagaEvent::Complete {
@@ -74,14 +93,32 @@ fn all_events(machine: &Machine) -> Vec<(String, u64, SagaEvent)> {
         let mut all = vec![
             ("return", SagaEvent::Return { token }),
             ("heartbeat", SagaEvent::Heartbeat { token }),
-            ("fail", SagaEvent::Fail { token, failure: Failure::default() }),
+            (
+                "fail",
+                SagaEvent::Fail {
+                    token,
+                    failure: Failure::default(),
+                },
+            ),
             (
                 "fail nothing",
-                SagaEvent::Fail { token, failure: Failure { did_nothing: true, ..Failure::default() } },
+                SagaEvent::Fail {
+                    token,
+                    failure: Failure {
+                        did_nothing: true,
+                        ..Failure::default()
+                    },
+                },
             ),
             (
                 "fail final",
-                SagaEvent::Fail { token, failure: Failure { is_final: true, ..Failure::default() } },
+                SagaEvent::Fail {
+                    token,
+                    failure: Failure {
+                        is_final: true,
+                        ..Failure::default()
+                    },
+                },
             ),
             ("complete", complete(token, "", false)),
         ];
@@ -95,7 +132,12 @@ fn all_events(machine: &Machine) -> Vec<(String, u64, SagaEvent)> {
         if token.task.kind == TaskKind::Action {
             for outcome in SagaOutcome::ALL {
                 let created_ms = machine.state.created_ms;
-                let event = SagaEvent::ChildClosed { token, created_ms, outcome, output: "".into() };
+                let event = SagaEvent::ChildClosed {
+                    token,
+                    created_ms,
+                    outcome,
+                    output: "".into(),
+                };
                 all.push((outcome.name(), event));
             }
         }
@@ -104,7 +146,10 @@ fn all_events(machine: &Machine) -> Vec<(String, u64, SagaEvent)> {
     for task in &tasks {
         let last = machine.state.task(*task).map_or(0, |task| task.fence);
         if last > 0 {
-            for (name, event) in events_with(TaskToken { task: *task, fence: last }) {
+            for (name, event) in events_with(TaskToken {
+                task: *task,
+                fence: last,
+            }) {
                 add(format!("{name} {}", name_of(*task)), event);
             }
         }
@@ -114,13 +159,23 @@ fn all_events(machine: &Machine) -> Vec<(String, u64, SagaEvent)> {
     let first = |kind| TaskRef { step: 0, kind };
     let action = first(TaskKind::Action);
     let undo = first(TaskKind::Compensation);
-    for (task, fence) in [(action, 0), (action, machine.state.fence + 1), (undo, 1), (nowhere, 1)] {
+    for (task, fence) in [
+        (action, 0),
+        (action, machine.state.fence + 1),
+        (undo, 1),
+        (nowhere, 1),
+    ] {
         for (name, event) in events_with(TaskToken { task, fence }) {
             add(format!("{name} {}@{fence}", name_of(task)), event);
         }
     }
-    let signal =
-        |id, name: &str| SagaEvent::Signal(Signal { id, name: name.to_owned(), payload: "p".into() });
+    let signal = |id, name: &str| {
+        SagaEvent::Signal(Signal {
+            id,
+            name: name.to_owned(),
+            payload: "p".into(),
+        })
+    };
     add("signal go".to_owned(), signal(77, "go"));
     add("signal other".to_owned(), signal(77, "other"));
     if let Some(id) = machine.state.seen_requests.first() {
@@ -128,27 +183,58 @@ fn all_events(machine: &Machine) -> Vec<(String, u64, SagaEvent)> {
     }
     let reason = || "why-not".to_owned();
     add("cancel".to_owned(), SagaEvent::Cancel { reason: reason() });
-    add("terminate".to_owned(), SagaEvent::Terminate { reason: reason() });
+    add(
+        "terminate".to_owned(),
+        SagaEvent::Terminate { reason: reason() },
+    );
     add("pause".to_owned(), SagaEvent::Pause { reason: reason() });
     add("resume".to_owned(), SagaEvent::Resume);
     add("retry".to_owned(), SagaEvent::Retry { step: None });
     for at in tasks.iter().filter(|task| task.kind == TaskKind::Action) {
         let step = at.step;
         let name = name_of(*at);
-        add(format!("retry {name}"), SagaEvent::Retry { step: Some(step) });
-        add(format!("resolve {name}"), SagaEvent::Resolve { step, is_done: true });
-        add(format!("resolve {name} undone"), SagaEvent::Resolve { step, is_done: false });
+        add(
+            format!("retry {name}"),
+            SagaEvent::Retry { step: Some(step) },
+        );
+        add(
+            format!("resolve {name}"),
+            SagaEvent::Resolve {
+                step,
+                is_done: true,
+            },
+        );
+        add(
+            format!("resolve {name} undone"),
+            SagaEvent::Resolve {
+                step,
+                is_done: false,
+            },
+        );
         add(format!("reset {name}"), SagaEvent::Reset { step });
     }
     add(
         "delivered first".to_owned(),
-        SagaEvent::MessageDelivered { id: machine.state.outbox.first().map_or(0, |entry| entry.id) },
+        SagaEvent::MessageDelivered {
+            id: machine.state.outbox.first().map_or(0, |entry| entry.id),
+        },
     );
-    add("delivered nothing".to_owned(), SagaEvent::MessageDelivered { id: 99 });
+    add(
+        "delivered nothing".to_owned(),
+        SagaEvent::MessageDelivered { id: 99 },
+    );
     add("takeover".to_owned(), SagaEvent::TakenOver);
     add("tick".to_owned(), SagaEvent::Tick);
-    events.push(("tick in an hour".to_owned(), now_ms + 3_600_000, SagaEvent::Tick));
-    events.push(("tick in a year".to_owned(), now_ms + 31_536_000_000, SagaEvent::Tick));
+    events.push((
+        "tick in an hour".to_owned(),
+        now_ms + 3_600_000,
+        SagaEvent::Tick,
+    ));
+    events.push((
+        "tick in a year".to_owned(),
+        now_ms + 31_536_000_000,
+        SagaEvent::Tick,
+    ));
     events
 }
 
@@ -163,7 +249,9 @@ fn group_names(names: &[String]) -> String {
             None => by_verb.push((verb.to_owned(), vec![what.to_owned()])),
         }
     }
-    let shown = by_verb.iter().map(|(verb, all)| format!("{verb} {}", all.join("|")).trim_end().to_owned());
+    let shown = by_verb
+        .iter()
+        .map(|(verb, all)| format!("{verb} {}", all.join("|")).trim_end().to_owned());
     shown.collect::<Vec<_>>().join(", ")
 }
 
@@ -174,7 +262,10 @@ impl Script {
 
     fn define(&mut self, definition: Definition) -> String {
         let json = definition.to_json();
-        assert_eq!(Definition::from_json(&json).expect("its own JSON"), definition);
+        assert_eq!(
+            Definition::from_json(&json).expect("its own JSON"),
+            definition
+        );
         self.definition = Some(definition);
         self.machine = None;
         json
@@ -183,11 +274,24 @@ impl Script {
     /// `start [parent=ID]`: starts the saga, as a child of `parent` if one is given.
     fn start(&mut self, args: &mut ArgumentConsumer<'_>) -> ParseResult<String> {
         let definition = self.definition.clone().ok_or("nothing is defined")?;
-        let task = TaskRef { step: 0, kind: TaskKind::Action };
+        let task = TaskRef {
+            step: 0,
+            kind: TaskKind::Action,
+        };
         let token = TaskToken { task, fence: 1 };
-        let parent = args.take_key("parent").map(|id| ParentSaga { id: id.to_owned(), created_ms: 7, token });
-        let (machine, change) =
-            Machine::new(definition, StartOptions { parent, ..StartOptions::default() }, self.now_ms);
+        let parent = args.take_key("parent").map(|id| ParentSaga {
+            id: id.to_owned(),
+            created_ms: 7,
+            token,
+        });
+        let (machine, change) = Machine::new(
+            definition,
+            StartOptions {
+                parent,
+                ..StartOptions::default()
+            },
+            self.now_ms,
+        );
         let out = notation::show(&machine.definition, &machine.state, &change);
         self.machine = Some(machine);
         Ok(out)
@@ -212,14 +316,23 @@ impl Script {
         let mut errors: BTreeMap<String, Vec<String>> = BTreeMap::new();
         for (name, now_ms, event) in all_events(machine) {
             match machine.attempt(now_ms, event) {
-                Ok((state, _)) if state == machine.state => lines.push(format!("{name} => nothing")),
+                Ok((state, _)) if state == machine.state => {
+                    lines.push(format!("{name} => nothing"))
+                }
                 Ok((state, change)) => {
-                    lines.push(format!("{name} => {}", effect_line(machine, &state, &change.history)));
+                    lines.push(format!(
+                        "{name} => {}",
+                        effect_line(machine, &state, &change.history)
+                    ));
                 }
                 Err(error) => errors.entry(show_error(&error)).or_default().push(name),
             }
         }
-        lines.extend(errors.iter().map(|(error, names)| format!("{error} <= {}", group_names(names))));
+        lines.extend(
+            errors
+                .iter()
+                .map(|(error, names)| format!("{error} <= {}", group_names(names))),
+        );
         Ok(lines.join("\n"))
     }
 
@@ -227,9 +340,13 @@ impl Script {
     fn drive(machine: &mut Machine) -> Vec<HistoryEntry> {
         let mut records = Vec::new();
         for _ in 0..500 {
-            let Some((now_ms, event)) = machine.next_success() else { return records };
+            let Some((now_ms, event)) = machine.next_success() else {
+                return records;
+            };
             machine.now_ms = now_ms;
-            let change = machine.send(event.clone()).unwrap_or_else(|error| panic!("{event:?}: {error:?}"));
+            let change = machine
+                .send(event.clone())
+                .unwrap_or_else(|error| panic!("{event:?}: {error:?}"));
             records.extend(change.history);
         }
         panic!("the saga does not end: {:?}", machine.state);
@@ -251,20 +368,27 @@ impl Script {
                 Ok(change) => {
                     let mut records = change.history;
                     records.extend(Self::drive(&mut machine));
-                    let is_shown =
-                        |record: &&HistoryEntry| !matches!(record.kind, HistoryEntryKind::Dispatched { .. });
+                    let is_shown = |record: &&HistoryEntry| {
+                        !matches!(record.kind, HistoryEntryKind::Dispatched { .. })
+                    };
                     let shown = records.iter().filter(is_shown);
-                    let shown: Vec<_> =
-                        shown.map(|record| notation::show_record(&definition, record)).collect();
+                    let shown: Vec<_> = shown
+                        .map(|record| notation::show_record(&definition, record))
+                        .collect();
                     shown.join("; ")
                 }
             };
             out.push(format!("{last} => {effect}"));
             (machine.state, machine.now_ms) = (state, now_ms);
-            let Some((now_ms, event)) = machine.next_success() else { break };
+            let Some((now_ms, event)) = machine.next_success() else {
+                break;
+            };
             machine.now_ms = now_ms;
             let change = machine.send(event).map_err(|error| show_error(&error))?;
-            let what = change.history.iter().map(|record| notation::show_record(&definition, record));
+            let what = change
+                .history
+                .iter()
+                .map(|record| notation::show_record(&definition, record));
             last = what.collect::<Vec<_>>().join("; ");
         }
         Ok(out.join("\n"))
@@ -308,7 +432,11 @@ impl Runner for Script {
                 machine.now_ms = now_ms;
                 let records = Self::drive(machine);
                 let show = |record: &HistoryEntry| {
-                    format!("{}: {}", record.at_ms, notation::show_record(&machine.definition, record))
+                    format!(
+                        "{}: {}",
+                        record.at_ms,
+                        notation::show_record(&machine.definition, record)
+                    )
                 };
                 let shown: Vec<_> = records.iter().map(show).collect();
                 self.now_ms = machine.now_ms;
@@ -326,11 +454,14 @@ impl Runner for Script {
 fn scripts() {
     let dir = Path::new("src/testscripts");
     let entries = std::fs::read_dir(dir).expect("the directory of scripts");
-    let mut paths: Vec<_> = entries.map(|entry| entry.expect("an entry").path()).collect();
+    let mut paths: Vec<_> = entries
+        .map(|entry| entry.expect("an entry").path())
+        .collect();
     paths.sort();
     assert!(!paths.is_empty(), "no scripts in {}", dir.display());
     for path in paths {
         let mut script = Script::default();
-        goldenscript::run(&mut script, &path).unwrap_or_else(|error| panic!("{}: {error}", path.display()));
+        goldenscript::run(&mut script, &path)
+            .unwrap_or_else(|error| panic!("{}: {error}", path.display()));
     }
 }

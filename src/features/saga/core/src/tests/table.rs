@@ -16,7 +16,10 @@ fn table() -> String {
             write!(out, "{next:<10}").expect("writes to a string");
         }
     }
-    out.lines().map(str::trim_end).collect::<Vec<_>>().join("\n")
+    out.lines()
+        .map(str::trim_end)
+        .collect::<Vec<_>>()
+        .join("\n")
 }
 
 #[test]
@@ -38,7 +41,9 @@ fn the_whole_table() {
 }
 
 fn transitions() -> impl Iterator<Item = (S, E, S)> {
-    let all = S::ALL.into_iter().flat_map(|status| E::ALL.into_iter().map(move |event| (status, event)));
+    let all = S::ALL
+        .into_iter()
+        .flat_map(|status| E::ALL.into_iter().map(move |event| (status, event)));
     all.filter_map(|(status, event)| next_status(status, event).map(|next| (status, event, next)))
 }
 
@@ -46,25 +51,49 @@ fn transitions() -> impl Iterator<Item = (S, E, S)> {
 fn invariants_of_the_table() {
     for (status, event, next) in transitions() {
         let shown = format!("{status:?} {event:?} {next:?}");
-        assert!(status != S::Done || event == E::Reset, "only a reset changes a task that is done: {shown}");
+        assert!(
+            status != S::Done || event == E::Reset,
+            "only a reset changes a task that is done: {shown}"
+        );
         assert!(
             status != S::Withdrawn || event == E::Reset,
             "only a reset changes a withdrawn task: {shown}"
         );
         assert!(
-            status != S::Running || !matches!(event, E::EndBackoff | E::Retry | E::Schedule | E::Reset),
+            status != S::Running
+                || !matches!(event, E::EndBackoff | E::Retry | E::Schedule | E::Reset),
             "{shown}"
         );
-        assert_eq!(next == S::Running, event == E::Dispatch, "a task only starts by a dispatch: {shown}");
-        assert!(event != E::Dispatch || status == S::Ready, "only ready tasks are dispatched: {shown}");
-        assert_eq!(next == S::Done, matches!(event, E::Complete | E::Resolve), "{shown}");
-        assert!(event != E::Complete || status == S::Running, "only running tasks complete: {shown}");
-        assert!(event != E::Resolve || status == S::Failed, "only failed tasks are resolved: {shown}");
+        assert_eq!(
+            next == S::Running,
+            event == E::Dispatch,
+            "a task only starts by a dispatch: {shown}"
+        );
+        assert!(
+            event != E::Dispatch || status == S::Ready,
+            "only ready tasks are dispatched: {shown}"
+        );
+        assert_eq!(
+            next == S::Done,
+            matches!(event, E::Complete | E::Resolve),
+            "{shown}"
+        );
+        assert!(
+            event != E::Complete || status == S::Running,
+            "only running tasks complete: {shown}"
+        );
+        assert!(
+            event != E::Resolve || status == S::Failed,
+            "only failed tasks are resolved: {shown}"
+        );
         assert_eq!(next == S::Failed, event == E::Fail, "{shown}");
         assert_eq!(next == S::Backoff, event == E::FailAttempt, "{shown}");
         assert_eq!(next == S::Withdrawn, event == E::Withdraw, "{shown}");
         assert!(next != S::Idle || event == E::Reset, "{shown}");
-        assert!(event != E::Reset || !matches!(status, S::Ready | S::Running | S::Backoff), "{shown}");
+        assert!(
+            event != E::Reset || !matches!(status, S::Ready | S::Running | S::Backoff),
+            "{shown}"
+        );
     }
 }
 
@@ -81,7 +110,10 @@ fn every_status_leads_to_ready_and_done() {
                 }
             }
         }
-        assert!(reached.contains(&S::Done) && reached.contains(&S::Ready), "{from:?}");
+        assert!(
+            reached.contains(&S::Done) && reached.contains(&S::Ready),
+            "{from:?}"
+        );
     }
 }
 
@@ -93,26 +125,42 @@ fn backoffs_grow_up_to_the_maximum() {
         max_ms,
         ..RetryPolicy::default()
     };
-    let longest = |retry: &RetryPolicy, attempt| (0..500).map(|salt| backoff_ms(retry, attempt, salt)).max();
-    let shown =
-        |retry: &RetryPolicy| (1..9).map(|n| longest(retry, n).expect("500 backoffs")).collect::<Vec<_>>();
-    assert_eq!(shown(&retry(1_000, 200, 9_000)), [1_000, 2_000, 4_000, 8_000, 9_000, 9_000, 9_000, 9_000]);
+    let longest =
+        |retry: &RetryPolicy, attempt| (0..500).map(|salt| backoff_ms(retry, attempt, salt)).max();
+    let shown = |retry: &RetryPolicy| {
+        (1..9)
+            .map(|n| longest(retry, n).expect("500 backoffs"))
+            .collect::<Vec<_>>()
+    };
+    assert_eq!(
+        shown(&retry(1_000, 200, 9_000)),
+        [1_000, 2_000, 4_000, 8_000, 9_000, 9_000, 9_000, 9_000]
+    );
     assert_eq!(shown(&retry(10, 100, 9_000)), [10; 8]);
     assert_eq!(shown(&retry(500, 200, 100)), [100; 8]);
     // The backoff grows by at least 1 ms, although 1 ms times 1.01 is rounded to 1 ms.
     assert_eq!(shown(&retry(1, 101, 5)), [1, 2, 3, 4, 5, 5, 5, 5]);
     assert_eq!(shown(&retry(1, 150, 5)), [1, 2, 3, 4, 5, 5, 5, 5]);
     assert_eq!(longest(&retry(1, 101, 1_000), u32::MAX), Some(1_000));
-    assert_eq!(longest(&retry(u64::MAX, 100_000, u64::MAX), 3).map(|ms| ms > u64::MAX / 2), Some(true));
+    assert_eq!(
+        longest(&retry(u64::MAX, 100_000, u64::MAX), 3).map(|ms| ms > u64::MAX / 2),
+        Some(true)
+    );
 }
 
 #[test]
 fn jitter_shortens_backoffs_by_up_to_a_fifth() {
     for initial_ms in [1, 2, 4, 5, 1_000] {
-        let retry = RetryPolicy { initial_ms, ..RetryPolicy::default() };
+        let retry = RetryPolicy {
+            initial_ms,
+            ..RetryPolicy::default()
+        };
         let all: Vec<u64> = (0..2_000).map(|salt| backoff_ms(&retry, 1, salt)).collect();
         let least = all.iter().min().copied();
         let most = all.iter().max().copied();
-        assert_eq!((least, most), (Some((initial_ms - initial_ms / 5).max(1)), Some(initial_ms)));
+        assert_eq!(
+            (least, most),
+            (Some((initial_ms - initial_ms / 5).max(1)), Some(initial_ms))
+        );
     }
 }

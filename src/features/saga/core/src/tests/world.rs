@@ -4,9 +4,10 @@
 
 use super::machine::Machine;
 use crate::{
-    CompensationOrder, Definition, HistoryEntry, HistoryEntryKind, PauseCause, SagaChange, SagaEvent,
-    SagaMessage, SagaOutcome, SagaPhase, SagaState, StartOptions, StepDefinition, StepKind, TaskDefinition,
-    TaskKind, TaskRef, TaskStatus, TaskToken, TransitionError, task_definition,
+    CompensationOrder, Definition, HistoryEntry, HistoryEntryKind, PauseCause, SagaChange,
+    SagaEvent, SagaMessage, SagaOutcome, SagaPhase, SagaState, StartOptions, StepDefinition,
+    StepKind, TaskDefinition, TaskKind, TaskRef, TaskStatus, TaskToken, TransitionError,
+    task_definition,
 };
 
 #[derive(Clone, Copy, PartialEq, Debug)]
@@ -79,10 +80,19 @@ impl World {
     pub(super) fn new(definition: Definition) -> Self {
         let (machine, change) = Machine::new(definition, StartOptions::default(), 0);
         let steps = vec![StepModel::default(); machine.state.steps.len()];
-        let model = SagaModel { steps, ..SagaModel::default() };
+        let model = SagaModel {
+            steps,
+            ..SagaModel::default()
+        };
         let stored = (machine.state.clone(), model.clone());
-        let mut world =
-            Self { machine, model, stored, tokens: Vec::new(), completed: Vec::new(), resolves: 0 };
+        let mut world = Self {
+            machine,
+            model,
+            stored,
+            tokens: Vec::new(),
+            completed: Vec::new(),
+            resolves: 0,
+        };
         world.observe(&change.history);
         world.check();
         world.stored = (world.machine.state.clone(), world.model.clone());
@@ -110,12 +120,16 @@ impl World {
     }
 
     fn is_past_pivot(&self) -> bool {
-        self.machine.definition.pivot().is_some_and(|pivot| self.model.steps[pivot].is_done)
+        self.machine
+            .definition
+            .pivot()
+            .is_some_and(|pivot| self.model.steps[pivot].is_done)
     }
 
     fn is_current(&self, token: TaskToken) -> bool {
         let mut step = self.model.steps[token.task.step].clone();
-        step.attempt(token.task.kind).is_some_and(|attempt| attempt.token == token)
+        step.attempt(token.task.kind)
+            .is_some_and(|attempt| attempt.token == token)
             && !self.machine.state.is_closed()
     }
 
@@ -128,7 +142,8 @@ impl World {
     /// Simulates a crash: a new engine continues from the last stored state.
     pub(super) fn crash(&mut self) {
         (self.machine.state, self.model) = self.stored.clone();
-        self.send(SagaEvent::TakenOver).expect("a takeover always succeeds");
+        self.send(SagaEvent::TakenOver)
+            .expect("a takeover always succeeds");
     }
 
     pub(super) fn send(&mut self, event: SagaEvent) -> Result<(), TransitionError> {
@@ -136,7 +151,8 @@ impl World {
             SagaEvent::Once { request_id, event } => (Some(request_id), *event),
             event => (None, event),
         };
-        let is_repeated = request_id.is_some_and(|request_id| self.model.requests.contains(&request_id));
+        let is_repeated =
+            request_id.is_some_and(|request_id| self.model.requests.contains(&request_id));
         let before = self.machine.state.clone();
         let is_current = token_of(&event).map(|token| self.is_current(token));
         if let SagaEvent::Dispatch { task, .. } = &event
@@ -147,20 +163,33 @@ impl World {
             self.check_dispatch(*task);
         }
         let sent = self.machine.send(match request_id {
-            Some(request_id) => SagaEvent::Once { request_id, event: Box::new(event.clone()) },
+            Some(request_id) => SagaEvent::Once {
+                request_id,
+                event: Box::new(event.clone()),
+            },
             None => event.clone(),
         });
         match &sent {
             Err(error) if is_repeated => assert_eq!(*error, TransitionError::NoChange, "{event:?}"),
             Err(error) => {
-                assert_eq!(self.machine.state, before, "a rejected event changes nothing");
+                assert_eq!(
+                    self.machine.state, before,
+                    "a rejected event changes nothing"
+                );
                 self.check_rejection(&event, is_current, error);
             }
             Ok(change) => {
                 assert!(!is_repeated, "a request was applied twice: {event:?}");
-                assert!(request_id.is_none() || change.must_store, "idempotency keys are stored");
+                assert!(
+                    request_id.is_none() || change.must_store,
+                    "idempotency keys are stored"
+                );
                 self.model.requests.extend(request_id);
-                assert_ne!(is_current, Some(false), "a stale token changed something: {event:?}");
+                assert_ne!(
+                    is_current,
+                    Some(false),
+                    "a stale token changed something: {event:?}"
+                );
                 self.accepted(&event, &before, change);
                 self.observe(&change.history);
                 if change.must_store {
@@ -172,7 +201,12 @@ impl World {
         sent.map(|_| ())
     }
 
-    fn check_rejection(&self, event: &SagaEvent, is_current: Option<bool>, error: &TransitionError) {
+    fn check_rejection(
+        &self,
+        event: &SagaEvent,
+        is_current: Option<bool>,
+        error: &TransitionError,
+    ) {
         let Some(token) = token_of(event) else { return };
         let known = &self.model.steps[token.task.step];
         match event {
@@ -188,7 +222,10 @@ impl World {
                     || self
                         .task_definition(token.task)
                         .is_none_or(|task_def| task_def.is_txn && !is_committed);
-                assert!(is_current == Some(false) || is_invalid, "{event:?}: {error:?}");
+                assert!(
+                    is_current == Some(false) || is_invalid,
+                    "{event:?}: {error:?}"
+                );
             }
             SagaEvent::ChildClosed { .. } | SagaEvent::ChildStartFailed { .. } => {
                 assert_eq!(is_current, Some(false), "{event:?}: {error:?} {known:?}");
@@ -214,13 +251,19 @@ impl World {
                     !self.model.is_stopping,
                     "no step starts while the saga is halting or compensating: {task:?}"
                 );
-                assert!(!known.is_done && known.action.is_none(), "no step runs twice: {task:?}");
+                assert!(
+                    !known.is_done && known.action.is_none(),
+                    "no step runs twice: {task:?}"
+                );
                 let mut earlier = all().filter(|(step, _)| self.step(*step).stage < own.stage);
                 assert!(
                     earlier.all(|(_, known)| known.is_done && !known.is_compensated),
                     "all earlier stages are done: {task:?}"
                 );
-                assert!(all().all(|(_, known)| known.compensation.is_none()), "no compensation is running");
+                assert!(
+                    all().all(|(_, known)| known.compensation.is_none()),
+                    "no compensation is running"
+                );
             }
             TaskKind::Compensation => {
                 assert!(
@@ -231,19 +274,34 @@ impl World {
                     !known.is_compensated && known.compensation.is_none(),
                     "no step is compensated twice: {task:?}"
                 );
-                assert!(!self.is_past_pivot(), "nothing is compensated after the pivot: {task:?}");
-                assert!(all().all(|(_, known)| known.action.is_none()), "no step is running: {task:?}");
+                assert!(
+                    !self.is_past_pivot(),
+                    "nothing is compensated after the pivot: {task:?}"
+                );
+                assert!(
+                    all().all(|(_, known)| known.action.is_none()),
+                    "no step is running: {task:?}"
+                );
                 if definition.compensation_order() == CompensationOrder::Reverse {
                     let mut later = all().filter(|(step, _)| self.step(*step).stage > own.stage);
                     let is_compensated = |(step, known): (usize, &StepModel)| {
                         known.is_compensated || !self.needs_compensation(step)
                     };
-                    assert!(later.all(is_compensated), "later stages are compensated first: {task:?}");
+                    assert!(
+                        later.all(is_compensated),
+                        "later stages are compensated first: {task:?}"
+                    );
                 }
             }
             TaskKind::Check => {
-                assert!(known.is_unknown && !known.is_done, "the outcome is unknown: {known:?}");
-                assert!(known.action.is_none() && known.check.is_none(), "the attempt has ended: {known:?}");
+                assert!(
+                    known.is_unknown && !known.is_done,
+                    "the outcome is unknown: {known:?}"
+                );
+                assert!(
+                    known.action.is_none() && known.check.is_none(),
+                    "the attempt has ended: {known:?}"
+                );
             }
         }
     }
@@ -258,21 +316,39 @@ impl World {
                     "nothing is dispatched while the saga is paused"
                 );
                 let token = self.machine.token(*task);
-                assert!(token.fence > self.model.last_fence, "fencing tokens increase");
+                assert!(
+                    token.fence > self.model.last_fence,
+                    "fencing tokens increase"
+                );
                 let attempt_end_ms = now_ms + task_def.timeouts.start_to_close_ms;
                 let lease_end_ms = task_def
                     .timeouts
                     .heartbeat_ms
-                    .map_or(attempt_end_ms, |heartbeat_ms| attempt_end_ms.min(now_ms + heartbeat_ms));
-                let attempt = Attempt { token, started_ms: now_ms, lease_end_ms };
+                    .map_or(attempt_end_ms, |heartbeat_ms| {
+                        attempt_end_ms.min(now_ms + heartbeat_ms)
+                    });
+                let attempt = Attempt {
+                    token,
+                    started_ms: now_ms,
+                    lease_end_ms,
+                };
                 *self.model.steps[task.step].attempt(task.kind) = Some(attempt);
                 self.model.has_compensated |= task.kind == TaskKind::Compensation;
                 self.tokens.push(token);
             }
             SagaEvent::Return { token } => *self.attempt(*token) = None,
-            SagaEvent::Complete { token, output, is_committed } => {
-                let is_txn = self.task_definition(token.task).is_some_and(|task_def| task_def.is_txn);
-                assert!(!is_txn || *is_committed, "a transaction is only completed by its commit");
+            SagaEvent::Complete {
+                token,
+                output,
+                is_committed,
+            } => {
+                let is_txn = self
+                    .task_definition(token.task)
+                    .is_some_and(|task_def| task_def.is_txn);
+                assert!(
+                    !is_txn || *is_committed,
+                    "a transaction is only completed by its commit"
+                );
                 *self.attempt(*token) = None;
                 let known = &mut self.model.steps[token.task.step];
                 match (token.task.kind, &**output) {
@@ -323,7 +399,10 @@ impl World {
                     (false, SagaPhase::Compensating { .. }) => known.is_compensated = true,
                     (false, _) => known.is_done = true,
                 }
-                assert!(is_pivot || *is_done, "a step that must succeed is not skipped");
+                assert!(
+                    is_pivot || *is_done,
+                    "a step that must succeed is not skipped"
+                );
             }
             SagaEvent::ChildStartFailed { token, .. } => *self.attempt(*token) = None,
             SagaEvent::ChildClosed { token, outcome, .. } => {
@@ -358,13 +437,16 @@ impl World {
 
     fn attempt_failed(&mut self, token: TaskToken, did_nothing: bool) {
         *self.attempt(token) = None;
-        let is_unknown = token.task.kind == TaskKind::Action && !did_nothing && !self.is_txn(token.task.step);
+        let is_unknown =
+            token.task.kind == TaskKind::Action && !did_nothing && !self.is_txn(token.task.step);
         self.model.steps[token.task.step].is_unknown |= is_unknown;
     }
 
     fn extend_lease(&mut self, token: TaskToken) {
         let now_ms = self.machine.now_ms;
-        let Some(task_def) = self.task_definition(token.task) else { return };
+        let Some(task_def) = self.task_definition(token.task) else {
+            return;
+        };
         let attempt_ms = task_def.timeouts.start_to_close_ms;
         let heartbeat_ms = task_def.timeouts.heartbeat_ms;
         if let (Some(attempt), Some(heartbeat_ms)) = (self.attempt(token), heartbeat_ms) {
@@ -378,21 +460,33 @@ impl World {
     fn observe(&mut self, records: &[HistoryEntry]) {
         for record in records {
             match &record.kind {
-                HistoryEntryKind::Completed { kind: TaskKind::Action, .. } => {
+                HistoryEntryKind::Completed {
+                    kind: TaskKind::Action,
+                    ..
+                } => {
                     let step = record.step.expect("a step");
-                    if matches!(self.step(step).kind, StepKind::Sleep { .. } | StepKind::Signal { .. }) {
+                    if matches!(
+                        self.step(step).kind,
+                        StepKind::Sleep { .. } | StepKind::Signal { .. }
+                    ) {
                         self.model.steps[step].is_done = true;
                     }
                 }
                 HistoryEntryKind::Compensating { .. } => self.model.is_stopping = true,
                 HistoryEntryKind::TooLateToCompensate => {
-                    assert!(self.is_past_pivot(), "only a pivot that is done stops the compensation");
+                    assert!(
+                        self.is_past_pivot(),
+                        "only a pivot that is done stops the compensation"
+                    );
                     self.model.is_stopping = false;
                 }
-                HistoryEntryKind::ResetCompleted => self.reset_completed(record.step.expect("a step")),
-                HistoryEntryKind::Closed { outcome, not_compensated } => {
-                    self.closed(*outcome, not_compensated)
+                HistoryEntryKind::ResetCompleted => {
+                    self.reset_completed(record.step.expect("a step"))
                 }
+                HistoryEntryKind::Closed {
+                    outcome,
+                    not_compensated,
+                } => self.closed(*outcome, not_compensated),
                 _ => {}
             }
         }
@@ -403,7 +497,11 @@ impl World {
             self.model.last_message_id = entry.id;
             if let SagaMessage::StartChild { token } = entry.message {
                 let started_ms = self.machine.now_ms;
-                *self.attempt(token) = Some(Attempt { token, started_ms, lease_end_ms: u64::MAX });
+                *self.attempt(token) = Some(Attempt {
+                    token,
+                    started_ms,
+                    lease_end_ms: u64::MAX,
+                });
                 self.tokens.push(token);
             }
         }
@@ -411,7 +509,10 @@ impl World {
 
     fn check_all_compensated(&self, from: usize) {
         for (step, known) in self.model.steps.iter().enumerate().skip(from) {
-            assert!(known.action.is_none() && known.compensation.is_none(), "no task is running: {known:?}");
+            assert!(
+                known.action.is_none() && known.compensation.is_none(),
+                "no task is running: {known:?}"
+            );
             assert!(
                 !self.needs_compensation(step) || known.is_compensated,
                 "step {step} was not compensated: {known:?}"
@@ -425,9 +526,14 @@ impl World {
         for known in self.model.steps.iter_mut().skip(first) {
             *known = StepModel::default();
         }
-        let is_reset = |event: &SagaEvent| token_of(event).is_some_and(|token| token.task.step >= first);
+        let is_reset =
+            |event: &SagaEvent| token_of(event).is_some_and(|token| token.task.step >= first);
         self.completed.retain(|event| !is_reset(event));
-        (self.model.is_reset, self.model.is_stopping, self.model.has_compensated) = (false, false, false);
+        (
+            self.model.is_reset,
+            self.model.is_stopping,
+            self.model.has_compensated,
+        ) = (false, false, false);
     }
 
     fn closed(&mut self, outcome: SagaOutcome, not_compensated: &[String]) {
@@ -448,22 +554,30 @@ impl World {
                     "a client cancelled the saga"
                 );
                 let pivot = self.machine.definition.pivot();
-                assert!(pivot.is_none_or(|pivot| !self.may_have_effect(pivot)), "the pivot had no effect");
+                assert!(
+                    pivot.is_none_or(|pivot| !self.may_have_effect(pivot)),
+                    "the pivot had no effect"
+                );
                 assert!(not_compensated.is_empty());
             }
             SagaOutcome::Terminated => {
                 assert!(self.model.is_terminated, "a client terminated the saga");
                 let has_effect = |(step, known): &(usize, &StepModel)| {
-                    let is_wait =
-                        matches!(self.step(*step).kind, StepKind::Sleep { .. } | StepKind::Signal { .. });
+                    let is_wait = matches!(
+                        self.step(*step).kind,
+                        StepKind::Sleep { .. } | StepKind::Signal { .. }
+                    );
                     // The saga has ended, so a running transaction can no longer commit.
-                    let is_txn =
-                        matches!(&self.step(*step).kind, StepKind::Task(task_def) if task_def.is_txn);
+                    let is_txn = matches!(&self.step(*step).kind, StepKind::Task(task_def) if task_def.is_txn);
                     let may_take_effect = known.action.is_some() && !is_txn;
-                    (self.may_have_effect(*step) || may_take_effect) && !known.is_compensated && !is_wait
+                    (self.may_have_effect(*step) || may_take_effect)
+                        && !known.is_compensated
+                        && !is_wait
                 };
-                let expected: Vec<_> =
-                    all().filter(has_effect).map(|(step, _)| self.step(step).name.clone()).collect();
+                let expected: Vec<_> = all()
+                    .filter(has_effect)
+                    .map(|(step, _)| self.step(step).name.clone())
+                    .collect();
                 assert_eq!(not_compensated, expected);
             }
         }
@@ -474,12 +588,23 @@ impl World {
         for (step, known) in self.model.steps.iter().enumerate() {
             let status = |kind| self.machine.status(TaskRef { step, kind });
             let action = status(TaskKind::Action);
-            let is_wait = matches!(self.step(step).kind, StepKind::Sleep { .. } | StepKind::Signal { .. });
+            let is_wait = matches!(
+                self.step(step).kind,
+                StepKind::Sleep { .. } | StepKind::Signal { .. }
+            );
             let shown = || format!("step {step}: {known:?} {:?}", state.steps[step]);
             assert_eq!(action == TaskStatus::Done, known.is_done, "{}", shown());
             let has_output = state.steps[step].output_bytes > 0;
-            assert!(known.is_done || !has_output, "a step that was reset has no output: {}", shown());
-            assert!(is_wait || (action == TaskStatus::Running) == known.action.is_some(), "{}", shown());
+            assert!(
+                known.is_done || !has_output,
+                "a step that was reset has no output: {}",
+                shown()
+            );
+            assert!(
+                is_wait || (action == TaskStatus::Running) == known.action.is_some(),
+                "{}",
+                shown()
+            );
             assert_eq!(
                 status(TaskKind::Compensation) == TaskStatus::Done,
                 known.is_compensated,
@@ -487,10 +612,23 @@ impl World {
                 shown()
             );
             let runs = |kind| status(kind) == TaskStatus::Running;
-            assert_eq!(runs(TaskKind::Compensation), known.compensation.is_some(), "{}", shown());
+            assert_eq!(
+                runs(TaskKind::Compensation),
+                known.compensation.is_some(),
+                "{}",
+                shown()
+            );
             assert_eq!(runs(TaskKind::Check), known.check.is_some(), "{}", shown());
-            assert_eq!(state.steps[step].may_have_effect(), self.may_have_effect(step), "{}", shown());
-            for attempt in [known.action, known.compensation, known.check].into_iter().flatten() {
+            assert_eq!(
+                state.steps[step].may_have_effect(),
+                self.may_have_effect(step),
+                "{}",
+                shown()
+            );
+            for attempt in [known.action, known.compensation, known.check]
+                .into_iter()
+                .flatten()
+            {
                 let task = state.task(attempt.token.task).expect("a task");
                 assert_eq!(
                     (task.fence, task.due_ms),
@@ -500,10 +638,18 @@ impl World {
                 );
             }
         }
-        let is_compensated =
-            matches!(state.outcome(), Some(SagaOutcome::Compensated | SagaOutcome::Cancelled));
-        assert!(!self.is_past_pivot() || !is_compensated, "the saga was not compensated after the pivot");
-        let ready: Vec<TaskRef> = state.ready(&self.machine.definition).map(|(task, _)| task).collect();
+        let is_compensated = matches!(
+            state.outcome(),
+            Some(SagaOutcome::Compensated | SagaOutcome::Cancelled)
+        );
+        assert!(
+            !self.is_past_pivot() || !is_compensated,
+            "the saga was not compensated after the pivot"
+        );
+        let ready: Vec<TaskRef> = state
+            .ready(&self.machine.definition)
+            .map(|(task, _)| task)
+            .collect();
         assert!(ready.is_empty() || (state.pause.is_none() && !state.is_closed()));
         // An open saga that is not paused must be waiting for something: a worker, another saga, a signal or
         // a time.
@@ -524,7 +670,11 @@ impl World {
     /// Repeats the accepted completions, and checks that they change nothing.
     pub(super) fn repeat(&mut self) {
         for event in self.completed.clone() {
-            assert_eq!(self.send(event.clone()), Err(TransitionError::NoChange), "{event:?}");
+            assert_eq!(
+                self.send(event.clone()),
+                Err(TransitionError::NoChange),
+                "{event:?}"
+            );
         }
     }
 
@@ -540,20 +690,28 @@ impl World {
             let pause = self.machine.state.pause.clone();
             let unblocked = match pause {
                 Some(PauseCause::Requested { .. }) => self.send(SagaEvent::Resume),
-                Some(PauseCause::TaskFailed { .. }) if is_odd => self.send(SagaEvent::Retry { step: None }),
-                Some(PauseCause::TaskFailed { step }) => {
-                    self.send(SagaEvent::Resolve { step, is_done: true })
+                Some(PauseCause::TaskFailed { .. }) if is_odd => {
+                    self.send(SagaEvent::Retry { step: None })
                 }
+                Some(PauseCause::TaskFailed { step }) => self.send(SagaEvent::Resolve {
+                    step,
+                    is_done: true,
+                }),
                 Some(PauseCause::PivotUnknown { .. }) if round % 3 == 0 => {
                     let _ = self.send(SagaEvent::Retry { step: None });
                     Ok(())
                 }
-                Some(PauseCause::PivotUnknown { step }) => {
-                    self.send(SagaEvent::Resolve { step, is_done: is_odd })
-                }
+                Some(PauseCause::PivotUnknown { step }) => self.send(SagaEvent::Resolve {
+                    step,
+                    is_done: is_odd,
+                }),
                 None => Ok(()),
             };
-            assert_eq!(unblocked, Ok(()), "the request that unblocks the saga succeeds");
+            assert_eq!(
+                unblocked,
+                Ok(()),
+                "the request that unblocks the saga succeeds"
+            );
             let (now_ms, event) = match self.machine.next_success() {
                 Some(next) => next,
                 None if self.machine.state.pause.is_some() => continue,
@@ -562,12 +720,23 @@ impl World {
             };
             self.machine.now_ms = now_ms;
             let event = match event {
-                SagaEvent::Complete { token, .. } if token.task.kind == TaskKind::Check && !is_odd => {
-                    SagaEvent::Complete { token, output: "false".into(), is_committed: false }
+                SagaEvent::Complete { token, .. }
+                    if token.task.kind == TaskKind::Check && !is_odd =>
+                {
+                    SagaEvent::Complete {
+                        token,
+                        output: "false".into(),
+                        is_committed: false,
+                    }
                 }
                 event => event,
             };
-            assert_eq!(self.send(event.clone()), Ok(()), "{event:?} {:?}", self.machine.state);
+            assert_eq!(
+                self.send(event.clone()),
+                Ok(()),
+                "{event:?} {:?}",
+                self.machine.state
+            );
         }
         panic!("the saga does not end: {:?}", self.machine.state);
     }

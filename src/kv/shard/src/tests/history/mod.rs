@@ -22,8 +22,8 @@ use crate::{self as shard, PageRequest, ResolvedTxns, TxnCounts, TxnVisibility};
 use kvorum_rows::engine::{Durability, Engine, GcPolicy, MemoryEngine, Overlay};
 use kvorum_rows::mvcc::GcWatermarks;
 use kvorum_types::{
-    CommitWindow, Decision, Direction, Expiry, Lock, Outcome, PreparedShards, TxnCommand, TxnId, TxnOutcome,
-    TxnPart, TxnStatus, TxnWrite,
+    CommitWindow, Decision, Direction, Expiry, Lock, Outcome, PreparedShards, TxnCommand, TxnId,
+    TxnOutcome, TxnPart, TxnStatus, TxnWrite,
 };
 
 const SPLIT_KEY: &[u8] = b"m";
@@ -54,24 +54,36 @@ impl HistoryTxn {
     }
 
     fn participants(&self) -> Vec<usize> {
-        (0..SHARDS).filter(|shard| !self.part.within(&range_of(*shard)).is_empty()).collect()
+        (0..SHARDS)
+            .filter(|shard| !self.part.within(&range_of(*shard)).is_empty())
+            .collect()
     }
 
     /// Returns the participants that are prepared before the commit. If the commit is not parallel, the shard
     /// of the primary key is committed last, without being prepared.
     fn prepared_first(&self) -> Vec<usize> {
         let home = shard_of(&self.primary());
-        self.participants().into_iter().filter(|shard| self.parallel() || *shard != home).collect()
+        self.participants()
+            .into_iter()
+            .filter(|shard| self.parallel() || *shard != home)
+            .collect()
     }
 
     fn all_prepared(&self) -> Option<Timestamp> {
-        let prepared: Option<Vec<_>> =
-            self.prepared_first().into_iter().map(|shard| self.prepared[shard]).collect();
+        let prepared: Option<Vec<_>> = self
+            .prepared_first()
+            .into_iter()
+            .map(|shard| self.prepared[shard])
+            .collect();
         prepared?.into_iter().max()
     }
 
     fn set_decision(&mut self, decision: Decision) {
-        assert!(self.decided.is_none_or(|known| known == decision), "two different decisions: {:?}", self.id);
+        assert!(
+            self.decided.is_none_or(|known| known == decision),
+            "two different decisions: {:?}",
+            self.id
+        );
         self.decided = Some(decision);
     }
 }
@@ -120,7 +132,10 @@ impl HistoryModel {
 
     fn new_id(&mut self) -> TxnId {
         self.unique += 1;
-        TxnId { seen_ts: self.tick(), unique: self.unique }
+        TxnId {
+            seen_ts: self.tick(),
+            unique: self.unique,
+        }
     }
 
     /// Applies a command on both replicas, which must return the same outcome.
@@ -138,7 +153,9 @@ impl HistoryModel {
             Outcome::Txn(outcome) => {
                 match &outcome {
                     TxnOutcome::Committed { commit_ts } | TxnOutcome::Decided { commit_ts, .. } => {
-                        self.txns[txn].set_decision(Decision::Committed { commit_ts: *commit_ts });
+                        self.txns[txn].set_decision(Decision::Committed {
+                            commit_ts: *commit_ts,
+                        });
                     }
                     TxnOutcome::Prepared(CommitWindow { prepare_ts, .. }) => {
                         let earlier = self.txns[txn].prepared[shard].replace(*prepare_ts);
@@ -152,7 +169,9 @@ impl HistoryModel {
                 outcome
             }
             // The command was blocked by a lock or was too old, so it had no effect.
-            Outcome::Refused(Refusal::Locked(_) | Refusal::TooOld { .. }) => TxnOutcome::NotPrepared,
+            Outcome::Refused(Refusal::Locked(_) | Refusal::TooOld { .. }) => {
+                TxnOutcome::NotPrepared
+            }
             outcome => panic!("{outcome:?}"),
         }
     }
@@ -164,15 +183,20 @@ impl HistoryModel {
         let replica = &self.keeping;
         let view = replica.engine.view();
         let home = &replica.states[shard_of(&lock.primary)];
-        let status = shard::txn_status(view.as_ref(), home, &lock.primary, lock.txn).expect("reads");
+        let status =
+            shard::txn_status(view.as_ref(), home, &lock.primary, lock.txn).expect("reads");
         match status {
             TxnStatus::Committed { commit_ts, .. } => TxnVisibility::Committed { commit_ts },
             TxnStatus::Aborted | TxnStatus::Missing => TxnVisibility::NotVisible,
             TxnStatus::Staging { listed } => {
-                let locked = |key: &Bytes| shard::locked_at(view.as_ref(), key, lock.txn).expect("reads");
+                let locked =
+                    |key: &Bytes| shard::locked_at(view.as_ref(), key, lock.txn).expect("reads");
                 let all: Option<Vec<_>> = listed.iter().map(locked).collect();
-                let latest = all.and_then(|all| all.into_iter().map(|window| window.prepare_ts).max());
-                latest.map_or(TxnVisibility::NotVisible, |commit_ts| TxnVisibility::Committed { commit_ts })
+                let latest =
+                    all.and_then(|all| all.into_iter().map(|window| window.prepare_ts).max());
+                latest.map_or(TxnVisibility::NotVisible, |commit_ts| {
+                    TxnVisibility::Committed { commit_ts }
+                })
             }
         }
     }
@@ -182,14 +206,17 @@ impl HistoryModel {
         loop {
             let read = |replica: &ModelReplica| {
                 let counts = replica.states[shard_of(key)].counts;
-                shard::read_key(replica.engine.view().as_ref(), counts, key, at, &resolved).expect("reads")
+                shard::read_key(replica.engine.view().as_ref(), counts, key, at, &resolved)
+                    .expect("reads")
             };
             let seen = read(&self.keeping);
             assert_eq!(seen, read(&self.compacting), "a read at {at} of {key:?}");
             match seen {
                 ReadAttempt::Read(record) => return record.map(|record| record.value),
                 ReadAttempt::Locked(locks) => {
-                    let [lock] = &locks[..] else { panic!("a key has one write lock") };
+                    let [lock] = &locks[..] else {
+                        panic!("a key has one write lock")
+                    };
                     assert_eq!(resolved.insert(lock.txn, self.visibility(lock)), None);
                 }
             }
@@ -199,7 +226,9 @@ impl HistoryModel {
     fn scan(&self, range: &KeyRange, at: Timestamp) -> Vec<(Bytes, Bytes)> {
         let mut rows = Vec::new();
         for shard in 0..SHARDS {
-            let Some(range) = range_of(shard).intersect(range) else { continue };
+            let Some(range) = range_of(shard).intersect(range) else {
+                continue;
+            };
             let direction = Direction::Forward;
             let mut request = PageRequest {
                 range,
@@ -233,7 +262,11 @@ impl HistoryModel {
                     }
                     differ => panic!("{differ:?}"),
                 };
-                rows.extend(page.rows.into_iter().map(|(key, record)| (key, record.value)));
+                rows.extend(
+                    page.rows
+                        .into_iter()
+                        .map(|(key, record)| (key, record.value)),
+                );
                 match page.next {
                     Some(next) => request = request.rest(next),
                     None => break,
@@ -252,7 +285,10 @@ impl HistoryModel {
         let writes: BTreeMap<Bytes, TxnWrite> = writes
             .iter()
             .map(|write| match write {
-                TxnWrite::Put { key, .. } => TxnWrite::Put { key: key.clone(), value: value.clone() },
+                TxnWrite::Put { key, .. } => TxnWrite::Put {
+                    key: key.clone(),
+                    value: value.clone(),
+                },
                 write => write.clone(),
             })
             .map(|write| (write.key().clone(), write))
@@ -263,8 +299,16 @@ impl HistoryModel {
             writes: writes.into_values().collect(),
             ..TxnPart::default()
         };
-        let saw = part.reads.iter().map(|key| (key.clone(), self.get(key, id.seen_ts))).collect();
-        let saw_ranges = part.ranges.iter().map(|range| self.scan(range, id.seen_ts)).collect();
+        let saw = part
+            .reads
+            .iter()
+            .map(|key| (key.clone(), self.get(key, id.seen_ts)))
+            .collect();
+        let saw_ranges = part
+            .ranges
+            .iter()
+            .map(|range| self.scan(range, id.seen_ts))
+            .collect();
         self.txns.push(HistoryTxn {
             id,
             part,
@@ -299,7 +343,15 @@ impl HistoryModel {
         let staged = self.txns[txn].parallel() && shard_of(&primary) == shard;
         let listed = staged.then(|| part.keys());
         let part = part.within(&range_of(shard));
-        match self.run(txn, shard, TxnCommand::Prepare { primary, part, listed }) {
+        match self.run(
+            txn,
+            shard,
+            TxnCommand::Prepare {
+                primary,
+                part,
+                listed,
+            },
+        ) {
             TxnOutcome::Prepared(_) if self.txns[txn].parallel() => {
                 if let Some(commit_ts) = self.txns[txn].all_prepared() {
                     self.acknowledge(txn, commit_ts);
@@ -312,9 +364,16 @@ impl HistoryModel {
 
     fn acknowledge(&mut self, txn: usize, commit_ts: Timestamp) {
         // A transaction can't be committed after a shard has refused one of its prepares.
-        assert!(!self.txns[txn].certain || self.txns[txn].decided.is_some(), "{:?}", self.txns[txn].id);
+        assert!(
+            !self.txns[txn].certain || self.txns[txn].decided.is_some(),
+            "{:?}",
+            self.txns[txn].id
+        );
         let earlier = self.txns[txn].acknowledged.replace(commit_ts);
-        assert!(earlier.is_none_or(|earlier| earlier == commit_ts), "two different commit timestamps");
+        assert!(
+            earlier.is_none_or(|earlier| earlier == commit_ts),
+            "two different commit timestamps"
+        );
     }
 
     fn spans(&self, txn: usize) -> Vec<KeyRange> {
@@ -326,19 +385,29 @@ impl HistoryModel {
     fn decide(&mut self, txn: usize) {
         let primary = self.txns[txn].primary();
         let spans = self.spans(txn);
-        let Some(latest) = self.txns[txn].all_prepared() else { return };
+        let Some(latest) = self.txns[txn].all_prepared() else {
+            return;
+        };
         if self.txns[txn].certain {
             return;
         }
         let shard = shard_of(&primary);
         let command = if self.txns[txn].parallel() {
-            TxnCommand::Decide { primary, commit_ts: latest, spans }
+            TxnCommand::Decide {
+                primary,
+                commit_ts: latest,
+                spans,
+            }
         } else {
             let part = self.txns[txn].part.within(&range_of(shard));
             TxnCommand::CommitPrimary {
                 primary,
                 part,
-                prepared: PreparedShards { after: latest, spans, expires_at: None },
+                prepared: PreparedShards {
+                    after: latest,
+                    spans,
+                    expires_at: None,
+                },
             }
         };
         match self.run(txn, shard, command) {
@@ -347,7 +416,9 @@ impl HistoryModel {
                 self.txns[txn].finished[shard] = true;
                 self.acknowledge(txn, commit_ts);
             }
-            TxnOutcome::Aborted { .. } if !self.txns[txn].parallel() && self.txns[txn].decided.is_none() => {
+            TxnOutcome::Aborted { .. }
+                if !self.txns[txn].parallel() && self.txns[txn].decided.is_none() =>
+            {
                 self.txns[txn].set_decision(Decision::Aborted);
             }
             _ => {}
@@ -359,8 +430,18 @@ impl HistoryModel {
         let spans = self.spans(txn);
         let shard = shard_of(&primary);
         let certain = self.txns[txn].certain;
-        match self.run(txn, shard, TxnCommand::Abort { primary, certain, spans }) {
-            TxnOutcome::Aborted { .. } | TxnOutcome::AbortedLate if self.txns[txn].decided.is_none() => {
+        match self.run(
+            txn,
+            shard,
+            TxnCommand::Abort {
+                primary,
+                certain,
+                spans,
+            },
+        ) {
+            TxnOutcome::Aborted { .. } | TxnOutcome::AbortedLate
+                if self.txns[txn].decided.is_none() =>
+            {
                 self.txns[txn].set_decision(Decision::Aborted);
             }
             _ => {}
@@ -381,15 +462,22 @@ impl HistoryModel {
     }
 
     fn resolve_locks(&mut self, txn: usize, shard: usize) {
-        let Some(decision) = self.txns[txn].decided else { return };
-        let Some(span) = self.txns[txn].part.within(&range_of(shard)).span() else { return };
+        let Some(decision) = self.txns[txn].decided else {
+            return;
+        };
+        let Some(span) = self.txns[txn].part.within(&range_of(shard)).span() else {
+            return;
+        };
         self.run(txn, shard, TxnCommand::ResolveLocks { span, decision });
         self.txns[txn].finished[shard] = true;
     }
 
     fn forget(&mut self, txn: usize) {
         let primary = self.txns[txn].primary();
-        let finished = self.txns[txn].participants().into_iter().all(|shard| self.txns[txn].finished[shard]);
+        let finished = self.txns[txn]
+            .participants()
+            .into_iter()
+            .all(|shard| self.txns[txn].finished[shard]);
         if finished {
             self.run(txn, shard_of(&primary), TxnCommand::Forget { primary });
         }
@@ -405,7 +493,8 @@ impl HistoryModel {
         }
         let replica = &self.keeping;
         let home = &replica.states[shard_of(&primary)];
-        let status = shard::txn_status(replica.engine.view().as_ref(), home, &primary, id).expect("reads");
+        let status =
+            shard::txn_status(replica.engine.view().as_ref(), home, &primary, id).expect("reads");
         match status {
             TxnStatus::Committed { commit_ts, .. } => {
                 self.txns[txn].set_decision(Decision::Committed { commit_ts })
@@ -426,7 +515,11 @@ impl HistoryModel {
                     Some(commit_ts) => {
                         let spans = self.spans(txn);
                         let shard = shard_of(&primary);
-                        let decide = TxnCommand::Decide { primary, commit_ts, spans };
+                        let decide = TxnCommand::Decide {
+                            primary,
+                            commit_ts,
+                            spans,
+                        };
                         self.run(txn, shard, decide);
                     }
                     None => self.abort(txn),
@@ -439,22 +532,37 @@ impl HistoryModel {
         let id = self.new_id();
         let shard = shard_of(write.key());
         let done = self.apply(shard, id, operation.clone());
-        assert!(!matches!(done, Outcome::Refused(Refusal::TooOld { .. } | Refusal::OutOfRange)));
+        assert!(!matches!(
+            done,
+            Outcome::Refused(Refusal::TooOld { .. } | Refusal::OutOfRange)
+        ));
         if let Outcome::Put { .. } | Outcome::Deleted { .. } | Outcome::Added { .. } = done {
-            self.plain_writes.insert(self.now, CommittedWrites { txn: None, writes: vec![write] });
+            self.plain_writes.insert(
+                self.now,
+                CommittedWrites {
+                    txn: None,
+                    writes: vec![write],
+                },
+            );
             // A retry returns the same outcome.
             assert_eq!(self.apply(shard, id, operation), done);
         }
     }
 
     fn step(&mut self, step: HistoryStep) {
-        let pick = |index: Index, txns: &[HistoryTxn]| (!txns.is_empty()).then(|| index.index(txns.len()));
+        let pick =
+            |index: Index, txns: &[HistoryTxn]| (!txns.is_empty()).then(|| index.index(txns.len()));
         let txns = &self.txns[..];
         match step {
-            HistoryStep::Begin { reads, range, writes } => self.begin(reads, range, &writes),
+            HistoryStep::Begin {
+                reads,
+                range,
+                writes,
+            } => self.begin(reads, range, &writes),
             HistoryStep::Prepare(txn, shard) => {
                 if let Some(txn) = pick(txn, txns)
-                    && (txns[txn].participants().contains(&shard) || txns[txn].participants().len() == 1)
+                    && (txns[txn].participants().contains(&shard)
+                        || txns[txn].participants().len() == 1)
                 {
                     self.prepare(txn, shard);
                 }
@@ -487,15 +595,39 @@ impl HistoryModel {
             HistoryStep::Recover(txn) => drop(pick(txn, txns).map(|txn| self.recover(txn))),
             HistoryStep::Put(key) => {
                 let value = Bytes::from(self.now.to_string());
-                let write = TxnWrite::Put { key: key.clone(), value: value.clone() };
-                self.plain(Operation::Put { key, value, expiry: Expiry::Never }, write);
+                let write = TxnWrite::Put {
+                    key: key.clone(),
+                    value: value.clone(),
+                };
+                self.plain(
+                    Operation::Put {
+                        key,
+                        value,
+                        expiry: Expiry::Never,
+                    },
+                    write,
+                );
             }
             HistoryStep::Delete(key) => {
-                self.plain(Operation::Delete { key: key.clone() }, TxnWrite::Delete { key });
+                self.plain(
+                    Operation::Delete { key: key.clone() },
+                    TxnWrite::Delete { key },
+                );
             }
             HistoryStep::Add(key) => {
-                let write = TxnWrite::Add { key: key.clone(), delta: 5, expiry: Expiry::Never };
-                self.plain(Operation::Add { key, delta: 5, expiry: Expiry::Never }, write);
+                let write = TxnWrite::Add {
+                    key: key.clone(),
+                    delta: 5,
+                    expiry: Expiry::Never,
+                };
+                self.plain(
+                    Operation::Add {
+                        key,
+                        delta: 5,
+                        expiry: Expiry::Never,
+                    },
+                    write,
+                );
             }
             HistoryStep::Read(key, back) => {
                 let at = Timestamp(self.now.0 - back);
@@ -514,7 +646,11 @@ impl HistoryModel {
                     self.apply(
                         shard,
                         id,
-                        Operation::AdvanceSafePoint { safe_point, truncated: safe_point, is_urgent: false },
+                        Operation::AdvanceSafePoint {
+                            safe_point,
+                            truncated: safe_point,
+                            is_urgent: false,
+                        },
                     );
                 }
             }
@@ -537,7 +673,11 @@ impl HistoryModel {
             self.forget(txn);
         }
         for state in &self.keeping.states {
-            assert_eq!(state.counts, TxnCounts::default(), "locks or records are left");
+            assert_eq!(
+                state.counts,
+                TxnCounts::default(),
+                "locks or records are left"
+            );
         }
         self.compacting.compact();
         assert_eq!(self.compacting.sums(), self.keeping.sums());
@@ -549,12 +689,22 @@ impl HistoryModel {
         let mut order = std::mem::take(&mut self.plain_writes);
         for (number, txn) in self.txns.iter().enumerate() {
             if let Some(acknowledged) = txn.acknowledged {
-                let committed = Decision::Committed { commit_ts: acknowledged };
-                assert_eq!(txn.decided, Some(committed), "an acknowledged commit was lost: {:?}", txn.id);
+                let committed = Decision::Committed {
+                    commit_ts: acknowledged,
+                };
+                assert_eq!(
+                    txn.decided,
+                    Some(committed),
+                    "an acknowledged commit was lost: {:?}",
+                    txn.id
+                );
             }
             if let Some(Decision::Committed { commit_ts }) = txn.decided {
                 assert!(commit_ts > txn.id.seen_ts);
-                let committed = CommittedWrites { txn: Some(number), writes: txn.part.writes.clone() };
+                let committed = CommittedWrites {
+                    txn: Some(number),
+                    writes: txn.part.writes.clone(),
+                };
                 assert!(
                     order.insert(commit_ts, committed).is_none(),
                     "two transactions have the same commit timestamp"
@@ -592,7 +742,9 @@ impl HistoryModel {
                     }
                     TxnWrite::Delete { key } => drop(keys.remove(key)),
                     TxnWrite::Add { key, delta, .. } => {
-                        let held = keys.get(key).map_or("0".into(), |value| String::from_utf8_lossy(value));
+                        let held = keys
+                            .get(key)
+                            .map_or("0".into(), |value| String::from_utf8_lossy(value));
                         let sum = held.parse::<i64>().expect("a counter") + delta;
                         keys.insert(key.clone(), sum.to_string().into());
                     }

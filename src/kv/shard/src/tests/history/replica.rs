@@ -10,17 +10,23 @@ pub(super) struct ModelReplica {
 impl ModelReplica {
     pub(super) fn new() -> Self {
         let split_key = Bytes::from_static(SPLIT_KEY);
-        let states = [KeyRange::new("", Some(split_key.clone())), KeyRange::new(split_key, None)]
-            .into_iter()
-            .enumerate()
-            .map(|(number, range)| {
-                let mut state = new_state();
-                state.descriptor.id = ShardId(number as u64);
-                state.descriptor.range = range;
-                state
-            })
-            .collect();
-        Self { engine: MemoryEngine::new(), states }
+        let states = [
+            KeyRange::new("", Some(split_key.clone())),
+            KeyRange::new(split_key, None),
+        ]
+        .into_iter()
+        .enumerate()
+        .map(|(number, range)| {
+            let mut state = new_state();
+            state.descriptor.id = ShardId(number as u64);
+            state.descriptor.range = range;
+            state
+        })
+        .collect();
+        Self {
+            engine: MemoryEngine::new(),
+            states,
+        }
     }
 
     pub(super) fn apply(&mut self, shard: usize, command: &ShardCommand) -> Outcome {
@@ -29,7 +35,9 @@ impl ModelReplica {
         let outcome = execute_one(&mut self.states[shard], &mut overlay, command.clone());
         let batch = overlay.into_batch();
         drop(view);
-        self.engine.write(batch, Durability::Buffered).expect("writes");
+        self.engine
+            .write(batch, Durability::Buffered)
+            .expect("writes");
         outcome
     }
 
@@ -38,7 +46,11 @@ impl ModelReplica {
         for state in &self.states {
             gc_watermarks.publish(state.descriptor.id, state.retention());
         }
-        assert!(gc_watermarks.filter_for(kvorum_rows::engine::Family::Lock).is_none());
+        assert!(
+            gc_watermarks
+                .filter_for(kvorum_rows::engine::Family::Lock)
+                .is_none()
+        );
         self.engine.gc().set_policy(gc_watermarks);
         self.engine.compact_all().expect("compacts");
     }

@@ -54,7 +54,11 @@ pub(super) fn step() -> impl Strategy<Value = HistoryStep> {
         proptest::option::weighted(0.3, range()),
         proptest::collection::vec(write(), 1..4),
     )
-        .prop_map(|(reads, range, writes)| HistoryStep::Begin { reads, range, writes });
+        .prop_map(|(reads, range, writes)| HistoryStep::Begin {
+            reads,
+            range,
+            writes,
+        });
     let txn = any::<Index>;
     prop_oneof![
         8 => begin,

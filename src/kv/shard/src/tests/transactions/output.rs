@@ -4,8 +4,17 @@ use super::*;
 
 impl TxnScript {
     pub(super) fn show_lock(&self, lock: &Lock) -> String {
-        let Lock { txn, primary, prepare_ts, .. } = lock;
-        format!("locked by {} @{prepare_ts}, primary {}", self.name(*txn), show(primary))
+        let Lock {
+            txn,
+            primary,
+            prepare_ts,
+            ..
+        } = lock;
+        format!(
+            "locked by {} @{prepare_ts}, primary {}",
+            self.name(*txn),
+            show(primary)
+        )
     }
 
     /// Formats an outcome, with the names of transactions instead of their ids.
@@ -20,7 +29,8 @@ impl TxnScript {
     pub(super) fn locks(&self) -> ScriptResult<String> {
         let locks = self.engines.on_each(|engine| {
             let view = engine.view();
-            lock::scan(view.as_ref(), &KeyRange::all(), Direction::Forward).collect::<Result<Vec<_>>>()
+            lock::scan(view.as_ref(), &KeyRange::all(), Direction::Forward)
+                .collect::<Result<Vec<_>>>()
         })?;
         let mut out = String::new();
         for held in locks {
@@ -28,11 +38,18 @@ impl TxnScript {
                 LockKind::Deletion { .. } => format!("deleted {:?}", held.range()),
                 LockKind::Read => "read".to_owned(),
                 LockKind::Write { value: None, .. } => "removed".to_owned(),
-                LockKind::Write { value: Some(value), .. } => format!("written {}", show(value)),
+                LockKind::Write {
+                    value: Some(value), ..
+                } => format!("written {}", show(value)),
                 LockKind::Range { end: None } => "range to the end".to_owned(),
                 LockKind::Range { end: Some(end) } => format!("range to {}", show(end)),
             };
-            writeln!(out, "{} {kind}, {}", show(&held.key), self.show_lock(&held.clone().into_lock()))?;
+            writeln!(
+                out,
+                "{} {kind}, {}",
+                show(&held.key),
+                self.show_lock(&held.clone().into_lock())
+            )?;
         }
         Ok(out)
     }
@@ -46,7 +63,13 @@ impl TxnScript {
         let mut out = String::new();
         for (row, value) in rows {
             let (key, id) = record::parse_key(&row).ok_or("malformed")?;
-            writeln!(out, "{} {} {:?}", show(&key), self.name(id), record::decode(&value)?)?;
+            writeln!(
+                out,
+                "{} {} {:?}",
+                show(&key),
+                self.name(id),
+                record::decode(&value)?
+            )?;
         }
         Ok(out)
     }
@@ -55,8 +78,9 @@ impl TxnScript {
         let id = self.txn(name)?.id;
         let primary = self.txn(name)?.primary()?;
         let state = &self.states[self.shard_of(&primary)];
-        let status: TxnStatus =
-            self.engines.on_each(|engine| shard::txn_status(engine.view().as_ref(), state, &primary, id))?;
+        let status: TxnStatus = self
+            .engines
+            .on_each(|engine| shard::txn_status(engine.view().as_ref(), state, &primary, id))?;
         Ok(format!("{status:?}\n"))
     }
 

@@ -14,7 +14,9 @@ const MAX_REPORT_BYTES: usize = 16 * 1024;
 impl ConsumerState {
     pub(super) fn sink_report(&self) -> Result<Option<v1::SinkReport>> {
         let decoded = self.sink.clone().map(v1::SinkReport::decode).transpose();
-        decoded.map_err(|error| Error::corrupt(format!("the stored report of a sink is damaged: {error}")))
+        decoded.map_err(|error| {
+            Error::corrupt(format!("the stored report of a sink is damaged: {error}"))
+        })
     }
 
     /// Keeps sinks and other consumers from moving each other's positions.
@@ -37,16 +39,24 @@ impl ConsumerState {
         now: Timestamp,
         reached: Timestamp,
     ) -> Result<Self> {
-        let mut report = v1::SinkReport { replaced_until_ts: 0, ..report.clone() };
+        let mut report = v1::SinkReport {
+            replaced_until_ts: 0,
+            ..report.clone()
+        };
         if let Some(old) = &old
             && let Some(last) = old.sink_report()?
         {
             let is_retry = !open.opening.is_empty() && old.opening == open.opening;
-            let is_held = last.process != report.process && has_lease(&last, old.acknowledged, reached);
+            let is_held =
+                last.process != report.process && has_lease(&last, old.acknowledged, reached);
             if is_retry || (is_held && !open.reset) {
                 return Ok(old.clone());
             }
-            let replaced_until = if is_held { lease_end(&last, old.acknowledged) } else { Timestamp::ZERO };
+            let replaced_until = if is_held {
+                lease_end(&last, old.acknowledged)
+            } else {
+                Timestamp::ZERO
+            };
             report.replaced_until_ts = last.replaced_until_ts.max(replaced_until.0);
             // A rebuild can fail before it clears the target. Without the checkpoint, the next run would miss deletions.
             report.checkpoint = last.checkpoint;
@@ -60,17 +70,32 @@ impl ConsumerState {
     }
 
     /// Stores a report of the current epoch. The cursor only determines the lag, and moves back if the target was restored.
-    pub(super) fn report(self, report: &v1::SinkReport, cursor: &Bytes, now: Timestamp) -> Result<Self> {
+    pub(super) fn report(
+        self,
+        report: &v1::SinkReport,
+        cursor: &Bytes,
+        now: Timestamp,
+    ) -> Result<Self> {
         if !cursor.is_empty() {
             super::check_not_future(&Cursor::decode(cursor)?, now)?;
         }
         let last = self.sink_report()?;
-        if last.as_ref().is_some_and(|last| last.sequence >= report.sequence) {
+        if last
+            .as_ref()
+            .is_some_and(|last| last.sequence >= report.sequence)
+        {
             return Ok(self);
         }
         let replaced_until_ts = last.map_or(0, |last| last.replaced_until_ts);
-        let report = v1::SinkReport { replaced_until_ts, ..report.clone() };
-        Self { cursor: cursor.clone(), ..self }.with_report(&report, now)
+        let report = v1::SinkReport {
+            replaced_until_ts,
+            ..report.clone()
+        };
+        Self {
+            cursor: cursor.clone(),
+            ..self
+        }
+        .with_report(&report, now)
     }
 
     fn with_report(self, report: &v1::SinkReport, now: Timestamp) -> Result<Self> {
@@ -82,9 +107,11 @@ impl ConsumerState {
             )));
         }
         match report.encoded_len() {
-            0..=MAX_REPORT_BYTES => {
-                Ok(Self { sink: Some(report.encode_to_vec().into()), acknowledged: now, ..self })
-            }
+            0..=MAX_REPORT_BYTES => Ok(Self {
+                sink: Some(report.encode_to_vec().into()),
+                acknowledged: now,
+                ..self
+            }),
             size_bytes => Err(Error::invalid(format!(
                 "the report of the sink has {size_bytes} bytes, but the limit is {MAX_REPORT_BYTES}: shorten its texts and its receipt"
             ))),
@@ -122,9 +149,16 @@ mod tests {
     }
 
     fn open(old: Option<&ConsumerState>, process: u64, reset: bool, ms: u64) -> ConsumerState {
-        let report =
-            v1::SinkReport { process, lease_ms: 100, state: "starting".into(), ..Default::default() };
-        let open = v1::OpenConsumer { reset, ..Default::default() };
+        let report = v1::SinkReport {
+            process,
+            lease_ms: 100,
+            state: "starting".into(),
+            ..Default::default()
+        };
+        let open = v1::OpenConsumer {
+            reset,
+            ..Default::default()
+        };
         ConsumerState::open_sink(old.cloned(), &open, &report, &[], at(ms), at(ms)).unwrap()
     }
 
@@ -143,21 +177,33 @@ mod tests {
 
     #[test]
     fn every_successor_learns_when_a_replaced_lease_ends() {
-        let until =
-            |state: &ConsumerState| Timestamp(state.sink_report().unwrap().unwrap().replaced_until_ts);
+        let until = |state: &ConsumerState| {
+            Timestamp(state.sink_report().unwrap().unwrap().replaced_until_ts)
+        };
         let held = open(None, 1, false, 10);
         let replaced = open(Some(&held), 2, true, 20);
         let released = report(replaced.clone(), 1, 0, 30);
-        for state in [replaced, open(Some(&released), 3, false, 40), open(Some(&released), 3, true, 40)] {
+        for state in [
+            replaced,
+            open(Some(&released), 3, false, 40),
+            open(Some(&released), 3, true, 40),
+        ] {
             assert_eq!(until(&state), at(110));
         }
-        assert_eq!(until(&open(Some(&report(held, 1, 0, 15)), 2, true, 20)), Timestamp::ZERO);
+        assert_eq!(
+            until(&open(Some(&report(held, 1, 0, 15)), 2, true, 20)),
+            Timestamp::ZERO
+        );
     }
 
     #[test]
     fn a_sink_changes_its_process_only_after_an_expiry_a_release_or_a_reset() {
         let held = report(open(None, 1, false, 10), 2, 100, 50);
-        assert_eq!(report(held.clone(), 1, 100, 60), held, "a delayed report is ignored");
+        assert_eq!(
+            report(held.clone(), 1, 100, 60),
+            held,
+            "a delayed report is ignored"
+        );
         assert_eq!(open(Some(&held), 2, false, 149), held);
         let released = report(held.clone(), 3, 0, 60);
         for (old, reset, ms, checkpoint) in [
@@ -168,12 +214,17 @@ mod tests {
         ] {
             let new = open(Some(old), 2, reset, ms);
             let report = new.sink_report().unwrap().unwrap();
-            assert_eq!((report.process, report.checkpoint), (2, Bytes::from(checkpoint)));
+            assert_eq!(
+                (report.process, report.checkpoint),
+                (2, Bytes::from(checkpoint))
+            );
             assert!(new.check_epoch("s", old.epoch).is_err());
         }
-        for (state, ms, shown) in
-            [(&held, 149, "retrying"), (&held, 150, "unreachable"), (&released, 999, "retrying")]
-        {
+        for (state, ms, shown) in [
+            (&held, 149, "retrying"),
+            (&held, 150, "unreachable"),
+            (&released, 999, "retrying"),
+        ] {
             let mut records = [state.to_proto("s").unwrap()];
             mark_unreachable(&mut records, at(ms));
             assert_eq!(records[0].sink.as_ref().unwrap().state, shown);

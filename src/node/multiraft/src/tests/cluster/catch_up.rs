@@ -27,11 +27,17 @@ fn key(number: u64) -> String {
 }
 
 fn puts(numbers: impl Iterator<Item = u64>, value_bytes: usize) -> Vec<Operation> {
-    numbers.map(|number| put_operation(&key(number), value_bytes)).collect()
+    numbers
+        .map(|number| put_operation(&key(number), value_bytes))
+        .collect()
 }
 
 fn deletions(numbers: impl Iterator<Item = u64>) -> Vec<Operation> {
-    numbers.map(|number| Operation::Delete { key: key(number).into() }).collect()
+    numbers
+        .map(|number| Operation::Delete {
+            key: key(number).into(),
+        })
+        .collect()
 }
 
 impl Cluster {
@@ -94,12 +100,18 @@ impl Cluster {
         self.let_logs_age().await;
         self.start_node(ABSENT).await;
         if !has_space {
-            self.multiraft(ABSENT).set_disk_budget(Some(shard_bytes / 2), 0);
+            self.multiraft(ABSENT)
+                .set_disk_budget(Some(shard_bytes / 2), 0);
         }
         self.converge().await;
-        assert!(self.collect_garbage(node(1)) == self.collect_garbage(ABSENT), "the replicas differ");
+        assert!(
+            self.collect_garbage(node(1)) == self.collect_garbage(ABSENT),
+            "the replicas differ"
+        );
         eventually("the logs to be released", async || {
-            self.nodes.keys().all(|id| !self.group(*id).keeps_log_for_others())
+            self.nodes
+                .keys()
+                .all(|id| !self.group(*id).keeps_log_for_others())
         })
         .await;
         self.stop().await;
@@ -111,7 +123,14 @@ impl Cluster {
 async fn the_log_is_kept_beyond_all_usual_limits_and_through_a_restart_of_the_leader() {
     let sent = SentBytes::default();
     let _recording = metrics::set_default_local_recorder(&sent);
-    let mut cluster = Cluster::with_keys(Timing { log_keep_bytes: 4000, ..timing() }, INLINE_BYTES).await;
+    let mut cluster = Cluster::with_keys(
+        Timing {
+            log_keep_bytes: 4000,
+            ..timing()
+        },
+        INLINE_BYTES,
+    )
+    .await;
     cluster.stop_follower().await;
     let first_missed = cluster.group(node(1)).applied_index() + 1;
     cluster.execute_all(puts(KEYS..KEYS + 100, 10)).await;
@@ -123,7 +142,10 @@ async fn the_log_is_kept_beyond_all_usual_limits_and_through_a_restart_of_the_le
     assert!(cluster.group(node(1)).status().first_log_index <= first_missed);
     // Node 2 was a follower when node 3 stopped.
     let (leader, _) = cluster.leader(None).await;
-    leader.transfer_leader(node(2), Duration::from_secs(5)).await.expect("transferred");
+    leader
+        .transfer_leader(node(2), Duration::from_secs(5))
+        .await
+        .expect("transferred");
     cluster.start_node(ABSENT).await;
     cluster.converge().await;
     assert_eq!(sent.0.load(Ordering::Relaxed), 0);
@@ -133,14 +155,31 @@ async fn the_log_is_kept_beyond_all_usual_limits_and_through_a_restart_of_the_le
 #[tokio::test(flavor = "local", start_paused = true)]
 async fn the_log_is_given_up_if_it_exceeds_the_shard_the_memory_or_its_share_of_the_disk() {
     for (timing, free_bytes) in [
-        (Timing { log_keep_bytes: 4000, ..timing() }, None),
-        (Timing { log_caches_bytes: 4000, ..timing() }, None),
+        (
+            Timing {
+                log_keep_bytes: 4000,
+                ..timing()
+            },
+            None,
+        ),
+        (
+            Timing {
+                log_caches_bytes: 4000,
+                ..timing()
+            },
+            None,
+        ),
         (timing(), Some(100_000)),
     ] {
         let mut cluster = Cluster::with_keys(timing, 10).await;
         cluster.stop_follower().await;
-        cluster.nodes.values().for_each(|node| node.multiraft.set_disk_budget(free_bytes, 0));
-        cluster.execute_all(puts(std::iter::repeat_n(0, 100), INLINE_BYTES)).await;
+        cluster
+            .nodes
+            .values()
+            .for_each(|node| node.multiraft.set_disk_budget(free_bytes, 0));
+        cluster
+            .execute_all(puts(std::iter::repeat_n(0, 100), INLINE_BYTES))
+            .await;
         cluster.let_logs_age().await;
         assert_eq!([1, 2].map(|id| cluster.group(node(id)).log_bytes()), [0, 0]);
         assert!(cluster.return_follower(true).await > 0);
@@ -148,23 +187,36 @@ async fn the_log_is_given_up_if_it_exceeds_the_shard_the_memory_or_its_share_of_
 }
 
 #[tokio::test(flavor = "local", start_paused = true)]
-async fn without_the_log_changes_of_a_hundredth_of_the_keys_cost_at_most_a_tenth_and_little_space() {
+async fn without_the_log_changes_of_a_hundredth_of_the_keys_cost_at_most_a_tenth_and_little_space()
+{
     for value_bytes in [INLINE_BYTES, SEPARATE_BYTES] {
         let adjacent = 300..300 + KEYS / 100;
         let scattered = (0..KEYS).step_by(100);
         for changes in [
             puts(adjacent.clone(), value_bytes),
             puts(scattered.clone(), value_bytes),
-            scattered.clone().map(|number| put_operation(&(key(number) + "+"), value_bytes)).collect(),
+            scattered
+                .clone()
+                .map(|number| put_operation(&(key(number) + "+"), value_bytes))
+                .collect(),
             deletions(adjacent),
             deletions(scattered),
         ] {
-            let mut cluster =
-                Cluster::with_keys(Timing { log_backlog_bytes: 0, ..timing() }, value_bytes).await;
+            let mut cluster = Cluster::with_keys(
+                Timing {
+                    log_backlog_bytes: 0,
+                    ..timing()
+                },
+                value_bytes,
+            )
+            .await;
             cluster.stop_follower().await;
             cluster.execute_all(changes).await;
             let percent = cluster.return_follower(false).await;
-            assert!((1..=10).contains(&percent), "{percent} % with values of {value_bytes} bytes");
+            assert!(
+                (1..=10).contains(&percent),
+                "{percent} % with values of {value_bytes} bytes"
+            );
         }
     }
 }
@@ -172,27 +224,47 @@ async fn without_the_log_changes_of_a_hundredth_of_the_keys_cost_at_most_a_tenth
 #[tokio::test(flavor = "local", start_paused = true)]
 async fn garbage_collection_neither_brings_deleted_keys_back_nor_causes_a_whole_copy() {
     for value_bytes in [INLINE_BYTES, SEPARATE_BYTES] {
-        let mut cluster = Cluster::with_keys(Timing { log_backlog_bytes: 0, ..timing() }, value_bytes).await;
+        let mut cluster = Cluster::with_keys(
+            Timing {
+                log_backlog_bytes: 0,
+                ..timing()
+            },
+            value_bytes,
+        )
+        .await;
         cluster.execute_all(deletions((0..KEYS).step_by(3))).await;
         cluster.stop_follower().await;
-        cluster.execute_all(deletions((100..300).chain([KEYS - 1]))).await;
+        cluster
+            .execute_all(deletions((100..300).chain([KEYS - 1])))
+            .await;
         cluster.expire_old_versions().await;
         cluster.collect_garbage(node(1));
         cluster.collect_garbage(node(2));
         let percent = cluster.return_follower(true).await;
-        assert!(percent <= 10, "{percent} % with values of {value_bytes} bytes");
+        assert!(
+            percent <= 10,
+            "{percent} % with values of {value_bytes} bytes"
+        );
     }
 }
 
 #[tokio::test(flavor = "local", start_paused = true)]
 async fn garbage_collection_of_the_receiver_during_the_copy_loses_and_leaks_nothing() {
-    let mut cluster = Cluster::with_keys(Timing { log_backlog_bytes: 0, ..timing() }, SEPARATE_BYTES).await;
+    let mut cluster = Cluster::with_keys(
+        Timing {
+            log_backlog_bytes: 0,
+            ..timing()
+        },
+        SEPARATE_BYTES,
+    )
+    .await;
     cluster.execute_all(deletions((0..KEYS).step_by(2))).await;
     cluster.expire_old_versions().await;
     cluster.stop_follower().await;
     let engine = Arc::clone(&cluster.disks[&ABSENT].0);
-    let values =
-        rows(&*engine, &descriptor(Vec::new())).into_iter().find(|(family, _)| *family == Family::Value);
+    let values = rows(&*engine, &descriptor(Vec::new()))
+        .into_iter()
+        .find(|(family, _)| *family == Family::Value);
     let expired: Vec<KeyValue> = values.expect("a family").1.into_iter().step_by(2).collect();
     // The follower misses the entry of a new leader.
     cluster.stop_node(node(1)).await;

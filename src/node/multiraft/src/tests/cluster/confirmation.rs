@@ -14,7 +14,12 @@ async fn start(nodes: u64) -> (Cluster, Arc<Group>, LeaderToken) {
 }
 
 fn others(cluster: &Cluster, leader: &Group) -> Vec<NodeId> {
-    cluster.nodes.keys().copied().filter(|id| *id != leader.node()).collect()
+    cluster
+        .nodes
+        .keys()
+        .copied()
+        .filter(|id| *id != leader.node())
+        .collect()
 }
 
 #[tokio::test(flavor = "local", start_paused = true)]
@@ -49,20 +54,38 @@ async fn a_witness_accepts_a_reply_only_while_it_runs_in_the_leaders_term() {
     let (mut cluster, old, token) = start(3).await;
     let followers = others(&cluster, &old);
     let witness = cluster.group(followers[0]);
-    let ask_old_leader = async || old.read_index(token, Some(witness.node())).await.expect("it asks nobody");
-    assert_eq!(ask_old_leader().await.accept(Some(&witness)), Ok(old.applied_index()));
-    ask_old_leader().await.accept(None).expect_err("the witness has no replica");
+    let ask_old_leader = async || {
+        old.read_index(token, Some(witness.node()))
+            .await
+            .expect("it asks nobody")
+    };
+    assert_eq!(
+        ask_old_leader().await.accept(Some(&witness)),
+        Ok(old.applied_index())
+    );
+    ask_old_leader()
+        .await
+        .accept(None)
+        .expect_err("the witness has no replica");
 
     for follower in followers {
         cluster.multiraft(old.node()).faults().block(follower);
     }
     let (new, new_token) = cluster.leader(Some(old.node())).await;
-    ask_old_leader().await.accept(Some(&witness)).expect_err("the witness is in a newer term");
+    ask_old_leader()
+        .await
+        .accept(Some(&witness))
+        .expect_err("the witness is in a newer term");
 
-    let reply = new.read_index(new_token, Some(witness.node())).await.expect("leads");
+    let reply = new
+        .read_index(new_token, Some(witness.node()))
+        .await
+        .expect("leads");
     reply.accept(Some(&witness)).expect("the same term");
     cluster.stop_node(witness.node()).await;
-    reply.accept(Some(&witness)).expect_err("the witness has stopped");
+    reply
+        .accept(Some(&witness))
+        .expect_err("the witness has stopped");
     cluster.stop().await;
 }
 
@@ -73,6 +96,10 @@ async fn concurrent_reads_share_a_round_trip() {
     for confirmation in join_all((0..1000).map(|_| leader.ensure_leader())).await {
         confirmation.expect("leads");
     }
-    assert!(began.elapsed() < Duration::from_millis(20), "{:?} of simulated time", began.elapsed());
+    assert!(
+        began.elapsed() < Duration::from_millis(20),
+        "{:?} of simulated time",
+        began.elapsed()
+    );
     cluster.stop().await;
 }

@@ -8,7 +8,10 @@ use crate::transport::{FrameKind, HandlerError};
 
 /// Groups hibernate after a very short time.
 fn sleepy() -> Timing {
-    Timing { hibernate_after: Duration::from_millis(300), ..Timing::fast() }
+    Timing {
+        hibernate_after: Duration::from_millis(300),
+        ..Timing::fast()
+    }
 }
 
 /// Starts three nodes with a group that has 10 entries and hibernates. Returns the leader.
@@ -24,13 +27,21 @@ async fn hibernating_cluster() -> (Cluster, Arc<Group>, LeaderToken) {
 /// Waits until all running replicas hibernate. Doesn't use the group, because that would wake it.
 async fn wait_for_hibernation(cluster: &Cluster) {
     eventually("all replicas to hibernate", async || {
-        cluster.nodes.keys().all(|id| cluster.group(*id).is_hibernating())
+        cluster
+            .nodes
+            .keys()
+            .all(|id| cluster.group(*id).is_hibernating())
     })
     .await;
 }
 
 fn followers(cluster: &Cluster, leader: &Group) -> Vec<NodeId> {
-    cluster.nodes.keys().copied().filter(|id| *id != leader.node()).collect()
+    cluster
+        .nodes
+        .keys()
+        .copied()
+        .filter(|id| *id != leader.node())
+        .collect()
 }
 
 #[tokio::test(flavor = "local", start_paused = true)]
@@ -38,11 +49,18 @@ async fn writes_and_reads_wake_a_group_that_keeps_its_leader() {
     let (cluster, leader, token) = hibernating_cluster().await;
     // By now, the election timeouts have expired. Without hibernation, another node would campaign.
     tokio::time::sleep(cluster.timing.election_max * 4).await;
-    assert!(cluster.nodes.keys().all(|id| cluster.group(*id).is_hibernating()));
+    assert!(
+        cluster
+            .nodes
+            .keys()
+            .all(|id| cluster.group(*id).is_hibernating())
+    );
     propose_all(&leader, token, 11..12).await;
     assert!(!leader.is_hibernating());
     eventually("the followers to wake", async || {
-        followers(&cluster, &leader).iter().all(|id| !cluster.group(*id).is_hibernating())
+        followers(&cluster, &leader)
+            .iter()
+            .all(|id| !cluster.group(*id).is_hibernating())
     })
     .await;
     cluster.converge().await;
@@ -74,8 +92,10 @@ async fn a_hibernating_group_replaces_a_leader_that_crashes_or_is_unreachable() 
     let (next, token) = cluster.leader(Some(leader.node())).await;
     propose_all(&next, token, 21..31).await;
     cluster.multiraft(leader.node()).faults().heal();
-    eventually("the old leader to follow", async || leader.leadership().other_leader() == Some(next.node()))
-        .await;
+    eventually("the old leader to follow", async || {
+        leader.leadership().other_leader() == Some(next.node())
+    })
+    .await;
     cluster.converge().await;
     cluster.stop().await;
 }
@@ -100,7 +120,11 @@ async fn a_hibernating_group_survives_the_restart_of_a_follower() {
     })
     .await;
     wait_for_hibernation(&cluster).await;
-    assert_eq!(leader.ensure_leader().await.expect("leads").token, token, "the leader has changed");
+    assert_eq!(
+        leader.ensure_leader().await.expect("leads").token,
+        token,
+        "the leader has changed"
+    );
     cluster.converge().await;
     cluster.stop().await;
 }
@@ -112,9 +136,16 @@ async fn a_hibernating_group_rejects_candidates_while_its_leader_is_running() {
     // Wait until all election timeouts have expired, so that only the hibernation prevents the election.
     tokio::time::sleep(cluster.timing.election_max * 2).await;
     candidate.elect().await.expect("campaigns");
-    eventually("the candidate to wake the leader", async || !leader.is_hibernating()).await;
+    eventually("the candidate to wake the leader", async || {
+        !leader.is_hibernating()
+    })
+    .await;
     wait_for_hibernation(&cluster).await;
-    assert_eq!(leader.ensure_leader().await.expect("leads").token, token, "the leader has changed");
+    assert_eq!(
+        leader.ensure_leader().await.expect("leads").token,
+        token,
+        "the leader has changed"
+    );
     cluster.stop().await;
 }
 
@@ -122,11 +153,17 @@ async fn a_hibernating_group_rejects_candidates_while_its_leader_is_running() {
 async fn grants(cluster: &Cluster, voter: &Group, kind: FrameKind, candidate: NodeId) -> bool {
     let metrics = voter.core().metrics();
     let vote = openraft::impls::Vote::new(metrics.current_term + 1, candidate);
-    let request = codec::encode_message(&VoteRequest::<TypeConfig>::new(vote, metrics.last_applied));
+    let request =
+        codec::encode_message(&VoteRequest::<TypeConfig>::new(vote, metrics.last_applied));
     let registry = Arc::clone(&cluster.multiraft(voter.node()).registry);
-    match registry.handle(candidate, kind, SHARD.0, request.into()).await {
+    match registry
+        .handle(candidate, kind, SHARD.0, request.into())
+        .await
+    {
         Ok(reply) => {
-            codec::decode_message::<VoteResponse<TypeConfig>>(&reply, "a vote").expect("decodes").vote_granted
+            codec::decode_message::<VoteResponse<TypeConfig>>(&reply, "a vote")
+                .expect("decodes")
+                .vote_granted
         }
         Err(HandlerError::Refused(_)) => false,
         Err(HandlerError::Malformed(error)) => panic!("{error}"),
@@ -169,7 +206,14 @@ async fn a_woken_leader_votes_only_after_it_has_failed_to_reach_a_majority() {
 async fn the_election_timer_runs_unless_a_replica_hibernates() {
     let (cluster, leader, _) = hibernating_cluster().await;
     let all_timers_are = |is_running| {
-        let runs = |id: &NodeId| cluster.group(*id).core().raft.runtime_config().is_elect_enabled();
+        let runs = |id: &NodeId| {
+            cluster
+                .group(*id)
+                .core()
+                .raft
+                .runtime_config()
+                .is_elect_enabled()
+        };
         cluster.nodes.keys().all(|id| runs(id) == is_running)
     };
     eventually("all timers to stop", async || all_timers_are(false)).await;
@@ -185,7 +229,10 @@ async fn the_election_timer_runs_unless_a_replica_hibernates() {
 async fn a_leadership_transfer_wakes_a_group() {
     let (cluster, leader, _) = hibernating_cluster().await;
     let next = followers(&cluster, &leader)[0];
-    leader.transfer_leader(next, Duration::from_secs(20)).await.expect("transferred");
+    leader
+        .transfer_leader(next, Duration::from_secs(20))
+        .await
+        .expect("transferred");
     let (leader, token) = cluster.leader(None).await;
     assert_eq!(leader.node(), next);
     propose_all(&leader, token, 11..21).await;

@@ -22,8 +22,8 @@ use tokio_util::sync::CancellationToken;
 use tonic::{Request, Response, Status, Streaming};
 
 use crate::{
-    ApplyResponse, FrameStream, Group, LeaderToken, Leadership, MAX_MESSAGE_BYTES, MemorySegments, MultiRaft,
-    MultiRaftConfig, SegmentDirectory, Timing,
+    ApplyResponse, FrameStream, Group, LeaderToken, Leadership, MAX_MESSAGE_BYTES, MemorySegments,
+    MultiRaft, MultiRaftConfig, SegmentDirectory, Timing,
 };
 use kvorum_platform::net::TcpListener;
 use kvorum_platform::task;
@@ -33,8 +33,8 @@ use kvorum_rows::engine::{MemoryEngine, SharedEngine};
 use kvorum_shard::{self as shard, CommandResult, Evaluator, ShardCommand};
 use kvorum_types::codec;
 use kvorum_types::{
-    ClusterId, Epoch, Expiry, KeyRange, NodeId, NodeRecord, Operation, Outcome, RequestId, ShardDescriptor,
-    ShardId, StoreId, Timestamp,
+    ClusterId, Epoch, Expiry, KeyRange, NodeId, NodeRecord, Operation, Outcome, RequestId,
+    ShardDescriptor, ShardId, StoreId, Timestamp,
 };
 
 const SHARD: ShardId = ShardId(5);
@@ -51,25 +51,40 @@ impl Node for Service {
         &self,
         request: Request<Streaming<v1::Frames>>,
     ) -> Result<Response<Self::ChannelStream>, Status> {
-        self.0.accept_channel(request.into_inner()).await.map(Response::new)
+        self.0
+            .accept_channel(request.into_inner())
+            .await
+            .map(Response::new)
     }
 
     async fn snapshot(
         &self,
         request: Request<Streaming<v1::SnapshotChunk>>,
     ) -> Result<Response<v1::SnapshotReply>, Status> {
-        self.0.accept_snapshot(request.into_inner(), false).await.map(Response::new)
+        self.0
+            .accept_snapshot(request.into_inner(), false)
+            .await
+            .map(Response::new)
     }
 
-    async fn probe(&self, _: Request<v1::ProbeRequest>) -> Result<Response<v1::ProbeReply>, Status> {
+    async fn probe(
+        &self,
+        _: Request<v1::ProbeRequest>,
+    ) -> Result<Response<v1::ProbeReply>, Status> {
         Err(Status::unimplemented("not needed by these tests"))
     }
 
-    async fn adopt(&self, _: Request<v1::AdoptRequest>) -> Result<Response<v1::AdoptReply>, Status> {
+    async fn adopt(
+        &self,
+        _: Request<v1::AdoptRequest>,
+    ) -> Result<Response<v1::AdoptReply>, Status> {
         Err(Status::unimplemented("not needed by these tests"))
     }
 
-    async fn retire(&self, _: Request<v1::RetireRequest>) -> Result<Response<v1::RetireReply>, Status> {
+    async fn retire(
+        &self,
+        _: Request<v1::RetireRequest>,
+    ) -> Result<Response<v1::RetireReply>, Status> {
         Err(Status::unimplemented("not needed by these tests"))
     }
 
@@ -101,10 +116,20 @@ fn node(id: u64) -> NodeId {
 impl Cluster {
     /// Starts new nodes, and waits until all are connected. Before that, they may not know each other's addresses.
     async fn start(count: u64, timing: Timing) -> Self {
-        let disk = || -> Disk { (Arc::new(MemoryEngine::new()), Arc::new(MemorySegments::default())) };
+        let disk = || -> Disk {
+            (
+                Arc::new(MemoryEngine::new()),
+                Arc::new(MemorySegments::default()),
+            )
+        };
         let cluster = Self::on((1..=count).map(|id| (node(id), disk())).collect(), timing).await;
-        for (from, to) in (1..=count).flat_map(|from| (1..=count).map(move |to| (node(from), node(to)))) {
-            eventually("a connection", async || from == to || cluster.multiraft(from).is_connected(to)).await;
+        for (from, to) in
+            (1..=count).flat_map(|from| (1..=count).map(move |to| (node(from), node(to))))
+        {
+            eventually("a connection", async || {
+                from == to || cluster.multiraft(from).is_connected(to)
+            })
+            .await;
         }
         cluster
     }
@@ -114,7 +139,11 @@ impl Cluster {
             simulator::install();
         }
         let ids: Vec<NodeId> = disks.keys().copied().collect();
-        let mut cluster = Self { disks, nodes: BTreeMap::new(), timing };
+        let mut cluster = Self {
+            disks,
+            nodes: BTreeMap::new(),
+            timing,
+        };
         for id in ids {
             cluster.start_node(id).await;
         }
@@ -138,15 +167,29 @@ impl Cluster {
             log,
             cluster: CLUSTER,
             node: record.clone(),
-            peers: self.nodes.values().map(|node| node.record.clone()).collect(),
+            peers: self
+                .nodes
+                .values()
+                .map(|node| node.record.clone())
+                .collect(),
             timing: self.timing.clone(),
         };
         let multiraft = MultiRaft::start(config).await.expect("starts");
-        multiraft.on_call(Arc::new(|from, kind, body| Box::pin(network::answer_call(from, kind, body))));
+        multiraft.on_call(Arc::new(|from, kind, body| {
+            Box::pin(network::answer_call(from, kind, body))
+        }));
         multiraft.open_groups().await.expect("opens");
         let server_ends = CancellationToken::new();
         let server = task::spawn(serve(Arc::clone(&multiraft), listener, server_ends.clone()));
-        self.nodes.insert(id, TestNode { multiraft, record, server_ends, server });
+        self.nodes.insert(
+            id,
+            TestNode {
+                multiraft,
+                record,
+                server_ends,
+                server,
+            },
+        );
     }
 
     async fn stop_node(&mut self, id: NodeId) {
@@ -173,7 +216,10 @@ impl Cluster {
     async fn create_group(&self) {
         let replicas: Vec<NodeId> = self.nodes.keys().copied().collect();
         for node in self.nodes.values() {
-            node.multiraft.create_group(descriptor(replicas.clone())).await.expect("creates");
+            node.multiraft
+                .create_group(descriptor(replicas.clone()))
+                .await
+                .expect("creates");
         }
     }
 
@@ -187,7 +233,10 @@ impl Cluster {
                     continue;
                 }
                 if let Leadership::Leading(token) = group.leadership()
-                    && group.ensure_leader().await.is_ok_and(|point| point.token == token)
+                    && group
+                        .ensure_leader()
+                        .await
+                        .is_ok_and(|point| point.token == token)
                     && group.reaches_majority().await
                 {
                     found = Some((group, token));
@@ -205,12 +254,18 @@ impl Cluster {
         let (leader, _) = self.leader(None).await;
         let last = leader.status().last_log_index;
         eventually("all replicas to catch up", async || {
-            self.nodes.keys().all(|id| self.group(*id).applied_index() >= last)
+            self.nodes
+                .keys()
+                .all(|id| self.group(*id).applied_index() >= last)
         })
         .await;
         let checksum = leader.state().checksum;
         for id in self.nodes.keys() {
-            assert_eq!(self.group(*id).state().checksum, checksum, "node {id} differs");
+            assert_eq!(
+                self.group(*id).state().checksum,
+                checksum,
+                "node {id} differs"
+            );
         }
     }
 }
@@ -245,7 +300,12 @@ fn record(id: NodeId, grpc_addr: &str) -> NodeRecord {
 }
 
 fn descriptor(replicas: Vec<NodeId>) -> ShardDescriptor {
-    ShardDescriptor { id: SHARD, range: KeyRange::all(), epoch: Epoch(1), replicas }
+    ShardDescriptor {
+        id: SHARD,
+        range: KeyRange::all(),
+        epoch: Epoch(1),
+        replicas,
+    }
 }
 
 /// Evaluates an operation on a replica, and returns its outcome and its encoded entry, if it has one. Each entry of a
@@ -256,12 +316,22 @@ fn evaluate(
     timestamp: u64,
     operation: Operation,
 ) -> (Outcome, Option<Bytes>) {
-    let id = RequestId { seen_ts: Timestamp::ZERO, unique: u128::from(timestamp) };
+    let id = RequestId {
+        seen_ts: Timestamp::ZERO,
+        unique: u128::from(timestamp),
+    };
     let state = group.state();
     let commands = [ShardCommand::new(id, Timestamp(timestamp), operation)];
-    let batch = evaluator.evaluate(1, (&state, &*group.engine().view()), &commands, &|_, execute| execute());
+    let batch = evaluator.evaluate(
+        1,
+        (&state, &*group.engine().view()),
+        &commands,
+        &|_, execute| execute(),
+    );
     let mut batch = batch.expect("evaluates");
-    let CommandResult::Outcome(outcome) = batch.results.remove(0) else { panic!("no outcome") };
+    let CommandResult::Outcome(outcome) = batch.results.remove(0) else {
+        panic!("no outcome")
+    };
     (outcome, batch.entry.map(|entry| entry.encode()))
 }
 
@@ -285,21 +355,36 @@ fn put(group: &Group, timestamp: u64, key: &str, value_bytes: usize) -> Bytes {
 }
 
 /// Evaluates an operation, proposes its entry if it has one, and returns its outcome.
-async fn execute(group: &Group, token: LeaderToken, timestamp: u64, operation: Operation) -> Outcome {
+async fn execute(
+    group: &Group,
+    token: LeaderToken,
+    timestamp: u64,
+    operation: Operation,
+) -> Outcome {
     let (outcome, entry) = evaluate(&mut Evaluator::default(), group, timestamp, operation);
     if let Some(entry) = entry {
-        assert_eq!(group.propose(token, entry).await.await, Ok(ApplyResponse::Applied));
+        assert_eq!(
+            group.propose(token, entry).await.await,
+            Ok(ApplyResponse::Applied)
+        );
     }
     outcome
 }
 
 /// Proposes a put for each timestamp without waiting in between, and then waits until all entries are applied.
 async fn propose_all(group: &Group, token: LeaderToken, timestamps: std::ops::Range<u64>) {
-    assert_eq!(try_propose_all(group, token, timestamps.clone()).await, timestamps.end);
+    assert_eq!(
+        try_propose_all(group, token, timestamps.clone()).await,
+        timestamps.end
+    );
 }
 
 /// Like [`propose_all`], but returns the first timestamp whose entry was ignored, or else the end of the range.
-async fn try_propose_all(group: &Group, token: LeaderToken, timestamps: std::ops::Range<u64>) -> u64 {
+async fn try_propose_all(
+    group: &Group,
+    token: LeaderToken,
+    timestamps: std::ops::Range<u64>,
+) -> u64 {
     let mut next = timestamps.start;
     let mut evaluator = Evaluator::default();
     let mut proposals = Vec::new();
@@ -307,11 +392,17 @@ async fn try_propose_all(group: &Group, token: LeaderToken, timestamps: std::ops
         let put = put_operation(&format!("key{:04}", timestamp % 500), 100);
         let (outcome, entry) = evaluate(&mut evaluator, group, timestamp, put);
         assert!(matches!(outcome, Outcome::Put { .. }), "{outcome:?}");
-        proposals.push((timestamp, group.propose(token, entry.expect("an entry")).await));
+        proposals.push((
+            timestamp,
+            group.propose(token, entry.expect("an entry")).await,
+        ));
     }
     for (timestamp, proposal) in proposals {
         if proposal.await.expect("committed") == ApplyResponse::Applied {
-            assert_eq!(timestamp, next, "an entry was applied although an earlier one was ignored");
+            assert_eq!(
+                timestamp, next,
+                "an entry was applied although an earlier one was ignored"
+            );
             next += 1;
         }
     }
@@ -322,7 +413,10 @@ async fn try_propose_all(group: &Group, token: LeaderToken, timestamps: std::ops
 async fn eventually(what: &str, mut condition: impl AsyncFnMut() -> bool) {
     let deadline = tokio::time::Instant::now() + Duration::from_secs(60);
     while !condition().await {
-        assert!(tokio::time::Instant::now() < deadline, "waited too long for {what}");
+        assert!(
+            tokio::time::Instant::now() < deadline,
+            "waited too long for {what}"
+        );
         tokio::time::sleep(Duration::from_millis(10)).await;
     }
 }

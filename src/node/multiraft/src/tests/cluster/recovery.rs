@@ -26,8 +26,15 @@ async fn a_stopped_leader_is_replaced_and_catches_up_at_a_new_address() {
     cluster.converge().await;
     let moved = cluster.nodes[&first].record.grpc_addr.clone();
     for (id, other) in &cluster.nodes {
-        let known = other.multiraft.peers().get(first).map(|record| record.grpc_addr);
-        assert!(*id == first || known.as_ref() == Some(&moved), "node {id} knows {known:?}");
+        let known = other
+            .multiraft
+            .peers()
+            .get(first)
+            .map(|record| record.grpc_addr);
+        assert!(
+            *id == first || known.as_ref() == Some(&moved),
+            "node {id} knows {known:?}"
+        );
     }
     cluster.stop().await;
 }
@@ -52,7 +59,10 @@ async fn a_partitioned_leader_serves_no_requests_after_another_was_elected() {
     // The entry was only in the old leader's log, where another entry has replaced it. Nevertheless, the
     // outcome of its proposal is reported as unknown.
     let outcome = lost.await;
-    assert!(matches!(outcome, Err(ProposeError::Unknown { .. })), "{outcome:?}");
+    assert!(
+        matches!(outcome, Err(ProposeError::Unknown { .. })),
+        "{outcome:?}"
+    );
     cluster.converge().await;
     assert_eq!(old.state().closed, Timestamp(30));
     cluster.stop().await;
@@ -64,12 +74,23 @@ async fn requests_fail_without_a_quorum_and_succeed_when_it_returns() {
     cluster.create_group().await;
     let (leader, token) = cluster.leader(None).await;
     propose_all(&leader, token, 1..11).await;
-    let others: Vec<NodeId> = cluster.nodes.keys().copied().filter(|id| *id != leader.node()).collect();
+    let others: Vec<NodeId> = cluster
+        .nodes
+        .keys()
+        .copied()
+        .filter(|id| *id != leader.node())
+        .collect();
     for other in &others {
         cluster.multiraft(leader.node()).faults().block(*other);
-        cluster.multiraft(*other).faults().block(node(6 - leader.node().0 - other.0));
+        cluster
+            .multiraft(*other)
+            .faults()
+            .block(node(6 - leader.node().0 - other.0));
     }
-    eventually("reads to fail", async || leader.ensure_leader().await.is_err()).await;
+    eventually("reads to fail", async || {
+        leader.ensure_leader().await.is_err()
+    })
+    .await;
     eventually("writes to be rejected", async || {
         matches!(
             leader.propose(token, put(&leader, 11, "a", 1)).await.await,
@@ -88,19 +109,30 @@ async fn requests_fail_without_a_quorum_and_succeed_when_it_returns() {
 
 #[tokio::test(flavor = "local", start_paused = true)]
 async fn a_replica_that_needs_purged_entries_receives_a_snapshot() {
-    let timing = Timing { log_keep_entries: 20, log_backlog_bytes: 0, ..Timing::fast() };
+    let timing = Timing {
+        log_keep_entries: 20,
+        log_backlog_bytes: 0,
+        ..Timing::fast()
+    };
     let mut cluster = Cluster::start(3, timing).await;
     cluster.create_group().await;
     let (group, token) = cluster.leader(None).await;
     propose_all(&group, token, 1..11).await;
     cluster.converge().await;
-    let behind = *cluster.nodes.keys().find(|id| **id != group.node()).expect("a follower");
+    let behind = *cluster
+        .nodes
+        .keys()
+        .find(|id| **id != group.node())
+        .expect("a follower");
     let behind_at = cluster.group(behind).applied_index();
     drop(group);
     cluster.stop_node(behind).await;
     let (group, token) = cluster.leader(None).await;
     propose_all(&group, token, 11..1001).await;
-    eventually("the log to be purged", async || group.status().first_log_index > behind_at + 100).await;
+    eventually("the log to be purged", async || {
+        group.status().first_log_index > behind_at + 100
+    })
+    .await;
     drop(group);
     cluster.start_node(behind).await;
     cluster.converge().await;
@@ -125,20 +157,34 @@ async fn a_replica_that_needs_purged_entries_receives_a_snapshot() {
 async fn a_replica_catches_up_from_a_snapshot_while_writes_continue() {
     const VALUE_BYTES: usize = 200_000;
     let log_check_interval = Duration::from_millis(20);
-    let timing = Timing { log_keep_entries: 20, log_backlog_bytes: 0, log_check_interval, ..Timing::fast() };
+    let timing = Timing {
+        log_keep_entries: 20,
+        log_backlog_bytes: 0,
+        log_check_interval,
+        ..Timing::fast()
+    };
     let mut cluster = Cluster::start(3, timing).await;
     cluster.create_group().await;
     let (group, _) = cluster.leader(None).await;
-    let behind = *cluster.nodes.keys().find(|id| **id != group.node()).expect("a follower");
+    let behind = *cluster
+        .nodes
+        .keys()
+        .find(|id| **id != group.node())
+        .expect("a follower");
     drop(group);
     cluster.stop_node(behind).await;
     let (group, token) = cluster.leader(None).await;
     // The snapshot is so large that the log is purged several times while it is sent.
     for n in 1..201 {
-        let proposal = group.propose(token, put(&group, n, &format!("large{n}"), VALUE_BYTES)).await;
+        let proposal = group
+            .propose(token, put(&group, n, &format!("large{n}"), VALUE_BYTES))
+            .await;
         proposal.await.expect("applied");
     }
-    eventually("the log to be purged", async || group.status().first_log_index > 100).await;
+    eventually("the log to be purged", async || {
+        group.status().first_log_index > 100
+    })
+    .await;
     cluster.start_node(behind).await;
     let stop = tokio_util::sync::CancellationToken::new();
     let writer = task::spawn({
@@ -180,7 +226,10 @@ async fn a_stopped_core_is_restarted() {
         .expect("the group lives");
     let late = group.propose(token, put(&group, 51, "late", 1)).await.await;
     assert!(late.is_err(), "{late:?}");
-    eventually("the core to run again", async || group.status().restarts == 1).await;
+    eventually("the core to run again", async || {
+        group.status().restarts == 1
+    })
+    .await;
     assert!(!group.status().fault.is_empty());
     let (leader, token) = cluster.leader(None).await;
     propose_all(&leader, token, 60..71).await;
@@ -191,24 +240,41 @@ async fn a_stopped_core_is_restarted() {
 #[tokio::test(flavor = "local", start_paused = true)]
 async fn a_replica_whose_disk_failed_a_sync_stays_stopped() {
     let engine = CrashEngine::default();
-    let disks = BTreeMap::from([(node(1), (Arc::new(engine.clone()) as SharedEngine, engine.log()))]);
+    let disks = BTreeMap::from([(
+        node(1),
+        (Arc::new(engine.clone()) as SharedEngine, engine.log()),
+    )]);
     let cluster = Cluster::on(disks, Timing::fast()).await;
     cluster.create_group().await;
     let (group, token) = cluster.leader(None).await;
     propose_all(&group, token, 1..11).await;
     engine.fail_next_sync();
     let lost = group.propose(token, put(&group, 11, "lost", 1)).await.await;
-    assert!(matches!(lost, Err(ProposeError::Unknown { .. })), "{lost:?}");
+    assert!(
+        matches!(lost, Err(ProposeError::Unknown { .. })),
+        "{lost:?}"
+    );
     // The disk works again. The entry can be read, but it may not have been synced, so the replica must not
     // run again. Wait until an attempt to restart the replica has failed. At first, the fault also contains
     // text from openraft. After the attempt, it is exactly `FAILED_SYNC`.
     eventually("an attempt to restart", async || {
-        assert_eq!(group.status().restarts, 0, "the replica runs with entries that may not be on disk");
-        group.leadership() == Leadership::Stopped { fault: FAILED_SYNC.to_string() }
+        assert_eq!(
+            group.status().restarts,
+            0,
+            "the replica runs with entries that may not be on disk"
+        );
+        group.leadership()
+            == Leadership::Stopped {
+                fault: FAILED_SYNC.to_string(),
+            }
     })
     .await;
     assert!(group.ensure_leader().await.is_err());
-    assert_eq!(group.state().closed, Timestamp(10), "an unsynced entry was applied");
+    assert_eq!(
+        group.state().closed,
+        Timestamp(10),
+        "an unsynced entry was applied"
+    );
     cluster.stop().await;
 }
 
@@ -226,7 +292,12 @@ async fn a_restarted_replica_does_not_vote_for_an_election_timeout() {
     let (group, token) = cluster.leader(None).await;
     propose_all(&group, token, 1..11).await;
     cluster.converge().await;
-    let followers: Vec<NodeId> = cluster.nodes.keys().copied().filter(|id| *id != group.node()).collect();
+    let followers: Vec<NodeId> = cluster
+        .nodes
+        .keys()
+        .copied()
+        .filter(|id| *id != group.node())
+        .collect();
     let restarted = followers[0];
     let asking = followers[1];
     // Without the leader, no heartbeat renews the promise after the restart.
@@ -246,7 +317,9 @@ async fn a_restarted_replica_does_not_vote_for_an_election_timeout() {
     );
     for (from, to) in [(asking, restarted), (restarted, asking)] {
         for kind in [FrameKind::PreVote, FrameKind::Vote] {
-            let answer = ask_vote(&cluster, from, to, kind, &request).await.expect("answers");
+            let answer = ask_vote(&cluster, from, to, kind, &request)
+                .await
+                .expect("answers");
             let answer: openraft::raft::VoteResponse<crate::TypeConfig> =
                 codec::decode_message(&answer, "an answer").expect("decodes");
             assert!(!answer.vote_granted, "node {to} has granted a {kind:?}");
@@ -267,7 +340,9 @@ async fn ask_vote(
     let mut answer = None;
     // The first call may still use the connection from before the restart.
     eventually("an answer", async || {
-        let asked = transport.call(to, kind, SHARD.0, body.clone(), Duration::from_secs(20)).await;
+        let asked = transport
+            .call(to, kind, SHARD.0, body.clone(), Duration::from_secs(20))
+            .await;
         let answered = !matches!(asked, Err(CallError::Unreachable { .. }));
         answer = Some(asked);
         answered

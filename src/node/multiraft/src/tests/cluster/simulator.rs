@@ -30,7 +30,10 @@ const BUFFER_BYTES: usize = 256 * 1024;
 /// Simulates the operating system for the rest of this test, which needs a local runtime with a paused clock.
 pub fn install() {
     if kvorum_platform::simulator().is_none() {
-        let simulator = TestSimulator { started: Instant::now(), listeners: Mutex::default() };
+        let simulator = TestSimulator {
+            started: Instant::now(),
+            listeners: Mutex::default(),
+        };
         kvorum_platform::install(Box::leak(Box::new(simulator)));
     }
 }
@@ -47,7 +50,11 @@ impl TestSimulator {
         let port = address.parse::<SocketAddr>().ok()?.port();
         let (client, client_link) = tokio::io::duplex(BUFFER_BYTES);
         let (server, server_link) = tokio::io::duplex(BUFFER_BYTES);
-        self.listeners.lock().get(usize::from(port) - 1)?.send(socket(server)).ok()?;
+        self.listeners
+            .lock()
+            .get(usize::from(port) - 1)?
+            .send(socket(server))
+            .ok()?;
 
         let (from_client, to_client) = tokio::io::split(client_link);
         let (from_server, to_server) = tokio::io::split(server_link);
@@ -58,7 +65,10 @@ impl TestSimulator {
 }
 
 /// Forwards one direction of a connection, until either end is closed.
-async fn relay(mut from: impl AsyncRead + Unpin, mut to: impl AsyncWrite + Unpin) -> io::Result<()> {
+async fn relay(
+    mut from: impl AsyncRead + Unpin,
+    mut to: impl AsyncWrite + Unpin,
+) -> io::Result<()> {
     let mut buffer = Vec::with_capacity(BUFFER_BYTES);
     while from.read_buf(&mut buffer).await? > 0 {
         sleep(LATENCY).await;
@@ -86,11 +96,16 @@ impl Simulator for TestSimulator {
         let mut listeners = self.listeners.lock();
         listeners.push(queue);
         let address = SocketAddr::from(([127, 0, 0, 1], listeners.len() as u16));
-        Ok(TcpListener::Simulated(Box::new(Listener { address, connections: Mutex::new(connections) })))
+        Ok(TcpListener::Simulated(Box::new(Listener {
+            address,
+            connections: Mutex::new(connections),
+        })))
     }
 
     fn connect(&self, address: &str) -> BoxFuture<'static, io::Result<TcpStream>> {
-        let stream = self.open_connection(address).ok_or_else(|| io::ErrorKind::ConnectionRefused.into());
+        let stream = self
+            .open_connection(address)
+            .ok_or_else(|| io::ErrorKind::ConnectionRefused.into());
         Box::pin(std::future::ready(stream))
     }
 
@@ -134,7 +149,10 @@ impl SimulatedListener for Listener {
 
     fn poll_accept(&self, context: &mut Context<'_>) -> Poll<(TcpStream, SocketAddr)> {
         let connection = std::task::ready!(self.connections.lock().poll_recv(context));
-        Poll::Ready((connection.expect("the simulator keeps the queue"), self.address))
+        Poll::Ready((
+            connection.expect("the simulator keeps the queue"),
+            self.address,
+        ))
     }
 }
 

@@ -65,12 +65,20 @@ impl Cluster {
         let cluster = Self::start(2, timing).await;
         cluster.create_group_on(&[1]).await;
         cluster.write_keys(1..501).await;
-        cluster.multiraft(node(2)).create_empty_replica(SHARD, KeyRange::all()).await.expect("creates");
+        cluster
+            .multiraft(node(2))
+            .create_empty_replica(SHARD, KeyRange::all())
+            .await
+            .expect("creates");
         let leader = cluster.group(node(1));
         leader.add_learner(node(2)).await.expect("added");
-        let is_halfway =
-            |copy: &CopyProgress| copy.remaining_ms.is_some() && 2 * copy.copied_bytes >= copy.total_bytes;
-        eventually("half of the copy", async || leader.copies().iter().any(is_halfway)).await;
+        let is_halfway = |copy: &CopyProgress| {
+            copy.remaining_ms.is_some() && 2 * copy.copied_bytes >= copy.total_bytes
+        };
+        eventually("half of the copy", async || {
+            leader.copies().iter().any(is_halfway)
+        })
+        .await;
         cluster.multiraft(node(2)).faults().block(node(1));
         let size_bytes = leader.copies()[0].total_bytes;
         (cluster, size_bytes)
@@ -86,25 +94,35 @@ impl Cluster {
         let receiver = self.multiraft(node(2));
         receiver.faults().heal();
         eventually("the learner to catch up", async || {
-            receiver.group(SHARD).is_some_and(|group| group.applied_index() >= leader.applied_index())
+            receiver
+                .group(SHARD)
+                .is_some_and(|group| group.applied_index() >= leader.applied_index())
         })
         .await;
-        let [sent, received] = [1, 2].map(|id| rows(&*self.disks[&node(id)].0, &descriptor(Vec::new())));
+        let [sent, received] =
+            [1, 2].map(|id| rows(&*self.disks[&node(id)].0, &descriptor(Vec::new())));
         assert!(sent == received, "the replicas differ");
         self.stop().await;
     }
 }
 
 #[tokio::test(flavor = "local", start_paused = true)]
-async fn a_copy_continues_after_a_broken_connection_and_a_restart_although_all_keys_are_overwritten() {
+async fn a_copy_continues_after_a_broken_connection_and_a_restart_although_all_keys_are_overwritten()
+ {
     let sent = SentBytes::default();
     let _recording = metrics::set_default_local_recorder(&sent);
     let (mut cluster, size_bytes) = Cluster::with_half_a_copy(timing()).await;
     let leader = cluster.group(node(1));
-    eventually("the interruption", async || leader.copies()[0].phase == CopyPhase::Interrupted).await;
+    eventually("the interruption", async || {
+        leader.copies()[0].phase == CopyPhase::Interrupted
+    })
+    .await;
     cluster.write_keys(501..1001).await;
     cluster.multiraft(node(2)).faults().heal();
-    eventually("the copy to continue", async || leader.copies()[0].phase == CopyPhase::Sending).await;
+    eventually("the copy to continue", async || {
+        leader.copies()[0].phase == CopyPhase::Sending
+    })
+    .await;
     cluster.stop_node(node(2)).await;
     cluster.start_node(node(2)).await;
     cluster.finish_copy().await;
@@ -136,12 +154,17 @@ async fn restart_the_sender() {
 
 #[tokio::test(flavor = "local", start_paused = true)]
 async fn the_log_for_an_interrupted_copy_is_limited() {
-    let timing = Timing { snapshot_log_bytes: 0, snapshot_stall: Duration::from_secs(300), ..timing() };
+    let timing = Timing {
+        snapshot_log_bytes: 0,
+        snapshot_stall: Duration::from_secs(300),
+        ..timing()
+    };
     let (cluster, _) = Cluster::with_half_a_copy(timing).await;
     let leader = cluster.group(node(1));
     cluster.write_keys(501..1501).await;
     eventually("the copy to be given up", async || {
-        leader.copies().iter().all(|copy| copy.copied_bytes == 0) && leader.status().first_log_index > 600
+        leader.copies().iter().all(|copy| copy.copied_bytes == 0)
+            && leader.status().first_log_index > 600
     })
     .await;
     cluster.finish_copy().await;
@@ -156,7 +179,10 @@ async fn the_ranges_of_a_removed_replica_are_discarded() {
         !receiver.env.engine.staged().expect("lists").is_empty()
     };
     tokio::time::advance(Duration::from_secs(3600)).await;
-    assert!(has_ranges().await, "a replica without data keeps its ranges");
+    assert!(
+        has_ranges().await,
+        "a replica without data keeps its ranges"
+    );
     receiver.remove_leftover(SHARD).await.expect("removes");
     eventually("the ranges to be discarded", async || !has_ranges().await).await;
     cluster.stop().await;
@@ -176,7 +202,10 @@ async fn a_replica_asks_for_its_removal_while_a_snapshot_fits_only_in_its_place(
     for timestamp in (501..1001).step_by(10) {
         cluster.write_keys(timestamp..timestamp + 1).await;
     }
-    eventually("a purge", async || cluster.group(node(1)).status().first_log_index > 520).await;
+    eventually("a purge", async || {
+        cluster.group(node(1)).status().first_log_index > 520
+    })
+    .await;
     let receiver = cluster.multiraft(node(2));
     let replica = cluster.group(node(2));
     receiver.set_disk_budget(Some(size_bytes * 3 / 4), 0);
@@ -189,15 +218,25 @@ async fn a_replica_asks_for_its_removal_while_a_snapshot_fits_only_in_its_place(
 
 #[tokio::test(flavor = "local", start_paused = true)]
 async fn the_log_for_a_copy_is_released_on_a_full_disk_unless_it_is_small() {
-    let (cluster, _) =
-        Cluster::with_half_a_copy(Timing { snapshot_stall: Duration::from_secs(300), ..timing() }).await;
+    let (cluster, _) = Cluster::with_half_a_copy(Timing {
+        snapshot_stall: Duration::from_secs(300),
+        ..timing()
+    })
+    .await;
     let sender = cluster.multiraft(node(1));
     let leader = cluster.group(node(1));
     cluster.write_keys(501..701).await;
     let is_purged = async |max_bytes: u64| {
         sender.release_log_of_copies(max_bytes);
-        sender.shrink_log(sender.groups(), u64::MAX).await.expect("shrinks");
-        leader.core().log.bounds().is_none_or(|(first, _)| first > 600)
+        sender
+            .shrink_log(sender.groups(), u64::MAX)
+            .await
+            .expect("shrinks");
+        leader
+            .core()
+            .log
+            .bounds()
+            .is_none_or(|(first, _)| first > 600)
     };
     assert!(!is_purged(1 << 20).await);
     eventually("a purge", async || is_purged(1024).await).await;
@@ -219,7 +258,11 @@ async fn a_snapshot_that_has_run_out_of_space_waits_for_enough_of_it() {
     let failures = || sender.env.snapshot_sender.failures(SHARD, node(2));
     let before = failures();
     eventually("another attempt", async || failures() >= before + 2).await;
-    assert_eq!(receiver.env.disk_budget.excess_bytes(size_bytes / 2), 0, "the attempt has used space");
+    assert_eq!(
+        receiver.env.disk_budget.excess_bytes(size_bytes / 2),
+        0,
+        "the attempt has used space"
+    );
     receiver.set_disk_budget(None, 0);
     cluster.finish_copy().await;
 }

@@ -9,7 +9,11 @@ pub(super) const SPLIT_KEY: &str = "\u{1}key0250";
 
 /// Splits the shard at [`SPLIT_KEY`].
 pub(super) async fn split(group: &Group, token: LeaderToken, timestamp: u64) {
-    let split = Operation::Split { at: SPLIT_KEY.into(), child: CHILD, by_operator: true };
+    let split = Operation::Split {
+        at: SPLIT_KEY.into(),
+        child: CHILD,
+        by_operator: true,
+    };
     let outcome = execute(group, token, timestamp, split).await;
     assert!(matches!(outcome, Outcome::Split { .. }), "{outcome:?}");
 }
@@ -20,7 +24,10 @@ pub(super) async fn put_users(group: &Group, token: LeaderToken, timestamps: std
         let key = format!("\u{1}key{:04}", timestamp % 500);
         let outcome = execute(group, token, timestamp, put_operation(&key, 100)).await;
         assert!(
-            matches!(outcome, Outcome::Put { .. } | Outcome::Refused(Refusal::OutOfRange)),
+            matches!(
+                outcome,
+                Outcome::Put { .. } | Outcome::Refused(Refusal::OutOfRange)
+            ),
             "{outcome:?}"
         );
     }
@@ -30,7 +37,13 @@ impl Cluster {
     pub(super) async fn open_child(&self, id: u64) -> Arc<Group> {
         let multiraft = self.multiraft(node(id));
         let new = multiraft.next_new_shard().await;
-        assert_eq!(new, NewShard { id: CHILD, parent: SHARD });
+        assert_eq!(
+            new,
+            NewShard {
+                id: CHILD,
+                parent: SHARD
+            }
+        );
         let group = multiraft.open_new_shard(new).await.expect("starts");
         assert!(!multiraft.has_new_shards());
         group
@@ -40,7 +53,9 @@ impl Cluster {
 pub(super) async fn leader_among(groups: &[Arc<Group>]) -> (Arc<Group>, LeaderToken) {
     let mut found = None;
     eventually("a leader", async || {
-        found = groups.iter().find_map(|group| Some((group.clone(), group.leadership().token()?)));
+        found = groups
+            .iter()
+            .find_map(|group| Some((group.clone(), group.leadership().token()?)));
         found.is_some()
     })
     .await;
@@ -49,7 +64,9 @@ pub(super) async fn leader_among(groups: &[Arc<Group>]) -> (Arc<Group>, LeaderTo
 
 async fn assert_same(groups: &[Arc<Group>]) {
     eventually("the replicas to agree", async || {
-        groups.iter().all(|group| group.applied_index() == groups[0].applied_index())
+        groups
+            .iter()
+            .all(|group| group.applied_index() == groups[0].applied_index())
     })
     .await;
     for group in groups {
@@ -70,11 +87,18 @@ async fn all_replicas_of_a_shard_split_and_the_new_shard_elects_a_leader() {
     let (leader, token) = cluster.leader(None).await;
     put_users(&leader, token, 1..600).await;
     split(&leader, token, 600).await;
-    let (a, b, c) = tokio::join!(cluster.open_child(1), cluster.open_child(2), cluster.open_child(3));
+    let (a, b, c) = tokio::join!(
+        cluster.open_child(1),
+        cluster.open_child(2),
+        cluster.open_child(3)
+    );
     let children = [a, b, c];
     let (child, child_token) = leader_among(&children).await;
     assert_eq!(child.state().descriptor.range.start, SPLIT_KEY);
-    assert_eq!(leader.state().descriptor.range.end.as_deref(), Some(SPLIT_KEY.as_bytes()));
+    assert_eq!(
+        leader.state().descriptor.range.end.as_deref(),
+        Some(SPLIT_KEY.as_bytes())
+    );
     put_users(&child, child_token, 601..1101).await;
     put_users(&leader, token, 601..1101).await;
     assert_same(&children).await;
@@ -96,7 +120,11 @@ async fn a_new_shard_starts_only_after_the_smaller_range_is_published() {
     let stall = task::spawn_blocking(move || {
         let _borrowed = env.rows.new_shards.borrow();
         progress.send("borrowed").expect("sends");
-        while !progress.is_closed() && !crate::list_groups(&*env.engine).expect("lists").contains(&CHILD) {
+        while !progress.is_closed()
+            && !crate::list_groups(&*env.engine)
+                .expect("lists")
+                .contains(&CHILD)
+        {
             std::thread::sleep(Duration::from_millis(1));
         }
         progress.send("written").expect("sends");
@@ -111,7 +139,10 @@ async fn a_new_shard_starts_only_after_the_smaller_range_is_published() {
             .create_empty_replica(CHILD, range)
             .await
             .expect("starts the existing replica");
-        assert_eq!(parent.state().descriptor.range.end.as_deref(), Some(SPLIT_KEY.as_bytes()));
+        assert_eq!(
+            parent.state().descriptor.range.end.as_deref(),
+            Some(SPLIT_KEY.as_bytes())
+        );
     };
     tokio::join!(split(&parent, token, 10), start_child);
     stall.await.expect("ends");
@@ -123,17 +154,26 @@ async fn a_new_shard_starts_only_after_the_smaller_range_is_published() {
 /// The new shard needs the vote of the empty replica to elect a leader.
 #[tokio::test(flavor = "local", start_paused = true)]
 async fn the_first_replica_on_a_node_votes_before_it_has_data() {
-    let timing =
-        Timing { log_keep_entries: 10, log_backlog_bytes: 0, snapshot_range_bytes: 512, ..Timing::fast() };
+    let timing = Timing {
+        log_keep_entries: 10,
+        log_backlog_bytes: 0,
+        snapshot_range_bytes: 512,
+        ..Timing::fast()
+    };
     let mut cluster = Cluster::start(3, timing).await;
     cluster.create_group().await;
     let (leader, token) = cluster.leader(None).await;
     put_users(&leader, token, 1..100).await;
-    let down = (1..=3).find(|id| node(*id) != leader.node()).expect("a follower");
+    let down = (1..=3)
+        .find(|id| node(*id) != leader.node())
+        .expect("a follower");
     cluster.stop_node(node(down)).await;
     split(&leader, token, 100).await;
     let running: Vec<u64> = (1..=3).filter(|id| *id != down).collect();
-    let children = vec![cluster.open_child(running[0]).await, cluster.open_child(running[1]).await];
+    let children = vec![
+        cluster.open_child(running[0]).await,
+        cluster.open_child(running[1]).await,
+    ];
     let (child, child_token) = leader_among(&children).await;
     put_users(&child, child_token, 101..400).await;
     put_users(&leader, token, 101..400).await;
@@ -141,12 +181,23 @@ async fn the_first_replica_on_a_node_votes_before_it_has_data() {
     let lost = child.node();
     drop((leader, child, children));
     cluster.start_node(node(down)).await;
-    eventually("the old shard without the keys of the new one", async || {
-        cluster.multiraft(node(down)).create_empty_replica(CHILD, range.clone()).await.is_ok()
-    })
+    eventually(
+        "the old shard without the keys of the new one",
+        async || {
+            cluster
+                .multiraft(node(down))
+                .create_empty_replica(CHILD, range.clone())
+                .await
+                .is_ok()
+        },
+    )
     .await;
     cluster.stop_node(lost).await;
-    let left = running.into_iter().map(node).find(|id| *id != lost).expect("another node");
+    let left = running
+        .into_iter()
+        .map(node)
+        .find(|id| *id != lost)
+        .expect("another node");
     let child = cluster.multiraft(left).group(CHILD).expect("has data");
     let (child, child_token) = leader_among(&[child]).await;
     put_users(&child, child_token, 401..500).await;
@@ -158,17 +209,26 @@ async fn the_first_replica_on_a_node_votes_before_it_has_data() {
 /// purged. So it never applies the split, and needs a new replica of the new shard.
 #[tokio::test(flavor = "local", start_paused = true)]
 async fn a_node_that_was_down_during_a_split_receives_both_shards() {
-    let timing =
-        Timing { log_keep_entries: 10, log_backlog_bytes: 0, snapshot_range_bytes: 512, ..Timing::fast() };
+    let timing = Timing {
+        log_keep_entries: 10,
+        log_backlog_bytes: 0,
+        snapshot_range_bytes: 512,
+        ..Timing::fast()
+    };
     let mut cluster = Cluster::start(3, timing).await;
     cluster.create_group().await;
     let (leader, token) = cluster.leader(None).await;
     put_users(&leader, token, 1..600).await;
-    let down = (1..=3).find(|id| node(*id) != leader.node()).expect("a follower");
+    let down = (1..=3)
+        .find(|id| node(*id) != leader.node())
+        .expect("a follower");
     cluster.stop_node(node(down)).await;
     split(&leader, token, 600).await;
     let running: Vec<u64> = (1..=3).filter(|id| *id != down).collect();
-    let mut children = vec![cluster.open_child(running[0]).await, cluster.open_child(running[1]).await];
+    let mut children = vec![
+        cluster.open_child(running[0]).await,
+        cluster.open_child(running[1]).await,
+    ];
     let (child, child_token) = leader_among(&children).await;
     put_users(&child, child_token, 601..1101).await;
     put_users(&leader, token, 601..1101).await;
@@ -177,10 +237,16 @@ async fn a_node_that_was_down_during_a_split_receives_both_shards() {
     let multiraft = cluster.multiraft(node(down)).clone();
     // This fails while the old replica still has the keys of the new shard.
     eventually("an empty replica", async || {
-        multiraft.create_empty_replica(CHILD, range.clone()).await.is_ok()
+        multiraft
+            .create_empty_replica(CHILD, range.clone())
+            .await
+            .is_ok()
     })
     .await;
-    eventually("the data of the new shard", async || multiraft.group(CHILD).is_some()).await;
+    eventually("the data of the new shard", async || {
+        multiraft.group(CHILD).is_some()
+    })
+    .await;
     children.push(multiraft.group(CHILD).expect("has data"));
     assert_same(&children).await;
     drop((leader, child, multiraft));

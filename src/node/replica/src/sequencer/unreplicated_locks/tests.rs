@@ -5,7 +5,10 @@ use super::*;
 use kvorum_types::{Expiry, Timestamp, TxnPart};
 
 fn id(unique: u128) -> RequestId {
-    RequestId { seen_ts: Timestamp(1), unique }
+    RequestId {
+        seen_ts: Timestamp(1),
+        unique,
+    }
 }
 
 async fn lock(locks: &UnreplicatedLocks, owner: u128, takes_provisional: bool) -> AcquireResult {
@@ -13,7 +16,10 @@ async fn lock(locks: &UnreplicatedLocks, owner: u128, takes_provisional: bool) -
         .lock_for_read(
             owner,
             KeyRange::single(Bytes::from("a1")),
-            LockOptions { takes_provisional, ..LockOptions::default() },
+            LockOptions {
+                takes_provisional,
+                ..LockOptions::default()
+            },
             Instant::now(),
         )
         .await
@@ -21,11 +27,21 @@ async fn lock(locks: &UnreplicatedLocks, owner: u128, takes_provisional: bool) -
 
 fn increment(from: &'static str) -> Operation {
     let part = TxnPart {
-        writes: vec![TxnWrite::Add { key: "a1".into(), delta: 1, expiry: Expiry::Never }],
-        conditions: vec![Condition { key: "a1".into(), expect: Expect::PermanentValue(from.into()) }],
+        writes: vec![TxnWrite::Add {
+            key: "a1".into(),
+            delta: 1,
+            expiry: Expiry::Never,
+        }],
+        conditions: vec![Condition {
+            key: "a1".into(),
+            expect: Expect::PermanentValue(from.into()),
+        }],
         ..TxnPart::default()
     };
-    Operation::Txn(TxnCommand::Commit { primary: "a1".into(), part })
+    Operation::Txn(TxnCommand::Commit {
+        primary: "a1".into(),
+        part,
+    })
 }
 
 #[tokio::test]
@@ -37,7 +53,10 @@ async fn locks_and_writes_are_served_in_order_and_abandoned_locks_expire() {
     assert_eq!(lock_range(1).await, Granted);
     let mut write = Box::pin(locks.admit(id(9), &inside, deadline));
     assert!(write.as_mut().now_or_never().is_none());
-    assert_eq!((lock_range(2).await, lock(&locks, 3, true).await), (BlockedBy(1), BlockedBy(1)));
+    assert_eq!(
+        (lock_range(2).await, lock(&locks, 3, true).await),
+        (BlockedBy(1), BlockedBy(1))
+    );
     assert_eq!(lock_range(1).await, Granted, "a renewal keeps its place");
     assert!(locks.admit(id(1), &inside, Instant::now()).await.is_some());
     assert!(locks.admit(id(8), &outside, Instant::now()).await.is_some());
@@ -45,7 +64,10 @@ async fn locks_and_writes_are_served_in_order_and_abandoned_locks_expire() {
     let permit = write.now_or_never().flatten().expect("the write is next");
     assert_eq!(lock_range(2).await, BlockedBy(9));
     drop(permit);
-    assert_eq!((lock(&locks, 3, true).await, lock_range(2).await), (BlockedBy(2), Granted));
+    assert_eq!(
+        (lock(&locks, 3, true).await, lock_range(2).await),
+        (BlockedBy(2), Granted)
+    );
     assert!(locks.admit(id(9), &inside, Instant::now()).await.is_none());
     for lock in &mut locks.queue.lock().locks {
         lock.expires = Instant::now() + Duration::from_millis(10);
@@ -57,16 +79,33 @@ async fn locks_and_writes_are_served_in_order_and_abandoned_locks_expire() {
 async fn values_are_handed_on_until_a_commit_fails() {
     let locks = UnreplicatedLocks::default();
     let now = Instant::now();
-    assert_eq!((lock(&locks, 1, true).await, lock(&locks, 2, true).await), (Granted, BlockedBy(1)));
-    let first = locks.admit(id(1), &increment("7"), now).await.expect("the owner");
+    assert_eq!(
+        (lock(&locks, 1, true).await, lock(&locks, 2, true).await),
+        (Granted, BlockedBy(1))
+    );
+    let first = locks
+        .admit(id(1), &increment("7"), now)
+        .await
+        .expect("the owner");
     assert_eq!(lock(&locks, 2, false).await, BlockedBy(1));
     assert_eq!(lock(&locks, 2, true).await, Provisional(Some("8".into())));
-    let second = locks.admit(id(2), &increment("8"), now).await.expect("the owner");
-    first.end(&increment("7"), &Outcome::Txn(TxnOutcome::Committed { commit_ts: Timestamp(2) }));
+    let second = locks
+        .admit(id(2), &increment("8"), now)
+        .await
+        .expect("the owner");
+    first.end(
+        &increment("7"),
+        &Outcome::Txn(TxnOutcome::Committed {
+            commit_ts: Timestamp(2),
+        }),
+    );
     assert_eq!(lock(&locks, 3, true).await, Provisional(Some("9".into())));
     drop(second);
     locks.release(2);
-    let _third = locks.admit(id(3), &increment("9"), now).await.expect("the owner");
+    let _third = locks
+        .admit(id(3), &increment("9"), now)
+        .await
+        .expect("the owner");
     assert_eq!(lock(&locks, 4, true).await, BlockedBy(3));
     locks.release(3);
     assert_eq!(lock(&locks, 4, true).await, Granted);
@@ -78,7 +117,14 @@ async fn values_are_handed_on_until_a_commit_fails() {
 async fn the_owner_of_a_range_does_not_queue_for_a_key_in_it() {
     let locks = UnreplicatedLocks::default();
     assert_eq!(
-        locks.lock_for_read(1, KeyRange::prefix("a"), LockOptions::default(), Instant::now()).await,
+        locks
+            .lock_for_read(
+                1,
+                KeyRange::prefix("a"),
+                LockOptions::default(),
+                Instant::now()
+            )
+            .await,
         Granted
     );
     assert_eq!(lock(&locks, 2, false).await, BlockedBy(1));

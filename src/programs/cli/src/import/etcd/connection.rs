@@ -72,7 +72,9 @@ impl EtcdConnection {
     fn request<T>(&self, message: T) -> Request<T> {
         let mut request = Request::new(message);
         // With this header, a member ends its watches if it is cut off from the others.
-        request.metadata_mut().insert("hasleader", AsciiMetadataValue::from_static("true"));
+        request
+            .metadata_mut()
+            .insert("hasleader", AsciiMetadataValue::from_static("true"));
         if let Some(token) = &self.token {
             request.metadata_mut().insert("token", token.clone());
         }
@@ -96,16 +98,29 @@ impl RunningEtcd {
                 "--from-etcd has an https address: set the certificate of its CA with --etcd-ca",
             ));
         }
-        let address =
-            |url: &String| url.trim_start_matches("http://").trim_start_matches("https://").to_owned();
+        let address = |url: &String| {
+            url.trim_start_matches("http://")
+                .trim_start_matches("https://")
+                .to_owned()
+        };
         let addresses: Vec<String> = args.from_etcd.iter().map(address).collect();
-        addresses.iter().try_for_each(|address| crate::context::check_address(address, "--from-etcd"))?;
-        let login = args.etcd_user.clone().map(|name| match std::env::var(PASSWORD) {
-            Ok(password) => Ok(AuthenticateRequest { name, password }),
-            Err(_) => Err(Error::invalid(format!("--etcd-user needs a password: set {PASSWORD}"))),
-        });
-        let files =
-            TlsFiles::from_options(args.etcd_ca.clone(), args.etcd_cert.clone(), args.etcd_key.clone())?;
+        addresses
+            .iter()
+            .try_for_each(|address| crate::context::check_address(address, "--from-etcd"))?;
+        let login = args
+            .etcd_user
+            .clone()
+            .map(|name| match std::env::var(PASSWORD) {
+                Ok(password) => Ok(AuthenticateRequest { name, password }),
+                Err(_) => Err(Error::invalid(format!(
+                    "--etcd-user needs a password: set {PASSWORD}"
+                ))),
+            });
+        let files = TlsFiles::from_options(
+            args.etcd_ca.clone(),
+            args.etcd_cert.clone(),
+            args.etcd_key.clone(),
+        )?;
         Ok(Self {
             addresses,
             connector: Connector::new(files)?,
@@ -117,8 +132,13 @@ impl RunningEtcd {
     }
 
     pub async fn header(&mut self) -> Result<pb::ResponseHeader> {
-        let response =
-            self.range(pb::RangeRequest { key: ALL_KEYS, count_only: true, ..Default::default() }).await?;
+        let response = self
+            .range(pb::RangeRequest {
+                key: ALL_KEYS,
+                count_only: true,
+                ..Default::default()
+            })
+            .await?;
         response
             .and_then(|response| response.header)
             .ok_or_else(|| Error::invalid("etcd's response has no header"))
@@ -127,10 +147,13 @@ impl RunningEtcd {
     /// Returns `None` if the response is too large.
     async fn range(&mut self, request: pb::RangeRequest) -> Result<Option<pb::RangeResponse>> {
         let is_too_large = |status: &Status| {
-            ["length too large", "larger than max"].iter().any(|text| status.message().contains(text))
+            ["length too large", "larger than max"]
+                .iter()
+                .any(|text| status.message().contains(text))
         };
         self.call(async |etcd| {
-            let mut kv = KvClient::new(etcd.channel.clone()).max_decoding_message_size(MAX_RESPONSE_BYTES);
+            let mut kv =
+                KvClient::new(etcd.channel.clone()).max_decoding_message_size(MAX_RESPONSE_BYTES);
             match kv.range(etcd.request(request.clone())).await {
                 Err(status) if is_too_large(&status) => Ok(None),
                 response => response.map(|response| Some(response.into_inner())),
@@ -143,27 +166,48 @@ impl RunningEtcd {
     pub async fn page(&mut self, from: &Bytes, revision: u64) -> Result<BackupReply> {
         let key = from.clone().max(ALL_KEYS);
         let revision = revision.cast_signed();
-        let request = pb::RangeRequest { key, range_end: ALL_KEYS, revision, ..Default::default() };
+        let request = pb::RangeRequest {
+            key,
+            range_end: ALL_KEYS,
+            revision,
+            ..Default::default()
+        };
         if from.is_empty() {
             self.page_keys = FIRST_PAGE_KEYS;
         }
         while self.page_keys > 0 {
             let limit = self.page_keys as i64;
-            let Some(page) = self.range(pb::RangeRequest { limit, ..request.clone() }).await? else {
+            let Some(page) = self
+                .range(pb::RangeRequest {
+                    limit,
+                    ..request.clone()
+                })
+                .await?
+            else {
                 self.page_keys = (self.page_keys / 2).min(FIRST_PAGE_KEYS);
                 continue;
             };
-            let size_bytes: usize = page.kvs.iter().map(|kv| kv.key.len() + kv.value.len()).sum();
+            let size_bytes: usize = page
+                .kvs
+                .iter()
+                .map(|kv| kv.key.len() + kv.value.len())
+                .sum();
             self.page_keys = (PAGE_BYTES * page.kvs.len() / size_bytes.max(1))
                 .clamp(1, MAX_PAGE_KEYS.min(self.page_keys * 4));
-            let next = page.kvs.last().filter(|_| page.more).map(|last| key_after(&last.key));
+            let next = page
+                .kvs
+                .last()
+                .filter(|_| page.more)
+                .map(|last| key_after(&last.key));
             return Ok(BackupReply {
                 rows: page.kvs.into_iter().map(|kv| to_row(true, kv)).collect(),
                 next,
                 ..Default::default()
             });
         }
-        Err(Error::invalid(format!("etcd has a value of more than {MAX_RESPONSE_BYTES} bytes: delete it")))
+        Err(Error::invalid(format!(
+            "etcd has a value of more than {MAX_RESPONSE_BYTES} bytes: delete it"
+        )))
     }
 
     pub async fn watch(&mut self, revision: u64) -> Result<Streaming<pb::WatchResponse>> {
@@ -174,11 +218,13 @@ impl RunningEtcd {
             fragment: true,
             ..Default::default()
         };
-        let request = pb::WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) };
+        let request = pb::WatchRequest {
+            request_union: Some(RequestUnion::CreateRequest(create)),
+        };
         let opened = self.call(async |etcd| {
             let requests = stream::iter([request.clone()]).chain(stream::pending());
-            let mut watches =
-                WatchClient::new(etcd.channel.clone()).max_decoding_message_size(MAX_RESPONSE_BYTES);
+            let mut watches = WatchClient::new(etcd.channel.clone())
+                .max_decoding_message_size(MAX_RESPONSE_BYTES);
             watches.watch(etcd.request(requests)).await
         });
         Ok(opened.await?.into_inner())
@@ -186,23 +232,41 @@ impl RunningEtcd {
 
     pub async fn leases(&mut self) -> Result<BTreeSet<u64>> {
         let list = self.call(async |etcd| {
-            let mut leases =
-                LeaseClient::new(etcd.channel.clone()).max_decoding_message_size(MAX_RESPONSE_BYTES);
-            leases.lease_leases(etcd.request(pb::LeaseLeasesRequest {})).await
+            let mut leases = LeaseClient::new(etcd.channel.clone())
+                .max_decoding_message_size(MAX_RESPONSE_BYTES);
+            leases
+                .lease_leases(etcd.request(pb::LeaseLeasesRequest {}))
+                .await
         });
-        Ok(list.await?.into_inner().leases.iter().map(|lease| lease.id.cast_unsigned()).collect())
+        Ok(list
+            .await?
+            .into_inner()
+            .leases
+            .iter()
+            .map(|lease| lease.id.cast_unsigned())
+            .collect())
     }
 
     pub async fn lease_ttl_s(&mut self, id: u64) -> Result<Option<u64>> {
         let lease = self.call(async |etcd| {
-            let request = etcd.request(pb::LeaseTimeToLiveRequest { id: id.cast_signed(), keys: false });
-            LeaseClient::new(etcd.channel.clone()).lease_time_to_live(request).await
+            let request = etcd.request(pb::LeaseTimeToLiveRequest {
+                id: id.cast_signed(),
+                keys: false,
+            });
+            LeaseClient::new(etcd.channel.clone())
+                .lease_time_to_live(request)
+                .await
         });
-        Ok(u64::try_from(lease.await?.into_inner().granted_ttl).ok().filter(|ttl_s| *ttl_s > 0))
+        Ok(u64::try_from(lease.await?.into_inner().granted_ttl)
+            .ok()
+            .filter(|ttl_s| *ttl_s > 0))
     }
 
     /// Makes a call. After temporary errors, repeats it with the next member.
-    async fn call<T>(&mut self, call: impl AsyncFn(EtcdConnection) -> Result<T, Status>) -> Result<T> {
+    async fn call<T>(
+        &mut self,
+        call: impl AsyncFn(EtcdConnection) -> Result<T, Status>,
+    ) -> Result<T> {
         let until = Instant::now() + self.retry_timeout;
         loop {
             let attempt = async { call(self.connection().await?).await };
@@ -231,8 +295,11 @@ impl RunningEtcd {
     }
 
     fn error(&self, status: &Status) -> Error {
-        let message =
-            format!("etcd at {}: {}", self.addresses.first().map_or("", String::as_str), status.message());
+        let message = format!(
+            "etcd at {}: {}",
+            self.addresses.first().map_or("", String::as_str),
+            status.message()
+        );
         match status.code() {
             Code::OutOfRange => Error::new(ErrorKind::TooOld, message),
             Code::InvalidArgument | Code::PermissionDenied => {
@@ -250,19 +317,34 @@ impl RunningEtcd {
         let endpoint = Connector::endpoint(self.addresses.first().map_or("", String::as_str));
         let endpoint = endpoint.map_err(|error| Status::failed_precondition(error.message))?;
         // etcd closes connections that send pings more often than every five seconds.
-        let endpoint =
-            endpoint.connect_timeout(CONNECT_TIMEOUT).http2_keep_alive_interval(Duration::from_secs(10));
-        let channel = self.connector.connect(&endpoint).await.map_err(|error| match error.kind {
-            ErrorKind::Denied => Status::permission_denied(error.message),
-            _ => Status::unavailable(error.message),
-        })?;
+        let endpoint = endpoint
+            .connect_timeout(CONNECT_TIMEOUT)
+            .http2_keep_alive_interval(Duration::from_secs(10));
+        let channel =
+            self.connector
+                .connect(&endpoint)
+                .await
+                .map_err(|error| match error.kind {
+                    ErrorKind::Denied => Status::permission_denied(error.message),
+                    _ => Status::unavailable(error.message),
+                })?;
         let mut token = None;
         if let Some(login) = self.login.clone() {
-            let reply = AuthClient::new(channel.clone()).authenticate(login).await?.into_inner();
-            token =
-                Some(reply.token.parse().map_err(|_| Status::failed_precondition("the token is malformed"))?);
+            let reply = AuthClient::new(channel.clone())
+                .authenticate(login)
+                .await?
+                .into_inner();
+            token = Some(
+                reply
+                    .token
+                    .parse()
+                    .map_err(|_| Status::failed_precondition("the token is malformed"))?,
+            );
         }
-        Ok(self.current.insert(EtcdConnection { channel, token }).clone())
+        Ok(self
+            .current
+            .insert(EtcdConnection { channel, token })
+            .clone())
     }
 }
 

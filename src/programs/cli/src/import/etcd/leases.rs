@@ -51,9 +51,19 @@ impl CopiedLeases {
 
     /// Copies the leases of these rows. A row whose lease has ended in the meantime becomes a deletion.
     pub async fn copy_for(&self, source: &mut EtcdSource, rows: &mut [BackupRow]) -> Result<()> {
-        self.copy(source, rows.iter().map(|row| row.lease).filter(|id| *id != 0).collect()).await?;
+        self.copy(
+            source,
+            rows.iter()
+                .map(|row| row.lease)
+                .filter(|id| *id != 0)
+                .collect(),
+        )
+        .await?;
         let held = self.held.lock();
-        for row in rows.iter_mut().filter(|row| row.lease != 0 && !held.contains_key(&row.lease)) {
+        for row in rows
+            .iter_mut()
+            .filter(|row| row.lease != 0 && !held.contains_key(&row.lease))
+        {
             row.value = None;
         }
         Ok(())
@@ -63,7 +73,11 @@ impl CopiedLeases {
     /// Fails with `TooOld` if the keys must be copied again.
     pub async fn copy_all(&self, source: &mut EtcdSource) -> Result<()> {
         let existing = source.leases().await?;
-        let stored = self.client.connection().lease_request_as(&self.owner, 0, What::List(true)).await?;
+        let stored = self
+            .client
+            .connection()
+            .lease_request_as(&self.owner, 0, What::List(true))
+            .await?;
         let mut copies: BTreeSet<u64> = stored.leases.iter().map(|copy| copy.id).collect();
         copies.extend(self.held.lock().keys().copied());
         for &id in copies.difference(&existing) {
@@ -75,7 +89,10 @@ impl CopiedLeases {
         }
         self.copy(source, existing).await?;
         if self.has_lost_keys.swap(false, Ordering::Relaxed) {
-            return Err(Error::new(ErrorKind::TooOld, "the copy of a lease has ended before it was renewed"));
+            return Err(Error::new(
+                ErrorKind::TooOld,
+                "the copy of a lease has ended before it was renewed",
+            ));
         }
         Ok(())
     }
@@ -84,7 +101,12 @@ impl CopiedLeases {
     async fn revoke(&self, id: u64) -> Result<bool> {
         let what = Some(What::Revoke(true));
         let revoke_prefix = self.prefix.clone();
-        let request = LeaseRequest { id, what, revoke_prefix, ..Default::default() };
+        let request = LeaseRequest {
+            id,
+            what,
+            revoke_prefix,
+            ..Default::default()
+        };
         match self.client.connection().send_lease_request(request).await {
             Ok(_) => Ok(true),
             Err(error) if error.kind == ErrorKind::Denied => {
@@ -99,16 +121,28 @@ impl CopiedLeases {
         ids.retain(|id| !self.held.lock().contains_key(id));
         let mut leases = Vec::new();
         for id in ids {
-            leases.extend(source.lease_ttl_s(id).await?.map(|ttl_s| (id, ttl_s.saturating_mul(1000))));
+            leases.extend(
+                source
+                    .lease_ttl_s(id)
+                    .await?
+                    .map(|ttl_s| (id, ttl_s.saturating_mul(1000))),
+            );
         }
         let grants = stream::iter(leases).map(|(id, ttl_ms)| self.grant(id, ttl_ms));
-        grants.buffer_unordered(CONCURRENT_REQUESTS).try_collect().await
+        grants
+            .buffer_unordered(CONCURRENT_REQUESTS)
+            .try_collect()
+            .await
     }
 
     async fn grant(&self, id: u64, ttl_ms: u64) -> Result<()> {
         let connection = self.client.connection();
         // After an interruption, the copy may still exist.
-        while connection.lease_request_as(&self.owner, id, What::GrantTtlMs(ttl_ms)).await?.leases.is_empty()
+        while connection
+            .lease_request_as(&self.owner, id, What::GrantTtlMs(ttl_ms))
+            .await?
+            .leases
+            .is_empty()
         {
             let Some(copy) = connection.keep_lease_alive(id).await? else {
                 // It has expired, and must be deleted first.
@@ -137,8 +171,18 @@ impl CopiedLeases {
     /// Renews the leases that are due at the time `now`, or all leases.
     pub async fn renew_due(&self, now: Option<Instant>) -> Result<()> {
         let is_due = |(_, due): &(&u64, &Instant)| now.is_none_or(|now| **due <= now);
-        let due: Vec<u64> = self.held.lock().iter().filter(is_due).map(|(id, _)| *id).collect();
-        stream::iter(due).map(|id| self.renew(id)).buffer_unordered(CONCURRENT_REQUESTS).try_collect().await
+        let due: Vec<u64> = self
+            .held
+            .lock()
+            .iter()
+            .filter(is_due)
+            .map(|(id, _)| *id)
+            .collect();
+        stream::iter(due)
+            .map(|id| self.renew(id))
+            .buffer_unordered(CONCURRENT_REQUESTS)
+            .try_collect()
+            .await
     }
 
     async fn renew(&self, id: u64) -> Result<()> {
@@ -147,9 +191,15 @@ impl CopiedLeases {
         let mut held = self.held.lock();
         match renewed {
             Some(lease) => {
-                _ = held.entry(id).and_modify(|due| *due = sent + Duration::from_millis(lease.ttl_ms / 3))
+                _ = held
+                    .entry(id)
+                    .and_modify(|due| *due = sent + Duration::from_millis(lease.ttl_ms / 3))
             }
-            None => _ = self.has_lost_keys.fetch_or(held.remove(&id).is_some(), Ordering::Relaxed),
+            None => {
+                _ = self
+                    .has_lost_keys
+                    .fetch_or(held.remove(&id).is_some(), Ordering::Relaxed)
+            }
         }
         Ok(())
     }

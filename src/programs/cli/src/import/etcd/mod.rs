@@ -68,7 +68,10 @@ pub async fn run(
     let prefix = input::bound(prefix, context.hex)?;
     let (mut source, follows) = match &args.from_etcd_snapshot {
         Some(path) => (EtcdSource::open_file(path)?, false),
-        None => (EtcdSource::Running(Box::new(RunningEtcd::new(&args, retry_timeout)?)), !args.no_follow),
+        None => (
+            EtcdSource::Running(Box::new(RunningEtcd::new(&args, retry_timeout)?)),
+            !args.no_follow,
+        ),
     };
     let client = context.client().await?.with_deadline(retry_timeout);
     let unwritten = |error: Error| Error::new(error.kind, format!("{error}. Nothing was written"));
@@ -78,26 +81,52 @@ pub async fn run(
 
     let leases = CopiedLeases::new(client.clone(), prefix);
     let _renewals = AbortOnDropHandle::new(tokio::spawn(leases.clone().keep_alive()));
-    let stats = EtcdImportStats { checked, ..Default::default() };
-    let mut import = EtcdImport { source, target, leases, stats, revision };
+    let stats = EtcdImportStats {
+        checked,
+        ..Default::default()
+    };
+    let mut import = EtcdImport {
+        source,
+        target,
+        leases,
+        stats,
+        revision,
+    };
     let stop = serve::stop_on_signals()?;
     let copied = stop.run_until_cancelled(import.copy()).await;
     copied
         .unwrap_or_else(|| Err(Error::unavailable("a signal has stopped the copy")))
         .map_err(|error| import.unfinished(&error))?;
     if follows {
-        import.report(context, "following", "Following its changes; press Ctrl-C to switch over.")?;
+        import.report(
+            context,
+            "following",
+            "Following its changes; press Ctrl-C to switch over.",
+        )?;
     } else {
         stop.cancel();
     }
-    import.finish(&stop).await.map_err(|error| import.unfinished(&error))?;
+    import
+        .finish(&stop)
+        .await
+        .map_err(|error| import.unfinished(&error))?;
     import.report(context, "finished", "Clients can switch over now.")?;
     Ok(Exit::Success)
 }
 
 impl EtcdImport<'_> {
     fn report(&self, context: &CliContext, event: &str, advice: &str) -> Result<(), CliError> {
-        let Self { stats: EtcdImportStats { copied, written, changes, .. }, revision, .. } = self;
+        let Self {
+            stats:
+                EtcdImportStats {
+                    copied,
+                    written,
+                    changes,
+                    ..
+                },
+            revision,
+            ..
+        } = self;
         let text = format!(
             "copied {copied} keys and {changes} changes, up to revision {revision} of etcd. {advice}"
         );
@@ -109,9 +138,18 @@ impl EtcdImport<'_> {
     }
 
     fn unfinished(&self, error: &Error) -> Error {
-        let EtcdImportStats { checked, copied, changes, .. } = self.stats;
+        let EtcdImportStats {
+            checked,
+            copied,
+            changes,
+            ..
+        } = self.stats;
         // Such a remark is about one request, and would be wrong for the import.
-        let reason = error.message.split(". Nothing was").next().unwrap_or_default();
+        let reason = error
+            .message
+            .split(". Nothing was")
+            .next()
+            .unwrap_or_default();
         let message = format!(
             "{reason}. The import is unfinished: it has copied at least {copied} of {} keys, and {changes} changes. To \
              continue, repeat the command",
@@ -144,7 +182,9 @@ impl EtcdImport<'_> {
         let bar = progress::bar(Some(self.stats.checked), progress::Unit::Keys);
         while let Some(from) = next {
             let mut page = self.source.page(&from, self.revision).await?;
-            self.leases.copy_for(&mut self.source, &mut page.rows).await?;
+            self.leases
+                .copy_for(&mut self.source, &mut page.rows)
+                .await?;
             page.rows.retain(|row| row.value.is_some());
             let keys = page.rows.len() as u64;
             next = page.next.clone();
@@ -171,7 +211,9 @@ impl EtcdImport<'_> {
         let mut lease_list = tokio::time::interval(LEASE_LIST_INTERVAL);
         // Each revision of etcd has an event, because all keys are watched.
         while last.is_none_or(|last| self.revision < last) {
-            let EtcdSource::Running(etcd) = &mut self.source else { break };
+            let EtcdSource::Running(etcd) = &mut self.source else {
+                break;
+            };
             let responses = match &mut events {
                 Some(responses) => responses,
                 // Not from the next revision: a compaction at that revision would silently remove its deletions.
@@ -191,7 +233,10 @@ impl EtcdImport<'_> {
                     }
                 },
             }
-            status.set_message(format!("{} changes, up to revision {}", self.stats.changes, self.revision));
+            status.set_message(format!(
+                "{} changes, up to revision {}",
+                self.stats.changes, self.revision
+            ));
         }
         self.leases.renew_due(None).await?;
         self.copy_leases().await
@@ -205,18 +250,26 @@ impl EtcdImport<'_> {
 
     async fn apply(&mut self, response: WatchResponse) -> Result<()> {
         if response.compact_revision != 0 {
-            let message = format!("etcd has compacted the changes after revision {}", self.revision);
+            let message = format!(
+                "etcd has compacted the changes after revision {}",
+                self.revision
+            );
             return Err(Error::new(ErrorKind::TooOld, message));
         }
         if response.canceled {
-            return Err(Error::denied(format!("etcd has cancelled the watch: {}", response.cancel_reason)));
+            return Err(Error::denied(format!(
+                "etcd has cancelled the watch: {}",
+                response.cancel_reason
+            )));
         }
         let rows = response
             .events
             .into_iter()
             .filter_map(|event| Some(to_row(event.r#type() == EventType::Put, event.kv?)));
         let mut rows: Vec<_> = rows.filter(|row| row.original_ts > self.revision).collect();
-        let Some(newest) = rows.last().map(|row| row.original_ts) else { return Ok(()) };
+        let Some(newest) = rows.last().map(|row| row.original_ts) else {
+            return Ok(());
+        };
         self.leases.copy_for(&mut self.source, &mut rows).await?;
         self.target.advance_time_past(newest).await?;
         let changes = rows.len() as u64;

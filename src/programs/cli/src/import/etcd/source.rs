@@ -31,10 +31,16 @@ impl EtcdSource {
         });
         bar.finish_and_clear();
         let file = opened.map_err(|error| {
-            Error::new(error.kind, format!("the file {} {error}. Nothing was written", path.display()))
+            Error::new(
+                error.kind,
+                format!("the file {} {error}. Nothing was written", path.display()),
+            )
         })?;
         if file.users > 0 {
-            output::note(format!("warning: the snapshot's users ({}) and roles are not copied", file.users));
+            output::note(format!(
+                "warning: the snapshot's users ({}) and roles are not copied",
+                file.users
+            ));
         }
         Ok(Self::File(Arc::new(Mutex::new(file))))
     }
@@ -44,11 +50,17 @@ impl EtcdSource {
         match self {
             Self::Running(etcd) => {
                 let header = etcd.header().await?;
-                Ok((format!("the etcd cluster {:x}", header.cluster_id), header.revision.cast_unsigned()))
+                Ok((
+                    format!("the etcd cluster {:x}", header.cluster_id),
+                    header.revision.cast_unsigned(),
+                ))
             }
             Self::File(file) => {
                 let file = file.lock();
-                Ok((format!("the snapshot with the checksum {}", file.sha256), file.revision))
+                Ok((
+                    format!("the snapshot with the checksum {}", file.sha256),
+                    file.revision,
+                ))
             }
         }
     }
@@ -61,8 +73,10 @@ impl EtcdSource {
                 let file = file.clone();
                 let from = from.clone();
                 let read = tokio::task::spawn_blocking(move || file.lock().page(&from)).await;
-                read.map_err(|error| Error::unavailable(format!("the reading thread failed: {error}")))?
-                    .map_err(|error| Error::new(error.kind, format!("the snapshot {error}")))
+                read.map_err(|error| {
+                    Error::unavailable(format!("the reading thread failed: {error}"))
+                })?
+                .map_err(|error| Error::new(error.kind, format!("the snapshot {error}")))
             }
         }
     }

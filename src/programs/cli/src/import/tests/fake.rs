@@ -45,12 +45,19 @@ struct Write {
 
 impl Write {
     fn new(header: Option<v1::Header>, rows: Vec<(Bytes, Bytes)>) -> Self {
-        let id = header.and_then(|header| header.request_id).expect("an id").unique.to_vec();
+        let id = header
+            .and_then(|header| header.request_id)
+            .expect("an id")
+            .unique
+            .to_vec();
         Self { id, rows }
     }
 
     fn of_batch(batch: v1::BatchRequest) -> Self {
-        assert!(batch.conditions.is_empty() && batch.otherwise.is_empty(), "an import has no conditions");
+        assert!(
+            batch.conditions.is_empty() && batch.otherwise.is_empty(),
+            "an import has no conditions"
+        );
         let row = |step: v1::Step| match step.step {
             Some(v1::step::Step::Put(put)) => (put.key, put.value),
             other => panic!("an import only writes: {other:?}"),
@@ -61,7 +68,12 @@ impl Write {
 
 impl Store {
     pub(super) async fn client(&self) -> Client {
-        Client::builder().dialer(Arc::new(self.clone())).endpoints([ADDR]).connect().await.expect("connected")
+        Client::builder()
+            .dialer(Arc::new(self.clone()))
+            .endpoints([ADDR])
+            .connect()
+            .await
+            .expect("connected")
     }
 
     /// All values written to a key, in order.
@@ -94,14 +106,22 @@ impl State {
 
     /// Processes a request. Returns the version numbers of the written keys, or an error reply.
     fn write(&mut self, write: Write) -> Result<Result<Vec<u64>, Reply>, LinkError> {
-        if write.rows.iter().any(|(_, value)| self.rejected.as_ref() == Some(value)) {
-            return Ok(Err(Reply::Error(convert::error_to_proto(&Error::invalid("injected rejection")))));
+        if write
+            .rows
+            .iter()
+            .any(|(_, value)| self.rejected.as_ref() == Some(value))
+        {
+            return Ok(Err(Reply::Error(convert::error_to_proto(&Error::invalid(
+                "injected rejection",
+            )))));
         }
         self.writes += 1;
         match self.writes % 5 {
             0 => {
                 self.delayed.push(write);
-                return Err(LinkError::Unknown("injected delay of the request".to_owned()));
+                return Err(LinkError::Unknown(
+                    "injected delay of the request".to_owned(),
+                ));
             }
             1 => {
                 self.apply(&write);
@@ -110,7 +130,12 @@ impl State {
             _ => self.apply(&write),
         }
         self.clock += 1;
-        let version = |key: &Bytes| self.written.iter().filter(|(other, _)| other == key).count() as u64;
+        let version = |key: &Bytes| {
+            self.written
+                .iter()
+                .filter(|(other, _)| other == key)
+                .count() as u64
+        };
         Ok(Ok(write.rows.iter().map(|(key, _)| version(key)).collect()))
     }
 
@@ -118,14 +143,25 @@ impl State {
         let written = self.write(Write::new(put.header, vec![(put.key, put.value)]))?;
         Ok(written.map_or_else(
             |error| error,
-            |versions| Reply::Put(v1::PutReply { commit_ts: self.clock, version: versions[0], create_ts: 1 }),
+            |versions| {
+                Reply::Put(v1::PutReply {
+                    commit_ts: self.clock,
+                    version: versions[0],
+                    create_ts: 1,
+                })
+            },
         ))
     }
 
     fn batch(&mut self, batch: v1::BatchRequest) -> Result<Reply, LinkError> {
         let result = |version| {
-            let put = v1::PutResult { version, create_ts: 1 };
-            v1::StepResult { result: Some(v1::step_result::Result::Put(put)) }
+            let put = v1::PutResult {
+                version,
+                create_ts: 1,
+            };
+            v1::StepResult {
+                result: Some(v1::step_result::Result::Put(put)),
+            }
         };
         Ok(match self.write(Write::of_batch(batch))? {
             Err(error) => error,
@@ -186,8 +222,15 @@ impl Dialer for Store {
         };
         let map = v1::GetMapReply {
             cluster_id: "0123456789abcdef0123456789abcdef".to_owned(),
-            nodes: vec![v1::Node { id: 1, grpc_addr: ADDR.to_owned(), ..Default::default() }],
-            shards: vec![place(shard(0, keyspace::system_range())), place(shard(1, user))],
+            nodes: vec![v1::Node {
+                id: 1,
+                grpc_addr: ADDR.to_owned(),
+                ..Default::default()
+            }],
+            shards: vec![
+                place(shard(0, keyspace::system_range())),
+                place(shard(1, user)),
+            ],
             seen_ts: 1,
         };
         Box::pin(async move { Ok(map) })

@@ -93,12 +93,20 @@ impl DeletedSpans {
     /// Returns a view whose [`scan_current`](View::scan_current) uses and extends the spans.
     pub fn view<'v>(&'v self, engine: &'v dyn Engine, tier: ReadTier) -> Box<dyn View + 'v> {
         let generation = self.generation.load(Ordering::Acquire);
-        Box::new(SkippingView { spans: self, engine, tier, generation, base: engine.view_of(tier) })
+        Box::new(SkippingView {
+            spans: self,
+            engine,
+            tier,
+            generation,
+            base: engine.view_of(tier),
+        })
     }
 
     /// Remembers `range` if it contains only tombstones. Never waits for a write: a later scan tries again.
     fn learn(&self, engine: &dyn Engine, tier: ReadTier, range: &KeyRange) -> Result<()> {
-        let Some(_claim) = self.claim(range) else { return Ok(()) };
+        let Some(_claim) = self.claim(range) else {
+            return Ok(());
+        };
         let newest = newest_tombstone(&*engine.view_of(tier), range);
         self.end_claim(newest.as_ref().ok().copied().flatten());
         newest.map(drop)
@@ -116,7 +124,11 @@ impl DeletedSpans {
     fn end_claim(&self, newest: Option<Timestamp>) {
         let mut set = self.set.lock();
         if let Some((range, newest)) = set.claim.take().zip(newest) {
-            set.insert(range, newest, self.generation.fetch_add(1, Ordering::AcqRel) + 1);
+            set.insert(
+                range,
+                newest,
+                self.generation.fetch_add(1, Ordering::AcqRel) + 1,
+            );
         }
     }
 }
@@ -124,7 +136,10 @@ impl DeletedSpans {
 /// Returns the timestamp of the newest tombstone in `range`, or `None` if the range has a value or too many rows.
 fn newest_tombstone(view: &dyn View, range: &KeyRange) -> Result<Option<Timestamp>> {
     let mut newest = Timestamp::ZERO;
-    for (number, row) in view.scan(Family::Current, range, Direction::Forward).enumerate() {
+    for (number, row) in view
+        .scan(Family::Current, range, Direction::Forward)
+        .enumerate()
+    {
         match tombstone_ts(&row?.1)? {
             Some(deleted_at) if number < 2 * MAX_RUN_ROWS => newest = newest.max(deleted_at),
             _ => return Ok(None),

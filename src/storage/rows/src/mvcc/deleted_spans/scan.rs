@@ -26,7 +26,12 @@ pub(super) struct SkippingScan<'v> {
 }
 
 impl<'v> SkippingScan<'v> {
-    pub fn new(view: &'v SkippingView<'v>, range: &KeyRange, direction: Direction, at: Timestamp) -> Self {
+    pub fn new(
+        view: &'v SkippingView<'v>,
+        range: &KeyRange,
+        direction: Direction,
+        at: Timestamp,
+    ) -> Self {
         let mut scan = Self {
             view,
             direction,
@@ -47,7 +52,9 @@ impl<'v> SkippingScan<'v> {
         let view = self.view;
         let mut set = view.spans.set.lock();
         while let Some(range) = &rest
-            && let Some(span) = set.at_edge(range, self.direction).filter(|span| self.may_skip(span))
+            && let Some(span) = set
+                .at_edge(range, self.direction)
+                .filter(|span| self.may_skip(span))
         {
             rest = self.after(range, &span.range);
         }
@@ -80,14 +87,22 @@ impl<'v> SkippingScan<'v> {
             Some(span) if self.may_skip(&span) => {
                 // Learn even a short run, because it may be all that separates two spans.
                 self.learn_run_before(&span.range)?;
-                self.seek(self.rest.as_ref().and_then(|rest| self.after(rest, &span.range)));
+                self.seek(
+                    self.rest
+                        .as_ref()
+                        .and_then(|rest| self.after(rest, &span.range)),
+                );
                 Ok(())
             }
             Some(_) => self.end_run(Some(key)),
             None => {
                 self.last_tombstone = key.clone();
                 self.run_rows += 1;
-                if self.run_rows == MAX_RUN_ROWS { self.end_run(Some(key)) } else { Ok(()) }
+                if self.run_rows == MAX_RUN_ROWS {
+                    self.end_run(Some(key))
+                } else {
+                    Ok(())
+                }
             }
         }
     }
@@ -108,14 +123,18 @@ impl<'v> SkippingScan<'v> {
     }
 
     fn learn_run_before(&mut self, later: &KeyRange) -> Result<()> {
-        let Some(run) = self.run_before(later) else { return Ok(()) };
+        let Some(run) = self.run_before(later) else {
+            return Ok(());
+        };
         if self.run_rows < MAX_RUN_ROWS {
             if self.short_runs == MAX_SHORT_RUNS {
                 return Ok(());
             }
             self.short_runs += 1;
         }
-        self.view.spans.learn(self.view.engine, self.view.tier, &run)
+        self.view
+            .spans
+            .learn(self.view.engine, self.view.tier, &run)
     }
 
     fn run_before(&self, later: &KeyRange) -> Option<KeyRange> {

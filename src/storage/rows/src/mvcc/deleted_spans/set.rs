@@ -40,7 +40,10 @@ impl SpanSet {
     }
 
     pub fn size_bytes(&self) -> usize {
-        self.spans.iter().map(|span| size_of::<DeletedSpan>() + span.range.size_bytes()).sum()
+        self.spans
+            .iter()
+            .map(|span| size_of::<DeletedSpan>() + span.range.size_bytes())
+            .sum()
     }
 
     /// Returns the span that contains `key`, and marks it as used.
@@ -54,14 +57,20 @@ impl SpanSet {
         if direction == Direction::Forward {
             return self.containing(&range.start);
         }
-        let position = self.count_starts_before(range.end.as_ref()).checked_sub(1)?;
-        above(range, &self.spans[position].range).is_none().then(|| self.mark_used(position))
+        let position = self
+            .count_starts_before(range.end.as_ref())
+            .checked_sub(1)?;
+        above(range, &self.spans[position].range)
+            .is_none()
+            .then(|| self.mark_used(position))
     }
 
     /// Removes a key from the spans, and cancels a claim that contains it.
     pub fn cut(&mut self, key: &[u8]) {
         self.claim.take_if(|claim| claim.contains(key));
-        let Some(position) = self.position(key) else { return };
+        let Some(position) = self.position(key) else {
+            return;
+        };
         self.spans[position].cuts += 1;
         if self.spans[position].cuts > MAX_CUTS {
             self.spans.remove(position);
@@ -75,19 +84,32 @@ impl SpanSet {
     pub fn insert(&mut self, range: KeyRange, newest: Timestamp, generation: u64) {
         self.remove(&range);
         let position = self.count_starts_before(Some(&range.start));
-        self.spans.insert(position, DeletedSpan { range, newest, generation, last_use: 0, cuts: 0 });
+        self.spans.insert(
+            position,
+            DeletedSpan {
+                range,
+                newest,
+                generation,
+                last_use: 0,
+                cuts: 0,
+            },
+        );
         self.mark_used(position);
         self.merge_around(position, generation);
         self.evict();
     }
 
     fn position(&self, key: &[u8]) -> Option<usize> {
-        let position = self.spans.partition_point(|span| span.range.start <= key).checked_sub(1)?;
+        let position = self
+            .spans
+            .partition_point(|span| span.range.start <= key)
+            .checked_sub(1)?;
         self.spans[position].range.contains(key).then_some(position)
     }
 
     fn count_starts_before(&self, end: Option<&Bytes>) -> usize {
-        self.spans.partition_point(|span| end.is_none_or(|end| span.range.start < *end))
+        self.spans
+            .partition_point(|span| end.is_none_or(|end| span.range.start < *end))
     }
 
     fn mark_used(&mut self, position: usize) -> &DeletedSpan {
@@ -98,12 +120,15 @@ impl SpanSet {
     }
 
     fn remove(&mut self, range: &KeyRange) {
-        let first =
-            self.position(&range.start).unwrap_or_else(|| self.count_starts_before(Some(&range.start)));
+        let first = self
+            .position(&range.start)
+            .unwrap_or_else(|| self.count_starts_before(Some(&range.start)));
         let overlapping = first..self.count_starts_before(range.end.as_ref());
         let mut left = Vec::new();
         for span in &self.spans[overlapping.clone()] {
-            let parts = below(&span.range, range).into_iter().chain(above(&span.range, range));
+            let parts = below(&span.range, range)
+                .into_iter()
+                .chain(above(&span.range, range));
             left.extend(parts.map(|range| DeletedSpan { range, ..*span }));
         }
         self.spans.splice(overlapping, left);
@@ -112,17 +137,22 @@ impl SpanSet {
     /// Limits the number of adjacent spans. Merges those whose generations are closest compared with their age, so
     /// recent spans stay short.
     fn merge_around(&mut self, position: usize, generation: u64) {
-        let has_gap_before =
-            |next: &usize| self.spans[next - 1].range.end.as_ref() != Some(&self.spans[*next].range.start);
+        let has_gap_before = |next: &usize| {
+            self.spans[next - 1].range.end.as_ref() != Some(&self.spans[*next].range.start)
+        };
         let first = (1..=position).rfind(has_gap_before).unwrap_or(0);
-        let end = (position + 1..self.spans.len()).find(has_gap_before).unwrap_or(self.spans.len());
+        let end = (position + 1..self.spans.len())
+            .find(has_gap_before)
+            .unwrap_or(self.spans.len());
         for last in (first + MAX_ADJACENT_SPANS..end).rev() {
             let closeness = |next: &usize| {
                 let one = self.spans[next - 1].generation;
                 let other = self.spans[*next].generation;
                 (generation - one.max(other)) * 16 / one.abs_diff(other).max(1)
             };
-            let Some(next) = (first + 1..=last).max_by_key(closeness) else { return };
+            let Some(next) = (first + 1..=last).max_by_key(closeness) else {
+                return;
+            };
             let right = self.spans.remove(next);
             let left = &mut self.spans[next - 1];
             left.range.end = right.range.end;
@@ -134,7 +164,8 @@ impl SpanSet {
 
     fn evict(&mut self) {
         while self.size_bytes() > MAX_SET_BYTES
-            && let Some(oldest) = (0..self.spans.len()).min_by_key(|position| self.spans[*position].last_use)
+            && let Some(oldest) =
+                (0..self.spans.len()).min_by_key(|position| self.spans[*position].last_use)
         {
             self.spans.remove(oldest);
         }

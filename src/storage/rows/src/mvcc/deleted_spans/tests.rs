@@ -5,7 +5,9 @@ use proptest::prelude::*;
 
 use super::set::MAX_SET_BYTES;
 use super::{DeletedSpans, MIN_RUN_ROWS, newest_tombstone, tombstone_ts};
-use crate::engine::{Durability, Engine, Family, KeyValue, MemoryEngine, RowIter, View, WriteBatch};
+use crate::engine::{
+    Durability, Engine, Family, KeyValue, MemoryEngine, RowIter, View, WriteBatch,
+};
 use crate::mvcc::{self, Version};
 use kvorum_types::Direction::{self, Forward, Reverse};
 use kvorum_types::{KeyRange, RequestId, Timestamp};
@@ -20,28 +22,46 @@ fn key(number: u64) -> Bytes {
 }
 
 fn batch(numbers: impl IntoIterator<Item = u64>, is_deleted: bool, ts: u64) -> WriteBatch {
-    let tombstone = Version::tombstone(Timestamp(ts), RequestId { seen_ts: Timestamp::ZERO, unique: 0 });
+    let tombstone = Version::tombstone(
+        Timestamp(ts),
+        RequestId {
+            seen_ts: Timestamp::ZERO,
+            unique: 0,
+        },
+    );
     let version = tombstone.with_value((!is_deleted).then(Bytes::new));
     let mut batch = WriteBatch::new();
-    numbers.into_iter().for_each(|number| mvcc::overwrite(&mut batch, &key(number), &version));
+    numbers
+        .into_iter()
+        .for_each(|number| mvcc::overwrite(&mut batch, &key(number), &version));
     batch
 }
 
 fn is_needed((_, raw): &KeyValue, at: u64) -> bool {
-    tombstone_ts(raw).expect("a version").is_none_or(|deleted_at| deleted_at.0 > at)
+    tombstone_ts(raw)
+        .expect("a version")
+        .is_none_or(|deleted_at| deleted_at.0 > at)
 }
 
 fn assert_complete(view: &dyn View, range: &KeyRange, direction: Direction, at: u64) {
     let needed = |rows: RowIter<'_>| -> Vec<KeyValue> {
-        rows.map(|row| row.expect("a row")).filter(|row| is_needed(row, at)).collect()
+        rows.map(|row| row.expect("a row"))
+            .filter(|row| is_needed(row, at))
+            .collect()
     };
     let expected = needed(view.scan(Family::Current, range, direction));
-    assert_eq!(needed(view.scan_current(range, direction, Timestamp(at))), expected);
+    assert_eq!(
+        needed(view.scan_current(range, direction, Timestamp(at))),
+        expected
+    );
 }
 
 impl SpannedStore {
     fn new() -> Self {
-        Self { engine: MemoryEngine::new(), spans: DeletedSpans::new(KeyRange::all()) }
+        Self {
+            engine: MemoryEngine::new(),
+            spans: DeletedSpans::new(KeyRange::all()),
+        }
     }
 
     fn view(&self) -> Box<dyn View + '_> {
@@ -54,14 +74,17 @@ impl SpannedStore {
     }
 
     fn write_unannounced(&self, batch: WriteBatch) {
-        self.engine.write(batch, Durability::Buffered).expect("written");
+        self.engine
+            .write(batch, Durability::Buffered)
+            .expect("written");
     }
 
     /// Returns the number of tombstones that a scan examines before its first needed row.
     fn examined(&self, direction: Direction, at: u64) -> usize {
         let view = self.view();
         let rows = view.scan_current(&KeyRange::all(), direction, Timestamp(at));
-        rows.take_while(|row| !is_needed(row.as_ref().expect("a row"), at)).count()
+        rows.take_while(|row| !is_needed(row.as_ref().expect("a row"), at))
+            .count()
     }
 
     fn check(&self) {
@@ -122,7 +145,10 @@ fn writes_of_another_shard_between_a_split_and_a_merge_are_not_hidden() {
     let store = SpannedStore::new();
     store.write(batch(0..200, true, 1));
     store.check();
-    drop(store.spans.begin_write(&WriteBatch::new(), &KeyRange::new(Bytes::new(), Some(key(100)))));
+    drop(store.spans.begin_write(
+        &WriteBatch::new(),
+        &KeyRange::new(Bytes::new(), Some(key(100))),
+    ));
     store.check();
     store.write_unannounced(batch([150], false, 2));
     store.check();

@@ -16,7 +16,10 @@ use kvorum_types::{Direction, ErrorKind, KeyRange, RequestId, ShardId, Timestamp
 fn version(value: Option<&'static str>, lease: Option<u64>) -> Version {
     Version {
         commit_ts: Timestamp(7),
-        id: RequestId { seen_ts: Timestamp(5), unique: 1 << 100 },
+        id: RequestId {
+            seen_ts: Timestamp(5),
+            unique: 1 << 100,
+        },
         create_ts: Timestamp(3),
         number: 2,
         lease,
@@ -28,8 +31,16 @@ fn version(value: Option<&'static str>, lease: Option<u64>) -> Version {
 
 #[test]
 fn rows_round_trip_and_slice_their_value() {
-    let restored = Version { original_ts: Some(Timestamp(4)), ..version(Some("value"), Some(9)) };
-    for version in [version(Some("value"), None), restored, version(Some(""), Some(9)), version(None, None)] {
+    let restored = Version {
+        original_ts: Some(Timestamp(4)),
+        ..version(Some("value"), Some(9))
+    };
+    for version in [
+        version(Some("value"), None),
+        restored,
+        version(Some(""), Some(9)),
+        version(None, None),
+    ] {
         let raw = version.encode(ShardId(300), SkipPointer::default());
         let row = VersionRow::decode(raw.clone()).expect("decodes");
         assert_eq!(row.version.with_value(row.inline_value().cloned()), version);
@@ -46,7 +57,11 @@ fn rows_round_trip_and_slice_their_value() {
         );
         assert_eq!(row.shard, ShardId(300));
         if let Some(value) = row.inline_value() {
-            assert_eq!(value.as_ptr_range().end, raw.as_ptr_range().end, "the value is a slice of the row");
+            assert_eq!(
+                value.as_ptr_range().end,
+                raw.as_ptr_range().end,
+                "the value is a slice of the row"
+            );
         }
     }
 }
@@ -55,13 +70,26 @@ fn rows_round_trip_and_slice_their_value() {
 fn malformed_rows_are_rejected() {
     let raw = version(None, Some(9)).encode(ShardId(300), SkipPointer::default());
     for length in 0..raw.len() {
-        assert_eq!(VersionRow::decode(raw.slice(..length)).expect_err("truncated").kind, ErrorKind::Corrupt);
+        assert_eq!(
+            VersionRow::decode(raw.slice(..length))
+                .expect_err("truncated")
+                .kind,
+            ErrorKind::Corrupt
+        );
     }
     let longer: Bytes = [&raw[..], b"x"].concat().into();
-    assert_eq!(VersionRow::decode(longer).expect_err("a tombstone with a value").kind, ErrorKind::Corrupt);
-    for (place, byte, says) in
-        [(0, 4, "row format 4"), (10, 3, "malformed"), (1, 4, "malformed"), (1, 32, "malformed")]
-    {
+    assert_eq!(
+        VersionRow::decode(longer)
+            .expect_err("a tombstone with a value")
+            .kind,
+        ErrorKind::Corrupt
+    );
+    for (place, byte, says) in [
+        (0, 4, "row format 4"),
+        (10, 3, "malformed"),
+        (1, 4, "malformed"),
+        (1, 32, "malformed"),
+    ] {
         let mut raw = raw.to_vec();
         raw[place] = byte;
         let error = VersionRow::decode(raw.into()).expect_err("unknown");
@@ -96,13 +124,21 @@ fn skip_pointers_shorten_reads_of_old_snapshots() {
     let value = |ts: u64| Bytes::from(ts.to_string());
     for ts in 1..=VERSIONS {
         let previous = current(&overlay, &key, Timestamp::ZERO).expect("reads");
-        let id = RequestId { seen_ts: Timestamp(ts), unique: 0 };
+        let id = RequestId {
+            seen_ts: Timestamp(ts),
+            unique: 0,
+        };
         let version = Version::put(previous.as_ref(), Timestamp(ts), id, value(ts));
         write(&mut overlay, ShardId(1), &key, previous, &version).expect("writes");
     }
     for ts in 1..=VERSIONS {
-        let counting = CountingView { view: &overlay, reads: Cell::new(0) };
-        let found = at(&counting, &key, Timestamp(ts)).expect("reads").expect("exists");
+        let counting = CountingView {
+            view: &overlay,
+            reads: Cell::new(0),
+        };
+        let found = at(&counting, &key, Timestamp(ts))
+            .expect("reads")
+            .expect("exists");
         assert_eq!(found.inline_value(), Some(&value(ts)));
         let limit = 2 + 64 + (VERSIONS - ts) / 64;
         assert!(

@@ -34,17 +34,21 @@ fn keys() -> impl Strategy<Value = Bytes> {
 
 fn writes() -> impl Strategy<Value = Vec<Write>> {
     let value = proptest::option::weighted(0.7, proptest::collection::vec(any::<u8>(), 0..4));
-    let write = (keys(), value, 1..4u64, any::<bool>()).prop_map(|(key, value, ahead, flush)| Write {
-        key,
-        value: value.map(Bytes::from),
-        ahead,
-        flush,
-    });
+    let write =
+        (keys(), value, 1..4u64, any::<bool>()).prop_map(|(key, value, ahead, flush)| Write {
+            key,
+            value: value.map(Bytes::from),
+            ahead,
+            flush,
+        });
     proptest::collection::vec(write, 0..40)
 }
 
 fn id(ts: Timestamp) -> RequestId {
-    RequestId { seen_ts: Timestamp(ts.0 / 2), unique: u128::from(ts.0) }
+    RequestId {
+        seen_ts: Timestamp(ts.0 / 2),
+        unique: u128::from(ts.0),
+    }
 }
 
 fn write_to_model(model: &mut Model, write: &Write, ts: Timestamp) {
@@ -68,15 +72,32 @@ fn write_to_overlay(overlay: &mut Overlay<'_>, write: &Write, ts: Timestamp) {
         None => Version::tombstone(ts, id(ts)),
     };
     // The keys move back and forth between two shards.
-    mvcc::write(overlay, ShardId(ts.0 / 16 % 2), &write.key, previous, &version).expect("writes");
+    mvcc::write(
+        overlay,
+        ShardId(ts.0 / 16 % 2),
+        &write.key,
+        previous,
+        &version,
+    )
+    .expect("writes");
 }
 
 fn model_at(model: &Model, key: &[u8], ts: Timestamp) -> Option<Record> {
     let versions = model.get(key)?;
-    versions.iter().rev().find(|(commit_ts, ..)| *commit_ts <= ts)?.2.clone()
+    versions
+        .iter()
+        .rev()
+        .find(|(commit_ts, ..)| *commit_ts <= ts)?
+        .2
+        .clone()
 }
 
-fn model_scan(model: &Model, range: &KeyRange, direction: Direction, ts: Timestamp) -> Vec<(Bytes, Record)> {
+fn model_scan(
+    model: &Model,
+    range: &KeyRange,
+    direction: Direction,
+    ts: Timestamp,
+) -> Vec<(Bytes, Record)> {
     let mut rows: Vec<_> = model
         .keys()
         .filter(|key| range.contains(key))
@@ -98,37 +119,68 @@ fn agree(view: &dyn View, model: &Model, at: impl Iterator<Item = u64>, range: &
         through: Timestamp(1000),
         totals: ChangelogTotals::default(),
     }];
-    let histories = ShardHistories { own: ShardId(1), inherited: &inherited };
+    let histories = ShardHistories {
+        own: ShardId(1),
+        inherited: &inherited,
+    };
     for (key, versions) in model {
         let newest = mvcc::current(view, key, Timestamp::ZERO).expect("reads");
-        let latest = mvcc::latest(view, key).expect("reads").and_then(|row| record_of(view, key, row));
-        assert_eq!(latest, versions.last().and_then(|version| version.2.clone()));
+        let latest = mvcc::latest(view, key)
+            .expect("reads")
+            .and_then(|row| record_of(view, key, row));
+        assert_eq!(
+            latest,
+            versions.last().and_then(|version| version.2.clone())
+        );
         for (commit_ts, id, record) in versions {
-            let written = mvcc::written_by(view, histories, key, newest.as_ref(), *id, Timestamp::ZERO)
-                .expect("reads")
-                .expect("was written");
+            let written =
+                mvcc::written_by(view, histories, key, newest.as_ref(), *id, Timestamp::ZERO)
+                    .expect("reads")
+                    .expect("was written");
             assert_eq!(
-                (written.version.commit_ts, &record_of(view, key, written.clone())),
+                (
+                    written.version.commit_ts,
+                    &record_of(view, key, written.clone())
+                ),
                 (*commit_ts, record)
             );
         }
-        let nobody = RequestId { seen_ts: Timestamp::ZERO, unique: 0 };
+        let nobody = RequestId {
+            seen_ts: Timestamp::ZERO,
+            unique: 0,
+        };
         assert_eq!(
-            mvcc::written_by(view, histories, key, newest.as_ref(), nobody, Timestamp::ZERO).expect("reads"),
+            mvcc::written_by(
+                view,
+                histories,
+                key,
+                newest.as_ref(),
+                nobody,
+                Timestamp::ZERO
+            )
+            .expect("reads"),
             None
         );
     }
     for ts in at.map(Timestamp) {
         for key in model.keys() {
-            let read = mvcc::at(view, key, ts).expect("reads").and_then(|row| record_of(view, key, row));
+            let read = mvcc::at(view, key, ts)
+                .expect("reads")
+                .and_then(|row| record_of(view, key, row));
             assert_eq!(read, model_at(model, key, ts), "{key:?} at {ts}");
         }
         for direction in [Direction::Forward, Direction::Reverse] {
             let rows: Vec<_> = mvcc::scan(view, range, direction, ts)
                 .map(|found| found.expect("reads"))
-                .filter_map(|found| Some((found.key.clone(), record_of(view, &found.key, found.row?)?)))
+                .filter_map(|found| {
+                    Some((found.key.clone(), record_of(view, &found.key, found.row?)?))
+                })
                 .collect();
-            assert_eq!(rows, model_scan(model, range, direction, ts), "{direction:?} at {ts}");
+            assert_eq!(
+                rows,
+                model_scan(model, range, direction, ts),
+                "{direction:?} at {ts}"
+            );
         }
     }
 }

@@ -33,27 +33,44 @@ impl WorkflowEngine {
         match message {
             NexusMessage::FindEndpoint { id, name } => {
                 let target = self.find_target(sender, id, name).await?;
-                self.advance(sender, |it| it.confirm_endpoint(key, target.as_ref())).await
+                self.advance(sender, |it| it.confirm_endpoint(key, target.as_ref()))
+                    .await
             }
-            NexusMessage::SignalWithStart { request_id, link, input } => {
-                let answer = match self.signal_with_start(&sender.namespace, request_id, link, input).await {
+            NexusMessage::SignalWithStart {
+                request_id,
+                link,
+                input,
+            } => {
+                let answer = match self
+                    .signal_with_start(&sender.namespace, request_id, link, input)
+                    .await
+                {
                     Err(error) if !error.is_temporary() => {
                         NexusAnswer::handler_failed("BAD_REQUEST", &error.message)
                     }
                     answer => answer?,
                 };
-                self.advance(sender, |it| it.confirm_system_operation(key, answer.clone())).await
+                self.advance(sender, |it| {
+                    it.confirm_system_operation(key, answer.clone())
+                })
+                .await
             }
             NexusMessage::Callbacks { outcome, receivers } => {
                 let mut receipts = Vec::new();
                 for receiver in receivers.iter().take(BATCH_CALLBACKS) {
-                    match self.send_callback(&sender.namespace, receiver, outcome).await {
-                        Err(error) if error.is_temporary() && receipts.is_empty() => return Err(error),
+                    match self
+                        .send_callback(&sender.namespace, receiver, outcome)
+                        .await
+                    {
+                        Err(error) if error.is_temporary() && receipts.is_empty() => {
+                            return Err(error);
+                        }
                         Err(error) if error.is_temporary() => break,
                         receipt => receipts.push((receiver.number, receipt)),
                     }
                 }
-                self.advance(sender, |it| it.confirm_callbacks(key, &receipts)).await
+                self.advance(sender, |it| it.confirm_callbacks(key, &receipts))
+                    .await
             }
         }
     }
@@ -65,7 +82,9 @@ impl WorkflowEngine {
         name: &str,
     ) -> ApiResult<Result<NexusTarget, Failure>> {
         let endpoint = self.router.find_endpoint(id, name).await?;
-        let Some((name, worker)) = endpoint.as_ref().and_then(|it| Some((name_of(it), target_of(it)?)))
+        let Some((name, worker)) = endpoint
+            .as_ref()
+            .and_then(|it| Some((name_of(it), target_of(it)?)))
         else {
             return Ok(Err(handler_failure("NOT_FOUND", "endpoint not registered")));
         };
@@ -86,8 +105,10 @@ impl WorkflowEngine {
             );
             return Ok(Err(handler_failure("UNAUTHORIZED", &message)));
         }
-        let version =
-            namespace.deployments.routing(&worker.task_queue, TaskQueueType::Nexus).target(&caller.id);
+        let version = namespace
+            .deployments
+            .routing(&worker.task_queue, TaskQueueType::Nexus)
+            .target(&caller.id);
         Ok(Ok(NexusTarget {
             namespace: worker.namespace.clone(),
             queue: versioned_queue(&worker.task_queue, version.as_ref()),
@@ -100,9 +121,18 @@ impl WorkflowEngine {
         receiver: &CallbackReceiver,
         outcome: &NexusOutcome,
     ) -> ApiResult<()> {
-        let address = receiver.address.as_ref().ok_or_else(|| ApiError::invalid("invalid callback token"))?;
-        let call = NexusCall::Callback(namespace.to_owned(), Box::new(receiver.clone()), outcome.clone());
-        self.router.workflow(&address.caller, WorkflowCall::Nexus(call)).await
+        let address = receiver
+            .address
+            .as_ref()
+            .ok_or_else(|| ApiError::invalid("invalid callback token"))?;
+        let call = NexusCall::Callback(
+            namespace.to_owned(),
+            Box::new(receiver.clone()),
+            outcome.clone(),
+        );
+        self.router
+            .workflow(&address.caller, WorkflowCall::Nexus(call))
+            .await
     }
 
     /// Executes the operation of the system endpoint, which only reaches the caller's namespace.
@@ -116,20 +146,34 @@ impl WorkflowEngine {
         let mut request = SignalWithStartWorkflowExecutionRequest::decode(&input.data[..])
             .map_err(|error| ApiError::invalid(format!("the input is malformed: {error}")))?;
         let is_own = request.namespace.is_empty() || request.namespace == namespace;
-        require!(is_own, "Namespace in request does not match the namespace of the caller")?;
+        require!(
+            is_own,
+            "Namespace in request does not match the namespace of the caller"
+        )?;
         (request.namespace, request.request_id) = (namespace.to_owned(), request_id.to_owned());
         request.links = vec![link.clone()];
         let (mut start, signal) = checks::signal_with_start(request)?;
         let namespace = self.router.namespace(namespace).await?;
-        self.router.check_attributes(&namespace, &mut start.search_attributes).await?;
+        self.router
+            .check_attributes(&namespace, &mut start.search_attributes)
+            .await?;
         let response = self.router.signal_with_start(start, signal).await?;
         let metadata = [
             ("encoding".to_owned(), b"binary/protobuf".to_vec()),
-            ("messageType".to_owned(), SignalWithStartWorkflowExecutionResponse::full_name().into_bytes()),
+            (
+                "messageType".to_owned(),
+                SignalWithStartWorkflowExecutionResponse::full_name().into_bytes(),
+            ),
         ];
-        let result =
-            Payload { metadata: metadata.into(), data: response.encode_to_vec(), ..Payload::default() };
+        let result = Payload {
+            metadata: metadata.into(),
+            data: response.encode_to_vec(),
+            ..Payload::default()
+        };
         let outcome = NexusOutcome::Completed(Some(Proto(result)));
-        Ok(NexusAnswer::Finished(outcome, Vec::from_iter(response.signal_link)))
+        Ok(NexusAnswer::Finished(
+            outcome,
+            Vec::from_iter(response.signal_link),
+        ))
     }
 }

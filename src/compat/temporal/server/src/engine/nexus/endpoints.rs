@@ -16,7 +16,8 @@ use kvorum_types::{Error, ErrorKind, KeyRange, ReadAt, Timestamp, TxnWrite};
 const MAX_ENDPOINTS: usize = 500;
 
 fn decode(row: &[u8]) -> ApiResult<Endpoint> {
-    Endpoint::decode(row).map_err(|error| Error::corrupt(format!("an endpoint is damaged: {error}")).into())
+    Endpoint::decode(row)
+        .map_err(|error| Error::corrupt(format!("an endpoint is damaged: {error}")).into())
 }
 
 fn keys_of(endpoint: &Endpoint) -> [Bytes; 2] {
@@ -25,11 +26,18 @@ fn keys_of(endpoint: &Endpoint) -> [Bytes; 2] {
 
 impl WorkflowEngine {
     pub(crate) async fn find_endpoint(&self, id: &str, name: &str) -> ApiResult<Option<Endpoint>> {
-        Ok(self.read_endpoint(&[id_key(id), name_key(name)], ReadAt::Latest).await?.1)
+        Ok(self
+            .read_endpoint(&[id_key(id), name_key(name)], ReadAt::Latest)
+            .await?
+            .1)
     }
 
     /// Returns the endpoint under the first of the keys that exists.
-    async fn read_endpoint(&self, keys: &[Bytes], at: ReadAt) -> ApiResult<(Timestamp, Option<Endpoint>)> {
+    async fn read_endpoint(
+        &self,
+        keys: &[Bytes],
+        at: ReadAt,
+    ) -> ApiResult<(Timestamp, Option<Endpoint>)> {
         let (at, row) = self.store.find(keys, at).await?;
         Ok((at, row.map(|row| decode(&row.value)).transpose()?))
     }
@@ -40,11 +48,18 @@ impl WorkflowEngine {
         max_entries: usize,
     ) -> ApiResult<ListNexusEndpointsResponse> {
         let _permit = self.limits.scans.acquire(&CallMemory::current()).await;
-        let mut range = Some(KeyRange::new(id_key(from_id), KeyRange::prefix(id_key("")).end));
+        let mut range = Some(KeyRange::new(
+            id_key(from_id),
+            KeyRange::prefix(id_key("")).end,
+        ));
         let at = self.store.now().await?;
         let mut page = ListNexusEndpointsResponse::default();
         let mut size_bytes = 0;
-        while let Some(rows) = self.store.next_page(&mut range, at, max_entries + 1).await? {
+        while let Some(rows) = self
+            .store
+            .next_page(&mut range, at, max_entries + 1)
+            .await?
+        {
             for (_, row) in rows {
                 const MAX_PAGE_BYTES: usize = 2 * 1024 * 1024;
                 let endpoint = decode(&row.value)?;
@@ -83,12 +98,15 @@ impl WorkflowEngine {
         let _guard = self.endpoint_changes.lock().await;
         let (at, old) = self.read_endpoint(&[id_key(id)], ReadAt::Latest).await?;
         let (verb, new) = match (change, old.clone()) {
-            (EndpointChange::Create(spec), None) => ("creating", Some(created(id, spec.0, at.unix_ms()))),
+            (EndpointChange::Create(spec), None) => {
+                ("creating", Some(created(id, spec.0, at.unix_ms())))
+            }
             // The id is random, so this is a repetition of the call.
             (EndpointChange::Create(_), Some(_)) => return Ok(old),
-            (EndpointChange::Update(version, spec), Some(old)) => {
-                ("updating", Some(updated(old, version, spec.0, at.unix_ms())?))
-            }
+            (EndpointChange::Update(version, spec), Some(old)) => (
+                "updating",
+                Some(updated(old, version, spec.0, at.unix_ms())?),
+            ),
             (EndpointChange::Update(..), None) => {
                 return Err(ApiError::not_found(format!(
                     "error updating Nexus endpoint. endpoint ID {id} not found"
@@ -96,30 +114,44 @@ impl WorkflowEngine {
             }
             (EndpointChange::Delete, Some(_)) => ("deleting", None),
             (EndpointChange::Delete, None) => {
-                return Err(ApiError::not_found(format!("error deleting nexus endpoint with ID: {id}")));
+                return Err(ApiError::not_found(format!(
+                    "error deleting nexus endpoint with ID: {id}"
+                )));
             }
         };
-        let mut writes = Vec::from_iter(old.iter().flat_map(keys_of).map(|key| TxnWrite::Delete { key }));
+        let mut writes = Vec::from_iter(
+            old.iter()
+                .flat_map(keys_of)
+                .map(|key| TxnWrite::Delete { key }),
+        );
         if let Some(new) = &new {
             let name = name_of(new);
             let keys = keys_of(new);
-            let (_, owner) = self.read_endpoint(&[name_key(name)], ReadAt::Snapshot(at)).await?;
+            let (_, owner) = self
+                .read_endpoint(&[name_key(name)], ReadAt::Snapshot(at))
+                .await?;
             if owner.is_some_and(|owner| owner.id != id) {
-                let message =
-                    format!("error {verb} Nexus endpoint. Endpoint with name {name} already registered");
+                let message = format!(
+                    "error {verb} Nexus endpoint. Endpoint with name {name} already registered"
+                );
                 return Err(ApiError::new(ApiCode::AlreadyExists, message));
             }
             if old.is_none() {
                 self.check_endpoint_limit(at).await?;
             }
             writes.retain(|write| !keys.contains(write.key()));
-            writes.extend(keys.map(|key| TxnWrite::Put { key, value: new.encode_to_vec().into() }));
+            writes.extend(keys.map(|key| TxnWrite::Put {
+                key,
+                value: new.encode_to_vec().into(),
+            }));
         }
         let reads = writes.iter().map(|write| write.key().clone()).collect();
         match self.store.commit(at, reads, writes).await {
             Ok(_) => Ok(new),
             // The sender repeats the call.
-            Err(error) if error.kind == ErrorKind::Conflict => Err(Error::unavailable(error.message).into()),
+            Err(error) if error.kind == ErrorKind::Conflict => {
+                Err(Error::unavailable(error.message).into())
+            }
             Err(error) => Err(error.into()),
         }
     }

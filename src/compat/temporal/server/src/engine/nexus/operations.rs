@@ -24,29 +24,42 @@ impl WorkflowEngine {
         match call {
             NexusCall::Complete(token, namespace, response) => {
                 let answer = NexusAnswer::of_response(response.0)?;
-                self.change(&token.workflow, |it| it.answer_nexus_task(&token, &namespace, answer.clone()))
-                    .await?;
+                self.change(&token.workflow, |it| {
+                    it.answer_nexus_task(&token, &namespace, answer.clone())
+                })
+                .await?;
             }
             NexusCall::Fail(token, request) => {
                 let namespace = request.namespace.clone();
                 let answer = NexusAnswer::of_failure(request.0)?;
-                self.change(&token.workflow, |it| it.answer_nexus_task(&token, &namespace, answer.clone()))
-                    .await?;
+                self.change(&token.workflow, |it| {
+                    it.answer_nexus_task(&token, &namespace, answer.clone())
+                })
+                .await?;
             }
             NexusCall::Callback(namespace, receiver, outcome) => {
-                self.change(name, |it| it.receive_callback(&namespace, &receiver, outcome.clone())).await?;
+                self.change(name, |it| {
+                    it.receive_callback(&namespace, &receiver, outcome.clone())
+                })
+                .await?;
             }
             NexusCall::Start(request) => {
-                let (response, _) =
-                    self.change(name, |it| it.start_standalone_operation(request.0.clone())).await?;
+                let (response, _) = self
+                    .change(name, |it| it.start_standalone_operation(request.0.clone()))
+                    .await?;
                 return Ok(encode(&Proto(response)));
             }
             NexusCall::Cancel(request) => {
-                self.change_run(name, &request.run_id, |it| it.cancel_standalone_operation(&request)).await?;
+                self.change_run(name, &request.run_id, |it| {
+                    it.cancel_standalone_operation(&request)
+                })
+                .await?;
             }
             NexusCall::Terminate(request) => {
-                self.change_run(name, &request.run_id, |it| it.terminate_standalone_operation(&request))
-                    .await?;
+                self.change_run(name, &request.run_id, |it| {
+                    it.terminate_standalone_operation(&request)
+                })
+                .await?;
             }
         }
         Ok(encode(&()))
@@ -57,7 +70,10 @@ impl WorkflowEngine {
         run: &RunSnapshot,
         task: &mut PollNexusTaskQueueResponse,
     ) -> ApiResult<()> {
-        let request = task.request.as_mut().and_then(|request| request.variant.as_mut());
+        let request = task
+            .request
+            .as_mut()
+            .and_then(|request| request.variant.as_mut());
         let (Some(Variant::StartOperation(start)), TokenTask::Nexus { scheduled_id, .. }) =
             (request, WorkerToken::decode(&task.task_token, "")?.task)
         else {
@@ -91,12 +107,14 @@ impl WorkflowEngine {
                 break (closed.describe(name), run);
             }
             let is_satisfied = match wait {
-                OperationWait::Change(seen) => {
-                    description.workflow_execution_info.iter().any(|it| it.state_transition_count > seen)
-                }
-                OperationWait::Start => {
-                    description.pending_nexus_operations.iter().any(|it| !it.operation_token.is_empty())
-                }
+                OperationWait::Change(seen) => description
+                    .workflow_execution_info
+                    .iter()
+                    .any(|it| it.state_transition_count > seen),
+                OperationWait::Start => description
+                    .pending_nexus_operations
+                    .iter()
+                    .any(|it| !it.operation_token.is_empty()),
                 OperationWait::Close => false,
             };
             if is_satisfied || !run.run.is_running() {
@@ -113,6 +131,10 @@ impl WorkflowEngine {
             Ok(())
         })
         .await?;
-        Ok(Some(Proto(describe_operation(description, events, self.clock.now_ms()))))
+        Ok(Some(Proto(describe_operation(
+            description,
+            events,
+            self.clock.now_ms(),
+        ))))
     }
 }

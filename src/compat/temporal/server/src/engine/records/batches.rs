@@ -27,16 +27,25 @@ impl WorkflowEngine {
         name: &ObjectName,
         call: BatchOperationCall,
     ) -> ApiResult<Bytes> {
-        let mut loaded = self.driver.load_record::<BatchOperationRecord>(name.key(WORKFLOW_BATCH)).await?;
+        let mut loaded = self
+            .driver
+            .load_record::<BatchOperationRecord>(name.key(WORKFLOW_BATCH))
+            .await?;
         let now_ms = self.clock.now_ms();
         match (call, &mut loaded.value) {
             (BatchOperationCall::Start(request, namespace, call_id), None) => {
-                loaded.value = Some(BatchOperationRecord::start(request.0, &namespace, call_id, now_ms)?);
+                loaded.value = Some(BatchOperationRecord::start(
+                    request.0, &namespace, call_id, now_ms,
+                )?);
             }
             (_, None) => return Err(batch_not_found(&name.id)),
-            (BatchOperationCall::Start(_, _, call_id), Some(batch)) => batch.check_repeated_start(call_id)?,
+            (BatchOperationCall::Start(_, _, call_id), Some(batch)) => {
+                batch.check_repeated_start(call_id)?
+            }
             (BatchOperationCall::Stop, Some(batch)) => batch.stop(now_ms)?,
-            (BatchOperationCall::Describe, Some(batch)) => return Ok(encode(&Proto(batch.describe()))),
+            (BatchOperationCall::Describe, Some(batch)) => {
+                return Ok(encode(&Proto(batch.describe())));
+            }
             (BatchOperationCall::Delete, Some(_)) => loaded.value = None,
         }
         self.driver.save_record(&mut loaded).await?;
@@ -46,12 +55,22 @@ impl WorkflowEngine {
     pub(in crate::engine) async fn tick_batch(&self, name: &ObjectName) -> ApiResult<()> {
         // Waiting here would take a place from the timers of workflows.
         let Ok(_permit) = self.limits.batch_pages.try_acquire() else {
-            self.driver.wake_record(&name.key(WORKFLOW_BATCH), self.clock.now_ms() + BUSY_PAUSE_MS);
+            self.driver.wake_record(
+                &name.key(WORKFLOW_BATCH),
+                self.clock.now_ms() + BUSY_PAUSE_MS,
+            );
             return Ok(());
         };
-        let mut loaded = self.driver.load_record::<BatchOperationRecord>(name.key(WORKFLOW_BATCH)).await?;
-        let Some(batch) = &mut loaded.value else { return Ok(()) };
-        let Some(namespace) = ignore_not_found(self.router.current_namespace(&name.namespace).await)? else {
+        let mut loaded = self
+            .driver
+            .load_record::<BatchOperationRecord>(name.key(WORKFLOW_BATCH))
+            .await?;
+        let Some(batch) = &mut loaded.value else {
+            return Ok(());
+        };
+        let Some(namespace) =
+            ignore_not_found(self.router.current_namespace(&name.namespace).await)?
+        else {
             loaded.value = None;
             return Ok(self.driver.save_record(&mut loaded).await?);
         };
@@ -74,13 +93,21 @@ impl WorkflowEngine {
     }
 
     /// Counts the workflows if their number is unknown, and otherwise handles one page.
-    async fn continue_batch(&self, batch: &mut BatchOperationRecord, namespace: &Namespace) -> ApiResult<()> {
+    async fn continue_batch(
+        &self,
+        batch: &mut BatchOperationRecord,
+        namespace: &Namespace,
+    ) -> ApiResult<()> {
         let began_ms = self.clock.now_ms();
         let (runs, next_token) = match batch.query() {
             None => (batch.listed_page(), Vec::new()),
             Some(query) if batch.total.is_none() => {
                 batch.total = Some(
-                    self.router.count(batch.target_kind(), namespace, &query).await?.total().cast_unsigned(),
+                    self.router
+                        .count(batch.target_kind(), namespace, &query)
+                        .await?
+                        .total()
+                        .cast_unsigned(),
                 );
                 return Ok(());
             }
@@ -92,42 +119,65 @@ impl WorkflowEngine {
                 (runs.filter_map(|run| run.execution).collect(), next_token)
             }
         };
-        let concurrent = (CONCURRENT_BYTES / encode(&*batch).len().max(1)).clamp(1, CONCURRENT_WORKFLOWS);
+        let concurrent =
+            (CONCURRENT_BYTES / encode(&*batch).len().max(1)).clamp(1, CONCURRENT_WORKFLOWS);
         let requests = stream::iter(runs).map(|run| self.perform_for_batch(batch, run));
         let results: Vec<_> = requests.buffer_unordered(concurrent).collect().await;
         // A damaged workflow counts as a failure. After other temporary errors, the page is repeated.
-        let must_repeat = |error: &&ApiError| error.is_temporary() && error.code != ApiCode::Internal;
-        if let Some(error) = results.iter().filter_map(|result| result.as_ref().err()).find(must_repeat) {
+        let must_repeat =
+            |error: &&ApiError| error.is_temporary() && error.code != ApiCode::Internal;
+        if let Some(error) = results
+            .iter()
+            .filter_map(|result| result.as_ref().err())
+            .find(must_repeat)
+        {
             return Err(error.clone());
         }
         batch.finish_page(&results, next_token, began_ms..self.clock.now_ms());
         Ok(())
     }
 
-    async fn perform_for_batch(&self, batch: &BatchOperationRecord, run: WorkflowExecution) -> ApiResult<()> {
+    async fn perform_for_batch(
+        &self,
+        batch: &BatchOperationRecord,
+        run: WorkflowExecution,
+    ) -> ApiResult<()> {
         let name = ObjectName::new(&batch.name.namespace, &run.workflow_id);
         let call = match batch.effect(&run)? {
             BatchOperationEffect::Terminate(request) => WorkflowCall::Terminate(Proto(request)),
             BatchOperationEffect::Cancel(request) => WorkflowCall::Cancel(Proto(request)),
             BatchOperationEffect::Signal(request) => WorkflowCall::Signal(Proto(request)),
-            BatchOperationEffect::UpdateOptions(request) => WorkflowCall::UpdateOptions(Proto(request)),
-            BatchOperationEffect::ControlActivities(control) => WorkflowCall::ControlActivities(control),
+            BatchOperationEffect::UpdateOptions(request) => {
+                WorkflowCall::UpdateOptions(Proto(request))
+            }
+            BatchOperationEffect::ControlActivities(control) => {
+                WorkflowCall::ControlActivities(control)
+            }
             BatchOperationEffect::Delete => WorkflowCall::Delete(run.run_id),
             BatchOperationEffect::Reset(mut request, Target::BuildId(_)) => {
-                let description: Proto<rpc::DescribeWorkflowExecutionResponse> =
-                    self.router.workflow(&name, WorkflowCall::Describe(run.run_id)).await?;
+                let description: Proto<rpc::DescribeWorkflowExecutionResponse> = self
+                    .router
+                    .workflow(&name, WorkflowCall::Describe(run.run_id))
+                    .await?;
                 let info = description.0.workflow_execution_info.unwrap_or_default();
                 let point = batch.build_reset_point(info, self.clock.now_ms())?;
-                request.workflow_execution = Some(WorkflowExecution { run_id: point.run_id, ..run });
+                request.workflow_execution = Some(WorkflowExecution {
+                    run_id: point.run_id,
+                    ..run
+                });
                 request.workflow_task_finish_event_id = point.first_workflow_task_completed_id;
                 WorkflowCall::Reset(Proto(request))
             }
             BatchOperationEffect::Reset(mut request, point) => {
-                request.workflow_task_finish_event_id = self.find_reset_point(&name, run, point).await?;
+                request.workflow_task_finish_event_id =
+                    self.find_reset_point(&name, run, point).await?;
                 WorkflowCall::Reset(Proto(request))
             }
         };
-        self.router.send(name.partition(), &ShardCall::Workflow(name, Box::new(call))).await.map(drop)
+        self.router
+            .send(name.partition(), &ShardCall::Workflow(name, Box::new(call)))
+            .await
+            .map(drop)
     }
 
     async fn find_reset_point(
@@ -136,16 +186,27 @@ impl WorkflowEngine {
         run: WorkflowExecution,
         point: Target,
     ) -> ApiResult<i64> {
-        let mut request =
-            rpc::GetWorkflowExecutionHistoryRequest { execution: Some(run), ..Default::default() };
+        let mut request = rpc::GetWorkflowExecutionHistoryRequest {
+            execution: Some(run),
+            ..Default::default()
+        };
         let mut event_id = None;
         loop {
-            let Proto(rpc::GetWorkflowExecutionHistoryResponse { history, next_page_token, .. }) =
-                self.router.workflow(name, WorkflowCall::History(Proto(request.clone()), 0)).await?;
+            let Proto(rpc::GetWorkflowExecutionHistoryResponse {
+                history,
+                next_page_token,
+                ..
+            }) = self
+                .router
+                .workflow(name, WorkflowCall::History(Proto(request.clone()), 0))
+                .await?;
             event_id = find_reset_event(&point, event_id, &history.unwrap_or_default().events);
-            if next_page_token.is_empty() || (event_id.is_some() && point != Target::LastWorkflowTask(())) {
-                return event_id
-                    .ok_or_else(|| ApiError::precondition("the run has not completed a workflow task"));
+            if next_page_token.is_empty()
+                || (event_id.is_some() && point != Target::LastWorkflowTask(()))
+            {
+                return event_id.ok_or_else(|| {
+                    ApiError::precondition("the run has not completed a workflow task")
+                });
             }
             request.next_page_token = next_page_token;
         }

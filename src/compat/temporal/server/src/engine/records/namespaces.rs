@@ -37,7 +37,8 @@ fn changed(mut namespace: Namespace, change: NamespaceChange, now_ms: u64) -> Ap
     match change {
         NamespaceChange::Delete => namespace.deleted_ms = deleted_ms.or(Some(now_ms)),
         NamespaceChange::Register(_) if deleted_ms.is_some() => {
-            let message = format!("the previous namespace {name:?} is still being deleted: retry later");
+            let message =
+                format!("the previous namespace {name:?} is still being deleted: retry later");
             return Err(ApiError::unavailable(message));
         }
         _ if deleted_ms.is_some() => return Err(namespace_not_found(name)),
@@ -49,17 +50,26 @@ fn changed(mut namespace: Namespace, change: NamespaceChange, now_ms: u64) -> Ap
         NamespaceChange::ReplaceVersion(unused, request) => {
             namespace.deployments = namespace.deployments.replaced(&unused, &request, now_ms)?
         }
-        NamespaceChange::Propagated(revision) => namespace.deployments.confirm_propagation(revision, now_ms),
+        NamespaceChange::Propagated(revision) => {
+            namespace.deployments.confirm_propagation(revision, now_ms)
+        }
         NamespaceChange::ConfigureQueue(request) => namespace.queues.update(&request, now_ms)?,
         NamespaceChange::Update(request) => return namespace.updated(&request),
-        NamespaceChange::AddAttributes(attributes) => return namespace.with_search_attributes(&attributes),
-        NamespaceChange::RemoveAttributes(names) => return namespace.without_search_attributes(&names),
+        NamespaceChange::AddAttributes(attributes) => {
+            return namespace.with_search_attributes(&attributes);
+        }
+        NamespaceChange::RemoveAttributes(names) => {
+            return namespace.without_search_attributes(&names);
+        }
     }
     Ok(namespace)
 }
 
 impl WorkflowEngine {
-    pub(in crate::engine) async fn read_namespace(&self, name: &str) -> ApiResult<Option<Namespace>> {
+    pub(in crate::engine) async fn read_namespace(
+        &self,
+        name: &str,
+    ) -> ApiResult<Option<Namespace>> {
         let stored = self.driver.load_record(namespace_key(name)).await?.value;
         Ok(or_implicit(stored, name).filter(|namespace| namespace.deleted_ms.is_none()))
     }
@@ -74,13 +84,20 @@ impl WorkflowEngine {
         let at = self.store.now().await?;
         let mut page = ListPage::new(max_entries);
         if DEFAULT_NAMESPACE.as_bytes() > after {
-            page.insert(DEFAULT_NAMESPACE.into(), codec::encode(&Namespace::default_namespace()).into());
+            page.insert(
+                DEFAULT_NAMESPACE.into(),
+                codec::encode(&Namespace::default_namespace()).into(),
+            );
         }
         let prefix = saga_prefix(0, WORKFLOW_NAMESPACE);
         // In a key, a zero byte follows the name.
         let start = Bytes::from([&prefix[..], after, &[1]].concat());
         let mut range = Some(KeyRange::new(start, KeyRange::prefix(prefix).end));
-        while let Some(rows) = self.store.next_page(&mut range, at, max_entries + 1).await? {
+        while let Some(rows) = self
+            .store
+            .next_page(&mut range, at, max_entries + 1)
+            .await?
+        {
             for (_, row) in rows {
                 let namespace: Namespace = codec::decode(&row.value, "a namespace")?;
                 if !page.covers(namespace.name.as_bytes()) {
@@ -112,13 +129,25 @@ impl WorkflowEngine {
 
     /// Continues the deletion of a namespace, or else the work on its deployments.
     pub(in crate::engine) async fn tick_namespace(&self, name: &ObjectName) -> ApiResult<()> {
-        let mut loaded = self.driver.load_record::<Namespace>(namespace_key(&name.namespace)).await?;
-        if let Some(namespace) = loaded.value.take_if(|namespace| namespace.deleted_ms.is_none()) {
+        let mut loaded = self
+            .driver
+            .load_record::<Namespace>(namespace_key(&name.namespace))
+            .await?;
+        if let Some(namespace) = loaded
+            .value
+            .take_if(|namespace| namespace.deleted_ms.is_none())
+        {
             // The next step reserves the record's memory again.
             drop(loaded);
             return self.tick_deployments(&namespace).await;
         }
-        let Some(namespace @ Namespace { deleted_ms: Some(deleted_ms), .. }) = &loaded.value else {
+        let Some(
+            namespace @ Namespace {
+                deleted_ms: Some(deleted_ms),
+                ..
+            },
+        ) = &loaded.value
+        else {
             return Ok(());
         };
         let due_ms = deleted_ms + DELETION_DELAY_MS;
@@ -126,7 +155,8 @@ impl WorkflowEngine {
             loaded.value = None;
             return Ok(self.driver.save_record(&mut loaded).await?);
         }
-        self.driver.wake_record(&namespace_key(&name.namespace), due_ms);
+        self.driver
+            .wake_record(&namespace_key(&name.namespace), due_ms);
         Ok(())
     }
 
@@ -135,20 +165,37 @@ impl WorkflowEngine {
     async fn delete_contents(&self, namespace: &Namespace) -> ApiResult<usize> {
         let scan = |kind| ListScan::new(kind, namespace, "");
         let name = |id: &str| ObjectName::new(&namespace.name, id);
-        let (schedules, _) = self.router.list::<ScheduleListEntry>(scan(ListKind::Schedules)).await?;
+        let (schedules, _) = self
+            .router
+            .list::<ScheduleListEntry>(scan(ListKind::Schedules))
+            .await?;
         let schedules = schedules
             .iter()
             .map(|it| ShardCall::Schedule(name(&it.schedule_id), Box::new(ScheduleCall::Delete)));
         let mut count = self.send_deletions(schedules.collect()).await?;
-        let (batches, _) = self.router.list::<BatchOperationInfo>(scan(ListKind::Batches)).await?;
-        let batches =
-            batches.iter().map(|it| ShardCall::Batch(name(&it.job_id), Box::new(BatchOperationCall::Delete)));
+        let (batches, _) = self
+            .router
+            .list::<BatchOperationInfo>(scan(ListKind::Batches))
+            .await?;
+        let batches = batches
+            .iter()
+            .map(|it| ShardCall::Batch(name(&it.job_id), Box::new(BatchOperationCall::Delete)));
         count += self.send_deletions(batches.collect()).await?;
-        for kind in [ExecutionKind::Workflow, ExecutionKind::Activity, ExecutionKind::NexusOperation] {
-            let (runs, token) = self.router.list::<WorkflowExecutionInfo>(scan(ListKind::of(kind))).await?;
+        for kind in [
+            ExecutionKind::Workflow,
+            ExecutionKind::Activity,
+            ExecutionKind::NexusOperation,
+        ] {
+            let (runs, token) = self
+                .router
+                .list::<WorkflowExecutionInfo>(scan(ListKind::of(kind)))
+                .await?;
             let runs = runs.into_iter().filter_map(|run| run.execution);
             let runs = runs.map(|it| {
-                ShardCall::Workflow(name(&it.workflow_id), Box::new(WorkflowCall::Delete(it.run_id)))
+                ShardCall::Workflow(
+                    name(&it.workflow_id),
+                    Box::new(WorkflowCall::Delete(it.run_id)),
+                )
             });
             // A page can be empty although more runs follow.
             count += self.send_deletions(runs.collect()).await? + usize::from(!token.is_empty());
@@ -160,9 +207,17 @@ impl WorkflowEngine {
     async fn send_deletions(&self, calls: Vec<ShardCall>) -> ApiResult<usize> {
         let count = calls.len();
         let send = |call: ShardCall| async move {
-            ignore_not_found(self.router.call::<()>(call.partition().unwrap_or(0), &call).await).map(drop)
+            ignore_not_found(
+                self.router
+                    .call::<()>(call.partition().unwrap_or(0), &call)
+                    .await,
+            )
+            .map(drop)
         };
-        stream::iter(calls).map(Ok).try_for_each_concurrent(CONCURRENT_DELETIONS, send).await?;
+        stream::iter(calls)
+            .map(Ok)
+            .try_for_each_concurrent(CONCURRENT_DELETIONS, send)
+            .await?;
         Ok(count)
     }
 }

@@ -34,7 +34,9 @@ fn apply_call(
 ) -> ApiResult<Bytes> {
     match (call, &mut loaded.value) {
         (ScheduleCall::Create(request, namespace), None) => {
-            let schedule = loaded.value.insert(ScheduleRecord::create(request.0, &namespace, now_ms)?);
+            let schedule = loaded
+                .value
+                .insert(ScheduleRecord::create(request.0, &namespace, now_ms)?);
             return Ok(encode(&schedule.conflict_token()));
         }
         (ScheduleCall::Import(imported), stored) => {
@@ -45,9 +47,10 @@ fn apply_call(
         (_, None) => return Err(schedule_not_found(&name.id)),
         (ScheduleCall::IsHeld, Some(schedule)) => return Ok(encode(&schedule.is_held())),
         (ScheduleCall::Release, Some(schedule)) => schedule.release(),
-        (ScheduleCall::Update(..) | ScheduleCall::Patch(_), Some(schedule)) if schedule.is_held() => {
-            let message =
-                "the schedule is being imported. Nothing was done: retry when the import has finished";
+        (ScheduleCall::Update(..) | ScheduleCall::Patch(_), Some(schedule))
+            if schedule.is_held() =>
+        {
+            let message = "the schedule is being imported. Nothing was done: retry when the import has finished";
             return Err(ApiError::new(ApiCode::ResourceExhausted, message));
         }
         (ScheduleCall::Create(request, _), Some(schedule)) => {
@@ -58,13 +61,21 @@ fn apply_call(
             schedule.update(request.0, &namespace, now_ms)?;
         }
         (ScheduleCall::Patch(Proto(request)), Some(schedule)) => {
-            schedule.patch(request.patch.unwrap_or_default(), &request.request_id, now_ms)?;
+            schedule.patch(
+                request.patch.unwrap_or_default(),
+                &request.request_id,
+                now_ms,
+            )?;
         }
         (ScheduleCall::MatchingTimes(request), Some(schedule)) => {
             let start_time = schedule.matching_times(&request.start_time, &request.end_time);
-            return Ok(encode(&Proto(rpc::ListScheduleMatchingTimesResponse { start_time })));
+            return Ok(encode(&Proto(rpc::ListScheduleMatchingTimesResponse {
+                start_time,
+            })));
         }
-        (ScheduleCall::Describe, Some(schedule)) => return Ok(encode(&Proto(schedule.describe(now_ms)))),
+        (ScheduleCall::Describe, Some(schedule)) => {
+            return Ok(encode(&Proto(schedule.describe(now_ms))));
+        }
         (ScheduleCall::Delete, Some(_)) => loaded.value = None,
     }
     Ok(encode(&()))
@@ -79,9 +90,14 @@ impl WorkflowEngine {
         deadline: Instant,
     ) -> ApiResult<Bytes> {
         // If abandoned calls stayed in the queues, the retries behind them would time out, too.
-        let _lock =
-            until_abandoned(limit, deadline, self.driver.lock_record(&name.key(WORKFLOW_SCHEDULE))).await?;
-        let mut loaded: LoadedSchedule = self.driver.load_record(name.key(WORKFLOW_SCHEDULE)).await?;
+        let _lock = until_abandoned(
+            limit,
+            deadline,
+            self.driver.lock_record(&name.key(WORKFLOW_SCHEDULE)),
+        )
+        .await?;
+        let mut loaded: LoadedSchedule =
+            self.driver.load_record(name.key(WORKFLOW_SCHEDULE)).await?;
         // Do the pending work first, because clients expect to see the effect of a trigger immediately.
         if matches!(call, ScheduleCall::Describe)
             && let Err(error) = self.drive_schedule(name, &mut loaded).await
@@ -90,9 +106,14 @@ impl WorkflowEngine {
             loaded = self.driver.load_record(name.key(WORKFLOW_SCHEDULE)).await?;
         }
         let now_ms = self.clock.now_ms();
-        let is_read =
-            matches!(call, ScheduleCall::Describe | ScheduleCall::MatchingTimes(_) | ScheduleCall::IsHeld);
-        let apply = self.limits.request_searches.run(|| apply_call(name, call, &mut loaded, now_ms));
+        let is_read = matches!(
+            call,
+            ScheduleCall::Describe | ScheduleCall::MatchingTimes(_) | ScheduleCall::IsHeld
+        );
+        let apply = self
+            .limits
+            .request_searches
+            .run(|| apply_call(name, call, &mut loaded, now_ms));
         let reply = until_abandoned(limit, deadline, apply).await??;
         if !is_read {
             self.driver.save_record(&mut loaded).await?;
@@ -102,12 +123,22 @@ impl WorkflowEngine {
 
     /// The caller must hold the schedule's lock.
     pub(in crate::engine) async fn tick_schedule(&self, name: &ObjectName) -> ApiResult<()> {
-        self.drive_schedule(name, &mut self.driver.load_record(name.key(WORKFLOW_SCHEDULE)).await?).await
+        self.drive_schedule(
+            name,
+            &mut self.driver.load_record(name.key(WORKFLOW_SCHEDULE)).await?,
+        )
+        .await
     }
 
-    async fn drive_schedule(&self, name: &ObjectName, loaded: &mut LoadedSchedule) -> ApiResult<()> {
+    async fn drive_schedule(
+        &self,
+        name: &ObjectName,
+        loaded: &mut LoadedSchedule,
+    ) -> ApiResult<()> {
         let began = Instant::now();
-        let Some(schedule) = loaded.value.as_mut().filter(|it| !it.is_held()) else { return Ok(()) };
+        let Some(schedule) = loaded.value.as_mut().filter(|it| !it.is_held()) else {
+            return Ok(());
+        };
         // The overlap policy needs the current state of the workflow, even if it has continued as new.
         while let Some(progress) = self.progress_of_run(schedule).await? {
             schedule.observe(progress);
@@ -120,7 +151,13 @@ impl WorkflowEngine {
             schedule.advance(now_ms);
             schedule.expires_ms()
         };
-        if self.limits.action_searches.run(advance).await.is_some_and(|expires_ms| expires_ms <= now_ms) {
+        if self
+            .limits
+            .action_searches
+            .run(advance)
+            .await
+            .is_some_and(|expires_ms| expires_ms <= now_ms)
+        {
             loaded.value = None;
         }
         self.driver.save_record(loaded).await?;
@@ -133,27 +170,44 @@ impl WorkflowEngine {
                 break;
             }
         }
-        if let Some(due_ms) = self.limits.action_searches.run(|| loaded.value.as_ref()?.due_ms(now_ms)).await
+        if let Some(due_ms) = self
+            .limits
+            .action_searches
+            .run(|| loaded.value.as_ref()?.due_ms(now_ms))
+            .await
         {
-            self.driver.wake_record(&name.key(WORKFLOW_SCHEDULE), due_ms);
+            self.driver
+                .wake_record(&name.key(WORKFLOW_SCHEDULE), due_ms);
         }
         Ok(())
     }
 
     /// Returns `None` if the schedule has no running workflow, or if its run is still open.
-    async fn progress_of_run(&self, schedule: &ScheduleRecord) -> ApiResult<Option<ScheduledRunProgress>> {
-        let Some(run) = schedule.tracked_run() else { return Ok(None) };
+    async fn progress_of_run(
+        &self,
+        schedule: &ScheduleRecord,
+    ) -> ApiResult<Option<ScheduledRunProgress>> {
+        let Some(run) = schedule.tracked_run() else {
+            return Ok(None);
+        };
         let name = ObjectName::new(&schedule.name.namespace, &run.workflow_id);
         let request = rpc::GetWorkflowExecutionHistoryRequest {
             execution: Some(run),
             history_event_filter_type: HistoryEventFilterType::CloseEvent.into(),
             ..Default::default()
         };
-        match self.call_briefly(&name, WorkflowCall::History(Proto(request), 0)).await {
-            Ok(Proto(rpc::GetWorkflowExecutionHistoryResponse { history, .. })) => {
-                Ok(history.unwrap_or_default().events.pop().and_then(ScheduledRunProgress::from_event))
+        match self
+            .call_briefly(&name, WorkflowCall::History(Proto(request), 0))
+            .await
+        {
+            Ok(Proto(rpc::GetWorkflowExecutionHistoryResponse { history, .. })) => Ok(history
+                .unwrap_or_default()
+                .events
+                .pop()
+                .and_then(ScheduledRunProgress::from_event)),
+            Err(error) if error.code == ApiCode::NotFound => {
+                Ok(Some(ScheduledRunProgress::Deleted))
             }
-            Err(error) if error.code == ApiCode::NotFound => Ok(Some(ScheduledRunProgress::Deleted)),
             Err(error) => Err(error),
         }
     }
@@ -164,7 +218,9 @@ impl WorkflowEngine {
         effect: ScheduleEffect,
     ) -> ApiResult<()> {
         let call = match effect {
-            ScheduleEffect::Start(request) => return self.start_for_schedule(schedule, *request).await,
+            ScheduleEffect::Start(request) => {
+                return self.start_for_schedule(schedule, *request).await;
+            }
             ScheduleEffect::Cancel(request) => WorkflowCall::Cancel(Proto(*request)),
             ScheduleEffect::Terminate(request) => WorkflowCall::Terminate(Proto(*request)),
         };
@@ -191,13 +247,15 @@ impl WorkflowEngine {
         let name = ObjectName::new(&request.namespace, &request.workflow_id);
         let started = async {
             checks::start(&mut request)?;
-            self.call_briefly(&name, WorkflowCall::Start(Proto(request), None)).await
+            self.call_briefly(&name, WorkflowCall::Start(Proto(request), None))
+                .await
         };
         let run_id = match started.await {
             // If the request is a repetition, the workflow may already be in a later run.
-            Ok(Proto(rpc::StartWorkflowExecutionResponse { first_execution_run_id, .. })) => {
-                Some(first_execution_run_id)
-            }
+            Ok(Proto(rpc::StartWorkflowExecutionResponse {
+                first_execution_run_id,
+                ..
+            })) => Some(first_execution_run_id),
             Err(error) if error.is_temporary() => return Err(error),
             Err(error) => {
                 tracing::warn!(%error, schedule = schedule.name.id, "a schedule skips an action, because its workflow can't start");
@@ -208,7 +266,11 @@ impl WorkflowEngine {
         Ok(())
     }
 
-    async fn call_briefly<R: DeserializeOwned>(&self, name: &ObjectName, call: WorkflowCall) -> ApiResult<R> {
+    async fn call_briefly<R: DeserializeOwned>(
+        &self,
+        name: &ObjectName,
+        call: WorkflowCall,
+    ) -> ApiResult<R> {
         let reply = timeout(WORKFLOW_CALL_TIMEOUT, self.router.workflow(name, call)).await;
         reply.map_err(|_| {
             ApiError::unavailable(format!("the shard of workflow {:?} doesn't reply", name.id))

@@ -28,15 +28,21 @@ impl WorkflowEngine {
         let now_ms = self.clock.now_ms();
         if all.propagated_revision < all.revision {
             if self.router.reroute(name, all.revision).await? {
-                self.change_namespace(name, NamespaceChange::Propagated(all.revision)).await?;
+                self.change_namespace(name, NamespaceChange::Propagated(all.revision))
+                    .await?;
             } else {
-                self.driver.wake_record(&namespace_key(name), now_ms + PROPAGATION_PAUSE_MS);
+                self.driver
+                    .wake_record(&namespace_key(name), now_ms + PROPAGATION_PAUSE_MS);
             }
         } else if let Some((due_ms, version)) = all.next_drainage_check() {
             if due_ms <= now_ms {
                 let query = pinned_runs_query(&version);
-                let runs = self.router.count(ExecutionKind::Workflow, namespace, &query).await?;
-                self.change_namespace(name, record_runs(&version, runs.total() > 0, now_ms)).await?;
+                let runs = self
+                    .router
+                    .count(ExecutionKind::Workflow, namespace, &query)
+                    .await?;
+                self.change_namespace(name, record_runs(&version, runs.total() > 0, now_ms))
+                    .await?;
             } else {
                 self.driver.wake_record(&namespace_key(name), due_ms);
             }
@@ -50,14 +56,18 @@ impl WorkflowEngine {
         request: &rpc::UpdateWorkflowExecutionOptionsRequest,
     ) -> ApiResult<rpc::UpdateWorkflowExecutionOptionsResponse> {
         // The check converts the fields of older SDKs. The transition reports invalid overrides.
-        if let Some(mut it) =
-            request.workflow_execution_options.as_ref().and_then(|it| it.versioning_override.clone())
+        if let Some(mut it) = request
+            .workflow_execution_options
+            .as_ref()
+            .and_then(|it| it.versioning_override.clone())
             && check_override(&mut it).is_ok()
         {
             self.prepare_override(&name.namespace, &it).await?;
         }
         let options = self
-            .change_run(name, run_id_in(&request.workflow_execution), |run| run.update_options(request))
+            .change_run(name, run_id_in(&request.workflow_execution), |run| {
+                run.update_options(request)
+            })
             .await?;
         Ok(rpc::UpdateWorkflowExecutionOptionsResponse {
             workflow_execution_options: Some(options),
@@ -87,7 +97,10 @@ impl WorkflowEngine {
         let mut settings = self.read_routing(namespace).await?;
         let now_ms = self.clock.now_ms();
         if settings.deployments.may_miss_pin(version, now_ms) {
-            let recorded = self.router.change_namespace(namespace, record_runs(version, true, now_ms)).await;
+            let recorded = self
+                .router
+                .change_namespace(namespace, record_runs(version, true, now_ms))
+                .await;
             settings = self.read_routing(namespace).await?;
             // A conflict with the write for another run is harmless.
             if settings.deployments.may_miss_pin(version, now_ms) {

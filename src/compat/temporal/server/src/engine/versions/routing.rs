@@ -21,10 +21,20 @@ const CONCURRENT_QUEUES: usize = 4;
 
 impl WorkflowEngine {
     /// Returns the cached settings of a namespace. Their routing is never older than in an earlier result.
-    pub(in crate::engine) async fn routed_namespace(&self, name: &str) -> ApiResult<Arc<Namespace>> {
-        let cached =
-            self.router.namespace(name).await.inspect_err(|error| self.forget_deleted(name, error))?;
-        let known_id = self.routings.lock().get(name).map(|it| it.namespace.registration_id);
+    pub(in crate::engine) async fn routed_namespace(
+        &self,
+        name: &str,
+    ) -> ApiResult<Arc<Namespace>> {
+        let cached = self
+            .router
+            .namespace(name)
+            .await
+            .inspect_err(|error| self.forget_deleted(name, error))?;
+        let known_id = self
+            .routings
+            .lock()
+            .get(name)
+            .map(|it| it.namespace.registration_id);
         if known_id == Some(cached.registration_id) {
             return Ok(self.follow(cached));
         }
@@ -54,7 +64,11 @@ impl WorkflowEngine {
         if self.routed_namespace(name).await?.deployments.revision < revision {
             self.read_routing(name).await?;
         }
-        Ok(self.routings.lock().get(name).is_some_and(|it| it.applied_revision >= revision))
+        Ok(self
+            .routings
+            .lock()
+            .get(name)
+            .is_some_and(|it| it.applied_revision >= revision))
     }
 
     /// Returns the settings with the newest routing that this engine has seen.
@@ -63,9 +77,15 @@ impl WorkflowEngine {
         let routing = match routings.get_mut(&namespace.name) {
             Some(known) if known.namespace.registration_id == namespace.registration_id => known,
             _ => {
-                let new =
-                    ShardRouting { namespace: namespace.clone(), applied_revision: 0, is_moving: false };
-                routings.entry(namespace.name.clone()).insert_entry(new).into_mut()
+                let new = ShardRouting {
+                    namespace: namespace.clone(),
+                    applied_revision: 0,
+                    is_moving: false,
+                };
+                routings
+                    .entry(namespace.name.clone())
+                    .insert_entry(new)
+                    .into_mut()
             }
         };
         if namespace.deployments.revision >= routing.namespace.deployments.revision {
@@ -85,7 +105,10 @@ impl WorkflowEngine {
 
     async fn move_tasks(self: Arc<Self>, mut namespace: Arc<Namespace>, mut applied_revision: u64) {
         while applied_revision < namespace.deployments.revision {
-            let queues = namespace.deployments.changed_queues(applied_revision).into_iter();
+            let queues = namespace
+                .deployments
+                .changed_queues(applied_revision)
+                .into_iter();
             let keys: Vec<String> = queues
                 .map(|(queue, kind)| queue_key(&namespace.name, QueueKind::from(kind), &queue))
                 .collect();
@@ -100,16 +123,21 @@ impl WorkflowEngine {
                 .get_mut(&namespace.name)
                 .filter(|it| it.namespace.registration_id == namespace.registration_id);
             let Some(routing) = own else { return };
-            (applied_revision, namespace) = (namespace.deployments.revision, routing.namespace.clone());
-            (routing.applied_revision, routing.is_moving) =
-                (applied_revision, applied_revision < namespace.deployments.revision);
+            (applied_revision, namespace) =
+                (namespace.deployments.revision, routing.namespace.clone());
+            (routing.applied_revision, routing.is_moving) = (
+                applied_revision,
+                applied_revision < namespace.deployments.revision,
+            );
         }
     }
 
     /// Returns false if the engine has stopped.
     async fn wake_queue(&self, key: &str) -> bool {
         while !self.driver.stopping.is_cancelled() {
-            let Err(error) = self.driver.tick_queue(key).await else { return true };
+            let Err(error) = self.driver.tick_queue(key).await else {
+                return true;
+            };
             tracing::debug!(%error, "can't move tasks to another version; retrying");
             tokio::time::sleep(Backoff::BACKGROUND.steady_delay()).await;
         }
@@ -118,11 +146,19 @@ impl WorkflowEngine {
 
     /// Call this after a commit. If the routing has changed meanwhile, `move_tasks` may have missed the new tasks.
     pub(in crate::engine) fn recheck_routes(&self, workflow: &Workflow) {
-        let is_newer =
-            |it: &ShardRouting| it.namespace.deployments.revision > workflow.settings.deployments.revision;
-        if self.routings.lock().get(&workflow.name.namespace).is_some_and(is_newer) {
+        let is_newer = |it: &ShardRouting| {
+            it.namespace.deployments.revision > workflow.settings.deployments.revision
+        };
+        if self
+            .routings
+            .lock()
+            .get(&workflow.name.namespace)
+            .is_some_and(is_newer)
+        {
             kvorum_process_driver::spawn(
-                self.driver.clone().tick(workflow_key(&workflow.name), Freshness::Cached),
+                self.driver
+                    .clone()
+                    .tick(workflow_key(&workflow.name), Freshness::Cached),
             );
         }
     }

@@ -6,7 +6,9 @@ use crate::service::call::TemporalCall;
 use kvorum_temporal_workflow::api::nexus::{Endpoint, EndpointSpec};
 use kvorum_temporal_workflow::api::{normal_queue, operator as rpc};
 use kvorum_temporal_workflow::namespace::derived_uuid;
-use kvorum_temporal_workflow::nexus::endpoint::{MAX_NAME_BYTES, check_id, check_spec, name_of, target_of};
+use kvorum_temporal_workflow::nexus::endpoint::{
+    MAX_NAME_BYTES, check_id, check_spec, name_of, target_of,
+};
 use kvorum_temporal_workflow::{ApiError, ApiResult, Proto, checks, require};
 
 const DEFAULT_PAGE_ENTRIES: usize = 100;
@@ -18,30 +20,46 @@ fn is_visible(call: &TemporalCall, endpoint: &Endpoint) -> bool {
 
 /// The audit log names the endpoint, whose name or id has not been checked yet.
 async fn authorize(call: &TemporalCall, endpoint: &str) -> ApiResult<()> {
-    call.authorize(&format!("{endpoint:.MAX_NAME_BYTES$}")).await
+    call.authorize(&format!("{endpoint:.MAX_NAME_BYTES$}"))
+        .await
 }
 
 /// Authorizes the call, and checks the new settings of an endpoint.
-async fn checked(call: &TemporalCall, spec: Option<EndpointSpec>) -> ApiResult<Proto<EndpointSpec>> {
+async fn checked(
+    call: &TemporalCall,
+    spec: Option<EndpointSpec>,
+) -> ApiResult<Proto<EndpointSpec>> {
     let spec = spec.unwrap_or_default();
     authorize(call, &spec.name).await?;
     let target = check_spec(&spec)?;
     match call.router.current_namespace(&target.namespace).await {
         Err(error) if !error.is_temporary() => {
             let problem = "could not verify namespace referenced by target exists";
-            return Err(ApiError::precondition(format!("{problem}: {}", error.message)));
+            return Err(ApiError::precondition(format!(
+                "{problem}: {}",
+                error.message
+            )));
         }
         found => found?,
     };
-    checks::queue(&normal_queue(&target.task_queue))
-        .map_err(|error| ApiError::invalid(format!("invalid target task queue: {:?}", error.message)))?;
+    checks::queue(&normal_queue(&target.task_queue)).map_err(|error| {
+        ApiError::invalid(format!("invalid target task queue: {:?}", error.message))
+    })?;
     Ok(Proto(spec))
 }
 
-async fn change(call: &TemporalCall, id: String, change: EndpointChange) -> ApiResult<Option<Endpoint>> {
+async fn change(
+    call: &TemporalCall,
+    id: String,
+    change: EndpointChange,
+) -> ApiResult<Option<Endpoint>> {
     check_id(&id)?;
     let change = ShardCall::Endpoints(EndpointCall::Change(id, Box::new(change)));
-    Ok(call.router.call::<Option<Proto<Endpoint>>>(0, &change).await?.map(|endpoint| endpoint.0))
+    Ok(call
+        .router
+        .call::<Option<Proto<Endpoint>>>(0, &change)
+        .await?
+        .map(|endpoint| endpoint.0))
 }
 
 pub async fn create(
@@ -50,7 +68,9 @@ pub async fn create(
 ) -> ApiResult<rpc::CreateNexusEndpointResponse> {
     let create = EndpointChange::Create(checked(call, request.spec).await?);
     let id = derived_uuid(&rand::random::<u128>().to_string());
-    Ok(rpc::CreateNexusEndpointResponse { endpoint: change(call, id, create).await? })
+    Ok(rpc::CreateNexusEndpointResponse {
+        endpoint: change(call, id, create).await?,
+    })
 }
 
 pub async fn update(
@@ -58,14 +78,21 @@ pub async fn update(
     request: rpc::UpdateNexusEndpointRequest,
 ) -> ApiResult<rpc::UpdateNexusEndpointResponse> {
     let update = EndpointChange::Update(request.version, checked(call, request.spec).await?);
-    Ok(rpc::UpdateNexusEndpointResponse { endpoint: change(call, request.id, update).await? })
+    Ok(rpc::UpdateNexusEndpointResponse {
+        endpoint: change(call, request.id, update).await?,
+    })
 }
 
 /// As in Temporal, the version doesn't have to be the current one.
-pub async fn delete(call: &TemporalCall, request: rpc::DeleteNexusEndpointRequest) -> ApiResult<()> {
+pub async fn delete(
+    call: &TemporalCall,
+    request: rpc::DeleteNexusEndpointRequest,
+) -> ApiResult<()> {
     authorize(call, &request.id).await?;
     require!(request.version > 0, "endpoint version is non-positive")?;
-    change(call, request.id, EndpointChange::Delete).await.map(drop)
+    change(call, request.id, EndpointChange::Delete)
+        .await
+        .map(drop)
 }
 
 pub async fn get(
@@ -73,8 +100,16 @@ pub async fn get(
     request: rpc::GetNexusEndpointRequest,
 ) -> ApiResult<rpc::GetNexusEndpointResponse> {
     check_id(&request.id)?;
-    match call.router.find_endpoint(&request.id, "").await?.filter(|it| is_visible(call, it)) {
-        None => Err(ApiError::not_found(format!("Nexus endpoint with ID `{}` not found", request.id))),
+    match call
+        .router
+        .find_endpoint(&request.id, "")
+        .await?
+        .filter(|it| is_visible(call, it))
+    {
+        None => Err(ApiError::not_found(format!(
+            "Nexus endpoint with ID `{}` not found",
+            request.id
+        ))),
         endpoint => Ok(rpc::GetNexusEndpointResponse { endpoint }),
     }
 }
@@ -84,10 +119,20 @@ async fn page(
     token: Vec<u8>,
     max_entries: usize,
 ) -> ApiResult<rpc::ListNexusEndpointsResponse> {
-    let from_id = String::from_utf8(token).ok().filter(|id| id.is_empty() || check_id(id).is_ok());
+    let from_id = String::from_utf8(token)
+        .ok()
+        .filter(|id| id.is_empty() || check_id(id).is_ok());
     let from_id = from_id.ok_or_else(|| ApiError::invalid("Invalid NextPageToken."))?;
-    let Proto(page) =
-        call.router.call(0, &ShardCall::Endpoints(EndpointCall::List { from_id, max_entries })).await?;
+    let Proto(page) = call
+        .router
+        .call(
+            0,
+            &ShardCall::Endpoints(EndpointCall::List {
+                from_id,
+                max_entries,
+            }),
+        )
+        .await?;
     Ok(page)
 }
 
@@ -102,10 +147,16 @@ pub async fn list(
         },
         Ok(0) => page(call, request.next_page_token, DEFAULT_PAGE_ENTRIES).await?,
         Ok(size @ 1..=MAX_PAGE_ENTRIES) => page(call, request.next_page_token, size).await?,
-        Ok(_) => return Err(ApiError::invalid(format!("page_size exceeds limit of {MAX_PAGE_ENTRIES}"))),
+        Ok(_) => {
+            return Err(ApiError::invalid(format!(
+                "page_size exceeds limit of {MAX_PAGE_ENTRIES}"
+            )));
+        }
         Err(_) => return Err(ApiError::invalid("page_size is negative")),
     };
-    found.endpoints.retain(|endpoint| is_visible(call, endpoint));
+    found
+        .endpoints
+        .retain(|endpoint| is_visible(call, endpoint));
     Ok(found)
 }
 
@@ -114,7 +165,8 @@ pub async fn check_not_target(call: &TemporalCall, namespace: &str) -> ApiResult
     let mut token = Vec::new();
     loop {
         let found = page(call, token, MAX_PAGE_ENTRIES).await?;
-        let is_target = |it: &&Endpoint| target_of(it).is_some_and(|target| target.namespace == namespace);
+        let is_target =
+            |it: &&Endpoint| target_of(it).is_some_and(|target| target.namespace == namespace);
         if let Some(name) = found.endpoints.iter().find(is_target).map(name_of) {
             let problem = "cannot delete a namespace that is a target of a Nexus endpoint";
             return Err(ApiError::precondition(format!("{problem} {name}")));

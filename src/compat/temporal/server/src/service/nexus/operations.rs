@@ -25,7 +25,12 @@ const LONG_POLL: Duration = Duration::from_secs(20);
 type DescribedOperation = Option<Proto<rpc::DescribeNexusOperationExecutionResponse>>;
 
 /// Authorizes the call, and returns the name of the operation's run.
-async fn operation(call: &TemporalCall, namespace: &str, id: &str, run_id: &str) -> ApiResult<ObjectName> {
+async fn operation(
+    call: &TemporalCall,
+    namespace: &str,
+    id: &str,
+    run_id: &str,
+) -> ApiResult<ObjectName> {
     call.namespace(namespace).await?;
     require!(!id.is_empty(), "operation_id is required")?;
     checks::id("operation_id", id)?;
@@ -34,10 +39,18 @@ async fn operation(call: &TemporalCall, namespace: &str, id: &str, run_id: &str)
 }
 
 /// Sends a call, and replaces the errors that speak of workflows.
-async fn send<R: DeserializeOwned>(call: &TemporalCall, name: &ObjectName, it: WorkflowCall) -> ApiResult<R> {
+async fn send<R: DeserializeOwned>(
+    call: &TemporalCall,
+    name: &ObjectName,
+    it: WorkflowCall,
+) -> ApiResult<R> {
     call.send(name, it).await.map_err(|error| match error.code {
-        _ if error == ApiError::completed() => ApiError::precondition("operation already completed"),
-        ApiCode::NotFound => ApiError::not_found(format!("operation not found for ID: {}", name.public_id())),
+        _ if error == ApiError::completed() => {
+            ApiError::precondition("operation already completed")
+        }
+        ApiCode::NotFound => {
+            ApiError::not_found(format!("operation not found for ID: {}", name.public_id()))
+        }
         _ => error,
     })
 }
@@ -53,18 +66,39 @@ pub async fn start(
     require!(!request.operation.is_empty(), "operation is required")?;
     checks::length("endpoint", &request.endpoint)?;
     checks::length("identity", &request.identity)?;
-    require!(!checks::is_oversized(request.input.as_ref()), "input exceeds size limit")?;
+    require!(
+        !checks::is_oversized(request.input.as_ref()),
+        "input exceeds size limit"
+    )?;
     ensure_id("request_id", &mut request.request_id)?;
     check_callbacks(&mut [], &request.links)?;
     if !request.completion_callbacks.is_empty() {
-        return Err(ApiError::unimplemented("completion callbacks of standalone Nexus operations"));
+        return Err(ApiError::unimplemented(
+            "completion callbacks of standalone Nexus operations",
+        ));
     }
-    call.router.check_attributes(&namespace, &mut request.search_attributes).await?;
-    let endpoint = call.router.find_endpoint("", &request.endpoint).await?.ok_or_else(|| {
-        ApiError::not_found(format!("could not find Nexus endpoint by name: {}", request.endpoint))
-    })?;
-    request.nexus_header.insert(ENDPOINT_ID_HEADER.to_owned(), endpoint.id);
-    send(call, &name, WorkflowCall::Nexus(NexusCall::Start(Box::new(Proto(request))))).await
+    call.router
+        .check_attributes(&namespace, &mut request.search_attributes)
+        .await?;
+    let endpoint = call
+        .router
+        .find_endpoint("", &request.endpoint)
+        .await?
+        .ok_or_else(|| {
+            ApiError::not_found(format!(
+                "could not find Nexus endpoint by name: {}",
+                request.endpoint
+            ))
+        })?;
+    request
+        .nexus_header
+        .insert(ENDPOINT_ID_HEADER.to_owned(), endpoint.id);
+    send(
+        call,
+        &name,
+        WorkflowCall::Nexus(NexusCall::Start(Box::new(Proto(request)))),
+    )
+    .await
 }
 
 /// The token for a long poll is the number of the operation's transitions so far.
@@ -72,18 +106,35 @@ pub async fn describe(
     call: &TemporalCall,
     request: rpc::DescribeNexusOperationExecutionRequest,
 ) -> ApiResult<rpc::DescribeNexusOperationExecutionResponse> {
-    let name = operation(call, &request.namespace, &request.operation_id, &request.run_id).await?;
+    let name = operation(
+        call,
+        &request.namespace,
+        &request.operation_id,
+        &request.run_id,
+    )
+    .await?;
     let (seen, wait_ms) = if request.long_poll_token.is_empty() {
         (-1, 0)
     } else {
-        require!(!request.run_id.is_empty(), "run_id is required when long_poll_token is provided")?;
-        let token =
-            request.long_poll_token.try_into().map_err(|_| ApiError::invalid("invalid long poll token"))?;
+        require!(
+            !request.run_id.is_empty(),
+            "run_id is required when long_poll_token is provided"
+        )?;
+        let token = request
+            .long_poll_token
+            .try_into()
+            .map_err(|_| ApiError::invalid("invalid long poll token"))?;
         (i64::from_be_bytes(token), call.wait_ms(LONG_POLL))
     };
-    let describe = WorkflowCall::DescribeOperation(request.run_id, OperationWait::Change(seen), wait_ms);
-    let Proto(found) = send::<DescribedOperation>(call, &name, describe).await?.unwrap_or_default();
-    let token = found.info.as_ref().map(|it| it.state_transition_count.to_be_bytes().to_vec());
+    let describe =
+        WorkflowCall::DescribeOperation(request.run_id, OperationWait::Change(seen), wait_ms);
+    let Proto(found) = send::<DescribedOperation>(call, &name, describe)
+        .await?
+        .unwrap_or_default();
+    let token = found
+        .info
+        .as_ref()
+        .map(|it| it.state_transition_count.to_be_bytes().to_vec());
     Ok(rpc::DescribeNexusOperationExecutionResponse {
         long_poll_token: token.unwrap_or_default(),
         input: found.input.filter(|_| request.include_input),
@@ -96,16 +147,30 @@ pub async fn poll(
     call: &TemporalCall,
     request: rpc::PollNexusOperationExecutionRequest,
 ) -> ApiResult<rpc::PollNexusOperationExecutionResponse> {
-    let name = operation(call, &request.namespace, &request.operation_id, &request.run_id).await?;
-    let wait =
-        if request.wait_stage() == Stage::Started { OperationWait::Start } else { OperationWait::Close };
+    let name = operation(
+        call,
+        &request.namespace,
+        &request.operation_id,
+        &request.run_id,
+    )
+    .await?;
+    let wait = if request.wait_stage() == Stage::Started {
+        OperationWait::Start
+    } else {
+        OperationWait::Close
+    };
     let describe = WorkflowCall::DescribeOperation(request.run_id, wait, call.wait_ms(LONG_POLL));
     let Some(Proto(found)) = send::<DescribedOperation>(call, &name, describe).await? else {
         return Ok(Default::default());
     };
     Ok(rpc::PollNexusOperationExecutionResponse {
         run_id: found.run_id,
-        wait_stage: if found.outcome.is_some() { Stage::Closed } else { Stage::Started }.into(),
+        wait_stage: if found.outcome.is_some() {
+            Stage::Closed
+        } else {
+            Stage::Started
+        }
+        .into(),
         operation_token: found.info.unwrap_or_default().operation_token,
         outcome: found.outcome.map(|outcome| match outcome {
             Outcome::Result(result) => PolledOutcome::Result(result),
@@ -119,28 +184,56 @@ pub async fn cancel(
     call: &TemporalCall,
     mut request: rpc::RequestCancelNexusOperationExecutionRequest,
 ) -> ApiResult<()> {
-    let name = operation(call, &request.namespace, &request.operation_id, &request.run_id).await?;
+    let name = operation(
+        call,
+        &request.namespace,
+        &request.operation_id,
+        &request.run_id,
+    )
+    .await?;
     ensure_id("request_id", &mut request.request_id)?;
     checks::length("reason", &request.reason)?;
-    send(call, &name, WorkflowCall::Nexus(NexusCall::Cancel(Proto(request)))).await
+    send(
+        call,
+        &name,
+        WorkflowCall::Nexus(NexusCall::Cancel(Proto(request))),
+    )
+    .await
 }
 
 pub async fn terminate(
     call: &TemporalCall,
     mut request: rpc::TerminateNexusOperationExecutionRequest,
 ) -> ApiResult<()> {
-    let name = operation(call, &request.namespace, &request.operation_id, &request.run_id).await?;
+    let name = operation(
+        call,
+        &request.namespace,
+        &request.operation_id,
+        &request.run_id,
+    )
+    .await?;
     ensure_id("request_id", &mut request.request_id)?;
     checks::length("reason", &request.reason)?;
     checks::length("identity", &request.identity)?;
-    send(call, &name, WorkflowCall::Nexus(NexusCall::Terminate(Proto(request)))).await
+    send(
+        call,
+        &name,
+        WorkflowCall::Nexus(NexusCall::Terminate(Proto(request))),
+    )
+    .await
 }
 
 pub async fn delete(
     call: &TemporalCall,
     request: rpc::DeleteNexusOperationExecutionRequest,
 ) -> ApiResult<()> {
-    let name = operation(call, &request.namespace, &request.operation_id, &request.run_id).await?;
+    let name = operation(
+        call,
+        &request.namespace,
+        &request.operation_id,
+        &request.run_id,
+    )
+    .await?;
     send(call, &name, WorkflowCall::Delete(request.run_id)).await
 }
 
@@ -152,7 +245,10 @@ pub async fn list(
     let size = request.page_size;
     let page = listing::page(call, KIND, &request.namespace, &request.query, token, size).await?;
     let operations = page.executions.into_iter().map(listed_operation).collect();
-    Ok(rpc::ListNexusOperationExecutionsResponse { operations, next_page_token: page.next_page_token })
+    Ok(rpc::ListNexusOperationExecutionsResponse {
+        operations,
+        next_page_token: page.next_page_token,
+    })
 }
 
 /// The response has the same encoding as a count of workflows.

@@ -16,7 +16,8 @@ use kvorum_temporal_workflow::{ApiResult, Proto};
 pub async fn resolve_endpoints(call: &TemporalCall, commands: &mut [Command]) -> ApiResult<()> {
     let mut ids: HashMap<String, String> = HashMap::new();
     for command in commands {
-        let Some(Attributes::ScheduleNexusOperationCommandAttributes(it)) = &mut command.attributes else {
+        let Some(Attributes::ScheduleNexusOperationCommandAttributes(it)) = &mut command.attributes
+        else {
             continue;
         };
         it.nexus_header.remove(ENDPOINT_ID_HEADER);
@@ -36,22 +37,39 @@ pub async fn resolve_endpoints(call: &TemporalCall, commands: &mut [Command]) ->
 
 /// Authorizes the call for the handler's namespace. The token names the caller, which may be in another namespace.
 /// The caller's state machine checks that it has sent the task to `namespace`.
-async fn handler_token(call: &TemporalCall, namespace: &str, token: &[u8]) -> ApiResult<WorkerToken> {
+async fn handler_token(
+    call: &TemporalCall,
+    namespace: &str,
+    token: &[u8],
+) -> ApiResult<WorkerToken> {
     call.namespace(namespace).await?;
     let token = WorkerToken::decode(token, "")?;
     check_namespace_name(&token.workflow.namespace).map_err(|_| token::malformed())?;
     Ok(token)
 }
 
-pub async fn complete(call: &TemporalCall, request: rpc::RespondNexusTaskCompletedRequest) -> ApiResult<()> {
+pub async fn complete(
+    call: &TemporalCall,
+    request: rpc::RespondNexusTaskCompletedRequest,
+) -> ApiResult<()> {
     let token = handler_token(call, &request.namespace, &request.task_token).await?;
     let caller = token.workflow.clone();
     let response = Box::new(Proto(request.response.unwrap_or_default()));
-    call.send(&caller, WorkflowCall::Nexus(NexusCall::Complete(token, request.namespace, response))).await
+    call.send(
+        &caller,
+        WorkflowCall::Nexus(NexusCall::Complete(token, request.namespace, response)),
+    )
+    .await
 }
 
-pub async fn fail(call: &TemporalCall, request: rpc::RespondNexusTaskFailedRequest) -> ApiResult<()> {
+pub async fn fail(
+    call: &TemporalCall,
+    request: rpc::RespondNexusTaskFailedRequest,
+) -> ApiResult<()> {
     let token = handler_token(call, &request.namespace, &request.task_token).await?;
-    call.send(&token.workflow.clone(), WorkflowCall::Nexus(NexusCall::Fail(token, Box::new(Proto(request)))))
-        .await
+    call.send(
+        &token.workflow.clone(),
+        WorkflowCall::Nexus(NexusCall::Fail(token, Box::new(Proto(request)))),
+    )
+    .await
 }

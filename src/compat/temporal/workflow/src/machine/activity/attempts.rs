@@ -69,7 +69,9 @@ impl ActivityReport {
             .map_or(0, Message::encoded_len)
         {
             0..=1_024 => false,
-            size_bytes => is_too_large(details) || size_bytes + other_heartbeats_bytes() > MAX_PENDING_BYTES,
+            size_bytes => {
+                is_too_large(details) || size_bytes + other_heartbeats_bytes() > MAX_PENDING_BYTES
+            }
         };
         let failure = match &self {
             Self::Heartbeat(details) if is_too_much(details) => {
@@ -81,7 +83,9 @@ impl ActivityReport {
             Self::Canceled(details) if is_too_large(details) => {
                 server_failure("Cancel details exceed size limit.", true)
             }
-            Self::Failed(failure, _) if is_oversized(Some(&failure.0)) => retry::shortened(failure, true),
+            Self::Failed(failure, _) if is_oversized(Some(&failure.0)) => {
+                retry::shortened(failure, true)
+            }
             Self::Failed(failure, details) if is_too_much(details) => failure.0.clone(),
             _ => return self,
         };
@@ -105,18 +109,32 @@ impl WorkflowTransition<'_> {
         self.observe_start(WorkflowTaskId::Activity(scheduled_id));
         let activity = self.workflow.activities.get_mut(&scheduled_id)?;
         activity.starts += 1;
-        (activity.phase, activity.identity) = (ActivityPhase::Running(self.now_ms), identity.to_owned());
+        (activity.phase, activity.identity) =
+            (ActivityPhase::Running(self.now_ms), identity.to_owned());
         let activity = self.workflow.activities.get(&scheduled_id)?;
         let run = self.run();
         let name = &self.workflow.name;
         let is_standalone = self.workflow.is_standalone_activity();
         Some(PollActivityTaskQueueResponse {
-            task_token: self.token(TokenTask::Activity { scheduled_id, start: activity.starts }),
+            task_token: self.token(TokenTask::Activity {
+                scheduled_id,
+                start: activity.starts,
+            }),
             workflow_namespace: name.namespace.clone(),
             workflow_type: run.workflow_type().filter(|_| !is_standalone),
-            workflow_execution: if is_standalone { execution("", "") } else { execution(&name.id, &run.id) },
-            activity_run_id: if is_standalone { run.id.clone() } else { String::new() },
-            activity_type: Some(ActivityType { name: activity.type_name.clone() }),
+            workflow_execution: if is_standalone {
+                execution("", "")
+            } else {
+                execution(&name.id, &run.id)
+            },
+            activity_run_id: if is_standalone {
+                run.id.clone()
+            } else {
+                String::new()
+            },
+            activity_type: Some(ActivityType {
+                name: activity.type_name.clone(),
+            }),
             activity_id: activity.id.clone(),
             scheduled_event_id: scheduled_id,
             heartbeat_details: unwrapped(&activity.heartbeat_details),
@@ -135,19 +153,32 @@ impl WorkflowTransition<'_> {
 
     /// Finds the running activity to which a token belongs. With `may_be_waiting`, an activity that is identified by its
     /// id doesn't have to be running.
-    fn activity_of(&self, token: &WorkerToken, may_be_waiting: bool) -> ApiResult<(i64, &PendingActivity)> {
+    fn activity_of(
+        &self,
+        token: &WorkerToken,
+        may_be_waiting: bool,
+    ) -> ApiResult<(i64, &PendingActivity)> {
         let is_forced = may_be_waiting && matches!(token.task, TokenTask::ActivityId(_));
         let checked = self.check_running(&token.run_id, "");
-        if is_forced && self.workflow.is_standalone_activity() && checked == Err(ApiError::completed()) {
-            return Err(ApiError::precondition(format!("invalid transition from {:?}", self.run().status())));
+        if is_forced
+            && self.workflow.is_standalone_activity()
+            && checked == Err(ApiError::completed())
+        {
+            return Err(ApiError::precondition(format!(
+                "invalid transition from {:?}",
+                self.run().status()
+            )));
         }
         checked?;
         let activities = &self.workflow.activities;
         let is_running = |activity: &PendingActivity| activity.started_ms().is_some();
         let found = match &token.task {
-            TokenTask::Activity { scheduled_id, start } => {
-                activities.get_key_value(scheduled_id).filter(|(_, it)| it.starts == *start && is_running(it))
-            }
+            TokenTask::Activity {
+                scheduled_id,
+                start,
+            } => activities
+                .get_key_value(scheduled_id)
+                .filter(|(_, it)| it.starts == *start && is_running(it)),
             TokenTask::ActivityId(id) => {
                 let found = activities.iter().find(|(_, activity)| activity.id == *id);
                 let unknown = || {
@@ -177,7 +208,8 @@ impl WorkflowTransition<'_> {
         identity: &str,
         report: ActivityReport,
     ) -> ApiResult<ActivityStatus> {
-        let (id, activity) = self.activity_of(token, matches!(report, ActivityReport::Completed(_)))?;
+        let (id, activity) =
+            self.activity_of(token, matches!(report, ActivityReport::Completed(_)))?;
         let cancel_event_id = activity.cancel_event_id;
         let identity = identity.to_owned();
         let now_ms = self.now_ms;
@@ -186,9 +218,18 @@ impl WorkflowTransition<'_> {
             is_paused: activity.is_paused,
             is_reset: activity.is_reset,
         };
-        let others = || self.workflow.activities.iter().filter(|(other, _)| **other != id);
-        let others_bytes =
-            || others().filter_map(|(_, it)| it.heartbeat_details.as_deref()).map(Message::encoded_len).sum();
+        let others = || {
+            self.workflow
+                .activities
+                .iter()
+                .filter(|(other, _)| **other != id)
+        };
+        let others_bytes = || {
+            others()
+                .filter_map(|(_, it)| it.heartbeat_details.as_deref())
+                .map(Message::encoded_len)
+                .sum()
+        };
         match report.within_limits(others_bytes) {
             ActivityReport::Heartbeat(details) => {
                 self.change_activity(id, |activity| {
@@ -221,7 +262,10 @@ impl WorkflowTransition<'_> {
                 }
                 self.fail_activity(id, failure.0, identity);
                 // The report may have been an oversized heartbeat, whose worker must now stop.
-                return Ok(ActivityStatus { is_cancel_requested: true, ..status });
+                return Ok(ActivityStatus {
+                    is_cancel_requested: true,
+                    ..status
+                });
             }
             ActivityReport::Canceled(details) => {
                 require!(
@@ -243,13 +287,20 @@ impl WorkflowTransition<'_> {
 
     pub(crate) fn change_activity(&mut self, id: i64, change: impl FnOnce(&mut PendingActivity)) {
         let is_standalone = self.workflow.is_standalone_activity();
-        let Some(activity) = self.workflow.activities.get_mut(&id) else { return };
+        let Some(activity) = self.workflow.activities.get_mut(&id) else {
+            return;
+        };
         change(activity);
         if is_standalone {
             // Lists show these fields of the run.
             let run = &mut self.workflow.head.run;
             let is_paused = activity.is_paused && activity.started_ms().is_none();
-            run.status = if is_paused { Status::Paused } else { Status::Running }.into();
+            run.status = if is_paused {
+                Status::Paused
+            } else {
+                Status::Running
+            }
+            .into();
             run.queue.clone_from(&activity.queue);
             run.execution_ms = activity.scheduled_ms;
         }
@@ -264,7 +315,9 @@ impl WorkflowTransition<'_> {
         if self.workflow.is_standalone_activity() {
             self.change_activity(id, |activity| activity.identity.clone_from(&identity));
         }
-        let Err(state) = self.retry_activity(id, &failure) else { return };
+        let Err(state) = self.retry_activity(id, &failure) else {
+            return;
+        };
         let failed = history::ActivityTaskFailedEventAttributes {
             failure: Some(failure),
             scheduled_event_id: id,
@@ -280,23 +333,33 @@ impl WorkflowTransition<'_> {
         self.observe(WorkflowTaskId::Activity(id), MetricEvent::TaskFailed);
         let now_ms = self.now_ms;
         let is_standalone = self.workflow.is_standalone_activity();
-        let activity = self.workflow.activities.get(&id).ok_or(RetryState::InternalServerError)?;
+        let activity = self
+            .workflow
+            .activities
+            .get(&id)
+            .ok_or(RetryState::InternalServerError)?;
         if activity.cancel_event_id > 0 {
             return Err(RetryState::CancelRequested);
         }
-        let left_ms = activity.expires_ms().map(|expires_ms| expires_ms.saturating_sub(now_ms));
+        let left_ms = activity
+            .expires_ms()
+            .map(|expires_ms| expires_ms.saturating_sub(now_ms));
         let next = activity.attempt.saturating_add(1);
-        let (attempt, delay_ms) =
-            match retry::delay_ms(Some(&activity.retry_policy), activity.attempt, Some(failure), left_ms) {
-                _ if is_standalone && activity.is_reset => (1, 0),
-                // The pause itself may have made the last attempt fail.
-                Err(RetryState::MaximumAttemptsReached | RetryState::Timeout)
-                    if activity.is_paused && !is_standalone =>
-                {
-                    (next, 0)
-                }
-                delay_ms => (next, delay_ms?),
-            };
+        let (attempt, delay_ms) = match retry::delay_ms(
+            Some(&activity.retry_policy),
+            activity.attempt,
+            Some(failure),
+            left_ms,
+        ) {
+            _ if is_standalone && activity.is_reset => (1, 0),
+            // The pause itself may have made the last attempt fail.
+            Err(RetryState::MaximumAttemptsReached | RetryState::Timeout)
+                if activity.is_paused && !is_standalone =>
+            {
+                (next, 0)
+            }
+            delay_ms => (next, delay_ms?),
+        };
         let started_ms = activity.started_ms().filter(|_| is_standalone);
         self.change_extras(id, |extras| extras.started_ms = started_ms);
         self.change_activity(id, |activity| activity.record_failure(failure, now_ms));
@@ -307,8 +370,15 @@ impl WorkflowTransition<'_> {
     /// Ends the running attempt, and applies the parts of a reset that have waited for this.
     fn await_attempt(&mut self, id: i64, attempt: i32, ready_ms: u64) {
         let now_ms = self.now_ms;
-        let extras = self.workflow.activity_extras.get(&id).cloned().unwrap_or_default();
-        self.change_extras(id, |extras| (extras.resets_heartbeat, extras.restores_options) = (false, false));
+        let extras = self
+            .workflow
+            .activity_extras
+            .get(&id)
+            .cloned()
+            .unwrap_or_default();
+        self.change_extras(id, |extras| {
+            (extras.resets_heartbeat, extras.restores_options) = (false, false)
+        });
         self.change_activity(id, |activity| {
             if extras.resets_heartbeat {
                 (activity.heartbeat_ms, activity.heartbeat_details) = (0, None);
@@ -330,7 +400,9 @@ impl WorkflowTransition<'_> {
         if self.workflow.is_standalone_activity() {
             return self.close_standalone_activity(result);
         }
-        let Some(activity) = self.workflow.activities.get(&id) else { return };
+        let Some(activity) = self.workflow.activities.get(&id) else {
+            return;
+        };
         if let ActivityPhase::Running(started_ms) = activity.phase {
             let started = history::ActivityTaskStartedEventAttributes {
                 request_id: format!("{id}/{}", activity.starts),
@@ -350,15 +422,23 @@ impl WorkflowTransition<'_> {
 
     /// Handles an activity whose timeout has expired, or whose next attempt is due. Doesn't schedule a workflow task.
     pub(crate) fn tick_activity(&mut self, id: i64) {
-        let Some(activity) = self.workflow.activities.get(&id) else { return };
-        let Some((_, kind)) = activity.timeout().filter(|(due_ms, _)| *due_ms <= self.now_ms) else {
+        let Some(activity) = self.workflow.activities.get(&id) else {
+            return;
+        };
+        let Some((_, kind)) = activity
+            .timeout()
+            .filter(|(due_ms, _)| *due_ms <= self.now_ms)
+        else {
             return self.change_activity(id, |activity| activity.phase = ActivityPhase::Ready);
         };
         let details = unwrapped(&activity.heartbeat_details);
         let cause = unwrapped(&activity.last_failure).map(Box::new);
         let is_standalone = self.workflow.is_standalone_activity();
         let timeout = |message: &str, kind, details| match timeout_failure(message, kind, details) {
-            failure if is_standalone => Failure { source: String::new(), ..failure },
+            failure if is_standalone => Failure {
+                source: String::new(),
+                ..failure
+            },
             failure => failure,
         };
         let message = format!("activity {kind:?} timeout");
@@ -367,11 +447,15 @@ impl WorkflowTransition<'_> {
             self.retry_activity(id, &timeout(&message, kind, None))
         } else {
             self.observe(WorkflowTaskId::Activity(id), MetricEvent::TaskFailed);
-            Err(if is_cancel_requested { RetryState::CancelRequested } else { RetryState::Timeout })
+            Err(if is_cancel_requested {
+                RetryState::CancelRequested
+            } else {
+                RetryState::Timeout
+            })
         };
         let Err(state) = retried else { return };
-        let keeps_kind =
-            kind == TimeoutType::ScheduleToStart || (is_standalone && kind == TimeoutType::ScheduleToClose);
+        let keeps_kind = kind == TimeoutType::ScheduleToStart
+            || (is_standalone && kind == TimeoutType::ScheduleToClose);
         let failure = match state {
             RetryState::Timeout if !keeps_kind => timeout(
                 "Not enough time to schedule next retry before activity ScheduleToClose timeout, giving up retrying",
@@ -398,9 +482,15 @@ impl WorkflowTransition<'_> {
         }
         let (id, activity) = self.activity_of(token, false)?;
         if activity.cancel_event_id > 0 {
-            return self.report_activity(token, "", ActivityReport::Canceled(None)).map(drop);
+            return self
+                .report_activity(token, "", ActivityReport::Canceled(None))
+                .map(drop);
         }
-        let attempt = if activity.is_reset { 1 } else { activity.attempt };
+        let attempt = if activity.is_reset {
+            1
+        } else {
+            activity.attempt
+        };
         let ready_ms = activity.ready_ms;
         self.await_attempt(id, attempt, ready_ms);
         Ok(())

@@ -127,13 +127,22 @@ fn is_delayed(activity: &PendingActivity, now_ms: u64) -> bool {
 impl WorkflowTransition<'_> {
     /// Applies an operator's change, and returns the options of the last selected activity.
     pub fn control_activities(&mut self, control: &ActivityControl) -> ApiResult<ActivityOptions> {
-        let selected = self.workflow.activities.iter().filter(|(_, activity)| match &control.selector {
-            ActivitySelector::Id(id) => activity.id == *id,
-            ActivitySelector::Type(name) => activity.type_name == *name,
-            ActivitySelector::All => true,
-        });
+        let selected =
+            self.workflow
+                .activities
+                .iter()
+                .filter(|(_, activity)| match &control.selector {
+                    ActivitySelector::Id(id) => activity.id == *id,
+                    ActivitySelector::Type(name) => activity.type_name == *name,
+                    ActivitySelector::All => true,
+                });
         let ids = Vec::from_iter(selected.map(|(id, _)| *id));
-        let unique_id = format!("{} {:?} {}", control.action.name(), control.selector, control.request_id);
+        let unique_id = format!(
+            "{} {:?} {}",
+            control.action.name(),
+            control.selector,
+            control.request_id
+        );
         if !self.knows_request(&unique_id) {
             self.check_running(&control.run_id, "")?;
             if ids.is_empty() {
@@ -146,38 +155,52 @@ impl WorkflowTransition<'_> {
                 Err(_) if control.action == ActivityAction::Terminate => {}
                 recorded => recorded?,
             }
-            ids.iter().try_for_each(|id| self.control_activity(*id, control))?;
+            ids.iter()
+                .try_for_each(|id| self.control_activity(*id, control))?;
             self.workflow.update_pause_attribute();
         }
         let last = ids.last().and_then(|id| self.workflow.activities.get(id));
-        Ok(last.map(|activity| self.workflow.options_of(activity)).unwrap_or_default())
+        Ok(last
+            .map(|activity| self.workflow.options_of(activity))
+            .unwrap_or_default())
     }
 
     fn control_activity(&mut self, id: i64, control: &ActivityControl) -> ApiResult<()> {
-        let Some(activity) = self.workflow.activities.get(&id) else { return Ok(()) };
+        let Some(activity) = self.workflow.activities.get(&id) else {
+            return Ok(());
+        };
         if self.workflow.is_standalone_activity() {
             control.action.check_standalone(activity, self.now_ms)?;
         }
         let identity = control.identity.clone();
         let reason = control.reason.clone();
         match (&control.action, activity.is_paused) {
-            (ActivityAction::Pause, true) if matches!(control.selector, ActivitySelector::Id(_)) => {
+            (ActivityAction::Pause, true)
+                if matches!(control.selector, ActivitySelector::Id(_)) =>
+            {
                 return Err(ApiError::precondition("activity is already paused"));
             }
             (ActivityAction::Pause, true) | (ActivityAction::Unpause(_), false) => {}
             (ActivityAction::Pause, false) => self.pause_activity(id, Manual { identity, reason }),
-            (ActivityAction::Unpause(restart), true) => self.restart_activity(id, *restart, false)?,
+            (ActivityAction::Unpause(restart), true) => {
+                self.restart_activity(id, *restart, false)?
+            }
             (ActivityAction::Reset(restart), _) => self.restart_activity(id, *restart, true)?,
             (ActivityAction::Update(update), _) => self.update_activity_options(id, update)?,
             (ActivityAction::Cancel, _) => self.cancel_standalone_activity(identity, reason),
-            (ActivityAction::Terminate, _) => self.terminate_standalone_activity(&identity, &reason),
+            (ActivityAction::Terminate, _) => {
+                self.terminate_standalone_activity(&identity, &reason)
+            }
         }
         Ok(())
     }
 
     fn pause_activity(&mut self, id: i64, by: Manual) {
         let now_ms = self.now_ms;
-        let pause = PauseInfo { pause_time: timestamp(now_ms), paused_by: Some(PausedBy::Manual(by)) };
+        let pause = PauseInfo {
+            pause_time: timestamp(now_ms),
+            paused_by: Some(PausedBy::Manual(by)),
+        };
         self.change_extras(id, |extras| extras.pause = Some(Proto(pause)));
         self.change_activity(id, |activity| {
             activity.is_paused = true;
@@ -188,10 +211,19 @@ impl WorkflowTransition<'_> {
     }
 
     /// Unpauses or resets an activity.
-    fn restart_activity(&mut self, id: i64, restart: ActivityRestart, is_reset: bool) -> ApiResult<()> {
+    fn restart_activity(
+        &mut self,
+        id: i64,
+        restart: ActivityRestart,
+        is_reset: bool,
+    ) -> ApiResult<()> {
         let now_ms = self.now_ms;
         let is_standalone = self.workflow.is_standalone_activity();
-        let is_running = self.workflow.activities.get(&id).is_some_and(|it| it.started_ms().is_some());
+        let is_running = self
+            .workflow
+            .activities
+            .get(&id)
+            .is_some_and(|it| it.started_ms().is_some());
         let is_deferred = is_running && is_standalone;
         if restart.restores_options && !is_deferred {
             self.update_activity_options(id, &OptionsUpdate::Original)?;
@@ -201,7 +233,9 @@ impl WorkflowTransition<'_> {
             extras.resets_heartbeat |= restart.resets_heartbeat && is_running;
             extras.restores_options |= restart.restores_options && is_deferred;
         });
-        let jitter_ms = (self.random() as u64).checked_rem(restart.jitter_ms).unwrap_or(0);
+        let jitter_ms = (self.random() as u64)
+            .checked_rem(restart.jitter_ms)
+            .unwrap_or(0);
         self.change_activity(id, |activity| {
             activity.is_paused &= restart.keeps_paused;
             activity.is_reset |= is_reset && is_running;
@@ -214,23 +248,32 @@ impl WorkflowTransition<'_> {
             if restart.resets_heartbeat {
                 (activity.heartbeat_ms, activity.heartbeat_details) = (0, None);
             }
-            activity.last_failure.take_if(|_| !is_standalone && !activity.is_paused);
-            let earliest_ms =
-                if is_standalone && !is_reset { activity.ready_ms } else { activity.scheduled_ms };
+            activity
+                .last_failure
+                .take_if(|_| !is_standalone && !activity.is_paused);
+            let earliest_ms = if is_standalone && !is_reset {
+                activity.ready_ms
+            } else {
+                activity.scheduled_ms
+            };
             activity.wait_until(earliest_ms.max(now_ms + jitter_ms), now_ms);
         });
         Ok(())
     }
 
     fn update_activity_options(&mut self, id: i64, update: &OptionsUpdate) -> ApiResult<()> {
-        let Some(activity) = self.workflow.activities.get(&id) else { return Ok(()) };
+        let Some(activity) = self.workflow.activities.get(&id) else {
+            return Ok(());
+        };
         let old = self.workflow.options_of(activity);
         let new = self.workflow.updated_options(id, activity, update)?;
         let now_ms = self.now_ms;
         let is_standalone = self.workflow.is_standalone_activity();
         let has_new_policy = old.retry_policy != new.retry_policy;
         let first_ms = self.run().started_ms + duration_ms(&new.start_delay);
-        self.change_extras(id, |extras| _ = extras.original_options.get_or_insert(Proto(old)));
+        self.change_extras(id, |extras| {
+            _ = extras.original_options.get_or_insert(Proto(old))
+        });
         self.change_activity(id, |it| {
             it.set_options(&new);
             let is_retrying = it.phase == ActivityPhase::BackingOff && it.attempt > 1;
@@ -241,7 +284,8 @@ impl WorkflowTransition<'_> {
                 it.last_failure = None;
                 it.failed_ms + backoff_ms(&it.retry_policy, it.attempt, None)
             } else if is_retrying && has_new_policy {
-                it.failed_ms + backoff_ms(&it.retry_policy, it.attempt - 1, it.last_failure.as_deref())
+                it.failed_ms
+                    + backoff_ms(&it.retry_policy, it.attempt - 1, it.last_failure.as_deref())
             } else {
                 return;
             };

@@ -34,14 +34,29 @@ impl OptionsUpdate {
             )?;
             return Ok(Self::Original);
         }
-        let options = options.ok_or_else(|| ApiError::invalid("ActivityOptions are not provided"))?;
+        let options =
+            options.ok_or_else(|| ApiError::invalid("ActivityOptions are not provided"))?;
         let paths = paths.ok_or_else(|| ApiError::invalid("UpdateMask is not provided"))?;
-        require!(paths.len() <= MAX_PATHS, "UpdateMask has more than 100 paths")?;
+        require!(
+            paths.len() <= MAX_PATHS,
+            "UpdateMask has more than 100 paths"
+        )?;
         // The options are copied to each selected activity.
-        require!(prost::Message::encoded_len(&options) <= 4_096, "ActivityOptions exceed 4096 bytes")?;
-        paths.iter().try_for_each(|path| checks::length("A path of UpdateMask", path))?;
-        let paths = Vec::from_iter(paths.iter().map(|path| path.replace('_', "").to_lowercase()));
-        paths.iter().try_for_each(|path| copy_field(&mut ActivityOptions::default(), &options, path))?;
+        require!(
+            prost::Message::encoded_len(&options) <= 4_096,
+            "ActivityOptions exceed 4096 bytes"
+        )?;
+        paths
+            .iter()
+            .try_for_each(|path| checks::length("A path of UpdateMask", path))?;
+        let paths = Vec::from_iter(
+            paths
+                .iter()
+                .map(|path| path.replace('_', "").to_lowercase()),
+        );
+        paths
+            .iter()
+            .try_for_each(|path| copy_field(&mut ActivityOptions::default(), &options, path))?;
         Ok(Self::Fields(Box::new(Proto(options)), paths))
     }
 
@@ -53,7 +68,8 @@ impl OptionsUpdate {
 fn copy_field(to: &mut ActivityOptions, from: &ActivityOptions, path: &str) -> ApiResult<()> {
     macro_rules! copy {
         ($message:ident.$field:ident) => {
-            to.$message.get_or_insert_default().$field = from.$message.clone().unwrap_or_default().$field
+            to.$message.get_or_insert_default().$field =
+                from.$message.clone().unwrap_or_default().$field
         };
     }
     match path {
@@ -73,7 +89,11 @@ fn copy_field(to: &mut ActivityOptions, from: &ActivityOptions, path: &str) -> A
         "retrypolicy.maximuminterval" => copy!(retry_policy.maximum_interval),
         "retrypolicy.maximumattempts" => copy!(retry_policy.maximum_attempts),
         "retrypolicy.nonretryableerrortypes" => copy!(retry_policy.non_retryable_error_types),
-        _ => return Err(ApiError::invalid(format!("unsupported update_mask path: {path:?}"))),
+        _ => {
+            return Err(ApiError::invalid(format!(
+                "unsupported update_mask path: {path:?}"
+            )));
+        }
     }
     Ok(())
 }
@@ -93,8 +113,11 @@ fn checked(
         it.start_to_close_timeout,
         it.heartbeat_timeout,
     ];
-    timeouts.iter().try_for_each(|timeout| checks::not_negative("activity timeout", timeout))?;
-    let [total_ms, waiting_ms, running_ms, heartbeat_ms] = timeouts.map(|timeout| duration_ms(&timeout));
+    timeouts
+        .iter()
+        .try_for_each(|timeout| checks::not_negative("activity timeout", timeout))?;
+    let [total_ms, waiting_ms, running_ms, heartbeat_ms] =
+        timeouts.map(|timeout| duration_ms(&timeout));
     require!(
         total_ms > 0 || running_ms > 0,
         "a valid StartToCloseTimeout or ScheduleToCloseTimeout must be set on the activity. ActivityId={id} \
@@ -167,8 +190,12 @@ impl Workflow {
     /// Returns the options of an activity, including the start delay of a standalone one.
     pub(super) fn options_of(&self, activity: &PendingActivity) -> ActivityOptions {
         let delay_ms = activity.scheduled_ms.saturating_sub(self.run().started_ms);
-        let start_delay = duration(delay_ms).filter(|_| delay_ms > 0 && self.is_standalone_activity());
-        ActivityOptions { start_delay, ..activity.options() }
+        let start_delay =
+            duration(delay_ms).filter(|_| delay_ms > 0 && self.is_standalone_activity());
+        ActivityOptions {
+            start_delay,
+            ..activity.options()
+        }
     }
 
     /// Returns the options that an activity has after an update.
@@ -180,10 +207,15 @@ impl Workflow {
     ) -> ApiResult<ActivityOptions> {
         let mut options = self.options_of(activity);
         let OptionsUpdate::Fields(values, paths) = update else {
-            let original = self.activity_extras.get(&id).and_then(|it| unwrapped(&it.original_options));
+            let original = self
+                .activity_extras
+                .get(&id)
+                .and_then(|it| unwrapped(&it.original_options));
             return Ok(original.unwrap_or(options));
         };
-        paths.iter().try_for_each(|path| copy_field(&mut options, values, path))?;
+        paths
+            .iter()
+            .try_for_each(|path| copy_field(&mut options, values, path))?;
         checked(options, &activity.id, &activity.type_name, 0)
     }
 }

@@ -10,7 +10,9 @@
 use prost::Message;
 
 use crate::api::activity::activity_execution_outcome::Value;
-use crate::api::activity::{ActivityExecutionInfo, ActivityExecutionListInfo, ActivityExecutionOutcome};
+use crate::api::activity::{
+    ActivityExecutionInfo, ActivityExecutionListInfo, ActivityExecutionOutcome,
+};
 use crate::api::common::{ActivityType, Payloads};
 use crate::api::enums::{ActivityExecutionStatus, TimeoutType, WorkflowExecutionStatus as Status};
 use crate::api::failure::{Failure, failure::FailureInfo};
@@ -57,7 +59,12 @@ impl WorkflowTransition<'_> {
             });
         }
         let link = Some(self.run().link(&self.workflow.name));
-        Ok(StartActivityExecutionResponse { run_id, started, link, eager_activity_task: None })
+        Ok(StartActivityExecutionResponse {
+            run_id,
+            started,
+            link,
+            eager_activity_task: None,
+        })
     }
 
     pub(super) fn cancel_standalone_activity(&mut self, identity: String, reason: String) {
@@ -76,15 +83,24 @@ impl WorkflowTransition<'_> {
 
     fn close_as_canceled(&mut self, details: Option<Payloads>) {
         let extras = self.workflow.activity_extras.get(&SCHEDULED_ID);
-        let identity = extras.map(|extras| extras.cancel_identity.clone()).unwrap_or_default();
+        let identity = extras
+            .map(|extras| extras.cancel_identity.clone())
+            .unwrap_or_default();
         let failure = canceled_failure("Activity canceled", details.clone(), identity);
-        let canceled = history::WorkflowExecutionCanceledEventAttributes { details, ..Default::default() };
+        let canceled = history::WorkflowExecutionCanceledEventAttributes {
+            details,
+            ..Default::default()
+        };
         self.close_with_description(Status::Canceled, self.event(canceled), Some(failure));
     }
 
     pub(crate) fn terminate_standalone_activity(&mut self, identity: &str, reason: &str) {
         let failure = Some(terminated_failure(reason, identity.to_owned()));
-        self.close_with_description(Status::Terminated, self.terminated_event(reason, identity), failure);
+        self.close_with_description(
+            Status::Terminated,
+            self.terminated_event(reason, identity),
+            failure,
+        );
     }
 
     /// Closes the run. `result` is the event that would close the activity in a workflow.
@@ -101,44 +117,78 @@ impl WorkflowTransition<'_> {
                 };
                 return self.close_with_description(Status::Completed, self.event(completed), None);
             }
-            Event::ActivityTaskCanceledEventAttributes(it) => return self.close_as_canceled(it.details),
-            Event::ActivityTaskFailedEventAttributes(it) => (Status::Failed, it.failure, it.retry_state),
-            Event::ActivityTaskTimedOutEventAttributes(it) => (Status::TimedOut, it.failure, it.retry_state),
+            Event::ActivityTaskCanceledEventAttributes(it) => {
+                return self.close_as_canceled(it.details);
+            }
+            Event::ActivityTaskFailedEventAttributes(it) => {
+                (Status::Failed, it.failure, it.retry_state)
+            }
+            Event::ActivityTaskTimedOutEventAttributes(it) => {
+                (Status::TimedOut, it.failure, it.retry_state)
+            }
             _ => return,
         };
-        if let Some(failure) = failure.as_ref().filter(|failure| belongs_to_attempt(failure)) {
-            self.change_activity(SCHEDULED_ID, |activity| activity.record_failure(failure, now_ms));
+        if let Some(failure) = failure
+            .as_ref()
+            .filter(|failure| belongs_to_attempt(failure))
+        {
+            self.change_activity(SCHEDULED_ID, |activity| {
+                activity.record_failure(failure, now_ms)
+            });
         }
-        let failed =
-            history::WorkflowExecutionFailedEventAttributes { failure, retry_state, ..Default::default() };
+        let failed = history::WorkflowExecutionFailedEventAttributes {
+            failure,
+            retry_state,
+            ..Default::default()
+        };
         self.close_with_description(status, self.event(failed), None);
     }
 
     /// `failure` is only needed if `event` doesn't contain it.
-    fn close_with_description(&mut self, status: Status, event: HistoryEvent, failure: Option<Failure>) {
-        let info = self.workflow.standalone_activity_info().map(|info| ActivityExecutionInfo {
-            status: activity_status(status).into(),
-            run_state: 0,
-            close_time: timestamp(self.now_ms),
-            execution_duration: duration(self.now_ms.saturating_sub(self.run().started_ms)),
-            current_retry_interval: None,
-            next_attempt_schedule_time: None,
-            state_transition_count: info.state_transition_count + 1,
-            ..info
-        });
+    fn close_with_description(
+        &mut self,
+        status: Status,
+        event: HistoryEvent,
+        failure: Option<Failure>,
+    ) {
+        let info = self
+            .workflow
+            .standalone_activity_info()
+            .map(|info| ActivityExecutionInfo {
+                status: activity_status(status).into(),
+                run_state: 0,
+                close_time: timestamp(self.now_ms),
+                execution_duration: duration(self.now_ms.saturating_sub(self.run().started_ms)),
+                current_retry_interval: None,
+                next_attempt_schedule_time: None,
+                state_transition_count: info.state_transition_count + 1,
+                ..info
+            });
         let outcome = failure.and_then(|failure| outcome(Value::Failure(failure), 0));
-        let description = Description { info, outcome, ..Description::default() };
+        let description = Description {
+            info,
+            outcome,
+            ..Description::default()
+        };
         self.close_standalone(status, event, description.encode_to_vec());
     }
 }
 
 fn outcome(value: Value, retry_state: i32) -> Option<ActivityExecutionOutcome> {
-    Some(ActivityExecutionOutcome { value: Some(value), retry_state })
+    Some(ActivityExecutionOutcome {
+        value: Some(value),
+        retry_state,
+    })
 }
 
 fn belongs_to_attempt(failure: &Failure) -> bool {
-    let Some(FailureInfo::TimeoutFailureInfo(info)) = &failure.failure_info else { return true };
-    matches!(info.timeout_type(), TimeoutType::StartToClose | TimeoutType::Heartbeat)
+    let Some(FailureInfo::TimeoutFailureInfo(info)) = &failure.failure_info else {
+        return true;
+    };
+    matches!(
+        info.timeout_type(),
+        TimeoutType::StartToClose | TimeoutType::Heartbeat
+    )
 }
 
 fn activity_status(status: Status) -> ActivityExecutionStatus {
@@ -158,9 +208,14 @@ impl Workflow {
     /// Describes the latest run of a standalone activity. [`add_to_description`] adds the remaining fields.
     pub fn describe_standalone_activity(&self) -> Description {
         use crate::api::activity::callback_info::{ActivityClosed, Trigger, trigger::Variant};
-        let callbacks =
-            self.callbacks.values().map(|it| it.info.0.clone()).map(|it| activity::CallbackInfo {
-                trigger: Some(Trigger { variant: Some(Variant::ActivityClosed(ActivityClosed {})) }),
+        let callbacks = self
+            .callbacks
+            .values()
+            .map(|it| it.info.0.clone())
+            .map(|it| activity::CallbackInfo {
+                trigger: Some(Trigger {
+                    variant: Some(Variant::ActivityClosed(ActivityClosed {})),
+                }),
                 info: Some(callback::CallbackInfo {
                     callback: it.callback,
                     registration_time: it.registration_time,
@@ -184,7 +239,11 @@ impl Workflow {
     fn standalone_activity_info(&self) -> Option<ActivityExecutionInfo> {
         let run = self.run();
         let activity = self.activities.get(&SCHEDULED_ID)?;
-        let extras = self.activity_extras.get(&SCHEDULED_ID).cloned().unwrap_or_default();
+        let extras = self
+            .activity_extras
+            .get(&SCHEDULED_ID)
+            .cloned()
+            .unwrap_or_default();
         let pending = self.activity_info(SCHEDULED_ID, activity);
         let options = self.options_of(activity);
         Some(ActivityExecutionInfo {
@@ -204,7 +263,10 @@ impl Workflow {
             heartbeat_details: pending.heartbeat_details,
             last_heartbeat_time: pending.last_heartbeat_time,
             total_heartbeat_count: extras.heartbeats,
-            last_started_time: activity.started_ms().or(extras.started_ms).and_then(timestamp),
+            last_started_time: activity
+                .started_ms()
+                .or(extras.started_ms)
+                .and_then(timestamp),
             attempt: pending.attempt,
             schedule_time: timestamp(run.started_ms),
             execution_time: timestamp(run.execution_ms),
@@ -239,7 +301,9 @@ pub fn add_to_description(description: &mut Description, event: HistoryEvent) ->
         Some(Event::MarkerRecordedEventAttributes(it)) => {
             for payload in it.details.values().flat_map(|details| &details.payloads) {
                 description.merge(&payload.data[..]).map_err(|error| {
-                    Error::corrupt(format!("the description of an activity is damaged: {error}"))
+                    Error::corrupt(format!(
+                        "the description of an activity is damaged: {error}"
+                    ))
                 })?;
             }
         }
@@ -247,7 +311,10 @@ pub fn add_to_description(description: &mut Description, event: HistoryEvent) ->
             description.outcome = outcome(Value::Result(it.result.unwrap_or_default()), 0);
         }
         Some(Event::WorkflowExecutionFailedEventAttributes(it)) => {
-            description.outcome = outcome(Value::Failure(it.failure.unwrap_or_default()), it.retry_state);
+            description.outcome = outcome(
+                Value::Failure(it.failure.unwrap_or_default()),
+                it.retry_state,
+            );
         }
         _ => {}
     }

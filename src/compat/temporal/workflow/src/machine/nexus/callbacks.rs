@@ -5,7 +5,9 @@ use prost::Message;
 use crate::api::common::Callback;
 use crate::api::enums::CallbackState;
 use crate::api::history::workflow_execution_options_updated_event_attributes::WorkflowUpdateOptionsUpdate;
-use crate::api::history::{HistoryEvent, WorkflowExecutionOptionsUpdatedEventAttributes as OptionsUpdated};
+use crate::api::history::{
+    HistoryEvent, WorkflowExecutionOptionsUpdatedEventAttributes as OptionsUpdated,
+};
 use crate::api::update;
 use crate::error::ApiResult;
 use crate::limits::{MAX_CALLBACKS, MAX_CALLBACKS_BYTES};
@@ -31,21 +33,39 @@ fn attachment(
     let update_id = update_id.to_owned();
     let attached_request_id = request_id.to_owned();
     if update_id.is_empty() {
-        return OptionsUpdated { attached_request_id, attached_completion_callbacks, ..Default::default() };
+        return OptionsUpdated {
+            attached_request_id,
+            attached_completion_callbacks,
+            ..Default::default()
+        };
     }
-    let update =
-        WorkflowUpdateOptionsUpdate { update_id, attached_request_id, attached_completion_callbacks };
-    OptionsUpdated { workflow_update_options: vec![update], ..Default::default() }
+    let update = WorkflowUpdateOptionsUpdate {
+        update_id,
+        attached_request_id,
+        attached_completion_callbacks,
+    };
+    OptionsUpdated {
+        workflow_update_options: vec![update],
+        ..Default::default()
+    }
 }
 
 impl WorkflowTransition<'_> {
     /// Checks that the run has room for further callbacks.
     pub(crate) fn check_callback_limit(&self, added: &[Callback]) -> ApiResult<()> {
-        let attached = self.workflow.callbacks.values().filter_map(|it| it.info.callback.as_ref());
+        let attached = self
+            .workflow
+            .callbacks
+            .values()
+            .filter_map(|it| it.info.callback.as_ref());
         let count = self.workflow.callbacks.len();
         let has_capacity = added.is_empty()
             || (count + added.len() <= MAX_CALLBACKS
-                && attached.chain(added).map(Message::encoded_len).sum::<usize>() <= MAX_CALLBACKS_BYTES);
+                && attached
+                    .chain(added)
+                    .map(Message::encoded_len)
+                    .sum::<usize>()
+                    <= MAX_CALLBACKS_BYTES);
         require!(
             has_capacity,
             precondition,
@@ -55,21 +75,36 @@ impl WorkflowTransition<'_> {
     }
 
     /// Attaches a request's callbacks to a known update, unless the response can contain the outcome already.
-    pub(crate) fn attach_to_update(&mut self, id: &str, request: Option<&update::Request>) -> ApiResult<()> {
-        let Some(request) = request else { return Ok(()) };
+    pub(crate) fn attach_to_update(
+        &mut self,
+        id: &str,
+        request: Option<&update::Request>,
+    ) -> ApiResult<()> {
+        let Some(request) = request else {
+            return Ok(());
+        };
         let callbacks = &request.completion_callbacks;
-        if !self.run().is_running() || callbacks.iter().all(|it| self.workflow.has_callback(Some(it), id)) {
+        if !self.run().is_running()
+            || callbacks
+                .iter()
+                .all(|it| self.workflow.has_callback(Some(it), id))
+        {
             return Ok(());
         }
         match self.workflow.update(id) {
             Some(UpdateProgress::Admitted { .. }) => {
                 self.check_callback_limit(callbacks)?;
-                self.workflow.add_update_callbacks(Some(request), timestamp(self.now_ms));
+                self.workflow
+                    .add_update_callbacks(Some(request), timestamp(self.now_ms));
             }
             Some(UpdateProgress::Accepted(_)) => {
                 self.check_callback_limit(callbacks)?;
                 let event = self.event(attachment(id, &request.request_id, callbacks.clone()));
-                self.deliver(HistoryEvent { worker_may_ignore: true, links: request.links.clone(), ..event });
+                self.deliver(HistoryEvent {
+                    worker_may_ignore: true,
+                    links: request.links.clone(),
+                    ..event
+                });
             }
             _ => {}
         }
@@ -78,21 +113,38 @@ impl WorkflowTransition<'_> {
 
     /// Returns the callbacks that have not been sent yet.
     pub(crate) fn waiting_callbacks(&self) -> Vec<AttachedCallback> {
-        self.workflow.callbacks.values().filter(|it| is_waiting(it)).cloned().collect()
+        self.workflow
+            .callbacks
+            .values()
+            .filter(|it| is_waiting(it))
+            .cloned()
+            .collect()
     }
 
     /// Returns the callbacks that the next run of the chain takes over.
     pub(crate) fn inherited_callbacks(&self) -> Vec<Callback> {
-        let of_run = self.waiting_callbacks().into_iter().filter(|it| it.update_id.is_empty());
+        let of_run = self
+            .waiting_callbacks()
+            .into_iter()
+            .filter(|it| it.update_id.is_empty());
         of_run.filter_map(|it| it.info.0.callback).collect()
     }
 
     /// Gives the run that a reset has created the waiting callbacks of the run that it replaces.
     pub(crate) fn adopt_callbacks(&mut self, waiting: Vec<AttachedCallback>) {
-        for AttachedCallback { info, update_id, .. } in waiting {
-            if !self.workflow.has_callback(info.callback.as_ref(), &update_id) {
+        for AttachedCallback {
+            info, update_id, ..
+        } in waiting
+        {
+            if !self
+                .workflow
+                .has_callback(info.callback.as_ref(), &update_id)
+            {
                 let event = self.event(attachment(&update_id, "", Vec::from_iter(info.0.callback)));
-                self.append(HistoryEvent { worker_may_ignore: true, ..event });
+                self.append(HistoryEvent {
+                    worker_may_ignore: true,
+                    ..event
+                });
             }
         }
         self.abandon_update_callbacks(|progress| progress.is_none());
@@ -111,11 +163,14 @@ impl WorkflowTransition<'_> {
             match self.workflow.update(&update_id) {
                 _ if update_id.is_empty() => {}
                 // A reset has copied the update. The run that completed it has sent the callback.
-                Some(UpdateProgress::Completed(_)) => {
-                    self.workflow.callbacks.retain(|it| it.update_id != update_id)
-                }
+                Some(UpdateProgress::Completed(_)) => self
+                    .workflow
+                    .callbacks
+                    .retain(|it| it.update_id != update_id),
                 progress if is_lost(progress) => {
-                    self.end_update_callbacks(&update_id, || NexusOutcome::failed(abandoned_update()));
+                    self.end_update_callbacks(&update_id, || {
+                        NexusOutcome::failed(abandoned_update())
+                    });
                 }
                 _ => {}
             }
@@ -124,25 +179,46 @@ impl WorkflowTransition<'_> {
 
     /// Sends the callbacks of an update that is about to end. Until it is accepted, the handler still waits for the
     /// response, and learns the outcome from there.
-    pub(crate) fn end_update_callbacks(&mut self, id: &str, outcome: impl FnOnce() -> NexusOutcome) {
-        if let Some(UpdateProgress::Admitted { request: Some(_), .. }) = self.workflow.update(id) {
-            self.workflow.callbacks.retain(|it| it.update_id != id || !is_waiting(it));
+    pub(crate) fn end_update_callbacks(
+        &mut self,
+        id: &str,
+        outcome: impl FnOnce() -> NexusOutcome,
+    ) {
+        if let Some(UpdateProgress::Admitted {
+            request: Some(_), ..
+        }) = self.workflow.update(id)
+        {
+            self.workflow
+                .callbacks
+                .retain(|it| it.update_id != id || !is_waiting(it));
         } else {
             self.send_callbacks(id, outcome);
         }
     }
 
     fn send_callbacks(&mut self, update_id: &str, outcome: impl FnOnce() -> NexusOutcome) {
-        let waiting =
-            self.workflow.callbacks.iter().filter(|(_, it)| it.update_id == update_id && is_waiting(it));
-        let receivers = Vec::from_iter(waiting.map(|(number, it)| CallbackReceiver {
-            number: *number,
-            address: it.info.callback.as_ref().and_then(CallbackAddress::of),
-            token: it.info.callback.as_ref().map_or("", operation_token).to_owned(),
-            link: it.link.clone(),
+        let waiting = self
+            .workflow
+            .callbacks
+            .iter()
+            .filter(|(_, it)| it.update_id == update_id && is_waiting(it));
+        let receivers = Vec::from_iter(waiting.map(|(number, it)| {
+            CallbackReceiver {
+                number: *number,
+                address: it.info.callback.as_ref().and_then(CallbackAddress::of),
+                token: it
+                    .info
+                    .callback
+                    .as_ref()
+                    .map_or("", operation_token)
+                    .to_owned(),
+                link: it.link.clone(),
+            }
         }));
         // The positions of all other messages are positive.
-        let Some(position) = receivers.first().map(|first| -first.number.cast_signed()) else { return };
+        let Some(position) = receivers.first().map(|first| -first.number.cast_signed()) else {
+            return;
+        };
         for receiver in &receivers {
             if let Some(callback) = self.workflow.callbacks.get_mut(&receiver.number) {
                 callback.info.set_state(CallbackState::Scheduled);
@@ -152,17 +228,26 @@ impl WorkflowTransition<'_> {
         if let NexusOutcome::Failed(failure) = &mut outcome {
             cut_causes(failure);
         }
-        self.workflow.send_nexus(position, NexusMessage::Callbacks { outcome, receivers });
+        self.workflow
+            .send_nexus(position, NexusMessage::Callbacks { outcome, receivers });
     }
 
     /// Removes receivers from the message `key`. `receipts` contains the number of each callback, and its final result.
     pub fn confirm_callbacks(&mut self, key: MessageKey, receipts: &[(u64, ApiResult<()>)]) {
         let workflow = &mut *self.workflow;
-        let Some(MessageBody::Nexus(message)) = workflow.outbox.get_mut(&key).map(|it| &mut it.body) else {
+        let Some(MessageBody::Nexus(message)) =
+            workflow.outbox.get_mut(&key).map(|it| &mut it.body)
+        else {
             return;
         };
-        let NexusMessage::Callbacks { receivers, .. } = &mut **message else { return };
-        receivers.retain(|receiver| receipts.iter().all(|(number, _)| *number != receiver.number));
+        let NexusMessage::Callbacks { receivers, .. } = &mut **message else {
+            return;
+        };
+        receivers.retain(|receiver| {
+            receipts
+                .iter()
+                .all(|(number, _)| *number != receiver.number)
+        });
         if receivers.is_empty() {
             workflow.outbox.remove(&key);
         }
@@ -170,11 +255,20 @@ impl WorkflowTransition<'_> {
             return;
         }
         for (number, receipt) in receipts {
-            let Some(AttachedCallback { info, .. }) = workflow.callbacks.get_mut(number) else { continue };
-            info.set_state(if receipt.is_ok() { CallbackState::Succeeded } else { CallbackState::Failed });
+            let Some(AttachedCallback { info, .. }) = workflow.callbacks.get_mut(number) else {
+                continue;
+            };
+            info.set_state(if receipt.is_ok() {
+                CallbackState::Succeeded
+            } else {
+                CallbackState::Failed
+            });
             info.attempt = 1;
             info.last_attempt_complete_time = timestamp(self.now_ms);
-            info.last_attempt_failure = receipt.as_ref().err().map(|error| callback_failure(&error.message));
+            info.last_attempt_failure = receipt
+                .as_ref()
+                .err()
+                .map(|error| callback_failure(&error.message));
         }
     }
 }

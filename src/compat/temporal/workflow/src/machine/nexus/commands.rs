@@ -14,8 +14,10 @@ use crate::nexus::endpoint::SYSTEM_ENDPOINT;
 use crate::nexus::operation::ENDPOINT_ID_HEADER;
 use crate::time::{duration, duration_ms};
 
-const SYSTEM_OPERATION: (&str, &str) =
-    ("temporal.api.workflowservice.v1.WorkflowService", "SignalWithStartWorkflowExecution");
+const SYSTEM_OPERATION: (&str, &str) = (
+    "temporal.api.workflowservice.v1.WorkflowService",
+    "SignalWithStartWorkflowExecution",
+);
 
 impl WorkflowTransition<'_> {
     pub(crate) fn schedule_operation(
@@ -26,7 +28,10 @@ impl WorkflowTransition<'_> {
         checks::length("Endpoint", &it.endpoint)?;
         checks::length("Service", &it.service)?;
         checks::length("Operation", &it.operation)?;
-        let endpoint_id = it.nexus_header.remove(ENDPOINT_ID_HEADER).unwrap_or_default();
+        let endpoint_id = it
+            .nexus_header
+            .remove(ENDPOINT_ID_HEADER)
+            .unwrap_or_default();
         if it.endpoint == SYSTEM_ENDPOINT {
             let is_known = (&*it.service, &*it.operation) == SYSTEM_OPERATION;
             require!(
@@ -34,24 +39,46 @@ impl WorkflowTransition<'_> {
                 "the system endpoint only has the operation SignalWithStartWorkflowExecution"
             )?;
         } else if endpoint_id.is_empty() {
-            return Err(ApiError::invalid(format!("endpoint {:?} not found", it.endpoint)));
+            return Err(ApiError::invalid(format!(
+                "endpoint {:?} not found",
+                it.endpoint
+            )));
         }
         let nexus_header = lowercase(it.nexus_header);
-        let header_bytes: usize = nexus_header.iter().map(|(name, value)| name.len() + value.len()).sum();
-        require!(header_bytes <= MAX_NEXUS_HEADER_BYTES, "NexusHeader exceeds size limit")?;
+        let header_bytes: usize = nexus_header
+            .iter()
+            .map(|(name, value)| name.len() + value.len())
+            .sum();
+        require!(
+            header_bytes <= MAX_NEXUS_HEADER_BYTES,
+            "NexusHeader exceeds size limit"
+        )?;
         require!(
             !nexus_header.contains_key("request-timeout"),
             "NexusHeader contains a disallowed header key: \"request-timeout\"",
         )?;
-        for timeout in [it.schedule_to_close_timeout, it.schedule_to_start_timeout, it.start_to_close_timeout]
-        {
+        for timeout in [
+            it.schedule_to_close_timeout,
+            it.schedule_to_start_timeout,
+            it.start_to_close_timeout,
+        ] {
             checks::not_negative("operation timeout", &timeout)?;
         }
-        let total_ms =
-            capped(duration_ms(&it.schedule_to_close_timeout), self.run().run_timeout_ms.unwrap_or(0));
-        let total = if total_ms > 0 { duration(total_ms) } else { it.schedule_to_close_timeout };
+        let total_ms = capped(
+            duration_ms(&it.schedule_to_close_timeout),
+            self.run().run_timeout_ms.unwrap_or(0),
+        );
+        let total = if total_ms > 0 {
+            duration(total_ms)
+        } else {
+            it.schedule_to_close_timeout
+        };
         let within_total = |timeout: Option<Duration>| {
-            if total_ms > 0 && duration_ms(&timeout) > total_ms { total } else { timeout }
+            if total_ms > 0 && duration_ms(&timeout) > total_ms {
+                total
+            } else {
+                timeout
+            }
         };
         let scheduled = history::NexusOperationScheduledEventAttributes {
             endpoint: it.endpoint,
@@ -96,7 +123,10 @@ impl WorkflowTransition<'_> {
             && operation.scheduled.request_id == request_id
             && (operation.started_ms.is_none() || closed_operation(attributes).is_some())
         {
-            self.append(HistoryEvent { links: event.links.clone(), ..self.event(attributes.clone()) });
+            self.append(HistoryEvent {
+                links: event.links.clone(),
+                ..self.event(attributes.clone())
+            });
         }
     }
 }

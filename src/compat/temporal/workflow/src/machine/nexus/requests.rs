@@ -38,7 +38,9 @@ impl WorkflowTransition<'_> {
         if !self.take_message(key) {
             return;
         }
-        let Some(operation) = self.workflow.operations.get_mut(&key.1) else { return };
+        let Some(operation) = self.workflow.operations.get_mut(&key.1) else {
+            return;
+        };
         if let Ok(target) = target {
             operation.allow_namespace(&target.namespace);
         }
@@ -46,7 +48,8 @@ impl WorkflowTransition<'_> {
             _ if operation.phase != NexusPhase::Resolving => {}
             Ok(target) => {
                 operation.target.clone_from(target);
-                self.workflow.set_phase(key.1, NexusPhase::Ready, self.now_ms);
+                self.workflow
+                    .set_phase(key.1, NexusPhase::Ready, self.now_ms);
             }
             Err(failure) => self.fail_request(key.1, failure.clone()),
         }
@@ -61,7 +64,10 @@ impl WorkflowTransition<'_> {
 
     /// Gives an operation's request to a worker. Returns `None` if it isn't ready. The caller must add the input.
     pub fn start_nexus_task(&mut self, scheduled_id: i64) -> Option<PollNexusTaskQueueResponse> {
-        self.workflow.operations.get(&scheduled_id).filter(|it| it.phase == NexusPhase::Ready)?;
+        self.workflow
+            .operations
+            .get(&scheduled_id)
+            .filter(|it| it.phase == NexusPhase::Ready)?;
         self.observe_start(WorkflowTaskId::Nexus(scheduled_id));
         let operation = self.workflow.operations.get_mut(&scheduled_id)?;
         let scheduled_time = timestamp(operation.phase_ms);
@@ -71,24 +77,40 @@ impl WorkflowTransition<'_> {
         let it = &operation.scheduled;
         let mut header = operation.scheduled.nexus_header.clone();
         let left_ms = |due_ms: u64| due_ms.saturating_sub(self.now_ms).max(1);
-        let request_ms = operation.timeout().map_or(u64::MAX, |(due_ms, _)| left_ms(due_ms));
+        let request_ms = operation
+            .timeout()
+            .map_or(u64::MAX, |(due_ms, _)| left_ms(due_ms));
         let request_ms = request_ms.min(REQUEST_TIMEOUT_MS - ANSWER_MARGIN_MS);
         header.insert("request-timeout".to_owned(), format!("{request_ms}ms"));
-        let total_ms =
-            optional_ms(&it.schedule_to_close_timeout).map(|ms| left_ms(operation.scheduled_ms + ms));
-        let operation_ms = total_ms.into_iter().chain(optional_ms(&it.start_to_close_timeout)).min();
+        let total_ms = optional_ms(&it.schedule_to_close_timeout)
+            .map(|ms| left_ms(operation.scheduled_ms + ms));
+        let operation_ms = total_ms
+            .into_iter()
+            .chain(optional_ms(&it.start_to_close_timeout))
+            .min();
         if let Some(ms) = operation_ms.filter(|_| operation.started_ms.is_none()) {
-            header.entry("operation-timeout".to_owned()).or_insert_with(|| format!("{ms}ms"));
+            header
+                .entry("operation-timeout".to_owned())
+                .or_insert_with(|| format!("{ms}ms"));
         }
         let request = nexus::Request {
             header,
             scheduled_time,
-            capabilities: Some(request::Capabilities { temporal_failure_responses: true }),
+            capabilities: Some(request::Capabilities {
+                temporal_failure_responses: true,
+            }),
             endpoint: it.endpoint.clone(),
             variant: Some(self.request_of(scheduled_id, operation)),
         };
-        let task_token = self.token(TokenTask::Nexus { scheduled_id, dispatch: operation.dispatches });
-        Some(PollNexusTaskQueueResponse { task_token, request: Some(request), ..Default::default() })
+        let task_token = self.token(TokenTask::Nexus {
+            scheduled_id,
+            dispatch: operation.dispatches,
+        });
+        Some(PollNexusTaskQueueResponse {
+            task_token,
+            request: Some(request),
+            ..Default::default()
+        })
     }
 
     #[expect(deprecated, reason = "older SDKs read `operation_id`")]
@@ -98,7 +120,12 @@ impl WorkflowTransition<'_> {
         if pending.started_ms.is_some() {
             let operation_id = pending.token.clone();
             let operation_token = pending.token.clone();
-            let cancel = nexus::CancelOperationRequest { service, operation, operation_id, operation_token };
+            let cancel = nexus::CancelOperationRequest {
+                service,
+                operation,
+                operation_id,
+                operation_token,
+            };
             return request::Variant::CancelOperation(cancel);
         }
         let caller = self.workflow.name.clone();
@@ -117,15 +144,21 @@ impl WorkflowTransition<'_> {
     /// Returns the operation whose running request has this token. If `namespace` is given, the request must have
     /// been sent there. All cases have the same error, which reveals nothing about the caller's namespace.
     fn operation_of(&self, token: &WorkerToken, namespace: Option<&str>) -> ApiResult<i64> {
-        if let TokenTask::Nexus { scheduled_id, dispatch } = token.task
+        if let TokenTask::Nexus {
+            scheduled_id,
+            dispatch,
+        } = token.task
             && let Some(it) = self.workflow.operations.get(&scheduled_id)
-            && (it.phase, it.dispatches, &token.run_id) == (NexusPhase::Running, dispatch, &self.run().id)
+            && (it.phase, it.dispatches, &token.run_id)
+                == (NexusPhase::Running, dispatch, &self.run().id)
             && namespace.is_none_or(|namespace| namespace == it.target.namespace)
             && it.timeout().is_none_or(|(due_ms, _)| self.now_ms < due_ms)
         {
             return Ok(scheduled_id);
         }
-        Err(ApiError::not_found("Nexus task not found or already expired"))
+        Err(ApiError::not_found(
+            "Nexus task not found or already expired",
+        ))
     }
 
     /// Makes a request ready again, because it didn't reach its worker.
@@ -166,19 +199,32 @@ impl WorkflowTransition<'_> {
             }
             (NexusAnswer::CancelAccepted, Some(requested_event_id)) => {
                 self.end_nexus_attempt(id, None);
-                let completed = self.event(history::NexusOperationCancelRequestCompletedEventAttributes {
-                    requested_event_id,
-                    scheduled_event_id: id,
-                    workflow_task_completed_event_id: 0,
+                let completed = self.event(
+                    history::NexusOperationCancelRequestCompletedEventAttributes {
+                        requested_event_id,
+                        scheduled_event_id: id,
+                        workflow_task_completed_event_id: 0,
+                    },
+                );
+                self.notify(HistoryEvent {
+                    worker_may_ignore: true,
+                    ..completed
                 });
-                self.notify(HistoryEvent { worker_may_ignore: true, ..completed });
             }
-            _ => self.fail_request(id, handler_failure("INTERNAL", "the response doesn't match the request")),
+            _ => self.fail_request(
+                id,
+                handler_failure("INTERNAL", "the response doesn't match the request"),
+            ),
         }
     }
 
     fn end_nexus_attempt(&mut self, id: i64, failure: Option<&Failure>) {
-        let Some(attempts) = self.workflow.operations.get_mut(&id).map(PendingOperation::attempts_mut) else {
+        let Some(attempts) = self
+            .workflow
+            .operations
+            .get_mut(&id)
+            .map(PendingOperation::attempts_mut)
+        else {
             return;
         };
         attempts.count = attempts.count.saturating_add(1);
@@ -191,7 +237,8 @@ impl WorkflowTransition<'_> {
         cut_causes(&mut failure);
         self.end_nexus_attempt(id, Some(&failure));
         if is_retryable(&failure) {
-            self.workflow.set_phase(id, NexusPhase::BackingOff, self.now_ms);
+            self.workflow
+                .set_phase(id, NexusPhase::BackingOff, self.now_ms);
         } else if let Some(requested_event_id) = self.cancel_event_id(id) {
             let failed = self.event(history::NexusOperationCancelRequestFailedEventAttributes {
                 requested_event_id,
@@ -199,7 +246,10 @@ impl WorkflowTransition<'_> {
                 workflow_task_completed_event_id: 0,
                 failure: Some(failure),
             });
-            self.notify(HistoryEvent { worker_may_ignore: true, ..failed });
+            self.notify(HistoryEvent {
+                worker_may_ignore: true,
+                ..failed
+            });
         } else {
             self.close_operation(id, NexusOutcome::failed(failure), Vec::new());
         }
@@ -208,7 +258,12 @@ impl WorkflowTransition<'_> {
     /// Records the start of an operation, unless it is known already.
     #[expect(deprecated, reason = "older SDKs read `operation_id`")]
     fn record_operation_start(&mut self, id: i64, token: String, links: Vec<Link>) {
-        let Some(operation) = self.workflow.operations.get(&id).filter(|it| it.started_ms.is_none()) else {
+        let Some(operation) = self
+            .workflow
+            .operations
+            .get(&id)
+            .filter(|it| it.started_ms.is_none())
+        else {
             return;
         };
         let started = self.event(history::NexusOperationStartedEventAttributes {
@@ -229,26 +284,51 @@ impl WorkflowTransition<'_> {
         outcome: NexusOutcome,
     ) -> ApiResult<()> {
         let request_id = receiver.address.as_ref().map(|address| &address.request_id);
-        let found =
-            self.workflow.operations.iter().find(|(_, it)| Some(&it.scheduled.request_id) == request_id);
+        let found = self
+            .workflow
+            .operations
+            .iter()
+            .find(|(_, it)| Some(&it.scheduled.request_id) == request_id);
         match found {
-            Some((&id, it)) if it.handler_namespaces.iter().any(|allowed| allowed == namespace) => {
-                self.record_operation_start(id, receiver.token.clone(), vec![receiver.link.0.clone()]);
+            Some((&id, it))
+                if it
+                    .handler_namespaces
+                    .iter()
+                    .any(|allowed| allowed == namespace) =>
+            {
+                self.record_operation_start(
+                    id,
+                    receiver.token.clone(),
+                    vec![receiver.link.0.clone()],
+                );
                 self.close_operation(id, outcome, Vec::new());
                 Ok(())
             }
             // Directly after a reset, the namespace of the handler may still be unknown.
-            Some((&id, _)) if self.workflow.outbox.contains_key(&(self.workflow.head.runs, id)) => {
-                Err(ApiError::new(ApiCode::Unavailable, "the operation is looking up its endpoint: retry"))
+            Some((&id, _))
+                if self
+                    .workflow
+                    .outbox
+                    .contains_key(&(self.workflow.head.runs, id)) =>
+            {
+                Err(ApiError::new(
+                    ApiCode::Unavailable,
+                    "the operation is looking up its endpoint: retry",
+                ))
             }
             _ => Err(ApiError::not_found("operation not found")),
         }
     }
 
     fn close_operation(&mut self, id: i64, outcome: NexusOutcome, links: Vec<Link>) {
-        let Some(operation) = self.workflow.operations.get(&id) else { return };
+        let Some(operation) = self.workflow.operations.get(&id) else {
+            return;
+        };
         let (status, closed) = close_event(id, operation, outcome);
-        let event = HistoryEvent { links, ..self.event(closed) };
+        let event = HistoryEvent {
+            links,
+            ..self.event(closed)
+        };
         if self.workflow.name.kind() == ExecutionKind::NexusOperation {
             self.close_standalone_operation(status, event);
         } else {
@@ -258,13 +338,26 @@ impl WorkflowTransition<'_> {
 
     /// Applies the timeout of an operation or of its request, or begins the attempt that is due.
     pub(crate) fn tick_operation(&mut self, id: i64) {
-        let Some(operation) = self.workflow.operations.get(&id) else { return };
+        let Some(operation) = self.workflow.operations.get(&id) else {
+            return;
+        };
         let unanswered = handler_failure("UPSTREAM_TIMEOUT", "upstream timeout");
-        match (operation.timeout().filter(|(due_ms, _)| *due_ms <= self.now_ms), operation.phase) {
+        match (
+            operation
+                .timeout()
+                .filter(|(due_ms, _)| *due_ms <= self.now_ms),
+            operation.phase,
+        ) {
             (Some((_, kind)), _) => {
-                let cause =
-                    Failure { source: String::new(), ..timeout_failure("operation timed out", kind, None) };
-                self.close_operation(id, NexusOutcome::TimedOut(Box::new(Proto(cause))), Vec::new());
+                let cause = Failure {
+                    source: String::new(),
+                    ..timeout_failure("operation timed out", kind, None)
+                };
+                self.close_operation(
+                    id,
+                    NexusOutcome::TimedOut(Box::new(Proto(cause))),
+                    Vec::new(),
+                );
             }
             (None, NexusPhase::Running) => self.fail_request(id, unanswered),
             (None, NexusPhase::Ready) => {
@@ -302,21 +395,49 @@ fn close_event(
     };
     macro_rules! closed {
         ($status:ident, $kind:ident { $field:ident: $value:expr }) => {
-            (Status::$status, history::$kind { scheduled_event_id, request_id, $field: $value }.into())
+            (
+                Status::$status,
+                history::$kind {
+                    scheduled_event_id,
+                    request_id,
+                    $field: $value,
+                }
+                .into(),
+            )
         };
     }
     match outcome {
         NexusOutcome::Completed(result) => {
-            closed!(Completed, NexusOperationCompletedEventAttributes { result: result.map(|it| it.0) })
+            closed!(
+                Completed,
+                NexusOperationCompletedEventAttributes {
+                    result: result.map(|it| it.0)
+                }
+            )
         }
         NexusOutcome::Failed(cause) => {
-            closed!(Failed, NexusOperationFailedEventAttributes { failure: wrap(cause.0) })
+            closed!(
+                Failed,
+                NexusOperationFailedEventAttributes {
+                    failure: wrap(cause.0)
+                }
+            )
         }
         NexusOutcome::Canceled(cause) => {
-            closed!(Canceled, NexusOperationCanceledEventAttributes { failure: wrap(cause.0) })
+            closed!(
+                Canceled,
+                NexusOperationCanceledEventAttributes {
+                    failure: wrap(cause.0)
+                }
+            )
         }
         NexusOutcome::TimedOut(cause) => {
-            closed!(TimedOut, NexusOperationTimedOutEventAttributes { failure: wrap(cause.0) })
+            closed!(
+                TimedOut,
+                NexusOperationTimedOutEventAttributes {
+                    failure: wrap(cause.0)
+                }
+            )
         }
     }
 }

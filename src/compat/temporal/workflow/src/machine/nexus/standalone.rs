@@ -17,7 +17,8 @@ use crate::api::enums::{
 use crate::api::failure::Failure;
 use crate::api::history::{self, HistoryEvent, history_event::Attributes as Event};
 use crate::api::nexus::{
-    NexusOperationExecutionCancellationInfo, NexusOperationExecutionInfo, NexusOperationExecutionListInfo,
+    NexusOperationExecutionCancellationInfo, NexusOperationExecutionInfo,
+    NexusOperationExecutionListInfo,
 };
 use crate::api::service::{self as rpc, describe_nexus_operation_execution_response::Outcome};
 use crate::api::workflow::{PendingNexusOperationInfo, WorkflowExecutionInfo};
@@ -38,13 +39,19 @@ impl WorkflowTransition<'_> {
         request: rpc::StartNexusOperationExecutionRequest,
     ) -> ApiResult<rpc::StartNexusOperationExecutionResponse> {
         let mut attributes = request.search_attributes.unwrap_or_default();
-        for (name, value) in HIDDEN_ATTRIBUTES.into_iter().zip([&*request.endpoint, &*request.service]) {
-            attributes
-                .indexed_fields
-                .insert(name.to_owned(), attribute_payload(IndexedValueType::Keyword, value));
+        for (name, value) in HIDDEN_ATTRIBUTES
+            .into_iter()
+            .zip([&*request.endpoint, &*request.service])
+        {
+            attributes.indexed_fields.insert(
+                name.to_owned(),
+                attribute_payload(IndexedValueType::Keyword, value),
+            );
         }
         let start = rpc::StartWorkflowExecutionRequest {
-            workflow_type: Some(WorkflowType { name: request.operation.clone() }),
+            workflow_type: Some(WorkflowType {
+                name: request.operation.clone(),
+            }),
             identity: request.identity,
             request_id: request.request_id,
             // The policies of operations have the same numbers as the first policies of workflows.
@@ -88,7 +95,9 @@ impl WorkflowTransition<'_> {
         &mut self,
         request: &rpc::RequestCancelNexusOperationExecutionRequest,
     ) -> ApiResult<()> {
-        if self.admit_operation_request(&request.run_id, &format!("cancel {}", request.request_id))? {
+        if self
+            .admit_operation_request(&request.run_id, &format!("cancel {}", request.request_id))?
+        {
             let cancel = (self.cancel_operation(SCHEDULED_ID, 0))
                 .map_err(|_| ApiError::precondition("cancellation already requested"))?;
             let cause = request.reason.clone();
@@ -105,7 +114,10 @@ impl WorkflowTransition<'_> {
         &mut self,
         request: &rpc::TerminateNexusOperationExecutionRequest,
     ) -> ApiResult<()> {
-        if self.admit_operation_request(&request.run_id, &format!("terminate {}", request.request_id))? {
+        if self.admit_operation_request(
+            &request.run_id,
+            &format!("terminate {}", request.request_id),
+        )? {
             let terminated = self.terminated_event(&request.reason, &request.identity);
             self.close_standalone_operation(Status::Terminated, terminated);
         }
@@ -113,8 +125,13 @@ impl WorkflowTransition<'_> {
     }
 
     pub(super) fn close_standalone_operation(&mut self, status: Status, event: HistoryEvent) {
-        let mut last =
-            self.workflow.operations.iter().next().map(|(id, it)| it.info(*id)).unwrap_or_default();
+        let mut last = self
+            .workflow
+            .operations
+            .iter()
+            .next()
+            .map(|(id, it)| it.info(*id))
+            .unwrap_or_default();
         (last.state, last.next_attempt_schedule_time) = (0, None);
         self.close_standalone(status, event, last.encode_to_vec());
     }
@@ -163,17 +180,23 @@ pub fn describe_operation(
     let cause = |failure: Option<Failure>| Some(Outcome::Failure(*failure?.cause?));
     for event in events {
         info.links.extend(event.links);
-        let Some(attributes) = event.attributes else { continue };
+        let Some(attributes) = event.attributes else {
+            continue;
+        };
         match attributes {
             Event::WorkflowExecutionStartedEventAttributes(it) => {
                 (info.identity, info.user_metadata) = (it.identity, event.user_metadata);
             }
             Event::NexusOperationScheduledEventAttributes(it) => {
-                (input, info.request_id, info.nexus_header) = (it.input, it.request_id, it.nexus_header);
+                (input, info.request_id, info.nexus_header) =
+                    (it.input, it.request_id, it.nexus_header);
             }
             Event::WorkflowExecutionCancelRequestedEventAttributes(it) => reason = it.cause,
             Event::MarkerRecordedEventAttributes(it) => {
-                let payload = it.details.get("").and_then(|details| details.payloads.first());
+                let payload = it
+                    .details
+                    .get("")
+                    .and_then(|details| details.payloads.first());
                 pending = payload.and_then(|payload| Message::decode(&payload.data[..]).ok());
             }
             Event::NexusOperationCompletedEventAttributes(it) => {
@@ -183,17 +206,27 @@ pub fn describe_operation(
             Event::NexusOperationCanceledEventAttributes(it) => outcome = cause(it.failure),
             Event::NexusOperationTimedOutEventAttributes(it) => outcome = cause(it.failure),
             Event::WorkflowExecutionTerminatedEventAttributes(it) => {
-                outcome = Some(Outcome::Failure(terminated_failure(&it.reason, it.identity)));
+                outcome = Some(Outcome::Failure(terminated_failure(
+                    &it.reason,
+                    it.identity,
+                )));
             }
             _ => {}
         }
     }
     let mut listed = listed_operation(run.workflow_execution_info.unwrap_or_default());
-    listed.execution_duration =
-        listed.execution_duration.or(duration(now_ms.saturating_sub(unix_ms(&listed.schedule_time))));
+    listed.execution_duration = listed.execution_duration.or(duration(
+        now_ms.saturating_sub(unix_ms(&listed.schedule_time)),
+    ));
     let run_id = listed.run_id.clone();
     let info = Some(complete(info, listed, pending.unwrap_or_default(), reason));
-    rpc::DescribeNexusOperationExecutionResponse { run_id, info, input, outcome, ..Default::default() }
+    rpc::DescribeNexusOperationExecutionResponse {
+        run_id,
+        info,
+        input,
+        outcome,
+        ..Default::default()
+    }
 }
 
 /// The description of a workflow counts finished attempts. That of a standalone operation includes the current one.
@@ -236,18 +269,20 @@ fn complete(
         last_attempt_complete_time: pending.last_attempt_complete_time,
         last_attempt_failure: pending.last_attempt_failure,
         next_attempt_schedule_time: pending.next_attempt_schedule_time,
-        cancellation_info: pending.cancellation_info.map(|it| NexusOperationExecutionCancellationInfo {
-            requested_time: it.requested_time,
-            state: it.state,
-            attempt: current_attempt(
-                it.attempt,
-                it.state == NexusOperationCancellationState::Scheduled as i32,
-            ),
-            last_attempt_complete_time: it.last_attempt_complete_time,
-            last_attempt_failure: it.last_attempt_failure,
-            next_attempt_schedule_time: it.next_attempt_schedule_time,
-            blocked_reason: it.blocked_reason,
-            reason,
+        cancellation_info: pending.cancellation_info.map(|it| {
+            NexusOperationExecutionCancellationInfo {
+                requested_time: it.requested_time,
+                state: it.state,
+                attempt: current_attempt(
+                    it.attempt,
+                    it.state == NexusOperationCancellationState::Scheduled as i32,
+                ),
+                last_attempt_complete_time: it.last_attempt_complete_time,
+                last_attempt_failure: it.last_attempt_failure,
+                next_attempt_schedule_time: it.next_attempt_schedule_time,
+                blocked_reason: it.blocked_reason,
+                reason,
+            }
         }),
         ..info
     }

@@ -18,10 +18,18 @@ use crate::time::unix_ms;
 /// If the event closes an operation, returns the id of the event that has scheduled it, and its request id.
 pub fn closed_operation(event: &Event) -> Option<(i64, &str)> {
     match event {
-        Event::NexusOperationCompletedEventAttributes(it) => Some((it.scheduled_event_id, &it.request_id)),
-        Event::NexusOperationFailedEventAttributes(it) => Some((it.scheduled_event_id, &it.request_id)),
-        Event::NexusOperationCanceledEventAttributes(it) => Some((it.scheduled_event_id, &it.request_id)),
-        Event::NexusOperationTimedOutEventAttributes(it) => Some((it.scheduled_event_id, &it.request_id)),
+        Event::NexusOperationCompletedEventAttributes(it) => {
+            Some((it.scheduled_event_id, &it.request_id))
+        }
+        Event::NexusOperationFailedEventAttributes(it) => {
+            Some((it.scheduled_event_id, &it.request_id))
+        }
+        Event::NexusOperationCanceledEventAttributes(it) => {
+            Some((it.scheduled_event_id, &it.request_id))
+        }
+        Event::NexusOperationTimedOutEventAttributes(it) => {
+            Some((it.scheduled_event_id, &it.request_id))
+        }
         _ => None,
     }
 }
@@ -29,7 +37,9 @@ pub fn closed_operation(event: &Event) -> Option<(i64, &str)> {
 /// Like `closed_operation`, but also for the event that starts an operation.
 pub fn operation_result(event: &Event) -> Option<(i64, &str)> {
     match event {
-        Event::NexusOperationStartedEventAttributes(it) => Some((it.scheduled_event_id, &it.request_id)),
+        Event::NexusOperationStartedEventAttributes(it) => {
+            Some((it.scheduled_event_id, &it.request_id))
+        }
         other => closed_operation(other),
     }
 }
@@ -43,9 +53,13 @@ impl Workflow {
 
     fn track_operations(&mut self, event: &HistoryEvent, attributes: &Event) {
         match attributes {
-            Event::NexusOperationScheduledEventAttributes(it) => self.track_scheduled(event, it.clone()),
+            Event::NexusOperationScheduledEventAttributes(it) => {
+                self.track_scheduled(event, it.clone())
+            }
             Event::NexusOperationStartedEventAttributes(it) => {
-                let Some(operation) = self.operations.get_mut(&it.scheduled_event_id) else { return };
+                let Some(operation) = self.operations.get_mut(&it.scheduled_event_id) else {
+                    return;
+                };
                 operation.token.clone_from(&it.operation_token);
                 (operation.started_ms, operation.phase) =
                     (Some(unix_ms(&event.event_time)), NexusPhase::Idle);
@@ -58,17 +72,27 @@ impl Workflow {
                 }
             }
             Event::NexusOperationCancelRequestedEventAttributes(it) => {
-                let Some(operation) = self.operations.get_mut(&it.scheduled_event_id) else { return };
+                let Some(operation) = self.operations.get_mut(&it.scheduled_event_id) else {
+                    return;
+                };
                 operation.cancel_event = Some((event.event_id, unix_ms(&event.event_time)));
                 if operation.started_ms.is_some() {
                     self.find_endpoint(it.scheduled_event_id);
                 }
             }
             Event::NexusOperationCancelRequestCompletedEventAttributes(it) => {
-                self.set_phase(it.scheduled_event_id, NexusPhase::Idle, unix_ms(&event.event_time));
+                self.set_phase(
+                    it.scheduled_event_id,
+                    NexusPhase::Idle,
+                    unix_ms(&event.event_time),
+                );
             }
             Event::NexusOperationCancelRequestFailedEventAttributes(it) => {
-                self.set_phase(it.scheduled_event_id, NexusPhase::Idle, unix_ms(&event.event_time));
+                self.set_phase(
+                    it.scheduled_event_id,
+                    NexusPhase::Idle,
+                    unix_ms(&event.event_time),
+                );
             }
             other => {
                 if let Some((id, _)) = closed_operation(other) {
@@ -79,18 +103,40 @@ impl Workflow {
         }
     }
 
-    fn track_scheduled(&mut self, event: &HistoryEvent, mut it: NexusOperationScheduledEventAttributes) {
+    fn track_scheduled(
+        &mut self,
+        event: &HistoryEvent,
+        mut it: NexusOperationScheduledEventAttributes,
+    ) {
         let id = event.event_id;
         let input = it.input.take();
         let request_id = it.request_id.clone();
         let is_system = it.endpoint == SYSTEM_ENDPOINT;
         let scheduled_ms = unix_ms(&event.event_time);
-        self.operations
-            .insert(id, PendingOperation { scheduled: Proto(it), scheduled_ms, ..Default::default() });
+        self.operations.insert(
+            id,
+            PendingOperation {
+                scheduled: Proto(it),
+                scheduled_ms,
+                ..Default::default()
+            },
+        );
         if is_system {
-            let link = Proto(event_link(&self.name, &self.run().id, id, EventType::NexusOperationScheduled));
+            let link = Proto(event_link(
+                &self.name,
+                &self.run().id,
+                id,
+                EventType::NexusOperationScheduled,
+            ));
             let input = Proto(input.unwrap_or_default());
-            self.send_nexus(id, NexusMessage::SignalWithStart { request_id, link, input });
+            self.send_nexus(
+                id,
+                NexusMessage::SignalWithStart {
+                    request_id,
+                    link,
+                    input,
+                },
+            );
         } else {
             self.find_endpoint(id);
         }
@@ -104,7 +150,9 @@ impl Workflow {
 
     /// Begins an attempt. Each attempt looks up the endpoint, because its target can change.
     pub(super) fn find_endpoint(&mut self, scheduled_id: i64) {
-        let Some(operation) = self.operations.get_mut(&scheduled_id) else { return };
+        let Some(operation) = self.operations.get_mut(&scheduled_id) else {
+            return;
+        };
         operation.phase = NexusPhase::Resolving;
         let id = operation.scheduled.endpoint_id.clone();
         let name = operation.scheduled.endpoint.clone();
@@ -113,21 +161,43 @@ impl Workflow {
 
     /// Each message gets a receiver name of its own, so that it doesn't wait for other messages.
     pub(super) fn send_nexus(&mut self, position: i64, message: NexusMessage) {
-        self.send(position, format!("nexus {position}"), position, MessageBody::Nexus(Box::new(message)));
+        self.send(
+            position,
+            format!("nexus {position}"),
+            position,
+            MessageBody::Nexus(Box::new(message)),
+        );
     }
 
     fn track_callbacks(&mut self, time: Option<Timestamp>, attributes: &Event) {
         match attributes {
-            Event::WorkflowExecutionStartedEventAttributes(it) if !it.completion_callbacks.is_empty() => {
-                self.add_callbacks(&it.completion_callbacks, "", &self.run().link(&self.name), time);
+            Event::WorkflowExecutionStartedEventAttributes(it)
+                if !it.completion_callbacks.is_empty() =>
+            {
+                self.add_callbacks(
+                    &it.completion_callbacks,
+                    "",
+                    &self.run().link(&self.name),
+                    time,
+                );
             }
             Event::WorkflowExecutionOptionsUpdatedEventAttributes(it) => {
                 let kind = EventType::WorkflowExecutionOptionsUpdated;
                 let link = request_link(&self.name, &self.run().id, &it.attached_request_id, kind);
                 self.add_callbacks(&it.attached_completion_callbacks, "", &link, time);
                 for update in &it.workflow_update_options {
-                    let link = request_link(&self.name, &self.run().id, &update.attached_request_id, kind);
-                    self.add_callbacks(&update.attached_completion_callbacks, &update.update_id, &link, time);
+                    let link = request_link(
+                        &self.name,
+                        &self.run().id,
+                        &update.attached_request_id,
+                        kind,
+                    );
+                    self.add_callbacks(
+                        &update.attached_completion_callbacks,
+                        &update.update_id,
+                        &link,
+                        time,
+                    );
                 }
             }
             Event::WorkflowExecutionUpdateAdmittedEventAttributes(it) => {
@@ -145,7 +215,11 @@ impl Workflow {
         request: Option<&update::Request>,
         time: Option<Timestamp>,
     ) {
-        if let Some(request @ update::Request { meta: Some(meta), .. }) = request
+        if let Some(
+            request @ update::Request {
+                meta: Some(meta), ..
+            },
+        ) = request
             && !request.completion_callbacks.is_empty()
         {
             let kind = EventType::WorkflowExecutionUpdateAccepted;
@@ -155,7 +229,9 @@ impl Workflow {
     }
 
     pub(super) fn has_callback(&self, callback: Option<&Callback>, update_id: &str) -> bool {
-        self.callbacks.values().any(|it| it.update_id == update_id && it.info.callback.as_ref() == callback)
+        self.callbacks
+            .values()
+            .any(|it| it.update_id == update_id && it.info.callback.as_ref() == callback)
     }
 
     fn add_callbacks(
@@ -172,19 +248,30 @@ impl Workflow {
             let variant = match update_id {
                 "" => Variant::WorkflowClosed(callback_info::WorkflowClosed {}),
                 _ => Variant::UpdateWorkflowExecutionCompleted(
-                    callback_info::UpdateWorkflowExecutionCompleted { update_id: update_id.to_owned() },
+                    callback_info::UpdateWorkflowExecutionCompleted {
+                        update_id: update_id.to_owned(),
+                    },
                 ),
             };
             let info = Proto(CallbackInfo {
                 callback: Some(callback.clone()),
-                trigger: Some(Trigger { variant: Some(variant) }),
+                trigger: Some(Trigger {
+                    variant: Some(variant),
+                }),
                 registration_time: time,
                 state: CallbackState::Standby.into(),
                 ..Default::default()
             });
             let number = self.callbacks.keys().next_back().map_or(1, |last| last + 1);
             let link = Proto(link.clone());
-            self.callbacks.insert(number, AttachedCallback { info, update_id: update_id.to_owned(), link });
+            self.callbacks.insert(
+                number,
+                AttachedCallback {
+                    info,
+                    update_id: update_id.to_owned(),
+                    link,
+                },
+            );
         }
     }
 
@@ -193,18 +280,25 @@ impl Workflow {
     pub(crate) fn track_request_id(&mut self, event: &HistoryEvent) {
         let request_id = match &event.attributes {
             Some(Event::WorkflowExecutionOptionsUpdatedEventAttributes(it)) => {
-                let of_update = it.workflow_update_options.first().map(|it| &it.attached_request_id);
+                let of_update = it
+                    .workflow_update_options
+                    .first()
+                    .map(|it| &it.attached_request_id);
                 of_update.or(Some(&it.attached_request_id))
             }
             _ if event.links.is_empty() => None,
             Some(Event::WorkflowExecutionSignaledEventAttributes(it)) => Some(&it.request_id),
-            Some(Event::WorkflowExecutionUpdateAcceptedEventAttributes(it)) => {
-                it.accepted_request.as_ref().map(|request| &request.request_id)
-            }
+            Some(Event::WorkflowExecutionUpdateAcceptedEventAttributes(it)) => it
+                .accepted_request
+                .as_ref()
+                .map(|request| &request.request_id),
             _ => None,
         };
         if let Some(request_id) = request_id.filter(|id| !id.is_empty()) {
-            self.request_events.insert(request_id.clone(), (event.event_type as u64, event.event_id));
+            self.request_events.insert(
+                request_id.clone(),
+                (event.event_type as u64, event.event_id),
+            );
         }
     }
 }

@@ -54,7 +54,12 @@ impl Workflow {
         let run = self.run();
         let run_id = run.id.clone();
         let last_event_id = run.last_event_id;
-        ImportProgress { run_id, last_event_id, is_running: run.is_running(), is_held: self.is_held() }
+        ImportProgress {
+            run_id,
+            last_event_id,
+            is_running: run.is_running(),
+            is_held: self.is_held(),
+        }
     }
 }
 
@@ -66,14 +71,19 @@ impl WorkflowTransition<'_> {
     /// `Aborted` if the original is in the middle of a step, so that a later attempt may succeed. Other errors give the
     /// reason why the run can't be imported.
     pub fn import(&mut self, part: &RunImport) -> ApiResult<ImportProgress> {
-        let has_new_events = part.events.last().is_some_and(|last| last.event_id > self.run().last_event_id);
+        let has_new_events = part
+            .events
+            .last()
+            .is_some_and(|last| last.event_id > self.run().last_event_id);
         if self.run().id != part.run_id {
             self.begin_import(part)?;
         } else if !self.workflow.is_held() || !(has_new_events || part.description.is_some()) {
             return Ok(self.workflow.import_progress());
         }
         self.workflow.hold.insert((), 0);
-        self.run_mut().task.take_if(|task| task.kind != WorkflowTaskKind::Recorded);
+        self.run_mut()
+            .task
+            .take_if(|task| task.kind != WorkflowTaskKind::Recorded);
         let known_id = self.run().last_event_id;
         for event in part.events.iter().filter(|event| event.event_id > known_id) {
             self.import_event(part, event.0.clone())?;
@@ -91,7 +101,10 @@ impl WorkflowTransition<'_> {
     fn begin_import(&mut self, part: &RunImport) -> ApiResult<()> {
         checks::id("WorkflowId", &self.workflow.name.id)?;
         checks::id("RunId", &part.run_id).and(checks::run_id(&part.run_id))?;
-        require!(part.events.first().is_some_and(|event| event.event_id == 1), "its first event is missing")?;
+        require!(
+            part.events.first().is_some_and(|event| event.event_id == 1),
+            "its first event is missing"
+        )?;
         // The previous run may have reached the end of its retention period.
         let run = self.run();
         let is_free = run.id.is_empty() || (run.id == part.previous_run_id && !run.is_running());
@@ -104,11 +117,21 @@ impl WorkflowTransition<'_> {
 
     fn import_event(&mut self, part: &RunImport, event: HistoryEvent) -> ApiResult<()> {
         let id = event.event_id;
-        let is_first = matches!(event.attributes, Some(Event::WorkflowExecutionStartedEventAttributes(_)));
+        let is_first = matches!(
+            event.attributes,
+            Some(Event::WorkflowExecutionStartedEventAttributes(_))
+        );
         let is_next = id == self.run().last_event_id + 1 && is_first == (id == 1);
-        require!(is_next && self.workflow.is_held(), "its event {id} is out of order")?;
-        let unknown =
-            || ApiError::invalid(format!("its event {id} has the unknown type {}", event.event_type));
+        require!(
+            is_next && self.workflow.is_held(),
+            "its event {id} is out of order"
+        )?;
+        let unknown = || {
+            ApiError::invalid(format!(
+                "its event {id} has the unknown type {}",
+                event.event_type
+            ))
+        };
         let attributes = event.attributes.as_ref().ok_or_else(unknown)?;
         if let Event::WorkflowExecutionSignaledEventAttributes(signal) = attributes {
             self.record_request(&signal.request_id)?;
@@ -118,7 +141,8 @@ impl WorkflowTransition<'_> {
             None => self.replay(event),
         }
         if is_first {
-            (self.run_mut().started_ms, self.run_mut().execution_ms) = (part.started_ms, part.execution_ms);
+            (self.run_mut().started_ms, self.run_mut().execution_ms) =
+                (part.started_ms, part.execution_ms);
         }
         Ok(())
     }
@@ -129,7 +153,9 @@ impl WorkflowTransition<'_> {
         self.end_run(status, event, &[]);
         self.now_ms = now_ms;
         let run_id = self.run().id.clone();
-        self.workflow.outbox.retain(|message| message.from.run_id != run_id);
+        self.workflow
+            .outbox
+            .retain(|message| message.from.run_id != run_id);
         self.workflow.callbacks.clear();
         self.workflow.hold.clear();
     }
@@ -148,17 +174,26 @@ impl WorkflowTransition<'_> {
         run.expires_ms = expires_ms.or(run.expires_ms);
         run.failed_tasks = 0;
         run.versions.route.clone_from(&run.versions.reported);
-        run.versions.revision_number = info.versioning_info.as_ref().map_or(0, |it| it.revision_number);
+        run.versions.revision_number = info
+            .versioning_info
+            .as_ref()
+            .map_or(0, |it| it.revision_number);
         if let (Some(task), false) = (&original.pending_workflow_task, run.has_task()) {
             run.failed_tasks = task.attempt.max(1) - 1;
             self.schedule_task_of_kind(WorkflowTaskKind::Speculative);
         }
-        self.workflow.hold.insert((), info.history_length.cast_unsigned());
+        self.workflow
+            .hold
+            .insert((), info.history_length.cast_unsigned());
         Ok(())
     }
 
     fn restore_activity(&mut self, original: &PendingActivityInfo) -> ApiResult<()> {
-        let found = self.workflow.activities.iter().find(|(_, it)| it.id == original.activity_id);
+        let found = self
+            .workflow
+            .activities
+            .iter()
+            .find(|(_, it)| it.id == original.activity_id);
         let (&id, scheduled) = found.ok_or_else(|| disagreement("pending activities"))?;
         let mut activity = scheduled.clone();
         if let Some(options) = &original.activity_options {
@@ -169,7 +204,9 @@ impl WorkflowTransition<'_> {
         self.workflow.activity_extras.change(id, |extras| {
             extras.pause = original.pause_info.clone().map(Proto);
             if activity.options() != scheduled.options() {
-                extras.original_options.get_or_insert_with(|| Proto(scheduled.options()));
+                extras
+                    .original_options
+                    .get_or_insert_with(|| Proto(scheduled.options()));
             }
         });
         self.workflow.activities.insert(id, activity);
@@ -183,8 +220,15 @@ impl WorkflowTransition<'_> {
     ) -> ApiResult<()> {
         let workflow = &*self.workflow;
         let run = self.run();
-        if let Some(message) = workflow.outbox.values().find(|message| message.from.run_id == run.id) {
-            let reason = format!("its message to the workflow {:?} is still in transit", message.to);
+        if let Some(message) = workflow
+            .outbox
+            .values()
+            .find(|message| message.from.run_id == run.id)
+        {
+            let reason = format!(
+                "its message to the workflow {:?} is still in transit",
+                message.to
+            );
             return Err(ApiError::new(ApiCode::Aborted, reason));
         }
         let max_events = workflow.limits.events as i64;
@@ -197,28 +241,50 @@ impl WorkflowTransition<'_> {
         )?;
         let versioning = |info: &WorkflowExecutionInfo| {
             let it = info.versioning_info.clone().unwrap_or_default();
-            (it.behavior, it.deployment_version, it.versioning_override.is_some())
+            (
+                it.behavior,
+                it.deployment_version,
+                it.versioning_override.is_some(),
+            )
         };
-        let rebuilt = workflow.describe().workflow_execution_info.unwrap_or_default();
+        let rebuilt = workflow
+            .describe()
+            .workflow_execution_info
+            .unwrap_or_default();
         let agreements = [
             ("number of events", run.last_event_id == info.history_length),
             ("status", run.is_running() && rebuilt.status == info.status),
             ("workflow task", !run.is_task_running()),
-            ("pending activities", workflow.activities.len() == original.pending_activities.len()),
-            ("pending children", workflow.children.len() == original.pending_children.len()),
+            (
+                "pending activities",
+                workflow.activities.len() == original.pending_activities.len(),
+            ),
+            (
+                "pending children",
+                workflow.children.len() == original.pending_children.len(),
+            ),
             ("worker version", versioning(&rebuilt) == versioning(info)),
         ];
-        agreements.into_iter().find(|(_, agrees)| !agrees).map_or(Ok(()), |(what, _)| Err(disagreement(what)))
+        agreements
+            .into_iter()
+            .find(|(_, agrees)| !agrees)
+            .map_or(Ok(()), |(what, _)| Err(disagreement(what)))
     }
 
     /// Lets a held run continue. Does nothing for other runs.
     pub fn release(&mut self) -> ApiResult<()> {
-        let Some(described_id) = self.workflow.hold.remove(&()) else { return Ok(()) };
+        let Some(described_id) = self.workflow.hold.remove(&()) else {
+            return Ok(());
+        };
         require!(described_id > 0, "the run is only partly imported")?;
         self.workflow.activities.touch(|_| true);
         // Temporal gives a reset run no results of children that had closed before the reset.
         let run = self.run();
-        let since_ms = if run.started_ms > run.original_started_ms { run.started_ms } else { 0 };
+        let since_ms = if run.started_ms > run.original_started_ms {
+            run.started_ms
+        } else {
+            0
+        };
         self.ask_children(since_ms);
         Ok(())
     }
@@ -236,8 +302,7 @@ impl WorkflowTransition<'_> {
     /// Fails if an operation other than the import has changed a held run. Call this after each operation.
     pub fn check_hold(&mut self) -> ApiResult<()> {
         if self.workflow.is_held() && !self.workflow.hold.has_changed(&()) && self.has_changes() {
-            let message =
-                "the workflow is being imported. Nothing was done: retry when the import has finished";
+            let message = "the workflow is being imported. Nothing was done: retry when the import has finished";
             return Err(ApiError::new(ApiCode::ResourceExhausted, message));
         }
         Ok(())
@@ -245,7 +310,9 @@ impl WorkflowTransition<'_> {
 }
 
 fn disagreement(what: &str) -> ApiError {
-    ApiError::invalid(format!("its history doesn't explain the {what} in its description"))
+    ApiError::invalid(format!(
+        "its history doesn't explain the {what} in its description"
+    ))
 }
 
 /// Returns `None` if the event doesn't close its run.
@@ -261,13 +328,19 @@ fn status_after(event: &Event) -> Option<Status> {
     })
 }
 
-fn restore_attempt(activity: &mut PendingActivity, original: &PendingActivityInfo, run_started_ms: u64) {
+fn restore_attempt(
+    activity: &mut PendingActivity,
+    original: &PendingActivityInfo,
+    run_started_ms: u64,
+) {
     use crate::api::enums::PendingActivityState::{Paused, Scheduled};
     // A reset restarts the timeouts.
     activity.scheduled_ms = activity.scheduled_ms.max(run_started_ms);
     let started_ms = unix_ms(&original.last_started_time);
     let retry_ms = unix_ms(&original.next_attempt_schedule_time);
-    activity.ready_ms = unix_ms(&original.scheduled_time).max(retry_ms).max(activity.scheduled_ms);
+    activity.ready_ms = unix_ms(&original.scheduled_time)
+        .max(retry_ms)
+        .max(activity.scheduled_ms);
     activity.phase = if started_ms > 0 && !matches!(original.state(), Scheduled | Paused) {
         ActivityPhase::Running(started_ms)
     } else if original.paused || activity.ready_ms > activity.scheduled_ms {

@@ -32,7 +32,11 @@ impl WorkflowTransition<'_> {
             }
             Some(Event::WorkflowTaskStartedEventAttributes(_)) => {
                 if let Some(task) = &mut run.task {
-                    task.started = Some(WorkflowTaskStart { event_id, at_ms, ..Default::default() });
+                    task.started = Some(WorkflowTaskStart {
+                        event_id,
+                        at_ms,
+                        ..Default::default()
+                    });
                 }
             }
             Some(Event::WorkflowTaskCompletedEventAttributes(_)) => {
@@ -52,9 +56,16 @@ impl WorkflowTransition<'_> {
     /// Asks each started child to repeat its result if it has closed at `since_ms` or later. The first message may have
     /// gone to a closed run, or to the parent's original on another server.
     fn ask_children(&mut self, since_ms: u64) {
-        let started = self.workflow.children.iter().filter(|(_, child)| !child.run_id.is_empty());
+        let started = self
+            .workflow
+            .children
+            .iter()
+            .filter(|(_, child)| !child.run_id.is_empty());
         for (id, child) in Vec::from_iter(started.map(|(id, child)| (*id, child.clone()))) {
-            let question = MessageBody::AskChild { first_run_id: child.run_id, since_ms };
+            let question = MessageBody::AskChild {
+                first_run_id: child.run_id,
+                since_ms,
+            };
             self.workflow.send(id, child.workflow_id, id, question);
         }
     }

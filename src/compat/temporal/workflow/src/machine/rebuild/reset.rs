@@ -33,7 +33,10 @@ const RESET_IDENTITY: &str = "history-resetter";
 pub fn reset_run_id(name: &ObjectName, request: &ResetWorkflowExecutionRequest) -> String {
     let base = run_id_in(&request.workflow_execution);
     let event_id = request.workflow_task_finish_event_id;
-    derived_uuid(&format!("reset {} {base} {event_id} {:?} {}", name.namespace, name.id, request.request_id))
+    derived_uuid(&format!(
+        "reset {} {base} {event_id} {:?} {}",
+        name.namespace, name.id, request.request_id
+    ))
 }
 
 /// The events that a reset needs, from the base run and from the runs in which it has continued as new.
@@ -53,19 +56,33 @@ pub struct ResetSource {
 
 impl ResetSource {
     pub fn new(base: WorkflowRun) -> Self {
-        Self { run_id: base.id.clone(), base, ..Self::default() }
+        Self {
+            run_id: base.id.clone(),
+            base,
+            ..Self::default()
+        }
     }
 
     /// Takes the next event: first those of the base run, and then those of each [`next_run`](Self::next_run).
-    pub fn add(&mut self, request: &ResetWorkflowExecutionRequest, event: HistoryEvent) -> ApiResult<()> {
+    pub fn add(
+        &mut self,
+        request: &ResetWorkflowExecutionRequest,
+        event: HistoryEvent,
+    ) -> ApiResult<()> {
         self.last_event_id = event.event_id;
         if let Some(Event::WorkflowExecutionContinuedAsNewEventAttributes(it)) = &event.attributes {
             self.next_run_id = Some(it.new_execution_run_id.clone());
         }
-        let is_kept = self.run_id == self.base.id && event.event_id < request.workflow_task_finish_event_id;
+        let is_kept =
+            self.run_id == self.base.id && event.event_id < request.workflow_task_finish_event_id;
         if is_kept || self.needs_later(request, &event) {
             self.size_bytes += event.encoded_len();
-            if is_kept { &mut self.kept } else { &mut self.later }.push(event);
+            if is_kept {
+                &mut self.kept
+            } else {
+                &mut self.later
+            }
+            .push(event);
         }
         require!(
             self.size_bytes <= MAX_RESET_BYTES,
@@ -77,14 +94,26 @@ impl ResetSource {
 
     /// Returns the id of the run whose events must be added next.
     pub fn next_run(&mut self, request: &ResetWorkflowExecutionRequest) -> Option<String> {
-        self.run_id = self.next_run_id.take().filter(|_| reapplied_kinds(request) != (false, false))?;
+        self.run_id = self
+            .next_run_id
+            .take()
+            .filter(|_| reapplied_kinds(request) != (false, false))?;
         Some(self.run_id.clone())
     }
 
     fn needs_later(&self, request: &ResetWorkflowExecutionRequest, event: &HistoryEvent) -> bool {
-        let cause = event.attributes.as_ref().and_then(|it| delivered_message(it).or(closed_child(it)));
-        let has_operations = request.reset_reapply_exclude_types().all(|it| it != Exclude::Nexus);
-        let operation = event.attributes.as_ref().and_then(operation_result).filter(|_| has_operations);
+        let cause = event
+            .attributes
+            .as_ref()
+            .and_then(|it| delivered_message(it).or(closed_child(it)));
+        let has_operations = request
+            .reset_reapply_exclude_types()
+            .all(|it| it != Exclude::Nexus);
+        let operation = event
+            .attributes
+            .as_ref()
+            .and_then(operation_result)
+            .filter(|_| has_operations);
         let is_answer = cause
             .or(operation.map(|(id, _)| id))
             .is_some_and(|id| id < request.workflow_task_finish_event_id);
@@ -108,8 +137,11 @@ impl WorkflowTransition<'_> {
         if is_latest && self.run().last_event_id != source.last_event_id {
             return Ok(None);
         }
-        let buffered =
-            self.workflow.buffered.values().filter(|event| is_latest && source.needs_later(request, event));
+        let buffered = self
+            .workflow
+            .buffered
+            .values()
+            .filter(|event| is_latest && source.needs_later(request, event));
         let buffered = Vec::from_iter(buffered.map(|event| event.0.clone()));
         let later = source.later.iter().chain(&buffered);
         if self.run().is_running() {
@@ -139,9 +171,14 @@ impl WorkflowTransition<'_> {
             if let Some(event) = reapplied(request, event).or_else(|| self.awaited_answer(event))
                 && !self.is_known_update(&event)
             {
-                let worker_may_ignore =
-                    matches!(event, Event::WorkflowExecutionOptionsUpdatedEventAttributes(_));
-                self.append(HistoryEvent { worker_may_ignore, ..self.event(event) });
+                let worker_may_ignore = matches!(
+                    event,
+                    Event::WorkflowExecutionOptionsUpdatedEventAttributes(_)
+                );
+                self.append(HistoryEvent {
+                    worker_may_ignore,
+                    ..self.event(event)
+                });
             }
         }
         self.adopt_callbacks(callbacks);
@@ -166,16 +203,19 @@ impl WorkflowTransition<'_> {
             ))
         })?;
         let scheduled_event_id = task.scheduled_id;
-        let started_event_id = task.started.map(|started| started.event_id).unwrap_or_else(|| {
-            let identity = SERVER_IDENTITY.to_owned();
-            let request_id = "emptyUuid".to_owned();
-            self.record(history::WorkflowTaskStartedEventAttributes {
-                scheduled_event_id,
-                identity,
-                request_id,
-                ..Default::default()
-            })
-        });
+        let started_event_id = task
+            .started
+            .map(|started| started.event_id)
+            .unwrap_or_else(|| {
+                let identity = SERVER_IDENTITY.to_owned();
+                let request_id = "emptyUuid".to_owned();
+                self.record(history::WorkflowTaskStartedEventAttributes {
+                    scheduled_event_id,
+                    identity,
+                    request_id,
+                    ..Default::default()
+                })
+            });
         let info = FailureInfo::ResetWorkflowFailureInfo(Default::default());
         self.record(history::WorkflowTaskFailedEventAttributes {
             scheduled_event_id,
@@ -195,18 +235,31 @@ impl WorkflowTransition<'_> {
     fn awaited_answer(&self, event: &HistoryEvent) -> Option<Event> {
         let mut answer = event.attributes.clone()?;
         if let Some(id) = delivered_message(&answer) {
-            return self.workflow.outbox.contains_key(&(self.workflow.head.runs, id)).then_some(answer);
+            return self
+                .workflow
+                .outbox
+                .contains_key(&(self.workflow.head.runs, id))
+                .then_some(answer);
         }
         let (initiated_id, started_id) = start_reference(&mut answer)?;
-        *started_id =
-            self.workflow.children.get(&initiated_id).filter(|child| child.started_id > 0)?.started_id;
+        *started_id = self
+            .workflow
+            .children
+            .get(&initiated_id)
+            .filter(|child| child.started_id > 0)?
+            .started_id;
         Some(answer)
     }
 
     /// Several runs can have used the same update id, but one run can't.
     fn is_known_update(&self, event: &Event) -> bool {
-        let Event::WorkflowExecutionUpdateAdmittedEventAttributes(admitted) = event else { return false };
-        let meta = admitted.request.as_ref().and_then(|request| request.meta.as_ref());
+        let Event::WorkflowExecutionUpdateAdmittedEventAttributes(admitted) = event else {
+            return false;
+        };
+        let meta = admitted
+            .request
+            .as_ref()
+            .and_then(|request| request.meta.as_ref());
         meta.is_some_and(|meta| self.workflow.updates.contains_key(&meta.update_id))
     }
 
@@ -216,7 +269,9 @@ impl WorkflowTransition<'_> {
         let run = self.run_mut();
         run.reset_request_id = request_id.to_owned();
         (run.started_ms, run.execution_ms, run.is_delayed) = (now_ms, now_ms, false);
-        run.expires_ms = run.expires_ms.map(|_| now_ms + run.execution_timeout_ms.unwrap_or(0));
+        run.expires_ms = run
+            .expires_ms
+            .map(|_| now_ms + run.execution_timeout_ms.unwrap_or(0));
         for id in Vec::from_iter(self.workflow.activities.keys().copied()) {
             self.change_activity(id, |it| (it.scheduled_ms, it.ready_ms) = (now_ms, now_ms));
         }
@@ -226,10 +281,14 @@ impl WorkflowTransition<'_> {
 /// Returns whether signals are reapplied, and whether updates are.
 fn reapplied_kinds(request: &ResetWorkflowExecutionRequest) -> (bool, bool) {
     let kind = request.reset_reapply_type();
-    let is_allowed = |it| request.reset_reapply_exclude_types().all(|other| other != it);
+    let is_allowed = |it| {
+        request
+            .reset_reapply_exclude_types()
+            .all(|other| other != it)
+    };
     let has_signals = kind != ResetReapplyType::None && is_allowed(Exclude::Signal);
-    let has_updates =
-        !matches!(kind, ResetReapplyType::None | ResetReapplyType::Signal) && is_allowed(Exclude::Update);
+    let has_updates = !matches!(kind, ResetReapplyType::None | ResetReapplyType::Signal)
+        && is_allowed(Exclude::Update);
     (has_signals, has_updates)
 }
 
@@ -237,7 +296,9 @@ fn reapplied_kinds(request: &ResetWorkflowExecutionRequest) -> (bool, bool) {
 fn reapplied(request: &ResetWorkflowExecutionRequest, event: &HistoryEvent) -> Option<Event> {
     let (has_signals, has_updates) = reapplied_kinds(request);
     match event.attributes.as_ref()? {
-        signal @ Event::WorkflowExecutionSignaledEventAttributes(_) if has_signals => Some(signal.clone()),
+        signal @ Event::WorkflowExecutionSignaledEventAttributes(_) if has_signals => {
+            Some(signal.clone())
+        }
         update @ Event::WorkflowExecutionUpdateAdmittedEventAttributes(_) if has_updates => {
             Some(update.clone())
         }

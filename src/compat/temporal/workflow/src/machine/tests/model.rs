@@ -38,13 +38,21 @@ fn random_command(world: &WorkflowWorld, choice: u8) -> Attributes {
         .into(),
         12 => continue_as_new(),
         13 => finish(),
-        _ => command::RecordMarkerCommandAttributes { marker_name: id, ..Default::default() }.into(),
+        _ => command::RecordMarkerCommandAttributes {
+            marker_name: id,
+            ..Default::default()
+        }
+        .into(),
     }
 }
 
 fn some_activity(world: &WorkflowWorld, choice: u8) -> i64 {
     let ids: Vec<_> = world.workflow.task_ids().collect();
-    if let WorkflowTaskId::Activity(id) = ids[usize::from(choice) % ids.len()] { id } else { 0 }
+    if let WorkflowTaskId::Activity(id) = ids[usize::from(choice) % ids.len()] {
+        id
+    } else {
+        0
+    }
 }
 
 impl WorkflowActors {
@@ -55,26 +63,37 @@ impl WorkflowActors {
             0..=3 => self.task = world.take_task().unwrap_or_else(|| self.task.clone()),
             4..=7 if has_task => self.complete(world, a, b),
             8 if has_task => {
-                _ = world
-                    .apply(|it| it.report_task_failure(&token(&self.task.task_token), &Default::default()))
+                _ = world.apply(|it| {
+                    it.report_task_failure(&token(&self.task.task_token), &Default::default())
+                })
             }
-            9 | 10 => self.activities.extend(world.take_activity(some_activity(world, a))),
+            9 | 10 => self
+                .activities
+                .extend(world.take_activity(some_activity(world, a))),
             11 | 12 if !self.activities.is_empty() => {
                 let reports = [
                     ActivityReport::Completed(None),
                     ActivityReport::Failed(Box::default(), None),
                     ActivityReport::Canceled(None),
                 ];
-                let token = self.activities.swap_remove(usize::from(a) % self.activities.len());
-                _ = world.apply(|it| it.report_activity(&token, "", reports[usize::from(b) % 3].clone()));
+                let token = self
+                    .activities
+                    .swap_remove(usize::from(a) % self.activities.len());
+                _ = world.apply(|it| {
+                    it.report_activity(&token, "", reports[usize::from(b) % 3].clone())
+                });
             }
-            13 if world.signal(&step.to_string()).is_ok() => {
-                self.signals.push((world.workflow.run().id.clone(), step.to_string()))
-            }
+            13 if world.signal(&step.to_string()).is_ok() => self
+                .signals
+                .push((world.workflow.run().id.clone(), step.to_string())),
             14 => _ = world.update(&(a % 4).to_string()),
             15 => world.pass(u64::from(a) * 50),
             16 => {
-                let Some((key, message)) = world.workflow.outbox().next().map(|(key, it)| (*key, it.clone()))
+                let Some((key, message)) = world
+                    .workflow
+                    .outbox()
+                    .next()
+                    .map(|(key, it)| (*key, it.clone()))
                 else {
                     return;
                 };
@@ -86,7 +105,8 @@ impl WorkflowActors {
             17 => _ = world.apply(|it| it.start(&start_request(), None)),
             18 if a < 100 => _ = world.reset(i64::from(b) % world.workflow.run().last_event_id + 1),
             19 if a < 30 => {
-                _ = world.apply(|it| it.terminate(&rpc::TerminateWorkflowExecutionRequest::default()))
+                _ = world
+                    .apply(|it| it.terminate(&rpc::TerminateWorkflowExecutionRequest::default()))
             }
             _ => {}
         }
@@ -98,15 +118,23 @@ impl WorkflowActors {
             .take(usize::from(a ^ b) % 3)
             .map(|choice| random_command(world, choice))
             .collect();
-        let updates = self.task.messages.iter().map(|message| &message.protocol_instance_id);
+        let updates = self
+            .task
+            .messages
+            .iter()
+            .map(|message| &message.protocol_instance_id);
         let messages = updates.flat_map(|id| match b % 3 {
             0 => vec![answer(id, &update::Rejection::default())],
             1 => vec![answer(id, &update::Acceptance::default())],
-            _ => vec![answer(id, &update::Acceptance::default()), answer(id, &update::Response::default())],
+            _ => vec![
+                answer(id, &update::Acceptance::default()),
+                answer(id, &update::Response::default()),
+            ],
         });
         let run_id = world.workflow.run().id.clone();
         let seen = self.task.history.clone().unwrap_or_default().events;
-        if let Ok(Ok(response)) = world.complete(&self.task.task_token, commands, messages.collect())
+        if let Ok(Ok(response)) =
+            world.complete(&self.task.task_token, commands, messages.collect())
             && response.reset_history_event_id == 0
         {
             let history = world.history_of(&run_id);
@@ -139,7 +167,11 @@ fn check_history(history: &[HistoryEvent]) {
         };
         match (ended, &attributes) {
             (Some(ids), _) => {
-                assert_eq!(Some(ids), scheduled.take().zip(started.take()), "event {id} ends another task")
+                assert_eq!(
+                    Some(ids),
+                    scheduled.take().zip(started.take()),
+                    "event {id} ends another task"
+                )
             }
             _ if started.is_some() => panic!("event {id} was recorded during a workflow task"),
             (_, Event::WorkflowTaskScheduledEventAttributes(_)) => {
@@ -158,7 +190,10 @@ fn check_history(history: &[HistoryEvent]) {
                 Some(Event::ActivityTaskStartedEventAttributes(it)) => {
                     assert_eq!(it.scheduled_event_id, first_id)
                 }
-                other => assert!(other.is_none() && !is_completed, "event {id} refers to a wrong start"),
+                other => assert!(
+                    other.is_none() && !is_completed,
+                    "event {id} refers to a wrong start"
+                ),
             }
         }
     }
@@ -175,21 +210,43 @@ fn check_import(world: &WorkflowWorld) {
     let run_id = run.id.clone();
     let started_ms = run.started_ms;
     let execution_ms = run.execution_ms;
-    let mut part = RunImport { run_id, started_ms, execution_ms, ..RunImport::default() };
-    for events in world.history_of(&run.id).chunks(7).flat_map(|events| [events; 2]) {
+    let mut part = RunImport {
+        run_id,
+        started_ms,
+        execution_ms,
+        ..RunImport::default()
+    };
+    for events in world
+        .history_of(&run.id)
+        .chunks(7)
+        .flat_map(|events| [events; 2])
+    {
         part.events = events.iter().cloned().map(Proto).collect();
         copy.apply(|it| it.import(&part)).expect("imported");
     }
-    part.description = run.is_running().then(|| Box::new(Proto(original.describe())));
-    copy.apply(|it| it.import(&part)).expect("the description agrees");
+    part.description = run
+        .is_running()
+        .then(|| Box::new(Proto(original.describe())));
+    copy.apply(|it| it.import(&part))
+        .expect("the description agrees");
     assert_eq!(copy.workflow.due_ms(), None);
-    assert!(copy.workflow.task_ids().all(|task| copy.workflow.ready(task).is_none()));
-    copy.apply(|it| it.signal(&Default::default()).and_then(|()| it.check_hold()))
-        .expect_err("held or closed");
+    assert!(
+        copy.workflow
+            .task_ids()
+            .all(|task| copy.workflow.ready(task).is_none())
+    );
+    copy.apply(|it| {
+        it.signal(&Default::default())
+            .and_then(|()| it.check_hold())
+    })
+    .expect_err("held or closed");
     copy.apply(|it| it.release()).expect("released");
     let state = |it: &Workflow| {
-        let activities =
-            Vec::from_iter(it.activities.values().map(|it| (it.attempt, it.ready_ms, it.timeout())));
+        let activities = Vec::from_iter(
+            it.activities
+                .values()
+                .map(|it| (it.attempt, it.ready_ms, it.timeout())),
+        );
         (
             it.run().status,
             it.run().closed_ms,

@@ -26,7 +26,10 @@ pub struct WorkflowWorld {
 
 impl WorkflowWorld {
     pub fn new(id: &str) -> Self {
-        let seed = id.bytes().fold(0, |seed, byte| seed * 256 + u128::from(byte)) << 64;
+        let seed = id
+            .bytes()
+            .fold(0, |seed, byte| seed * 256 + u128::from(byte))
+            << 64;
         Self {
             workflow: Workflow::new(ObjectName::new("default", id)),
             rows: BTreeMap::new(),
@@ -38,7 +41,9 @@ impl WorkflowWorld {
     /// Returns a world whose workflow has just been started.
     pub fn started(id: &str) -> Self {
         let mut world = Self::new(id);
-        world.apply(|it| it.start(&start_request(), None)).expect("started");
+        world
+            .apply(|it| it.start(&start_request(), None))
+            .expect("started");
         world
     }
 
@@ -57,7 +62,11 @@ impl WorkflowWorld {
             Vec::new()
         };
         let keys: std::collections::BTreeSet<_> = writes.iter().map(TxnWrite::key).collect();
-        assert_eq!(keys.len(), writes.len(), "a transaction can write a key only once");
+        assert_eq!(
+            keys.len(),
+            writes.len(),
+            "a transaction can write a key only once"
+        );
         for write in writes {
             match write {
                 TxnWrite::Put { key, value } => drop(self.rows.insert(key, value)),
@@ -78,10 +87,15 @@ impl WorkflowWorld {
 
     fn load(&self) -> Workflow {
         let mut workflow = Workflow::new(self.workflow.name.clone());
-        let heads: Vec<_> = head_keys(&workflow.name).iter().filter_map(|key| self.rows.get(key)).collect();
+        let heads: Vec<_> = head_keys(&workflow.name)
+            .iter()
+            .filter_map(|key| self.rows.get(key))
+            .collect();
         assert!(heads.len() <= 1, "the workflow is both open and closed");
-        workflow.head =
-            heads.first().map(|head| WorkflowHead::decode(head).expect("a head")).unwrap_or_default();
+        workflow.head = heads
+            .first()
+            .map(|head| WorkflowHead::decode(head).expect("a head"))
+            .unwrap_or_default();
         let range = workflow.parts_range();
         for (key, value) in self.rows.iter().filter(|(key, _)| range.contains(key)) {
             workflow.load_part(key, value).expect("a part");
@@ -92,19 +106,31 @@ impl WorkflowWorld {
     pub fn history_of(&self, run_id: &str) -> Vec<HistoryEvent> {
         let range = self.workflow.name.history_range(run_id, 1);
         let rows = self.rows.iter().filter(|(key, _)| range.contains(key));
-        rows.flat_map(|(_, row)| History::decode(&row[..]).expect("events").events).collect()
+        rows.flat_map(|(_, row)| History::decode(&row[..]).expect("events").events)
+            .collect()
     }
 
     /// Returns the types of the latest run's events, from the id `from`.
     pub fn events_from(&self, from: usize) -> String {
         let history = self.history_of(&self.workflow.run().id);
-        let names = history.iter().skip(from - 1).map(|event| format!("{:?}", event.event_type()));
-        names.collect::<Vec<_>>().join(" ").replace("WorkflowExecution", "").replace("WorkflowTask", "Task")
+        let names = history
+            .iter()
+            .skip(from - 1)
+            .map(|event| format!("{:?}", event.event_type()));
+        names
+            .collect::<Vec<_>>()
+            .join(" ")
+            .replace("WorkflowExecution", "")
+            .replace("WorkflowTask", "Task")
     }
 
     pub fn pass(&mut self, time_ms: u64) {
         self.now_ms += time_ms;
-        while self.workflow.due_ms().is_some_and(|due_ms| due_ms <= self.now_ms) {
+        while self
+            .workflow
+            .due_ms()
+            .is_some_and(|due_ms| due_ms <= self.now_ms)
+        {
             let before = self.workflow.clone();
             self.apply(|it| {
                 it.tick();
@@ -116,11 +142,14 @@ impl WorkflowWorld {
     }
 
     pub fn take_task(&mut self) -> Option<PollWorkflowTaskQueueResponse> {
-        self.apply(|it| Ok(it.start_task("worker", false))).expect("can't fail")
+        self.apply(|it| Ok(it.start_task("worker", false)))
+            .expect("can't fail")
     }
 
     pub fn take_activity(&mut self, id: i64) -> Option<WorkerToken> {
-        let task = self.apply(|it| Ok(it.start_activity(id, "worker"))).expect("can't fail");
+        let task = self
+            .apply(|it| Ok(it.start_activity(id, "worker")))
+            .expect("can't fail");
         task.map(|task| token(&task.task_token))
     }
 
@@ -130,27 +159,43 @@ impl WorkflowWorld {
         commands: Vec<Attributes>,
         messages: Vec<protocol::Message>,
     ) -> ApiResult<TaskCompletion> {
-        let commands =
-            commands.into_iter().map(|it| Command { attributes: Some(it), ..Command::default() }).collect();
-        let request = rpc::RespondWorkflowTaskCompletedRequest { commands, messages, ..Default::default() };
+        let commands = commands
+            .into_iter()
+            .map(|it| Command {
+                attributes: Some(it),
+                ..Command::default()
+            })
+            .collect();
+        let request = rpc::RespondWorkflowTaskCompletedRequest {
+            commands,
+            messages,
+            ..Default::default()
+        };
         self.apply(|it| it.complete_task(&token(task), &request, None))
     }
 
     /// Takes the next workflow task, and completes it.
     pub fn run_task(&mut self, commands: Vec<Attributes>) {
         let task = self.take_task().expect("a task is ready").task_token;
-        self.complete(&task, commands, Vec::new()).expect("a valid token").expect("valid commands");
+        self.complete(&task, commands, Vec::new())
+            .expect("a valid token")
+            .expect("valid commands");
     }
 
     pub fn signal(&mut self, request_id: &str) -> ApiResult<()> {
-        let request =
-            rpc::SignalWorkflowExecutionRequest { request_id: request_id.to_owned(), ..Default::default() };
+        let request = rpc::SignalWorkflowExecutionRequest {
+            request_id: request_id.to_owned(),
+            ..Default::default()
+        };
         self.apply(|it| it.signal(&request))
     }
 
     pub fn update(&mut self, id: &str) -> ApiResult<()> {
         let request = update::Request {
-            meta: Some(update::Meta { update_id: id.to_owned(), ..Default::default() }),
+            meta: Some(update::Meta {
+                update_id: id.to_owned(),
+                ..Default::default()
+            }),
             ..Default::default()
         };
         self.apply(|it| {
@@ -181,7 +226,9 @@ pub fn token(token: &[u8]) -> WorkerToken {
 }
 
 pub fn start_request() -> rpc::StartWorkflowExecutionRequest {
-    let workflow_type = Some(WorkflowType { name: "type".to_owned() });
+    let workflow_type = Some(WorkflowType {
+        name: "type".to_owned(),
+    });
     rpc::StartWorkflowExecutionRequest {
         workflow_type,
         task_queue: normal_queue("queue"),
@@ -192,7 +239,9 @@ pub fn start_request() -> rpc::StartWorkflowExecutionRequest {
 pub fn activity(id: &str) -> Attributes {
     Attributes::from(command::ScheduleActivityTaskCommandAttributes {
         activity_id: id.to_owned(),
-        activity_type: Some(ActivityType { name: "type".to_owned() }),
+        activity_type: Some(ActivityType {
+            name: "type".to_owned(),
+        }),
         start_to_close_timeout: duration(5_000),
         schedule_to_close_timeout: duration(30_000),
         ..Default::default()

@@ -1,6 +1,8 @@
 //! The versions with which children and successors begin.
 
-use crate::api::enums::{ContinueAsNewInitiator as Initiator, ContinueAsNewVersioningBehavior as Upgrade};
+use crate::api::enums::{
+    ContinueAsNewInitiator as Initiator, ContinueAsNewVersioningBehavior as Upgrade,
+};
 use crate::api::history::WorkflowExecutionStartedEventAttributes as StartedAttributes;
 use crate::api::queue::TaskQueue;
 use crate::deployment::InheritedVersions;
@@ -13,12 +15,22 @@ impl Workflow {
         queue: &Option<TaskQueue>,
         upgrade: Upgrade,
     ) -> InheritedVersions {
-        let other_queue = queue.as_ref().map(|queue| &*queue.name).filter(|name| *name != self.run().queue);
-        self.run().versions.inherited(&self.settings.deployments, other_queue, upgrade)
+        let other_queue = queue
+            .as_ref()
+            .map(|queue| &*queue.name)
+            .filter(|name| *name != self.run().queue);
+        self.run()
+            .versions
+            .inherited(&self.settings.deployments, other_queue, upgrade)
     }
 
     /// Sets the versioning fields of a successor's first event. For a retry, it has those of the previous attempt.
-    pub(crate) fn pass_on_versions(&self, next: &mut StartedAttributes, upgrade: Upgrade, now_ms: u64) {
+    pub(crate) fn pass_on_versions(
+        &self,
+        next: &mut StartedAttributes,
+        upgrade: Upgrade,
+        now_ms: u64,
+    ) {
         let versions = &self.run().versions;
         let inherited = self.inherited_versions(&next.task_queue, upgrade);
         let (keeps_version, offered) = match next.initiator() {
@@ -30,10 +42,18 @@ impl Workflow {
             _ => (true, versions.offered.as_deref()),
         };
         next.versioning_override = None;
-        if keeps_version { inherited } else { inherited.without_version() }.add_to(next);
-        let declined =
-            offered.or(versions.declined.as_deref()).filter(|_| next.inherited_pinned_version.is_some());
+        if keeps_version {
+            inherited
+        } else {
+            inherited.without_version()
+        }
+        .add_to(next);
+        let declined = offered
+            .or(versions.declined.as_deref())
+            .filter(|_| next.inherited_pinned_version.is_some());
         next.declined_target_version_upgrade = declined.map(|it| it.0.clone());
-        next.prev_auto_reset_points = self.run().auto_reset_points(Some(now_ms + self.settings.retention_ms));
+        next.prev_auto_reset_points = self
+            .run()
+            .auto_reset_points(Some(now_ms + self.settings.retention_ms));
     }
 }

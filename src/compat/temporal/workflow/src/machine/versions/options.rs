@@ -25,7 +25,10 @@ fn merged(
     mut options: WorkflowExecutionOptions,
     request: &OptionsRequest,
 ) -> ApiResult<WorkflowExecutionOptions> {
-    let new = request.workflow_execution_options.clone().unwrap_or_default();
+    let new = request
+        .workflow_execution_options
+        .clone()
+        .unwrap_or_default();
     checks::priority(&new.priority)?;
     let priority = new.priority.unwrap_or_default();
     let mut sets_override = false;
@@ -36,9 +39,11 @@ fn merged(
             "priority.priority_key" => {
                 options.priority.get_or_insert_default().priority_key = priority.priority_key
             }
-            "priority.fairness_key" => {
-                options.priority.get_or_insert_default().fairness_key.clone_from(&priority.fairness_key)
-            }
+            "priority.fairness_key" => options
+                .priority
+                .get_or_insert_default()
+                .fairness_key
+                .clone_from(&priority.fairness_key),
             "priority.fairness_weight" => {
                 options.priority.get_or_insert_default().fairness_weight = priority.fairness_weight
             }
@@ -62,16 +67,24 @@ impl WorkflowTransition<'_> {
         it: &Option<VersioningOverride>,
         queue: &str,
     ) -> ApiResult<()> {
-        let Some(version) = it.as_ref().and_then(override_version) else { return Ok(()) };
+        let Some(version) = it.as_ref().and_then(override_version) else {
+            return Ok(());
+        };
         require!(
-            self.workflow.settings.deployments.has_queue(&version, queue, TaskQueueType::Workflow),
+            self.workflow
+                .settings
+                .deployments
+                .has_queue(&version, queue, TaskQueueType::Workflow),
             precondition,
             "Pinned version '{version}' is not present in task queue '{queue}' of type 'Workflow'"
         )
     }
 
     /// Returns the resulting options. Schedules no workflow task.
-    pub fn update_options(&mut self, request: &OptionsRequest) -> ApiResult<WorkflowExecutionOptions> {
+    pub fn update_options(
+        &mut self,
+        request: &OptionsRequest,
+    ) -> ApiResult<WorkflowExecutionOptions> {
         self.check_running(run_id_in(&request.workflow_execution), "")?;
         let run = self.run();
         let versioning_override = run.versions.overridden.as_ref().map(|it| it.0.clone());
@@ -81,15 +94,22 @@ impl WorkflowTransition<'_> {
             ..Default::default()
         };
         let mut new = merged(old.clone(), request)?;
-        if let Some(VersioningOverride { r#override: Some(Override::Pinned(pinned)), .. }) =
-            &mut new.versioning_override
+        if let Some(VersioningOverride {
+            r#override: Some(Override::Pinned(pinned)),
+            ..
+        }) = &mut new.versioning_override
             && pinned.version.is_none()
         {
-            let unpinned =
-                || ApiError::precondition("the override needs a version, because the run is not pinned");
+            let unpinned = || {
+                ApiError::precondition(
+                    "the override needs a version, because the run is not pinned",
+                )
+            };
             pinned.version = Some(run.versions.pinned().ok_or_else(unpinned)?.message());
         }
-        new.versioning_override.iter_mut().try_for_each(check_override)?;
+        new.versioning_override
+            .iter_mut()
+            .try_for_each(check_override)?;
         if new.versioning_override != old.versioning_override {
             self.check_overriding_version(&new.versioning_override, &run.queue)?;
         }
@@ -101,7 +121,10 @@ impl WorkflowTransition<'_> {
                 identity: request.identity.clone(),
                 ..Default::default()
             };
-            self.deliver(HistoryEvent { worker_may_ignore: true, ..self.event(updated) });
+            self.deliver(HistoryEvent {
+                worker_may_ignore: true,
+                ..self.event(updated)
+            });
             self.store_listing();
         }
         Ok(new)
@@ -113,7 +136,10 @@ impl WorkflowTransition<'_> {
     ) -> ApiResult<()> {
         const MAX_OPERATIONS: usize = 16;
         let is_short = request.post_reset_operations.len() <= MAX_OPERATIONS;
-        require!(is_short, "a reset can have at most {MAX_OPERATIONS} further operations")?;
+        require!(
+            is_short,
+            "a reset can have at most {MAX_OPERATIONS} further operations"
+        )?;
         for operation in &request.post_reset_operations {
             let Some(Variant::UpdateWorkflowOptions(update)) = operation.variant.clone() else {
                 return Err(ApiError::invalid(
